@@ -51,6 +51,8 @@ struct Kubernetes {
     targets: BTreeMap<usize, VolumeId>,
     /// Claims whose volume is to go: nobody asks for it any more.
     deleting: BTreeSet<usize>,
+    /// The same of snapshots.
+    discarding: BTreeSet<usize>,
     made: u8,
 }
 
@@ -176,12 +178,14 @@ impl Kubernetes {
             Call::Snapshot(at) => self.snapshot(at),
             Call::DeleteSnapshot(at) => {
                 let wanted = self.snapshots.get(&at).copied();
+                self.discarding.extend(wanted.map(|_| at));
                 let mut left = self.world.snapshots();
                 left.retain(|s| {
                     wanted.is_some_and(|w| (s.volume, s.generation) == (w.volume, w.generation))
                 });
                 let (end, _) = self.follow(snapshot::delete(&left));
                 if end == End::Done && self.snapshots.remove(&at).is_some() {
+                    self.discarding.remove(&at);
                     self.targets.remove(&at);
                 }
                 end
@@ -222,7 +226,7 @@ impl Kubernetes {
     fn snapshot(&mut self, at: usize) -> End {
         let (name, of) = SNAPSHOTS[at];
         let target = self.targets.get(&at).or(self.volumes.get(&of)).copied();
-        let Some(volume) = target else {
+        let Some(volume) = target.filter(|_| !self.discarding.contains(&at)) else {
             return End::Refused;
         };
         self.targets.insert(at, volume);
@@ -269,40 +273,62 @@ fn any_call() -> impl Strategy<Value = Call> {
     ]
 }
 
+/// Each step is followed by the daemons if its number is 0.
+fn ends_with_nothing_left(steps: Vec<(Call, u8)>) {
+    let mut all = Kubernetes {
+        world: World::new(),
+        ..Kubernetes::default()
+    };
+    for (call, daemons) in steps {
+        all.step(call);
+        if daemons == 0 {
+            all.world.daemons();
+        }
+    }
+    // The sidecars ask until they have an answer, and Kubernetes deletes what it has got.
+    for at in 0..SNAPSHOTS.len() {
+        all.finish(Call::Snapshot(at));
+    }
+    for at in 0..CLAIMS.len() {
+        all.finish(Call::Create(at));
+    }
+    for at in 0..CLAIMS.len() {
+        for host in 0..HOSTS.len() {
+            assert_eq!(all.finish(Call::Detach(at, host)), End::Done);
+        }
+    }
+    for at in 0..CLAIMS.len() {
+        assert_eq!(all.finish(Call::Delete(at)), End::Done);
+    }
+    for at in 0..SNAPSHOTS.len() {
+        assert_eq!(all.finish(Call::DeleteSnapshot(at)), End::Done);
+    }
+    for _ in 0..STEPS_MAX {
+        all.world.daemons();
+    }
+    let left = &all.world.state.volumes;
+    assert!(left.is_empty(), "{left:?}");
+}
+
+#[test]
+fn a_snapshot_that_is_being_deleted_is_not_asked_for_again() {
+    use Call::{Create, Delete, DeleteSnapshot, Snapshot};
+    let made = [Create(1), Create(1), Create(1), Snapshot(2), Snapshot(2)];
+    let gone = [
+        DeleteSnapshot(2),
+        Snapshot(2),
+        Delete(1),
+        DeleteSnapshot(2),
+        Delete(1),
+    ];
+    ends_with_nothing_left(made.into_iter().chain(gone).map(|call| (call, 0)).collect());
+}
+
 proptest! {
     #[test]
     fn random_histories_end_with_nothing_left(
         steps in prop::collection::vec((any_call(), 0u8..3), 0..80)
     ) {
-        let mut all = Kubernetes { world: World::new(), ..Kubernetes::default() };
-        for (call, daemons) in steps {
-            all.step(call);
-            if daemons == 0 {
-                all.world.daemons();
-            }
-        }
-        // The sidecars ask until they have an answer, and Kubernetes deletes what it has got.
-        for at in 0..SNAPSHOTS.len() {
-            all.finish(Call::Snapshot(at));
-        }
-        for at in 0..CLAIMS.len() {
-            all.finish(Call::Create(at));
-        }
-        for at in 0..CLAIMS.len() {
-            for host in 0..HOSTS.len() {
-                prop_assert_eq!(all.finish(Call::Detach(at, host)), End::Done);
-            }
-        }
-        for at in 0..CLAIMS.len() {
-            prop_assert_eq!(all.finish(Call::Delete(at)), End::Done);
-        }
-        for at in 0..SNAPSHOTS.len() {
-            prop_assert_eq!(all.finish(Call::DeleteSnapshot(at)), End::Done);
-        }
-        for _ in 0..STEPS_MAX {
-            all.world.daemons();
-        }
-        let left = &all.world.state.volumes;
-        prop_assert!(left.is_empty(), "{:?}", left);
+        ends_with_nothing_left(steps);
     }
 }
