@@ -5,19 +5,20 @@
 //! Nothing of this is stored. It follows from what is wanted and what there is, each time anew, whoever leads.
 
 mod balance;
+mod clones;
 mod held;
 mod room;
 mod spare;
 
 use super::apply::reseat::{
-    beside, clones_on, domain_of, free_seat, has_clones_on, may_move, may_take, newcomers, no_seat,
+    beside, domain_of, free_seat, has_clones_on, may_move, may_take, newcomers, no_seat,
     part_bytes, successor,
 };
 use super::command::{Copies, VolumeChange};
-use super::copies::family;
 use super::model::{Domain, Phase, Standing, State, Store, Volume};
 use super::refusal::Refusal;
 use balance::Shift;
+use clones::{Awaited, clones_at, heir_of_clones};
 use held::Held;
 use room::{Need, Room, no_place, no_room_beside};
 use shardmap::map::{NOBODY, Place};
@@ -172,12 +173,18 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
         drained: &drained,
         left: BTreeMap::new(),
     };
+    let mut awaited = Awaited {
+        state,
+        seen,
+        drained: &drained,
+        found: BTreeMap::new(),
+    };
     let volumes = state.volumes.iter();
     for (id, volume) in volumes.filter(|(_, v)| v.origin.is_none() && v.phase != Phase::Deleting) {
         let misplaced = misplaced(state, seen, (*id, volume));
         let is_unwanted = |store| is_unwanted(seen, &drained, &misplaced, store);
         let parts = changed(&mut spare, (*id, &seen.asked(*id, volume)), is_unwanted);
-        let awaited = awaited_below(state, seen, &drained, volume);
+        let awaited = awaited.stores_of(volume);
         let is_spared = |store: &StoreId| {
             parts
                 .iter()
@@ -319,53 +326,6 @@ fn surplus(
         .map(|(_, store, _)| store)
 }
 
-/// Where the clones go that a volume has on a store: to the one that takes its place, or, if some of them are there
-/// already and nobody wants either of the two to be empty, to the one that came later.
-fn heir_of_clones(
-    state: &State,
-    (id, volume): (VolumeId, &Volume),
-    from: StoreId,
-    is_unwanted: impl Fn(StoreId) -> bool,
-) -> Option<StoreId> {
-    let to = successor(volume, from).filter(|to| !is_unwanted(*to))?;
-    let came = |store| {
-        let ours = volume.parts().find(|(_, s, _)| *s == store);
-        ours.map(|(.., nsid)| nsid)
-    };
-    let stays = |clone: &Volume| {
-        let there = volume.beside(to, clone);
-        there.is_some_and(|there| !clone.leaving.contains(&there))
-    };
-    let are_split = || came(from) < came(to) && clones_on(state, id, to).any(stays);
-    (is_unwanted(from) || are_split()).then_some(to)
-}
-
-/// Stores of a clone that what it looks through to leaves when the clone has followed it elsewhere.
-fn awaited_below(
-    state: &State,
-    seen: &Seen,
-    drained: &BTreeSet<StoreId>,
-    clone: &Volume,
-) -> Vec<StoreId> {
-    let of = clone.clone_of.map(|of| of.volume);
-    let Some((id, of)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) else {
-        return Vec::new();
-    };
-    if of.map.is_settled() {
-        return Vec::new();
-    }
-    let misplaced = misplaced(state, seen, (id, of));
-    let is_unwanted = |store| is_unwanted(seen, drained, &misplaced, store);
-    let stores = clone.map.seats().map(|(_, store)| store);
-    let is_awaited = |store: &StoreId| {
-        let below = clone.beside(*store, of);
-        let below = below.filter(|below| of.isr.contains(below));
-        let to = below.and_then(|below| heir_of_clones(state, (id, of), below, is_unwanted));
-        to.is_some_and(|to| of.isr.contains(&to))
-    };
-    stores.filter(is_awaited).collect()
-}
-
 /// Finds a place for one part after the other, as if all before it had theirs.
 struct Planner<'a> {
     state: &'a State,
@@ -465,7 +425,9 @@ impl<'a> Planner<'a> {
                 let key = (clone, place, to.disk());
                 if !is_there && !self.kept.contains_key(&key) {
                     let need = self.need(of, place);
-                    self.take(to, need);
+                    if let Some(there) = self.room_on(to) {
+                        there.keep(need);
+                    }
                     self.kept.insert(key, need);
                 }
             }
@@ -624,13 +586,10 @@ impl<'a> Planner<'a> {
         }
         let need = self.need(clone, place.0);
         let kept = self.kept.remove(&(id, place.0, to.disk()));
-        if let Some(there) = self.room_on(to) {
-            there.give_back(kept.unwrap_or_default());
-            let lacks = there.lacks(need);
-            there.take(need);
-            if !lacks.is_nothing() {
-                return Step::Stuck(no_room_beside(self.state, clone, &lacks));
-            }
+        if let Some(there) = self.room_on(to)
+            && let Err(lacks) = there.take_for_clone(need, kept.unwrap_or_default())
+        {
+            return Step::Stuck(no_room_beside(self.state, clone, &lacks));
         }
         self.begin(from, to, clone)
     }
@@ -800,16 +759,6 @@ fn numbered(state: &State, domain: &Domain) -> BTreeMap<StoreId, usize> {
 /// Whether a volume gets another store, or leaves one.
 pub fn is_moving(volume: &Volume) -> bool {
     !volume.map.is_settled() || !volume.coming.is_empty()
-}
-
-/// Clones that lie beside a part of a volume, and theirs: they follow it.
-fn clones_at(state: &State, id: VolumeId, (place, store): (Place, StoreId)) -> Vec<VolumeId> {
-    let mut clones = family(state, id).split_off(1);
-    clones.retain(|clone| {
-        let mut there = state.volumes[clone].map.stores_at(place);
-        there.any(|s| s.disk() == store.disk())
-    });
-    clones
 }
 
 #[cfg(test)]

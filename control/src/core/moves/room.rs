@@ -43,6 +43,8 @@ pub(super) struct Room {
     left: Need,
     /// What of that is for others, who are on their way.
     taken: Need,
+    /// What is for clones that are to follow their volume; it may be more than there is.
+    kept: Need,
     /// Volumes that it receives.
     pub(super) takes: usize,
 }
@@ -63,6 +65,7 @@ impl Room {
                 space: seen.fill.get(&id).map_or(u64::MAX, |fill| fill.free),
             },
             taken: Need::default(),
+            kept: Need::default(),
             takes: 0,
         }
     }
@@ -71,14 +74,28 @@ impl Room {
         self.taken = self.taken + need;
     }
 
-    /// It was kept for somebody who takes it now.
-    pub(super) const fn give_back(&mut self, kept: Need) {
-        self.taken.promises -= kept.promises;
-        self.taken.space -= kept.space;
+    pub(super) fn keep(&mut self, need: Need) {
+        self.kept = self.kept + need;
+    }
+
+    /// A clone comes, for which so much was kept. Those that fit do, whether all do or not.
+    pub(super) fn take_for_clone(&mut self, need: Need, kept: Need) -> Result<(), Lacks> {
+        let lacks = self.lacks_beside(self.taken, need);
+        if !lacks.is_nothing() {
+            return Err(lacks);
+        }
+        self.kept.promises -= kept.promises;
+        self.kept.space -= kept.space;
+        self.take(need);
+        Ok(())
     }
 
     pub(super) fn lacks(&self, need: Need) -> Lacks {
-        let all = self.taken + need;
+        self.lacks_beside(self.taken + self.kept, need)
+    }
+
+    fn lacks_beside(&self, others: Need, need: Need) -> Lacks {
+        let all = others + need;
         let Need { promises, space } = self.left;
         Lacks {
             store: self.store,
@@ -93,7 +110,8 @@ impl Room {
 
     /// What it may still promise, in hundredths of a percent of its size.
     pub(super) fn share_left(&self) -> u64 {
-        let left = self.left.promises.saturating_sub(self.taken.promises);
+        let others = self.taken + self.kept;
+        let left = self.left.promises.saturating_sub(others.promises);
         let share = u128::from(left) * 10_000 / u128::from(self.size_bytes.max(1));
         u64::try_from(share).unwrap_or(u64::MAX)
     }
@@ -108,7 +126,7 @@ pub(super) struct Lacks {
 }
 
 impl Lacks {
-    pub(super) const fn is_nothing(&self) -> bool {
+    const fn is_nothing(&self) -> bool {
         self.promises == 0 && self.space == 0
     }
 

@@ -235,3 +235,40 @@ fn room_that_was_taken_lately_is_not_given_again() {
     assert_eq!(step(seen(&[])), Step::Next(to), "as far as is known");
     assert!(matches!(step(seen(&[VOL])), Step::Stuck(_)));
 }
+
+/// The new store has got less room since the volume began to move there.
+#[test]
+fn clones_that_fit_follow_their_volume_although_not_all_do() {
+    let new = NewVolume {
+        size_bytes: 20 << 30,
+        ..volume("v")
+    };
+    let mut it = lab_of(3, new);
+    let clones = [1, 9].map(|n| VolumeId([n; 16]));
+    cloned_as(&mut it, &clones);
+    it.run(server(4));
+    it.run(store(4, 4));
+    it.run(Command::SetServerStanding {
+        server: ServerId(2),
+        standing: Standing::Draining,
+    });
+    let (from, to) = (StoreId(2), StoreId(4));
+    let (volume, change) = (VOL, VolumeChange::Move { from, to });
+    it.run(Command::ChangeVolume { volume, change });
+    it.confirm_all();
+    it.maintain(VOL, |isr| isr.insert(to));
+    it.run(Command::SetSpaceLimits(NewSpaceLimits {
+        overcommit_percent: Some(75),
+        ..NewSpaceLimits::default()
+    }));
+    let planned = moves(&it.state, &Seen::default());
+    let step = |id| {
+        &planned
+            .iter()
+            .find(|m| m.volume == id)
+            .expect("leaves")
+            .step
+    };
+    assert_eq!(*step(clones[0]), Step::Next(to));
+    assert!(matches!(step(clones[1]), Step::Stuck(_)), "{planned:?}");
+}
