@@ -165,6 +165,8 @@ struct VolumeChange {
     schedule :group { bucket @20 :Text; everyS @21 :UInt64; keep @22 :UInt32; }  # every 0: no more
     backedUp :group { bucket @23 :Text; point @24 :UInt32; atUnixMs @25 :UInt64; }
     giveUp @26 :UInt32;      # a store of a restored volume
+    deleteLater @28 :UInt32; # a snapshot that a copy needs: it loses its name, and is kept
+    dropKept @29 :UInt32;    # such a snapshot
   }
 }
 
@@ -411,6 +413,7 @@ struct ResilverReport {
   bytesPerS @5 :UInt64;
   outcome @6 :ResilverOutcome;
   endedUnixMs @7 :UInt64;
+  generation @8 :UInt32;     # what the store is being given, a snapshot or the head; 0: not said
 }
 
 enum ResilverOutcome { running @0; complete @1; failed @2; }

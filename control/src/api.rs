@@ -261,6 +261,8 @@ pub struct ResilverReport {
     pub outcome: ResilverOutcome,
     /// Wall clock at its end, 0 while running.
     pub ended_unix_ms: u64,
+    /// What the store is being given, a snapshot or the head; 0: it is not said.
+    pub generation: Generation,
 }
 
 /// What a daemon reports: everything it knows, replacing what it reported before.

@@ -246,7 +246,10 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 self.tell(*volume, Happened::Failed(why.to_string()));
             }
             VolumeEvent::Transition { volume, what } => {
-                if matches!(what, TraceEvent::DropRs { .. }) {
+                if matches!(
+                    what,
+                    TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }
+                ) {
                     self.notices.push(Notice::ResilverDropped(*volume));
                 }
                 self.tell_status(*volume);

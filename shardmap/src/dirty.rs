@@ -72,7 +72,11 @@ impl BlockSet {
     }
 
     pub fn intersects(&self, range: BlockRange) -> bool {
-        !self.0.is_empty() && self.0.range_cardinality(range.start().0..range.end().0) > 0
+        !self.0.is_empty() && self.len_within(range) > 0
+    }
+
+    pub fn len_within(&self, range: BlockRange) -> u64 {
+        self.0.range_cardinality(range.start().0..range.end().0)
     }
 
     pub fn contains_all(&self, range: BlockRange) -> bool {

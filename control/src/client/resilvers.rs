@@ -1,7 +1,7 @@
 //! The resilvers of one daemon, as it reports them.
 
 use crate::api::{ResilverOutcome, ResilverReport};
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{Generation, StoreId, VolumeId};
 
 /// Running and ended resilvers that are kept for reports.
 const KEPT_MAX: usize = 64;
@@ -14,6 +14,21 @@ pub struct ResilverLog {
 }
 
 impl ResilverLog {
+    /// As [`Self::moved`], by who has the volume: that gives one store one generation at a time.
+    pub fn given(
+        &mut self,
+        of: (VolumeId, StoreId),
+        generation: Generation,
+        (moved, bytes_per_s): ((u64, u64), u64),
+        now_unix_ms: u64,
+    ) {
+        if self.running_at(of).is_none() {
+            self.give_up(of.0, now_unix_ms);
+        }
+        self.moved(of, moved, bytes_per_s, now_unix_ms);
+        self.running(of, now_unix_ms).generation = generation;
+    }
+
     /// A resilver has moved so many bytes of so many, at this rate; it begins if it did not run.
     pub fn moved(
         &mut self,
@@ -56,16 +71,18 @@ impl ResilverLog {
         self.kept.clone()
     }
 
+    fn running_at(&self, of: (VolumeId, StoreId)) -> Option<usize> {
+        let mut all = self.kept.iter();
+        all.position(|r| (r.volume, r.store) == of && r.outcome == ResilverOutcome::Running)
+    }
+
     /// The running resilver of a store, a new one if there is none.
     fn running(
         &mut self,
         (volume, store): (VolumeId, StoreId),
         now_unix_ms: u64,
     ) -> &mut ResilverReport {
-        let running = |r: &ResilverReport| {
-            r.volume == volume && r.store == store && r.outcome == ResilverOutcome::Running
-        };
-        let at = self.kept.iter().position(running).unwrap_or_else(|| {
+        let at = self.running_at((volume, store)).unwrap_or_else(|| {
             if self.kept.len() >= KEPT_MAX {
                 self.kept.remove(0);
             }
@@ -78,6 +95,7 @@ impl ResilverLog {
                 bytes_per_s: 0,
                 outcome: ResilverOutcome::Running,
                 ended_unix_ms: 0,
+                generation: Generation(0),
             });
             self.kept.len() - 1
         });
@@ -106,6 +124,18 @@ mod test {
             .collect();
         use ResilverOutcome::{Complete, Failed};
         assert_eq!(told, [(100, 6, Failed, 120), (130, 3, Complete, 140)]);
+    }
+
+    #[test]
+    fn one_store_of_a_volume_is_given_something_at_a_time() {
+        let mut log = ResilverLog::default();
+        log.given(OF, Generation(1), ((5, 9), 1), 100);
+        log.given((OF.0, StoreId(3)), Generation(1), ((1, 9), 1), 110);
+        let outcomes: Vec<_> = log.reports().iter().map(|r| r.outcome).collect();
+        assert_eq!(
+            outcomes,
+            [ResilverOutcome::Failed, ResilverOutcome::Running]
+        );
     }
 
     #[test]

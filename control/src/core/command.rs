@@ -475,6 +475,10 @@ pub enum VolumeChange {
     },
     /// metad was restored, and has forgotten who was at the place of this store, too: nobody waits for those any more.
     GiveUp(StoreId),
+    /// Delete this snapshot, and keep what it shows: a store is being given that.
+    DeleteLater(Generation),
+    /// No copy needs this deleted snapshot any more.
+    DropKept(Generation),
 }
 
 /// How many replicas of its shards a volume is to have, and where.
@@ -683,6 +687,10 @@ pub enum SnapshotFate {
     Released,
     /// Its volume, or another one of its group, was not cut with the others.
     Abandoned,
+    /// It is given up, and kept for a store that is being given it.
+    KeptForCopy,
+    /// It was kept, and no copy needs it any more.
+    Copied,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]

@@ -6,6 +6,7 @@ use super::apply::{maintenance_of, shard_without};
 use super::limits;
 use super::model::{Part, PartStep, Phase, Slice, State, Volume};
 use shardmap::generations::SnapshotState;
+use shardmap::level::Level;
 use shardmap::units::{Epoch, Nsid, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -285,7 +286,8 @@ fn check_kept(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Find
     for (generation, kept) in &volume.kept {
         let mut clones = state.clones_of(id, Some(*generation));
         let named = volume.snapshots.contains_key(generation);
-        found.unless(clones.next().is_some() && !named, || {
+        let is_needed = clones.next().is_some() || state.level() >= Level(12); // by a copy
+        found.unless(is_needed && !named, || {
             let (of, name) = (&volume.name, &kept.name);
             format!("snapshot {of}@{name} is kept for clones and has none, or is not deleted")
         });

@@ -431,7 +431,7 @@ pub struct Volume {
     pub origin: Option<Origin>,
     /// It is a clone of this snapshot: its slices begin with what those of the other volume show.
     pub clone_of: Option<Origin>,
-    /// Snapshots that were deleted and that clones still show.
+    /// Snapshots that were deleted, and that clones still show or a store is being given.
     pub kept: BTreeMap<Generation, Snapshot>,
     /// It was taken from a host, which may go on writing until the stores are opened by somebody else. Known
     /// to be over when a snapshot is complete.

@@ -373,6 +373,11 @@ impl Node {
                 Ok(scene.replaced())
             })?;
         }
+        if let Command::DeleteSnapshot { volume, generation } = *command
+            && let Some(later) = self.scene(|scene| scene.deletion_later(volume, generation))
+        {
+            *command = later;
+        }
         if let Command::PauseServer { silent, .. } = command {
             *silent = self.scene(|scene| scene.unheard_of());
         }

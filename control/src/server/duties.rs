@@ -1,9 +1,9 @@
 //! What the leader does on its own: give the cluster its identity, notice daemons that fall silent,
-//! give their maintenance and the place of their stores to others, empty the trash, let volumes move.
+//! give their maintenance and the place of their stores to others, empty the trash, drop snapshots that were kept, let volumes move.
 
 use super::health::Transition;
 use super::node::Node;
-use super::{maintenance, mover, pauses, replacement, trash};
+use super::{kept, maintenance, mover, pauses, replacement, trash};
 use crate::api::{Liveness, Reporter, ResilverOutcome, ResilverReport};
 use crate::core::{Command, Envelope, Subject};
 use crate::raft::record;
@@ -74,6 +74,7 @@ async fn lead(node: &Rc<Node>) {
             _ = look.tick() => {
                 maintenance::reassign(node).await;
                 trash::empty(node).await;
+                kept::drop_unneeded(node).await;
                 pauses::end(node).await;
                 replacement::look(node);
                 move_on(node, &mut lately).await;

@@ -9,7 +9,7 @@ use crate::api::{
     StoreReport, VolumeReport,
 };
 use crate::core::ClientId;
-use shardmap::units::{Moment, ServerId, StoreId, VolumeId};
+use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use uuid::Uuid;
@@ -52,6 +52,9 @@ const TOO_SMALL_MS: u64 = 24 * 3_600_000;
 /// Within this time every store has said how full it is, and what its slices hold.
 const MOVED_MS: u64 = 30_000;
 
+/// For so long a copy is expected to go on after its last word: its client restarts, or another one takes over.
+const GIVEN_MS: u64 = 10 * 60_000;
+
 /// The leader's memory.
 #[derive(Debug, Default)]
 pub(super) struct Health {
@@ -75,6 +78,8 @@ pub(super) struct Health {
     too_small: BTreeMap<(VolumeId, StoreId), Moment>,
     /// When volumes were last seen to get another store, or to leave one.
     moved: BTreeMap<VolumeId, Moment>,
+    /// What a store of a volume was being given, and when that was said last.
+    given: BTreeMap<VolumeId, (Generation, Moment)>,
 }
 
 impl Health {
@@ -100,6 +105,22 @@ impl Health {
         self.replaced.clear();
         self.too_small.clear();
         self.moved.clear();
+        self.given.clear();
+    }
+
+    /// The generation that a store of a volume is being given.
+    pub(super) fn given(&self, now: Moment, volume: VolumeId) -> Option<Generation> {
+        let (generation, at) = self.given.get(&volume)?;
+        (now < at.plus_ms(GIVEN_MS)).then_some(*generation)
+    }
+
+    /// Whether a copy may go on that only the leader before has heard of.
+    pub(super) fn may_not_know_of_copies(&self, now: Moment) -> bool {
+        now < self.since.plus_ms(GIVEN_MS)
+    }
+
+    pub(super) fn forget_copies(&mut self, now: Moment) {
+        self.given.retain(|_, (_, at)| now < at.plus_ms(GIVEN_MS));
     }
 
     pub(super) fn note_moving(&mut self, now: Moment, moving: Vec<VolumeId>) {
@@ -266,12 +287,13 @@ impl Health {
             }
             transitions.extend(resilver_steps(&before.contents, &contents));
         }
-        for ended in contents
-            .resilvers
-            .iter()
-            .filter(|r| r.outcome != ResilverOutcome::Running)
-        {
-            self.remember(*ended);
+        for resilver in &contents.resilvers {
+            if resilver.outcome != ResilverOutcome::Running {
+                self.remember(*resilver);
+            } else if resilver.generation > Generation(0) {
+                let given = (resilver.generation, now);
+                self.given.insert(resilver.volume, given);
+            }
         }
         let liveness = Liveness::Online;
         let same_run = before.filter(|before| before.run == run);
@@ -527,6 +549,7 @@ mod test {
             bytes_per_s: 1,
             outcome,
             ended_unix_ms: 0,
+            generation: Generation(1),
         };
         ReportContents {
             resilvers: vec![r],

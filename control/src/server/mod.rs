@@ -8,6 +8,7 @@ mod forgotten;
 mod handover;
 mod health;
 mod image;
+mod kept;
 mod lists;
 mod maintenance;
 mod marker;

@@ -159,7 +159,7 @@ impl Scene<'_> {
     }
 
     /// Stores without room for what is being filled.
-    fn full(&self) -> BTreeSet<StoreId> {
+    pub(super) fn full(&self) -> BTreeSet<StoreId> {
         let reports = self.health.stores().into_iter();
         let full = reports
             .filter(|(_, r)| r.size_bytes.saturating_sub(r.used_bytes) < r.size_bytes / FULL_SHARE);

@@ -309,9 +309,9 @@ impl Control {
             }
             Notice::Progress(volume, progress) => {
                 let moved = (progress.bytes_done, progress.bytes_total);
-                let of = (volume, progress.store);
+                let (of, rate) = ((volume, progress.store), progress.bytes_per_s);
                 self.resilvers
-                    .moved(of, moved, progress.bytes_per_s, unix_ms());
+                    .given(of, progress.generation, (moved, rate), unix_ms());
             }
             Notice::ResilverDropped(volume) => self.resilvers.give_up(volume, unix_ms()),
             Notice::Resilvered(volume, record) => {

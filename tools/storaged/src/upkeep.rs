@@ -130,7 +130,7 @@ impl Upkeep {
         match news {
             MaintenanceNews::Changed { volume, what } => {
                 tracing::trace!(%volume, ?what, "a volume that nobody uses");
-                if let Some(TraceEvent::DropRs { .. }) = what {
+                if let Some(TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }) = what {
                     self.resilvers.give_up(volume, unix_ms());
                 }
                 self.look(volume).await;
@@ -139,9 +139,9 @@ impl Upkeep {
             MaintenanceNews::Snapshot(news) => self.tell_of_snapshot(news),
             MaintenanceNews::Progress { volume, progress } => {
                 let moved = (progress.bytes_done, progress.bytes_total);
-                let of = (volume, progress.store);
+                let (of, rate) = ((volume, progress.store), progress.bytes_per_s);
                 self.resilvers
-                    .moved(of, moved, progress.bytes_per_s, unix_ms());
+                    .given(of, progress.generation, (moved, rate), unix_ms());
             }
             MaintenanceNews::Resilvered { volume, record } => {
                 tracing::info!(%volume, store = %record.store, missed = record.bytes_missed,

@@ -149,6 +149,7 @@ pub(crate) fn prey_of(what: TraceEvent) -> Option<Prey> {
         | TraceEvent::Begun { .. }
         | TraceEvent::Sealed { .. }
         | TraceEvent::CatchUp { .. }
+        | TraceEvent::DropCatchUp { .. }
         | TraceEvent::CaughtUp { .. }
         | TraceEvent::Shows { .. } => Some(Prey::Change),
         TraceEvent::Stable => Some(Prey::Clean),
@@ -661,6 +662,7 @@ impl Sim {
             | TraceEvent::Begun { .. }
             | TraceEvent::Sealed { .. }
             | TraceEvent::CatchUp { .. }
+            | TraceEvent::DropCatchUp { .. }
             | TraceEvent::CaughtUp { .. }
             | TraceEvent::Shows { .. }
             | TraceEvent::Repaired { .. } => self.note_catch_up(index, what),

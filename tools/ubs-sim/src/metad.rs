@@ -227,12 +227,16 @@ impl Sim {
                 SnapshotFate::Begun
                 | SnapshotFate::Found
                 | SnapshotFate::Kept
+                | SnapshotFate::KeptForCopy
+                | SnapshotFate::Copied
                 | SnapshotFate::Released
                 | SnapshotFate::Deleted => {}
             }
         }
         let kept = u64::from(fate == SnapshotFate::Kept);
         self.rare.add(Rare::KeptForClone, kept);
+        let kept = u64::from(fate == SnapshotFate::KeptForCopy);
+        self.rare.add(Rare::KeptForCopy, kept);
     }
 
     fn on_set_change(&mut self, volume: VolumeId, joined: &[StoreId]) {

@@ -223,6 +223,7 @@ rare! {
     CloneResilvered = "clone brought up to date on a store that was away", true;
     /// A snapshot went while a clone showed it.
     KeptForClone = "snapshot with clones deleted", true;
+    KeptForCopy = "deleted snapshot kept for a store that is out", true;
     /// A restored metad learnt from the stores of a snapshot that it knew nothing of.
     SnapshotFound = "snapshot found on the stores after a restore", true;
     /// It had been deleted, as a store knew that had not answered.

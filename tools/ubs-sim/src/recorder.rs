@@ -302,6 +302,7 @@ impl Sim {
             | TraceEvent::Begun { .. }
             | TraceEvent::Sealed { .. }
             | TraceEvent::CatchUp { .. }
+            | TraceEvent::DropCatchUp { .. }
             | TraceEvent::CaughtUp { .. }
             | TraceEvent::Shows { .. } => return None,
         };

@@ -11,7 +11,7 @@ use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::stamp::HEAD;
 use crate::workload::Kind;
-use control::core::{Command, Reply, Volume};
+use control::core::{Command, Reply, Volume, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::generations::{SnapshotNews, SnapshotStep, VolumeGenerations};
 use shardmap::units::{EXTENT_BYTES, Generation, Nsid, StoreId};
@@ -143,6 +143,9 @@ impl Sim {
             return;
         }
         self.use_clones();
+        if self.snapshots.user.chance(1, 2) {
+            self.drop_kept_snapshots();
+        }
         let complete = self.deletable_snapshots();
         let user = &mut self.snapshots.user;
         if !complete.is_empty() && (complete.len() >= SNAPSHOTS_MAX || user.chance(1, 3)) {
@@ -235,7 +238,15 @@ impl Sim {
     pub(crate) fn delete_snapshot(&mut self, generation: Generation) {
         self.check_snapshot(generation, "when it is deleted");
         let (snapshot, volume) = (generation, VOLUME);
-        let reply = self.tell_metad(Command::DeleteSnapshot { volume, generation });
+        // The leader keeps what a copy needs, as far as it has heard of that.
+        let is_copied = !self.calm && self.recorded().out_of_sync().next().is_some();
+        let command = if is_copied && self.snapshots.user.chance(1, 2) {
+            let change = VolumeChange::DeleteLater(generation);
+            Command::ChangeVolume { volume, change }
+        } else {
+            Command::DeleteSnapshot { volume, generation }
+        };
+        let reply = self.tell_metad(command);
         if reply != Reply::Done {
             return self.find(format!("{snapshot} is not deleted: {reply:?}"));
         }
@@ -250,6 +261,18 @@ impl Sim {
             // Who was out never gets it whole. If metad is restored before that store has dropped it, it may come back.
             if let Some(deleted) = self.snapshots.deleted.get_mut(&generation) {
                 deleted.completed = None;
+            }
+        }
+    }
+
+    /// The leader drops what it has kept for copies, whether these are over or not.
+    fn drop_kept_snapshots(&mut self) {
+        let kept: Vec<Generation> = self.recorded().kept.keys().copied().collect();
+        for generation in kept {
+            let (volume, change) = (VOLUME, VolumeChange::DropKept(generation));
+            let reply = self.tell_metad(Command::ChangeVolume { volume, change });
+            if reply != Reply::Done {
+                self.find(format!("{generation} is not dropped: {reply:?}"));
             }
         }
     }
@@ -412,6 +435,9 @@ impl Sim {
             if self.found.is_none() {
                 self.delete_snapshot(generation);
             }
+        }
+        if self.found.is_none() {
+            self.drop_kept_snapshots();
         }
         self.prove_generations_equal();
         self.discard_everything();

@@ -65,7 +65,7 @@ pub(crate) mod test {
     use control::api::{Liveness, ResilverReport, ResilverView, Resilvers, StoreView};
     use control::core::Phase;
     use control::core::Standing;
-    use shardmap::units::{ServerId, StoreId};
+    use shardmap::units::{Generation, ServerId, StoreId};
     use uuid::Uuid;
 
     pub(crate) fn store(used_percent: u64, metadata_percent: u8) -> StoreView {
@@ -122,6 +122,7 @@ pub(crate) mod test {
             bytes_per_s: 0,
             outcome: ResilverOutcome::Failed,
             ended_unix_ms: 2,
+            generation: Generation(1),
         };
         resilvers.history.push(ResilverView {
             volume_name: "v".into(),

@@ -308,6 +308,8 @@ pub enum FailReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     pub store: StoreId,
+    /// What it is being given: a snapshot, or the head.
+    pub generation: Generation,
     /// Bytes to move in all, as known now.
     pub bytes_total: u64,
     pub bytes_done: u64,
@@ -440,6 +442,10 @@ pub enum TraceEvent {
         store: StoreId,
         /// How many snapshots it has to be given.
         snapshots: u32,
+    },
+    /// It is given no more of them for now, and is not resilvered.
+    DropCatchUp {
+        store: StoreId,
     },
     /// A view reads from this store, or no more.
     Shows {

@@ -9,6 +9,7 @@
 pub(super) mod catch_up;
 pub(super) mod kept;
 mod pace;
+mod progress;
 mod read_repair;
 pub(super) mod reconcile;
 pub(super) mod resilver;
@@ -316,7 +317,7 @@ impl Replicator {
                 self.copies.note_success();
                 self.resilver_copied(range, step);
             }
-            CopyFor::CatchUp => self.snapshot_copied(range),
+            CopyFor::CatchUp => self.snapshot_copied(range, step),
             CopyFor::Repair => done.iter().for_each(|at| self.repaired(at, range, step)),
             CopyFor::Reconcile => {}
         }

@@ -1,4 +1,4 @@
-//! Snapshots (rules N1 to N9): a generation ends and the next one begins, without a pause.
+//! Snapshots (rules N1 to N10): a generation ends and the next one begins, without a pause.
 //!
 //! ```text
 //! Beginning --every store that counts has begun the head--> Draining --writes of before have ended,
@@ -227,8 +227,8 @@ impl Replicator {
         let gone: Vec<_> = gone.map(|(snapshot, _)| snapshot).collect();
         // A store that has dropped them already can be given the others now.
         step.wake_waiting |= !gone.is_empty();
-        if gone.into_iter().any(|s| self.catches_up_with(s)) {
-            self.drop_catch_up(step);
+        for snapshot in gone {
+            self.catch_up_without(snapshot, step);
         }
         if new.head > self.snapshots.known.head {
             return self.begin_snapshot(new.head, new.hold, step);

@@ -89,7 +89,7 @@ impl Step<'_> {
             volume.arriving = None;
             self.say(Change::VolumeChanged(id, VolumeNews::Arrived));
             // If somebody uses it by now, it stays as a snapshot like any other.
-            drop(self.delete_snapshot(id, FIRST_GENERATION));
+            drop(self.delete_snapshot(id, FIRST_GENERATION, false));
         }
     }
 }

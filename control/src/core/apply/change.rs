@@ -52,6 +52,8 @@ impl Step<'_> {
             VolumeChange::Fill { place, to } => self.fill(id, place, to),
             VolumeChange::Spare(store) => self.spare(id, store),
             VolumeChange::GiveUp(store) => self.give_up_place(id, store),
+            VolumeChange::DeleteLater(generation) => self.delete_snapshot(id, generation, true),
+            VolumeChange::DropKept(generation) => self.drop_kept(id, generation),
             VolumeChange::Schedule {
                 bucket,
                 every_s,

@@ -115,25 +115,11 @@ impl Step<'_> {
         let Some(origin) = clone_of else {
             return;
         };
-        let (volume, generation) = (origin.volume, origin.generation);
-        let of = self.state.volumes.get(&volume);
+        let of = self.state.volumes.get(&origin.volume);
         if of.is_some_and(|of| of.phase == Phase::Deleting) {
-            self.wake_stores(volume);
+            self.wake_stores(origin.volume);
         }
-        if self
-            .state
-            .clones_of(volume, Some(generation))
-            .next()
-            .is_some()
-        {
-            return;
-        }
-        let of = self.state.volumes.get_mut(&volume);
-        if let Some(kept) = of.and_then(|of| of.kept.remove(&generation)) {
-            self.say(Change::Snapshot(volume, kept.name, SnapshotFate::Released));
-            self.generations_moved(volume);
-            self.touch(volume);
-        }
+        self.release_snapshot(origin, SnapshotFate::Released);
     }
 }
 

@@ -271,6 +271,14 @@ fn snapshot(state: &State, id: VolumeId, name: &str, fate: SnapshotFate) -> Told
             "is given up: not all volumes could be cut at one moment",
         ),
         SnapshotFate::Released => ("SnapshotReleased", "was kept for clones, which are gone"),
+        SnapshotFate::KeptForCopy => (
+            "SnapshotKept",
+            "is deleted; its space comes back when a store that is being brought up to date has it",
+        ),
+        SnapshotFate::Copied => (
+            "SnapshotReleased",
+            "was kept for a copy, which needs it no more",
+        ),
     };
     let of = state.volume_name(id);
     let text = format!("snapshot {of}@{name} {what}");

@@ -249,7 +249,7 @@ impl Step<'_> {
                 generation,
             } => self.hold_snapshot(volume, epoch, generation),
             Command::DeleteSnapshot { volume, generation } => {
-                self.delete_snapshot(volume, generation)
+                self.delete_snapshot(volume, generation, false)
             }
             Command::CreateView { id, name, origin } => self.create_view(id, name, origin),
             Command::CreateClone {

@@ -7,7 +7,7 @@
 
 use super::super::command::{Change, Reply, SnapshotFate};
 use super::super::limits::NSIDS_SKIPPED;
-use super::super::model::{Content, Snapshot};
+use super::super::model::{Content, Origin, Snapshot};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::table::Table;
 use super::Step;
@@ -147,6 +147,17 @@ impl Step<'_> {
             if !generations.snapshots.contains_key(&generation) && !shown {
                 self.drop_snapshot(id, generation);
             }
+        }
+        // The stores may have dropped what was kept for a copy.
+        let kept: Vec<_> = self.state.volumes[&id].kept.keys().copied().collect();
+        for generation in kept {
+            self.release_snapshot(
+                Origin {
+                    volume: id,
+                    generation,
+                },
+                SnapshotFate::Copied,
+            );
         }
         self.generations_moved(id);
     }

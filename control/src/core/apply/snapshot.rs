@@ -5,13 +5,14 @@
 //! CreateSnapshot:    head g ──► snapshot g, pending + head g+1
 //! CompleteSnapshot:  pending ──► complete
 //! DeleteSnapshot:    complete ──► gone; the storageds drop generation g (kept while it has clones)
+//! DeleteLater:       complete ──► kept for a store that is being given it ──DropKept──► gone
 //! ```
 //!
 //! Those of several volumes are of one moment: see [`super::group`].
 
 use super::super::command::{Change, Reply, SnapshotFate};
 use super::super::limits;
-use super::super::model::{Phase, Snapshot, State, Volume};
+use super::super::model::{Origin, Phase, Snapshot, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::arrival::not_arriving;
 use super::rollback::not_rolled_back_to;
@@ -119,10 +120,12 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
+    /// `is_copied`: a store is being given it.
     pub(super) fn delete_snapshot(
         &mut self,
         id: VolumeId,
         generation: Generation,
+        is_copied: bool,
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         let Some(snapshot) = volume.snapshots.get(&generation) else {
@@ -150,9 +153,13 @@ impl Step<'_> {
         let has_clones = self.state.clones_of(id, Some(generation)).next().is_some();
         let volume = self.volume(id)?;
         let deleted = volume.snapshots.remove(&generation).expect("just read");
-        if has_clones {
+        if has_clones || is_copied {
             volume.kept.insert(generation, deleted);
-            self.say(Change::Snapshot(id, name, SnapshotFate::Kept));
+            let fate = match has_clones {
+                true => SnapshotFate::Kept,
+                false => SnapshotFate::KeptForCopy,
+            };
+            self.say(Change::Snapshot(id, name, fate));
             return Ok(Reply::Done);
         }
         let rolls_back = volume.rollback.is_some();
@@ -162,6 +169,44 @@ impl Step<'_> {
             self.hurry_maintenance(id); // there may be room for it now
         }
         Ok(Reply::Done)
+    }
+
+    /// A snapshot that was kept for a copy goes. Which snapshots a restored volume has its stores say first.
+    pub(super) fn drop_kept(
+        &mut self,
+        id: VolumeId,
+        generation: Generation,
+    ) -> Result<Reply, Refusal> {
+        if !self.volume(id)?.verified {
+            return Err(not_verified(self.state, &self.state.volumes[&id]));
+        }
+        self.release_snapshot(
+            Origin {
+                volume: id,
+                generation,
+            },
+            SnapshotFate::Copied,
+        );
+        Ok(Reply::Done)
+    }
+
+    /// A snapshot that was deleted and kept goes, unless clones show it.
+    pub(super) fn release_snapshot(&mut self, kept: Origin, fate: SnapshotFate) {
+        let Origin { volume, generation } = kept;
+        if self
+            .state
+            .clones_of(volume, Some(generation))
+            .next()
+            .is_some()
+        {
+            return;
+        }
+        let of = self.state.volumes.get_mut(&volume);
+        if let Some(kept) = of.and_then(|of| of.kept.remove(&generation)) {
+            self.say(Change::Snapshot(volume, kept.name, fate));
+            self.generations_moved(volume);
+            self.touch(volume);
+        }
     }
 
     /// Who has the volume and who holds its slices must look again.

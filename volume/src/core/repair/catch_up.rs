@@ -15,6 +15,7 @@
 
 use super::kept::Todo;
 use super::pace::Throttle;
+use super::progress::Meter;
 use crate::core::{
     CatchUpStep, Command, CopyFor, FlushFor, Members, Position, Purpose, Replicator, Step,
     TraceEvent,
@@ -55,7 +56,7 @@ struct Lack {
 
 #[derive(Debug)]
 pub(in crate::core) struct CatchUp {
-    target: Position,
+    pub(super) target: Position,
     phase: CatchUpPhase,
     lack: Lack,
     /// Whose answer is missing in the phases that ask.
@@ -70,6 +71,7 @@ pub(in crate::core) struct CatchUp {
     pub(super) todo: Todo,
     /// A write of the pending snapshot has ended, and the store may lack it.
     outdated: bool,
+    pub(super) meter: Meter,
     pub(in crate::core) throttle: Throttle,
 }
 
@@ -77,6 +79,28 @@ impl CatchUp {
     /// A store is to say what it has of a window.
     pub(in crate::core) fn awaits_presence(&self, from: RegionIndex, at: Position) -> bool {
         self.phase == CatchUpPhase::Presence && self.next == from && self.awaiting.has(at)
+    }
+
+    /// The one that it is being given.
+    pub(super) fn snapshot(&self) -> Generation {
+        self.lack.snapshots[0].snapshot
+    }
+
+    /// A snapshot was deleted: what it had belongs to the next. False if what is under way needs it.
+    fn does_without(&mut self, deleted: Generation) -> bool {
+        let given = &mut self.lack.snapshots;
+        let concerns = |s: &Lacking| s.after == deleted || s.snapshot == deleted;
+        let Some(at) = given.iter().position(concerns) else {
+            return true;
+        };
+        if at == 0 || matches!(self.phase, CatchUpPhase::Marks | CatchUpPhase::Beginning) {
+            return false;
+        }
+        let gone = given.remove(at).expect("just found");
+        if let Some(next) = given.get_mut(at) {
+            next.after = gone.after;
+        }
+        true
     }
 }
 
@@ -139,7 +163,9 @@ impl Replicator {
     }
 
     fn start_catch_up(&mut self, step: &mut Step) {
-        if self.resilver.is_some() || !self.may_resilver(step.now) {
+        // Who has caught up goes first: its snapshots could be gone by the time that another store has them.
+        let is_taken = self.resilver.is_some() || self.next_to_resilver().is_some();
+        if is_taken || !self.may_resilver(step.now) {
             return;
         }
         let head = self.snapshots.known().head;
@@ -168,6 +194,7 @@ impl Replicator {
             held: Vec::new(),
             todo: Todo::default(),
             outdated: false,
+            meter: Meter::new(step.now),
             throttle: self.new_throttle(step.now),
         });
         step.trace(TraceEvent::CatchUp { store, snapshots });
@@ -186,10 +213,12 @@ impl Replicator {
         self.replicas.send(at, Purpose::CatchUp(asked), what, step);
     }
 
-    /// Whether a store is being given the snapshot, or something on top of it.
-    pub(in crate::core) fn catches_up_with(&self, snapshot: Generation) -> bool {
-        let mut given = self.catch_up.iter().flat_map(|c| &c.lack.snapshots);
-        given.any(|given| given.after == snapshot || given.snapshot == snapshot)
+    /// A snapshot was deleted. The catch-up begins again if a store is being given that one, or the one on top of it.
+    pub(in crate::core) fn catch_up_without(&mut self, deleted: Generation, step: &mut Step) {
+        let catch_up = self.catch_up.as_mut();
+        if catch_up.is_some_and(|c| !c.does_without(deleted)) {
+            self.drop_catch_up(step);
+        }
     }
 
     /// A write of a pending snapshot has ended: a store that is being given it was not sent it.
@@ -255,7 +284,12 @@ impl Replicator {
         step.wake_waiting = true;
         let catch_up = self.catch_up_mut();
         if catch_up.lack.snapshots.is_empty() {
+            let target = catch_up.target;
             self.catch_up = None;
+            if !self.may_resilver(step.now) {
+                let store = self.replicas[target].store;
+                step.trace(TraceEvent::DropCatchUp { store });
+            }
             return;
         }
         catch_up.phase = CatchUpPhase::Presence;
@@ -352,7 +386,7 @@ impl Replicator {
             present.intersect(&target.missed.todo.blocks);
         }
         // What is pending changes, and a slice that is not incomplete has a history of its own.
-        let changes = catch_up.lack.pending == Some(catch_up.lack.snapshots[0].snapshot);
+        let changes = catch_up.lack.pending == Some(catch_up.snapshot());
         if changes || !target.facts().incomplete {
             held.clear();
         }
@@ -361,6 +395,7 @@ impl Replicator {
         }
         catch_up.next = window.next();
         step.wake_waiting = true;
+        self.tell_progress(step);
     }
 
     /// Keeps copies in flight; once nothing is left, flushes the store.
@@ -372,7 +407,7 @@ impl Replicator {
             let Some(catch_up) = self.catch_up.as_mut() else {
                 return;
             };
-            let (target, snapshot) = (catch_up.target, catch_up.lack.snapshots[0].snapshot);
+            let (target, snapshot) = (catch_up.target, catch_up.snapshot());
             let target = Members::one(target);
             let todo = &catch_up.todo.blocks;
             let next = catch_up
@@ -403,11 +438,13 @@ impl Replicator {
         self.take_in(target, Some(snapshot), step);
     }
 
-    pub(super) fn snapshot_copied(&mut self, range: BlockRange) {
+    pub(super) fn snapshot_copied(&mut self, range: BlockRange, step: &mut Step) {
         let catch_up = self.catch_up.as_mut().expect("its copy ended well");
         catch_up.todo.remove(range);
+        catch_up.meter.count(range);
         let missed = &mut self.replicas[catch_up.target].missed;
         missed.snapshot_blocks += u64::from(range.blocks().0);
+        self.tell_progress(step);
     }
 
     pub(in crate::core) fn on_catch_up_flushed(&mut self, step: &mut Step) {
@@ -442,6 +479,8 @@ impl Replicator {
         self.flushes.cancel(FlushFor::CatchUp);
         self.drop_session(catch_up.target, step);
         self.on_flusher_left(catch_up.target, step);
+        let store = self.replicas[catch_up.target].store;
+        step.trace(TraceEvent::DropCatchUp { store });
         step.wake_waiting = true;
     }
 }

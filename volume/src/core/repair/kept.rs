@@ -4,10 +4,11 @@
 //! No lock is needed. A block that is written meanwhile reaches both, as writes do, or holds its lock until a copy has
 //! brought it; any other one is the same whenever it is read.
 
+use super::pace::COMPARED_SHARE;
 use crate::core::{Command, Members, Position, Purpose, Replicator, Step};
 use shardmap::canary::{Mechanism, stands};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, Lba};
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba};
 
 /// Blocks that are compared at a time: a store works such questions off one by one, and others wait.
 const COMPARED_BLOCKS: u32 = 256;
@@ -46,10 +47,17 @@ impl Todo {
         self.blocks.merge(&unsure);
     }
 
-    /// More that it lacks, in regions some of which it has something of.
+    /// More that it lacks, in regions some of which it has something of. Scattered blocks cost less to copy than to compare.
     pub(super) fn plan(&mut self, mut lacks: BlockSet, held: &[BlockRange]) {
-        for range in held {
-            let unsure = lacks.take(*range);
+        let parts = held.iter();
+        for part in parts.flat_map(|range| range.split_at_multiples(COMPARED_BLOCKS)) {
+            let Some(compared) = extents_with(&lacks, part) else {
+                continue;
+            };
+            if lacks.len_within(part) * COMPARED_SHARE < u64::from(compared.blocks().0) {
+                continue;
+            }
+            let unsure = lacks.take(part);
             if stands(Mechanism::KeptDigests) {
                 self.unsure.merge(&unsure);
             }
@@ -63,6 +71,18 @@ impl Todo {
         rest.subtract(equal);
         self.blocks.merge(&rest);
     }
+}
+
+/// From the first to the last extent of a part that has some of these blocks.
+fn extents_with(blocks: &BlockSet, part: BlockRange) -> Option<BlockRange> {
+    let extents = part.split_at_multiples(EXTENT_BLOCKS);
+    let mut extents = extents.filter(|extent| blocks.intersects(*extent));
+    let first = extents.next()?;
+    let len = extents.last().unwrap_or(first).end().0 - first.start().0;
+    BlockRange::new(
+        first.start(),
+        Blocks(u32::try_from(len).expect("of a part")),
+    )
 }
 
 /// What is being compared.
@@ -125,7 +145,9 @@ impl Replicator {
         let region = next.regions().next().expect("of the volume");
         let region = self.layout.region_range(region).expect("of the volume");
         let mut parts = region.split_at_multiples(COMPARED_BLOCKS);
-        let range = parts.find(|part| part.overlaps(next)).expect("a part");
+        let part = parts.find(|part| part.overlaps(next)).expect("a part");
+        let todo = self.todo().expect("just seen");
+        let range = extents_with(&todo.unsure, part).expect("it has the next");
         let readable = self
             .layout
             .replica_set(range)
@@ -189,5 +211,6 @@ impl Replicator {
         }
         self.copies.note_window();
         step.wake_waiting = true;
+        self.tell_progress(step);
     }
 }

@@ -24,7 +24,7 @@ const SAMPLES_MIN: u32 = 4;
 /// How long a probe's result is believed.
 const RUN_MS: u64 = 10_000;
 /// What is compared counts as this part of what is copied.
-const COMPARED_SHARE: u64 = 4;
+pub(super) const COMPARED_SHARE: u64 = 4;
 /// The host counts as busy for so long after a request.
 const BUSY_MS: u64 = 100;
 /// First, least and greatest rate, in bytes per second.

@@ -1,4 +1,4 @@
-//! Resilver (rules S1 to S7): bring a store that was out up to date while the host goes on.
+//! Resilver (rules S1 to S8): bring a store that was out up to date while the host goes on.
 //!
 //! ```text
 //! Marks --> [Presence] --> Copying <--> Flushing --> Inheriting --> Completing --> Joining
@@ -7,12 +7,13 @@
 
 use super::Copy;
 use super::pace::Throttle;
+use super::progress::Meter;
 use crate::core::replicas::Eviction;
 use crate::core::{
-    Command, CopyFor, Effect, FlushFor, Members, Phase, Position, Progress, Purpose, Replicator,
-    ResilverStep, Resilvered, Step, TraceEvent,
+    Command, CopyFor, FlushFor, Members, Phase, Position, Purpose, Replicator, ResilverStep,
+    Resilvered, Step, TraceEvent,
 };
-use crate::limits::{MARKS_PER_COMMAND_MAX, PROGRESS_MS};
+use crate::limits::MARKS_PER_COMMAND_MAX;
 use shardmap::canary::{Mechanism, stands};
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::SnapshotState;
@@ -59,10 +60,8 @@ pub(in crate::core) struct Resilver {
     /// Something else has changed there.
     doubtful: bool,
     blocks_missed: u64,
-    blocks_moved: u64,
-    started: Moment,
+    pub(super) meter: Meter,
     pub(in crate::core) throttle: Throttle,
-    reported_at: Moment,
 }
 
 impl Resilver {
@@ -167,14 +166,16 @@ impl Replicator {
         if self.catch_up.is_some() || !self.may_resilver(step.now) {
             return;
         }
+        if let Some(target) = self.next_to_resilver() {
+            self.take_in(target, None, step);
+        }
+    }
+
+    pub(super) fn next_to_resilver(&self) -> Option<Position> {
         let head = self.snapshots.tag();
         let ready =
             |at: &Position| self.replicas[*at].generations.head == head && self.has_caught_up(*at);
-        let outside = self.replicas.open(self.outsiders());
-        let target = outside.iter().find(ready);
-        if let Some(target) = target {
-            self.take_in(target, None, step);
-        }
+        self.replicas.open(self.outsiders()).iter().find(ready)
     }
 
     /// The target gets all writes from here on. `snapshot`: one that is pending, which it was given.
@@ -198,10 +199,8 @@ impl Replicator {
             snapshot,
             doubtful: false,
             blocks_missed: 0,
-            blocks_moved: 0,
-            started: step.now,
+            meter: Meter::new(step.now),
             throttle: self.new_throttle(step.now),
-            reported_at: step.now,
         });
         step.trace(TraceEvent::StartRs { store });
         if !stands(Mechanism::InflightWrites) {
@@ -292,7 +291,7 @@ impl Replicator {
                 continue;
             }
             let readable = replicas.and(self.membership.read_set());
-            let turn = rs.started.0;
+            let turn = rs.meter.started.0;
             let source = self.replicas.choose_reader(readable, Members::EMPTY, turn);
             let Some(source) = source else {
                 return;
@@ -432,22 +431,9 @@ impl Replicator {
 
     pub(super) fn resilver_copied(&mut self, range: BlockRange, step: &mut Step) {
         let rs = self.resilver.as_mut().expect("its copy ended well");
-        rs.blocks_moved += u64::from(range.blocks().0);
-        let replica = &mut self.replicas[rs.target];
-        replica.missed.todo.remove(range);
-        if step.now < rs.reported_at.plus_ms(PROGRESS_MS) {
-            return;
-        }
-        rs.reported_at = step.now;
-        let moved = rs.blocks_moved * u64::from(BLOCK_BYTES);
-        let done = moved + replica.missed.snapshot_blocks * u64::from(BLOCK_BYTES);
-        let elapsed_ms = (step.now.since_ns(rs.started) / 1_000_000).max(1);
-        step.push(Effect::Progress(Progress {
-            store: replica.store,
-            bytes_total: done + replica.missed.todo.len_blocks() * u64::from(BLOCK_BYTES),
-            bytes_done: done,
-            bytes_per_s: moved.saturating_mul(1000) / elapsed_ms,
-        }));
+        rs.meter.count(range);
+        self.replicas[rs.target].missed.todo.remove(range);
+        self.tell_progress(step);
     }
 
     pub(in crate::core) fn on_resilver_flushed(&mut self, step: &mut Step) {
@@ -562,6 +548,7 @@ impl Replicator {
         let rs = self.resilver.take();
         let rs = rs.expect("only a resilver makes a store join");
         self.copies.note_success();
+        self.kept.forget(); // writes may have brought what was asked about: the answer says nothing of the next store
         let replica = &mut self.replicas[at];
         let whole = replica.missed.todo.is_empty() || replica.is_suspect();
         assert!(rs.target == at && whole, "joined with blocks missing");
@@ -569,8 +556,8 @@ impl Replicator {
         step.trace(TraceEvent::Resilvered(Resilvered {
             store: replica.store,
             bytes_missed: (of_snapshots + rs.blocks_missed) * u64::from(BLOCK_BYTES),
-            bytes_moved: (of_snapshots + rs.blocks_moved) * u64::from(BLOCK_BYTES),
-            duration_ms: step.now.since_ns(rs.started) / 1_000_000,
+            bytes_moved: (of_snapshots + rs.meter.blocks_moved) * u64::from(BLOCK_BYTES),
+            duration_ms: step.now.since_ns(rs.meter.started) / 1_000_000,
         }));
     }
 

@@ -5,6 +5,7 @@
 )]
 
 mod degraded;
+mod filling;
 mod groups;
 mod hearing;
 mod maintained;

@@ -311,13 +311,24 @@ impl Script {
     /// Answers every command well until nothing more is sent; everything else that happened,
     /// except that copy buffers went.
     pub(super) fn serve(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
+        self.serve_but(effects, |_, _| false)
+    }
+
+    /// The same, but some commands to some stores are left unanswered, and are among the rest.
+    pub(super) fn serve_but(
+        &mut self,
+        effects: Vec<Effect>,
+        is_held: impl Fn(usize, &Command) -> bool,
+    ) -> Vec<Effect> {
         let (mut todo, mut rest) = (effects, Vec::new());
         while !todo.is_empty() {
             let mut next = Vec::new();
             for effect in todo {
-                if let Effect::Send { command, to, what } = effect {
-                    let answer = self.told[to.index()].reply(&what);
-                    next.extend(self.answer(command, answer));
+                if let Effect::Send { command, to, what } = &effect
+                    && !is_held(to.index(), what)
+                {
+                    let answer = self.told[to.index()].reply(what);
+                    next.extend(self.answer(*command, answer));
                 } else if !matches!(effect, Effect::DropCopy(_)) {
                     rest.push(effect);
                 }

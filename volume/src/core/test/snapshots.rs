@@ -288,7 +288,7 @@ fn a_member_that_lacks_a_complete_snapshot_is_removed() {
 }
 
 /// Steps in the generations of a store, and writes to it, in order.
-fn steps(script: &Script, store: usize) -> Vec<String> {
+pub(super) fn steps(script: &Script, store: usize) -> Vec<String> {
     let step = |(to, what): &(usize, Command)| {
         let text = match what {
             Command::BeginGeneration(g) => format!("begin {}", g.0),

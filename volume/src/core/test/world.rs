@@ -675,6 +675,7 @@ impl World {
             | TraceEvent::Begun { .. }
             | TraceEvent::Sealed { .. }
             | TraceEvent::CatchUp { .. }
+            | TraceEvent::DropCatchUp { .. }
             | TraceEvent::Sent(_)
             | TraceEvent::Heard(_)
             | TraceEvent::RsFlush { .. } => {}

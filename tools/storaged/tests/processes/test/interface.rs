@@ -96,6 +96,7 @@ async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
             bytes_per_s: 1,
             outcome: ResilverOutcome::Running,
             ended_unix_ms: 0,
+            generation: shardmap::units::Generation(1),
         }];
     });
     let told = |v: &VolumeView| v.report.as_ref().is_some_and(|r| !r.device.is_empty());

@@ -113,7 +113,7 @@ impl Cluster {
     }
 
     /// Waits for an event of that kind.
-    async fn heard(&self, kind: &str) {
+    pub(super) async fn heard(&self, kind: &str) {
         let heard = async {
             while !self.events().await.iter().any(|k| k == kind) {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -213,7 +213,7 @@ impl Cluster {
     }
 
     /// Waits until a resilver has moved something and is not through.
-    async fn resilvering(&self) {
+    pub(super) async fn resilvering(&self) {
         let moves = |told: &Resilvers| told.running.iter().any(|r| r.report.done_bytes > 0);
         self.resilvers_until(moves).await;
     }

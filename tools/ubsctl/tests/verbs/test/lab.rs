@@ -9,7 +9,7 @@ use control::core::{HostId, NewHost, NewServer, NewStore, Rollback};
 use control::server::{Node, NodeConfig};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
-use shardmap::units::{Epoch, MembershipSeq, ServerId, StoreId, VolumeId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, ServerId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
 use tempfile::TempDir;
@@ -296,6 +296,7 @@ const fn half_done(volume: VolumeId, store: StoreId) -> ResilverReport {
         bytes_per_s: 1,
         outcome: ResilverOutcome::Running,
         ended_unix_ms: 0,
+        generation: Generation(0),
     }
 }
 

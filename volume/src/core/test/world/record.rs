@@ -225,6 +225,7 @@ impl World {
             | TraceEvent::Begun { .. }
             | TraceEvent::Sealed { .. }
             | TraceEvent::CatchUp { .. }
+            | TraceEvent::DropCatchUp { .. }
             | TraceEvent::CaughtUp { .. }
             | TraceEvent::Shows { .. }
             | TraceEvent::Resilvered(_) => {}

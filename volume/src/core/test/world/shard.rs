@@ -262,6 +262,7 @@ impl World {
             | TraceEvent::Begun { .. }
             | TraceEvent::Sealed { .. }
             | TraceEvent::CatchUp { .. }
+            | TraceEvent::DropCatchUp { .. }
             | TraceEvent::CaughtUp { .. }
             | TraceEvent::Shows { .. }
             | TraceEvent::Resilvered(_) => {}

@@ -1,0 +1,49 @@
+//! An empty disk is filled while snapshots are made and deleted, as scheduled backups do.
+
+use super::client::Client;
+use super::lab::{PATIENCE, run};
+use super::maintenance::{CHUNKS, Cluster, VOLUME, in_sync};
+use control::api::{Filter, VolumeView};
+
+async fn ubsctl(it: &Cluster, args: &[&str]) {
+    let done = it.metad.ubsctl(args).await.unwrap();
+    assert_eq!(done.status.code(), Some(0), "{args:?}: {done:?}");
+}
+
+/// Comparing all that it holds takes far longer than a snapshot lives.
+#[test]
+fn a_copy_ends_although_each_snapshot_is_deleted_as_soon_as_there_is_the_next() {
+    run(async |dir| {
+        let mut it = Cluster::begin(dir, "resilver_bytes_per_s_max = 2097152").await;
+        let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
+        it.write(&mut client, 0..CHUNKS / 2, 1).await;
+        client.detach().await;
+        ubsctl(&it, &["snapshot", "create", "v@0"]).await;
+        it.kill(2);
+        it.blank(2);
+        it.start(2);
+        it.resilvering().await;
+
+        let rotate = async {
+            for number in 1.. {
+                ubsctl(&it, &["snapshot", "create", &format!("v@{number}")]).await;
+                ubsctl(&it, &["snapshot", "rm", &format!("v@{}", number - 1)]).await;
+                let volumes = it.metad.client.volumes(Filter::default()).await.unwrap();
+                let has_all = |told: &control::api::Resilvers| {
+                    told.running.iter().any(|r| r.report.generation.0 > 1)
+                };
+                let told = it.metad.client.resilvers(Filter::default()).await.unwrap();
+                if has_all(&told) || in_sync(&volumes.list[0]).len() == 3 {
+                    break;
+                }
+            }
+        };
+        let rotated = tokio::time::timeout(PATIENCE, rotate).await;
+        rotated.expect("the first snapshot is copied in time");
+        let is_whole = |v: &VolumeView| in_sync(v).len() == 3 && v.maintained_by.is_empty();
+        it.metad.volume_until("whole", is_whole).await;
+        it.heard("SnapshotReleased").await;
+        let written = it.written.clone();
+        it.check_generations(&[(0, written)]);
+    });
+}

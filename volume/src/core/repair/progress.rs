@@ -1,0 +1,69 @@
+//! How far a store is that is brought up to date, for people, and for metad: that keeps what the copy needs (rule N10).
+
+use crate::core::{Effect, Progress, Replicator, Step};
+use crate::limits::PROGRESS_MS;
+use shardmap::units::{BLOCK_BYTES, BlockRange, Moment};
+
+/// What one attempt has moved.
+#[derive(Debug)]
+pub(super) struct Meter {
+    pub(super) started: Moment,
+    pub(super) blocks_moved: u64,
+    told_at: Moment,
+}
+
+impl Meter {
+    pub(super) const fn new(now: Moment) -> Self {
+        Self {
+            started: now,
+            blocks_moved: 0,
+            told_at: now,
+        }
+    }
+
+    pub(super) fn count(&mut self, copied: BlockRange) {
+        self.blocks_moved += u64::from(copied.blocks().0);
+    }
+
+    /// The rate so far, if it is time to tell it.
+    fn bytes_per_s(&mut self, now: Moment) -> Option<u64> {
+        if now < self.told_at.plus_ms(PROGRESS_MS) {
+            return None;
+        }
+        self.told_at = now;
+        let elapsed_ms = (now.since_ns(self.started) / 1_000_000).max(1);
+        Some(bytes(self.blocks_moved).saturating_mul(1000) / elapsed_ms)
+    }
+}
+
+fn bytes(blocks: u64) -> u64 {
+    blocks * u64::from(BLOCK_BYTES)
+}
+
+impl Replicator {
+    /// Something was looked at, compared or copied for the store.
+    pub(super) fn tell_progress(&mut self, step: &mut Step) {
+        let (target, generation, meter, of_head, left) = if let Some(rs) = &mut self.resilver {
+            let left = self.replicas[rs.target].missed.todo.len_blocks();
+            let moved = rs.meter.blocks_moved;
+            (rs.target, self.snapshots.tag(), &mut rs.meter, moved, left)
+        } else if let Some(it) = &mut self.catch_up {
+            let left = it.todo.len_blocks();
+            (it.target, it.snapshot(), &mut it.meter, 0, left)
+        } else {
+            return;
+        };
+        let Some(bytes_per_s) = meter.bytes_per_s(step.now) else {
+            return;
+        };
+        let replica = &self.replicas[target];
+        let done = replica.missed.snapshot_blocks + of_head;
+        step.push(Effect::Progress(Progress {
+            store: replica.store,
+            generation,
+            bytes_total: bytes(done + left),
+            bytes_done: bytes(done),
+            bytes_per_s,
+        }));
+    }
+}
