@@ -9,7 +9,7 @@ use crate::output::{Format, done, say, size};
 use crate::store::prepare;
 use ::store::{PrepareOptions, Store};
 use control::api::{Liveness, StoreHealth, StoreView, VolumeView};
-use control::core::VolumeChange;
+use control::core::{Phase, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::StoreId;
 use std::path::Path;
@@ -108,14 +108,16 @@ fn is_lost(old: &StoreView) -> Result<(), Failure> {
 
 /// What no other store has would be lost with the old disk, and its volume could not be attached.
 fn is_spared(old: &StoreView, volumes: &[VolumeView]) -> Result<(), Failure> {
-    let lost = volumes.iter().filter(|v| has_last_copy(v, old.id));
+    // One that is being deleted waits for this very store.
+    let wanted = volumes.iter().filter(|v| v.phase != Phase::Deleting);
+    let lost = wanted.filter(|v| has_last_copy(v, old.id));
     let lost: Vec<&str> = lost.map(|v| v.name.as_str()).collect();
     if lost.is_empty() {
         return Ok(());
     }
     Err(Failure::Unsafe(format!(
         "{} has the only in-sync copy of data of {}; bring the old disk back, or delete what is lost (`ubsctl volume \
-         delete`) and try again",
+         delete --now`) and try again",
         old.id,
         lost.join(", ")
     )))

@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::lab::run;
 use super::maintenance::{CHUNKS, Cluster, VOLUME, check_chunks, in_sync, store};
-use control::api::{Filter, VolumeView};
+use control::api::{Filter, Liveness, StoreView, VolumeView};
 use shardmap::units::{StoreId, VolumeId};
 use std::path::Path;
 use store::Examined;
@@ -114,5 +114,41 @@ fn a_volume_that_nobody_has_leaves_a_server_that_is_to_go() {
         ubsctl(&it, &["server", "drain", "s2", "--wait"], 0).await;
         throw_away(&mut it).await;
         check(it, dir);
+    });
+}
+
+#[test]
+fn no_disk_takes_the_place_of_the_last_copy_nor_one_that_is_too_small() {
+    run(async |dir| {
+        let mut it = Cluster::begin(dir, "").await;
+        it.create_copies(VolumeId([8; 16]), "single", 1).await;
+        let single = it.metad.one_until("single", "there", |_| true).await;
+        let lost = single.slices[0].store;
+        let number = usize::try_from(lost.0).unwrap();
+        it.kill(number);
+        let is_lost = |list: &[StoreView]| list[number - 1].liveness == Liveness::Offline;
+        it.metad.stores_until(is_lost).await;
+        let (new, lost) = (dir.join("new.img"), lost.to_string());
+        let refused = async |size, words: &str| {
+            let args = [
+                "store",
+                "replace",
+                &lost,
+                new.to_str().unwrap(),
+                "--size",
+                size,
+            ];
+            let done = it.metad.ubsctl(&args).await.unwrap();
+            let said = String::from_utf8_lossy(&done.stderr);
+            assert!(said.contains(words) && !new.exists(), "{done:?}");
+            done.status.code()
+        };
+        let last = "the only in-sync copy of data of single; bring the old disk back";
+        assert_eq!(refused("128MiB", last).await, Some(3));
+        ubsctl(&it, &["volume", "delete", "single", "--yes"], 0).await;
+        assert_eq!(
+            refused("16MiB", "16.0 MiB is too small: the volumes of").await,
+            Some(1)
+        );
     });
 }
