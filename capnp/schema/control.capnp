@@ -521,6 +521,8 @@ struct StoreView {
   keepsLives @11 :Bool;      # metad may be told of lives
   standing @12 :Standing;
   address @13 :Text;         # empty: ask its server's
+  isReplaced @14 :Bool;      # it is away, and other stores take its place ...
+  replacedInS @15 :UInt64;   # ... in so many seconds; 0: they do
 }
 
 struct HostView {

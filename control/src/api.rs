@@ -356,6 +356,9 @@ pub struct StoreView {
     pub standing: Standing,
     /// Where it is reached; `None`: at its server's address, as metads say that know no other.
     pub address: Option<SocketAddr>,
+    /// It is away: in so many seconds other stores take its place; 0: they do.
+    #[wire(flag = is_replaced)]
+    pub replaced_in_s: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

@@ -153,6 +153,12 @@ impl Health {
         }
     }
 
+    /// Stores that are away, and for how many nanoseconds.
+    pub(super) fn away(&self, now: Moment) -> impl Iterator<Item = (StoreId, u64)> + '_ {
+        let away = self.away.iter();
+        away.map(move |(store, since)| (*store, now.since_ns(*since)))
+    }
+
     pub(super) fn away_ns(&self, now: Moment, store: StoreId) -> u64 {
         let since = self.away.get(&store);
         since.map_or(0, |since| now.since_ns(*since))

@@ -7,10 +7,10 @@ use super::health::Transition;
 use super::node::Node;
 use super::views::Scene;
 use crate::api::Reporter;
-use crate::core::Standing;
+use crate::core::{SliceMark, Standing};
 use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// If servers are away together, that is rather the network, or somebody at work: it is waited so many times as long.
@@ -40,33 +40,48 @@ impl Scene<'_> {
 
     /// Stores whose place others take by now.
     pub(super) fn replaced(&self) -> BTreeSet<StoreId> {
-        let after_s = self.state.space_limits().replace_after_s;
-        if after_s == 0 || self.state.level() < Level(12) {
-            return BTreeSet::new();
-        }
-        let after_ns = after_s * 1_000_000_000;
-        let for_long = |id: &StoreId, ns| self.health.away_ns(self.now, *id) >= ns;
-        let stores = self.state.stores.iter();
-        let lost = stores.filter(|(id, s)| {
-            self.state.standing_of(s) != Standing::Cordoned && for_long(id, after_ns)
-        });
-        let lost: Vec<(StoreId, ServerId)> = lost.map(|(id, s)| (*id, s.server)).collect();
-        let together = self.lie_on_several_servers(&lost);
-        let patience_ns = after_ns * if together { TOGETHER } else { 1 };
-        let lost = lost.into_iter().map(|(id, _)| id);
-        lost.filter(|id| for_long(id, patience_ns)).collect()
+        let due = self.replaced_in_ns().into_iter().filter(|(_, ns)| *ns == 0);
+        due.map(|(id, _)| id).collect()
     }
 
-    /// Whether what these stores have lies on more than one server, and on more than one of a hundred.
-    fn lie_on_several_servers(&self, stores: &[(StoreId, ServerId)]) -> bool {
-        if stores.len() < 2 {
-            return false;
+    /// For how long stores that are away are still waited for. Those that are never replaced are left out.
+    pub(super) fn replaced_in_ns(&self) -> BTreeMap<StoreId, u64> {
+        let after_ns = self.state.space_limits().replace_after_s * 1_000_000_000;
+        if after_ns == 0 || self.state.level() < Level(12) {
+            return BTreeMap::new();
         }
-        let slices = self.state.slices.values().filter(|s| !s.dropped);
-        let used: BTreeSet<StoreId> = slices.map(|s| s.store.disk()).collect();
-        let used = stores.iter().filter(|(id, _)| used.contains(id));
-        let servers: BTreeSet<ServerId> = used.map(|(_, server)| *server).collect();
-        servers.len() > 1 && servers.len() * 100 > self.state.servers.len()
+        let away = self.health.away(self.now).filter_map(|(id, ns)| {
+            let store = self.state.stores.get(&id)?;
+            let counts = self.state.standing_of(store) != Standing::Cordoned;
+            counts.then_some((id, store.server, ns))
+        });
+        let away: Vec<(StoreId, ServerId, u64)> = away.collect();
+        let servers = self.servers_away_ns(&away);
+        let left = |(id, _, ns): (StoreId, ServerId, u64)| {
+            // Those that went while this one was waited for, or the other way round.
+            let from = servers.partition_point(|other| other + after_ns <= ns);
+            let along = servers[from..].partition_point(|other| *other < ns + after_ns);
+            let together = along > 1 && along * 100 > self.state.servers.len();
+            let patience_ns = after_ns * if together { TOGETHER } else { 1 };
+            (id, patience_ns.saturating_sub(ns))
+        };
+        away.into_iter().map(left).collect()
+    }
+
+    /// For how long servers miss stores that have something, ascending.
+    fn servers_away_ns(&self, away: &[(StoreId, ServerId, u64)]) -> Vec<u64> {
+        let is_used = |id: StoreId| {
+            let mut slices = self.state.slices.with(SliceMark::Store(id));
+            slices.any(|(_, slice)| !slice.dropped)
+        };
+        let mut longest: BTreeMap<ServerId, u64> = BTreeMap::new();
+        for (_, server, ns) in away.iter().filter(|(id, ..)| is_used(*id)) {
+            let longest = longest.entry(*server).or_default();
+            *longest = *ns.max(longest);
+        }
+        let mut all: Vec<u64> = longest.into_values().collect();
+        all.sort_unstable();
+        all
     }
 }
 
@@ -107,6 +122,24 @@ mod test {
         assert_eq!(replaced(&it.state, &[2], AFTER_S), stores(&[2]));
         assert_eq!(replaced(&it.state, &[2, 3], AFTER_S), stores(&[]));
         assert_eq!(replaced(&it.state, &[2, 3], 4 * AFTER_S), stores(&[2, 3]));
+    }
+
+    /// Servers that lose the network in one moment are missed some seconds apart.
+    #[test]
+    fn servers_are_away_together_if_one_goes_while_the_other_is_waited_for() {
+        let it = lab();
+        let at = |s: u64| Moment(0).plus_ms(s * 1000);
+        let in_s = |second_went_s, s| {
+            let mut health = Health::new(10, 30);
+            health.note_away(at(0), &stores(&[2]));
+            health.note_away(at(second_went_s), &stores(&[2, 3]));
+            let (state, health, now) = (&it.state, &health, at(s));
+            let left = Scene { state, health, now }.replaced_in_ns().into_values();
+            left.map(|ns| ns / 1_000_000_000).collect::<Vec<_>>()
+        };
+        assert_eq!(in_s(5, AFTER_S), [3 * AFTER_S, 3 * AFTER_S + 5]);
+        assert_eq!(in_s(AFTER_S, AFTER_S), [0, AFTER_S]);
+        assert_eq!(in_s(AFTER_S, 2 * AFTER_S), [0, 0], "what has begun goes on");
     }
 
     #[test]

@@ -121,6 +121,7 @@ impl Scene<'_> {
             name.is_empty() || id.to_string() == name || s.uuid.to_string() == name
         });
         let (stores, next) = page.cut(stores.map(|(id, s)| (*id, s)), |_| 1)?;
+        let replaced_in_ns = self.replaced_in_ns();
         let view = |(id, s): (StoreId, &Store)| {
             let here = || self.state.slices.with(SliceMark::Store(id));
             StoreView {
@@ -136,6 +137,7 @@ impl Scene<'_> {
                 life: keeps_lives.then_some(s.life),
                 standing: s.standing,
                 address: self.state.address_of(s),
+                replaced_in_s: replaced_in_ns.get(&id).map(|ns| ns.div_ceil(1_000_000_000)),
             }
         };
         Some((stores.into_iter().map(view).collect(), next))

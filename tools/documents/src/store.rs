@@ -32,6 +32,7 @@ pub fn to_json(s: &StoreView) -> Value {
         "slices": s.slices,
         "cordoned": s.standing != Standing::Active,
         "draining": s.standing == Standing::Draining,
+        "replacedInSeconds": s.replaced_in_s,
         "scrub": s.report.as_ref().map(|r| json!({
             "passBytes": r.scrub.pass_bytes,
             "passedUnixMs": r.scrub.passed_unix_ms,

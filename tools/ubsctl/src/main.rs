@@ -92,7 +92,7 @@ enum Noun {
     #[command(subcommand)]
     Resilver(resilver::Verb),
     /// Volumes that move to other stores, and what keeps those that do not.
-    Moves,
+    Moves(moves::Look),
     /// Let volumes move until stores are filled evenly, as after new ones have come.
     Rebalance(moves::HowToRebalance),
     /// What happened.
@@ -198,7 +198,7 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Snapshot(verb) => snapshot::run(verb, &context()?).await,
         Noun::Backup(verb) => backup::run(verb, globals).await,
         Noun::Resilver(verb) => resilver::run(verb, &context()?).await,
-        Noun::Moves => moves::ls(&context()?).await,
+        Noun::Moves(how) => moves::ls(&context()?, &how).await,
         Noun::Rebalance(how) => moves::rebalance(&context()?, &how).await,
         Noun::Events(args) => events::run(&args, &context()?).await,
         Noun::Meta(verb) => meta::run(verb, globals).await,

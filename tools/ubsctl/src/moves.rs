@@ -1,17 +1,17 @@
-//! `ubsctl moves`, and what makes volumes move: `server drain`, `store evacuate`, `rebalance`, `volume set`.
+//! What makes volumes move, and waits for that: `server drain`, `store evacuate`, `rebalance`, `volume set`.
+
+mod show;
 
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::{Row, done, or_dash, print_list, size};
-use crate::resilver::eta;
+use crate::output::done;
 use crate::standing::{self, Subject};
 use clap::Args;
 use control::api::{Liveness, MoveStage, MoveView, StoreView};
 use control::core::{NewSpaceLimits, Standing};
-use documents::moves::{eta_s, state, to_json};
-use shardmap::map::NOBODY;
 use shardmap::units::StoreId;
+use show::{Progress, print};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -55,6 +55,21 @@ impl HowToMove {
     }
 }
 
+/// `ubsctl moves`.
+#[derive(Args)]
+pub(crate) struct Look {
+    /// Follow them until nothing moves any more, as long as --timeout says. Exit code 3 if something has no place.
+    #[arg(long)]
+    watch: bool,
+}
+
+pub(crate) async fn ls(context: &Context, how: &Look) -> Result<(), Failure> {
+    if how.watch {
+        wait(context, |_| true, true).await?;
+    }
+    show::ls(context).await
+}
+
 /// `ubsctl rebalance`.
 #[derive(Args)]
 pub(crate) struct HowToRebalance {
@@ -85,7 +100,9 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
         done(context.format, "no more volumes begin to move");
     } else if how.wait {
         let even = async {
+            let mut progress = Progress::default();
             while client.cluster().await?.space.even_out {
+                progress.tell(context, &client.moves(BTreeSet::new(), false).await?);
                 tokio::time::sleep(LOOK).await;
             }
             Ok::<(), Failure>(())
@@ -131,44 +148,6 @@ fn how_even(stores: &[StoreView]) -> String {
     }
 }
 
-/// `ubsctl moves`.
-pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
-    print(
-        context,
-        &context.client.moves(BTreeSet::new(), false).await?,
-    );
-    Ok(())
-}
-
-fn print(context: &Context, moves: &[MoveView]) {
-    let columns = &["VOLUME", "FROM", "TO", "SIZE", "STATE", "COPIED", "NOTE"];
-    print_list(context.format, "MoveList", columns, moves.iter().map(row));
-}
-
-fn row(m: &MoveView) -> Row {
-    let copied = match m.total_bytes {
-        0 => "-".into(),
-        total => format!("{} %", m.copied_bytes.min(total) * 100 / total),
-    };
-    let left = eta_s(m).map(|s| format!("{} left at {}/s", eta(s), size(m.bytes_per_s)));
-    Row {
-        name: match m.from {
-            NOBODY => m.volume_name.clone(),
-            from => format!("{}/{from}", m.volume_name),
-        },
-        cells: vec![
-            m.volume_name.clone(),
-            or_dash(&m.from_name),
-            or_dash(&m.to_name),
-            size(m.bytes),
-            state(m),
-            copied,
-            left.unwrap_or_else(|| or_dash(&m.note)),
-        ],
-        json: to_json(m),
-    }
-}
-
 /// Lets all volumes leave these stores, if there is a place for each.
 pub(crate) async fn drain(
     context: &Context,
@@ -206,13 +185,14 @@ pub(crate) async fn wait(
     partly: bool,
 ) -> Result<(), Failure> {
     let follow = async {
+        let mut progress = Progress::default();
         loop {
-            let moves = context.client.moves(BTreeSet::new(), false).await?;
-            let ours = moves.iter().filter(|m| is_ours(m));
-            let (stuck, going): (Vec<_>, Vec<_>) = ours.partition(|m| m.stage == MoveStage::Stuck);
-            if going.is_empty() && (partly || stuck.is_empty()) {
-                return Ok::<usize, Failure>(stuck.len());
+            let mut ours = context.client.moves(BTreeSet::new(), false).await?;
+            ours.retain(&is_ours);
+            if ours.iter().all(|m| partly && m.stage == MoveStage::Stuck) {
+                return Ok::<usize, Failure>(ours.len());
             }
+            progress.tell(context, &ours);
             tokio::time::sleep(LOOK).await;
         }
     };

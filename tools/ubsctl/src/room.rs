@@ -88,6 +88,7 @@ pub(crate) mod test {
             life: None,
             standing: Standing::Active,
             address: None,
+            replaced_in_s: None,
         }
     }
 

@@ -9,6 +9,7 @@ mod test {
     mod lab;
     mod listings;
     mod members;
+    mod moves;
     mod names;
     mod rollbacks;
     mod snapshots;

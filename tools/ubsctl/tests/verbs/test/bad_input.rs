@@ -10,9 +10,9 @@ use std::process::Command;
 
 /// A command line, exit code, a part of the sentence that names the thing and one that says what
 /// helps.
-type Case<'a> = (&'a str, i32, &'a str, &'a str);
+pub(super) type Case<'a> = (&'a str, i32, &'a str, &'a str);
 
-fn refuse_all(lab: &Lab, cases: &[Case<'_>]) {
+pub(super) fn refuse_all(lab: &Lab, cases: &[Case<'_>]) {
     let before = lab.state();
     for (line, code, thing, remedy) in cases {
         let args: Vec<&str> = line.split(' ').collect();
@@ -285,22 +285,4 @@ fn truncated_and_senseless_messages_harm_nobody_else() {
     }
     lab.ok(&["meta", "fsck"]);
     lab.ok(&["volume", "attach", "v", "--on", "h1", "--wait"]);
-}
-
-/// The volume has a replica on each of the three servers.
-#[rustfmt::skip]
-const MOVES: [Case<'_>; 6] = [
-    ("server drain s1", 3, "1 of 1 parts of volumes have no place", "--partly"),
-    ("server drain s1 --dry-run", 3, "1 of 1 parts of volumes have no place", "--partly"),
-    ("store evacuate store-1", 3, "1 of 1 parts of volumes have no place", "--partly"),
-    ("volume set v --replicas 4", 1, "4 replicas need", "add servers"),
-    ("volume set v --stride 99", 1, "--stride 99", "use --stride 3"),
-    ("store replace store-1 /dev/null", 3, "s1 serves it", "take it out of storaged.toml"),
-];
-
-#[test]
-fn what_has_no_place_elsewhere_stays() {
-    let lab = Lab::begin();
-    lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
-    refuse_all(&lab, &MOVES);
 }

@@ -1,0 +1,182 @@
+//! What moves, and what is about to: `ubsctl moves`, and what commands say while they wait.
+
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::find::named;
+use crate::output::{Format, Row, or_dash, print_list, remark, size};
+use crate::resilver::eta;
+use control::api::{MoveStage, MoveView, StoreView};
+use documents::moves::{eta_s, state, to_json};
+use shardmap::map::NOBODY;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// Least time between two lines of progress.
+const TOLD_EVERY: Duration = Duration::from_secs(5);
+/// Most stores that are named as waited for.
+const NAMED_MAX: usize = 8;
+
+/// `ubsctl moves`.
+pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
+    let client = &context.client;
+    print(context, &client.moves(BTreeSet::new(), false).await?);
+    if context.format == Format::Table {
+        let stores = client.stores(named("")).await?.list;
+        let after_s = client.cluster().await?.space.replace_after_s;
+        waited_for(&stores, after_s).iter().for_each(|l| remark(l));
+    }
+    Ok(())
+}
+
+/// Stores that are away, and of which nothing moves yet.
+fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
+    let used = stores.iter().filter(|s| s.slices > 0);
+    let away = used.filter_map(|s| Some((s, s.replaced_in_s.filter(|s| *s > 0)?)));
+    let away: Vec<(&StoreView, u64)> = away.collect();
+    let told = |(store, in_s): &(&StoreView, u64)| {
+        let (id, server, left) = (store.id, &store.server_name, eta(*in_s));
+        format!("{id} on {server} is away: other stores take its place in {left}")
+    };
+    let mut lines: Vec<String> = away.iter().take(NAMED_MAX).map(told).collect();
+    if away.len() > NAMED_MAX {
+        lines.push(format!("and {} more", away.len() - NAMED_MAX));
+    }
+    if away.iter().any(|(_, in_s)| *in_s > after_s) {
+        lines.push("several servers are away together, so they are waited for longer".into());
+    }
+    if let Some((first, _)) = away.first() {
+        lines.push(format!(
+            "if it is lost for good: `ubsctl store give-up {0} && ubsctl store evacuate {0}`",
+            first.id
+        ));
+    }
+    lines
+}
+
+/// Tells people on standard error how far it is, when that has changed.
+#[derive(Default)]
+pub(super) struct Progress {
+    told: Option<(Instant, String)>,
+}
+
+impl Progress {
+    pub(super) fn tell(&mut self, context: &Context, left: &[MoveView]) {
+        let line = how_far(left);
+        let is_news = |(at, told): &(Instant, String)| *told != line && at.elapsed() >= TOLD_EVERY;
+        if context.format == Format::Table && self.told.as_ref().is_none_or(is_news) {
+            remark(&line);
+            self.told = Some((Instant::now(), line));
+        }
+    }
+}
+
+/// How many are left, and the one that says most of how it goes.
+fn how_far(left: &[MoveView]) -> String {
+    let count = format!("parts of volumes left: {}", left.len());
+    let rank = |m: &&MoveView| (m.stage == MoveStage::Running, m.total_bytes);
+    let Some(m) = left.iter().rev().max_by_key(rank) else {
+        return count;
+    };
+    let to = Some(&m.to_name).filter(|to| !to.is_empty());
+    let to = to.map(|to| format!(" to {to}")).unwrap_or_default();
+    let how: Vec<String> = [Some(state(m)), copied(m), note(m)]
+        .into_iter()
+        .flatten()
+        .collect();
+    format!("{count}; {}{to}: {}", m.volume_name, how.join(", "))
+}
+
+pub(super) fn print(context: &Context, moves: &[MoveView]) {
+    let columns = &["VOLUME", "FROM", "TO", "SIZE", "STATE", "COPIED", "NOTE"];
+    print_list(context.format, "MoveList", columns, moves.iter().map(row));
+}
+
+fn copied(m: &MoveView) -> Option<String> {
+    let percent = (m.copied_bytes.min(m.total_bytes) * 100).checked_div(m.total_bytes);
+    percent.map(|percent| format!("{percent} %"))
+}
+
+fn note(m: &MoveView) -> Option<String> {
+    let left = eta_s(m).map(|s| format!("{} left at {}/s", eta(s), size(m.bytes_per_s)));
+    left.or_else(|| Some(m.note.clone()).filter(|note| !note.is_empty()))
+}
+
+fn row(m: &MoveView) -> Row {
+    Row {
+        name: match m.from {
+            NOBODY => m.volume_name.clone(),
+            from => format!("{}/{from}", m.volume_name),
+        },
+        cells: vec![
+            m.volume_name.clone(),
+            or_dash(&m.from_name),
+            or_dash(&m.to_name),
+            size(m.bytes),
+            state(m),
+            or_dash(&copied(m).unwrap_or_default()),
+            or_dash(&note(m).unwrap_or_default()),
+        ],
+        json: to_json(m),
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::room::test::store;
+    use shardmap::units::{StoreId, VolumeId};
+
+    #[test]
+    fn stores_that_are_waited_for_are_named_and_so_is_why_it_takes_longer() {
+        let away = |replaced_in_s, slices| StoreView {
+            replaced_in_s,
+            slices,
+            ..store(0, 0)
+        };
+        let nobody = [away(None, 1), away(Some(0), 1), away(Some(60), 0)];
+        assert_eq!(waited_for(&nobody, 3_600), [""; 0]);
+        let one = waited_for(&[away(Some(185), 1)], 3_600).join("\n");
+        assert!(one.contains("take its place in 3 min 5 s"), "{one}");
+        assert!(
+            one.contains("store evacuate") && !one.contains("several"),
+            "{one}"
+        );
+        let many = waited_for(&vec![away(Some(9_000), 1); 10], 3_600).join("\n");
+        assert!(many.contains("and 2 more\nseveral servers"), "{many}");
+    }
+
+    #[test]
+    fn who_waits_is_told_of_what_is_being_copied_or_else_of_what_keeps_it() {
+        let waits = MoveView {
+            volume: VolumeId([1; 16]),
+            volume_name: "mail".into(),
+            from: StoreId(1),
+            from_name: "store-1 on s1".into(),
+            to: None,
+            to_name: String::new(),
+            bytes: 1 << 30,
+            stage: MoveStage::Waits,
+            note: "after others".into(),
+            copied_bytes: 0,
+            total_bytes: 0,
+            bytes_per_s: 0,
+        };
+        let runs = MoveView {
+            volume_name: "db".into(),
+            to_name: "store-4 on s4".into(),
+            stage: MoveStage::Running,
+            copied_bytes: 10 << 20,
+            total_bytes: 40 << 20,
+            bytes_per_s: 1 << 20,
+            ..waits.clone()
+        };
+        assert_eq!(
+            how_far(&[waits.clone(), runs]),
+            "parts of volumes left: 2; db to store-4 on s4: running, 25 %, 30 s left at 1.0 MiB/s"
+        );
+        assert_eq!(
+            how_far(&[waits]),
+            "parts of volumes left: 1; mail: waits, after others"
+        );
+    }
+}

@@ -1,0 +1,92 @@
+//! What is refused of emptying, replacing and changing replicas, and what is said while it goes on.
+
+use super::bad_input::{Case, refuse_all};
+use super::lab::Lab;
+use shardmap::level::Level;
+
+/// The volume has a replica on each of the three servers.
+#[rustfmt::skip]
+const NO_PLACE: [Case<'_>; 8] = [
+    ("server drain s1", 3, "1 of 1 parts of volumes have no place", "--partly"),
+    ("server drain s1 --dry-run", 3, "1 of 1 parts of volumes have no place", "--partly"),
+    ("store evacuate store-1", 3, "1 of 1 parts of volumes have no place", "--partly"),
+    ("volume set v --replicas 4", 1, "4 replicas need", "add servers"),
+    ("volume set v --stride 99", 1, "--stride 99", "use --stride 3"),
+    ("store replace store-1 /dev/null", 3, "s1 serves it", "take it out of storaged.toml"),
+    ("store rm store-1", 3, "holds a part of volume v", "evacuate"),
+    ("server rm s1", 3, "storaged runs on s1", "stop it first"),
+];
+
+#[test]
+fn what_has_no_place_elsewhere_stays() {
+    let lab = Lab::begin();
+    lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
+    refuse_all(&lab, &NO_PLACE);
+}
+
+#[test]
+fn nothing_moves_before_the_upgrade_is_finished() {
+    let lab = Lab::begin_at(Level::FIRST);
+    create(&lab, "v", "2");
+    let lines = [
+        "server drain s1 --partly",
+        "store evacuate store-1 --partly",
+        "server maintenance s1 --for 1h",
+        "rebalance",
+        "volume set v --replicas 3",
+        "volume set v --min-in-sync 2",
+        "meta add 2 127.0.0.1:1",
+    ];
+    let cases = lines.map(|line| (line, 3, "level 11", "finish the upgrade first"));
+    refuse_all(&lab, &cases);
+}
+
+/// On as many stores as it has replicas; these.
+fn create(lab: &Lab, name: &str, replicas: &str) -> Vec<String> {
+    let on = ["--replicas", replicas, "--stride", replicas];
+    lab.ok(&[
+        &["volume", "create", name, "--size", "1GiB", "--wait"],
+        &on[..],
+    ]
+    .concat());
+    let shown = lab.json(&["volume", "show", name]);
+    let slices = shown["slices"].as_array().unwrap().iter();
+    slices.map(|s| format!("store-{}", s["store"])).collect()
+}
+
+/// The daemons that are played copy nothing.
+#[test]
+fn the_same_wish_twice_is_one_and_who_waits_is_told_how_far_it_is() {
+    let lab = Lab::begin();
+    let stores = create(&lab, "v", "2");
+    for _ in 0..2 {
+        let said = lab.ok(&["store", "evacuate", &stores[0]]);
+        assert!(said.contains("`ubsctl moves` says how far"), "{said}");
+        assert_eq!(lab.json(&["moves"])["items"].as_array().unwrap().len(), 1);
+    }
+    let waits: [&[&str]; 2] = [
+        &["store", "evacuate", &stores[0], "--wait"],
+        &["moves", "--watch"],
+    ];
+    for args in waits {
+        let (code, said) = lab.fails(&[args, &["--timeout", "2"]].concat());
+        assert_eq!(code, 4, "{said}");
+        assert!(
+            said.starts_with("parts of volumes left: 1; v to store-"),
+            "{said}"
+        );
+    }
+}
+
+#[test]
+fn nobody_watches_for_ever_what_has_no_place() {
+    let lab = Lab::begin();
+    create(&lab, "v", "3");
+    assert!(lab.ok(&["moves", "--watch"]).starts_with("VOLUME"));
+    lab.ok(&["server", "drain", "s1", "--partly"]);
+    let (code, said) = lab.fails(&["moves", "--watch"]);
+    assert!(
+        code == 3 && said.contains("have no place"),
+        "{code}: {said}"
+    );
+}
