@@ -167,6 +167,7 @@ struct VolumeChange {
     giveUp @26 :UInt32;      # a store of a restored volume
     deleteLater @28 :UInt32; # a snapshot that a copy needs: it loses its name, and is kept
     dropKept @29 :UInt32;    # such a snapshot
+    split :group { from @30 :UInt32; layer @31 :UInt8; position @32 :UInt16; to @33 :UInt32; }
   }
 }
 

@@ -479,6 +479,16 @@ pub enum VolumeChange {
     DeleteLater(Generation),
     /// No copy needs this deleted snapshot any more.
     DropKept(Generation),
+    /// Let a store have some of the shards that this one has: nobody can take all of them.
+    Split {
+        /// A store of the volume.
+        from: StoreId,
+        /// Where nobody is.
+        #[wire(flat(layer, position))]
+        place: Place,
+        /// One that has no replica of these shards.
+        to: StoreId,
+    },
 }
 
 /// How many replicas of its shards a volume is to have, and where.

@@ -54,14 +54,19 @@ impl Volume {
     }
 
     /// Places where nobody is, and where shards would get the replicas that they lack. Those of a clone are where what it
-    /// looks through to has some, and does not leave just now.
-    pub(in crate::core) fn lacking(&self, beside: Option<(&Self, &BTreeSet<Place>)>) -> Vec<Place> {
+    /// looks through to has some, and does not leave just now. Stores that are `going` do not count.
+    pub(in crate::core) fn lacking(
+        &self,
+        beside: Option<(&Self, &BTreeSet<Place>)>,
+        going: &[StoreId],
+    ) -> Vec<Place> {
         let stays_beside = beside.is_none_or(|(_, left)| left.is_empty());
-        if stays_beside && self.leaving.is_empty() && self.is_as_wanted() {
+        if stays_beside && self.leaving.is_empty() && going.is_empty() && self.is_as_wanted() {
             return Vec::new();
         }
         let is_left = |place| beside.is_some_and(|(_, left)| left.contains(&place));
-        let stays = self.map.seats().filter(|(_, s)| !self.leaving.contains(s));
+        let stays = self.map.seats();
+        let stays = stays.filter(|(_, s)| !self.leaving.contains(s) && !going.contains(s));
         let mut has: BTreeSet<Place> = stays.map(|(seat, _)| self.map.place_of(seat)).collect();
         has.retain(|place| self.is_wide_enough(*place) && !is_left(*place));
         let lacks = |has: &BTreeSet<Place>, shard| {
@@ -102,10 +107,20 @@ impl Volume {
             let others = others.filter(|other| self.map.stores_at(*other).any(|s| stays(&s)));
             others.count() < most
         };
+        self.can_have(place) && self.shards_at(place).all(has_room)
+    }
+
+    /// Whether the volume has such a place, and nobody is there.
+    pub(in crate::core) fn can_have(&self, place: Place) -> bool {
         Layer::widened(self.map.widening()).any(|layer| layer == place.layer)
             && place.position < self.map.stride()
             && self.is_free(place)
-            && self.shards_at(place).all(has_room)
+    }
+
+    /// Whether a store has some of the shards of a place.
+    pub(in crate::core) fn is_piece_of(&self, store: StoreId, place: Place) -> bool {
+        let whole = self.map.place_of_store(store);
+        whole.is_some_and(|whole| self.map.overlap(whole, place))
     }
 
     /// Replicas of the shard that has fewest, in sync or not, without those that are still to come.
@@ -139,9 +154,14 @@ impl Volume {
         })
     }
 
-    /// Those that are not needed, if they go one after the other.
-    pub(in crate::core) fn spared(&self, in_order: impl Iterator<Item = StoreId>) -> Vec<StoreId> {
+    /// Those that are not needed, if they go one after the other, and nobody counts on those that are `going`.
+    pub(in crate::core) fn spared(
+        &self,
+        in_order: impl Iterator<Item = StoreId>,
+        going: &[StoreId],
+    ) -> Vec<StoreId> {
         let (mut leaving, mut spared) = (self.leaving.clone(), Vec::new());
+        leaving.extend(going);
         for store in in_order {
             if self.spares_beside(&leaving, store) {
                 leaving.insert(store);

@@ -7,6 +7,7 @@
 mod balance;
 mod clones;
 mod held;
+mod pieces;
 mod room;
 mod spare;
 
@@ -52,6 +53,8 @@ pub struct Move {
     pub from: StoreId,
     /// Which part.
     pub place: Place,
+    /// That is only a piece of what the store has.
+    pub is_piece: bool,
     /// Bytes it can grow to.
     pub bytes: u64,
     pub step: Step,
@@ -64,7 +67,8 @@ impl Move {
             return false;
         };
         let volume = &state.volumes[&self.volume];
-        self.from != NOBODY && volume.isr.contains(&to) && successor(volume, self.from) == Some(to)
+        let is_whole = self.from != NOBODY && !self.is_piece;
+        is_whole && volume.isr.contains(&to) && successor(volume, self.from) == Some(to)
     }
 
     /// What begins it, or lets it go on, if it can.
@@ -76,6 +80,7 @@ impl Move {
         Some(match (from, to) {
             (NOBODY, _) => VolumeChange::Fill { place, to },
             (_, NOBODY) => VolumeChange::Spare(from),
+            _ if self.is_piece => VolumeChange::Split { from, place, to },
             _ => VolumeChange::Move { from, to },
         })
     }
@@ -88,10 +93,22 @@ enum Part {
     Leaves(StoreId),
     /// This store is not needed.
     Spared(StoreId),
-    /// This store is to have what was lacking.
-    Comes(StoreId),
-    /// Nobody has it.
-    Lacks(Place),
+    /// This store is to have what was lacking, or a piece of what another one has.
+    Comes { to: StoreId, piece_of: StoreId },
+    /// Nobody has it, or only a store that goes in pieces; [`NOBODY`]: there is no such.
+    Lacks { place: Place, piece_of: StoreId },
+    /// This store has given its pieces, and is needed until other replicas are in sync.
+    Stays(StoreId),
+}
+
+impl Part {
+    /// The store that it leaves; [`NOBODY`]: none.
+    const fn from(self) -> StoreId {
+        match self {
+            Self::Leaves(from) | Self::Spared(from) | Self::Stays(from) => from,
+            Self::Comes { piece_of, .. } | Self::Lacks { piece_of, .. } => piece_of,
+        }
+    }
 }
 
 /// What the leader's memory knows of stores, beside the state.
@@ -185,11 +202,7 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
         let is_unwanted = |store| is_unwanted(seen, &drained, &misplaced, store);
         let parts = changed(&mut spare, (*id, &seen.asked(*id, volume)), is_unwanted);
         let awaited = awaited.stores_of(volume);
-        let is_spared = |store: &StoreId| {
-            parts
-                .iter()
-                .any(|p| matches!(p, Part::Spared(s) if s == store))
-        };
+        let is_told = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
         let is_left = |store| is_unwanted(store) || awaited.contains(&store);
         let surplus = surplus(state, (*id, volume), is_left, &gone);
         let stores = volume.map.seats().map(|(_, store)| store);
@@ -208,7 +221,7 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
                 || gets_heir(store)
                 || awaited.contains(store)
         };
-        let stores = stores.filter(|s| !volume.coming.contains(s) && !is_spared(s));
+        let stores = stores.filter(|s| !volume.coming.contains(s) && !is_told(s));
         let leaving = stores.filter(leaves).map(Part::Leaves);
         all.extend(leaving.chain(parts.iter().copied()).map(|part| (*id, part)));
     }
@@ -222,7 +235,8 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     // Who has lost a copy goes first, then small ones: they are over soon.
     all.sort_by_cached_key(|(id, part)| {
         let volume = &state.volumes[id];
-        let is_lost = matches!(part, Part::Leaves(from) if !volume.isr.contains(from));
+        let is_copied = part.from() != NOBODY && !matches!(part, Part::Spared(_));
+        let is_lost = is_copied && !volume.isr.contains(&part.from());
         (!is_lost, volume.map.size_blocks, *id)
     });
     let mut planner = Planner::new(state, seen, &drained);
@@ -266,13 +280,14 @@ fn is_unwanted(
     drained.contains(&disk) || seen.lost.contains(&disk) || misplaced.contains(&store)
 }
 
-/// What comes and goes as other replicas are wanted than there are.
+/// What comes and goes as other replicas are wanted than there are, or a store goes in pieces.
 fn changed(
     spare: &mut Spare<'_>,
     (id, volume): (VolumeId, &Volume),
     is_unwanted: impl Fn(StoreId) -> bool,
 ) -> Vec<Part> {
-    if volume.map.wanted == 0 {
+    let mut going = pieces::going(spare.state, spare.drained, volume);
+    if volume.map.wanted == 0 && going.is_empty() {
         return Vec::new();
     }
     let mut spared = spare.stores(id, volume);
@@ -296,10 +311,27 @@ fn changed(
         .clone_of
         .and_then(|of| spare.state.volumes.get(&of.volume));
     let left = spare.left_below(volume);
-    let lacks = volume.lacking(of.map(|of| (of, &left))).into_iter();
-    let parts = spared.into_iter().map(Part::Spared);
-    let parts = parts.chain(stay.into_iter().map(Part::Comes));
-    parts.chain(lacks.map(Part::Lacks)).collect()
+    let lacks = volume.lacking(of.map(|of| (of, &left)), &going);
+    going.retain(|store| !spared.contains(store));
+    let whole = |place| {
+        let mut going = going.iter().copied();
+        going
+            .find(|s| volume.is_piece_of(*s, place))
+            .unwrap_or(NOBODY)
+    };
+    let comes = |to| {
+        let piece_of = whole(volume.map.place_of_store(to).expect("it has a seat"));
+        Part::Comes { to, piece_of }
+    };
+    let lacks = lacks.into_iter().map(|place| Part::Lacks {
+        place,
+        piece_of: whole(place),
+    });
+    let mut parts: Vec<Part> = spared.into_iter().map(Part::Spared).collect();
+    parts.extend(stay.into_iter().map(comes).chain(lacks));
+    going.retain(|store| parts.iter().all(|part| part.from() != *store));
+    parts.extend(going.into_iter().map(Part::Stays));
+    parts
 }
 
 /// A store that a volume has beside another one at the same position, and that was to be empty when the other one
@@ -457,10 +489,11 @@ impl<'a> Planner<'a> {
     fn part(&mut self, id: VolumeId, part: Part) -> Move {
         let volume = &self.state.volumes[&id];
         let at = |store| volume.map.place_of_store(store).expect("it has a seat");
-        let (from, place) = match part {
-            Part::Leaves(from) | Part::Spared(from) => (from, at(from)),
-            Part::Comes(to) => (NOBODY, at(to)),
-            Part::Lacks(place) => (NOBODY, place),
+        let from = part.from();
+        let place = match part {
+            Part::Leaves(_) | Part::Spared(_) | Part::Stays(_) => at(from),
+            Part::Comes { to, .. } => at(to),
+            Part::Lacks { place, .. } => place,
         };
         let bytes = part_bytes(volume, place);
         let step = match part {
@@ -470,13 +503,15 @@ impl<'a> Planner<'a> {
                 Ok(()) if has_clones_on(self.state, id, from) => Step::Waits,
                 Ok(()) => Step::Next(NOBODY),
             },
-            Part::Comes(to) => Step::Running(to),
-            Part::Lacks(place) => self.fill(id, place),
+            Part::Comes { to, .. } => Step::Running(to),
+            Part::Lacks { .. } => self.fill(id, place),
+            Part::Stays(_) => Step::Waits,
         };
         Move {
             volume: id,
             from,
             place,
+            is_piece: from != NOBODY && place != at(from),
             bytes,
             step,
         }
@@ -716,6 +751,7 @@ impl<'a> Planner<'a> {
             volume,
             from,
             place,
+            is_piece: false,
             bytes,
             step,
         }

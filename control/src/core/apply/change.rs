@@ -50,6 +50,7 @@ impl Step<'_> {
                 stride,
             }),
             VolumeChange::Fill { place, to } => self.fill(id, place, to),
+            VolumeChange::Split { from, place, to } => self.split(id, from, place, to),
             VolumeChange::Spare(store) => self.spare(id, store),
             VolumeChange::GiveUp(store) => self.give_up_place(id, store),
             VolumeChange::DeleteLater(generation) => self.delete_snapshot(id, generation, true),

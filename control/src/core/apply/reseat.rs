@@ -13,6 +13,7 @@
 //! ```text
 //! Copies:  another number of replicas, other failure domains, or more stores for each replica are wanted
 //! Fill:    B gets a seat where a replica is lacking; from there on as above
+//! Split:   the same for some of the shards of A, which is to go although nobody can have its place
 //! Spare:   A is leaving, as others have enough replicas of all that it has
 //! ```
 
@@ -128,7 +129,35 @@ impl Step<'_> {
         if !volume.can_fill(place) {
             return Ok(Reply::Done);
         }
-        may_take(self.state, volume, (place, &[]), to)?;
+        self.let_come(id, place, to)
+    }
+
+    /// A store gets a piece of what another one has. When all pieces are in sync, that one can be spared.
+    pub(super) fn split(
+        &mut self,
+        id: VolumeId,
+        from: StoreId,
+        place: Place,
+        to: StoreId,
+    ) -> Result<Reply, Refusal> {
+        let volume = self.state.volumes.get(&id);
+        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
+        may_move(self.state, id)?;
+        if !volume.can_have(place) || !volume.is_piece_of(from, place) {
+            return Ok(Reply::Done);
+        }
+        self.let_come(id, place, to)?;
+        // From now on replicas are counted, shard by shard.
+        for of in copies::family(self.state, id) {
+            let map = &mut self.volume(of)?.map;
+            map.wanted = map.replicas();
+            self.views_follow(of);
+        }
+        Ok(Reply::Done)
+    }
+
+    fn let_come(&mut self, id: VolumeId, place: Place, to: StoreId) -> Result<Reply, Refusal> {
+        may_take(self.state, &self.state.volumes[&id], (place, &[]), to)?;
         let seat = self.seat_for(id, place, to)?;
         let to = self.take_seat(id, (seat, place), to);
         self.volume(id)?.coming.insert(to);

@@ -313,6 +313,7 @@ fn replicas_move_until_they_are_in_different_failure_domains() {
     assert_eq!(settle(&mut it), 0, "they are in different racks already");
 }
 
+mod pieces;
 mod room;
 mod stride;
 

@@ -3,7 +3,7 @@
 //! A clone lies where what it looks through to does, so both must leave the same ones in the end: stores with clones go
 //! last, and a clone leaves what its volume is about to leave.
 
-use super::{Seen, is_unwanted, misplaced};
+use super::{Seen, is_unwanted, misplaced, pieces};
 use crate::core::apply::reseat::clones_on;
 use crate::core::model::{State, Volume};
 use shardmap::map::Place;
@@ -39,7 +39,8 @@ impl Spare<'_> {
         if all.iter().any(is_left) {
             all.retain(is_left);
         }
-        volume.spared(all.into_iter().map(|(_, store)| store))
+        let going = pieces::going(self.state, self.drained, volume);
+        volume.spared(all.into_iter().map(|(_, store)| store), &going)
     }
 
     /// Places that what a clone looks through to is about to leave.

@@ -221,6 +221,16 @@ fn any_copies() -> impl Strategy<Value = VolumeChange> {
             stride,
         }),
         (1u32..7).prop_map(|store| VolumeChange::GiveUp(StoreId(store))),
+        (1u32..7, 0u8..3, 0u16..6, 1u32..7).prop_map(|(from, layer, position, to)| {
+            VolumeChange::Split {
+                from: StoreId(from),
+                place: Place {
+                    layer: Layer(layer),
+                    position,
+                },
+                to: StoreId(to),
+            }
+        }),
         (1u32..4).prop_map(|snapshot| VolumeChange::DeleteLater(Generation(snapshot))),
         (1u32..4).prop_map(|snapshot| VolumeChange::DropKept(Generation(snapshot))),
         (0u8..14, 0u16..6, 1u32..7).prop_map(|(layer, position, to)| VolumeChange::Fill {

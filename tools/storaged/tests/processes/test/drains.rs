@@ -1,10 +1,10 @@
 //! Volumes leave a server that is to go, or that is gone, while they are used and while nobody has them.
 
-use super::client::Client;
+use super::client::{CHUNK_BLOCKS, Client};
 use super::lab::run;
-use super::maintenance::{CHUNKS, Cluster, VOLUME, check_chunks, in_sync, store};
-use control::api::{Filter, Liveness, StoreView, VolumeView};
-use shardmap::units::{StoreId, VolumeId};
+use super::maintenance::{CHUNKS, Cluster, VOLUME, check_chunk, check_chunks, in_sync, store};
+use control::api::{Filter, Liveness, SliceView, StoreView, VolumeView};
+use shardmap::units::{Lba, StoreId, VolumeId};
 use std::path::Path;
 use store::Examined;
 
@@ -150,5 +150,64 @@ fn no_disk_takes_the_place_of_the_last_copy_nor_one_that_is_too_small() {
             refused("16MiB", "16.0 MiB is too small: the volumes of").await,
             Some(1)
         );
+    });
+}
+
+/// The volume lies on all four servers, so that none can have the place of another.
+fn leaves_in_pieces(leave: impl AsyncFnOnce(&mut Cluster)) {
+    run(async |dir| {
+        let mut it = Cluster::begin(dir, "").await;
+        it.start(4);
+        it.metad.stores_until(|stores| stores.len() == 4).await;
+        let wide = VolumeId([8; 16]);
+        it.create_volume(wide, "wide").await;
+        let mut client = Client::attach(&it.metad, wide, "h1").await;
+        client.follow_snapshots();
+        it.write(&mut client, 0..CHUNKS, 1).await;
+        let before = it.metad.one_until("wide", "there", |_| true).await;
+        assert_eq!(in_sync(&before).len(), 4);
+
+        let has_left = |v: &VolumeView| {
+            let stays = |s: &SliceView| s.in_sync && s.store.disk() != StoreId(2);
+            v.slices.len() == 6 && v.slices.iter().all(stays)
+        };
+        let moved = async {
+            leave(&mut it).await;
+            it.metad.one_until("wide", "in pieces", has_left).await
+        };
+        let after = client.meanwhile(moved).await;
+        it.write(&mut client, (0..CHUNKS).step_by(3), 2).await;
+        client.detach().await;
+        let mut copies = 0;
+        it.stop();
+        for slice in &after.slices {
+            let number = usize::try_from(slice.store.disk().0).unwrap();
+            let examined = Examined::open(&store(dir, number)).unwrap();
+            let place = after.map.shape.place(slice.layer, slice.position);
+            for (chunk, version) in &it.written {
+                let shard = after
+                    .map
+                    .shape
+                    .shard_of(Lba(chunk * u64::from(CHUNK_BLOCKS)));
+                if after.map.holds(place, shard) {
+                    check_chunk(&examined, slice.nsid, (number, 0), (*chunk, Some(*version)));
+                    copies += 1;
+                }
+            }
+        }
+        assert_eq!(copies, 3 * CHUNKS);
+    });
+}
+
+#[test]
+fn one_server_of_four_is_emptied_although_a_volume_lies_on_all() {
+    leaves_in_pieces(async |it| ubsctl(it, &["server", "drain", "s2", "--wait"], 0).await);
+}
+
+#[test]
+fn one_server_of_four_is_replaced_although_a_volume_lies_on_all() {
+    leaves_in_pieces(async |it| {
+        ubsctl(it, &["cluster", "limits", "--replace-after", "2s"], 0).await;
+        it.stop_one(2);
     });
 }
