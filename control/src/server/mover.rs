@@ -182,6 +182,16 @@ impl Scene<'_> {
                 false => format!("copied; leaves when {} is in sync", behind.join(", ")),
             };
         }
+        let away_ns = self.health.away_ns(self.now, to.disk());
+        if away_ns > 0 {
+            let name = self.state.store_name(to);
+            let minutes = PATIENCE_NS.saturating_sub(away_ns).div_ceil(60_000_000_000);
+            return format!(
+                "{name} is away: another store is looked for in {minutes} min, or at once after `ubsctl store evacuate {} \
+                 --partly`",
+                to.disk()
+            );
+        }
         if full.contains(&to.disk()) {
             let name = self.state.store_name(to);
             return format!("{name} is full: grow it, or delete something there");

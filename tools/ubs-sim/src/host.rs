@@ -626,9 +626,7 @@ impl Sim {
             TraceEvent::Join { .. } => rare.note(Rare::Joined),
             TraceEvent::Establish { regions } => {
                 host.reconciling = regions > 0;
-                if regions > 0 {
-                    rare.note(Rare::Reconciling);
-                }
+                rare.add(Rare::Reconciling, u64::from(regions > 0));
             }
             TraceEvent::Reconciled => {
                 host.reconciling = false;

@@ -88,8 +88,7 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
     if v.phase == Phase::RollingBack {
         lines.push(rollback(v));
     } else if !v.maintained_by.is_empty() {
-        let by = &v.maintained_by;
-        lines.push(format!("storaged on {by} brings it up to date meanwhile"));
+        lines.push(maintenance(v));
     }
     if !v.pending_snapshot.is_empty() {
         lines.push(pending_snapshot(v));
@@ -131,6 +130,16 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
         lines.extend(safe_to_stop(v));
     }
     lines
+}
+
+fn maintenance(v: &VolumeView) -> String {
+    let by = &v.maintained_by;
+    let mut there = v.slices.iter().filter(|s| s.server_name == *by).peekable();
+    let is_away = there.peek().is_some() && there.all(|s| s.liveness >= Liveness::Suspect);
+    match is_away {
+        true => format!("storaged on {by} is to bring it up to date, and does not serve it now"),
+        false => format!("storaged on {by} brings it up to date meanwhile"),
+    }
 }
 
 fn growth(v: &VolumeView) -> String {
@@ -415,7 +424,21 @@ pub(crate) fn least_in_sync(v: &VolumeView, without: &[ServerId]) -> usize {
     in_sync(v, is_there).min().unwrap_or(0)
 }
 
-/// The same of those that answer now.
+/// Names of the first few.
+pub(crate) fn some_names(volumes: &[&VolumeView]) -> String {
+    const NAMED_MAX: usize = 5;
+    let names: Vec<&str> = volumes
+        .iter()
+        .take(NAMED_MAX)
+        .map(|v| v.name.as_str())
+        .collect();
+    match volumes.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}
+
+/// In-sync replicas that answer now, of the shard that has fewest.
 pub(crate) fn least_in_reach(v: &VolumeView) -> usize {
     let in_reach = in_sync(v, |s| s.liveness < Liveness::Suspect);
     in_reach.min().unwrap_or(0)

@@ -2,7 +2,7 @@
 //! one comes from the other replicas, as to any store that has lost its slices.
 
 use crate::context::Context;
-use crate::explain::has_last_copy;
+use crate::explain::{has_last_copy, least_in_reach, some_names};
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, done, say, size};
@@ -48,9 +48,16 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// An operator says that it will never answer again.
-pub(crate) async fn give_up(context: &Context, store: &StoreView) -> Result<(), Failure> {
+/// An operator says that it will never answer again. `is_sure`: also if no other copy answers.
+pub(crate) async fn give_up(
+    context: &Context,
+    store: &StoreView,
+    is_sure: bool,
+) -> Result<(), Failure> {
     is_lost(store)?;
+    if !is_sure {
+        others_answer(store.id, &context.client.volumes(named("")).await?.list)?;
+    }
     Ok(context.client.give_up_store(store.id).await?)
 }
 
@@ -123,6 +130,29 @@ fn is_spared(old: &StoreView, volumes: &[VolumeView]) -> Result<(), Failure> {
     )))
 }
 
+/// What is given up counts for nothing if it comes back after all, and the other copies may be the ones that do not.
+fn others_answer(store: StoreId, volumes: &[VolumeView]) -> Result<(), Failure> {
+    let is_at_stake = |v: &&VolumeView| {
+        let goes_on_without =
+            v.phase != Phase::Deleting && v.held_by.is_empty() && v.doubt.is_none();
+        let counts = v
+            .slices
+            .iter()
+            .any(|s| s.in_sync && s.store.disk() == store);
+        // The last copy metad refuses itself.
+        goes_on_without && counts && least_in_reach(v) == 0 && !has_last_copy(v, store)
+    };
+    let at_stake: Vec<&VolumeView> = volumes.iter().filter(is_at_stake).collect();
+    if at_stake.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Unsafe(format!(
+        "no other copy answers of some data of {}, and that of {store} would count for nothing if it came back; bring the \
+         other stores back first, or say --yes if it is {store} that is lost for good",
+        some_names(&at_stake)
+    )))
+}
+
 fn has_room(old: &StoreView, path: &Path, bytes: u64) -> Result<(), Failure> {
     let needed = old.size_bytes.min(old.promised_bytes);
     if bytes >= needed {
@@ -135,4 +165,28 @@ fn has_room(old: &StoreView, path: &Path, bytes: u64) -> Result<(), Failure> {
         old.id,
         size(needed)
     )))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::explain::test::volume;
+
+    #[test]
+    fn no_store_is_given_up_lightly_while_the_other_copies_are_away_too() {
+        let away = |stores: usize| {
+            let mut v = volume([true; 3]);
+            v.held_by.clear();
+            for slice in &mut v.slices[..stores] {
+                slice.liveness = Liveness::Offline;
+            }
+            others_answer(StoreId(1), &[v])
+        };
+        assert!(away(2).is_ok());
+        let refused = away(3);
+        assert!(
+            matches!(&refused, Err(Failure::Unsafe(why)) if why.contains("--yes")),
+            "{refused:?}"
+        );
+    }
 }

@@ -101,6 +101,9 @@ pub(crate) enum Verb {
         /// used if they answer.
         #[arg(long, value_name = "VOLUME", add = complete::volumes())]
         volume: Option<String>,
+        /// Also if the other copies of some data do not answer either.
+        #[arg(long)]
+        yes: bool,
     },
     /// Forget stores that are gone for good and that no volume needs.
     #[command(visible_alias = "delete")]
@@ -187,14 +190,16 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         Verb::GiveUp {
             stores,
             volume: Some(volume),
+            ..
         } => replace::give_up_places(context, &volume, &stores).await,
         Verb::GiveUp {
             stores,
             volume: None,
+            yes,
         } => {
             for store in &stores {
                 let store = context.store(store).await?;
-                replace::give_up(context, &store).await?;
+                replace::give_up(context, &store, yes).await?;
                 done(
                     context.format,
                     &format!("{} is not waited for any more", store.id),

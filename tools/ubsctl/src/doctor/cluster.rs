@@ -1,6 +1,7 @@
 //! What metad tells, judged. Nothing here asks or waits.
 
 use super::finding::{Finding, Level};
+use super::replicas::out_of_reach;
 use crate::backup::overdue;
 use crate::cluster::{Standing, taking_part};
 use crate::explain;
@@ -201,33 +202,6 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
     found
 }
 
-/// Volumes whose replicas count as in sync, as nobody has written since, and mostly do not answer.
-fn out_of_reach(volumes: &[VolumeView]) -> Option<Finding> {
-    let there = volumes.iter().filter(|v| !v.is_deleted());
-    let in_reach = there.filter_map(|v| {
-        let least = explain::least_in_reach(v);
-        (least < 2 && least < explain::least_in_sync(v, &[])).then_some(least)
-    });
-    let (none, one): (Vec<usize>, Vec<usize>) = in_reach.partition(|least| *least == 0);
-    let (level, text) = match (none.len(), one.len()) {
-        (0, 0) => return None,
-        (0, one) => (
-            Level::Warning,
-            format!("volumes of which one replica answers, and that have more: {one}"),
-        ),
-        (none, _) => (
-            Level::Problem,
-            format!("volumes with data of which no replica answers: {none}"),
-        ),
-    };
-    Some(Finding::new(
-        level,
-        "volume",
-        text,
-        "bring back the servers and stores that are away; `ubsctl volume explain V` names them",
-    ))
-}
-
 /// Scheduled ones of which the last is older than two intervals, as the alert `UblkstorBackupLate` has it.
 fn late_backups<'a>(
     v: &'a VolumeView,
@@ -313,7 +287,7 @@ fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
             "server",
             format!("server {name} is empty, and takes nothing new"),
             format!(
-                "`ubsctl server rm {name}` when its storaged is stopped, or `ubsctl server uncordon {name}`"
+                "stop its storaged, then `ubsctl store rm` its stores and `ubsctl server rm {name}`; or `ubsctl server uncordon {name}`"
             ),
         )),
         (Liveness::Online | Liveness::Unknown, Wanted::Draining) => Some(Finding::new(

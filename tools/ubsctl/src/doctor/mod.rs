@@ -9,6 +9,7 @@ mod configs;
 mod finding;
 mod host;
 mod reach;
+mod replicas;
 mod stores;
 mod ublk_driver;
 
@@ -23,6 +24,7 @@ use crate::output::{Format, document, say};
 use crate::survey::Survey;
 use configs::Configs;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use uuid::Uuid;
@@ -138,6 +140,10 @@ async fn members_and_more(context: &Context, asked: &[crate::survey::Asked]) -> 
 async fn look_closer(context: &Context, seen: &Survey) -> Result<Vec<Finding>, Failure> {
     let mut found = survey(seen);
     found.extend(reach::servers(&seen.servers, &seen.stores).await);
+    if seen.cluster.level >= shardmap::level::Level(12) {
+        let moves = context.client.moves(BTreeSet::new(), false).await?;
+        found.extend(replicas::without_place(&moves));
+    }
     found.extend(cluster::fsck(&context.client.fsck().await?));
     let stuck = seen.stuck_resilvers(context, RESILVER_PATIENCE).await?;
     found.extend(cluster::stuck(&stuck));

@@ -6,6 +6,7 @@ use crate::find::named;
 use crate::output::{Format, Row, or_dash, print_list, remark, size};
 use crate::resilver::eta;
 use control::api::{MoveStage, MoveView, StoreView};
+use control::core::Standing;
 use documents::moves::{eta_s, state, to_json};
 use shardmap::map::NOBODY;
 use std::collections::BTreeSet;
@@ -30,7 +31,9 @@ pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
 
 /// Stores that are away, and of which nothing moves yet.
 fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
-    let used = stores.iter().filter(|s| s.slices > 0);
+    let used = stores
+        .iter()
+        .filter(|s| s.slices > 0 && s.standing != Standing::Draining);
     let away = used.filter_map(|s| Some((s, s.replaced_in_s.filter(|s| *s > 0)?)));
     let away: Vec<(&StoreView, u64)> = away.collect();
     let told = |(store, in_s): &(&StoreView, u64)| {
@@ -43,11 +46,11 @@ fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
     }
     if away.iter().any(|(_, in_s)| *in_s > after_s) {
         lines.push("several servers are away together, so they are waited for longer".into());
-    }
-    if let Some((first, _)) = away.first() {
+    } else if let [(only, _)] = away[..] {
         lines.push(format!(
-            "if it is lost for good: `ubsctl store give-up {0} && ubsctl store evacuate {0}`",
-            first.id
+            "if it is lost for good: put in a disk and `ubsctl store replace {0} DEVICE`, or `ubsctl store give-up {0} && \
+             ubsctl store evacuate {0}`",
+            only.id
         ));
     }
     lines
@@ -143,6 +146,7 @@ mod test {
         );
         let many = waited_for(&vec![away(Some(9_000), 1); 10], 3_600).join("\n");
         assert!(many.contains("and 2 more\nseveral servers"), "{many}");
+        assert!(!many.contains("give-up"), "nobody knows which one is lost");
     }
 
     #[test]

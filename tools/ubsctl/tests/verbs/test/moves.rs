@@ -89,4 +89,6 @@ fn nobody_watches_for_ever_what_has_no_place() {
         code == 3 && said.contains("have no place"),
         "{code}: {said}"
     );
+    let found = String::from_utf8(lab.ctl(&["doctor", "--cluster-only"]).stdout).unwrap();
+    assert!(found.contains("are to move and cannot: 1"), "{found}");
 }
