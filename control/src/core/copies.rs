@@ -59,6 +59,7 @@ impl Volume {
         &self,
         beside: Option<(&Self, &BTreeSet<Place>)>,
         going: &[StoreId],
+        mut can_be_taken: impl FnMut(Place) -> bool,
     ) -> Vec<Place> {
         let stays_beside = beside.is_none_or(|(_, left)| left.is_empty());
         if stays_beside && self.leaving.is_empty() && going.is_empty() && self.is_as_wanted() {
@@ -83,7 +84,8 @@ impl Volume {
                 let is_there =
                     beside.is_none_or(|(of, _)| of.map.stores_at(place).next().is_some());
                 let can_be = self.is_free(place) && is_there && !is_left(place);
-                if can_be && self.shards_at(place).all(|shard| lacks(&has, shard)) {
+                let is_lacking = can_be && self.shards_at(place).all(|shard| lacks(&has, shard));
+                if is_lacking && can_be_taken(place) {
                     has.insert(place);
                     lacking.push(place);
                 }

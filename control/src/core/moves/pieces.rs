@@ -4,41 +4,62 @@
 //! yet every shard has two servers without it.
 
 use crate::core::apply::reseat::{beside, domain_of, successor};
-use crate::core::model::{State, Volume};
+use crate::core::model::{Domain, Standing, State, Volume};
+use shardmap::layer::Layer;
+use shardmap::map::Place;
 use shardmap::units::StoreId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Stores of a volume that are to be empty, and whose shards go to several others. Clones follow what they look through to.
-pub(super) fn going(state: &State, drained: &BTreeSet<StoreId>, volume: &Volume) -> Vec<StoreId> {
-    if drained.is_empty() || volume.clone_of.is_some() || volume.map.widening() > 1 {
-        return Vec::new();
-    }
-    let stays = |s: &StoreId| !volume.leaving.contains(s) && !volume.coming.contains(s);
-    let stores = volume.map.seats().map(|(_, store)| store);
-    let emptied = stores.filter(|s| drained.contains(&s.disk()) && stays(s));
-    let goes = |from: &StoreId| {
-        let heir = successor(volume, *from).filter(|heir| !drained.contains(&heir.disk()));
-        heir.is_none() && has_places_for_pieces_only(state, drained, volume, *from)
-    };
-    emptied.filter(goes).collect()
+pub(super) struct Pieces<'a> {
+    state: &'a State,
+    drained: &'a BTreeSet<StoreId>,
+    /// The failure domains that take something new, under each rule that was asked about.
+    domains: BTreeMap<&'a Domain, BTreeSet<String>>,
 }
 
-/// Whether every failure domain has some of its shards already, and there are enough of them for each shard.
-fn has_places_for_pieces_only(
-    state: &State,
-    drained: &BTreeSet<StoreId>,
-    volume: &Volume,
-    from: StoreId,
-) -> bool {
-    let (Some(rule), Some(place)) = (state.domain_of(volume), volume.map.place_of_store(from))
-    else {
-        return false;
-    };
-    let is_there = |store: &StoreId| !drained.contains(&store.disk());
-    let domain = |store| domain_of(state, rule, store);
-    let taken = beside(volume, place, &[]).filter(is_there);
-    let taken: BTreeSet<String> = taken.filter_map(domain).collect();
-    let stores = state.stores.keys().copied().filter(is_there);
-    let mut domains = stores.filter_map(domain);
-    taken.len() >= usize::from(volume.map.replicas()) && domains.all(|d| taken.contains(&d))
+impl<'a> Pieces<'a> {
+    pub(super) const fn new(state: &'a State, drained: &'a BTreeSet<StoreId>) -> Self {
+        Self {
+            state,
+            drained,
+            domains: BTreeMap::new(),
+        }
+    }
+
+    /// Stores of a volume that are to be empty, and whose shards go to several others.
+    pub(super) fn going(&mut self, volume: &Volume) -> Vec<StoreId> {
+        let drained = self.drained;
+        let is_drained = |store: &StoreId| drained.contains(&store.disk());
+        let goes = |(seat, from): &(u16, StoreId)| {
+            is_drained(from)
+                && !volume.leaving.contains(from)
+                && !volume.coming.contains(from)
+                && successor(volume, *from).is_none_or(|heir| is_drained(&heir))
+                && self.nobody_takes_whole(volume, volume.map.place_of(*seat))
+        };
+        let going = volume.map.seats().filter(goes);
+        going.map(|(_, store)| store).collect()
+    }
+
+    /// Whether every failure domain has some of the shards of a place already, and there are enough of them for each shard.
+    /// Clones follow what they look through to.
+    pub(super) fn nobody_takes_whole(&mut self, volume: &Volume, place: Place) -> bool {
+        let (state, drained) = (self.state, self.drained);
+        let has_pieces = place.layer == Layer::FIRST && volume.map.widening() == 1;
+        let rule = state.domain_of(volume);
+        let Some(rule) = rule.filter(|_| has_pieces && volume.clone_of.is_none()) else {
+            return false;
+        };
+        let domain = |store: StoreId| {
+            let is_there = !drained.contains(&store.disk());
+            domain_of(state, rule, store).filter(|_| is_there)
+        };
+        let all = self.domains.entry(rule).or_insert_with(|| {
+            let stores = state.stores.iter();
+            let active = stores.filter(|(_, s)| state.standing_of(s) == Standing::Active);
+            active.filter_map(|(id, _)| domain(*id)).collect()
+        });
+        let taken: BTreeSet<String> = beside(volume, place, &[]).filter_map(domain).collect();
+        taken.len() >= usize::from(volume.map.replicas()) && all.is_subset(&taken)
+    }
 }

@@ -3,7 +3,8 @@
 //! A clone lies where what it looks through to does, so both must leave the same ones in the end: stores with clones go
 //! last, and a clone leaves what its volume is about to leave.
 
-use super::{Seen, is_unwanted, misplaced, pieces};
+use super::pieces::Pieces;
+use super::{Seen, is_unwanted, misplaced};
 use crate::core::apply::reseat::clones_on;
 use crate::core::model::{State, Volume};
 use shardmap::map::Place;
@@ -15,6 +16,7 @@ pub(super) struct Spare<'a> {
     pub(super) state: &'a State,
     pub(super) seen: &'a Seen,
     pub(super) drained: &'a BTreeSet<StoreId>,
+    pub(super) pieces: Pieces<'a>,
     /// What volumes with clones are about to leave, of those that somebody has asked about.
     pub(super) left: BTreeMap<VolumeId, BTreeSet<Place>>,
 }
@@ -39,7 +41,7 @@ impl Spare<'_> {
         if all.iter().any(is_left) {
             all.retain(is_left);
         }
-        let going = pieces::going(self.state, self.drained, volume);
+        let going = self.pieces.going(volume);
         volume.spared(all.into_iter().map(|(_, store)| store), &going)
     }
 

@@ -1,5 +1,6 @@
 //! What moves next: few at a time, where there is room, and not in circles.
 
+use super::planner::AT_A_TIME;
 use super::*;
 use crate::core::test::{Cluster0, VOL, server, store, volume};
 use crate::core::{Command, NewVolume, RefusalCode, VolumeChange};

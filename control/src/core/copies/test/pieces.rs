@@ -1,9 +1,9 @@
 //! In a small cluster, whose volumes lie on all servers, a server is left in pieces.
 
-use super::{cloned, in_sync, lab, settle, settle_for};
+use super::{cloned, copies, in_sync, lab, settle, settle_for};
 use crate::core::moves::{Fill, Move, Seen, Step, moves};
-use crate::core::test::{Cluster0, VOL, server, store};
-use crate::core::{Command, Standing};
+use crate::core::test::{Cluster0, VOL, server, store, stores};
+use crate::core::{Command, Domain, Standing, VolumeChange};
 use shardmap::units::{ServerId, StoreId};
 
 fn stand(it: &mut Cluster0, server: u32, standing: Standing) {
@@ -70,6 +70,7 @@ fn no_more_is_copied_than_the_server_had() {
 fn two_servers_of_five_go_at_once_whether_they_are_in_sync_or_lost() {
     for (other, are_lost) in [(2, false), (3, false), (2, true), (3, true)] {
         let mut it = lab(5, 3);
+        cloned(&mut it);
         for server in [1, other] {
             if are_lost {
                 it.run(Command::GiveUpStore {
@@ -120,4 +121,43 @@ fn a_piece_without_room_is_said_to_have_no_place() {
         planned.len() == 3 && planned.iter().all(is_stuck),
         "{planned:?}"
     );
+}
+
+#[test]
+fn replicas_that_are_wanted_later_come_in_pieces_too() {
+    let mut it = lab(5, 3);
+    stand(&mut it, 2, Standing::Draining);
+    for replicas in [3, 4, 3] {
+        it.run(copies(replicas, Domain::Server));
+        settle(&mut it);
+        check(&it, replicas.into(), &[2]);
+    }
+}
+
+/// Of six servers only the one across the ring could have the place.
+#[test]
+fn a_server_that_takes_nothing_new_keeps_no_pieces_from_going() {
+    let mut it = lab(6, 3);
+    stand(&mut it, 4, Standing::Cordoned);
+    stand(&mut it, 1, Standing::Draining);
+    settle(&mut it);
+    check(&it, 3, &[1]);
+}
+
+#[test]
+fn a_piece_leaves_a_store_that_it_has_filled() {
+    let mut it = lab(5, 3);
+    stand(&mut it, 2, Standing::Draining);
+    settle_for(&mut it, 1);
+    let to = *it.state.volumes[&VOL]
+        .coming
+        .first()
+        .expect("one has begun");
+    let full = Seen {
+        full: stores(&[to.disk().0]),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &full);
+    let given_back = planned.iter().find(|m| m.from == to).and_then(Move::change);
+    assert_eq!(given_back, Some(VolumeChange::Spare(to)), "{planned:?}");
 }
