@@ -111,12 +111,13 @@ fn scattered_blocks_are_copied_again_and_others_are_compared_where_they_lie() {
     assert_eq!(compared.collect::<Vec<_>>(), [range(288, 32)]);
 }
 
-/// The host writes what the second store was asked about, and that joins. The third one differs there.
+/// The host writes what the second store was asked about, and that joins. The third one differs beside it.
 #[test]
 fn digests_that_come_late_say_nothing_of_the_next_store() {
     let all = [range(0, 4)];
     let mut script = blank(3, &[], &all, &all);
     script.told[2].differs = vec![0];
+    script.told[2].present.push(range(8, 4));
     let is_late = |to, what: &Command| to == 0 && matches!(what, Command::Hash(..));
     let opened = script.open(1);
     let late = script.serve_but(opened, is_late);
@@ -136,5 +137,5 @@ fn digests_that_come_late_say_nothing_of_the_next_store() {
     let opened = script.open(2);
     let asked = script.serve_but(opened, is_late);
     script.serve(late.into_iter().chain(asked).collect());
-    assert!(copied(&script, 2).contains(&(0, 4)), "{:?}", script.sent);
+    assert!(copied(&script, 2).contains(&(8, 4)), "{:?}", script.sent);
 }
