@@ -194,10 +194,12 @@ impl Sim {
     /// gone; where not all stores have answered, there is a new one.
     pub(crate) fn on_generations_found(&mut self) {
         self.end_forgotten_rollback();
-        let found = self.recorded().generations();
+        let mut found = self.recorded().generations();
         self.snapshots
             .all
             .retain(|g, _| found.snapshots.contains_key(g));
+        let kept = &self.recorded().kept; // they stay deleted
+        found.snapshots.retain(|g, _| !kept.contains_key(g));
         for generation in found.snapshots.keys() {
             if self.snapshots.all.contains_key(generation) {
                 continue;
@@ -432,7 +434,7 @@ impl Sim {
     pub(crate) fn prove_space_comes_back(&mut self) {
         let all: Vec<_> = self.snapshots.all.keys().copied().collect();
         for generation in all {
-            if self.found.is_none() {
+            if self.found.is_none() && !self.recorded().kept.contains_key(&generation) {
                 self.delete_snapshot(generation);
             }
         }

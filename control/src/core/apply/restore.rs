@@ -148,9 +148,10 @@ impl Step<'_> {
                 self.drop_snapshot(id, generation);
             }
         }
-        // The stores may have dropped what was kept for a copy.
-        let kept: Vec<_> = self.state.volumes[&id].kept.keys().copied().collect();
-        for generation in kept {
+        // What was kept for a copy goes only if the stores have dropped it: who has asked them takes the others to be there.
+        let kept = self.state.volumes[&id].kept.keys().copied();
+        let dropped = kept.filter(|kept| !generations.snapshots.contains_key(kept));
+        for generation in dropped.collect::<Vec<_>>() {
             self.release_snapshot(
                 Origin {
                     volume: id,

@@ -2,11 +2,11 @@
 
 use crate::core::desire::{slices_of_server, was_restored_between};
 use crate::core::test::{Cluster0, VOL, asks, server, stores};
-use crate::core::{Command, HostId, RefusalCode, Reply, limits};
+use crate::core::{Command, HostId, RefusalCode, Reply, VolumeChange, limits};
 use shardmap::generations::SnapshotState::{Complete, Pending};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::Found;
-use shardmap::units::{Epoch, MembershipSeq, ServerId};
+use shardmap::units::{Epoch, Generation, MembershipSeq, ServerId};
 
 /// A state restored from a backup with the three stores in sync at seq 1, as its lineage begins.
 fn restored() -> Cluster0 {
@@ -163,4 +163,37 @@ fn snapshots_that_were_made_since_the_backup_are_found_and_those_that_were_delet
     let names: Vec<_> = names.collect();
     assert_eq!(names, ["restored-3", "restored-3-1", "restored-4"]);
     assert_eq!(it.refused(delete), RefusalCode::NotFound);
+}
+
+/// The backup keeps two deleted snapshots for a copy, and the stores have dropped the first since.
+#[test]
+fn what_was_kept_for_a_copy_is_there_as_far_as_the_stores_have_it() {
+    let mut it = Cluster0::with_servers(3);
+    it.ready_volume();
+    let epoch = it.attach(1).epoch;
+    for generation in [1, 2] {
+        it.run(asks::snapshot(&[VOL], "s"));
+        it.run(asks::complete(VOL, epoch, generation));
+        let (volume, change) = (VOL, VolumeChange::DeleteLater(Generation(generation)));
+        assert_eq!(
+            it.run(Command::ChangeVolume { volume, change }),
+            Reply::Done
+        );
+    }
+    it.run(Command::BeginLineage { lineage: 2 });
+    let epoch = it.attach(1).epoch;
+    let now = VolumeGenerations::of(3, [(2, Complete)]);
+    it.run(Command::VerifyMembership {
+        volume: VOL,
+        epoch,
+        seq: MembershipSeq(1),
+        found: Found {
+            seq: MembershipSeq(1),
+            generations: now.clone(),
+        },
+        isr: stores(&[1, 2, 3]),
+    });
+    let volume = &it.state.volumes[&VOL];
+    assert_eq!(volume.generations(), now);
+    assert!(volume.snapshots.is_empty(), "it has no name");
 }
