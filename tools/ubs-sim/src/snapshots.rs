@@ -281,6 +281,10 @@ impl Sim {
 
     /// A store has dropped a snapshot that a restored metad has found on others.
     fn delete_again(&mut self, generation: Generation) {
+        // No copy to that store can begin, so the leader ends keeping it.
+        if self.recorded().verified && self.recorded().kept.contains_key(&generation) {
+            return self.drop_kept_snapshots();
+        }
         // A metad that was restored once more learns it with the next attach.
         if !self.recorded().verified || !self.deletable_snapshots().contains(&generation) {
             return;
