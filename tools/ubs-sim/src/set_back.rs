@@ -6,8 +6,9 @@ use crate::disks::Bay;
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Sim, Task};
+use control::core::Volume;
 use reactor::sim::{Image, Prng};
-use shardmap::units::MembershipSeq;
+use shardmap::units::{MembershipSeq, StoreId};
 use std::collections::BTreeMap;
 
 const SEED: u64 = 0x73_6574_2062_6163;
@@ -39,6 +40,12 @@ impl Sim {
             let pause = set_backs.prng.within(10 * SECOND_NS, 80 * SECOND_NS);
             self.schedule(pause, Task::SetBack);
         }
+    }
+
+    /// A store that was set back a moment ago counts as in sync until somebody has noticed.
+    pub(crate) fn is_set_back_unnoticed(&self, volume: &Volume, store: StoreId) -> bool {
+        let disk = self.disk(self.bay_of(store));
+        self.wiped == Some(volume.seq) && disk.lost_at_ns.is_some()
     }
 
     /// There is another disk, which may be smaller.

@@ -369,11 +369,7 @@ impl Sim {
         snapshot: &mut Snapshot,
         log: &Log,
     ) -> Result<(), String> {
-        // A store that was set back a moment ago counts as in sync until somebody has noticed.
-        let set_back = |store| {
-            let disk = self.disk(self.bay_of(store));
-            self.wiped == Some(volume.seq) && disk.lost_at_ns.is_some()
-        };
+        let set_back = |store| self.is_set_back_unnoticed(volume, store);
         let first = snapshot.first;
         for place in log.touched_in(first..first + PLACES) {
             let block = place - first;

@@ -385,7 +385,8 @@ impl Sim {
             for (store, nsid) in replicas_of(&volume, block) {
                 let whole = self.slice_facts(store, nsid) == Some(false);
                 let failed = self.has_failed(store, nsid, block, Generation(0));
-                if !volume.isr.contains(&store) || !whole || failed {
+                let set_back = self.is_set_back_unnoticed(&volume, store);
+                if !volume.isr.contains(&store) || !whole || failed || set_back {
                     continue;
                 }
                 let value = match self.peek(store, nsid, block, Generation(0)) {
