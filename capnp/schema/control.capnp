@@ -346,6 +346,7 @@ struct DesiredAttachment {
   generations @7 :VolumeGenerations;
   newest @8 :UInt64;         # the volume's newest epoch; 0: none yet, or metad is too old to say
   content @9 :Content;
+  unverified @10 :Bool;      # `generations` are those of a backup of metad
 }
 
 struct DesiredMaintenance {
@@ -355,6 +356,7 @@ struct DesiredMaintenance {
   generations @3 :VolumeGenerations;
   rollbackTo @4 :UInt32;     # 0: it is not rolled back
   rollbackBefore @5 :UInt32;
+  unverified @6 :Bool;       # `generations` are those of a backup of metad
 }
 
 # ---- reports: volatile, kept in the leader's memory --------------------------------------------

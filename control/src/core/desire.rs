@@ -98,6 +98,8 @@ pub struct DesiredAttachment {
     pub slices: Vec<SliceAddress>,
     /// Head and snapshots; the pending one is to be completed by who has the volume.
     pub generations: VolumeGenerations,
+    /// These are the generations of a backup of metad, and the stores may have others.
+    pub unverified: bool,
 }
 
 impl DesiredAttachment {
@@ -177,6 +179,8 @@ pub struct DesiredMaintenance {
     pub due_index: u64,
     /// Head and snapshots; the pending one is to be completed.
     pub generations: VolumeGenerations,
+    /// These are the generations of a backup of metad, and the stores may have others.
+    pub unverified: bool,
     /// It is to be rolled back, when that snapshot is complete.
     #[wire(flat(to = rollback_to, before = rollback_before))]
     pub rollback: Option<Rollback>,
@@ -206,6 +210,7 @@ pub fn maintenance_of_server(state: &State, server: ServerId) -> Vec<DesiredMain
             name: volume.name.clone(),
             due_index: maintenance.due_index,
             generations: volume.generations(),
+            unverified: !volume.verified,
             rollback: volume.rollback,
         })
     });
@@ -234,6 +239,7 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
                 content: volume.content,
                 slices: slice_addresses(state, volume),
                 generations: volume.generations(),
+                unverified: !volume.verified,
             })
         })
         .collect()

@@ -179,6 +179,9 @@ impl Host {
         if desired.newest.lineage() < here.epoch.lineage() {
             return; // metad was restored since it said this: those snapshots may never have been
         }
+        if desired.unverified {
+            return; // the stores may have more, and by now the volume may have heard so
+        }
         let now = &desired.generations;
         if now.pending().is_some() || here.generations.as_ref() != Some(now) {
             here.generations = Some(now.clone());

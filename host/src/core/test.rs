@@ -23,6 +23,7 @@ fn desired(wanted: bool) -> DesiredAttachment {
         content: Content::Unknown,
         slices: Vec::new(),
         generations: VolumeGenerations::default(),
+        unverified: false,
     }
 }
 
@@ -435,6 +436,16 @@ fn a_volume_is_told_of_snapshots_while_it_is_here_and_again_while_one_is_pending
     scene.on(VolumeEvent::AttachFailed("no store".into()));
     scene.has_snapshot(SnapshotState::Pending);
     assert_eq!(scene.look(), [], "the next grant says it");
+}
+
+#[test]
+fn a_volume_is_not_told_of_the_snapshots_that_a_backup_of_metad_has() {
+    let mut scene = Scene::serving();
+    scene.desired.unverified = true;
+    let now = scene.has_snapshot(SnapshotState::Complete);
+    assert_eq!(scene.look(), []);
+    scene.desired.unverified = false;
+    assert_eq!(requests(scene.look()), [Request::Generations(now)]);
 }
 
 /// What it holds for its users may wait for a store that can be given only snapshots that there are.

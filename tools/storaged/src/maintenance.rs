@@ -91,6 +91,8 @@ impl Errand {
 struct Wanted {
     name: String,
     generations: VolumeGenerations,
+    /// These are those of a backup of metad.
+    unverified: bool,
     rollback: Option<Rollback>,
     due_index: u64,
     not_before: Moment,
@@ -265,6 +267,7 @@ impl Maintenance {
             let mut wanted = known.unwrap_or(Wanted {
                 name: d.name,
                 generations: VolumeGenerations::default(),
+                unverified: false,
                 rollback: None,
                 due_index: d.due_index,
                 not_before: now,
@@ -275,7 +278,7 @@ impl Maintenance {
             if wanted.rollback.is_some() && d.rollback.is_none() {
                 wanted.note.clear(); // how far it was
             }
-            wanted.generations = d.generations;
+            (wanted.generations, wanted.unverified) = (d.generations, d.unverified);
             wanted.rollback = d.rollback;
             self.wanted.insert(d.volume, wanted);
         }
@@ -306,7 +309,7 @@ impl Maintenance {
         let here = self.work.iter().filter(|(_, work)| work.is_here());
         here.filter_map(|(volume, work)| {
             let wanted = self.wanted.get(volume)?;
-            let is_known = !is_of_lost_history(wanted.due_index, work.epoch);
+            let is_known = !wanted.unverified && !is_of_lost_history(wanted.due_index, work.epoch);
             is_known.then_some((*volume, &wanted.generations))
         })
     }

@@ -119,6 +119,11 @@ impl Membership {
         self.verified
     }
 
+    /// metad was told what the stores have, and has not answered.
+    pub(super) fn is_being_verified(&self) -> bool {
+        !self.verified && self.pending.is_some()
+    }
+
     /// Every in-sync member knows the current membership. Model: `Stamped`.
     pub(super) fn is_stamped(&self) -> bool {
         self.seq == MembershipSeq(0) || self.stamped.covers(self.isr)

@@ -82,6 +82,8 @@ pub(super) struct Snapshots {
     told: Option<(Generation, SnapshotStep)>,
     /// What the stores of a restored volume have, as metad is told.
     found: VolumeGenerations,
+    /// What metad has come to from there, if that was heard before its answer.
+    early: Option<VolumeGenerations>,
 }
 
 impl Snapshots {
@@ -95,6 +97,7 @@ impl Snapshots {
             barrier: pending.map(|snapshot| Barrier::new(snapshot, hold, true)),
             told: None,
             found: VolumeGenerations::default(),
+            early: None,
         }
     }
 
@@ -210,6 +213,10 @@ impl Snapshots {
 impl Replicator {
     /// metad has made or deleted a snapshot.
     pub(super) fn on_generations(&mut self, new: VolumeGenerations, step: &mut Step) {
+        if self.membership.is_being_verified() {
+            self.snapshots.early = Some(new);
+            return;
+        }
         self.hear_of_cut(&new, step);
         // Operations that a leaving client still holds may need a store that can be given only
         // snapshots that there are.
@@ -445,9 +452,13 @@ impl Replicator {
     }
 
     /// metad has recorded them.
-    pub(super) fn adopt_generations(&mut self) {
+    pub(super) fn adopt_generations(&mut self, step: &mut Step) {
+        let early = self.snapshots.early.take();
         let Snapshots { known, found, .. } = &self.snapshots;
         self.snapshots = Snapshots::new(known.adopt(found));
+        if let Some(now) = early {
+            self.on_generations(now, step);
+        }
     }
 
     /// Complete snapshots that a store has dropped although it has later generations: they had been deleted

@@ -17,6 +17,7 @@ fn desired(volumes: &[(u8, u64)]) -> Vec<DesiredMaintenance> {
         name: format!("v{n}"),
         due_index,
         generations: VolumeGenerations::default(),
+        unverified: false,
         rollback: None,
     };
     volumes.iter().map(one).collect()
@@ -356,6 +357,17 @@ fn with_snapshot((n, due_index): (u8, u64), state: SnapshotState) -> DesiredMain
     let mut wanted = desired(&[(n, due_index)]).remove(0);
     wanted.generations = VolumeGenerations::of(2, [(1, state)]);
     wanted
+}
+
+#[test]
+fn the_reactor_is_not_told_of_the_snapshots_that_a_backup_of_metad_has() {
+    let mut it = working();
+    for (unverified, told) in [(true, 0), (false, 1)] {
+        let mut wanted = with_snapshot((1, 7), SnapshotState::Complete);
+        wanted.unverified = unverified;
+        it.on_desire(ms(1), vec![wanted]);
+        assert_eq!(it.generations().count(), told);
+    }
 }
 
 #[test]

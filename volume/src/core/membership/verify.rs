@@ -95,7 +95,7 @@ impl Replicator {
         assert!(!self.membership.verified && !isr.is_empty() && all.covers(isr));
         self.membership.record(seq, isr);
         self.membership.verified = true;
-        self.adopt_generations();
+        self.adopt_generations(step);
         for at in all.minus(isr).iter() {
             self.replicas[at].forgive();
         }

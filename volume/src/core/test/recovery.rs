@@ -9,7 +9,7 @@ use crate::core::{
     Answer, AttachFault, Command, Effect, Event, FailReason, Fault, Grant, HostFault, HostWhat,
     Members, RequestId, Timer, TraceEvent,
 };
-use shardmap::generations::VolumeGenerations;
+use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::Found;
 use shardmap::layer::Layer;
 use shardmap::units::{Generation, Incarnation, MembershipSeq, RegionIndex, StoreId};
@@ -469,6 +469,21 @@ fn a_lost_answer_to_the_verification_is_asked_for_again() {
     assert_eq!(script.open(0), [verify(3, &[0])]);
     script.now += 2_000 * MS;
     assert_eq!(script.timer(Timer::Metad), [verify(3, &[0])]);
+}
+
+/// Otherwise it would be asked of the stores, which have dropped it, for every store that is to be filled.
+#[test]
+fn a_snapshot_that_is_deleted_before_the_answer_to_the_verification_comes_is_forgotten() {
+    let mut script = restored(1, &[(3, &[0])]);
+    let complete = |snapshot| (snapshot, SnapshotState::Complete);
+    script.told[0].generations = VolumeGenerations::of(3, [1, 2].map(complete));
+    let asked = script.open(0);
+    assert!(matches!(asked[..], [Effect::AskVerify { .. }]), "{asked:?}");
+    let left = VolumeGenerations::of(3, [complete(2)]);
+    assert_eq!(script.step(Event::Generations(left.clone())), []);
+    let stamps = script.committed(0, 2 << 48, &[0]);
+    assert_eq!(script.serve(stamps), [Effect::Attached]);
+    assert_eq!(script.machine.known_generations(), &left);
 }
 
 #[test]
