@@ -289,7 +289,9 @@ fn check_kept(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Find
         let is_needed = clones.next().is_some() || state.level() >= Level(12); // by a copy
         found.unless(is_needed && !named, || {
             let (of, name) = (&volume.name, &kept.name);
-            format!("snapshot {of}@{name} is kept for clones and has none, or is not deleted")
+            format!(
+                "snapshot {of}@{name} is kept although nothing can need it, or it is not deleted"
+            )
         });
     }
 }
@@ -326,7 +328,8 @@ fn check_groups(state: &State, found: &mut Findings) {
                 format!("snapshot {generation} of volume {id} is of a group without it")
             });
             let holder = volume.holder_epoch();
-            let idle = part.holder.is_none() && part.step >= PartStep::Cut;
+            let is_unused = part.step >= PartStep::Cut || volume.attachment.is_none();
+            let idle = part.holder.is_none() && is_unused;
             let spoken_for = idle || part.step == PartStep::Whole || holder == part.holder;
             found.unless(spoken_for, || {
                 format!("snapshot {generation} of volume {id} waits for a holder that is gone")

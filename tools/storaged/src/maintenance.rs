@@ -363,8 +363,8 @@ impl Maintenance {
         self.hurry()
     }
 
-    /// Volumes whose snapshot is complete stay until they are looked at next: a group that is begun while one is on its way
-    /// out is given up. If others wait for a place, all are looked at now.
+    /// Volumes whose snapshot is complete stay until they are looked at next: before level 12 a group that is begun while one
+    /// is on its way out is given up. If others wait for a place, all are looked at now.
     fn hurry(&self) -> Vec<Step> {
         let waits = |(id, wanted): (&VolumeId, &Wanted)| {
             !self.work.contains_key(id) && wanted.errand() == Errand::Snapshot

@@ -6,7 +6,7 @@
 //! abandoned: anything else that ends a snapshot, or the holding of its volume, before it is Whole
 //! ```
 //!
-//! A volume that nobody has and that nobody can be writing to is `Held` from the beginning, by nobody.
+//! A volume that no host has and that nobody can be writing to is `Held` from the beginning, by nobody.
 //! Until the last is whole, all are pending. What an abandoned group has begun its holders bring to an
 //! end like any snapshot, and then it is deleted.
 
@@ -16,6 +16,7 @@ use super::super::model::{Content, Part, PartStep, Snapshot};
 use super::super::refusal::Refusal;
 use super::Step;
 use shardmap::generations::SnapshotState;
+use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, VolumeId};
 use std::collections::BTreeMap;
 
@@ -24,9 +25,12 @@ impl Step<'_> {
     pub(super) fn begin_group(&mut self, members: BTreeMap<VolumeId, Generation>) {
         self.state.minted.group += 1;
         let group = self.state.minted.group;
+        let counts_storageds = self.state.level() < Level(12);
         for (id, generation) in &members {
             let volume = self.state.volumes.get_mut(id).expect("just begun");
-            let holder = volume.holder_epoch();
+            // A storaged writes nothing new, and may be on its way out.
+            let is_used = volume.attachment.is_some() || volume.forsaken || counts_storageds;
+            let holder = volume.holder_epoch().filter(|_| is_used);
             let idle = holder.is_none() && !volume.forsaken;
             let step = if idle {
                 PartStep::Held

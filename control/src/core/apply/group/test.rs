@@ -236,6 +236,27 @@ fn volumes_that_nobody_has_are_cut_at_once_and_ended_one_after_the_other() {
     assert_eq!(state(&it, VOL), Some(SnapshotState::Complete));
 }
 
+/// As after a rollback, or the snapshot before.
+#[test]
+fn a_storaged_that_is_on_its_way_out_gives_no_group_up() {
+    let mut it = Cluster0::with_servers(3);
+    it.ready_volume();
+    it.second_volume();
+    let first = it.attach_volume(VOL, 1).epoch;
+    let nsid = it.state.volumes[&SECOND].slices[0];
+    let store = it.state.slices[&nsid].store;
+    it.run(Command::ReportBlankSlice { store, nsid });
+    let (volume, epoch) = (SECOND, maintain(&mut it, SECOND));
+    it.run(create());
+    it.run(Command::Detach { volume, epoch });
+    it.run(hold(VOL, first));
+    assert_eq!(holds(&it), [false, false]);
+    let epoch = maintain(&mut it, SECOND);
+    it.run(complete(SECOND, epoch, false));
+    it.run(complete(VOL, first, true));
+    assert_eq!(state(&it, VOL), Some(SnapshotState::Complete));
+}
+
 #[test]
 fn a_host_that_takes_a_volume_from_its_storaged_gives_the_group_up() {
     let (mut it, _) = with_forsaken();
