@@ -74,21 +74,31 @@ impl Volume {
             let has = has.iter().filter(|place| self.map.holds(**place, shard));
             has.count() < usize::from(self.map.replicas())
         };
+        let can_be = |place: &Place| {
+            let is_there = beside.is_none_or(|(of, _)| of.map.stores_at(*place).next().is_some());
+            self.is_free(*place) && is_there && !is_left(*place)
+        };
+        let positions =
+            |layer| (0..self.map.stride()).map(move |position| Place { layer, position });
+        let places = || Layer::widened(self.map.widening()).flat_map(positions);
+        // A clone has no choice: if nothing fits, it takes a place of which only some shards lack one.
+        let fitting = places().map(|place| (place, true));
+        let larger = places().map(|place| (place, false));
         let mut lacking = Vec::new();
-        for layer in Layer::widened(self.map.widening()) {
-            if !self.map.round().any(|shard| lacks(&has, shard)) {
+        for (place, must_fit) in fitting.chain(larger.filter(|_| beside.is_some())) {
+            if place.position == 0 && !self.map.round().any(|shard| lacks(&has, shard)) {
                 break;
             }
-            for position in 0..self.map.stride() {
-                let place = Place { layer, position };
-                let is_there =
-                    beside.is_none_or(|(of, _)| of.map.stores_at(place).next().is_some());
-                let can_be = self.is_free(place) && is_there && !is_left(place);
-                let is_lacking = can_be && self.shards_at(place).all(|shard| lacks(&has, shard));
-                if is_lacking && can_be_taken(place) {
-                    has.insert(place);
-                    lacking.push(place);
-                }
+            let mut shards = self.shards_at(place).map(|shard| lacks(&has, shard));
+            let is_lacking = can_be(&place)
+                && match must_fit {
+                    true => shards.all(|lacks| lacks),
+                    false => !has.contains(&place) && shards.any(|lacks| lacks),
+                };
+            drop(shards);
+            if is_lacking && can_be_taken(place) {
+                has.insert(place);
+                lacking.push(place);
             }
         }
         lacking

@@ -12,11 +12,11 @@ mod planner;
 mod room;
 mod spare;
 
-use super::apply::reseat::{has_clones_on, newcomers, successor};
+use super::apply::reseat::{coming_for, has_clones_on, newcomers, successor};
 use super::command::{Copies, VolumeChange};
 use super::model::{Domain, Phase, Standing, State, Volume};
 use super::refusal::Refusal;
-use clones::Awaited;
+use clones::{Awaited, deserted};
 use pieces::Pieces;
 use planner::Planner;
 use shardmap::map::{NOBODY, Place};
@@ -195,17 +195,17 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
         let misplaced = misplaced(state, seen, (*id, volume));
         let is_unwanted = |store| is_unwanted(seen, &drained, &misplaced, store);
         let parts = changed(&mut spare, (*id, &seen.asked(*id, volume)), is_unwanted);
-        let awaited = awaited.stores_of(volume);
+        let mut awaited = awaited.stores_of(volume);
+        awaited.extend(deserted(state, (*id, volume), &drained));
         let is_told = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
         let is_left = |store| is_unwanted(store) || awaited.contains(&store);
         let surplus = surplus(state, (*id, volume), is_left, &gone);
         let stores = volume.map.seats().map(|(_, store)| store);
         // What has begun goes on, also if nobody wants it any more.
         let gets_heir = |store: &StoreId| {
-            let heir = successor(volume, *store).filter(|heir| !volume.isr.contains(heir));
             let goes_on = |heir: StoreId| even && !seen.full.contains(&heir.disk());
             let comes = |heir| goes_on(heir) || seen.may_come(heir, &drained);
-            volume.isr.contains(store) && heir.is_some_and(comes)
+            coming_for(volume, *store).is_some_and(comes)
         };
         let leaves = |store: &StoreId| {
             drained.contains(&store.disk())
@@ -230,7 +230,9 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     all.sort_by_cached_key(|(id, part)| {
         let volume = &state.volumes[id];
         let is_copied = part.from() != NOBODY && !matches!(part, Part::Spared(_));
-        let is_lost = is_copied && !volume.isr.contains(&part.from());
+        // Nobody has witnessed the loss if nobody has the volume.
+        let is_gone = !volume.isr.contains(&part.from()) || seen.lost.contains(&part.from().disk());
+        let is_lost = is_copied && is_gone;
         (!is_lost, volume.map.size_blocks, *id)
     });
     let mut planner = Planner::new(state, seen, &drained);
@@ -306,7 +308,7 @@ fn changed(
         .clone_of
         .and_then(|of| spare.state.volumes.get(&of.volume));
     let left = spare.left_below(volume);
-    let can_be_taken = |place| !spare.pieces.nobody_takes_whole(volume, place);
+    let can_be_taken = |place| spare.pieces.can_be_taken(volume, place);
     let lacks = volume.lacking(of.map(|of| (of, &left)), &going, can_be_taken);
     going.retain(|store| !spared.contains(store));
     let whole = |place| {

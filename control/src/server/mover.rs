@@ -28,6 +28,13 @@ const PATIENCE_NS: u64 = 15 * 60 * 1_000_000_000;
 /// replicas in sync itself (`KEPT_FOR_WHOLE_SHARE`), and may be about to reach that.
 const FULL_SHARE: u64 = 39;
 
+/// Whether a store has no room for what is being filled. A volume that is written here and there uses up its metadata first.
+fn is_full(report: &StoreReport) -> bool {
+    let free = report.size_bytes.saturating_sub(report.used_bytes);
+    let free_percent = 100u64.saturating_sub(report.metadata_percent.into());
+    free < report.size_bytes / FULL_SHARE || free_percent <= 100 / FULL_SHARE
+}
+
 /// Begins what can begin. True if anything does, or leaves, and it is cheap to look again soon.
 pub(super) async fn go_on(node: &Rc<Node>) -> bool {
     // What fills its new store does not come back there: it would go in circles.
@@ -161,8 +168,7 @@ impl Scene<'_> {
     /// Stores without room for what is being filled.
     pub(super) fn full(&self) -> BTreeSet<StoreId> {
         let reports = self.health.stores().into_iter();
-        let full = reports
-            .filter(|(_, r)| r.size_bytes.saturating_sub(r.used_bytes) < r.size_bytes / FULL_SHARE);
+        let full = reports.filter(|(_, report)| is_full(report));
         full.map(|(id, _)| id).collect()
     }
 
@@ -197,7 +203,12 @@ impl Scene<'_> {
             return format!("{name} is full: grow it, or delete something there");
         }
         match self.may_maintain(m.volume) {
-            Err(refusal) if volume.attachment.is_none() => refusal.sentence,
+            Err(refusal) if volume.attachment.is_none() => {
+                let from = m.from.disk();
+                let is_awaited = volume.isr.contains(&m.from) && !self.is_there(m.from);
+                let cure = format!("; if it is lost for good, `ubsctl store give-up {from}`");
+                refusal.sentence + if is_awaited { &cure } else { "" }
+            }
             _ => String::new(),
         }
     }
@@ -263,5 +274,23 @@ impl Scene<'_> {
             total_bytes: copied.map_or(0, |r| r.total_bytes),
             bytes_per_s: copied.map_or(0, |r| r.bytes_per_s),
         }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_store_is_full_when_its_space_is_used_up_or_its_metadata() {
+        let is = |used_bytes, metadata_percent| {
+            is_full(&StoreReport {
+                size_bytes: 1000,
+                used_bytes,
+                metadata_percent,
+                ..StoreReport::default()
+            })
+        };
+        assert!(!is(970, 97) && is(980, 1) && is(10, 98));
     }
 }

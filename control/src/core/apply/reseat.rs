@@ -37,9 +37,7 @@ impl Step<'_> {
         from: StoreId,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
-        let volume = self.state.volumes.get(&id);
-        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
-        may_move(self.state, id)?;
+        let volume = movable(self.state, id)?;
         let Some(place) = volume.map.place_of_store(from) else {
             return Err(Refusal::invalid(
                 format!("{from} has nothing of volume {}", volume.name),
@@ -107,7 +105,9 @@ impl Step<'_> {
         }
         copies.put_into(self.volume(id)?);
         for of in copies::family(self.state, id) {
-            self.volume(of)?.spread_over(stride);
+            let volume = self.volume(of)?;
+            volume.spread_over(stride);
+            volume.map.wanted = volume.map.replicas(); // a clone may have to lie otherwise, too
             self.lie_on_set(of, domain);
         }
         let news = VolumeNews::Copies(replicas, copies.domain);
@@ -123,9 +123,7 @@ impl Step<'_> {
         place: Place,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
-        let volume = self.state.volumes.get(&id);
-        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
-        may_move(self.state, id)?;
+        let volume = movable(self.state, id)?;
         if !volume.can_fill(place) {
             return Ok(Reply::Done);
         }
@@ -140,9 +138,7 @@ impl Step<'_> {
         place: Place,
         to: StoreId,
     ) -> Result<Reply, Refusal> {
-        let volume = self.state.volumes.get(&id);
-        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
-        may_move(self.state, id)?;
+        let volume = movable(self.state, id)?;
         if !volume.can_have(place) || !volume.is_piece_of(from, place) {
             return Ok(Reply::Done);
         }
@@ -170,9 +166,7 @@ impl Step<'_> {
 
     /// Lets go of a store whose replicas are not needed, or that was to get some and has not.
     pub(super) fn spare(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
-        let volume = self.state.volumes.get(&id);
-        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
-        may_move(self.state, id)?;
+        let volume = movable(self.state, id)?;
         if volume.map.seat_of(store).is_none() || volume.leaving.contains(&store) {
             return Ok(Reply::Done);
         }
@@ -192,8 +186,7 @@ impl Step<'_> {
             ));
         }
         below_no_clone(self.state, id, store)?;
-        let heir = successor(volume, store).filter(|heir| !volume.isr.contains(heir));
-        if let Some(heir) = heir.filter(|_| volume.isr.contains(&store)) {
+        if let Some(heir) = coming_for(volume, store) {
             return Err(Refusal::new(
                 RefusalCode::NotReady,
                 format!(
@@ -393,6 +386,12 @@ pub(in crate::core) fn successor(volume: &Volume, from: StoreId) -> Option<Store
     last.map(|(_, store, _)| store)
 }
 
+/// Who is to have the place of a store that is in sync, and is not in sync itself.
+pub(in crate::core) fn coming_for(volume: &Volume, store: StoreId) -> Option<StoreId> {
+    let heir = successor(volume, store).filter(|heir| !volume.isr.contains(heir));
+    heir.filter(|_| volume.isr.contains(&store))
+}
+
 /// Whether a store that came later is in sync at the same place: who has the volume does not wait for the one before any
 /// more.
 fn is_replaced(volume: &Volume, store: StoreId) -> bool {
@@ -556,14 +555,23 @@ pub(in crate::core) fn may_take(
     }
 }
 
-/// Stores that stay and have replicas of the same shards, which must be in other failure domains.
+/// The volume, if it is there and [may move](may_move).
+fn movable(state: &State, id: VolumeId) -> Result<&Volume, Refusal> {
+    let volume = state.volumes.get(&id);
+    let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
+    may_move(state, id).map(|()| volume)
+}
+
+/// Stores that stay and have replicas of the same shards, which must be in other failure domains. One that is spared counts
+/// until it has gone: it may be needed again.
 pub(in crate::core) fn beside<'a>(
     volume: &'a Volume,
     place: Place,
     gone: &'a [StoreId],
 ) -> impl Iterator<Item = StoreId> + 'a {
     let others = volume.map.seats().filter(move |(seat, store)| {
-        let stays = !gone.contains(store) && !volume.leaving.contains(store);
+        let goes = volume.leaving.contains(store) && successor(volume, *store).is_some();
+        let stays = !gone.contains(store) && !goes;
         stays && volume.map.are_apart(place, volume.map.place_of(*seat))
     });
     others.map(|(_, store)| store)

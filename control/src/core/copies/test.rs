@@ -316,6 +316,7 @@ fn replicas_move_until_they_are_in_different_failure_domains() {
 mod pieces;
 mod room;
 mod stride;
+mod years;
 
 #[test]
 fn what_cannot_be_is_refused() {

@@ -26,15 +26,18 @@ impl Awaited<'_> {
         let Some((id, of)) = of.filter(|(_, of)| !of.map.is_settled()) else {
             return Vec::new();
         };
-        let left = self.found.entry(id).or_insert_with(|| {
-            let misplaced = misplaced(state, seen, (id, of));
-            let is_unwanted = |store| is_unwanted(seen, drained, &misplaced, store);
+        if !self.found.contains_key(&id) {
+            let mut left = misplaced(state, seen, (id, of));
+            left.extend(self.stores_of(of)); // it may be a clone itself
+            let is_unwanted = |store| is_unwanted(seen, drained, &left, store);
             let has_heir = |from: &StoreId| {
                 let to = heir_of_clones(state, (id, of), *from, is_unwanted);
                 to.is_some_and(|to| of.isr.contains(&to))
             };
-            of.isr.iter().copied().filter(has_heir).collect()
-        });
+            let found = of.isr.iter().copied().filter(has_heir).collect();
+            self.found.insert(id, found);
+        }
+        let left = &self.found[&id];
         let is_awaited = |store: &StoreId| {
             let below = clone.beside(*store, of);
             below.is_some_and(|below| left.contains(&below))
@@ -77,4 +80,24 @@ pub(super) fn clones_at(
         there.any(|s| s.disk() == store.disk())
     });
     clones
+}
+
+/// Stores that a clone is leaving for one that it has lost since. It cannot stay, so all go to a third one.
+pub(super) fn deserted(
+    state: &State,
+    (id, volume): (VolumeId, &Volume),
+    drained: &BTreeSet<StoreId>,
+) -> Vec<StoreId> {
+    if volume.map.is_settled() || volume.clone_of.is_some() {
+        return Vec::new();
+    }
+    let mut deserted = Vec::new();
+    for clone in family(state, id).split_off(1) {
+        let clone = &state.volumes[&clone];
+        let is_lost = |to: StoreId| !clone.isr.contains(&to) && drained.contains(&to.disk());
+        let leaving = clone.leaving.iter().copied();
+        let in_vain = leaving.filter(|from| successor(clone, *from).is_some_and(is_lost));
+        deserted.extend(in_vain.filter_map(|from| clone.beside(from, volume)));
+    }
+    deserted
 }

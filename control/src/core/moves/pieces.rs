@@ -26,7 +26,8 @@ impl<'a> Pieces<'a> {
         }
     }
 
-    /// Stores of a volume that are to be empty, and whose shards go to several others.
+    /// Stores of a volume that are to be empty, and whose shards go to several others. Those of a clone that are in sync wait
+    /// until what it looks through to is about to leave them.
     pub(super) fn going(&mut self, volume: &Volume) -> Vec<StoreId> {
         let drained = self.drained;
         let is_drained = |store: &StoreId| drained.contains(&store.disk());
@@ -34,20 +35,33 @@ impl<'a> Pieces<'a> {
             is_drained(from)
                 && !volume.leaving.contains(from)
                 && !volume.coming.contains(from)
+                && (volume.clone_of.is_none() || !volume.isr.contains(from))
                 && successor(volume, *from).is_none_or(|heir| is_drained(&heir))
-                && self.nobody_takes_whole(volume, volume.map.place_of(*seat))
+                && !self.can_be_taken(volume, volume.map.place_of(*seat))
         };
         let going = volume.map.seats().filter(goes);
         going.map(|(_, store)| store).collect()
     }
 
+    /// Whether one store may have a place. A clone can have it only beside what it looks through to, and does not wait for
+    /// that if this has its shards at other places as well.
+    pub(super) fn can_be_taken(&mut self, volume: &Volume, place: Place) -> bool {
+        let Some(origin) = volume.clone_of else {
+            return !self.nobody_takes_whole(volume, place);
+        };
+        let of = self.state.volumes.get(&origin.volume);
+        of.is_none_or(|of| {
+            let mut there = of.map.stores_at(place);
+            there.any(|store| !self.drained.contains(&store.disk()))
+        })
+    }
+
     /// Whether every failure domain has some of the shards of a place already, and there are enough of them for each shard.
-    /// Clones follow what they look through to.
-    pub(super) fn nobody_takes_whole(&mut self, volume: &Volume, place: Place) -> bool {
+    fn nobody_takes_whole(&mut self, volume: &Volume, place: Place) -> bool {
         let (state, drained) = (self.state, self.drained);
         let has_pieces = place.layer == Layer::FIRST && volume.map.widening() == 1;
         let rule = state.domain_of(volume);
-        let Some(rule) = rule.filter(|_| has_pieces && volume.clone_of.is_none()) else {
+        let Some(rule) = rule.filter(|_| has_pieces) else {
             return false;
         };
         let domain = |store: StoreId| {

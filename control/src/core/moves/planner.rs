@@ -6,8 +6,8 @@ use super::held::Held;
 use super::room::{Need, Room, no_place, no_room_beside};
 use super::{Move, Part, Seen, Step, is_moving, is_unwanted, misplaced};
 use crate::core::apply::reseat::{
-    beside, domain_of, free_seat, has_clones_on, may_move, may_take, newcomers, no_seat,
-    part_bytes, successor,
+    beside, coming_for, domain_of, free_seat, has_clones_on, may_move, may_take, newcomers,
+    no_seat, part_bytes, successor,
 };
 use crate::core::model::{Domain, Standing, State, Store, Volume};
 use shardmap::map::{NOBODY, Place};
@@ -87,7 +87,9 @@ impl<'a> Planner<'a> {
         if waits || self.seen.stranded.contains(&id) {
             return;
         }
-        for store in newcomers(volume) {
+        // Nor for a newcomer that is given up: they would keep each other from going elsewhere.
+        let (seen, drained) = (self.seen, self.drained);
+        for store in newcomers(volume).filter(|to| seen.may_come(*to, drained)) {
             let at = volume.map.place_of_store(store).expect("it has a seat");
             if let Some(from) = successor(volume, store).or_else(|| source(volume, at)) {
                 *self.gives.entry(from.disk()).or_default() += 1;
@@ -161,10 +163,11 @@ impl<'a> Planner<'a> {
             Part::Spared(from) => match may_move(self.state, id) {
                 Err(refusal) => Step::Stuck(refusal),
                 Ok(()) if has_clones_on(self.state, id, from) => Step::Waits,
+                Ok(()) if coming_for(volume, from).is_some() => Step::Waits, // that one goes first
                 Ok(()) => Step::Next(NOBODY),
             },
             Part::Comes { to, .. } => Step::Running(to),
-            Part::Lacks { .. } => self.fill(id, place),
+            Part::Lacks { piece_of, .. } => self.fill(id, place, piece_of),
             Part::Stays(_) => Step::Waits,
         };
         Move {
@@ -236,7 +239,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Somebody is to have a replica that is lacking.
-    fn fill(&mut self, id: VolumeId, place: Place) -> Step {
+    fn fill(&mut self, id: VolumeId, place: Place, piece_of: StoreId) -> Step {
         let state = self.state;
         if let Err(refusal) = may_move(state, id) {
             return Step::Stuck(refusal);
@@ -250,11 +253,12 @@ impl<'a> Planner<'a> {
         let Some(of) = volume.clone_of.and_then(|of| state.volumes.get(&of.volume)) else {
             return self.settle(id, from, (place, &[]));
         };
-        if self.seen.copies.is_none() && !volume.can_fill(place) {
+        if piece_of == NOBODY && self.seen.copies.is_none() && !volume.can_fill(place) {
             return Step::Waits; // it leaves another store first
         }
         let mut below = of.map.stores_at(place);
-        let below = below.find(|to| of.isr.contains(to) && !of.leaving.contains(to));
+        let stays = |to: &StoreId| !of.leaving.contains(to) && !self.drained.contains(&to.disk());
+        let below = below.find(|to| of.isr.contains(to) && stays(to));
         self.follow((id, from), below, (place, &[]))
     }
 

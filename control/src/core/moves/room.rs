@@ -9,6 +9,9 @@ use std::ops::Add;
 
 const REMEDY: &str = "add a server or a store, uncordon one, or allow more promises (`ubsctl cluster limits`) if it is not \
                       space that lacks";
+/// No store could take it, however much room it had.
+const NO_DOMAIN: &str = "add a server or a store in another failure domain, bring back or uncordon one, or ask for \
+                         fewer replicas (`ubsctl volume set --replicas`)";
 
 /// What something takes of a store, in bytes: as much as it may grow to, and what it holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -181,6 +184,6 @@ pub(super) fn no_place(
             in_units(all.space),
             in_units(all.promises),
         ),
-        REMEDY,
+        if full.is_empty() { NO_DOMAIN } else { REMEDY },
     )
 }

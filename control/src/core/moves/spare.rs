@@ -5,8 +5,7 @@
 
 use super::pieces::Pieces;
 use super::{Seen, is_unwanted, misplaced};
-use crate::core::apply::reseat::clones_on;
-use crate::core::model::{State, Volume};
+use crate::core::model::{Phase, State, Volume};
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
 use std::cmp::Reverse;
@@ -22,7 +21,8 @@ pub(super) struct Spare<'a> {
 }
 
 impl Spare<'_> {
-    /// Stores that are not needed. Who is unwanted goes before others, and who has least.
+    /// Stores that are not needed. Who is unwanted goes before others, and who has least. A store that comes for another one
+    /// has the turn of that: it would be spared, and asked to come again, for ever.
     pub(super) fn stores(&mut self, id: VolumeId, volume: &Volume) -> Vec<StoreId> {
         if volume.map.wanted == 0 || volume.is_as_wanted() {
             return Vec::new();
@@ -31,10 +31,21 @@ impl Spare<'_> {
         let is_unwanted = |store| is_unwanted(self.seen, self.drained, &misplaced, store);
         let mut all: Vec<(u16, StoreId)> = volume.map.seats().collect();
         all.retain(|(_, store)| !volume.leaving.contains(store));
+        let clones = self.state.clones_of(id, None);
+        let clones: Vec<&Volume> = clones.filter(|v| v.phase != Phase::Deleting).collect();
         all.sort_by_cached_key(|(seat, store)| {
-            let clones = clones_on(self.state, id, *store).count();
-            let stays = volume.isr.contains(store) && !is_unwanted(*store);
-            (clones, stays, Reverse((volume.map.place_of(*seat), *seat)))
+            let place = volume.map.place_of(*seat);
+            let there = || volume.map.stores_at(place);
+            let is_there = |clone: &&Volume| clone.map.stores_at(place).next().is_some();
+            let clones = clones.iter().copied().filter(is_there).count();
+            let stays = there().all(|store| volume.isr.contains(&store) && !is_unwanted(store));
+            (
+                clones,
+                stays,
+                Reverse(place),
+                volume.isr.contains(store),
+                Reverse(*seat),
+            )
         });
         let left = self.left_below(volume);
         let is_left = |(seat, _): &(u16, StoreId)| left.contains(&volume.map.place_of(*seat));

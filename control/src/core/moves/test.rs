@@ -192,6 +192,24 @@ fn a_newcomer_that_is_lost_is_replaced_and_what_has_no_place_is_said() {
     assert_eq!(why.code, RefusalCode::NoRoom);
 }
 
+/// All that a store gives at a time were on their way there.
+#[test]
+fn moves_to_a_newcomer_that_is_lost_do_not_keep_each_other_from_going_elsewhere() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    for planned in all(&it) {
+        if let Some(change) = planned.change() {
+            let volume = planned.volume;
+            it.run(Command::ChangeVolume { volume, change });
+        }
+    }
+    it.run(server(5));
+    it.run(store(5, 5));
+    let planned = moves(&it.state, &seen(&BTreeSet::from([StoreId(4)])));
+    let elsewhere = count(&planned, |step| *step == Step::Next(StoreId(5)));
+    assert_eq!(elsewhere, AT_A_TIME, "{planned:?}");
+}
+
 /// Stores are chosen by the average of what volumes hold, and this one holds more.
 #[test]
 fn what_fills_its_new_store_goes_to_another_one_and_not_back() {
