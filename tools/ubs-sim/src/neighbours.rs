@@ -143,6 +143,10 @@ impl Neighbours {
         self.count == CROWD
     }
 
+    pub(crate) const fn are_sparse(&self) -> bool {
+        self.sparse.is_some()
+    }
+
     pub(crate) fn has(&self, volume: VolumeId) -> bool {
         self.all.contains_key(&volume)
     }
@@ -392,8 +396,10 @@ impl Sim {
             | VolumeEvent::Remember { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
-            | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. } => {}
+            VolumeEvent::Resilvered { volume, record } => {
+                self.say(format_args!("beside: {volume}: {record:?}"));
+            }
         }
     }
 

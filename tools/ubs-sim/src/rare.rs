@@ -31,6 +31,9 @@ macro_rules! rare {
 
 rare! {
     Moved = "moved to another store", true;
+    Drained = "moved off a store that is to be empty", true;
+    /// No store could take all that it had.
+    Split = "moved off a store in pieces", true;
     /// The volume was to have another number of replicas.
     Copies = "other number of replicas wanted", true;
     /// Its replicas were to lie on more stores each.
