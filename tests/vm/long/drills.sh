@@ -1,9 +1,10 @@
 #!/bin/sh
 # The drills of tests/drills that are about disks and servers, with the volume's device under `ubs-verify`: a disk is lost and
-# replaced, a server is emptied and thrown away.
+# replaced, a server is emptied and thrown away, five servers become three.
 # vm: cluster limit=2400 file=docs/operations.md:/usr/lib/ubs/drills/operations.md
 # vm: file=tests/drills/words.sh:/usr/lib/ubs/drills/words.sh
 # vm: file=tests/drills/disk.sh:/usr/lib/ubs/drills/disk.sh file=tests/drills/server.sh:/usr/lib/ubs/drills/server.sh
+# vm: file=tests/drills/small_cluster.sh:/usr/lib/ubs/drills/small_cluster.sh
 . /usr/lib/ubs/prelude.sh
 modprobe ublk_drv
 mkfs.ext4 -q -F /dev/disk/by-serial/cluster
@@ -11,7 +12,7 @@ mkdir /mnt/cluster
 mount /dev/disk/by-serial/cluster /mnt/cluster
 export DRILL_PAGES=/usr/lib/ubs/drills
 export DRILL_GAP_MS=120000 # emulated
-for drill in disk server; do
+for drill in disk server small_cluster; do
     export DRILL_DIR=/mnt/cluster/$drill
     mkdir $DRILL_DIR
     say "drill: $drill"
