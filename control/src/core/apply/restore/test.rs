@@ -18,13 +18,17 @@ fn restored() -> Cluster0 {
 }
 
 fn verify(epoch: Epoch, found_seq: u64, isr: &[u32]) -> Command {
+    verify_with(&VolumeGenerations::default(), epoch, found_seq, isr)
+}
+
+fn verify_with(found: &VolumeGenerations, epoch: Epoch, found_seq: u64, isr: &[u32]) -> Command {
     Command::VerifyMembership {
         volume: VOL,
         epoch,
         seq: MembershipSeq(1),
         found: Found {
             seq: MembershipSeq(found_seq),
-            generations: VolumeGenerations::default(),
+            generations: found.clone(),
         },
         isr: stores(isr),
     }
@@ -147,16 +151,7 @@ fn snapshots_that_were_made_since_the_backup_are_found_and_those_that_were_delet
     assert_eq!(it.refused(delete.clone()), RefusalCode::NotReady);
     let epoch = it.attach(1).epoch;
     let now = VolumeGenerations::of(5, [(2, Complete), (3, Complete), (4, Pending)]);
-    it.run(Command::VerifyMembership {
-        volume: VOL,
-        epoch,
-        seq: MembershipSeq(1),
-        found: Found {
-            seq: MembershipSeq(1),
-            generations: now.clone(),
-        },
-        isr: stores(&[1, 2, 3]),
-    });
+    it.run(verify_with(&now, epoch, 1, &[1, 2, 3]));
     let volume = &it.state.volumes[&VOL];
     assert_eq!(volume.generations(), now);
     let names = volume.snapshots.values().map(|s| s.name.as_str());
@@ -183,16 +178,7 @@ fn what_was_kept_for_a_copy_is_there_as_far_as_the_stores_have_it() {
     it.run(Command::BeginLineage { lineage: 2 });
     let epoch = it.attach(1).epoch;
     let now = VolumeGenerations::of(3, [(2, Complete)]);
-    it.run(Command::VerifyMembership {
-        volume: VOL,
-        epoch,
-        seq: MembershipSeq(1),
-        found: Found {
-            seq: MembershipSeq(1),
-            generations: now.clone(),
-        },
-        isr: stores(&[1, 2, 3]),
-    });
+    it.run(verify_with(&now, epoch, 1, &[1, 2, 3]));
     let volume = &it.state.volumes[&VOL];
     assert_eq!(volume.generations(), now);
     assert!(volume.snapshots.is_empty(), "it has no name");
