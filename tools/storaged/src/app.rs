@@ -315,7 +315,9 @@ fn log(path: &Path, news: &StoreNews) {
             let uuid = Uuid::from_bytes(facts.store);
             tracing::info!(%path, %uuid, incarnation = facts.incarnation.0, clean = facts.clean,
                 slices = facts.slices.len(), replayed = facts.replayed, "store open");
-            if facts.set_back {
+            if facts.set_back && facts.slices.is_empty() {
+                tracing::warn!(%path, "an empty store has the place of one that served before; it is filled from the others");
+            } else if facts.set_back {
                 tracing::error!(%path, "the store was set back to an older state; what others have is to be brought up to date");
             }
             if facts.clean && facts.superblocks_whole < 2 {

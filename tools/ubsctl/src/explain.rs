@@ -8,7 +8,7 @@ use crate::recovery::doubts;
 use crate::room::lacks_room;
 use crate::survey::Around;
 use crate::together::on_one_server;
-use control::api::{Liveness, SliceView, VolumeView};
+use control::api::{Liveness, SliceView, StoreHealth, VolumeView};
 use control::core::Phase;
 use documents::volume::{replicas, state};
 use serde_json::{Value, json};
@@ -127,9 +127,21 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
         ));
     }
     if v.phase == Phase::Ready && v.shows.is_empty() && v.doubt.is_none() {
+        lines.extend(replicas_in_reach(v));
         lines.extend(safe_to_stop(v));
     }
     lines
+}
+
+/// How many copies there are, unless the count of parts that are in sync says it.
+fn replicas_in_reach(v: &VolumeView) -> Option<String> {
+    let (least, wanted) = (least_in_reach(v), usize::from(v.map.replicas()));
+    let in_sync = v.slices.iter().filter(|s| s.in_sync).count();
+    let is_said = (least, wanted) == (in_sync, v.slices.len());
+    let which = if least < wanted { "some" } else { "all" };
+    (!is_said).then(|| {
+        format!("replicas of {which} data that are in sync and answer: {least} of {wanted}")
+    })
 }
 
 fn maintenance(v: &VolumeView) -> String {
@@ -231,7 +243,10 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
             s.store.disk(),
             s.server_name
         );
-        Matter::new(who, lacks_room(v, s, around).unwrap_or_else(|| cure(s)))
+        Matter::new(
+            who,
+            lacks_room(v, s, around).unwrap_or_else(|| cure(s, around)),
+        )
     };
     match v.phase {
         Phase::Creating => {
@@ -253,7 +268,7 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
         }
         Phase::Ready if v.open_access => {
             let away = v.slices.iter().filter(|s| s.liveness >= Liveness::Suspect);
-            away.map(|s| Matter::new(format!("{} is not served", s.store.disk()), cure(s)))
+            away.map(|s| Matter::new(format!("{} is not served", s.store.disk()), cure(s, around)))
                 .collect()
         }
         Phase::Ready => {
@@ -317,17 +332,27 @@ pub(crate) fn how_to_give_up(v: &VolumeView, around: Around<'_>) -> Option<Strin
     })
 }
 
-fn cure(s: &SliceView) -> String {
+fn cure(s: &SliceView, around: Around<'_>) -> String {
     let server = &s.server_name;
     match s.liveness {
         Liveness::Online => format!("{server} is online, so it should come soon"),
         Liveness::Unknown => format!("{server} has not reported yet"),
         Liveness::Suspect | Liveness::Offline => {
-            format!(
-                "{server} does not serve it: start storaged there, or see `ubsctl store show {}`",
-                s.store.disk()
-            )
+            format!("{server} does not serve it: {}", how_to_serve(s, around))
         }
+    }
+}
+
+/// What brings back a store that is not served.
+fn how_to_serve(s: &SliceView, around: Around<'_>) -> String {
+    let id = s.store.disk();
+    let store = around.stores.iter().find(|store| store.id == id);
+    let heard = store.filter(|store| store.liveness == Liveness::Online);
+    match heard.and_then(|store| store.report.as_ref()) {
+        Some(report) if report.health == StoreHealth::Faulted => format!(
+            "see why with `ubsctl store show {id}`, and if its disk is dead, `ubsctl store replace {id} DEVICE`"
+        ),
+        _ => format!("start storaged there, or see `ubsctl store show {id}`"),
     }
 }
 
@@ -363,8 +388,8 @@ pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, around: Around<'_>) -> 
         Liveness::Suspect | Liveness::Offline => Matter::new(
             format!("{who} because {} does not serve it", s.server_name),
             format!(
-                "start storaged there, or see `ubsctl store show {}`; it is then resilvered by itself",
-                s.store.disk()
+                "{}; it is then resilvered by itself",
+                how_to_serve(s, around)
             ),
         ),
     }
@@ -568,6 +593,34 @@ pub(crate) mod test {
         assert!(!text.contains("one at a time"), "{text}");
         assert!(text.contains("not safe to stop: s1 "), "{text}");
         assert!(text.contains("not served by s2, s3 now"), "{text}");
+    }
+
+    #[test]
+    fn replicas_are_counted_where_parts_in_sync_say_otherwise() {
+        let mut v = volume([true, true, false]);
+        assert_eq!(replicas_in_reach(&v), None);
+        v.slices[2].in_sync = true; // nobody has written since its server went
+        let said = "replicas of some data that are in sync and answer: 2 of 3";
+        assert!(lines(&v, AROUND).contains(&said.to_owned()));
+        v.slices[2].liveness = Liveness::Online;
+        v.map.shape.replicas = 2;
+        let said = "replicas of all data that are in sync and answer: 2 of 2";
+        assert_eq!(replicas_in_reach(&v).unwrap(), said);
+    }
+
+    #[test]
+    fn a_dead_disk_of_a_server_that_runs_is_to_be_replaced() {
+        let mut store = crate::room::test::store(50, 0);
+        store.report.as_mut().unwrap().health = StoreHealth::Faulted;
+        for (liveness, cure) in [
+            (Liveness::Online, "`ubsctl store replace store-3 DEVICE`"),
+            (Liveness::Offline, "start storaged there"),
+        ] {
+            store.liveness = liveness;
+            let stores = std::slice::from_ref(&store);
+            let said = lines(&volume([true, true, false]), Around { stores, ..AROUND });
+            assert!(said[1].contains(cure), "{said:?}");
+        }
     }
 
     #[test]

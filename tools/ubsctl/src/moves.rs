@@ -5,7 +5,7 @@ mod show;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::done;
+use crate::output::{count_of, done};
 use crate::standing::{self, Subject};
 use clap::Args;
 use control::api::{Liveness, MoveStage, MoveView, StoreView};
@@ -48,9 +48,9 @@ impl HowToMove {
             return Ok(false);
         }
         Err(Failure::Unsafe(format!(
-            "{stuck} of {} parts of volumes have no place elsewhere; nothing was changed. Make room for them, or say \
-             --partly to move the others",
-            planned.len()
+            "there is no place elsewhere for {stuck} of {} of volumes; nothing was changed. Make room, or say --partly \
+             to move the others",
+            count_of(planned.len(), "part")
         )))
     }
 }
@@ -199,7 +199,8 @@ pub(crate) async fn wait(
     match in_time(context, follow).await? {
         0 => Ok(()),
         stuck => Err(Failure::Unsafe(format!(
-            "{stuck} parts of volumes have no place elsewhere and stay; `ubsctl moves` says which"
+            "there is no place elsewhere for {} of volumes; `ubsctl moves` says what stays",
+            count_of(stuck, "part")
         ))),
     }
 }

@@ -55,6 +55,11 @@ pub(crate) fn begin(output: Output, no_headers: bool) {
     MANNER.get_or_init(|| Manner { yaml, no_headers });
 }
 
+/// `1 problem`, `2 problems`.
+pub(crate) fn count_of(count: usize, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
 fn manner() -> Manner {
     MANNER.get().copied().unwrap_or_default()
 }

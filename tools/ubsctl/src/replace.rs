@@ -14,15 +14,20 @@ use shardmap::level::Level;
 use shardmap::units::StoreId;
 use std::path::Path;
 
+/// `is_sure`: also if no other copy answers.
 pub(crate) async fn run(
     context: &Context,
     old: &StoreView,
     path: &Path,
     options: PrepareOptions,
+    is_sure: bool,
 ) -> Result<(), Failure> {
     is_lost(old)?;
     let volumes = context.client.volumes(named("")).await?.list;
     is_spared(old, &volumes)?;
+    if !is_sure {
+        others_answer(old.id, &volumes)?;
+    }
     if let Some(bytes) = options
         .size_bytes
         .or_else(|| Store::device_bytes(path).ok())

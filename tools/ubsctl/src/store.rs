@@ -63,6 +63,9 @@ pub(crate) enum Verb {
         store: String,
         #[command(flatten)]
         device: Device,
+        /// Also if the other copies of some data do not answer either.
+        #[arg(long)]
+        yes: bool,
     },
     /// Let all volumes move away from stores, so that their disks can go.
     #[command(
@@ -207,9 +210,9 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Verb::Replace { store, device } => {
+        Verb::Replace { store, device, yes } => {
             let old = context.store(&store).await?;
-            replace::run(context, &old, &device.path, device.options(None)).await
+            replace::run(context, &old, &device.path, device.options(None), yes).await
         }
         Verb::Prepare { device, cluster } => {
             prepare(context, &device.path, device.options(cluster)).await

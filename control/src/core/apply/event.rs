@@ -181,6 +181,7 @@ fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
             let from = state.store_name(*from);
             ("VolumeMoved", format!("has left {from}"))
         }
+        VolumeNews::Copies(1, _) => ("VolumeCopies", "is to have 1 replica".to_owned()),
         VolumeNews::Copies(replicas, domain) => (
             "VolumeCopies",
             format!("is to have {replicas} replicas, in different failure domains ({domain})"),

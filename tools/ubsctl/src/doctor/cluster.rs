@@ -5,7 +5,7 @@ use super::replicas::out_of_reach;
 use crate::backup::overdue;
 use crate::cluster::{Standing, taking_part};
 use crate::explain;
-use crate::output::{size, time};
+use crate::output::{count_of, size, time};
 use crate::recovery::{self, waits};
 use crate::survey::{Around, Asked, Survey};
 use crate::together::on_one_server;
@@ -266,6 +266,12 @@ fn servers_at_all(servers: &[ServerView]) -> Finding {
 fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
     let name = &s.name;
     match (s.liveness, s.standing) {
+        (Liveness::Offline, Wanted::Draining) if is_empty => Some(Finding::new(
+            Level::Warning,
+            "server",
+            format!("server {name} is offline, and empty"),
+            format!("`ubsctl store rm` its stores, then `ubsctl server rm {name}`"),
+        )),
         (Liveness::Suspect | Liveness::Offline, _) => Some(Finding::new(
             Level::Warning,
             "server",
@@ -319,8 +325,9 @@ fn store(s: &StoreView, mark: u32) -> Option<Finding> {
             Level::Problem,
             CHECK,
             format!(
-                "{who} is faulted, with {} parts of volumes: {}",
-                s.slices, report.note
+                "{who} is faulted, with {} of volumes: {}",
+                count_of(s.slices as usize, "part"),
+                report.note
             ),
             format!(
                 "put the right device there and restart storaged on {}; if it is dead, \

@@ -20,7 +20,7 @@ use crate::cluster::Standing;
 use crate::colour;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::output::{Format, document, say};
+use crate::output::{Format, count_of, document, say};
 use crate::survey::Survey;
 use configs::Configs;
 use serde_json::{Value, json};
@@ -182,11 +182,6 @@ fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
     Err(Failure::error(format!(
         "{problems} found; what to do is said above"
     )))
-}
-
-/// `1 problem`, `2 problems`.
-fn count_of(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 fn print(scope: &str, f: &Finding) {

@@ -11,6 +11,7 @@ use futures::stream::StreamExt as _;
 use input::size::parse;
 use serde_json::{Value, json};
 use shardmap::units::{BLOCK_BYTES, StoreId};
+use std::collections::BTreeSet;
 use std::pin::pin;
 
 /// Least speed limit: a piece is done in a quarter of a minute.
@@ -104,14 +105,15 @@ fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_
         let ranges = findings.listed.iter();
         return ranges.for_each(|f| say(&format!("{} {}", bytes(f.start.0), bytes(f.blocks))));
     }
-    let compared: Vec<String> = replicas.compared().map(called).collect();
+    // A store can have several parts of a volume.
+    let compared: BTreeSet<String> = replicas.compared().map(called).collect();
     let left = replicas
         .left()
         .map(|(r, why)| format!("{}: {why}", called(r)));
     let pairs = [
         ("snapshot", name.to_owned()),
         ("compared", size(bytes(findings.compared_blocks))),
-        ("on", or_dash(&compared.join(", "))),
+        ("on", or_dash(&Vec::from_iter(compared).join(", "))),
         ("not on", or_dash(&left.collect::<Vec<_>>().join("; "))),
         ("different", size(bytes(findings.differing_blocks))),
         ("unreadable", size(bytes(findings.unreadable_blocks))),

@@ -5,7 +5,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::moves::{self, HowToMove};
-use crate::output::done;
+use crate::output::{count_of, done};
 use control::api::{MoveView, VolumeView};
 use control::core::{Copies, VolumeChange};
 
@@ -90,15 +90,15 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if let Some(more) = more {
         change(VolumeChange::MinInSync(more)).await?;
     }
-    let (name, replicas) = (&volume.name, copies.replicas);
+    let (name, replicas) = (&volume.name, count_of(copies.replicas.into(), "replica"));
     let spread = match copies.stride {
         0 => String::new(),
         stride => format!(", each on {stride} stores"),
     };
     let sentence = if planned.is_empty() || set.how.wait {
-        format!("volume {name} has {replicas} replicas{spread}")
+        format!("volume {name} has {replicas}{spread}")
     } else {
-        format!("volume {name} gets {replicas} replicas{spread}; `ubsctl moves` says how far it is")
+        format!("volume {name} gets {replicas}{spread}; `ubsctl moves` says how far it is")
     };
     done(context.format, &sentence);
     Ok(())

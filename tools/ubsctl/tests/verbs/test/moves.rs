@@ -7,9 +7,9 @@ use shardmap::level::Level;
 /// The volume has a replica on each of the three servers.
 #[rustfmt::skip]
 const NO_PLACE: [Case<'_>; 8] = [
-    ("server drain s1", 3, "1 of 1 parts of volumes have no place", "--partly"),
-    ("server drain s1 --dry-run", 3, "1 of 1 parts of volumes have no place", "--partly"),
-    ("store evacuate store-1", 3, "1 of 1 parts of volumes have no place", "--partly"),
+    ("server drain s1", 3, "no place elsewhere for 1 of 1 part of", "--partly"),
+    ("server drain s1 --dry-run", 3, "no place elsewhere for 1 of 1 part of", "--partly"),
+    ("store evacuate store-1", 3, "no place elsewhere for 1 of 1 part of", "--partly"),
     ("volume set v --replicas 4", 1, "4 replicas need", "add servers"),
     ("volume set v --stride 99", 1, "--stride 99", "use --stride 3"),
     ("store replace store-1 /dev/null", 3, "s1 serves it", "take it out of storaged.toml"),
