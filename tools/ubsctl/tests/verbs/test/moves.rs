@@ -86,7 +86,7 @@ fn nobody_watches_for_ever_what_has_no_place() {
     lab.ok(&["server", "drain", "s1", "--partly"]);
     let (code, said) = lab.fails(&["moves", "--watch"]);
     assert!(
-        code == 3 && said.contains("have no place"),
+        code == 3 && said.contains("no place elsewhere"),
         "{code}: {said}"
     );
     let found = String::from_utf8(lab.ctl(&["doctor", "--cluster-only"]).stdout).unwrap();
