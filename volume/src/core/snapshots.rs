@@ -455,6 +455,8 @@ impl Replicator {
     pub(super) fn adopt_generations(&mut self, step: &mut Step) {
         let early = self.snapshots.early.take();
         let Snapshots { known, found, .. } = &self.snapshots;
+        // The first release repeats those of its backup while one is pending. If it is news, more follows when that is complete.
+        let early = early.filter(|early| early != known || early.pending().is_none());
         self.snapshots = Snapshots::new(known.adopt(found));
         if let Some(now) = early {
             self.on_generations(now, step);

@@ -486,6 +486,28 @@ fn a_snapshot_that_is_deleted_before_the_answer_to_the_verification_comes_is_for
     assert_eq!(script.machine.known_generations(), &left);
 }
 
+/// A metad of the first release does not say that they are a backup's, and a pending one is passed on again and again.
+#[test]
+fn the_snapshots_of_the_backup_do_not_take_the_place_of_those_that_were_found() {
+    use SnapshotState::{Complete, Pending};
+    let backup = VolumeGenerations::of(3, [(2, Pending)]);
+    let grant = Grant {
+        verified: false,
+        seq: MembershipSeq(3),
+        generations: backup.clone(),
+        ..grant(1, 1)
+    };
+    let mut script = Script::with(config(1), grant);
+    let found = VolumeGenerations::of(3, [(1, Complete), (2, Pending)]);
+    script.told[0].generations = found.clone();
+    script.step(Event::Start);
+    let asked = script.open(0);
+    assert!(matches!(asked[..], [Effect::AskVerify { .. }]), "{asked:?}");
+    script.step(Event::Generations(backup));
+    script.committed(0, 2 << 48, &[0]);
+    assert_eq!(script.machine.known_generations(), &found);
+}
+
 #[test]
 fn a_stamp_that_metad_does_not_know_of_stops_an_ordinary_attach() {
     let mut script = Script::new(2);
