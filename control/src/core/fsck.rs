@@ -328,8 +328,8 @@ fn check_groups(state: &State, found: &mut Findings) {
                 format!("snapshot {generation} of volume {id} is of a group without it")
             });
             let holder = volume.holder_epoch();
-            let is_unused = part.step >= PartStep::Cut || volume.attachment.is_none();
-            let idle = part.holder.is_none() && is_unused;
+            let is_unused = part.step == PartStep::Held && volume.attachment.is_none();
+            let idle = part.holder.is_none() && (part.step >= PartStep::Cut || is_unused);
             let spoken_for = idle || part.step == PartStep::Whole || holder == part.holder;
             found.unless(spoken_for, || {
                 format!("snapshot {generation} of volume {id} waits for a holder that is gone")

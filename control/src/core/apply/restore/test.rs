@@ -1,6 +1,6 @@
 //! What holds after a restore from a backup.
 
-use crate::core::desire::{slices_of_server, was_restored_between};
+use crate::core::desire::{attachments_of_host, slices_of_server, was_restored_between};
 use crate::core::test::{Cluster0, VOL, asks, server, stores};
 use crate::core::{Command, HostId, RefusalCode, Reply, VolumeChange, limits};
 use shardmap::generations::SnapshotState::{Complete, Pending};
@@ -109,6 +109,9 @@ fn every_server_hears_that_metad_was_restored_and_hears_it_once() {
 fn an_unverified_membership_changes_only_by_what_the_stores_say() {
     let mut it = restored();
     let epoch = it.attach(1).epoch;
+    let is_told_unverified =
+        |it: &Cluster0| attachments_of_host(&it.state, HostId(1))[0].unverified;
+    assert!(is_told_unverified(&it));
     let shrink = asks::set_isr(VOL, epoch, 1, stores(&[1, 2]));
     assert_eq!(it.refused(shrink), RefusalCode::NotReady);
     let old = Epoch::new(1, 1).unwrap();
@@ -119,6 +122,7 @@ fn an_unverified_membership_changes_only_by_what_the_stores_say() {
     assert_eq!(it.run(verify(epoch, 4, &[2])), Reply::IsrSet(new));
     let volume = &it.state.volumes[&VOL];
     assert_eq!((&volume.isr, volume.verified), (&stores(&[2]), true));
+    assert!(!is_told_unverified(&it));
     let lost_answer = it.run(verify(epoch, 4, &[2]));
     assert_eq!(lost_answer, Reply::IsrSet(new));
     let (seq, isr) = (new, stores(&[2]));
