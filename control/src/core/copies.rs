@@ -89,13 +89,13 @@ impl Volume {
             if place.position == 0 && !self.map.round().any(|shard| lacks(&has, shard)) {
                 break;
             }
-            let mut shards = self.shards_at(place).map(|shard| lacks(&has, shard));
-            let is_lacking = can_be(&place)
-                && match must_fit {
-                    true => shards.all(|lacks| lacks),
-                    false => !has.contains(&place) && shards.any(|lacks| lacks),
-                };
-            drop(shards);
+            if !can_be(&place) || has.contains(&place) {
+                continue;
+            }
+            let is_lacking = match must_fit {
+                true => self.shards_at(place).all(|shard| lacks(&has, shard)),
+                false => self.shards_at(place).any(|shard| lacks(&has, shard)),
+            };
             if is_lacking && can_be_taken(place) {
                 has.insert(place);
                 lacking.push(place);

@@ -27,12 +27,13 @@ const PATIENCE_NS: u64 = 15 * 60 * 1_000_000_000;
 /// A store of which less than this part is free has no room for what is being filled. It keeps a little less for
 /// replicas in sync itself (`KEPT_FOR_WHOLE_SHARE`), and may be about to reach that.
 const FULL_SHARE: u64 = 39;
+/// The same of its metadata, which a volume that is written here and there uses up first.
+const FULL_METADATA_PERCENT: u8 = 98;
 
-/// Whether a store has no room for what is being filled. A volume that is written here and there uses up its metadata first.
+/// Whether a store has no room for what is being filled.
 fn is_full(report: &StoreReport) -> bool {
     let free = report.size_bytes.saturating_sub(report.used_bytes);
-    let free_percent = 100u64.saturating_sub(report.metadata_percent.into());
-    free < report.size_bytes / FULL_SHARE || free_percent <= 100 / FULL_SHARE
+    free < report.size_bytes / FULL_SHARE || report.metadata_percent >= FULL_METADATA_PERCENT
 }
 
 /// Begins what can begin. True if anything does, or leaves, and it is cheap to look again soon.

@@ -396,10 +396,8 @@ impl Sim {
             | VolumeEvent::Remember { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
+            | VolumeEvent::Resilvered { .. }
             | VolumeEvent::Transition { .. } => {}
-            VolumeEvent::Resilvered { volume, record } => {
-                self.say(format_args!("beside: {volume}: {record:?}"));
-            }
         }
     }
 

@@ -314,22 +314,14 @@ impl fmt::Display for Years {
             )?;
             for (seat, store) in volume.map.seats() {
                 write!(f, " {}@{}", at(volume.map.place_of(seat)), store.disk().0)?;
-                let out = if volume.isr.contains(&store) {
-                    ""
-                } else {
-                    "-out"
-                };
-                let comes = if volume.coming.contains(&store) {
-                    "-comes"
-                } else {
-                    ""
-                };
-                let leaves = if volume.leaving.contains(&store) {
-                    "-leaves"
-                } else {
-                    ""
-                };
-                write!(f, "{out}{comes}{leaves}")?;
+                let marks = [
+                    (!volume.isr.contains(&store), "-out"),
+                    (volume.coming.contains(&store), "-comes"),
+                    (volume.leaving.contains(&store), "-leaves"),
+                ];
+                for (_, mark) in marks.iter().filter(|(is, _)| *is) {
+                    f.write_str(mark)?;
+                }
             }
         }
         for m in self.plan() {
