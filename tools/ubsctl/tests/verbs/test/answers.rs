@@ -1,14 +1,9 @@
 //! What is said when nobody answers, when something cannot be, and when it is done.
 
-use super::lab::Lab;
+use super::lab::{Lab, nobody};
 use serde_json::Value;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
-
-fn nobody() -> String {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    free.local_addr().unwrap().to_string()
-}
 
 fn said(of: &Output) -> String {
     String::from_utf8(of.stderr.clone()).unwrap()

@@ -1,6 +1,6 @@
 //! `ubsctl doctor`. What it finds on this machine depends on the machine; that it speaks, does not.
 
-use super::lab::Lab;
+use super::lab::{Lab, nobody};
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -142,9 +142,7 @@ fn a_cluster_is_judged_and_one_that_does_not_answer_is_a_problem() {
     assert_eq!(find(&found, "reachability").len(), 3);
     assert_eq!(output.status.code(), Some(0), "warnings do not fail");
     drop(lab);
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = free.local_addr().unwrap().to_string();
-    drop(free);
+    let address = nobody();
     let output = doctor(&["--cluster-only", "--metad", &address, "-o", "json"]);
     let found = items(&output);
     assert!(found.iter().any(|i| i["level"] == "problem"), "{found:?}");

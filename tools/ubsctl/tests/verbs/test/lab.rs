@@ -12,9 +12,20 @@ use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, MembershipSeq, ServerId, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
+use std::sync::Mutex;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use uuid::Uuid;
+
+/// An address where nobody listens. It stays bound: a port that is free may go to the metad of another test.
+pub(super) fn nobody() -> String {
+    static HELD: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    HELD.lock().unwrap().push(socket);
+    address
+}
 
 /// A cluster with three servers and a host whose daemons do what they are told, at once.
 pub(super) struct Lab {

@@ -1,12 +1,6 @@
 //! Members of metad, of which one runs.
 
-use super::lab::Lab;
-use std::net::TcpListener;
-
-fn nowhere() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
-}
+use super::lab::{Lab, nobody};
 
 #[test]
 fn members_are_wanted_shown_and_dismissed() {
@@ -15,7 +9,7 @@ fn members_are_wanted_shown_and_dismissed() {
     assert_eq!(members()[0]["role"], "leader");
     assert_eq!(members()[0]["address"], *lab.address);
 
-    let at = nowhere();
+    let at = nobody();
     let said = lab.ok(&["meta", "add", "2", &at]);
     assert!(said.contains("as soon as metad runs"), "{said}");
     assert_eq!(
@@ -34,7 +28,7 @@ fn members_are_wanted_shown_and_dismissed() {
 #[test]
 fn members_that_cannot_be() {
     let lab = Lab::begin();
-    let at = nowhere();
+    let at = nobody();
     let before = lab.json(&["meta", "members"]);
     let cases: [(&[&str], i32, &str); 7] = [
         (&["rm", "1"], 3, "no majority"),

@@ -1,6 +1,6 @@
 //! What volumes are called: names, UUIDs, labels; and those that were deleted.
 
-use super::lab::Lab;
+use super::lab::{Lab, nobody};
 use std::process::Command;
 
 #[test]
@@ -150,8 +150,6 @@ fn shells_complete_the_names_of_volumes() {
         String::from_utf8(asked.stdout).unwrap()
     };
     assert_eq!(complete(&lab.address).trim(), "data-1\ndata-2");
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = free.local_addr().unwrap().to_string();
-    drop(free);
+    let address = nobody();
     assert_eq!(complete(&address).trim(), "");
 }

@@ -1,6 +1,6 @@
 //! The life of a volume, and what every verb has.
 
-use super::lab::Lab;
+use super::lab::{Lab, nobody};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
@@ -216,9 +216,7 @@ fn status_and_listings_come_in_every_format() {
 #[test]
 fn nobody_answering_is_an_error_that_names_the_address() {
     let lab = Lab::begin();
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = free.local_addr().unwrap().to_string();
-    drop(free);
+    let address = nobody();
     let (code, said) = lab.fails(&["--metad", &address, "--timeout", "1", "volume", "ls"]);
     assert_eq!(code, 1);
     assert!(
