@@ -192,32 +192,12 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     };
     let volumes = state.volumes.iter();
     for (id, volume) in volumes.filter(|(_, v)| v.origin.is_none() && v.phase != Phase::Deleting) {
-        let misplaced = misplaced(state, seen, (*id, volume));
-        let is_unwanted = |store| is_unwanted(seen, &drained, &misplaced, store);
-        let parts = changed(&mut spare, (*id, &seen.asked(*id, volume)), is_unwanted);
-        let mut awaited = awaited.stores_of(volume);
-        awaited.extend(deserted(state, (*id, volume), &drained));
-        let is_told = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
-        let is_left = |store| is_unwanted(store) || awaited.contains(&store);
-        let surplus = surplus(state, (*id, volume), is_left, &gone);
-        let stores = volume.map.seats().map(|(_, store)| store);
-        // What has begun goes on, also if nobody wants it any more.
-        let gets_heir = |store: &StoreId| {
-            let goes_on = |heir: StoreId| even && !seen.full.contains(&heir.disk());
-            let comes = |heir| goes_on(heir) || seen.may_come(heir, &drained);
-            coming_for(volume, *store).is_some_and(comes)
-        };
-        let leaves = |store: &StoreId| {
-            drained.contains(&store.disk())
-                || volume.leaving.contains(store)
-                || surplus == Some(*store)
-                || misplaced.contains(store)
-                || gets_heir(store)
-                || awaited.contains(store)
-        };
-        let stores = stores.filter(|s| !volume.coming.contains(s) && !is_told(s));
-        let leaving = stores.filter(leaves).map(Part::Leaves);
-        all.extend(leaving.chain(parts.iter().copied()).map(|part| (*id, part)));
+        let mut parts = || parts_to_move(&mut spare, &mut awaited, (*id, volume), (even, &gone));
+        if is_at_rest(state, seen, &drained, (*id, volume)) {
+            debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
+            continue;
+        }
+        all.extend(parts().into_iter().map(|part| (*id, part)));
     }
     let shifts = match even {
         true => balance::shifts(state, seen),
@@ -242,6 +222,62 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     let back: Vec<Move> = moves.iter().filter_map(|m| planner.back(m)).collect();
     moves.extend(back);
     moves
+}
+
+/// Whether it is plain at a glance that nothing of a volume is to move. That is so with nearly all, and the leader looks at
+/// all of them every few seconds, on the thread that answers everybody.
+fn is_at_rest(
+    state: &State,
+    seen: &Seen,
+    drained: &BTreeSet<StoreId>,
+    (id, volume): (VolumeId, &Volume),
+) -> bool {
+    let is_asked_about = seen.copies.as_ref().is_some_and(|c| c.volume == id);
+    let mut disks = volume.map.seats().map(|(_, store)| store.disk());
+    let of = volume.clone_of.map(|of| of.volume);
+    let of = of.and_then(|id| Some((id, state.volumes.get(&id)?)));
+    volume.map.wanted == 0
+        && !is_asked_about
+        && volume.leaving.is_empty()
+        && !is_moving(volume)
+        && !disks.any(|disk| drained.contains(&disk))
+        && of.is_none_or(|of| is_at_rest(state, seen, drained, of))
+}
+
+/// What of a volume is to move. `even`: stores are to be filled evenly; `gone`: those that are lost, or full.
+fn parts_to_move(
+    spare: &mut Spare<'_>,
+    awaited: &mut Awaited<'_>,
+    (id, volume): (VolumeId, &Volume),
+    (even, gone): (bool, &BTreeSet<StoreId>),
+) -> Vec<Part> {
+    let (state, seen, drained) = (spare.state, spare.seen, spare.drained);
+    let misplaced = misplaced(state, seen, (id, volume));
+    let is_unwanted = |store| is_unwanted(seen, drained, &misplaced, store);
+    let parts = changed(spare, (id, &seen.asked(id, volume)), is_unwanted);
+    let mut awaited = awaited.stores_of(volume);
+    awaited.extend(deserted(state, (id, volume), drained));
+    let is_told = |store: &StoreId| parts.iter().any(|part| part.from() == *store);
+    let is_left = |store| is_unwanted(store) || awaited.contains(&store);
+    let surplus = surplus(state, (id, volume), is_left, gone);
+    let stores = volume.map.seats().map(|(_, store)| store);
+    // What has begun goes on, also if nobody wants it any more.
+    let gets_heir = |store: &StoreId| {
+        let goes_on = |heir: StoreId| even && !seen.full.contains(&heir.disk());
+        let comes = |heir| goes_on(heir) || seen.may_come(heir, drained);
+        coming_for(volume, *store).is_some_and(comes)
+    };
+    let leaves = |store: &StoreId| {
+        drained.contains(&store.disk())
+            || volume.leaving.contains(store)
+            || surplus == Some(*store)
+            || misplaced.contains(store)
+            || gets_heir(store)
+            || awaited.contains(store)
+    };
+    let stores = stores.filter(|s| !volume.coming.contains(s) && !is_told(s));
+    let leaving = stores.filter(leaves).map(Part::Leaves);
+    leaving.chain(parts.iter().copied()).collect()
 }
 
 /// What is on its way to one of these stores.

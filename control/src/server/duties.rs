@@ -12,6 +12,7 @@ use openraft::ServerState;
 use shardmap::level::Level;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use tokio::task::yield_now;
 use tokio::time::MissedTickBehavior;
 
 /// Before trying again what a lost leadership or quorum prevented.
@@ -71,19 +72,25 @@ async fn lead(node: &Rc<Node>) {
         tokio::select! {
             () = due => {}
             () = node.deadline_moved.notified() => {}
-            _ = look.tick() => {
-                maintenance::reassign(node).await;
-                trash::empty(node).await;
-                kept::drop_unneeded(node).await;
-                pauses::end(node).await;
-                replacement::look(node);
-                move_on(node, &mut lately).await;
-            }
+            _ = look.tick() => look_around(node, &mut lately).await,
             _ = soon.tick(), if lately.is_some() => move_on(node, &mut lately).await,
         }
         let overdue = node.health.borrow_mut().on_time(node.now());
         node.tell(overdue);
     }
+}
+
+/// Does what is due. Most parts go through all volumes, so who has asked meanwhile is answered between them.
+async fn look_around(node: &Rc<Node>, lately: &mut Option<Instant>) {
+    maintenance::reassign(node).await;
+    yield_now().await;
+    trash::empty(node).await;
+    yield_now().await;
+    kept::drop_unneeded(node).await;
+    yield_now().await;
+    pauses::end(node).await;
+    replacement::look(node);
+    move_on(node, lately).await;
 }
 
 /// Lets volumes move, and notes when one has last begun to, or left: a small one is there in moments.

@@ -51,6 +51,7 @@ pub(super) async fn go_on(node: &Rc<Node>) -> bool {
         health.note_too_small(now, too_large);
         health.note_moving(now, moving);
     }
+    tokio::task::yield_now().await; // as between the other parts of a look
     let began = Instant::now();
     let all = node.scene(|scene| moves(scene.state, &scene.seen()));
     let is_quick = began.elapsed() < QUICK;
