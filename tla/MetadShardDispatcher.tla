@@ -95,6 +95,12 @@ Ended(S, v, I, L) ==
 -----------------------------------------------------------------------------
 (* The leader *)
 
+\* A clone is leaving the store of n for one that it is not in sync on, and that is to be empty: both go to a
+\* third one, also if the store of n may keep what it has by now.
+Deserted(v, n) ==
+  \E c \in ClonesOn(sl, v, sl[n].s) :
+    c \in lv["c"] /\ \E h \in Heirs("c", c) \ isr["c"] : sl[h].s \in want
+
 \* A store gets the place of n beside it; one that was to have it, and cannot be had, gives it up, with
 \* clones that had followed.  If they have nothing else it stays until they have gone on.
 Place(v, n, t) ==
@@ -102,7 +108,8 @@ Place(v, n, t) ==
       last  == {h \in heirs : \A o \in heirs : o <= h}
       with  == UNION {ClonesOn(sl, v, sl[h].s) : h \in last}
       gone  == IF \A c \in with : c \notin isr["c"] /\ Heirs("c", c) # {} THEN last \cup with ELSE {} IN
-  /\ n \in Seats(sl, v) \ lv[v] /\ sl[n].s \in want /\ heirs \cap isr[v] = {}
+  /\ n \in Seats(sl, v) \ lv[v] /\ heirs \cap isr[v] = {}
+  /\ sl[n].s \in want \/ Deserted(v, n)
   /\ \A h \in last : sl[h].s \in want
   /\ t \notin want
   /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s # t
@@ -230,5 +237,6 @@ Settled == \A v \in Vols : lv[v] = {} /\ isr[v] = Seats(sl, v) /\ Cardinality(is
 Ends    == <>[]Settled
 
 \* Broken on purpose.
-NeverMoved == \E v \in Vols : \A n \in isr[v] : n <= R * Cardinality(Vols)
+NeverMoved    == \E v \in Vols : \A n \in isr[v] : n <= R * Cardinality(Vols)
+NeverDeserted == \A n \in Seats(sl, "v") : sl[n].s \in want \/ \A t \in Stores : ~ENABLED Place("v", n, t)
 =============================================================================
