@@ -40,7 +40,7 @@ pub(crate) struct Network {
     pub(crate) links: Links,
     /// What members have told us.
     pub(crate) promises: Promises,
-    /// Who gets no entries, as if he were cut off.
+    /// Who gets no message of consensus, as if he were cut off.
     #[cfg(test)]
     pub(crate) silent_to: Rc<std::cell::RefCell<std::collections::BTreeSet<u64>>>,
 }
@@ -97,6 +97,11 @@ impl Peer {
         A: DeserializeOwned,
         E: DeserializeOwned + std::error::Error,
     {
+        #[cfg(test)]
+        if self.network.silent_to.borrow().contains(&self.id) {
+            let why = io::Error::other("it is cut off");
+            return Err(RPCError::Unreachable(Unreachable::new(&why)));
+        }
         let message = encode(level, ask).map_err(|e| network(&e))?;
         let exchange = self.exchange(kind, (level, &message), within);
         let answer = match tokio::time::timeout(within, exchange).await {
@@ -221,11 +226,6 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Answered<AppendEntriesResponse<u64>> {
-        #[cfg(test)]
-        if self.network.silent_to.borrow().contains(&self.id) {
-            let why = io::Error::other("it is cut off");
-            return Err(RPCError::Unreachable(Unreachable::new(&why)));
-        }
         // An entry may be of the next level before it is committed.
         let entries = rpc.entries.iter().filter_map(level_of);
         let level = entries.fold(self.level(), Level::max);

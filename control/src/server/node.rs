@@ -171,7 +171,7 @@ pub struct Node {
     pub(super) changing: Mutex<()>,
     /// Shared by those who write entries; whoever has it alone lets commands wait.
     pub(super) writing: RwLock<()>,
-    /// Members that get no entries, as if they were cut off.
+    /// Members that get no message of consensus, as if they were cut off.
     #[cfg(test)]
     pub(super) silent_to: Rc<RefCell<BTreeSet<u64>>>,
     /// What other members have told this one.
