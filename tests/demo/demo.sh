@@ -120,6 +120,8 @@ longest_ns=$(sed -n '/"write" :/,/"trim" :/p' "$dir/fio.json" | sed -n '/"clat_n
 show ubsctl dev start --dir "$cluster" "metad$leader"
 
 step "a server misses 512 blocks here and there, and gets these"
+# A server that is killed also loses its unflushed writes, and those would be copied and counted too.
+show sync
 before=$(moved_in_all)
 show ubsctl dev kill --dir "$cluster" storaged3
 wait_for 60 "the volume to go on without it" state_is degraded
