@@ -74,6 +74,8 @@ struct Progress {
 # ---- words -------------------------------------------------------------------------------------
 
 enum Layout { ring @0; block @1; }
+enum Via { auto @0; ublk @1; nbd @2; nbdTcp @3; }
+enum SectorSize { bytes4096 @0; bytes512 @1; }
 enum Wish { asItIs @0; no @1; yes @2; }
 enum Standing { active @0; cordoned @1; draining @2; }
 enum Content { unknown @0; unmade @1; ext4 @2; xfs @3; raw @4; luksExt4 @5; luksXfs @6; luksRaw @7; }
@@ -297,6 +299,8 @@ struct AttachGrant {
   rollbackBefore @13 :UInt32;
   lives @14 :List(UInt64);   # of the stores of `slices`, in that order: the last that metad was told; 0: none
   givenUp @15 :List(UInt32); # stores that will never answer
+  via @16 :Via;
+  sectorSize @17 :SectorSize;
 }
 
 struct Reply {

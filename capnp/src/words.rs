@@ -5,6 +5,7 @@ use crate::wire::{Decoded, Item, Message, Missing, Wire, malformed};
 use capnp::private::layout::PointerBuilder;
 use capnp::traits::{FromPointerBuilder as _, SetterInput};
 use capnp::{primitive_list, struct_list, text, text_list};
+use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{Rollback, SnapshotState, VolumeGenerations};
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::layer::Layer;
@@ -219,6 +220,18 @@ foreign! {
         Block,
     }
 
+    enum Via {
+        Auto,
+        Ublk,
+        Nbd,
+        NbdTcp,
+    }
+
+    enum SectorSize {
+        Bytes4096,
+        Bytes512,
+    }
+
     struct Shape {
         shard_blocks: _,
         stride: _,
@@ -277,6 +290,8 @@ foreign! {
         #[wire(by = lives)]
         lives: _,
         given_up: _,
+        via: _,
+        sector_size: _,
     }
 }
 

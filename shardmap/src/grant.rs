@@ -1,6 +1,7 @@
 //! What metad grants with an attachment: words of the control plane that the data path takes as
 //! they are.
 
+use crate::device::{SectorSize, Via};
 use crate::generations::{Rollback, VolumeGenerations};
 use crate::layer::Layer;
 use crate::level::Since;
@@ -71,6 +72,10 @@ pub struct AttachGrant {
     /// Stores that will never answer, as people say: an unverified membership is sure without them.
     #[serde(with = "Since::<12>")]
     pub given_up: BTreeSet<StoreId>,
+    #[serde(with = "Since::<13>")]
+    pub via: Via,
+    #[serde(with = "Since::<13>")]
+    pub sector_size: SectorSize,
 }
 
 /// metad's answer to a change of the in-sync set.

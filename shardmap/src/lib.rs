@@ -7,6 +7,7 @@
 //! no thread.
 
 pub mod canary;
+pub mod device;
 pub mod dirty;
 pub mod generations;
 pub mod grant;

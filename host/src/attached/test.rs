@@ -4,6 +4,7 @@ use super::*;
 use nvmf::initiator;
 use reactor::App;
 use reactor::sim::{NodeId, SimConfig, SimWorld};
+use shardmap::device::{SectorSize, Via};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::SliceAddress;
 use shardmap::layer::Layer;
@@ -176,6 +177,8 @@ fn attach() -> Request {
         rollback: None,
         lives: [].into(),
         given_up: [].into(),
+        via: Via::default(),
+        sector_size: SectorSize::default(),
     }))
 }
 

@@ -1,6 +1,7 @@
 use super::*;
 use control::api::{VolumeHealth, VolumeReport};
 use control::core::{Content, DesiredAttachment};
+use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::layer::Layer;
@@ -52,6 +53,8 @@ fn granted() -> AttachGrant {
         rollback: None,
         lives: [].into(),
         given_up: [].into(),
+        via: Via::default(),
+        sector_size: SectorSize::default(),
     }
 }
 
