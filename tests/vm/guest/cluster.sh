@@ -40,7 +40,7 @@ lose() {
 second_host() {
     mkdir -p $dir/$1
     sed -e "s/^name = .*/name = \"$1\"/" -e "s|^data_dir = .*|data_dir = \"$dir/$1\"|" -e "s|^runtime_dir = .*|runtime_dir = \"$dir/$1/run\"|" \
-        -e '/^metrics_listen/d' $dir/clientd.toml > $dir/$1.toml
+        -e '/^metrics_listen/d' -e '/^listen/d' $dir/clientd.toml > $dir/$1.toml
     clientd --config $dir/$1.toml >> $dir/$1.log 2>&1 &
     second=$!
 }

@@ -1,10 +1,12 @@
 //! The configurations of a cluster's daemons.
 
-use crate::plan::{Daemon, Kind, Plan};
+use crate::plan::{Daemon, FrontEnd, Kind, Plan};
 use crate::{Fault, trying};
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+const CLIENTD: &str = "clientd";
 
 /// Ports nobody uses now, and that are not `taken` by daemons which may not run. They are chosen at once, so that no two
 /// are the same, and stay with their daemons for good: a restarted daemon must be found where it was.
@@ -26,7 +28,9 @@ fn free_ports(count: usize, taken: &[SocketAddr]) -> Result<Vec<SocketAddr>, Fau
 
 /// Makes directories and configurations; returns the daemons in starting order.
 pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
-    let count = usize::from(plan.metads) + usize::from(plan.storageds) + usize::from(plan.clientd);
+    let count = usize::from(plan.metads)
+        + usize::from(plan.storageds)
+        + usize::from(plan.clientd.is_some());
     let ports = free_ports(2 * count, &[])?;
     let mut ports = ports.chunks(2).map(|pair| (pair[0], pair[1]));
     let mut take = || ports.next().expect("two ports per daemon");
@@ -38,7 +42,7 @@ pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
         .collect();
     let clientd = plan
         .clientd
-        .then(|| daemon(dir, plan, Kind::Clientd, "clientd", take()));
+        .map(|front_end| (daemon(dir, plan, Kind::Clientd, CLIENTD, take()), front_end));
 
     let members: Vec<SocketAddr> = metads.iter().map(|d| d.address).collect();
     let mut all = Vec::new();
@@ -51,8 +55,9 @@ pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
         write_config(dir, &daemon, &text)?;
         all.push(daemon);
     }
-    if let Some(daemon) = clientd {
-        write_config(dir, &daemon, &clientd_toml(&daemon, dir, &members))?;
+    if let Some((daemon, front_end)) = clientd {
+        let text = clientd_toml(&daemon, dir, &members, front_end);
+        write_config(dir, &daemon, &text)?;
         all.push(daemon);
     }
     Ok(all)
@@ -159,14 +164,34 @@ fn storaged_toml(daemon: &Daemon, dir: &Path, members: &[SocketAddr], plan: &Pla
     text
 }
 
-fn clientd_toml(daemon: &Daemon, dir: &Path, members: &[SocketAddr]) -> String {
+fn clientd_runtime_dir(dir: &Path) -> PathBuf {
+    dir.join(CLIENTD).join("run")
+}
+
+/// clientd binds `host.sock` and `nbd.sock` in its runtime directory.
+pub(crate) fn longest_socket_path(dir: &Path) -> PathBuf {
+    clientd_runtime_dir(dir).join("host.sock")
+}
+
+fn clientd_toml(
+    daemon: &Daemon,
+    dir: &Path,
+    members: &[SocketAddr],
+    front_end: FrontEnd,
+) -> String {
+    let ublk = match front_end {
+        FrontEnd::Ublk => "",
+        FrontEnd::Nbd => "\n[ublk]\nenabled = false\n",
+    };
     format!(
         "name = \"dev\"\ndata_dir = {}\nruntime_dir = {}\nmetrics_listen = {}\n{}\n\
-         [arena]\nslots_4k = 1024\nslots_16k = 512\nslots_128k = 192\n",
+         [arena]\nslots_4k = 1024\nslots_16k = 512\nslots_128k = 192\n\n\
+         [nbd]\nlisten = {}\n{ublk}",
         quoted(dir.join(&daemon.name).display()),
-        quoted(dir.join(&daemon.name).join("run").display()),
+        quoted(clientd_runtime_dir(dir).display()),
         quoted(daemon.metrics),
         metad_list(members),
+        quoted(daemon.address),
     )
 }
 
@@ -184,7 +209,7 @@ mod test {
             storageds: 3,
             stores: 2,
             store_bytes: 1 << 30,
-            clientd: true,
+            clientd: Some(FrontEnd::Nbd),
         };
         let daemons = lay_out(dir.path(), &plan).unwrap();
         assert_eq!(daemons.len(), 7);
@@ -205,6 +230,12 @@ mod test {
         for store in ["storaged2/store.img\"", "storaged2/store2.img\""] {
             assert!(server.contains(store), "{server}");
         }
+        let clientd = &daemons[6];
+        let listen = format!("[nbd]\nlisten = \"{}\"\n", clientd.address);
+        let nbd = std::fs::read_to_string(&clientd.config).unwrap();
+        assert!(nbd.contains(&listen) && nbd.contains("[ublk]\nenabled = false"));
+        let ublk = clientd_toml(clientd, dir.path(), &[], FrontEnd::Ublk);
+        assert!(ublk.contains(&listen) && !ublk.contains("enabled"));
     }
 
     #[test]

@@ -6,7 +6,7 @@ mod daemons;
 mod plan;
 mod process;
 
-pub use plan::{Daemon, Kind, Plan};
+pub use plan::{Daemon, FrontEnd, Kind, Plan};
 pub use process::Alive;
 
 use std::collections::BTreeSet;
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 /// How long a killed process may take to disappear.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
+/// The size of `sockaddr_un.sun_path`, without the terminating zero.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// Why something could not be done. Every text names the thing.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +51,11 @@ pub enum Fault {
         store_bytes: u64,
         free_bytes: u64,
     },
+    #[error(
+        "the path of clientd's socket {socket} has {} bytes, and Linux allows {SOCKET_PATH_BYTES_MAX}; use a \
+         shorter --dir", socket.as_os_str().len()
+    )]
+    SocketPathTooLong { socket: PathBuf },
     #[error("no daemon \"{name}\" here; there are {known}")]
     NoSuchDaemon { name: String, known: String },
     #[error("{name} has ended ({log}); it said: {words}")]
@@ -102,7 +109,7 @@ impl Cluster {
         let kinds = [
             (true, Kind::Metad),
             (true, Kind::Storaged),
-            (plan.clientd, Kind::Clientd),
+            (plan.clientd.is_some(), Kind::Clientd),
         ];
         for (_, kind) in kinds.into_iter().filter(|(wanted, _)| *wanted) {
             let program = plan.programs.join(kind.program());
@@ -118,6 +125,10 @@ impl Cluster {
             format!("find {}", plan.dir.display()),
             plan.dir.canonicalize(),
         )?;
+        let socket = daemons::longest_socket_path(&dir);
+        if plan.clientd.is_some() && socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+            return Err(Fault::SocketPathTooLong { socket });
+        }
         has_room(&dir, plan, plan.storageds)?;
         let daemons = daemons::lay_out(&dir, plan)?;
         let cluster = Self { dir, daemons };
@@ -346,7 +357,7 @@ mod test {
             storageds: 1,
             stores: 1,
             store_bytes: 1 << 20,
-            clientd: false,
+            clientd: None,
         };
         Cluster::create(&plan).unwrap();
         assert_eq!(Cluster::open(&one).unwrap().daemons().len(), 2);
@@ -369,7 +380,7 @@ mod test {
             storageds: 1,
             stores: 1,
             store_bytes: 1 << 20,
-            clientd: true,
+            clientd: Some(FrontEnd::Nbd),
         };
         Cluster::create(&plan).unwrap();
         let mut cluster = Cluster::open(&plan.dir).unwrap();
@@ -418,7 +429,7 @@ mod test {
             storageds: 1,
             stores: 1,
             store_bytes: 1 << 20,
-            clientd: false,
+            clientd: None,
         };
         let mut cluster = Cluster::create(&plan).unwrap();
         cluster.start_missing(&mut BTreeSet::new()).unwrap();
@@ -439,6 +450,33 @@ mod test {
     }
 
     #[test]
+    fn a_directory_is_refused_exactly_when_the_socket_of_clientd_cannot_be_bound() {
+        let dir = tempfile::tempdir().unwrap();
+        for program in ["metad", "storaged", "clientd"] {
+            std::fs::write(dir.path().join(program), "").unwrap();
+        }
+        let base = dir.path().canonicalize().unwrap();
+        let used = daemons::longest_socket_path(&base).as_os_str().len() + 1;
+        for (path_bytes, fits) in [(107, true), (108, false)] {
+            let plan = Plan {
+                dir: base.join("d".repeat(path_bytes - used)),
+                programs: base.clone(),
+                metads: 1,
+                storageds: 1,
+                stores: 1,
+                store_bytes: 1 << 20,
+                clientd: Some(FrontEnd::Nbd),
+            };
+            let created = Cluster::create(&plan);
+            let refused = matches!(created, Err(Fault::SocketPathTooLong { .. }));
+            assert_eq!((created.is_ok(), refused), (fits, !fits), "{created:?}");
+            let socket = daemons::longest_socket_path(&plan.dir);
+            std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
+            assert_eq!(std::os::unix::net::UnixListener::bind(socket).is_ok(), fits);
+        }
+    }
+
+    #[test]
     fn stores_that_do_not_fit_are_refused_before_anything_is_made() {
         let dir = tempfile::tempdir().unwrap();
         for program in ["metad", "storaged"] {
@@ -452,7 +490,7 @@ mod test {
             storageds: 3,
             stores: 2,
             store_bytes: 1 << 60,
-            clientd: false,
+            clientd: None,
         };
         let fault = Cluster::create(&plan).unwrap_err();
         assert!(matches!(fault, Fault::NoRoom { stores: 6, .. }), "{fault}");

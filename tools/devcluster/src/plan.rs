@@ -15,8 +15,17 @@ pub struct Plan {
     pub storageds: u8,
     pub stores: u8,
     pub store_bytes: u64,
-    /// With a clientd (needs ublk).
-    pub clientd: bool,
+    /// The default front end of clientd, or `None` for a cluster without clientd.
+    pub clientd: Option<FrontEnd>,
+}
+
+/// How clientd serves an attachment that does not ask for a particular front end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FrontEnd {
+    /// Needs root and the ublk driver.
+    Ublk,
+    /// Needs no privileges.
+    Nbd,
 }
 
 /// In the order in which they are started.
@@ -48,7 +57,7 @@ pub struct Daemon {
     pub config: PathBuf,
     /// Where its standard error goes.
     pub log: PathBuf,
-    /// Where it serves its peers; of clientd only `/metrics` answers, and this is its address.
+    /// Where it serves its peers. For clientd, this is where it serves NBD over TCP.
     pub address: SocketAddr,
     /// Where `/metrics` answers.
     pub metrics: SocketAddr,

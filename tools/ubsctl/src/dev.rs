@@ -5,7 +5,7 @@ use crate::output::{Format, Row, print_list, remark, say, size, whole_blocks};
 use ::store::core::format::geometry::DEVICE_BYTES_MIN;
 use control::api::{Filter, Liveness, StoreView};
 use control::client::{ClientConfig, MetadClient};
-use devcluster::{Cluster, Daemon, Kind, Plan};
+use devcluster::{Cluster, Daemon, FrontEnd, Kind, Plan};
 use input::size::parse;
 use serde::Deserialize;
 use serde_json::json;
@@ -21,7 +21,7 @@ pub(crate) enum Verb {
     /// gets more storage servers if --storageds says so; other options that it does not follow are named
     #[command(after_help = "Examples:\n  ubsctl dev up --dir /tmp/ubs\n  \
         ubsctl dev up --dir /tmp/ubs --storageds 5  # two more, like those that are there\n  \
-        ubsctl dev up --dir /tmp/ubs --no-clientd   # on a machine without ublk")]
+        ubsctl dev up --dir /tmp/ubs --no-clientd   # servers only; volumes cannot be attached")]
     Up(Up),
     /// Stop every daemon in order; attached devices are detached by you, before
     Down(Down),
@@ -60,7 +60,7 @@ pub(crate) struct Up {
     /// Size of each store, as 4GiB [default: 4GiB]
     #[arg(long, value_parser = parse, value_name = "SIZE")]
     store_bytes: Option<u64>,
-    /// Without clientd, for machines that have no ublk
+    /// Do not start clientd. By default it is started, and uses NBD if ublk is not available
     #[arg(long)]
     no_clientd: bool,
     /// Where the daemons' programs are [default: beside ubsctl]
@@ -131,6 +131,7 @@ fn failure(fault: devcluster::Fault) -> Failure {
         devcluster::Fault::Exists { .. } | devcluster::Fault::Copied { .. } => {
             Failure::Unsafe(fault.to_string())
         }
+        devcluster::Fault::SocketPathTooLong { .. } => Failure::usage(fault.to_string()),
         devcluster::Fault::NoProgram { .. }
         | devcluster::Fault::Ended { .. }
         | devcluster::Fault::NoRoom { .. }
@@ -146,7 +147,12 @@ fn open(at: &Dir) -> Result<Cluster, Failure> {
 }
 
 async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Failure> {
-    let plan = plan(up)?;
+    let no_ublk = why_no_ublk();
+    let front_end = match no_ublk {
+        Some(_) => FrontEnd::Nbd,
+        None => FrontEnd::Ublk,
+    };
+    let plan = plan(up, front_end)?;
     // Of a cluster that was there each server shows by one store that it serves; more may have been lost since.
     let (mut cluster, stores) = match Cluster::open(&up.at.dir) {
         Ok(mut cluster) => {
@@ -156,6 +162,11 @@ async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Fai
         }
         Err(devcluster::Fault::None { .. }) => {
             let cluster = Cluster::create(&plan).map_err(failure)?;
+            if let Some(reason) = no_ublk.filter(|_| !up.no_clientd) {
+                remark(&format!(
+                    "ubsctl: volumes of this cluster are attached over NBD, because {reason}"
+                ));
+            }
             (cluster, usize::from(plan.stores))
         }
         Err(fault) => return Err(failure(fault)),
@@ -166,7 +177,19 @@ async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Fai
     Ok(())
 }
 
-fn plan(up: &Up) -> Result<Plan, Failure> {
+/// The reason why a clientd started by this process could not use ublk, if there is one.
+fn why_no_ublk() -> Option<String> {
+    if !rustix::process::geteuid().is_root() {
+        return Some("ublk needs root".to_owned());
+    }
+    let error = ublk::Control::open().err()?;
+    if matches!(error, ublk::ControlError::ModuleMissing) {
+        return Some("the kernel module ublk_drv is not loaded".to_owned());
+    }
+    Some(format!("ublk is not usable: {error}"))
+}
+
+fn plan(up: &Up, front_end: FrontEnd) -> Result<Plan, Failure> {
     let metads = up.metads.unwrap_or(3);
     if ![1, 3].contains(&metads) {
         return Err(Failure::usage(format!("--metads {metads}: use 1 or 3")));
@@ -187,7 +210,7 @@ fn plan(up: &Up) -> Result<Plan, Failure> {
         storageds: up.storageds.unwrap_or(3),
         stores: up.stores.unwrap_or(1),
         store_bytes,
-        clientd: !up.no_clientd,
+        clientd: (!up.no_clientd).then_some(front_end),
     })
 }
 
