@@ -39,6 +39,13 @@ pub(super) struct Settings {
     pub(super) arena: Option<Arena>,
     #[serde(default, rename = "store")]
     pub(super) stores: Vec<StorePath>,
+    ublk: Option<Ublk>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Ublk {
+    /// Absent in the configuration of a clientd of release 0.2 or older, which always uses ublk.
+    enabled: Option<bool>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -134,6 +141,13 @@ impl Configs {
     /// Whether this host runs the daemon, as far as its configurations say.
     pub(super) fn has(&self, program: Program) -> bool {
         self.all.iter().any(|c| c.program == program)
+    }
+
+    /// Whether this host runs a clientd that has not switched ublk off.
+    pub(super) fn needs_ublk(&self) -> bool {
+        let enabled = |c: &Configured| c.settings.as_ref()?.ublk.as_ref()?.enabled;
+        let mut clientds = self.all.iter().filter(|c| c.program == Program::Clientd);
+        clientds.any(|c| enabled(c).unwrap_or(true))
     }
 
     /// Whether a daemon with a reactor belongs here; without any configuration one may come.

@@ -1,6 +1,6 @@
 //! This machine: kernel, io_uring, locked memory, drivers, and what the configurations name.
 
-use super::configs::{Configs, Program};
+use super::configs::Configs;
 use super::finding::{Finding, Level};
 use super::{stores, ublk_driver};
 use crate::output::size;
@@ -51,10 +51,10 @@ fn version(release: &str) -> Option<(u32, u32)> {
 
 fn kernel(configs: &Configs) -> Finding {
     let release = kernel_release();
-    let (wanted, why) = if configs.has(Program::Clientd) {
-        ((6, 5), "Linux 6.5 for clientd")
+    let (wanted, why) = if configs.needs_ublk() {
+        ((6, 5), "Linux 6.5 for clientd with ublk")
     } else {
-        ((6, 1), "Linux 6.1 for storaged, 6.5 for clientd")
+        ((6, 1), "Linux 6.1 for storaged and for NBD, 6.5 for ublk")
     };
     match version(&release) {
         Some(found) if found >= wanted => Finding::ok("kernel", release),

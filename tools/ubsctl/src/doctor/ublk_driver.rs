@@ -1,11 +1,13 @@
 //! The ublk driver, and devices that nobody serves.
 
-use super::configs::{Configs, Program};
+use super::configs::Configs;
 use super::finding::{Finding, Level};
 use super::host::{Module, is_root, module};
 use ublk::{Control, ControlError, DeviceInfo, DeviceState, uapi};
 
 const CHECK: &str = "ublk driver";
+const NBD_ALTERNATIVE: &str = "without ublk, clientd can serve volumes over NBD: set `enabled = false` \
+    in the [ublk] section of clientd.toml";
 
 /// What the driver lacks that we would use, and what that means.
 const OPTIONAL: [(u64, &str); 2] = [
@@ -20,14 +22,21 @@ const OPTIONAL: [(u64, &str); 2] = [
 ];
 
 pub(super) fn findings(configs: &Configs) -> Vec<Finding> {
-    let level = match (configs.has(Program::Clientd), configs.all.is_empty()) {
+    let level = match (configs.needs_ublk(), configs.all.is_empty()) {
         (true, _) => Level::Problem,
         (false, true) => Level::Warning,
         (false, false) => Level::Hint,
     };
     let mut control = match Control::open() {
         Ok(control) => control,
-        Err(error) => return vec![why_not(&error, level)],
+        Err(error) => {
+            let mut finding = why_not(&error, level);
+            if !finding.remedy.is_empty() {
+                finding.remedy.push_str("; ");
+            }
+            finding.remedy.push_str(NBD_ALTERNATIVE);
+            return vec![finding];
+        }
     };
     let absent: Vec<&str> = OPTIONAL
         .iter()
@@ -54,7 +63,7 @@ fn why_not(error: &ControlError, level: Level) -> Finding {
             level,
             CHECK,
             "this kernel has no module ublk_drv",
-            "clientd needs it: install the distribution's full set of kernel modules, or boot a \
+            "for block devices, install the distribution's full set of kernel modules, or boot a \
              kernel with CONFIG_BLK_DEV_UBLK",
         ),
         ControlError::NotPermitted { .. } if !is_root() => Finding::new(
@@ -112,6 +121,23 @@ mod test {
             mark: 1,
             flags: 0,
         }
+    }
+
+    #[test]
+    fn only_a_clientd_with_ublk_enabled_needs_the_driver() {
+        use super::super::configs::{Configured, Program};
+        let needs = |program, text: &str| {
+            let settings = Some(toml::from_str(text).unwrap());
+            let configs = Configs {
+                all: vec![Configured { program, settings }],
+                findings: Vec::new(),
+            };
+            configs.needs_ublk()
+        };
+        assert!(needs(Program::Clientd, "[ublk]\nqueue_count = 1"));
+        assert!(needs(Program::Clientd, "[ublk]\nenabled = true"));
+        assert!(!needs(Program::Clientd, "[ublk]\nenabled = false"));
+        assert!(!needs(Program::Storaged, ""));
     }
 
     #[test]

@@ -42,6 +42,9 @@ fn a_host_is_looked_at_without_a_cluster_and_without_configurations() {
         assert!(!find(&items, check).is_empty(), "{check} was not looked at");
     }
     assert!(items.iter().all(|i| i["scope"] == "host"));
+    let ublk = find(&items, "ublk driver")[0];
+    let offers_nbd = ublk["remedy"].as_str().unwrap().contains("NBD");
+    assert_eq!(offers_nbd, ublk["level"] != "ok", "{ublk}");
     let bad = |i: &&Value| i["level"] == "warning" || i["level"] == "problem";
     for item in items.iter().filter(bad) {
         assert!(!item["found"].as_str().unwrap().is_empty(), "{item}");
