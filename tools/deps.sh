@@ -1,37 +1,65 @@
 #!/usr/bin/env bash
-# Installs what a build and the tests need and the machine lacks, and the packages given; says what, and does nothing else.
+# Installs the Debian packages that are missing, and prints their names.
+#   tools/deps.sh [--for SET] [PACKAGE...]
+# SET is one of:
+#   build  the compiler's C dependencies
+#   demo   build, and the clients that `make demo` runs
+#   lint   build, and the linters
+#   all    everything that the tests need (the default)
 set -euo pipefail
 
-# What to build with and what the test guest is made of. Tools that would change this machine when
-# installed (mdadm brings udev and units) are unpacked for the guest by tests/vm instead.
-packages=(
-    build-essential pkg-config capnproto libcapnp-dev linux-libc-dev
-    qemu-system-x86 busybox-static e2fsprogs xfsprogs kmod xz-utils dash binutils util-linux
-    fio nvme-cli iproute2 cryptsetup-bin dmsetup strace "$@"
-)
-# The model checker's runtime and what fetches it; other packages of the same programs will do.
-command -v java > /dev/null || packages+=(default-jre-headless)
-python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
-# bindgen, for the tests that compare ublk's layouts with the kernel's header; any version does.
-clang='libclang-*-dev'
+set=all
+if [ "${1:-}" = --for ]; then
+    set=${2:-}
+    shift 2 || true
+fi
 
+packages=(build-essential pkg-config capnproto libcapnp-dev linux-libc-dev "$@")
 installed() { dpkg-query -W -f '${db:Status-Status}\n' "$1" 2> /dev/null | grep -qx installed; }
+# Any package that provides the program will do.
+want_program() { command -v "$1" > /dev/null || packages+=("$2"); }
+
+want_demo() {
+    packages+=(e2fsprogs fio)
+    want_program qemu-img qemu-utils
+}
+want_lint() {
+    want_program shellcheck shellcheck
+    python3 -m pip --version > /dev/null 2>&1 || packages+=(python3-pip)
+    # bindgen needs it for the tests that compare ublk's layouts with the kernel's header. Any version will do.
+    installed 'libclang-*-dev' || packages+=(libclang-dev)
+}
+want_tests() {
+    # The contents of the test guest. Tools whose installation would change this machine (mdadm brings udev and units)
+    # are unpacked by tests/vm instead.
+    packages+=(
+        qemu-system-x86 busybox-static xfsprogs kmod xz-utils dash binutils util-linux
+        nvme-cli iproute2 cryptsetup-bin dmsetup strace libnbd-bin
+    )
+    want_program java default-jre-headless
+}
+case $set in
+    build) ;;
+    demo) want_demo ;;
+    lint) want_lint ;;
+    all) want_demo; want_lint; want_tests ;;
+    *) echo "deps: --for '$set': use build, demo, lint or all" >&2; exit 2 ;;
+esac
 
 command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }
 if ! command -v dpkg-query > /dev/null; then
-    echo "deps: not a Debian-like system; install by hand: ${packages[*]} libclang" >&2
+    echo "deps: this is not a Debian-like system; install the equivalents of: ${packages[*]}" >&2
     exit 0
 fi
 
 missing=()
 for package in "${packages[@]}"; do installed "$package" || missing+=("$package"); done
-installed "$clang" || missing+=(libclang-dev)
 
 if [ ${#missing[@]} -gt 0 ]; then
     echo "deps: installing ${missing[*]}"
     as_root=()
     if [ "$(id -u)" != 0 ]; then
-        command -v sudo > /dev/null || { echo "deps: run as root or install sudo; wanted: ${missing[*]}" >&2; exit 2; }
+        command -v sudo > /dev/null || { echo "deps: run as root or install sudo; missing: ${missing[*]}" >&2; exit 2; }
         as_root=(sudo)
     fi
     "${as_root[@]}" apt-get -q update
@@ -39,11 +67,13 @@ if [ ${#missing[@]} -gt 0 ]; then
         apt-get -q -y install --no-install-recommends "${missing[@]}"
 fi
 
-for component in rustfmt clippy; do
-    program=cargo-${component/rustfmt/fmt}
-    if ! command -v "$program" > /dev/null && command -v rustup > /dev/null; then
-        echo "deps: adding the Rust component $component"
-        rustup component add "$component"
-    fi
-done
-echo "deps: all there"
+if [ "$set" = lint ] || [ "$set" = all ]; then
+    for component in rustfmt clippy; do
+        program=cargo-${component/rustfmt/fmt}
+        if ! command -v "$program" > /dev/null && command -v rustup > /dev/null; then
+            echo "deps: adding the Rust component $component"
+            rustup component add "$component"
+        fi
+    done
+fi
+echo "deps: everything is installed"

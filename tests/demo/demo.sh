@@ -1,168 +1,244 @@
 #!/bin/sh
-# The tour: a cluster of three metad and three storaged, a client host, a volume of three replicas with
-# a file system on it, a server killed under load, the volume healed, the leader of metad killed, a
-# detach and an attach; nothing lost. Run it by `make demo`, which finds a kernel with ublk for it.
-#   demo.sh DIR TREE.tar      DIR: where the cluster lives; TREE.tar: files to put on the volume
+# The demo. It imports an ext4 image into a volume with three replicas, kills a storaged and the metad leader while
+# fio writes and verifies, restarts them, and checks the data with qemu-img and e2fsck. Run it with `make demo`.
+#   demo.sh TREE.tar    TREE.tar holds the files for the file system; ubsctl and the daemons must be in PATH
+# TMPDIR is where the cluster is created (default /var/tmp). DEMO_FRONT_END=ublk makes the demo fail on NBD.
+# This is POSIX sh, because the VM of `make demo-vm` runs it too.
 set -eu
-dir=$1 tree=$2
-mnt=$dir/mnt
-cluster=$dir/cluster
+PATH=$PATH:/usr/sbin:/sbin
+export LC_ALL=C
+unset UBS_METAD # never act on the user's own cluster
+tree=$1
 
-now() { # centiseconds since boot
-    cut -d' ' -f1 /proc/uptime | tr -d .
-}
-show() { # runs a command as a user would type it
-    echo "\$ $*"
-    "$@"
-}
-step() {
-    printf '\n== %s\n' "$*"
-}
+# The volume holds the file system, followed by the region that fio writes.
+fs_bytes=$((48 << 20))
+load_bytes=$((16 << 20))
+# Every wait is for an event. This limit only ends a run that hangs.
+limit_s=120
+
+# ---- helpers -----------------------------------------------------------------------------------
+
+now() { cut -d' ' -f1 /proc/uptime | tr -d . | sed 's/^0*//'; } # hundredths of a second
+hundredths() { printf '%d.%02d' $(($1 / 100)) $(($1 % 100)); }
+step() { printf '\n== %s\n' "$*"; }
 fail() {
-    echo "demo: FAILED: $*" >&2
-    for log in "$cluster"/*.log; do
-        echo "--- $log" >&2
-        tail -n 15 "$log" >&2
-    done
+    echo "demo: $*" >&2
     exit 1
 }
-wait_for() { # wait_for SECONDS WHAT COMMAND...
-    limit=$(($(now) + $1 * 100)) what=$2
-    shift 2
-    until "$@" > /dev/null 2>&1; do
-        [ "$(now)" -lt "$limit" ] || fail "waited too long for $what"
-        sleep 0.2
-    done
+show() { # prints a command and runs it
+    echo "\$ $*"
+    "$@" || fail "exit code $? from: $*"
 }
 field() { # field NAME: the first value of a JSON field, from standard input
     sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",]*\).*/\1/p" | head -n 1
 }
-moved_in_all() { # bytes that all resilvers so far have moved
-    ubsctl resilver ls -o json | sed -n 's/.*"doneBytes" *: *"\{0,1\}\([0-9]*\).*/\1/p' |
-        awk '{ sum += $1 } END { printf "%.0f\n", sum }'
+wait_for() { # wait_for WHAT COMMAND...
+    deadline=$(($(now) + limit_s * 100)) what=$1
+    shift
+    until "$@" > "$work/wait.out" 2>&1; do
+        [ -z "$load" ] || kill -0 "$load" 2> /dev/null || fail "fio ended while the demo was waiting for $what"
+        [ "$(now)" -lt "$deadline" ] || fail "timed out after $limit_s s waiting for $what: $(cat "$work/wait.out")"
+        sleep 0.1
+    done
 }
-state_is() { [ "$(ubsctl volume ls -o json | field state)" = "$1" ]; }
-finish() { # whatever happens, nothing of ours goes on running
-    code=$?
-    trap - EXIT INT TERM
-    if [ -n "${fio:-}" ] && kill -0 "$fio" 2> /dev/null; then kill "$fio" 2> /dev/null || true; fi
-    umount "$mnt" 2> /dev/null || true
-    if [ -n "${UBS_METAD:-}" ]; then ubsctl volume detach demo --wait --timeout 30 > /dev/null 2>&1 || true; fi
-    [ ! -e "$cluster/cluster.json" ] || ubsctl dev down --dir "$cluster" --wipe > /dev/null 2>&1 || true
-    exit $code
-}
-trap finish EXIT
-trap 'exit 130' INT TERM
 
-mkdir -p "$mnt"
-step "a cluster on this machine: 3 metad, 3 storaged, 1 clientd"
-show ubsctl dev up --dir "$cluster" --stores 2 --store-bytes 536870912 --timeout 120 || fail "the cluster does not come up"
-UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$cluster/metad1.toml" | paste -s -d, -)
+state_is() { [ "$(ubsctl volume ls -o json | field state)" = "$1" ]; }
+find_leader() {
+    leader=$(ubsctl status | sed -n 's/.*member \([0-9]*\) leads.*/\1/p')
+    [ -n "$leader" ]
+}
+has_new_leader() { find_leader && [ "$leader" != "$killed_leader" ]; }
+has_resilvered() { # has_resilvered SINCE BYTES: resilvers started since that Unix time in ms have copied that much
+    resilvered=$(ubsctl resilver ls -o json | awk -F: -v since="$1" '
+        /"doneBytes"/ { bytes = $2 }
+        /"startedUnixMs"/ { started = $2 }
+        /}/ { if (started + 0 >= since) sum += bytes; bytes = 0 }
+        END { printf "%.0f\n", sum }')
+    [ "$resilvered" -ge "$2" ]
+}
+attach() {
+    show ubsctl volume attach demo --on dev --wait --timeout $limit_s
+    device=$(ubsctl volume ls -o json | field device)
+    case $device in
+        nbd*) front_end=NBD ;;
+        /dev/*) front_end=ublk ;;
+        *) fail "the attached volume has the unexpected device '$device'" ;;
+    esac
+    [ "$front_end" = "${DEMO_FRONT_END:-$front_end}" ] || fail "expected $DEMO_FRONT_END, but the device is $device"
+}
+detach() { show ubsctl volume detach demo --wait --timeout $limit_s; }
+
+exec_fio() { # exec_fio OPTION...: 4 KiB random writes behind the file system; call it in a subshell
+    case $front_end in
+        NBD) set -- --ioengine=nbd --uri="$device" "$@" ;;
+        ublk) set -- --ioengine=libaio --direct=1 --filename="$device" "$@" ;;
+    esac
+    exec fio --name=demo --thread --offset=$fs_bytes --size=$load_bytes --rw=randwrite --bs=4k --iodepth=16 \
+        --eta=never --aux-path="$work" "$@"
+}
+load_figure() { # load_figure FIELD: from the last complete line of fio's terse output, version 3
+    awk -F';' -v field="$1" 'NF > 120 { value = $field } END { printf "%.0f\n", value }' "$work/fio.log"
+}
+written_kib() { load_figure 47; }
+has_written_more() { [ "$(written_kib)" -gt "$1" ]; }
+# Waits for two increases of fio's counter, because the first one can report writes from before the call.
+wait_for_writes() {
+    wait_for "writes $1" has_written_more "$(written_kib)"
+    wait_for "writes $1" has_written_more "$(written_kib)"
+    echo "fio is writing $1: $(written_kib) KiB so far"
+}
+
+stop_cluster() {
+    [ ! -e "$work/mnt/README.md" ] || umount "$work/mnt"
+    # A ublk device outlives clientd, so it has to be removed first.
+    if [ "$front_end" = ublk ]; then ubsctl volume detach demo --wait --timeout 30; fi
+    for daemon in clientd storaged1 storaged2 storaged3 metad1 metad2 metad3; do
+        ubsctl dev kill --dir "$cluster" $daemon
+    done
+}
+clean_up() {
+    code=$?
+    trap '' INT TERM HUP PIPE
+    set +e
+    if [ "$code" != 0 ] && [ -z "$interrupted" ]; then
+        for log in "$cluster"/*.log "$work/fio.err"; do
+            [ ! -s "$log" ] || { echo "--- ${log##*/}"; tail -n 20 "$log"; } >&2
+        done
+        echo "demo: FAILED; the reason is above the logs" >&2
+    fi
+    [ -z "$load" ] || kill -KILL "$load" 2> /dev/null
+    # Errors are expected here: some daemons are not running.
+    [ ! -e "$cluster/cluster.json" ] || stop_cluster > /dev/null 2>&1
+    rm -rf "$work"
+    exit "$code"
+}
+
+# ---- the demo ----------------------------------------------------------------------------------
+
+for program in ubsctl fio qemu-img mke2fs e2fsck; do
+    command -v $program > /dev/null || fail "$program is not installed; \`make demo\` installs it"
+done
+began=$(now)
+load='' front_end='' interrupted=''
+# Not in the checkout: the path of a Unix socket is limited to 107 bytes.
+work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-demo.XXXXXX")
+cluster=$work/cluster
+trap clean_up EXIT
+trap 'interrupted=yes; exit 130' INT TERM HUP PIPE
+
+step "Start a cluster on this machine: 3 metad, 3 storaged, 1 clientd"
+show ubsctl dev up --dir "$cluster" --store-bytes 256MiB --timeout $limit_s
+UBS_METAD=$(ubsctl dev status --dir "$cluster" | sed -n 's/^export UBS_METAD=//p')
+[ -n "$UBS_METAD" ] || fail "\`ubsctl dev status\` did not print the addresses of metad"
 export UBS_METAD
 
-step "a volume of three replicas, attached"
-show ubsctl volume create demo --size 512MiB --replicas 3 --wait || fail "no volume"
-show ubsctl volume attach demo --on dev --wait || fail "not attached"
-dev=$(ubsctl volume ls -o json | field device)
-[ -b "$dev" ] || fail "$dev is not a block device"
+step "Build an ext4 image from the files of this repository, and import it with three replicas"
+mkdir "$work/tree"
+tar -xf "$tree" -C "$work/tree"
+files=$(find "$work/tree" -type f | wc -l)
+truncate -s $((fs_bytes + load_bytes)) "$work/original.img"
+show mke2fs -q -t ext4 -b 4096 -d "$work/tree" "$work/original.img" $((fs_bytes / 4096))
+show ubsctl volume import demo --from "$work/original.img" --replicas 3 --timeout $limit_s
+attach
+show qemu-img compare -f raw -F raw "$work/original.img" "$device"
 
-step "a file system on $dev, with real files"
-show mkfs.ext4 -q -F "$dev"
-show mount "$dev" "$mnt"
-mkdir "$mnt/tree"
-tar -xf "$tree" -C "$mnt/tree"
-sync
-(cd "$mnt/tree" && find . -type f | sort | xargs sha256sum) > "$dir/sums"
-files=$(wc -l < "$dir/sums")
-echo "$files files, $(du -sk "$mnt/tree" | cut -f1) KiB"
+step "Start fio, which writes behind the file system and verifies what it wrote"
+: > "$work/fio.log"
+# It runs until the trigger file appears. With --time_based, fio would not check the blocks' sequence numbers.
+exec_fio --loops=1000000 --verify=crc32c --verify_backlog=1024 --verify_fatal=1 --trigger-file="$work/stop" \
+    --output-format=terse --terse-version=3 --status-interval=200ms > "$work/fio.log" 2> "$work/fio.err" &
+load=$!
+wait_for_writes "to three replicas"
 
-step "fio with verification; a storage server is killed under it"
-fio --name=demo --filename="$mnt/fio.dat" --size=64M --rw=randwrite --bs=4k --direct=1 --ioengine=libaio \
-    --iodepth=16 --verify=crc32c --verify_fatal=1 --do_verify=1 --time_based --runtime=20 --randseed=7 \
-    --eta=never --output-format=json --output="$dir/fio.json" &
-fio=$!
-writing() { [ "$(awk '{print $5}' "/sys/block/${dev##*/}/stat")" -gt "$((writes + 200))" ]; }
-writes=$(awk '{print $5}' "/sys/block/${dev##*/}/stat")
-wait_for 60 "load" writing
+step "Kill a storaged under load"
 killed=$(now)
 show ubsctl dev kill --dir "$cluster" storaged2
-wait_for 60 "the volume to go on without it" state_is degraded
-degraded=$(now)
-writes=$(awk '{print $5}' "/sys/block/${dev##*/}/stat")
-wait_for 60 "writes without it" writing
+wait_for "the volume to become degraded" state_is degraded
+to_degraded=$(($(now) - killed))
 show ubsctl volume ls
-show ubsctl volume explain demo
+wait_for_writes "to two replicas"
 
-step "it comes back and gets what it missed"
+step "Kill the metad leader as well"
+wait_for "a leader" find_leader
+killed_leader=$leader killed=$(now)
+show ubsctl dev kill --dir "$cluster" "metad$killed_leader"
+wait_for "a new leader" has_new_leader
+to_leader=$(($(now) - killed))
+echo "metad$leader is the new leader"
+wait_for_writes "after the election"
+
+step "Restart both; the storaged receives the writes that it missed"
+show ubsctl dev start --dir "$cluster" "metad$killed_leader"
+restarted=$(now)
 show ubsctl dev start --dir "$cluster" storaged2
-show ubsctl resilver ls --watch --timeout 120 || fail "no resilver"
-wait_for 120 "the volume to be whole" state_is online
-healed=$(now)
+wait_for "the resilver" state_is online
+to_online=$(($(now) - restarted))
+wait_for "the report of the resilver" has_resilvered 0 1
+resilvered_under_load=$resilvered
 show ubsctl resilver ls
-missed=$(ubsctl resilver ls -o json | field totalBytes)
-moved=$(ubsctl resilver ls -o json | field doneBytes)
-[ "$moved" -gt 0 ] || fail "nothing was resilvered"
-[ $((moved * 100)) -le $((missed * 105)) ] || fail "$moved bytes moved for $missed bytes missed"
+show ubsctl volume ls
+wait_for_writes "to three replicas again"
+pid=$load
+touch "$work/stop"
+has_ended() { ! kill -0 "$pid" 2> /dev/null; }
+wait_for "fio to stop" has_ended
+load=
+wait "$pid" || fail "fio failed with exit code $?"
+errors=$(load_figure 5)
+[ "$errors" = 0 ] || fail "fio reported error $errors"
+[ "$(load_figure 6)" -gt 0 ] || fail "fio verified nothing"
 
-step "the leader of metad is killed; the volume never notices"
-leader=$(ubsctl status | sed -n 's/.*member \([0-9]*\) leads.*/\1/p')
-show ubsctl dev kill --dir "$cluster" "metad$leader"
-other_leads() { ubsctl status | grep -q "member [^$leader] leads"; }
-wait_for 60 "another leader" other_leads
-show ubsctl status
-wait "$fio" || { cat "$dir/fio.json"; fail "fio failed"; }
-fio=
-errors=$(field error < "$dir/fio.json")
-[ "$errors" = 0 ] || fail "fio saw error $errors"
-iops=$(sed -n '/"write" :/,/"trim" :/p' "$dir/fio.json" | field iops_mean)
-[ -n "$iops" ] || iops=$(sed -n '/"write" :/,/"trim" :/p' "$dir/fio.json" | sed -n 's/.*"iops" : \([0-9]*\).*/\1/p' | head -n 1)
-longest_ns=$(sed -n '/"write" :/,/"trim" :/p' "$dir/fio.json" | sed -n '/"clat_ns" :/,/}/s/.*"max" : \([0-9]*\).*/\1/p' | head -n 1)
-show ubsctl dev start --dir "$cluster" "metad$leader"
+step "Take a snapshot, compare its three replicas, and export it"
+show ubsctl snapshot create demo@after --timeout $limit_s
+show ubsctl snapshot compare demo@after --timeout $limit_s
+show ubsctl volume export demo@after --to "$work/export.img" --timeout $limit_s
 
-step "a server misses 512 blocks here and there, and gets these"
-# A server that is killed also loses its unflushed writes, and those would be copied and counted too.
-show sync
-before=$(moved_in_all)
+step "Detach and attach; the volume must equal the export, and the file system must equal the original"
+detach
+attach
+show qemu-img compare -f raw -F raw "$work/export.img" "$device"
+show truncate -s $fs_bytes "$work/original.img" "$work/export.img"
+show qemu-img compare -f raw -F raw "$work/original.img" "$work/export.img"
+show e2fsck -fn "$work/export.img"
+if [ $front_end = ublk ]; then
+    mkdir "$work/mnt" "$work/tree/lost+found"
+    show mount -o ro "$device" "$work/mnt"
+    show diff -r "$work/tree" "$work/mnt"
+    show umount "$work/mnt"
+fi
+
+step "A resilver copies only what a replica missed: write 512 scattered blocks while a storaged is offline"
+# The detach above flushed everything. Unflushed writes of a killed server would be copied and counted too.
+scattered=$((512 * 4096)) since=$(($(date +%s) * 1000))
 show ubsctl dev kill --dir "$cluster" storaged3
-wait_for 60 "the volume to go on without it" state_is degraded
-scattered=2097152 # no block twice
-fio --name=scattered --filename="$mnt/fio.dat" --size=64M --io_size=$scattered --rw=randwrite --bs=4k --direct=1 \
-    --ioengine=libaio --iodepth=16 --randseed=11 --eta=never --output=/dev/null || fail "fio failed"
+wait_for "the volume to become degraded" state_is degraded
+(exec_fio --io_size=$scattered > "$work/fio.err" 2>&1) || fail "fio failed with exit code $?"
 show ubsctl dev start --dir "$cluster" storaged3
-wait_for 120 "the volume to be whole" state_is online
+wait_for "the resilver" state_is online
+wait_for "the report of the resilver" has_resilvered "$since" $scattered
 show ubsctl resilver ls
-again=$(($(moved_in_all) - before))
-[ "$again" -ge $scattered ] || fail "$again bytes moved for $scattered bytes written"
-[ $((again * 100)) -le $((scattered * 105)) ] || fail "$again bytes moved for $scattered bytes written"
+[ $((resilvered * 100)) -le $((scattered * 105)) ] || fail "$resilvered bytes were resilvered for $scattered bytes written"
 
-step "detach, attach, compare"
-show umount "$mnt"
-show ubsctl volume detach demo --wait || fail "not detached"
-[ ! -e "$dev" ] || fail "$dev is still there"
-show ubsctl volume attach demo --on dev --wait || fail "not attached again"
-dev=$(ubsctl volume ls -o json | field device)
-show mount "$dev" "$mnt"
-(cd "$mnt/tree" && sha256sum -c "$dir/sums" > "$dir/check.out") || { grep -v ': OK$' "$dir/check.out"; fail "checksums differ"; }
-echo "$files checksums agree"
-show umount "$mnt"
-show ubsctl volume detach demo --wait || fail "not detached"
+step "Stop the cluster"
+detach
 show ubsctl dev down --dir "$cluster" --wipe
-UBS_METAD=
 
-centi() { printf '%d.%02d' $(($1 / 100)) $(($1 % 100)); }
-cat << TABLE
-
-| what                                       | seen |
-|--------------------------------------------|------|
-| kernel                                     | $(uname -r) |
-| files compared after detach and attach     | $files |
-| fio errors                                 | $errors |
-| write IOPS, 4 KiB, depth 16, mean          | ${iops%.*} |
-| longest write while a server was killed    | $((longest_ns / 1000000)) ms |
-| from the kill to the degraded volume       | $(centi $((degraded - killed))) s |
-| seconds degraded                           | $(centi $((healed - degraded))) |
-| bytes the server missed                    | $missed |
-| bytes resilvered                           | $moved |
-| resilvered per byte missed                 | $(centi $((moved * 100 / missed))) |
-| resilvered per byte written here and there | $(centi $((again * 100 / scattered))) |
-TABLE
+row() { printf '| %-42s | %-12s |\n' "$1" "$2"; }
+echo
+row "measurement" "value"
+echo "|--------------------------------------------|--------------|"
+row "front end" $front_end
+row "files in the file system" "$files"
+row "written by fio" "$(($(written_kib) / 1024)) MiB"
+row "read back and verified by fio" "$(($(load_figure 6) / 1024)) MiB"
+row "IO errors and verification errors" "$errors"
+row "write IOPS (4 KiB, depth 16, with kills)" "$(load_figure 49)"
+row "longest write" "$(($(load_figure 56) / 1000)) ms"
+row "storaged killed, until degraded" "$(hundredths $to_degraded) s"
+row "leader killed, until a new leader" "$(hundredths $to_leader) s"
+row "storaged restarted, until in sync" "$(hundredths $to_online) s"
+row "resilvered under load" "$((resilvered_under_load / 1024)) KiB"
+row "resilvered for $((scattered / 1024)) KiB of scattered writes" "$((resilvered / 1024)) KiB"
+row "total time" "$(hundredths $(($(now) - began))) s"
+echo
+echo "demo: ok"

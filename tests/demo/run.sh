@@ -1,43 +1,70 @@
 #!/usr/bin/env bash
-# Finds a kernel with ublk for the demo: the host's, or one in a VM. PROFILE: cargo profile.
+# Builds the programs and runs tests/demo/demo.sh. PROFILE is the cargo profile.
+#   tests/demo/run.sh               on this machine: on ublk if we are root and have it, otherwise over NBD
+#   tests/demo/run.sh vm            on ublk, in a VM with a Debian kernel
+#   tests/demo/run.sh unprivileged  as user 65534 with Debian's default limits and PATH; start it as root
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-cargo=${CARGO:-cargo}
+mode=${1:-native}
 profile=${PROFILE:-dev}
 target=${CARGO_TARGET_DIR:-target}
-programs=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")
+programs=(metad storaged clientd ubsctl)
+build=("${programs[@]}")
+case $mode in
+    native | unprivileged) ;;
+    vm) build+=(vmtest) ;;
+    *) echo "demo: '$mode' is not a mode; use vm, unprivileged, or no argument" >&2; exit 2 ;;
+esac
+
+echo "demo: building the programs, which takes several minutes the first time"
+"${CARGO:-cargo}" build --profile "$profile" --workspace "${build[@]/#/--bin=}"
+target=$(cd "$target" && pwd)
+bin=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")
 work=$target/demo
 mkdir -p "$work"
 
-cat << 'TEXT'
-demo: builds the programs, which takes minutes the first time; then it shows, in some minutes more, a cluster of three
-demo: metads and three storageds, a volume of three replicas with a file system, and a server that is killed under load.
-TEXT
-"$cargo" build --profile "$profile" --workspace --bin metad --bin storaged --bin clientd --bin ubsctl --bin vmtest
-# The files to copy: this repository, as it is checked out.
-if git rev-parse --is-inside-work-tree > /dev/null 2>&1; then
-    git ls-files -z | tar --null -T - -cf "$work/tree.tar"
+# The files for the file system: this repository, as it is checked out.
+if git ls-files -z > "$work/files" 2> /dev/null && [ -s "$work/files" ]; then
+    tar --ignore-failed-read --null -T "$work/files" -cf "$work/tree.tar"
 else
-    tar --exclude=./target -cf "$work/tree.tar" .
+    tar --exclude=./target --exclude=./.git -cf "$work/tree.tar" .
 fi
 
-if [ "$(id -u)" = 0 ] && { [ -c /dev/ublk-control ] || modprobe ublk_drv 2> /dev/null; }; then
-    echo "demo: on this host's own ublk, kernel $(uname -r)"
-    PATH=$(cd "$programs" && pwd):$PATH sh tests/demo/demo.sh "$(cd "$work" && pwd)" "$(cd "$work" && pwd)/tree.tar"
-    echo "demo: ok"
-    exit
-fi
-echo "demo: this host has no ublk; in a VM with a Debian kernel (software emulation: figures are far below a real machine's)"
-cat > "$work/in_vm.sh" << 'GUEST'
+native() {
+    if [ "$(id -u)" = 0 ] && [ ! -c /dev/ublk-control ]; then
+        modprobe ublk_drv 2> /dev/null || echo "demo: the kernel module ublk_drv cannot be loaded"
+    fi
+    PATH=$bin:$PATH exec sh tests/demo/demo.sh "$work/tree.tar"
+}
+
+unprivileged() {
+    # The user may not be allowed to read the checkout.
+    copy=$(mktemp -d /var/tmp/ublkstor-programs.XXXXXX)
+    trap 'rm -rf "$copy"' EXIT
+    cp "${programs[@]/#/$bin/}" tests/demo/demo.sh "$work/tree.tar" "$copy"
+    chmod -R a+rX "$copy"
+    env -i -C "$copy" PATH="$copy:/usr/bin:/bin" "$(command -v prlimit)" --memlock=$((8 << 20)) --nofile=1024: \
+        setpriv --reuid=65534 --regid=65534 --clear-groups sh demo.sh tree.tar
+}
+
+vm() {
+    echo "demo: running in a VM; without hardware virtualization the figures are far below those of a real machine"
+    cat > "$work/in_vm.sh" << 'GUEST'
 #!/bin/sh
 . /usr/lib/ubs/prelude.sh
 modprobe ublk_drv
 mkfs.ext4 -q -F /dev/disk/by-serial/demo
 mkdir -p /mnt/demo
 mount /dev/disk/by-serial/demo /mnt/demo
-exec sh /usr/share/ubs/demo.sh /mnt/demo /usr/share/ubs/tree.tar
+TMPDIR=/mnt/demo DEMO_FRONT_END=ublk exec sh /usr/share/ubs/demo.sh /usr/share/ubs/tree.tar
 GUEST
-"$programs/vmtest" run --script "$work/in_vm.sh" --timeout 480 --mem 3G --disk 4G,serial=demo \
-    --bin "$programs/metad" "$programs/storaged" "$programs/clientd" "$programs/ubsctl" \
-    --file tests/demo/demo.sh:/usr/share/ubs/demo.sh "$work/tree.tar:/usr/share/ubs/tree.tar"
-echo "demo: ok"
+    "$bin/vmtest" run --script "$work/in_vm.sh" --timeout 900 --mem 3G --disk 4G,serial=demo \
+        --bin "${programs[@]/#/$bin/}" --tool qemu-img \
+        --file tests/demo/demo.sh:/usr/share/ubs/demo.sh "$work/tree.tar:/usr/share/ubs/tree.tar"
+}
+
+case $mode in
+    native) native ;;
+    unprivileged) unprivileged ;;
+    vm) vm ;;
+esac
