@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The alert rules and the dashboard ask for metrics that releases promise, the panels' queries are ones, and the alerts
-# fire when they should. Exit code 77: promtool (Debian package prometheus) is not installed; the rest was checked.
+# fire when they should. If promtool is not installed, it is unpacked from Debian's package into the cache directory.
+# Exit code 77: there is neither promtool nor apt; everything else was checked.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 rules=deploy/prometheus/ublkstor.rules.yml dashboard=deploy/grafana/ublkstor.json
@@ -30,10 +31,24 @@ for file in $rules $dashboard; do
     [ -z "$missing" ] || { printf 'monitoring: %s asks for what no program has:\n%s\n' $file "$missing"; exit 1; }
 done
 
-command -v promtool > /dev/null || {
-    echo "the metrics are there; whether the alerts fire was not tried, as promtool is not installed"
-    exit 77
-}
+# Installing the package would create a user and start a Prometheus server, so only the one program is unpacked.
+unpack_promtool() ( # unpack_promtool DIR
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    cd "$work"
+    # Debian 13 has a package for promtool alone.
+    download() { apt-get -qq download promtool 2> /dev/null || apt-get -qq download prometheus; }
+    download || { apt-get -qq update; download; }
+    dpkg-deb --fsys-tarfile ./*.deb | tar -x ./usr/bin/promtool
+    install -D usr/bin/promtool "$1/promtool.new"
+    mv "$1/promtool.new" "$1/promtool"
+)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/ublkstor/promtool
+PATH=$PATH:$cache
+if ! command -v promtool > /dev/null; then
+    command -v apt-get > /dev/null || { echo "the metrics exist; install promtool to test the alerts as well"; exit 77; }
+    unpack_promtool "$cache"
+fi
 promtool test rules tests/deploy/alerts.yml
 # The panels' queries, as rules: promtool reads those.
 panels=$(mktemp)
