@@ -1,4 +1,4 @@
-# The one door. `make` alone says what there is.
+# The entry point for building and testing. `make` alone lists the targets.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 CARGO ?= cargo
@@ -17,15 +17,16 @@ PROGRAMS = metad storaged clientd ubsctl ubs-bench
 RUN = run() { $(CARGO) build -q --workspace --bin $$1 && $(or $(CARGO_TARGET_DIR),target)/debug/"$$@"; }; run
 
 .PHONY: help
-help: ## Say what there is
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r t d; do printf '  make %-8s %s\n' "$$t" "$$d"; done
+help: ## List the targets
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | while IFS=$$'\t' read -r t d; do printf '  make %-12s %s\n' "$$t" "$$d"; done
 
 .PHONY: deps
 deps: ## Install the Debian packages that are missing (root or sudo)
 	@tools/deps.sh
 
 .PHONY: build
-build: deps ## Build all programs (PROFILE=release for the real ones)
+build: ## Build all programs (PROFILE=release for optimized ones)
+	@tools/deps.sh --for build
 	$(CARGO) build --workspace --bins --profile $(PROFILE)
 
 .PHONY: packages
@@ -33,23 +34,24 @@ packages: ## Build Debian packages into target/packages (PROFILE=dev for quick o
 	@PROFILE=$(if $(filter file,$(origin PROFILE)),release,$(PROFILE)) tools/packages.sh
 
 .PHONY: test
-test: deps ## The tests that one waits for, a cluster in a VM included (some twenty minutes)
+test: deps ## Run the Rust tests, the demo, NBD clients and the simulator; no VM
 	@tools/test.sh
 
 .PHONY: test-deep
-test-deep: deps ## The tests that take hours; PART="NAME..." for some (tools/test-deep.sh --list)
+test-deep: deps ## Run the tests that take hours; PART="NAME..." for some (tools/test-deep.sh --list)
 	@tools/test-deep.sh $(if $(SECONDS_LEFT),--for $(SECONDS_LEFT)) $(PART)
 
 .PHONY: lint
-lint: deps ## What reads the sources: format, clippy, documentation
+lint: ## Check the sources: rustfmt, clippy, shellcheck, ruff, mypy, manifests, documentation
+	@tools/deps.sh --for lint
 	@tools/test.sh lint
 
 .PHONY: verify
-verify: ## The tests without the VM, and lint; changes nothing
+verify: ## Run test and lint without installing Debian packages
 	@tools/test.sh verify
 
 .PHONY: fix
-fix: ## Format, and mend what clippy can
+fix: ## Format, and apply clippy's fixes
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
@@ -58,7 +60,7 @@ vm: deps ## Boot a real kernel and run SCRIPT= in it
 	@$(RUN) vmtest run --script $(SCRIPT)
 
 .PHONY: vm-long
-vm-long: deps ## The scripts of tests/vm/long, one after the other (half an hour)
+vm-long: deps ## The scripts of tests/vm/long, one after the other, at full length (hours)
 	@tools/test-deep.sh $$(tools/test-deep.sh --list | grep ^long-)
 
 SEEDS ?= 2000
@@ -93,8 +95,13 @@ crash: deps ## Cut the power of the store's core in STATES= ways (FIRST= history
 	UBS_CRASH_STATES=$(STATES) UBS_CRASH_FIRST=$(FIRST) $(CARGO) test -q --workspace --lib \
 	    every_crash_state -- --nocapture
 
+.PHONY: demo-vm
+demo-vm: deps ## Run the demo on ublk, in a VM with a Debian kernel
+	@PROFILE=$(PROFILE) tests/demo/run.sh vm
+
 .PHONY: demo
-demo: deps ## A cluster, a volume, a server killed under load: the tour
+demo: ## Start a cluster, import a file system, kill servers under load, and verify the data
+	@tools/deps.sh --for demo
 	@PROFILE=$(PROFILE) tests/demo/run.sh
 
 .PHONY: upgrade

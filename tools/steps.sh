@@ -1,22 +1,37 @@
-# Sourced by tools/test.sh and tools/test-deep.sh: every step runs even if one before it failed; `report` says
-# in the end what passed, failed and was skipped, and why.
+# shellcheck shell=bash
+# Sourced by the test scripts. Every step runs even if an earlier one failed, and `report` lists the outcomes.
 cargo=${CARGO:-cargo}
 export CARGO=$cargo
-passed=() failed=() skipped=()
+passed=() failed=() skipped=() unfinished=()
 
 has() { command -v "$1" > /dev/null; }
-step() { # step NAME COMMAND...: exit code 77 is a skip, whose reason the last line of the output gives
-    local name=$1 began=$SECONDS code=0 out
+# step [--until DEADLINE] NAME COMMAND...
+# Exit code 77 means that the step was skipped; the last line of its output gives the reason.
+# DEADLINE is a value of $SECONDS. The command is stopped then, and the step is listed as unfinished.
+step() {
+    local deadline='' limit=() name began=$SECONDS code out
+    if [ "$1" = --until ]; then
+        deadline=$2
+        shift 2
+        [ "$began" -lt "$deadline" ] || { unfinished+=("$1: not started, no time was left"); return; }
+        limit=(timeout --kill-after=20 $((deadline - began)))
+    fi
+    name=$1
     shift
     out=$(mktemp)
     printf '\n== %s: %s\n' "$name" "$*"
-    "$@" 2>&1 | tee "$out"
+    "${limit[@]}" "$@" 2>&1 | tee "$out"
     code=${PIPESTATUS[0]}
-    case $code in
-        0) passed+=("$name ($((SECONDS - began)) s)") ;;
-        77) skipped+=("$name: $(tail -n 1 "$out")") ;;
-        *) failed+=("$name") ;;
-    esac
+    # A test can exit with the codes of `timeout` too, so the clock has to agree.
+    if [[ $deadline && ($code = 124 || $code = 137) ]] && [ $SECONDS -ge "$deadline" ]; then
+        unfinished+=("$name: stopped at the time limit after $((SECONDS - began)) s")
+    else
+        case $code in
+            0) passed+=("$name ($((SECONDS - began)) s)") ;;
+            77) skipped+=("$name: $(tail -n 1 "$out")") ;;
+            *) failed+=("$name") ;;
+        esac
+    fi
     rm -f "$out"
 }
 skip() { # skip NAME WHY
@@ -24,10 +39,13 @@ skip() { # skip NAME WHY
     skipped+=("$1: $2")
 }
 report() {
-    printf '\n-- %d passed, %d failed, %d skipped, %d s\n' ${#passed[@]} ${#failed[@]} ${#skipped[@]} $SECONDS
-    for one in "${passed[@]}"; do printf '   passed   %s\n' "$one"; done
-    for one in "${skipped[@]}"; do printf '   skipped  %s\n' "$one"; done
-    for one in "${failed[@]}"; do printf '   FAILED   %s\n' "$one"; done
+    local one
+    printf '\n-- %d passed, %d failed, %d skipped, %d unfinished, %d s\n' \
+        ${#passed[@]} ${#failed[@]} ${#skipped[@]} ${#unfinished[@]} $SECONDS
+    for one in "${passed[@]}"; do printf '   passed      %s\n' "$one"; done
+    for one in "${skipped[@]}"; do printf '   skipped     %s\n' "$one"; done
+    for one in "${unfinished[@]}"; do printf '   UNFINISHED  %s\n' "$one"; done
+    for one in "${failed[@]}"; do printf '   FAILED      %s\n' "$one"; done
     [ ${#failed[@]} = 0 ]
 }
 
@@ -48,14 +66,4 @@ simulate() { # simulate SEEDS SECONDS: the regression seeds, and fresh ones as l
     first=$(seeds_of_commit)
     printf 'tools/ubs-sim/seeds.txt and seeds from %d on; again: make sim FIRST=%d SEEDS=%d\n' "$first" "$first" "$1"
     program ubs-sim run --file tools/ubs-sim/seeds.txt --first "$first" --seeds "$1" --seconds "$2"
-}
-vm_tests() { # vm_tests [PART OF A NAME]: scripts of tests/vm/scripts
-    local log status why
-    log=$(mktemp)
-    "$cargo" test --workspace --test vm -- "$@" 2>&1 | tee "$log"
-    status=${PIPESTATUS[0]}
-    why=$(sed -n 's/^vm: \(.* scripts skipped: .*\)/\1/p' "$log")
-    rm -f "$log"
-    [ "$status" = 0 ] || return 1
-    [ -z "$why" ] || { echo "$why"; return 77; }
 }

@@ -1,80 +1,104 @@
 #!/usr/bin/env bash
-# The tests that take long, in parts.
-#   tools/test-deep.sh            all of them: hours
-#   tools/test-deep.sh PART...    these
-#   tools/test-deep.sh --list     their names
-#   tools/test-deep.sh --for S    those whose turn it is, as many as fit into S seconds: the commit says where to begin;
-#                                 one that takes longer than it should is cut, and said to be
+# The tests that take long, in the parts that tools/deep-parts.txt lists.
+#   tools/test-deep.sh                 all parts at full length, which takes hours
+#   tools/test-deep.sh PART...         these parts at full length
+#   tools/test-deep.sh --short PART... these parts with the settings that shorten them in CI
+#   tools/test-deep.sh --list          the names of all parts
+#   tools/test-deep.sh --plan          the parts that CI takes for the current commit
+#   tools/test-deep.sh --for SECONDS   run those, and others if time remains; stop after SECONDS
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit
 . tools/steps.sh
+. tools/rotation.sh
+table=tools/deep-parts.txt
 
-# Part and what it takes, in seconds on two cores.
-parts=(
-    "tla 1800" "trace 600" "crash 400" "sim 400" "sim-canary 1200" "histories 300" "upgrade 500" "drills 400" "packages 600" "first-day 1500"
-    "vm-bad_input 240" "vm-cluster_heals 240" "vm-cluster_snapshots 300" "vm-cluster_space 300" "vm-conform 240" "vm-csi 1200" "vm-device_names 180"
-    "vm-harness 60" "vm-initiator_nvmet 120" "vm-smoke 30" "vm-standard_host 90" "vm-ublk_re 240"
-)
-for script in tests/vm/long/*.sh; do parts+=("long-$(basename "$script" .sh) 900"); done
+names() { table_rows < $table | cut -d' ' -f1; }
+plan_of_commit() { plan "$(git rev-parse HEAD 2> /dev/null || echo 00000000000000)" < $table; }
+own_parts() { plan_of_commit | awk '$1 == "own" { print $2 }' | paste -s -d' '; }
 
-needs_java() { has java || { echo "java is not installed"; return 77; }; }
-# More of the random histories that `make test` tries some of.
-histories() {
-    PROPTEST_CASES=2000 UBS_SEEDS=3000 "$cargo" test --workspace --lib -- histor crash survive seed possible
+# cargo reports success when a filter matches no test, so this checks that at least one ran.
+unit_tests() { # unit_tests ARGUMENTS_OF_THE_TEST_PROGRAMS...
+    local log code=0
+    log=$(mktemp)
+    "$cargo" test --workspace --lib -- "$@" 2>&1 | tee "$log" || code=1
+    grep -q '^test result: .* [1-9][0-9]* passed' "$log" || { echo "no test passed that matches: $*"; code=1; }
+    rm -f "$log"
+    return $code
 }
+vm_tests() { # vm_tests PART_OF_A_NAME: scripts of tests/vm/scripts
+    local log code=0 why
+    log=$(mktemp)
+    "$cargo" test --workspace --test vm -- "$@" 2>&1 | tee "$log" || code=1
+    why=$(sed -n 's/^vm: \(.* scripts skipped: .*\)/\1/p' "$log")
+    rm -f "$log"
+    [ $code = 0 ] || return 1
+    [ -z "$why" ] || { echo "$why"; return 77; }
+}
+needs_root() { [ "$(id -u)" = 0 ] || { echo "needs root"; return 77; }; }
+needs_mmdebstrap() { needs_root && tools/deps.sh mmdebstrap; }
+
 run_part() {
     case $1 in
-        tla | trace) needs_java && program xtask "$1" ;;
-        crash) UBS_CRASH_STATES=40000 "$cargo" test --workspace --lib every_crash_state -- --nocapture ;;
-        sim) simulate 300 360 ;;
+        tla-*) program xtask tla --only "${1#tla-}" ;;
+        trace) program xtask trace ;;
+        crash) UBS_CRASH_STATES=${UBS_CRASH_STATES:-40000} unit_tests every_crash_state --nocapture ;;
+        sim) simulate 300 "${UBS_SIM_SECONDS:-360}" ;;
         sim-canary) program ubs-sim canary --all --known tools/ubs-sim/canaries.txt ;;
-        histories) histories ;;
-        upgrade) make upgrade ;;
+        histories) PROPTEST_CASES=2000 UBS_SEEDS=3000 unit_tests histor crash survive seed possible ;;
+        fuzz-nbd) UBS_FUZZ_SECONDS=${UBS_FUZZ_SECONDS:-120} unit_tests fuzz ;;
+        upgrade-*) tests/upgrade/run.sh "${1#upgrade-}" ;;
         drills) tests/drills/run.sh ;;
-        packages) make packages PROFILE=dev && tests/deploy/packages.sh ;;
-        first-day) make packages PROFILE=dev && tests/deploy/first-day.sh ;;
+        s3) tests/conform/s3.sh moto ;;
+        demo-unprivileged) needs_root && tests/demo/run.sh unprivileged ;;
+        demo-vm) tests/demo/run.sh vm ;;
+        packages) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/packages.sh ;;
+        first-day) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/first-day.sh ;;
         vm-*) vm_tests "${1#vm-}" ;;
-        long-csi_shutdown) has mmdebstrap || { echo "mmdebstrap is not installed"; return 77; } && program vmtest run --script tests/vm/long/csi_shutdown.sh ;;
+        long-csi_shutdown) needs_mmdebstrap && program vmtest run --script tests/vm/long/csi_shutdown.sh ;;
         long-*) program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;
+        *) echo "test-deep: $table lists $1, but tools/test-deep.sh has no command for it" >&2; return 2 ;;
     esac
 }
-names() { printf '%s\n' "${parts[@]% *}"; }
+run_short_part() {
+    local row setting
+    read -r -a row < <(awk -v name="$1" '$1 == name' $table)
+    for setting in "${row[@]:4}"; do
+        echo "shortened by $setting"
+        export "${setting?}"
+    done
+    run_part "$1"
+}
 
-# The parts from the one that the commit names on, round and round, that fit into $1 seconds.
-in_turn() {
-    local left=$1 commit first one
-    commit=$(git rev-parse HEAD 2> /dev/null) || commit=0
-    first=$((16#${commit:0:7} % ${#parts[@]}))
-    for one in "${parts[@]:first}" "${parts[@]:0:first}"; do
-        [ "${one#* }" -le "$left" ] || continue
-        left=$((left - ${one#* }))
-        echo "${one% *}"
+run_plan() { # run_plan DEADLINE
+    local rows row kind part seconds
+    echo "deep tests of this commit; to repeat them: tools/test-deep.sh --short $(own_parts)"
+    mapfile -t rows < <(plan_of_commit)
+    for row in "${rows[@]}"; do
+        read -r kind part seconds <<< "$row"
+        [ "$kind" = own ] || [ $((SECONDS + seconds)) -le "$1" ] || continue
+        step --until "$1" "$part" tools/test-deep.sh --child "$part"
     done
 }
-
-# A part in a process group of its own, which ends with the time that is left until $1.
-within() {
-    local code=0 left=$(($1 - SECONDS))
-    [ $left -gt 0 ] || { echo "no time was left for it"; return 77; }
-    timeout --kill-after=20 $left tools/test-deep.sh "$2" || code=$?
-    case $code in
-        124 | 137) echo "cut after $left s, before it could say anything"; return 77 ;;
-        *) return $code ;;
-    esac
+run_named() { # run_named FUNCTION [PART...]
+    local runner=$1 part wanted=("${@:2}") all
+    all=$(names)
+    [ ${#wanted[@]} -gt 0 ] || mapfile -t wanted <<< "$all"
+    for part in "${wanted[@]}"; do
+        grep -qxF -- "$part" <<< "$all" || { echo "test-deep: there is no part $part; use one of: ${all//$'\n'/ }" >&2; exit 2; }
+    done
+    for part in "${wanted[@]}"; do step "$part" "$runner" "$part"; done
 }
 
-end=
 case ${1:-} in
     --list) names; exit ;;
-    --for) end=$2; mapfile -t wanted < <(in_turn "$2") ;;
-    "") mapfile -t wanted < <(names) ;;
-    *) wanted=("$@") ;;
+    --plan) own_parts; exit ;;
+    # `timeout` needs a program, so run_plan starts each part this way. The exit code is that of the part.
+    --child) run_short_part "$2"; exit ;;
+    --for)
+        [[ ${2:-} =~ ^[0-9]+$ ]] || { echo "test-deep: --for '${2:-}': use a whole number of seconds" >&2; exit 2; }
+        run_plan "$2"
+        ;;
+    --short) run_named run_short_part "${@:2}" ;;
+    *) run_named run_part "$@" ;;
 esac
-for part in "${wanted[@]}"; do
-    names | grep -qxF -- "$part" || { echo "test-deep: there is no part $part; one of: $(names | paste -s -d' ')" >&2; exit 2; }
-done
-echo "deep tests of this run: ${wanted[*]}; again: make test-deep PART=\"${wanted[*]}\""
-for part in "${wanted[@]}"; do
-    if [ -n "$end" ]; then step "$part" within "$end" "$part"; else step "$part" run_part "$part"; fi
-done
 report

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# The tests that one waits for; what takes long is in tools/test-deep.sh.
-#   tools/test.sh         all Rust tests, clusters in the simulator, and one on a real kernel in a VM
-#   tools/test.sh lint    what reads the sources only
-#   tools/test.sh verify  both, without the VM
+# The tests that run before every change lands. The long ones are in tools/test-deep.sh.
+#   tools/test.sh         all Rust tests, the demo, NBD clients, and clusters in the simulator
+#   tools/test.sh lint    the checks that only read the sources
+#   tools/test.sh verify  both
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/.." || exit
 . tools/steps.sh
 wanted=${1:-test}
 
@@ -21,11 +21,12 @@ rust_tests() {
 }
 tests() {
     step tests rust_tests
+    step demo tests/demo/run.sh
+    step nbd-clients tests/nbd/clients.sh
     step layers program xtask layers
+    step rotation tests/ci/rotation.sh
     step units tests/deploy/units.sh
-    step s3 tests/conform/s3.sh moto
     step monitoring tests/deploy/monitoring.sh
-    step manifests tests/kubernetes/manifests.sh
     step sim simulate 30 60
 }
 lint() {
@@ -35,14 +36,16 @@ lint() {
     else
         skip clippy "clippy is not installed"
     fi
+    for linter in shellcheck ruff mypy; do step $linter tools/lint-scripts.sh $linter; done
+    step manifests tests/kubernetes/manifests.sh
     step doctests "$cargo" test -q --workspace --doc --no-fail-fast
     step docs env RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --document-private-items
 }
 
 case $wanted in
-    test) tests && step vm vm_tests serves ;;
+    test) tests ;;
     lint) lint ;;
-    verify) tests && lint ;;
+    verify) tests; lint ;;
     *) echo "test.sh: $wanted is none of test, lint, verify" >&2; exit 2 ;;
 esac
 report

@@ -1,6 +1,6 @@
 #!/bin/sh
 # The drills of tests/drills that are about disks and servers, with the volume's device under `ubs-verify`: a disk is lost and
-# replaced, a server is emptied and thrown away, five servers become three.
+# replaced, a server is emptied and thrown away, five servers become three. UBS_TEST_DRILLS selects some of them.
 # vm: cluster limit=2400 file=docs/operations.md:/usr/lib/ubs/drills/operations.md
 # vm: file=tests/drills/words.sh:/usr/lib/ubs/drills/words.sh
 # vm: file=tests/drills/disk.sh:/usr/lib/ubs/drills/disk.sh file=tests/drills/server.sh:/usr/lib/ubs/drills/server.sh
@@ -12,7 +12,7 @@ mkdir /mnt/cluster
 mount /dev/disk/by-serial/cluster /mnt/cluster
 export DRILL_PAGES=/usr/lib/ubs/drills
 export DRILL_GAP_MS=120000 # emulated
-for drill in disk server small_cluster; do
+for drill in ${UBS_TEST_DRILLS:-disk server small_cluster}; do
     export DRILL_DIR=/mnt/cluster/$drill
     mkdir $DRILL_DIR
     say "drill: $drill"
