@@ -13,10 +13,19 @@ type Names = BTreeMap<u64, String>;
 
 #[test]
 fn the_interface_keeps_the_schema() {
+    keep("schema.txt", &compile("control.capnp"));
+}
+
+#[test]
+fn the_interface_keeps_the_schema_of_the_host_socket() {
+    keep("schema-host.txt", &compile("host.capnp"));
+}
+
+fn compile(schema: &str) -> Lines {
     let schemas = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../capnp/schema");
     let mut compiler = Command::new("capnp");
     let compiler = compiler
-        .args(["compile", "-o-", "control.capnp"])
+        .args(["compile", "-o-", schema])
         .current_dir(schemas);
     let compiled = compiler.output().expect("`apt install capnproto`");
     assert!(
@@ -25,7 +34,7 @@ fn the_interface_keeps_the_schema() {
         String::from_utf8_lossy(&compiled.stderr)
     );
     let message = serialize::read_message(&compiled.stdout[..], ReaderOptions::new()).unwrap();
-    keep("schema.txt", &lines(message.get_root().unwrap()).unwrap());
+    lines(message.get_root().unwrap()).unwrap()
 }
 
 fn lines(request: code_generator_request::Reader<'_>) -> capnp::Result<Lines> {

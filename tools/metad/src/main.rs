@@ -220,3 +220,14 @@ fn describe(node: &Node) -> String {
     };
     format!("member {id}: {what}")
 }
+
+#[cfg(test)]
+mod test {
+    use clap::CommandFactory as _;
+
+    #[test]
+    fn the_interface_keeps_the_options() {
+        let command = super::Line::command();
+        interface::keep("metad.txt", &interface::command_line(&command));
+    }
+}

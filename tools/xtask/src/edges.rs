@@ -83,7 +83,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "ubs-csi",
-        &["input", "daemon", "shardmap", "control", "reader"],
+        &[
+            "input",
+            "daemon",
+            "shardmap",
+            "control",
+            "reader",
+            "interface",
+        ],
     ),
     (
         "ubsctl",

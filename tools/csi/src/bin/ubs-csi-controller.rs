@@ -30,3 +30,14 @@ fn main() -> ExitCode {
     cli.service
         .run(|| controller::services(MetadClient::new(config)))
 }
+
+#[cfg(test)]
+mod test {
+    use clap::CommandFactory as _;
+
+    #[test]
+    fn the_interface_keeps_the_options() {
+        let command = super::Cli::command().name("ubs-csi-controller");
+        interface::keep("ubs-csi-controller.txt", &interface::command_line(&command));
+    }
+}

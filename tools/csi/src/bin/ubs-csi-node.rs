@@ -26,3 +26,14 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     cli.service.run(|| node::services(cli.host))
 }
+
+#[cfg(test)]
+mod test {
+    use clap::CommandFactory as _;
+
+    #[test]
+    fn the_interface_keeps_the_options() {
+        let command = super::Cli::command().name("ubs-csi-node");
+        interface::keep("ubs-csi-node.txt", &interface::command_line(&command));
+    }
+}

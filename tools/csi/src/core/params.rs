@@ -201,6 +201,49 @@ mod test {
         assert_eq!(is_encrypted(&context(false)), Ok(false));
     }
 
+    /// Each parameter has an effect with each of these values. A new key in `KEYS` needs an example here.
+    #[test]
+    fn the_interface_keeps_parameters_and_names() {
+        let examples = [
+            ("replicas", "2"),
+            ("minInSync", "2"),
+            ("shard", "16MiB"),
+            ("stride", "4"),
+            ("layout", "ring"),
+            ("layout", "block"),
+            ("domain", "store"),
+            ("domain", "server"),
+            ("domain", "rack"),
+            ("domain", "label:rack"),
+            ("encrypted", "true"),
+        ];
+        for key in KEYS.split(", ") {
+            assert!(
+                examples.iter().any(|(known, _)| *known == key),
+                "{key} has no example"
+            );
+        }
+        let mut there = interface::Lines::new();
+        for (key, value) in examples {
+            let parameters = map(&[(key, value)]);
+            if Class::read(&parameters).is_ok_and(|class| class != Class::default()) {
+                there.insert(format!("StorageClass {key}: {value}"));
+            }
+            if Attributes::read(&parameters).is_ok_and(|read| read != Attributes::default()) {
+                there.insert(format!("VolumeAttributesClass {key}: {value}"));
+            }
+        }
+        there.extend(
+            context(true)
+                .iter()
+                .map(|(key, value)| format!("volumeAttributes {key}: {value}")),
+        );
+        there.extend(LABELS.map(|(key, label)| format!("volume label {label} from {key}")));
+        there.insert(format!("driver {}", crate::DRIVER));
+        there.insert(format!("topology key {}", crate::TOPOLOGY));
+        interface::keep("csi-parameters.txt", &there);
+    }
+
     #[test]
     fn what_makes_no_sense_is_named_with_what_would() {
         for (key, value, said) in [

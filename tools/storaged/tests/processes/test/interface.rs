@@ -5,6 +5,7 @@ use super::client::{CHUNK_BLOCKS, Client};
 use super::healing::{flipped, spoil};
 use super::lab::{PATIENCE, run};
 use super::programs::{Programs, program};
+use bucket::config::BucketConfig;
 use control::api::{
     Filter, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport, VolumeView,
 };
@@ -31,6 +32,17 @@ fn daemons_take_configurations_with_all_keys() {
             printed.status.success().then_some(told).ok_or(said)
         });
     }
+}
+
+#[test]
+fn a_bucket_file_with_all_keys_is_accepted() {
+    run(async |dir| {
+        let text = include_str!("../../../../../tests/interface/bucket.toml");
+        Programs::new(dir).write_private("site.toml", text);
+        let config = BucketConfig::load(dir, "site").unwrap();
+        assert_eq!(config.connections, 4);
+        assert!(config.allow_plaintext && !config.path_style && config.key_file.is_some());
+    });
 }
 
 /// Runs `ubsctl` for the documents that it prints.
@@ -189,6 +201,102 @@ fn documents_have_all_keys() {
             ])
             .await;
         keep("documents.txt", &reader.there);
+    });
+}
+
+#[test]
+fn documents_of_cluster_operations_have_all_keys() {
+    run(async |dir| {
+        let mut it = Programs::new(dir);
+        it.start().await;
+        for name in ["a", "b"] {
+            it.ctl(&format!(
+                "volume create {name} --size 4MiB --shard 4MiB --replicas 2 --stride 2 --wait"
+            ))
+            .await;
+            it.ctl(&format!("snapshot create {name}@s")).await;
+            it.metad
+                .one_until(name, "idle", |v| v.maintained_by.is_empty())
+                .await;
+        }
+        let source = it.metad.one_until("a", "listed", |_| true).await.slices[0].store;
+        let there = Lines::new();
+        let mut reader = Reader { it, there };
+        reader
+            .all(&[
+                "meta members",
+                "upgrade check",
+                "upgrade finish",
+                "volume label a app=web",
+                "server can-stop s1",
+                &format!("store evacuate {source} --dry-run"),
+                "volume set a --replicas 3 --dry-run",
+            ])
+            .await;
+        for line in [
+            "moves",
+            "rebalance --dry-run",
+            "volume ls --used",
+            "volume show a b",
+            "volume explain a b",
+            "snapshot show a@s b@s",
+            "server show s1 s2",
+            "store show store-1 store-2",
+        ] {
+            reader.read(usize::MAX, line).await;
+        }
+        let page = reader.it.http_get(0, "/status.json").await;
+        reader
+            .there
+            .extend(keys("/status.json", &serde_json::from_str(&page).unwrap()));
+        reader
+            .it
+            .ctl("volume delete b --with-snapshots --keep-for 1d --yes")
+            .await;
+        reader.read(3, "volume ls --deleted").await;
+        let failed = reader.it.try_ctl("volume show missing -o json").await;
+        reader.there.extend(keys(
+            "an error",
+            &serde_json::from_slice(&failed.stderr).unwrap(),
+        ));
+        keep("documents-operations.txt", &reader.there);
+    });
+}
+
+#[test]
+fn documents_of_backups_have_all_keys() {
+    run(async |dir| {
+        let mut it = Programs::new(dir);
+        it.write_bucket_file("site", it.start_s3_server(), None);
+        it.metad_bucket = Some("site");
+        it.start().await;
+        it.ctl("volume create data --size 4MiB --shard 4MiB --wait")
+            .await;
+        let there = Lines::new();
+        let mut reader = Reader { it, there };
+        let image = dir.join("image").display().to_string();
+        let schedule = "backup schedule data --bucket site --every 1h --keep 2";
+        reader.read(3, schedule).await;
+        reader.it.ctl("backup run --once").await;
+        reader
+            .all(&[
+                "backup schedule",
+                "backup create data --bucket site",
+                "backup create data --bucket site --keep 2",
+                "backup ls --bucket site",
+                "backup show data --bucket site",
+                "backup verify data --bucket site",
+                &format!("backup export data --bucket site --to {image}"),
+                "backup restore data --bucket site --to copy",
+                "backup prune data --bucket site --keep 1",
+                "backup create copy --bucket site",
+                "backup delete copy@1 --bucket site --yes",
+                "backup restore data --bucket site --to instant --instant",
+            ])
+            .await;
+        reader.it.wait_for_metadata_backup().await;
+        reader.read(2, "meta images --bucket site").await;
+        keep("documents-backups.txt", &reader.there);
     });
 }
 

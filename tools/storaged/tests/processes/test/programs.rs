@@ -2,11 +2,13 @@
 //! three storageds with a store each, and `ubsctl` to operate them.
 
 use super::lab::{Metad, PATIENCE};
+use super::s3_server;
 use control::api::StoreView;
 use control::client::{ClientConfig, MetadClient};
 use shardmap::units::StoreId;
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -15,6 +17,10 @@ use store::{PrepareError, Store};
 
 pub(super) const SERVERS: std::ops::RangeInclusive<u16> = 1..=3;
 pub(super) const STORE_BYTES: u64 = 48 << 20;
+/// The directory in which the S3 server keeps its objects.
+pub(super) const OBJECTS: &str = "objects";
+/// `ubsctl` looks for bucket files beside its configuration file.
+const UBSCTL_CONFIG: &str = "ubsctl.toml";
 
 /// Every build of the workspace or its tests puts the programs side by side.
 pub(super) fn program(name: &str) -> PathBuf {
@@ -65,6 +71,8 @@ pub(super) struct Programs {
     pub(super) snapshot_entries: u64,
     /// Lines of storaged's configuration before the tables.
     pub(super) more: String,
+    /// The bucket file that metad uses for metadata backups.
+    pub(super) metad_bucket: Option<&'static str>,
 }
 
 impl Programs {
@@ -80,6 +88,7 @@ impl Programs {
             running: BTreeMap::new(),
             snapshot_entries: 5_000,
             more: String::new(),
+            metad_bucket: None,
         }
     }
 
@@ -106,17 +115,41 @@ impl Programs {
     }
 
     pub(super) fn start_metad(&mut self) {
+        self.start_metad_with(&[]);
+    }
+
+    /// Starts metad with additional environment variables.
+    pub(super) fn start_metad_with(&mut self, environment: &[(&str, String)]) {
+        self.launch("metad", "metad", &self.metad_config(), environment);
+    }
+
+    /// Fills metad's empty data directory from the newest metadata backup.
+    pub(super) fn restore_metad(&self) {
+        let config = self.path("metad.toml");
+        std::fs::write(&config, self.metad_config()).unwrap();
+        let mut command = Command::new(program("metad"));
+        command
+            .args(["--restore", "ublkstor", "--config"])
+            .arg(config);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    fn metad_config(&self) -> String {
+        let bucket = self
+            .metad_bucket
+            .map(|name| format!("bucket = \"{name}\"\n"));
+        let bucket = bucket.unwrap_or_default();
         let (address, metrics) = (self.place.metad(), self.place.metrics(0));
-        let text = format!(
-            "node_id = 1\nlisten = \"{address}\"\ndata_dir = \"{}\"\nmetrics_listen = \"{metrics}\"\n\
+        format!(
+            "{bucket}node_id = 1\nlisten = \"{address}\"\ndata_dir = \"{}\"\nmetrics_listen = \"{metrics}\"\n\
              [raft]\nheartbeat_ms = 50\nelection_min_ms = 150\nelection_max_ms = 300\n\
              snapshot_entries = {}\nlog_map_mib = 64\nstate_map_mib = 64\n\
              [liveness]\nsuspect_after_ms = 3000\noffline_after_ms = 6000\n\
              [[member]]\nid = 1\naddress = \"{address}\"\n",
             self.dir.join("metad").display(),
             self.snapshot_entries
-        );
-        self.launch("metad", "metad", &text);
+        )
     }
 
     pub(super) fn start_server(&mut self, number: u16) {
@@ -133,14 +166,15 @@ impl Programs {
             self.more,
             self.store(number).display(),
         );
-        self.launch("storaged", &name, &text);
+        self.launch("storaged", &name, &text, &[]);
     }
 
-    fn launch(&mut self, what: &str, name: &str, config: &str) {
+    fn launch(&mut self, what: &str, name: &str, config: &str, environment: &[(&str, String)]) {
         let [path, log] = ["toml", "log"].map(|end| self.path(&format!("{name}.{end}")));
         std::fs::write(&path, config).unwrap();
         let log = std::fs::File::options().append(true).create(true).open(log);
         let mut command = Command::new(program(what));
+        command.envs(environment.iter().cloned());
         let command = command.arg("--config").arg(path).stdin(Stdio::null());
         let child = command.stderr(log.unwrap()).spawn().unwrap();
         let before = self.running.insert(name.to_owned(), child);
@@ -149,6 +183,50 @@ impl Programs {
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
+    }
+
+    /// Writes a file that only its owner can read.
+    pub(super) fn write_private(&self, name: &str, text: &str) {
+        let path = self.path(name);
+        std::fs::write(&path, text).unwrap();
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
+    }
+
+    pub(super) fn start_s3_server(&self) -> SocketAddr {
+        s3_server::start(&self.path(OBJECTS))
+    }
+
+    /// Writes a bucket file for the daemons and `ubsctl`. Its name is also the prefix of its objects.
+    pub(super) fn write_bucket_file(
+        &self,
+        name: &str,
+        server: SocketAddr,
+        key_file: Option<&Path>,
+    ) {
+        let mut text = format!(
+            "endpoint = \"http://{server}\"\nregion = \"test\"\nbucket = \"{}\"\nprefix = \"{name}\"\n\
+             access_key_id = \"test\"\nsecret_access_key = \"test\"\n",
+            s3_server::BUCKET
+        );
+        if let Some(path) = key_file {
+            text += &format!("key_file = \"{}\"\n", path.display());
+        }
+        std::fs::create_dir_all(self.path("buckets")).unwrap();
+        self.write_private(&format!("buckets/{name}.toml"), &text);
+        std::fs::write(self.path(UBSCTL_CONFIG), "").unwrap();
+    }
+
+    /// Waits until the bucket has a metadata backup with all changes so far.
+    pub(super) async fn wait_for_metadata_backup(&self) {
+        let begun = Instant::now();
+        while !self
+            .metrics(0)
+            .await
+            .contains("\nubs_metad_bucket_lag_seconds 0.0\n")
+        {
+            assert!(begun.elapsed() < PATIENCE, "metad sends no metadata backup");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
 
     /// What the daemons keep, by its name in the directory.
@@ -193,6 +271,10 @@ impl Programs {
         command
             .env("UBS_METAD", &self.metad.address)
             .args(line.split(' '));
+        let config = self.path(UBSCTL_CONFIG);
+        if config.exists() {
+            command.arg("--config").arg(config);
+        }
         let run = tokio::task::spawn_blocking(move || command.output().unwrap());
         run.await.unwrap()
     }
@@ -204,8 +286,18 @@ impl Programs {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    /// Runs `ubsctl` and returns its JSON document.
+    pub(super) async fn json(&self, line: &str) -> serde_json::Value {
+        serde_json::from_str(&self.ctl(&format!("{line} -o json")).await).unwrap()
+    }
+
     /// What `/metrics` of a server says; zero: of metad.
     pub(super) async fn metrics(&self, number: u16) -> String {
+        self.http_get(number, "/metrics").await
+    }
+
+    /// Fetches a path from the metrics port of a server, or of metad if `number` is zero.
+    pub(super) async fn http_get(&self, number: u16, path: &str) -> String {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let begun = Instant::now();
         let mut stream = loop {
@@ -216,7 +308,7 @@ impl Programs {
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
         stream
-            .write_all(b"GET /metrics HTTP/1.1\r\n\r\n")
+            .write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes())
             .await
             .unwrap();
         let mut answer = String::new();

@@ -2,16 +2,19 @@
 
 mod contents;
 mod make;
+mod with_bucket;
 
 use super::client::{Client, content};
-use super::lab::run;
+use super::lab::{PATIENCE, run};
 use super::programs::{Programs, SERVERS};
 use contents::{Content, Contents, Stores, digest, known, recorded};
-use control::api::VolumeView;
+use control::api::{Filter, VolumeView};
 use control::core::Phase;
+use shardmap::level::Level;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 /// In the directory of a release: all its files, compressed.
 const ARCHIVE: &str = "cluster.tar.xz";
@@ -39,10 +42,15 @@ fn releases() -> Vec<PathBuf> {
 
 /// Unpacks parts of what a release has stored, into a directory of its own.
 fn unpack(release: &Path, parts: &[&str], dir: &Path) -> PathBuf {
+    unpack_archive(release, ARCHIVE, parts, dir)
+}
+
+/// Unpacks the whole archive if `parts` is empty.
+fn unpack_archive(release: &Path, archive: &str, parts: &[&str], dir: &Path) -> PathBuf {
     let into = dir.join(release.file_name().unwrap());
     std::fs::create_dir(&into).unwrap();
     let mut tar = Command::new("tar");
-    let tar = tar.arg("-xJf").arg(release.join(ARCHIVE)).args(parts);
+    let tar = tar.arg("-xJf").arg(release.join(archive)).args(parts);
     let done = tar.current_dir(&into).status().unwrap();
     assert!(done.success(), "{release:?}");
     into
@@ -101,6 +109,30 @@ async fn goes_on(it: &Programs, volume: &Content, mut held: Vec<u8>) {
     it.ctl(&format!("snapshot compare {name}@today")).await;
 }
 
+/// Removes the clientd hosts. They no longer run, and metad would wait for their reports.
+async fn remove_hosts(it: &Programs) {
+    let hosts = it.metad.client.hosts(Filter::default()).await.unwrap();
+    for host in hosts.list.iter().filter(|host| !host.standard) {
+        it.ctl(&format!("host rm {}", host.name)).await;
+    }
+}
+
+/// Raises the cluster to the newest level with one `upgrade finish`.
+async fn finish_upgrade(it: &Programs) {
+    remove_hosts(it).await;
+    let begun = Instant::now();
+    loop {
+        let check = it.json("upgrade check").await;
+        if check["ready"] == true || check["level"] == Level::NEWEST.0 {
+            break;
+        }
+        assert!(begun.elapsed() < PATIENCE, "not ready to upgrade: {check}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(it.json("upgrade finish").await["level"], Level::NEWEST.0);
+    it.ctl("meta fsck").await;
+}
+
 /// See [`releases`].
 async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
     let dir = unpack(release, &[state], dir);
@@ -132,6 +164,7 @@ async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
             goes_on(&it, head, held).await;
         }
     }
+    finish_upgrade(&it).await;
     it.stop_all();
     check_stores(&it).await;
     let snapshots = expected.0.into_iter().filter(|(of, _)| of.generation.0 > 0);

@@ -18,7 +18,7 @@ const WORKSHOP: &str = "/var/tmp/ublkstor-stored";
 const MIB: u64 = 1 << 20;
 
 /// Writes single blocks, for little of it can be compressed.
-async fn write(client: &mut Client, lbas: impl IntoIterator<Item = u64>, version: u64) {
+pub(super) async fn write(client: &mut Client, lbas: impl IntoIterator<Item = u64>, version: u64) {
     for lba in lbas {
         let range = BlockRange::new(Lba(lba), Blocks(1)).unwrap();
         client.write_range(range, version).await;
@@ -30,11 +30,11 @@ async fn volume(it: &Programs, name: &str) -> VolumeId {
     it.metad.one_until(name, "there", |_| true).await.id
 }
 
-async fn idle(it: &Programs, name: &str) {
+pub(super) async fn idle(it: &Programs, name: &str) {
     it.metad.one_until(name, "whole and idle", is_idle).await;
 }
 
-async fn attach(it: &Programs, name: &str, host: &str) -> Client {
+pub(super) async fn attach(it: &Programs, name: &str, host: &str) -> Client {
     let mut client = Client::attach(&it.metad, volume(it, name).await, host).await;
     client.follow_snapshots();
     client
@@ -154,13 +154,38 @@ fn keep(it: &Programs, known: Vec<Content>, state: &str, into: &Path) {
     }
 }
 
-#[test]
-#[ignore = "makes the data of a release"]
-fn stored_data() {
+/// The directory of the release in `tests/stored`.
+pub(super) fn output_directory() -> PathBuf {
     let into = std::env::var_os(INTO).map(PathBuf::from);
     let into = into.unwrap_or_else(|| panic!("set {INTO} to a directory for the data"));
     std::fs::create_dir_all(&into).unwrap();
-    drop(std::fs::remove_dir_all(WORKSHOP));
+    into
+}
+
+pub(super) fn empty_directory(path: &str) {
+    if Path::new(path).exists() {
+        std::fs::remove_dir_all(path).unwrap();
+    }
+    std::fs::create_dir_all(path).unwrap();
+}
+
+/// Writes the named entries of `directory` to an archive, and removes the directory.
+pub(super) fn pack(directory: &str, names: &[String], archive: &Path) {
+    let mut tar = Command::new("tar");
+    tar.args(["--sparse", "--owner=0", "--group=0", "--numeric-owner"]);
+    tar.args(["-C", directory, "-I", "xz -9e", "-cf"]);
+    assert!(
+        tar.arg(archive).args(names).status().unwrap().success(),
+        "tar"
+    );
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
+#[ignore = "makes the data of a release"]
+fn stored_data() {
+    let into = output_directory();
+    empty_directory(WORKSHOP);
     let place = Path::new(WORKSHOP).join("cluster");
     std::fs::create_dir_all(&place).unwrap();
     run(async |_| {
@@ -180,17 +205,7 @@ fn stored_data() {
             std::fs::copy(it.path(name), Path::new(WORKSHOP).join(name)).unwrap();
         }
     });
-    let mut tar = Command::new("tar");
-    let tar = tar.args([
-        "--sparse",
-        "--owner=0",
-        "--group=0",
-        "--numeric-owner",
-        "-C",
-        WORKSHOP,
-    ]);
-    let tar = tar.args(["-I", "xz -9e", "-cf"]).arg(into.join(ARCHIVE));
-    let tar = tar.args(STATES).args(EXPORTS.map(|(name, _)| name));
-    assert!(tar.status().unwrap().success(), "tar");
-    std::fs::remove_dir_all(WORKSHOP).unwrap();
+    let names = STATES.into_iter().chain(EXPORTS.map(|(name, _)| name));
+    let names: Vec<String> = names.map(str::to_owned).collect();
+    pack(WORKSHOP, &names, &into.join(ARCHIVE));
 }

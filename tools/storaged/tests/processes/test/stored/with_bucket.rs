@@ -1,0 +1,198 @@
+//! Opens the cluster with a bucket that each release since 0.2 has stored: a moved volume, a volume that gained a
+//! replica, a volume in the trash, backups of volumes, and metadata backups.
+
+mod make;
+
+use super::super::lab::run;
+use super::super::programs::Programs;
+use super::contents::{Content, digest};
+use super::{
+    check_stores, exported, finish_upgrade, goes_on, is_idle, releases, remove_hosts,
+    unpack_archive,
+};
+use control::api::VolumeView;
+use shardmap::units::Generation;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+const ARCHIVE: &str = "with-bucket.tar.xz";
+/// Lists the expected digests, one `KIND NAME DIGEST` per line.
+const DIGESTS: &str = "with-bucket";
+/// The bucket file without encryption. Metadata backups go there too.
+const PLAIN: &str = "plain";
+/// The bucket file that names [`KEY_FILE`].
+const ENCRYPTED: &str = "encrypted";
+const KEY_FILE: &str = "backups.key";
+
+/// A cluster unpacked from the archive of a release.
+struct Stored {
+    programs: Programs,
+    /// By kind and name. The kind is `volume`, `snapshot`, or the bucket file of a backup.
+    digests: BTreeMap<(String, String), u128>,
+}
+
+impl Stored {
+    fn unpack(release: &Path, dir: &Path) -> Self {
+        let mut programs = Programs::new(&unpack_archive(release, ARCHIVE, &[], dir));
+        add_buckets(&programs);
+        programs.metad_bucket = Some(PLAIN);
+        let text = std::fs::read_to_string(release.join(DIGESTS)).unwrap();
+        let digests = text.lines().map(|line| {
+            let words: Vec<&str> = line.split(' ').collect();
+            let digest = u128::from_str_radix(words[2], 16).unwrap();
+            ((words[0].to_owned(), words[1].to_owned()), digest)
+        });
+        Self {
+            programs,
+            digests: digests.collect(),
+        }
+    }
+
+    /// The names and digests of one kind.
+    fn expected(&self, kind: &str) -> Vec<(&str, u128)> {
+        let of_kind = self.digests.iter().filter(|((other, _), _)| other == kind);
+        let found: Vec<_> = of_kind
+            .map(|((_, name), digest)| (name.as_str(), *digest))
+            .collect();
+        assert!(!found.is_empty(), "{DIGESTS} lists no {kind}");
+        found
+    }
+
+    /// Restores the volume in the trash, checks all volumes and snapshots, and writes to each volume.
+    async fn check_volumes(&self) {
+        let it = &self.programs;
+        it.ctl("meta fsck").await;
+        assert_eq!(it.ctl("volume ls --deleted -o name").await, "trashed\n");
+        it.ctl("volume restore trashed").await;
+        assert_eq!(it.ctl("volume ls --label app=web -o name").await, "moved\n");
+        let moved = it.metad.one_until("moved", "listed", |_| true).await;
+        let schedule = moved.backups.iter().find(|b| b.bucket == PLAIN).unwrap();
+        assert_eq!((schedule.every_s, schedule.keep), (86_400, 7));
+        for (name, expected) in self.expected("volume") {
+            let held = read_volume(it, name).await;
+            assert_eq!(digest(&held), expected, "{name}");
+            let head = Content {
+                name: name.to_owned(),
+                volume: it.metad.one_until(name, "listed", |_| true).await.id,
+                generation: Generation(0),
+            };
+            goes_on(it, &head, held).await;
+        }
+        for (name, expected) in self.expected("snapshot") {
+            assert_eq!(digest(&exported(it, name).await), expected, "{name}");
+            it.ctl(&format!("snapshot compare {name}")).await;
+        }
+    }
+
+    async fn stop_and_check(mut self) {
+        self.programs.ctl("meta fsck").await;
+        self.programs.stop_all();
+        check_stores(&self.programs).await;
+    }
+}
+
+/// Starts an S3 server for the cluster's directory and writes both bucket files.
+fn add_buckets(it: &Programs) {
+    let server = it.start_s3_server();
+    it.write_bucket_file(PLAIN, server, None);
+    it.write_bucket_file(ENCRYPTED, server, Some(&it.path(KEY_FILE)));
+}
+
+fn releases_with_bucket() -> Vec<PathBuf> {
+    let mut all = releases();
+    all.retain(|release| !release.ends_with("0.1"));
+    assert!(!all.is_empty());
+    all
+}
+
+/// Returns the current content of a detached volume, after checking that its replicas are equal.
+async fn read_volume(it: &Programs, name: &str) -> Vec<u8> {
+    let is_complete =
+        |v: &VolumeView| is_idle(v) && v.restores_from.is_empty() && v.doubt.is_none();
+    it.metad
+        .one_until(name, "complete and idle", is_complete)
+        .await;
+    it.ctl(&format!("snapshot create {name}@read")).await;
+    it.ctl(&format!("snapshot compare {name}@read")).await;
+    exported(it, &format!("{name}@read")).await
+}
+
+/// Returns the content of a backup without using the cluster.
+async fn read_backup(it: &Programs, bucket: &str, backup: &str) -> Vec<u8> {
+    let image = it.path("backup.img");
+    let to = image.display();
+    it.ctl(&format!(
+        "backup export {backup} --bucket {bucket} --to {to}"
+    ))
+    .await;
+    let bytes = std::fs::read(&image).unwrap();
+    std::fs::remove_file(image).unwrap();
+    bytes
+}
+
+#[test]
+fn moved_and_trashed_volumes_open_and_get_incremental_backups() {
+    run(async |dir| {
+        for release in releases_with_bucket() {
+            let mut stored = Stored::unpack(&release, dir);
+            check_stores(&stored.programs).await;
+            stored.programs.start().await;
+            stored.check_volumes().await;
+            let it = &stored.programs;
+            finish_upgrade(it).await;
+            let today = exported(it, "moved@today").await;
+            for bucket in [PLAIN, ENCRYPTED] {
+                let made = it
+                    .json(&format!("backup create moved --bucket {bucket}"))
+                    .await;
+                assert!(!made["since"].is_null(), "not incremental: {made}");
+                assert!(read_backup(it, bucket, "moved").await == today, "{bucket}");
+            }
+            stored.stop_and_check().await;
+        }
+    });
+}
+
+#[test]
+fn every_backup_is_exported_and_restored() {
+    run(async |dir| {
+        for release in releases_with_bucket() {
+            let mut stored = Stored::unpack(&release, dir);
+            stored.programs.start().await;
+            let it = &stored.programs;
+            for (bucket, options) in [(PLAIN, ""), (ENCRYPTED, " --instant")] {
+                for (backup, expected) in stored.expected(bucket) {
+                    let name = format!("{bucket}-{}", backup.replace('@', "-"));
+                    assert_eq!(
+                        digest(&read_backup(it, bucket, backup).await),
+                        expected,
+                        "{name}"
+                    );
+                    it.ctl(&format!(
+                        "backup restore {backup} --bucket {bucket} --to {name}{options}"
+                    ))
+                    .await;
+                    assert_eq!(digest(&read_volume(it, &name).await), expected, "{name}");
+                }
+            }
+            stored.stop_and_check().await;
+        }
+    });
+}
+
+#[test]
+fn metad_is_restored_from_its_backup_in_the_bucket() {
+    run(async |dir| {
+        for release in releases_with_bucket() {
+            let mut stored = Stored::unpack(&release, dir);
+            std::fs::remove_dir_all(stored.programs.path("metad")).unwrap();
+            stored.programs.restore_metad();
+            stored.programs.start().await;
+            // A restored metad verifies a volume only when it knows that no host is using it.
+            remove_hosts(&stored.programs).await;
+            stored.check_volumes().await;
+            finish_upgrade(&stored.programs).await;
+            stored.stop_and_check().await;
+        }
+    });
+}
