@@ -105,8 +105,8 @@ demo: ## Start a cluster, import a file system, kill servers under load, and ver
 	@PROFILE=$(PROFILE) tests/demo/run.sh
 
 .PHONY: upgrade
-upgrade: deps ## Upgrade a cluster from the release before, one by one under load, and back
-	@tests/upgrade/run.sh
+upgrade: deps ## Upgrade clusters of 0.2 and 0.1 under load, and roll back (FROM= for one release)
+	@tests/upgrade/run.sh $(FROM)
 
 .PHONY: drills
 drills: deps ## Lose disks, servers and members under load, and do what the manual says (DRILL="NAME..." for some)

@@ -1,10 +1,24 @@
 #!/usr/bin/env bash
-# From the release before to this one, back, and forward again: one daemon at a time, under a load that
-# judges what it reads. Then the level is raised, and the release before is refused.
-# PROFILE: cargo profile of the programs of this release.
+# Upgrades a cluster from an earlier release to this tree, rolls it back, and upgrades it again, one daemon at a time
+# and under a load that verifies what it reads. Then it raises the level and checks that the old programs are refused.
+#   tests/upgrade/run.sh [0.1 | 0.2]      [default: both]
+# PROFILE: cargo profile of the programs of this tree.
+# The old programs are built once and cached in target/upgrade/COMMIT.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-before=1f686ed8b7e77eeb87b01130ac8b75181cf3d249
+case $* in
+    0.1) before=1f686ed8b7e77eeb87b01130ac8b75181cf3d249 old_level=11 ;;
+    0.2) before=6d34ba63744c1d0bff4e3e6a449ee831eea59c91 old_level=12 ;;
+    '')
+        tests/upgrade/run.sh 0.2
+        exec tests/upgrade/run.sh 0.1
+        ;;
+    *)
+        echo "upgrade: '$*' is not a release; use 0.1, 0.2, or no argument for both" >&2
+        exit 2
+        ;;
+esac
+from=$1
 cargo=${CARGO:-cargo}
 profile=${PROFILE:-dev}
 work=${CARGO_TARGET_DIR:-target}/upgrade
@@ -18,7 +32,7 @@ fail() {
     for log in "$cluster"/*.log; do
         [ ! -e "$log" ] || { echo "--- $log" >&2; tail -n 8 "$log" >&2; }
     done
-    echo "upgrade: FAILED: $*" >&2
+    echo "upgrade from $from: FAILED: $*" >&2
     exit 1
 }
 
@@ -26,12 +40,13 @@ fail() {
 
 old=$work/$before
 if [ ! -e "$old/built" ]; then
-    say "building the release before, commit ${before:0:7}"
+    say "building release $from, commit ${before:0:7}"
     git cat-file -e "$before^{commit}" 2> /dev/null ||
         fail "commit $before is not in this clone; get it with \`git fetch --unshallow\`"
     rm -rf "$work/source" "$old"
     mkdir -p "$work/source" "$old"
-    git archive "$before" | tar -x -C "$work/source"
+    # The releases share a build directory. With the times of its commit, cargo would take an older source for built.
+    git archive "$before" | tar -x --touch -C "$work/source"
     (cd "$work/source" && CARGO_TARGET_DIR=$work/build "$cargo" build -q --workspace "${programs[@]/#/--bin=}")
     for program in "${programs[@]}"; do cp "$work/build/debug/$program" "$old/"; done
     touch "$old/built"
@@ -69,6 +84,9 @@ is_whole() { # every in-sync set is complete
     ! grep -q '"inSync": false' <<< "$shown"
 }
 has_metads() { [ "$(ctl cluster status -o json | grep -c '"role": "\(leader\|follower\)"')" = 3 ]; }
+level() { # level level|goal: the current level of the cluster, or the one that `upgrade finish` raises it to
+    ctl upgrade check -o json | sed -n "s/^  \"$1\": \([0-9]*\).*/\1/p"
+}
 exchange() { # exchange DAEMON old|new: the daemon goes on with the program of that release
     local release=$old
     [ "$2" = old ] || release=$new
@@ -101,7 +119,7 @@ refused() { # refused WORDS COMMAND...: exit code 3, and a sentence with these w
 rm -rf "$cluster" "$bin" "$work"/{stop,ledger,load.log,load.failed,export,image,image.was}
 mkdir -p "$bin"
 for program in "${programs[@]}"; do ln -s "$old/$program" "$bin/"; done
-say "a cluster of the release before"
+say "a cluster of release $from"
 "$old/ubsctl" dev up --dir "$cluster" --programs "$bin" --no-clientd --store-bytes 1073741824 --timeout 120
 UBS_METAD=$(sed -n 's/^address = "\(.*\)"/\1/p' "$cluster/metad1.toml" | paste -s -d, -)
 export UBS_METAD
@@ -112,6 +130,9 @@ ctl volume create load --size 64MiB --wait # the new ubsctl, the old metad
 "$old/ubsctl" snapshot create still@was
 same "$old" "at first"
 ctl upgrade check
+[ "$(level level)" = "$old_level" ] || fail "release $from began at level $(level level), not $old_level"
+new_level=$(level goal)
+[ "$new_level" -gt "$old_level" ] || fail "this tree has no level after $old_level"
 
 judged=("$new/ubs-bench" volume --metad "$UBS_METAD" --volume load --verify "$work/ledger" --bs 16k --iodepth 8)
 "${judged[@]}" --rw write --once > "$work/load.log" # the servers know the host from here on
@@ -127,7 +148,7 @@ load=$!
 metads=(metad1 metad2 metad3) storageds=(storaged1 storaged2 storaged3)
 say "forward"
 for daemon in "${metads[@]}"; do exchange "$daemon" new; done
-refused "server storaged1 (storaged/.*) knows level 11" ctl upgrade finish
+refused "server storaged1 (storaged/.*) knows level $old_level" ctl upgrade finish
 for daemon in "${storageds[@]}"; do exchange "$daemon" new; done
 same "$old" "with the old ubsctl and new servers"
 "$old/ubsctl" volume create by-old --size 32MiB --wait
@@ -137,18 +158,20 @@ same "$old" "with the old ubsctl and new servers"
 say "back"
 for daemon in "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" old; done
 same "$new" "with the new ubsctl and old servers"
-refused "does not know level 12" ctl upgrade finish
+refused "know.* level" ctl upgrade finish
+[ "$(level level)" = "$old_level" ] || fail "a refused upgrade changed the level"
 
 say "forward again"
 for daemon in "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" new; done
 refused "host before" ctl upgrade finish
 ctl host rm before
 is_ready() { ctl upgrade check -o json | grep -q '"ready": true'; }
-wait_for 60 "everybody to report to the new leader" is_ready
+wait_for 60 "all daemons to report to the new leader" is_ready
 ctl upgrade check
 ctl upgrade finish
+[ "$(level level)" = "$new_level" ] || fail "the cluster is at level $(level level), not $new_level"
 
-say "the release before is refused, and harms nothing"
+say "release $from is refused, and harms nothing"
 ctl dev stop --dir "$cluster" metad3
 ln -sfn "$old/metad" "$bin/metad"
 ctl dev start --dir "$cluster" metad3
@@ -177,4 +200,4 @@ ctl snapshot compare still@was
 same "$new" "after the upgrade"
 ctl meta fsck
 ctl upgrade check
-echo "upgrade: ok"
+echo "upgrade from $from: ok"
