@@ -249,6 +249,8 @@ impl Clerk for Reading {
             }
             Order::Read(range, tell) => self.starved.push_back((range, tell)),
             Order::End => {
+                // A view that is ending never completes a new read, and would wait for it forever.
+                self.starved.clear();
                 if !desk.volumes.detach(io, self.view) {
                     desk.over = true;
                 }
