@@ -2,7 +2,7 @@
 
 mod create;
 mod export;
-mod fill;
+pub(crate) mod fill;
 mod find;
 mod ls;
 pub(crate) mod overdue;

@@ -3,13 +3,18 @@
 mod attach;
 mod create;
 mod delete;
+mod export;
+mod import;
 mod list;
 mod set;
 mod show;
+mod temporary_host;
+mod transfer;
 
 pub(crate) use create::until_ready;
 pub(crate) use delete::{parse_seconds, seconds};
 pub(crate) use show::to_json;
+pub(crate) use temporary_host::TemporaryHost;
 
 use crate::complete;
 use crate::context::Context;
@@ -33,6 +38,23 @@ pub(crate) enum Verb {
         ubsctl volume create plain --size 10GiB --replicas 1 --stride 1 --open-access"
     )]
     Create(create::Create),
+    /// Create a volume from a raw disk image: a file, a block device or a pipe.
+    #[command(
+        after_help = "Examples:\n  ubsctl volume import vm1 --from disk.raw\n  \
+        ubsctl volume import vm1 --from /dev/vg0/vm1 --replicas 2\n  \
+        xz -dc disk.raw.xz | ubsctl volume import vm1 --from - --size 3GiB\n\
+        Holes and zero blocks take no space. The volume is named importing-NAME until all data is \
+        flushed. If the import is interrupted, run it again. This machine must be able to reach the \
+        storage servers; it does not need clientd."
+    )]
+    Import(import::Import),
+    /// Write a volume or a snapshot as a raw disk image: to a sparse file, a block device or a pipe.
+    #[command(after_help = "Examples:\n  ubsctl volume export vm1 --to disk.raw\n  \
+        ubsctl volume export vm1@monday --to /dev/vg0/vm1 --yes\n  \
+        ubsctl volume export vm1 --to - | zstd > disk.raw.zst\n\
+        The volume may be attached: the export reads a temporary, crash-consistent snapshot. This \
+        machine must be able to reach the storage servers; it does not need clientd.")]
+    Export(export::Export),
     /// All volumes, or some.
     #[command(
         visible_alias = "list",
@@ -178,6 +200,8 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create::run(context, args).await,
+        Verb::Import(args) => import::run(context, args).await,
+        Verb::Export(args) => export::run(context, &args).await,
         Verb::Ls(args) => list::run(context, &args).await,
         Verb::Show { volumes } => show::run(context, &volumes).await,
         Verb::Space { volume } => space::volumes(context, volume.as_deref()).await,

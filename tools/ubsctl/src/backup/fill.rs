@@ -3,9 +3,9 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::remark;
-use control::api::Reporter;
-use control::client::{MetadClient, MetadError, ReportHandle};
-use control::core::{CLIENTD_NQN_PREFIX, HostId, NewHost};
+use crate::volume::TemporaryHost;
+use control::client::{MetadClient, MetadError};
+use control::core::HostId;
 use reactor::{Driver, Mailbox};
 use reader::desk::{self, Clerk, Desk, Started};
 use shardmap::grant::MembershipRequest;
@@ -15,7 +15,9 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use uuid::Uuid;
-use volume::{AttachGrant, HostOp, HostRequest, MetadAnswer, VolumeEvent, VolumeOptions, Volumes};
+use volume::{
+    AttachGrant, HostFault, HostOp, HostRequest, MetadAnswer, VolumeEvent, VolumeOptions, Volumes,
+};
 
 /// Orders that may wait for the reactor.
 const ORDERS_MAX: usize = 64;
@@ -34,39 +36,15 @@ enum Order {
     Detach(Told),
 }
 
-/// What metad has given this program: a name as a host, and the volume.
+/// The attachment of the volume to this program's temporary host.
 struct Lease {
     client: MetadClient,
     host: HostId,
     volume: VolumeId,
     epoch: Option<Epoch>,
-    /// So that metad knows that its host lives.
-    _reports: ReportHandle,
 }
 
 impl Lease {
-    async fn take(
-        context: &Context,
-        volume: VolumeId,
-        uuid: Uuid,
-        host_nqn: String,
-    ) -> Result<Self, Failure> {
-        let client = context.client.clone();
-        let new = NewHost {
-            uuid,
-            name: format!("restore-{}", uuid.simple()),
-            host_nqn,
-        };
-        let host = client.register_host(new).await?;
-        Ok(Self {
-            _reports: client.reporter(Reporter::Host(host)),
-            client,
-            host,
-            volume,
-            epoch: None,
-        })
-    }
-
     async fn grant(&mut self) -> Result<shardmap::grant::AttachGrant, MetadError> {
         self.client.want_attached(self.volume, self.host).await?;
         let granted = attach(&self.client, self.volume, self.host).await?;
@@ -79,23 +57,56 @@ impl Lease {
         if let Some(epoch) = self.epoch {
             self.client.detach(self.volume, epoch).await?;
         }
-        self.client.remove_host(self.host).await?;
         Ok(())
     }
 }
 
-pub(super) struct Filler {
+pub(crate) struct Filler {
     lease: Lease,
     writer: Writer,
+    /// Set if the filler registered the host itself, and so has to remove it.
+    own_host: Option<TemporaryHost>,
 }
 
 impl Filler {
+    /// Attaches the volume to a new temporary host named `restore-UUID`.
     pub(super) async fn attach(context: &Context, volume: VolumeId) -> Result<Self, Failure> {
         let uuid = Uuid::new_v4();
-        let host_nqn = format!("{CLIENTD_NQN_PREFIX}{uuid}");
-        let mut lease = Lease::take(context, volume, uuid, host_nqn.clone()).await?;
-        match Writer::start(context, &mut lease, (host_nqn, *uuid.as_bytes())).await {
-            Ok(writer) => Ok(Self { lease, writer }),
+        let name = format!("restore-{}", uuid.simple());
+        let host = TemporaryHost::register(context, uuid, name).await?;
+        match Self::attach_as(context, volume, &host).await {
+            Ok(filler) => Ok(Self {
+                own_host: Some(host),
+                ..filler
+            }),
+            Err(why) => {
+                if let Err(also) = host.remove().await {
+                    remark(&format!("ubsctl: cannot remove the temporary host: {also}"));
+                }
+                Err(why)
+            }
+        }
+    }
+
+    /// Attaches the volume to a host that the caller has registered and will remove.
+    pub(crate) async fn attach_as(
+        context: &Context,
+        volume: VolumeId,
+        host: &TemporaryHost,
+    ) -> Result<Self, Failure> {
+        let mut lease = Lease {
+            client: context.client.clone(),
+            host: host.id,
+            volume,
+            epoch: None,
+        };
+        let identity = (host.nqn.clone(), host.uuid.into_bytes());
+        match Writer::start(context, &mut lease, identity).await {
+            Ok(writer) => Ok(Self {
+                lease,
+                writer,
+                own_host: None,
+            }),
             Err(why) => {
                 if let Err(also) = lease.give_back().await {
                     remark(&format!("ubsctl: the new volume stays attached: {also}"));
@@ -106,20 +117,24 @@ impl Filler {
     }
 
     /// At most 32 blocks; fewer writes than orders may wait.
-    pub(super) async fn write(&self, range: BlockRange, bytes: Vec<u8>) -> Result<(), Failure> {
+    pub(crate) async fn write(&self, range: BlockRange, bytes: Vec<u8>) -> Result<(), Failure> {
         let order = |tell| Order::Write(range, bytes, tell);
         self.writer.ask(order).await
     }
 
-    pub(super) async fn flush(&self) -> Result<(), Failure> {
+    pub(crate) async fn flush(&self) -> Result<(), Failure> {
         self.writer.ask(Order::Flush).await
     }
 
-    /// Lets go of the volume and forgets the host.
-    pub(super) async fn detach(self) -> Result<(), Failure> {
+    /// Detaches the volume, and removes the host if [`Self::attach`] registered it.
+    pub(crate) async fn detach(self) -> Result<(), Failure> {
         let detached = self.writer.ask(Order::Detach).await;
         let given_back = self.lease.give_back().await;
-        detached.and(given_back)
+        let removed = match self.own_host {
+            Some(host) => host.remove().await,
+            None => Ok(()),
+        };
+        detached.and(given_back).and(removed)
     }
 }
 
@@ -172,6 +187,15 @@ impl Drop for Writer {
 
 fn unwritten(why: String) -> Failure {
     Failure::error(format!("cannot write to the new volume: {why}"))
+}
+
+fn describe(fault: HostFault) -> String {
+    if fault == HostFault::NoSpace {
+        let remedy =
+            "a store needs free space and free metadata pages; delete data, or add or grow stores";
+        return format!("{fault} ({remedy})");
+    }
+    fault.to_string()
 }
 
 /// The storageds hear of a new host a moment after metad.
@@ -295,7 +319,7 @@ impl Clerk for Writing {
             }
             VolumeEvent::HostDone { id, result, .. } => {
                 let tell = self.under_way.remove(&id).expect("it ends once");
-                drop(tell.send(result.map_err(|fault| fault.to_string())));
+                drop(tell.send(result.map_err(describe)));
             }
             VolumeEvent::AttachFailed { why, .. } => self.end(desk, Err(why.to_string())),
             // Writes end with errors now, and then it is detached.

@@ -73,6 +73,11 @@ pub(crate) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
+    /// Wraps a file or device that the caller has opened and checked.
+    pub(crate) const fn new(file: File, path: &'a Path) -> Self {
+        Self { file, path }
+    }
+
     /// A whole stream makes the target anew: what it holds must be given up in words. One of changes
     /// goes on top of what the earlier one has left.
     pub(crate) fn open(path: &'a Path, begin: &Begin, overwrite: bool) -> Result<Self, Failure> {
@@ -151,7 +156,7 @@ impl<'a> Target<'a> {
     }
 
     /// Makes a hole, where the file system or device can; otherwise writes zeroes.
-    fn zero(&self, offset: u64, len: u64) -> Result<(), Failure> {
+    pub(crate) fn zero(&self, offset: u64, len: u64) -> Result<(), Failure> {
         if len == 0 {
             return Ok(());
         }

@@ -19,10 +19,10 @@ use uuid::Uuid;
 #[derive(clap::Args)]
 pub(crate) struct Create {
     /// Its name.
-    name: String,
+    pub(super) name: String,
     /// Its size, as 10GiB.
     #[arg(long, value_parser = parse, allow_hyphen_values = true)]
-    size: u64,
+    pub(super) size: u64,
     /// Replicas of each shard.
     #[arg(long, default_value_t = 3)]
     replicas: u8,
@@ -46,13 +46,13 @@ pub(crate) struct Create {
     open_access: bool,
     /// A label, as app=web; may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_label)]
-    labels: Vec<(String, String)>,
+    pub(super) labels: Vec<(String, String)>,
     /// Be content with a volume of this name and size that is there already.
     #[arg(long)]
-    if_not_exists: bool,
+    pub(super) if_not_exists: bool,
     /// Only say where it would go.
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Wait until it is ready.
     #[arg(long)]
     wait: bool,
@@ -67,7 +67,7 @@ enum LayoutArg {
 }
 
 impl Create {
-    fn volume(&self, id: VolumeId, size_bytes: u64) -> NewVolume {
+    pub(super) fn volume(&self, id: VolumeId, size_bytes: u64) -> NewVolume {
         NewVolume {
             id,
             name: self.name.clone(),

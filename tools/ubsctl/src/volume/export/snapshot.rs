@@ -1,0 +1,146 @@
+//! The temporary snapshot that an export reads, and the cleanup after an export that died.
+//!
+//! The snapshot has the name of the export's temporary host, whose heartbeats show whether the
+//! export is still running.
+
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::find::named;
+use crate::output::remark;
+use crate::volume::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
+use crate::volume::transfer::{Signals, poll};
+use control::api::{SnapshotView, VolumeView};
+use control::core::RefusalCode;
+use shardmap::units::VolumeId;
+use uuid::Uuid;
+
+/// How often to try if other processes keep starting snapshots of the volume first.
+const CREATE_ATTEMPTS_MAX: u32 = 16;
+
+pub(super) struct TemporarySnapshot {
+    volume: VolumeId,
+    host: TemporaryHost,
+}
+
+impl TemporarySnapshot {
+    /// Registers the host. Call [`Self::delete`] afterwards, whether or not [`Self::create`] succeeds.
+    pub(super) async fn prepare(context: &Context, volume: VolumeId) -> Result<Self, Failure> {
+        let run = Uuid::new_v4();
+        let host = TemporaryHost::register(context, run, run_names(volume).name(run)).await?;
+        Ok(Self { volume, host })
+    }
+
+    pub(super) async fn create(
+        &self,
+        context: &Context,
+        signals: &mut Signals,
+    ) -> Result<SnapshotView, Failure> {
+        let (volume, name) = (self.volume, &self.host.name);
+        signals
+            .interruptible(self.host.until_online(context))
+            .await?;
+        for attempt in 1.. {
+            signals
+                .interruptible(until_none_pending(context, volume))
+                .await?;
+            match context
+                .client
+                .create_snapshot([volume].into(), name.clone())
+                .await
+            {
+                Ok(()) => break,
+                Err(e)
+                    if e.refusal() == Some(RefusalCode::NotReady)
+                        && attempt < CREATE_ATTEMPTS_MAX => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let complete = async || match find(context, volume, name).await? {
+            Some(snapshot) => Ok(Some(snapshot).filter(|snapshot| !snapshot.pending)),
+            None => Err(Failure::error(format!(
+                "the temporary snapshot {name} was deleted; run the export again"
+            ))),
+        };
+        let wait = poll(context, "the temporary snapshot to complete", complete);
+        signals.interruptible(wait).await
+    }
+
+    /// Deletes the snapshot, if it exists, and removes the host.
+    pub(super) async fn delete(self, context: &Context) -> Result<(), Failure> {
+        let deleted = delete(context, self.volume, &self.host.name).await;
+        // A snapshot that remains is recognized by its name, so it does not need the host.
+        let removed = self.host.remove().await;
+        deleted.and(removed)
+    }
+}
+
+fn run_names(volume: VolumeId) -> RunNames {
+    RunNames::new("export", &volume.to_string())
+}
+
+pub(super) async fn find(
+    context: &Context,
+    volume: VolumeId,
+    name: &str,
+) -> Result<Option<SnapshotView>, Failure> {
+    let found = context
+        .client
+        .snapshots(named(&format!("{volume}@{name}")))
+        .await?;
+    Ok(found.list.into_iter().next())
+}
+
+/// A volume can have only one pending snapshot.
+async fn until_none_pending(context: &Context, volume: VolumeId) -> Result<(), Failure> {
+    let idle = async || {
+        let volume = context.volume(&volume.to_string()).await?;
+        Ok(volume.pending_snapshot.is_empty().then_some(()))
+    };
+    poll(
+        context,
+        "a pending snapshot of the volume to complete",
+        idle,
+    )
+    .await
+}
+
+async fn delete(context: &Context, volume: VolumeId, name: &str) -> Result<(), Failure> {
+    // metad refuses to delete a pending snapshot.
+    let settled = async || {
+        let found = find(context, volume, name).await?;
+        Ok(found.as_ref().is_none_or(|s| !s.pending).then_some(found))
+    };
+    let Some(snapshot) = poll(context, "the snapshot to complete", settled).await? else {
+        return Ok(());
+    };
+    match context
+        .client
+        .delete_snapshot(volume, snapshot.generation)
+        .await
+    {
+        Err(error) if error.refusal() != Some(RefusalCode::NotFound) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Deletes the snapshots and hosts of dead exports of this volume.
+pub(super) async fn remove_leftovers(
+    context: &Context,
+    volume: &VolumeView,
+) -> Result<(), Failure> {
+    let names = run_names(volume.id);
+    let snapshots = context
+        .client
+        .snapshots(named(&volume.id.to_string()))
+        .await?;
+    for snapshot in snapshots.list.iter().filter(|s| names.contains(&s.name)) {
+        if run_state(context, &snapshot.name).await? != RunState::Running {
+            remark(&format!(
+                "ubsctl: deleting snapshot {}@{}, left by an export that did not finish",
+                volume.name, snapshot.name
+            ));
+            delete(context, volume.id, &snapshot.name).await?;
+        }
+    }
+    names.remove_dead_hosts(context).await
+}

@@ -1,0 +1,182 @@
+//! A host entry that exists in metad for the duration of one command.
+//!
+//! It lets ubsctl attach a volume. Its heartbeats also show other processes, on any machine,
+//! whether the command is still running.
+
+use super::transfer::{poll, with_timeout};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::find::named;
+use crate::output::remark;
+use control::api::{HostView, Liveness, Reporter};
+use control::client::{MetadClient, ReportHandle};
+use control::core::{CLIENTD_NQN_PREFIX, HostId, NewHost, RefusalCode};
+use std::time::Duration;
+use uuid::Uuid;
+
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(crate) struct TemporaryHost {
+    pub(crate) id: HostId,
+    pub(crate) uuid: Uuid,
+    pub(crate) name: String,
+    pub(crate) nqn: String,
+    client: MetadClient,
+    _heartbeats: ReportHandle,
+}
+
+impl TemporaryHost {
+    pub(crate) async fn register(
+        context: &Context,
+        uuid: Uuid,
+        name: String,
+    ) -> Result<Self, Failure> {
+        let client = context.client.clone();
+        let nqn = format!("{CLIENTD_NQN_PREFIX}{uuid}");
+        let new = NewHost {
+            uuid,
+            name: name.clone(),
+            host_nqn: nqn.clone(),
+        };
+        let id = client.register_host(new).await?;
+        Ok(Self {
+            _heartbeats: client.reporter(Reporter::Host(id)),
+            id,
+            uuid,
+            name,
+            nqn,
+            client,
+        })
+    }
+
+    /// Waits for the first heartbeat. Until then metad reports the host as offline, so the command
+    /// must not create anything that another process could take for a leftover.
+    pub(super) async fn until_online(&self, context: &Context) -> Result<(), Failure> {
+        let online = async || {
+            let host = context.host(&self.name).await?;
+            Ok((host.liveness == Liveness::Online).then_some(()))
+        };
+        poll(context, "metad to receive a heartbeat", online).await
+    }
+
+    pub(crate) async fn remove(self) -> Result<(), Failure> {
+        remove(&self.client, self.id).await
+    }
+}
+
+async fn remove(client: &MetadClient, host: HostId) -> Result<(), Failure> {
+    match client.remove_host(host).await {
+        Err(error) if error.refusal() != Some(RefusalCode::NotFound) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// The host names of all runs of one command on one volume: `COMMAND-CHECKSUM-UUID`.
+pub(super) struct RunNames {
+    prefix: String,
+}
+
+/// What has become of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RunState {
+    Running,
+    /// metad has declared its host offline.
+    Dead,
+    /// There is no such host.
+    Unregistered,
+}
+
+impl RunNames {
+    pub(super) fn new(command: &str, volume: &str) -> Self {
+        let checksum = crc32c::crc32c(volume.as_bytes());
+        Self {
+            prefix: format!("{command}-{checksum:08x}-"),
+        }
+    }
+
+    pub(super) fn name(&self, run: Uuid) -> String {
+        format!("{}{}", self.prefix, run.simple())
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        let run = name.strip_prefix(&self.prefix).map(Uuid::try_parse);
+        matches!(run, Some(Ok(run)) if self.name(run) == name)
+    }
+
+    /// Removes the hosts of dead runs. Delete what they created first.
+    pub(super) async fn remove_dead_hosts(&self, context: &Context) -> Result<(), Failure> {
+        let mut hosts = context.client.hosts(named("")).await?.list;
+        hosts.retain(|host| self.contains(&host.name) && host.liveness == Liveness::Offline);
+        for host in hosts {
+            if run_state(context, &host.name).await? == RunState::Dead {
+                remove(&context.client, host.id).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Finds out whether the run with this host name is alive. A lost connection does not prove that it
+/// is dead, so this waits until its heartbeats resume or metad declares it offline.
+pub(super) async fn run_state(context: &Context, host: &str) -> Result<RunState, Failure> {
+    let watch = async {
+        let (mut previous, mut announced) = (None, false);
+        loop {
+            let found = context.client.hosts(named(host)).await?.list;
+            let current = found.first().map(|host: &HostView| host.liveness);
+            if let Some(state) = decide(previous, current) {
+                return Ok::<_, Failure>(state);
+            }
+            if current != Some(Liveness::Offline) && !announced {
+                announced = true;
+                remark(&format!(
+                    "ubsctl: an earlier run ({host}) has stopped responding; waiting until metad \
+                     declares it offline, which takes 30 s by default"
+                ));
+            }
+            previous = current;
+            tokio::time::sleep(LIVENESS_POLL_INTERVAL).await;
+        }
+    };
+    let what = format!("metad to declare host {host} offline");
+    with_timeout(context, &what, watch).await
+}
+
+/// Evaluates two consecutive polls. One "offline" is not enough, because a host is also offline
+/// between its registration and its first heartbeat.
+const fn decide(previous: Option<Liveness>, current: Option<Liveness>) -> Option<RunState> {
+    match (previous, current) {
+        (_, None) => Some(RunState::Unregistered),
+        (_, Some(Liveness::Online)) => Some(RunState::Running),
+        (Some(Liveness::Offline), Some(Liveness::Offline)) => Some(RunState::Dead),
+        (_, Some(Liveness::Offline | Liveness::Suspect | Liveness::Unknown)) => None,
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use Liveness::{Offline, Online, Suspect, Unknown};
+
+    #[test]
+    fn a_run_is_dead_only_after_two_offline_polls() {
+        assert_eq!(decide(Some(Offline), Some(Offline)), Some(RunState::Dead));
+        assert_eq!(decide(Some(Offline), Some(Online)), Some(RunState::Running));
+        assert_eq!(decide(None, None), Some(RunState::Unregistered));
+        assert_eq!(decide(None, Some(Offline)), None);
+        assert_eq!(decide(Some(Suspect), Some(Suspect)), None);
+        assert_eq!(decide(Some(Unknown), Some(Unknown)), None);
+    }
+
+    #[test]
+    fn run_names_match_only_their_own_command_and_volume() {
+        let names = RunNames::new("export", "a");
+        let name = names.name(Uuid::from_u128(7));
+        control::core::check_name("host", &name).unwrap();
+        assert!(names.contains(&name));
+        assert!(!names.contains(&format!("{name}-keep")));
+        assert!(!names.contains("export-monday"));
+        assert!(!RunNames::new("export", "b").contains(&name));
+        assert!(!RunNames::new("import", "a").contains(&name));
+    }
+}

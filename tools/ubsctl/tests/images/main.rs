@@ -1,0 +1,11 @@
+//! `ubsctl volume import` and `export` as processes, against real daemons on loopback.
+//!
+//! The daemons must have been built: `cargo build --workspace --bins`.
+
+#[cfg(test)]
+mod test {
+    mod bad_input;
+    mod cluster;
+    mod failures;
+    mod round_trips;
+}
