@@ -170,6 +170,8 @@ struct VolumeChange {
     deleteLater @28 :UInt32; # a snapshot that a copy needs: it loses its name, and is kept
     dropKept @29 :UInt32;    # such a snapshot
     split :group { from @30 :UInt32; layer @31 :UInt8; position @32 :UInt16; to @33 :UInt32; }
+    attachVia :group { host @34 :UInt32; via @35 :Via; }  # level 13
+    sectorSize @36 :SectorSize;                           # level 13
   }
 }
 
@@ -208,6 +210,7 @@ struct NewVolume {
   domain @8 :Domain;
   openAccess @9 :Bool;
   avoid @10 :List(UInt32);
+  sectorSize @11 :SectorSize; # level 13; an earlier metad ignores it, so clients check the level first
 }
 
 struct Command {
@@ -596,6 +599,8 @@ struct VolumeView {
   backups @34 :List(BackupView);
   isDoubtful @35 :Bool; # its replicas were not verified yet since metad was restored:
   doubt @36 :VolumeDoubt;
+  via @37 :Via;
+  sectorSize @38 :SectorSize;
 }
 
 struct VolumeDoubt {
@@ -620,6 +625,7 @@ struct SnapshotView {
   createdUnixMs @4 :UInt64;
   pending @5 :Bool;
   content @6 :Content;
+  sectorSize @7 :SectorSize;
 }
 
 struct ResilverView {

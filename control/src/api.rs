@@ -12,6 +12,7 @@ pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
 use crate::core::{ClientId, Content, HostId, Origin, Phase, SpaceLimits, Standing, Trash};
 use serde::Serialize;
+use shardmap::device::{SectorSize, Via};
 use shardmap::layer::Layer;
 use shardmap::level::Level;
 use shardmap::map::{Shape, VolumeMap};
@@ -462,6 +463,9 @@ pub struct VolumeView {
     /// Nobody has verified its replicas since metad was restored or recovered.
     #[wire(flag = is_doubtful)]
     pub doubt: Option<VolumeDoubt>,
+    /// The front end requested for the current attachment.
+    pub via: Via,
+    pub sector_size: SectorSize,
 }
 
 /// What keeps the replicas of a volume from being verified; nothing: it is about to be done.
@@ -545,6 +549,8 @@ pub struct SnapshotView {
     /// Writes from before it may still be under way.
     pub pending: bool,
     pub content: Content,
+    /// The volume's sector size when the snapshot was taken.
+    pub sector_size: SectorSize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

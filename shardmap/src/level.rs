@@ -1,20 +1,19 @@
-//! The level of a cluster: how everybody writes what is kept and sent, and what commands do.
+//! The level of a cluster: the version of metad's records and messages, and of what commands do.
 //!
-//! A release knows its own level and the one before. All its members write in the *cluster's* level,
-//! newer programs too, until everybody knows the next one and `ubsctl upgrade finish` raises it; so
-//! the programs of the release before can read everything, and be put back. Level 11 is that of the
-//! first release, commit 1f686ed.
+//! This release works at every level from [`Level::FIRST`] to [`Level::NEWEST`]. All members write at the
+//! *cluster's* level, even if their program is newer, until `ubsctl upgrade finish` raises it. Until then
+//! the programs of the earlier release can read everything and can be reinstalled.
 //!
-//! Records have no names in them, only values in order. So at level 12 a record grows by a field that
-//! is not there at all below:
+//! Records hold values in order, without field names. A field that is added at a level is therefore
+//! absent from records of lower levels:
 //!
 //! ```text
-//! #[serde(with = "Since::<12>")]
-//! pub seats: Vec<Seat>,
+//! #[serde(with = "Since::<13>")]
+//! pub sector_size: SectorSize,
 //! ```
 //!
-//! Until the level is raised the field has its default, and nothing may depend on it. docs/formats.md
-//! has the rules for whoever adds a field, a command or a behaviour.
+//! Until the level is raised the field has its default value. docs/formats.md lists the levels and has the
+//! rules for adding a field, a command or a behaviour.
 
 use serde::de::Deserializer;
 use serde::ser::{Error as _, Serializer};
@@ -31,7 +30,7 @@ impl Level {
     /// That of the first release.
     pub const FIRST: Self = Self(11);
     /// The one that this release adds.
-    pub const NEWEST: Self = Self(12);
+    pub const NEWEST: Self = Self(13);
 
     /// The one that can be raised to from here.
     pub const fn next(self) -> Self {

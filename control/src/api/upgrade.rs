@@ -1,7 +1,10 @@
 //! Who knows which level.
 
+use crate::core::{Refusal, RefusalCode};
 use serde::Serialize;
 use shardmap::level::Level;
+use shardmap::units::ServerId;
+use std::collections::BTreeSet;
 use std::fmt;
 use ubs_capnp::Wire;
 
@@ -61,5 +64,29 @@ impl UpgradeView {
     pub fn behind(&self, level: Level) -> impl Iterator<Item = &ProgramView> {
         let programs = self.programs.iter();
         programs.filter(move |p| p.knows.is_none_or(|known| known < level))
+    }
+
+    /// Refuses a level unless every program knows it, except for the servers and members that are left out.
+    pub fn check_known(
+        &self,
+        level: Level,
+        without: &BTreeSet<ServerId>,
+        without_members: &BTreeSet<u64>,
+    ) -> Result<(), Refusal> {
+        let counts = |p: &&ProgramView| match p.kind {
+            ProgramKind::Member => !without_members.contains(&p.id),
+            ProgramKind::Server => !without.iter().any(|id| u64::from(id.0) == p.id),
+            ProgramKind::Host => true,
+        };
+        let behind = self.behind(level).filter(counts);
+        let behind: Vec<String> = behind.map(ToString::to_string).collect();
+        if behind.is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            RefusalCode::Schema,
+            format!("{level} is not known to all: {}", behind.join("; ")),
+            "install the newer release there (`ubsctl upgrade check` says what to do about those that are gone)",
+        ))
     }
 }

@@ -17,7 +17,7 @@ pub use shardmap::grant::{IsrAnswer, MembershipRequest};
 pub use typed::Outcome;
 
 use crate::api::{Answer, MemberStatus, Question};
-use crate::core::{ClientId, Command, Reply, Sequence, limits};
+use crate::core::{ClientId, Command, Refusal, Reply, Sequence, limits};
 use crate::link::Link;
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
@@ -194,9 +194,23 @@ impl MetadClient {
         self.0.is_retrying.get()
     }
 
+    /// Refuses a command of level 13 or later if the cluster is not at that level yet. The client has to check
+    /// this itself, because an earlier metad ignores fields that it does not know and reports success.
+    pub async fn check_level(&self, command: &Command) -> Result<(), MetadError> {
+        if command.is_known_at(Level(12)) {
+            return Ok(());
+        }
+        let (required, level) = (command.required_level(), self.cluster().await?.level);
+        if level < required {
+            return Err(MetadError::Refused(Refusal::needs_level(required, level)));
+        }
+        Ok(())
+    }
+
     /// Carries out a command once, whatever happens to connections and leaders meanwhile.
     /// [`MetadError::Unreachable`]: it is unknown whether it was carried out.
     pub async fn command(&self, command: Command) -> Result<Reply, MetadError> {
+        self.check_level(&command).await?;
         let _slot = self.0.slots.acquire().await.expect("never closed");
         let number = self.0.number().await;
         let question = Question::Command {

@@ -4,6 +4,7 @@ use super::model::{Content, Domain, HostId, Origin, Rollback, SpaceLimits, Stand
 use super::refusal::Refusal;
 use super::wire;
 use serde::{Deserialize, Serialize};
+use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{SnapshotNews, SnapshotStep};
 use shardmap::grant::Found;
 pub use shardmap::grant::{AttachGrant, SliceAddress};
@@ -110,6 +111,8 @@ pub struct NewVolume {
     pub open_access: bool,
     /// Stores that take nothing new now (suspect, too full); filled in by the leader.
     pub avoid: BTreeSet<StoreId>,
+    #[serde(with = "Since::<13>")]
+    pub sector_size: SectorSize,
 }
 
 impl NewVolume {
@@ -127,6 +130,7 @@ impl NewVolume {
             domain: Domain::Server,
             open_access: false,
             avoid: BTreeSet::new(),
+            sector_size: SectorSize::default(),
         }
     }
 }
@@ -489,6 +493,10 @@ pub enum VolumeChange {
         /// One that has no replica of these shards.
         to: StoreId,
     },
+    /// Like [`Command::SetDesiredAttachment`], with a specific front end.
+    AttachVia { host: HostId, via: Via },
+    /// Change the logical sector size of a volume that is not in use.
+    SectorSize(SectorSize),
 }
 
 /// How many replicas of its shards a volume is to have, and where.
@@ -504,24 +512,43 @@ pub struct Copies {
     pub stride: u16,
 }
 
-/// Commands that members of the first release know: those that come first in [`Command`].
-const COMMANDS_OF_FIRST: u8 = 35;
+/// The number of [`Command`] variants at level 11.
+const COMMANDS_AT_11: u8 = 35;
+/// The number of [`Command`] variants at level 12.
+const COMMANDS_AT_12: u8 = 45;
+/// The number of [`VolumeChange`] variants at level 12.
+const VOLUME_CHANGES_AT_12: u8 = 19;
+
+/// The position of an enum's variant, with which its record begins. `None` if a field has a value that
+/// cannot be written at this level.
+fn variant_at(level: Level, value: &impl Serialize) -> Option<u8> {
+    let record = level::at(level, || postcard::to_stdvec(value)).ok()?;
+    record.first().copied()
+}
 
 impl Command {
     /// Whether members that know nothing newer than this level can read it from the log: they know the
     /// variant, and no field has a value that came later.
     pub fn is_known_at(&self, level: Level) -> bool {
-        let record = level::at(level, || postcard::to_stdvec(self));
-        let drains = matches!(
-            self,
-            Self::SetServerStanding {
-                standing: Standing::Draining,
-                ..
+        let Some(variant) = variant_at(level, self) else {
+            return false;
+        };
+        match (level.0, self) {
+            (..=11, Self::SetServerStanding { standing, .. }) => *standing != Standing::Draining,
+            (..=11, _) => variant < COMMANDS_AT_11,
+            (12, Self::ChangeVolume { change, .. }) => {
+                variant_at(level, change).is_some_and(|change| change < VOLUME_CHANGES_AT_12)
             }
-        );
-        // A record begins with the position of the variant.
-        let of_first = |record: &[u8]| record[0] < COMMANDS_OF_FIRST && !drains;
-        record.is_ok_and(|record| level > Level::FIRST || of_first(&record))
+            (12, _) => variant < COMMANDS_AT_12,
+            (13.., _) => true,
+        }
+    }
+
+    /// The lowest level at which a cluster accepts the command.
+    pub fn required_level(&self) -> Level {
+        let mut earlier = (Level::FIRST.0..Level::NEWEST.0).map(Level);
+        let found = earlier.find(|level| self.is_known_at(*level));
+        found.unwrap_or(Level::NEWEST)
     }
 }
 
@@ -669,6 +696,8 @@ pub enum VolumeNews {
     Scheduled(String, bool),
     /// This bucket has this point of it.
     BackedUp(String, u32),
+    /// Its sector size was changed to this value.
+    SectorSize(SectorSize),
 }
 
 /// A step in the life of a rollback.

@@ -5,6 +5,7 @@ use super::apply::reseat::is_turned;
 use super::apply::{maintenance_of, shard_without};
 use super::limits;
 use super::model::{Part, PartStep, Phase, Slice, State, Volume};
+use shardmap::device::{SectorSize, Via};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Nsid, StoreId, VolumeId};
@@ -207,7 +208,26 @@ fn check_volume(state: &State, id: VolumeId, volume: &Volume, found: &mut Findin
     check_growth(state, volume, found);
     check_snapshots(volume, found);
     check_holder(state, volume, found);
+    check_device(state, volume, found);
     check_maintenance(state, (id, volume), found);
+}
+
+fn check_device(state: &State, volume: &Volume, found: &mut Findings) {
+    let (name, via) = (&volume.name, volume.via);
+    found.unless(via == Via::Auto || volume.user().is_some(), || {
+        format!("volume {name} is not in use, but has the front end {via}")
+    });
+    let snapshots = volume.snapshots.values().chain(volume.kept.values());
+    let mut sizes = snapshots.map(|s| s.sector_size).chain([volume.sector_size]);
+    let is_emulated = sizes.any(|size| size != SectorSize::Bytes4096);
+    found.unless(!(is_emulated && volume.open_access), || {
+        format!("volume {name} has open access and 512-byte sectors")
+    });
+    let level = state.level();
+    found.unless(
+        level >= Level(13) || (via == Via::Auto && !is_emulated),
+        || format!("volume {name} has a front end or sector size that {level} does not support"),
+    );
 }
 
 fn check_maintenance(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Findings) {

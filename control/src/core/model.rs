@@ -7,6 +7,7 @@ use super::limits;
 use super::marks::VolumeMark;
 use super::table::Table;
 use serde::{Deserialize, Serialize};
+use shardmap::device::{SectorSize, Via};
 pub use shardmap::generations::Rollback;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::layer::Layer;
@@ -353,6 +354,9 @@ pub struct Snapshot {
     pub abandoned: bool,
     #[serde(with = "Since::<12>")]
     pub content: Content,
+    /// The volume's sector size when the snapshot was taken. Clones, views, backups and rollbacks use it.
+    #[serde(with = "Since::<13>")]
+    pub sector_size: SectorSize,
 }
 
 /// What a snapshot is in the group that it is pending with.
@@ -474,6 +478,11 @@ pub struct Volume {
     /// Its backups, by the name of the bucket's file.
     #[serde(with = "Since::<12>")]
     pub backups: BTreeMap<String, Backups>,
+    /// The front end requested for the current attachment; [`Via::Auto`] while the volume is not in use.
+    #[serde(with = "Since::<13>")]
+    pub via: Via,
+    #[serde(with = "Since::<13>")]
+    pub sector_size: SectorSize,
 }
 
 /// Backups of a volume to one bucket.
@@ -509,6 +518,11 @@ impl Volume {
     /// Deleted, and all of it is still there.
     pub fn is_put_away(&self) -> bool {
         self.trash.is_some() || self.retired
+    }
+
+    /// The host that has the volume attached or has been asked to attach it.
+    pub fn user(&self) -> Option<HostId> {
+        self.attachment.map(|held| held.host).or(self.desired)
     }
 
     /// Whether this epoch may change the membership: that of a host that has the volume, or of a

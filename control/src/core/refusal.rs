@@ -120,7 +120,16 @@ impl Refusal {
         )
     }
 
-    /// Something that comes with a later level than the cluster's.
+    /// A request needs a higher level than the cluster's. This refusal is never part of the replicated state.
+    pub fn needs_level(required: Level, level: Level) -> Self {
+        Self::new(
+            RefusalCode::Schema,
+            format!("this request needs {required}, and the cluster is at {level}"),
+            "finish the upgrade first with `ubsctl upgrade finish` (`ubsctl upgrade check` says what is missing)",
+        )
+    }
+
+    /// Like [`Self::needs_level`], in the wording that the state machine has at levels 11 and 12.
     pub fn finish_upgrade(level: Level) -> Self {
         Self::new(
             RefusalCode::Schema,

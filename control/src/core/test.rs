@@ -9,6 +9,7 @@ use super::*;
 use SnapshotState::{Complete, Pending};
 pub(crate) use commands::any_command;
 use proptest::prelude::*;
+use shardmap::device::SectorSize;
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
@@ -816,6 +817,8 @@ proptest! {
                 prop_assert!(!maintained || after.attachment.is_none() && after.desired.is_none());
                 let freed = after.attachment.is_none() || volume.attachment.is_none();
                 prop_assert!(!changed_hands || freed, "taken from a holder in one step");
+                let device = |v: &Volume| (v.via, v.sector_size);
+                prop_assert!(freed || device(after) == device(volume), "changed while attached");
                 prop_assert_eq!(generations_moved_back(volume, after), None);
                 prop_assert!(after.isr == volume.isr || after.seq > volume.seq);
             }
@@ -876,6 +879,7 @@ fn put_snapshots(state: &mut State, head: u32, snapshots: &[(u32, SnapshotState,
             part: None,
             abandoned: false,
             content: Content::Unknown,
+            sector_size: SectorSize::default(),
         };
         volume.snapshots.insert(Generation(*generation), snapshot);
     }

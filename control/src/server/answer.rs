@@ -481,7 +481,8 @@ impl Node {
                 return Err(refused);
             }
             if !command.is_known_at(self.level()) {
-                return Err(Answer::Refused(Refusal::finish_upgrade(self.level())));
+                let refusal = Refusal::needs_level(command.required_level(), self.level());
+                return Err(Answer::Refused(refusal));
             }
         }
         Ok(self.level())

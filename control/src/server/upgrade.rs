@@ -60,7 +60,7 @@ pub(super) async fn ask_status(member: &MemberAddress, knows: Level) -> Option<M
     status.filter(|s| s.facts.id == member.id)
 }
 
-/// Whether only those who take part ask this: daemons, not tools.
+/// Whether only daemons ask this. `Attach` is included because an older clientd ignores the newer fields of a grant.
 const fn is_of_daemon(question: &Question) -> bool {
     matches!(
         question,
@@ -70,7 +70,8 @@ const fn is_of_daemon(question: &Question) -> bool {
             | Question::Command {
                 command: Command::RegisterServer(_)
                     | Command::RegisterStore(_)
-                    | Command::RegisterHost(_),
+                    | Command::RegisterHost(_)
+                    | Command::Attach { .. },
                 ..
             }
     )
@@ -223,21 +224,8 @@ impl Node {
                 "install the newer release there; only what is gone can be left out",
             ));
         }
-        let counts = |p: &&ProgramView| match p.kind {
-            ProgramKind::Member => !without_members.contains(&p.id),
-            ProgramKind::Server => !without.iter().any(|id| u64::from(id.0) == p.id),
-            ProgramKind::Host => true,
-        };
-        let behind = view.behind(*level).filter(counts);
-        let behind: Vec<String> = behind.map(ToString::to_string).collect();
-        if behind.is_empty() {
-            return self.try_raise(*level, command);
-        }
-        Err(Refusal::new(
-            RefusalCode::Schema,
-            format!("{level} is not known to all: {}", behind.join("; ")),
-            "install the newer release there (`ubsctl upgrade check` says what to do about those that are gone)",
-        ))
+        view.check_known(*level, without, without_members)?;
+        self.try_raise(*level, command)
     }
 }
 

@@ -262,6 +262,8 @@ impl Scene<'_> {
                 .unwrap_or_default(),
             backups: volume.backups.iter().map(backups).collect(),
             doubt: self.doubt(id, volume),
+            via: volume.via,
+            sector_size: volume.sector_size,
         }
     }
 
@@ -295,6 +297,7 @@ impl Scene<'_> {
             created_unix_ms: s.created_unix_ms,
             pending: s.state == SnapshotState::Pending,
             content: s.content,
+            sector_size: s.sector_size,
         });
         Some((views.collect(), next))
     }

@@ -5,18 +5,19 @@ use crate::failure::Failure;
 use crate::output::{Format, document, say};
 use clap::Subcommand;
 use control::api::{MemberStatus, ProgramKind, ProgramView, UpgradeView};
+use control::client::MetadError;
 use serde_json::{Value, json};
 use shardmap::level::Level;
 use std::collections::BTreeSet;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Which programs are still of the release before, and what to do next.
+    /// Which programs are still of an earlier release, and what to do next.
     Check,
     /// Use what all programs know by now. The release before cannot be put back after it.
     #[command(
         after_help = "Refused, with exit code 3, while a member of metad, a server or a host has not reported \
-        that it knows the next level.\nExample: ubsctl upgrade finish --without s4   # s4 is gone"
+        that it knows the newest level.\nExample: ubsctl upgrade finish --without s4   # s4 is gone"
     )]
     Finish {
         /// Servers that are gone. One that comes back serves again when it has the new release
@@ -80,12 +81,10 @@ impl Standing {
         })
     }
 
-    /// The level that everybody is to know: the next one, if we or anybody else know it.
+    /// The level that `upgrade finish` raises the cluster to: the newest that ubsctl or any other program knows.
     fn goal(&self) -> Level {
-        let level = self.view.level;
         let known = self.view.programs.iter().filter_map(|p| p.knows);
-        let newest = known.fold(Level::NEWEST, Level::max);
-        newest.clamp(level, level.next())
+        known.fold(Level::NEWEST.max(self.view.level), Level::max)
     }
 
     /// Those that are not known to know the goal. Who is silent is in nobody's way once the level is raised.
@@ -194,14 +193,24 @@ async fn finish(
         for name in without {
             servers.insert(context.server(name).await?.id);
         }
-        let members = without_members.into_iter().collect();
-        let raised = context.client.set_level(level.next(), servers, members);
-        raised.await?;
+        let members: BTreeSet<u64> = without_members.into_iter().collect();
+        if goal > level.next() {
+            // The first step cannot be undone, so do not take it if the last one would be refused.
+            let known = standing.view.check_known(goal, &servers, &members);
+            known.map_err(MetadError::Refused)?;
+        }
+        // metad raises the level one step at a time.
+        for step in (level.next().0..=goal.0).map(Level) {
+            let raised = context
+                .client
+                .set_level(step, servers.clone(), members.clone());
+            raised.await?;
+        }
     }
     match context.format {
         Format::Json => document("Upgrade", to_json(&Standing::of(context).await?)),
         Format::Name => {}
-        Format::Table if goal > level => say(&format!("the cluster is at {}", level.next())),
+        Format::Table if goal > level => say(&format!("the cluster is at {goal}")),
         Format::Table => say(&format!("the cluster is at {level} already")),
     }
     Ok(())

@@ -27,6 +27,7 @@ use control::api::VolumeView;
 use control::core::VolumeChange;
 use input::size::parse;
 use serde_json::json;
+use shardmap::device::SectorSize;
 use std::collections::BTreeMap;
 
 #[derive(Subcommand)]
@@ -149,15 +150,19 @@ pub(crate) enum Verb {
         #[arg(long)]
         wait: bool,
     },
-    /// Change how many replicas a volume has, and where, while it is used.
+    /// Change a volume's replicas while it is in use, or its sector size while it is detached.
     #[command(
         after_help = "Examples:\n  ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
-        ubsctl volume set data --replicas 3 --wait\n  ubsctl volume set data --domain rack\n\
+        ubsctl volume set data --replicas 3 --wait\n  ubsctl volume set data --domain rack\n  \
+        ubsctl volume set data --sector-size 512 --yes\n\
         No replica is given up before others are in sync. Whatever is said last counts, also half-way."
     )]
     Set(set::Set),
-    /// Attach volumes to a host as block devices.
-    #[command(after_help = "Example: mkfs.ext4 \"$(ubsctl volume attach data --on web1 --wait)\"")]
+    /// Attach volumes to a host as block devices or NBD exports.
+    #[command(
+        after_help = "Examples:\n  mkfs.ext4 \"$(ubsctl volume attach data --on web1 --wait)\"\n  \
+        qemu-img info \"$(ubsctl volume attach data --on web1 --via nbd --wait)\""
+    )]
     Attach {
         /// Names or uuids.
         #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
@@ -165,7 +170,10 @@ pub(crate) enum Verb {
         /// The host.
         #[arg(long, value_name = "HOST", add = complete::hosts())]
         on: String,
-        /// Wait for the devices and print their paths.
+        /// The front end that serves them [default: ublk, or nbd if ublk is disabled on the host]
+        #[arg(long, value_enum, value_name = "FRONT_END")]
+        via: Option<attach::ViaArg>,
+        /// Wait for the devices and print their paths or NBD URIs.
         #[arg(long)]
         wait: bool,
     },
@@ -187,6 +195,12 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
+}
+
+/// Parses the value of `--sector-size`.
+fn parse_sector_size(text: &str) -> Result<SectorSize, String> {
+    let size = text.parse().ok().and_then(SectorSize::from_bytes);
+    size.ok_or_else(|| format!("{text:?} is not a supported sector size; use 512 or 4096"))
 }
 
 /// `app=web`.
@@ -212,7 +226,12 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         Verb::Label { volume, labels } => label(context, &volume, labels).await,
         Verb::Grow { volume, size, wait } => grow(context, &volume, whole_blocks(size), wait).await,
         Verb::Set(args) => set::run(context, &args).await,
-        Verb::Attach { volumes, on, wait } => attach::attach(context, &volumes, &on, wait).await,
+        Verb::Attach {
+            volumes,
+            on,
+            via,
+            wait,
+        } => attach::attach(context, &volumes, &on, via.map(Into::into), wait).await,
         Verb::Detach { volumes, wait } => attach::detach(context, &volumes, wait).await,
         Verb::ForceDetach { volumes, yes } => attach::force_detach(context, &volumes, yes).await,
     }

@@ -47,6 +47,7 @@ impl Step<'_> {
             part: None,
             abandoned: false,
             content: Content::Unknown,
+            sector_size: volume.sector_size,
         };
         volume.snapshots.insert(FIRST_GENERATION, snapshot);
         volume.head = Generation(FIRST_GENERATION.0 + 1);

@@ -6,7 +6,6 @@ use super::super::model::{Attachment, HostId, Phase, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::snapshot::not_ready;
-use shardmap::device::{SectorSize, Via};
 use shardmap::map::VolumeMap;
 use shardmap::units::{Epoch, Life, MembershipSeq, ShardIndex, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -144,8 +143,8 @@ impl Step<'_> {
             slices,
             view: volume.origin.map(|origin| origin.generation),
             rollback: volume.rollback,
-            via: Via::default(),
-            sector_size: SectorSize::default(),
+            via: volume.via,
+            sector_size: volume.sector_size,
         }
     }
 

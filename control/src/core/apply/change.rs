@@ -38,6 +38,8 @@ impl Step<'_> {
             VolumeChange::Publish(host) => self.publish(id, host),
             VolumeChange::Release { host, force } => self.release(id, host, force),
             VolumeChange::Content { epoch, content } => self.record_content(id, epoch, content),
+            VolumeChange::AttachVia { host, via } => self.attach_via(id, host, via),
+            VolumeChange::SectorSize(size) => self.set_sector_size(id, size),
             VolumeChange::Move { from, to } => self.move_slice(id, from, to),
             VolumeChange::Copies {
                 replicas,
@@ -235,6 +237,8 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
             | VolumeChange::Label(_)
             | VolumeChange::MinInSync(_)
             | VolumeChange::Copies { .. }
+            | VolumeChange::AttachVia { .. }
+            | VolumeChange::SectorSize(_)
             | VolumeChange::Publish(_),
     } = command
     {

@@ -18,6 +18,7 @@ use super::snapshot::until_verified;
 use super::view::complete_snapshot;
 use super::volume::check_new_name;
 use super::{Step, check_room};
+use shardmap::device::Via;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
@@ -88,6 +89,8 @@ impl Step<'_> {
             left: of.left.clone(), // it has its names from there
             arriving: None,
             backups: BTreeMap::new(),
+            via: Via::Auto,
+            sector_size: of.snapshots[&origin.generation].sector_size,
         };
         let slices = self.mint_slices(id, &volume.map);
         self.state.volumes.insert(id, Volume { slices, ..volume });

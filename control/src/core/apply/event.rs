@@ -166,6 +166,9 @@ const fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
 fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
     let (kind, what) = match news {
         VolumeNews::Renamed(was) => ("VolumeRenamed", format!("was called {was} before")),
+        VolumeNews::SectorSize(size) => {
+            ("VolumeSectorSize", format!("now has {size}-byte sectors"))
+        }
         VolumeNews::Labelled => ("VolumeLabelled", "has other labels".into()),
         VolumeNews::Trashed(s) => ("VolumeTrashed", format!("is deleted, and kept for {s} s")),
         VolumeNews::Restored => ("VolumeRestored", "is there again".into()),

@@ -9,6 +9,7 @@ mod backups;
 mod change;
 mod clone;
 mod cluster;
+mod device;
 mod event;
 mod forget;
 mod give_up;

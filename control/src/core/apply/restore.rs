@@ -183,6 +183,7 @@ impl Step<'_> {
                 part: None,
                 abandoned: false,
                 content: Content::Unknown,
+                sector_size: volume.sector_size,
             };
             volume.snapshots.insert(generation, snapshot);
             return self.say(Change::Snapshot(id, name, SnapshotFate::Found));

@@ -72,7 +72,8 @@ impl Step<'_> {
         }
         // Another one was asked for meanwhile, or the answer to this was lost.
         if volume.rollback == Some(done) {
-            volume.content = volume.snapshots[&done.to].content;
+            let snapshot = &volume.snapshots[&done.to];
+            (volume.content, volume.sector_size) = (snapshot.content, snapshot.sector_size);
             self.end_rollback(id, RollbackFate::Completed);
         }
         Ok(Reply::Done)

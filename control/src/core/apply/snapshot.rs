@@ -77,6 +77,7 @@ impl Step<'_> {
             part: None,
             abandoned: false,
             content: volume.content,
+            sector_size: volume.sector_size,
         };
         volume.snapshots.insert(generation, snapshot);
         volume.head = Generation(generation.0 + 1);

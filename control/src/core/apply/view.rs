@@ -9,6 +9,7 @@ use super::super::model::{Content, Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::volume::check_new_name;
 use super::{Step, check_room};
+use shardmap::device::Via;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::units::{Epoch, Generation, MembershipSeq, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +59,8 @@ impl Step<'_> {
             left: BTreeMap::new(),
             arriving: None,
             backups: BTreeMap::new(),
+            via: Via::Auto,
+            sector_size: of.snapshots[&origin.generation].sector_size,
         };
         self.state.volumes.insert(id, view);
         self.say(Change::ViewCreated(id));

@@ -8,9 +8,11 @@ use super::super::model::{
 };
 use super::super::refusal::{Refusal, RefusalCode};
 use super::clone::has_no_clones;
+use super::device::check_sector_size;
 use super::reseat::{bytes_at, domain_of};
 use super::view::not_shown;
 use super::{Step, check_name, check_room};
+use shardmap::device::Via;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
 use shardmap::map::VolumeMap;
@@ -139,6 +141,7 @@ fn check_numbers(new: &NewVolume) -> Result<(), Refusal> {
     if !shard.is_power_of_two() || !SHARD_BYTES_RANGE.contains(&shard) {
         return Err(bad_shard(shard));
     }
+    check_sector_size(name, new.sector_size, new.open_access)?;
     if new.open_access && (new.replicas != 1 || new.stride.is_some_and(|s| s != 1)) {
         return Err(Refusal::invalid(
             format!("volume {name}: open access with {} replicas", new.replicas),
@@ -333,6 +336,8 @@ impl Step<'_> {
             left: BTreeMap::new(),
             arriving: None,
             backups: BTreeMap::new(),
+            via: Via::Auto,
+            sector_size: new.sector_size,
         };
         self.state.volumes.insert(new.id, volume);
         self.wake_stores(new.id);
@@ -424,8 +429,7 @@ impl Step<'_> {
         let Some(volume) = self.state.volumes.get(&id) else {
             return Err(Refusal::not_found("volume", id));
         };
-        let holder = volume.attachment.map(|a| a.host).or(volume.desired);
-        if let Some(host) = holder {
+        if let Some(host) = volume.user() {
             let name = &volume.name;
             return Err(Refusal::new(
                 RefusalCode::StillAttached,

@@ -3,6 +3,7 @@
 use super::{host, server, standard_host, store, volume};
 use crate::core::*;
 use proptest::prelude::*;
+use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::Found;
 use shardmap::layer::Layer;
@@ -205,11 +206,25 @@ fn any_change() -> impl Strategy<Value = Command> {
             to: StoreId(to),
         }),
         2 => any_copies(),
+        2 => any_device(),
     ];
     (0u8..4, change).prop_map(|(i, change)| Command::ChangeVolume {
         volume: VolumeId([i; 16]),
         change,
     })
+}
+
+fn any_sector_size() -> impl Strategy<Value = SectorSize> {
+    prop_oneof![Just(SectorSize::Bytes4096), Just(SectorSize::Bytes512)]
+}
+
+fn any_device() -> impl Strategy<Value = VolumeChange> {
+    let via = proptest::sample::select(vec![Via::Auto, Via::Ublk, Via::Nbd, Via::NbdTcp]);
+    prop_oneof![
+        ((0u32..4).prop_map(HostId), via)
+            .prop_map(|(host, via)| VolumeChange::AttachVia { host, via }),
+        any_sector_size().prop_map(VolumeChange::SectorSize),
+    ]
 }
 
 fn any_copies() -> impl Strategy<Value = VolumeChange> {
@@ -269,13 +284,15 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
             0u8..6,
             1u8..4,
             proptest::option::of(1u16..6),
-            any::<bool>()
+            any::<bool>(),
+            any_sector_size()
         )
-            .prop_map(|(id, name, replicas, stride, open_access)| {
+            .prop_map(|(id, name, replicas, stride, open_access, sector_size)| {
                 let mut v = volume(&format!("v{name}"));
                 v.id = VolumeId([id; 16]);
                 v.replicas = replicas;
                 v.stride = stride;
+                v.sector_size = sector_size;
                 v.open_access = open_access && replicas == 1;
                 Command::CreateVolume(v)
             }),

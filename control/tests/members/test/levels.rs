@@ -1,10 +1,11 @@
 //! Members of two releases beside each other, and the way from one to the next.
 
-use super::lab::{Cluster, host, run, server};
-use control::api::Reporter;
+use super::lab::{Cluster, host, run, server, volume};
+use control::api::{Answer, Filter, Question, Reporter};
 use control::client::MetadClient;
-use control::core::{Command, NewHost, NewServer, RefusalCode, Subject};
+use control::core::{ClientId, Command, NewHost, NewServer, NewVolume, RefusalCode, Subject};
 use control::server::StartError;
+use shardmap::device::SectorSize;
 use shardmap::level::Level;
 use shardmap::units::ServerId;
 use std::collections::BTreeSet;
@@ -12,8 +13,10 @@ use std::ops::RangeInclusive;
 use uuid::Uuid;
 
 const FIRST_RELEASE: RangeInclusive<Level> = Level::FIRST..=Level::FIRST;
+const RELEASE_0_2: RangeInclusive<Level> = Level::FIRST..=Level(12);
 const THIS_RELEASE: RangeInclusive<Level> = Level::FIRST..=Level::NEWEST;
-const NEXT_RELEASE: RangeInclusive<Level> = Level::NEWEST..=Level(Level::NEWEST.0 + 1);
+/// A future release that has dropped support for level 11.
+const NEXT_RELEASE: RangeInclusive<Level> = Level(12)..=Level::NEWEST.next();
 
 /// Members that know these levels, by position.
 async fn begin(levels: &[&RangeInclusive<Level>]) -> Cluster {
@@ -41,7 +44,7 @@ async fn note(client: &MetadClient, text: String) {
 }
 
 async fn raise(client: &MetadClient) -> Result<(), (RefusalCode, String)> {
-    let raised = client.set_level(Level::NEWEST, BTreeSet::new(), BTreeSet::new());
+    let raised = client.set_level(Level(12), BTreeSet::new(), BTreeSet::new());
     let raised = raised.await;
     raised.map_err(|e| (e.refusal().unwrap(), e.to_string()))
 }
@@ -66,6 +69,7 @@ fn a_new_cluster_begins_at_the_newest_level_that_all_its_members_know() {
         for (two, third, level) in [
             (&THIS_RELEASE, &THIS_RELEASE, Level::NEWEST),
             (&THIS_RELEASE, &FIRST_RELEASE, Level::FIRST),
+            (&THIS_RELEASE, &RELEASE_0_2, Level(12)),
             (&later, &later, Level::NEWEST),
         ] {
             let cluster = begin(&[two, two, third]).await;
@@ -140,14 +144,14 @@ fn the_level_is_raised_when_everybody_knows_it_and_not_before() {
             tokio::task::yield_now().await;
         }
         // s2 is gone; s1 is not, and cannot be left out.
-        let without = |id| client.set_level(Level::NEWEST, [id].into(), BTreeSet::new());
+        let without = |id| client.set_level(Level(12), [id].into(), BTreeSet::new());
         let refused = without(s1).await.unwrap_err().to_string();
         assert!(
-            refused.contains("server s1 (test) knows level 12 and is there"),
+            refused.contains("server s1 (test) knows level 13 and is there"),
             "{refused}"
         );
         without(s2).await.unwrap();
-        assert_eq!(client.cluster().await.unwrap().level, Level::NEWEST);
+        assert_eq!(client.cluster().await.unwrap().level, Level(12));
         old_daemons_are_refused(&cluster, s2).await;
         drop(reports);
         cluster.stop_all().await;
@@ -202,7 +206,7 @@ fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
             refused.contains("member 3 of metad does not answer"),
             "{refused}"
         );
-        let raised = client.set_level(Level::NEWEST, BTreeSet::new(), [3].into());
+        let raised = client.set_level(Level(12), BTreeSet::new(), [3].into());
         raised.await.unwrap();
         cluster.members[2].config.levels = FIRST_RELEASE;
         cluster.restart(2).await;
@@ -223,7 +227,7 @@ fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
         cluster.stop(2).await;
         cluster.members[2].config.levels = FIRST_RELEASE;
         let refused = cluster.try_restart(2).await.unwrap_err();
-        assert!(matches!(refused, StartError::Level { found, .. } if found == Level::NEWEST));
+        assert!(matches!(refused, StartError::Level { found, .. } if found == Level(12)));
         assert!(
             refused.to_string().contains("that the other members have"),
             "{refused}"
@@ -285,6 +289,76 @@ fn a_new_leader_hears_from_daemons_before_it_says_what_they_know() {
             assert_eq!(known.and_then(|p| p.knows), Some(Level::NEWEST));
         }
         drop(reports);
+        cluster.stop_all().await;
+    });
+}
+
+fn small_sectors() -> NewVolume {
+    NewVolume {
+        sector_size: SectorSize::Bytes512,
+        ..volume(1)
+    }
+}
+
+#[test]
+fn level_13_is_refused_until_no_member_is_of_release_0_2() {
+    run(async {
+        let mut cluster = begin(&[&THIS_RELEASE, &THIS_RELEASE, &RELEASE_0_2]).await;
+        let client = cluster.client();
+        let (s1, _) = server(&client, 1).await;
+        let reports = client.reporter(Reporter::Server(s1));
+        let raise = || client.set_level(Level(13), BTreeSet::new(), BTreeSet::new());
+        let refused = raise().await.unwrap_err().to_string();
+        assert!(refused.contains("knows level 12"), "{refused}");
+        let refused = client.create_volume(small_sectors()).await.unwrap_err();
+        assert!(
+            refused.to_string().contains("`ubsctl upgrade finish`"),
+            "{refused}"
+        );
+        // The leader refuses it too, if a client does not check.
+        let unchecked = Question::Command {
+            client: ClientId(Uuid::from_u128(1)),
+            sequence: 1,
+            command: Command::CreateVolume(small_sectors()),
+        };
+        let by_leader = match client.ask(&unchecked).await {
+            Ok(Answer::Refused(refusal)) => refusal.to_string(),
+            Ok(answer) => panic!("{answer:?}"),
+            Err(error) => error.to_string(),
+        };
+        assert_eq!(by_leader, refused.to_string());
+        install(&mut cluster, 2, &THIS_RELEASE).await;
+        raise().await.unwrap();
+        let id = client.create_volume(small_sectors()).await.unwrap();
+        for i in 0..3 {
+            install(&mut cluster, i, &THIS_RELEASE).await;
+        }
+        let volumes = client.volumes(Filter::default()).await.unwrap().list;
+        assert_eq!(
+            (volumes[0].id, volumes[0].sector_size),
+            (id, SectorSize::Bytes512)
+        );
+        drop(reports);
+        cluster.stop_all().await;
+    });
+}
+
+/// It would ignore the front end and the sector size in the grant.
+#[test]
+fn a_clientd_of_release_0_2_gets_no_grant_at_level_13() {
+    run(async {
+        let cluster = begin(&[&THIS_RELEASE]).await;
+        let client = cluster.client();
+        server(&client, 1).await;
+        let h = host(&client).await;
+        let id = client.create_volume(small_sectors()).await.unwrap();
+        client.want_attached(id, h).await.unwrap();
+        let refused = cluster
+            .client_of(Level(12))
+            .attach(id, h)
+            .await
+            .unwrap_err();
+        assert_eq!(refused.refusal(), Some(RefusalCode::Schema), "{refused}");
         cluster.stop_all().await;
     });
 }

@@ -177,6 +177,7 @@ mod test {
     use super::*;
     use crate::explain::test::rolling_back;
     use control::core::Content;
+    use shardmap::device::SectorSize;
     use shardmap::units::{Generation, VolumeId};
 
     fn snapshot_named(name: &str) -> SnapshotView {
@@ -188,6 +189,7 @@ mod test {
             created_unix_ms: 0,
             pending: false,
             content: Content::Unknown,
+            sector_size: SectorSize::default(),
         }
     }
 

@@ -3,9 +3,12 @@
 use super::still_going;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{Format, document, done, or_dash, say};
+use crate::output::{Format, document, done, or_dash, remark, say};
+use clap::ValueEnum;
 use control::api::{VolumeHealth, VolumeView};
+use control::core::VolumeChange;
 use serde_json::{Value, json};
+use shardmap::device::Via;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -16,17 +19,46 @@ const UDEV: &str = "/run/udev/control";
 /// Longest wait for udev. What it does not name is usable all the same.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);
 
+/// The values of `--via`.
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum ViaArg {
+    /// A block device, /dev/ublkbN.
+    Ublk,
+    /// An NBD export on the host's Unix socket.
+    Nbd,
+    /// An NBD export on the host's TCP listener.
+    NbdTcp,
+}
+
+impl From<ViaArg> for Via {
+    fn from(arg: ViaArg) -> Self {
+        match arg {
+            ViaArg::Ublk => Self::Ublk,
+            ViaArg::Nbd => Self::Nbd,
+            ViaArg::NbdTcp => Self::NbdTcp,
+        }
+    }
+}
+
+/// Without `via`, a volume that is already attached keeps its front end.
 pub(super) async fn attach(
     context: &Context,
     names: &[String],
     on: &str,
+    via: Option<Via>,
     wait: bool,
 ) -> Result<(), Failure> {
     let volumes = context.volumes(names).await?;
     let host = context.host(on).await?;
     let on = host.name.as_str();
     for volume in &volumes {
-        context.client.want_attached(volume.id, host.id).await?;
+        match via {
+            None => context.client.want_attached(volume.id, host.id).await?,
+            Some(via) => {
+                let change = VolumeChange::AttachVia { host: host.id, via };
+                context.client.change_volume(volume.id, change).await?;
+            }
+        }
         if !wait {
             let sentence = format!("{on} is asked to attach volume {}", volume.name);
             done(context.format, &sentence);
@@ -37,11 +69,7 @@ pub(super) async fn attach(
     }
     let mut attached = Vec::new();
     for VolumeView { id, name, .. } in &volumes {
-        let look = |v: Option<&VolumeView>| device(name, on, v);
-        let device = context.follow_volume(&id.to_string(), look).await?;
-        let device = still_going(device, || {
-            format!("volume {name} is not attached on {on} yet; see `ubsctl volume explain {name}`")
-        })?;
+        let device = until_attached(context, &id.to_string(), name, on).await?;
         until_named(&device, &id.to_string()).await;
         if context.format != Format::Json {
             say(&device);
@@ -52,6 +80,37 @@ pub(super) async fn attach(
         print(attached);
     }
     Ok(())
+}
+
+/// Waits for the device. If the host reports why it cannot serve the volume yet, that is shown at once.
+async fn until_attached(
+    context: &Context,
+    id: &str,
+    name: &str,
+    on: &str,
+) -> Result<String, Failure> {
+    let mut reason = String::new();
+    let look = |v: Option<&VolumeView>| {
+        let report = v.and_then(|v| v.report.as_ref());
+        let attaching =
+            report.filter(|r| r.health == VolumeHealth::Attaching && !r.note.is_empty());
+        let now = attaching
+            .map(|r| format!(": {}", r.note))
+            .unwrap_or_default();
+        if now != reason && !now.is_empty() && context.format == Format::Table {
+            remark(&format!(
+                "ubsctl: waiting for {on} to attach volume {name}{now}"
+            ));
+        }
+        reason = now;
+        device(name, on, v)
+    };
+    let device = context.follow_volume(id, look).await?;
+    still_going(device, || {
+        format!(
+            "volume {name} is not attached on {on} yet{reason}; see `ubsctl volume explain {name}`"
+        )
+    })
 }
 
 /// On the host itself, the device has its names when this ends: whoever waits for it uses them next.
@@ -88,7 +147,7 @@ fn print(mut attached: Vec<Value>) {
     }
 }
 
-/// The path of the device once it serves.
+/// The path or NBD URI of the device once it serves.
 fn device(name: &str, on: &str, v: Option<&VolumeView>) -> Result<Option<String>, Failure> {
     let Some(v) = v else {
         return Err(Failure::not_found("volume", name));

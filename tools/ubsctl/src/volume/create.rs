@@ -7,9 +7,10 @@ use crate::find::named;
 use crate::output::{Format, document, say, size, table, whole_blocks};
 use clap::ValueEnum;
 use control::api::{PlanView, VolumeView};
-use control::core::{Domain, NewVolume, Phase, RefusalCode, VolumeChange};
+use control::core::{Command, Domain, NewVolume, Phase, RefusalCode, VolumeChange};
 use input::size::parse;
 use serde_json::{Value, json};
+use shardmap::device::SectorSize;
 use shardmap::map::Layout;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
@@ -44,6 +45,9 @@ pub(crate) struct Create {
     /// Open its single slice to standard NVMe/TCP hosts instead of attaching it.
     #[arg(long)]
     open_access: bool,
+    /// Logical sector size in bytes: 512 or 4096 [default: 4096]
+    #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size)]
+    sector_size: Option<SectorSize>,
     /// A label, as app=web; may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_label)]
     pub(super) labels: Vec<(String, String)>,
@@ -83,6 +87,7 @@ impl Create {
             domain: domain(&self.domain),
             open_access: self.open_access,
             avoid: BTreeSet::new(),
+            sector_size: self.sector_size.unwrap_or_default(),
         }
     }
 }
@@ -101,6 +106,10 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     let name = &create.name;
     let new = create.volume(new_id, whole_blocks(create.size));
     if create.dry_run {
+        context
+            .client
+            .check_level(&Command::CreateVolume(new.clone()))
+            .await?;
         let plan = context.client.plan_volume(new).await?;
         print_plan(context, name, &plan);
         return Ok(());
@@ -108,7 +117,7 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     let size_bytes = new.size_bytes;
     let there = match context.client.create_volume(new).await {
         Err(e) if create.if_not_exists && e.refusal() == Some(RefusalCode::NameTaken) => {
-            Some(the_same(context, name, size_bytes).await?)
+            Some(the_same(context, name, size_bytes, create.sector_size).await?)
         }
         made => made.map(|_| None)?,
     };
@@ -133,8 +142,13 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     Ok(())
 }
 
-/// The volume that has the name, if it is as large as was asked for.
-async fn the_same(context: &Context, name: &str, size_bytes: u64) -> Result<VolumeId, Failure> {
+/// The volume that has the name, if it has the requested size and sector size.
+async fn the_same(
+    context: &Context,
+    name: &str,
+    size_bytes: u64,
+    sector_size: Option<SectorSize>,
+) -> Result<VolumeId, Failure> {
     let there = context.client.volumes(named(name)).await?.list;
     let there = there.into_iter().find(|v| v.name == name);
     let there = there.ok_or_else(|| Failure::not_found("volume", name))?;
@@ -145,6 +159,13 @@ async fn the_same(context: &Context, name: &str, size_bytes: u64) -> Result<Volu
              `ubsctl volume grow`",
             size(has_bytes),
             size(size_bytes)
+        )));
+    }
+    if let Some(wanted) = sector_size.filter(|wanted| *wanted != there.sector_size) {
+        return Err(Failure::error(format!(
+            "volume {name} already exists with {}-byte sectors, not {wanted}; choose another name, or see \
+             `ubsctl volume set --sector-size`",
+            there.sector_size
         )));
     }
     Ok(there.id)

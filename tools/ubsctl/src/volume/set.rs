@@ -7,7 +7,8 @@ use crate::failure::Failure;
 use crate::moves::{self, HowToMove};
 use crate::output::{count_of, done};
 use control::api::{MoveView, VolumeView};
-use control::core::{Copies, VolumeChange};
+use control::core::{Command, Copies, VolumeChange};
+use shardmap::device::SectorSize;
 
 /// `volume set`.
 #[derive(clap::Args)]
@@ -19,6 +20,9 @@ pub(crate) struct Set {
     what: What,
     #[command(flatten)]
     how: HowToMove,
+    /// Confirm a change of the sector size.
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(clap::Args)]
@@ -36,10 +40,17 @@ struct What {
     /// In-sync replicas below which IO is held.
     #[arg(long)]
     min_in_sync: Option<u8>,
+    /// Logical sector size in bytes: 512 or 4096. The volume must be detached.
+    #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size,
+        conflicts_with_all = ["replicas", "domain", "stride", "min_in_sync", "dry_run", "partly"])]
+    sector_size: Option<SectorSize>,
 }
 
 pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     let volume = context.volume(&set.volume).await?;
+    if let Some(size) = set.what.sector_size {
+        return set_sector_size(context, &volume, size, set.yes).await;
+    }
     let (less, more): (Option<u8>, Option<u8>) = match set.what.min_in_sync {
         Some(min) if min < volume.min_in_sync => (Some(min), None),
         min => (None, min),
@@ -101,6 +112,40 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
         format!("volume {name} gets {replicas}{spread}; `ubsctl moves` says how far it is")
     };
     done(context.format, &sentence);
+    Ok(())
+}
+
+async fn set_sector_size(
+    context: &Context,
+    volume: &VolumeView,
+    size: SectorSize,
+    yes: bool,
+) -> Result<(), Failure> {
+    let (name, current) = (&volume.name, volume.sector_size);
+    if size == current {
+        done(
+            context.format,
+            &format!("volume {name} already has {size}-byte sectors"),
+        );
+        return Ok(());
+    }
+    let command = Command::ChangeVolume {
+        volume: volume.id,
+        change: VolumeChange::SectorSize(size),
+    };
+    if !yes {
+        context.client.check_level(&command).await?;
+        return Err(Failure::Unsafe(format!(
+            "partition tables and file systems depend on the sector size, and those on volume {name} may be \
+             unreadable after a change from {current} to {size} bytes; the data is not converted, so you can \
+             change it back; add --yes to continue"
+        )));
+    }
+    context.client.run::<()>(command).await?;
+    done(
+        context.format,
+        &format!("volume {name} now has {size}-byte sectors"),
+    );
     Ok(())
 }
 

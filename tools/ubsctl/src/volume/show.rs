@@ -71,6 +71,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("name", v.name.clone()),
         ("id", v.id.to_string()),
         ("size", size_of(v)),
+        ("sector size", v.sector_size.to_string()),
         ("state", state(v)),
         ("in sync", replicas(v)),
         (
@@ -84,6 +85,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("failure domain", or_dash(&v.domain)),
         ("wanted on", or_dash(&v.desired_on)),
         ("attached on", or_dash(&v.held_by)),
+        ("via", v.via.to_string()),
         ("brought up to date by", or_dash(&v.maintained_by)),
         (
             "device",

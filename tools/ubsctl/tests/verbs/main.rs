@@ -4,6 +4,7 @@
 mod test {
     mod answers;
     mod bad_input;
+    mod devices;
     mod doctor;
     mod hosts;
     mod lab;

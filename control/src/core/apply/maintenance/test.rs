@@ -314,9 +314,9 @@ fn after_a_restore_a_storaged_begins_anew() {
 fn restored_volumes_wait_for_level_12() {
     let mut it = restored(Cluster0::at_level(Level::FIRST, 3));
     assert_eq!(maintenance(&it), None);
-    it.level = Level::NEWEST;
+    it.level = Level(12);
     it.run(Command::SetLevel {
-        level: Level::NEWEST,
+        level: Level(12),
         without: BTreeSet::new(),
         without_members: BTreeSet::new(),
     });

@@ -157,6 +157,7 @@ impl World {
                 created_unix_ms: s.created_unix_ms,
                 pending: s.state == SnapshotState::Pending,
                 content: s.content,
+                sector_size: s.sector_size,
             })
             .collect()
     }
@@ -217,6 +218,7 @@ impl World {
             trash: volume.trash,
             retired: volume.retired,
             content: volume.content,
+            sector_size: volume.sector_size,
             published_on: host(volume.published),
             begins_with: volume.clone_of,
             domain: self.state.sets[&volume.set].domain.to_string(),

@@ -6,6 +6,7 @@ use control::core::{
     NewVolume, Reply, Slice, State, Volume, apply, fsck,
 };
 use control::wall_clock::unix_ms;
+use shardmap::device::SectorSize;
 use shardmap::level::Level;
 use shardmap::map::Layout;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
@@ -144,6 +145,7 @@ impl Maker {
             domain: Domain::Server,
             open_access: false,
             avoid: BTreeSet::new(),
+            sector_size: SectorSize::default(),
         }))?;
         let made = &self.state.volumes[&volume];
         let size_blocks = made.map.size_blocks;

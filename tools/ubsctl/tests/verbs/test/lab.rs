@@ -7,6 +7,7 @@ use control::api::{
 use control::client::{ClientConfig, IsrAnswer, MetadClient};
 use control::core::{HostId, NewHost, NewServer, NewStore, Rollback};
 use control::server::{Node, NodeConfig};
+use shardmap::device::Via;
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, MembershipSeq, ServerId, StoreId, VolumeId};
@@ -311,6 +312,28 @@ const fn half_done(volume: VolumeId, store: StoreId) -> ResilverReport {
     }
 }
 
+/// The report of a host that has ublk and an NBD socket, but no TCP listener.
+fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
+    let (health, device, note) = match via {
+        Via::Auto | Via::Ublk => (VolumeHealth::Online, "/dev/ublkb0".into(), ""),
+        Via::Nbd => {
+            let uri = format!("nbd+unix:///{name}?socket=/run/ublkstor/clientd/nbd.sock");
+            (VolumeHealth::Online, uri, "")
+        }
+        Via::NbdTcp => (
+            VolumeHealth::Attaching,
+            String::new(),
+            "nbd.listen is not set",
+        ),
+    };
+    VolumeReport {
+        volume,
+        health,
+        device,
+        note: note.into(),
+    }
+}
+
 /// Attaches what is wanted; the first volume is being resilvered until it is detached.
 async fn make_devices(client: MetadClient, host: HostId) {
     let reports = client.reporter(Reporter::Host(host));
@@ -323,12 +346,7 @@ async fn make_devices(client: MetadClient, host: HostId) {
                 (true, None) => {
                     let grant = client.attach(v.volume, host).await.unwrap();
                     reports.change(|c| {
-                        c.volumes.push(VolumeReport {
-                            volume: v.volume,
-                            health: VolumeHealth::Online,
-                            device: "/dev/ublkb0".into(),
-                            note: String::new(),
-                        });
+                        c.volumes.push(served(v.volume, &v.name, grant.via));
                         if c.resilvers.is_empty() {
                             c.resilvers = vec![half_done(v.volume, grant.map.stores[0])];
                         }

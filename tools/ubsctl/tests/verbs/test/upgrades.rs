@@ -1,15 +1,58 @@
 //! From one level to the next.
 
 use super::lab::Lab;
+use control::api::{Filter, Reporter};
+use control::client::{ClientConfig, MetadClient};
 use shardmap::level::Level;
+use std::time::Duration;
 
 #[test]
-fn an_upgrade_is_finished_when_everybody_has_reported() {
-    let lab = Lab::begin_at(Level::FIRST);
+fn one_finish_upgrades_from_level_11() {
+    finish_from(Level(11));
+}
+
+#[test]
+fn one_finish_upgrades_from_level_12() {
+    finish_from(Level(12));
+}
+
+#[test]
+fn no_step_is_taken_while_a_host_knows_only_the_level_between() {
+    let lab = Lab::begin_at(Level(11));
+    lab.run(async |client| {
+        let hosts = client.hosts(Filter::default()).await.unwrap().list;
+        let host = hosts.iter().find(|h| h.name == "absent").unwrap().id;
+        let old = MetadClient::new(ClientConfig {
+            knows: Level(12),
+            ..ClientConfig::new(vec![lab.address.clone()], "clientd/0.2.0")
+        });
+        let _reports = old.reporter(Reporter::Host(host));
+        for _ in 0..500 {
+            let view = client.upgrade().await.unwrap();
+            if view.behind(Level(12)).next().is_none() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        panic!("not all daemons have reported");
+    });
+    let (code, why) = lab.fails(&["upgrade", "finish"]);
+    assert_eq!(code, 3, "{why}");
+    assert!(
+        why.contains("host absent (clientd/0.2.0) knows level 12"),
+        "{why}"
+    );
+    let standing = lab.json(&["upgrade", "check"]);
+    assert_eq!(standing["level"], 11);
+    assert_eq!(standing["ready"], false);
+}
+
+fn finish_from(level: Level) {
+    let lab = Lab::begin_at(level);
     let standing = lab.json(&["upgrade", "check"]);
     assert_eq!(
         (&standing["level"], &standing["goal"]),
-        (&11.into(), &12.into())
+        (&level.0.into(), &13.into())
     );
     assert_eq!(standing["ready"], false);
     // Daemons that are there report by and by; this host never does.
@@ -24,17 +67,17 @@ fn an_upgrade_is_finished_when_everybody_has_reported() {
     let (code, why) = lab.fails(&["upgrade", "finish"]);
     assert_eq!(code, 3, "{why}");
     assert!(why.contains("host absent has not reported"), "{why}");
-    let (code, why) = lab.fails(&["upgrade", "finish", "--without", "s1"]);
-    assert!(
-        code == 3 && why.contains("server s1") && why.contains("is there"),
-        "{code}: {why}"
-    );
     assert_eq!(
         lab.fails(&["upgrade", "finish", "--without", "nobody"]).0,
         5
     );
     assert_eq!(lab.state(), before);
     lab.ok(&["host", "rm", "absent"]);
+    let (code, why) = lab.fails(&["upgrade", "finish", "--without", "s1"]);
+    assert!(
+        code == 3 && why.contains("server s1") && why.contains("is there"),
+        "{code}: {why}"
+    );
     assert!(
         said().contains("next: `ubsctl upgrade finish`"),
         "{}",
@@ -42,15 +85,15 @@ fn an_upgrade_is_finished_when_everybody_has_reported() {
     );
     assert_eq!(
         lab.ok(&["upgrade", "finish"]),
-        "the cluster is at level 12\n"
+        "the cluster is at level 13\n"
     );
     assert_eq!(
         lab.ok(&["upgrade", "finish"]),
-        "the cluster is at level 12 already\n"
+        "the cluster is at level 13 already\n"
     );
     assert_eq!(
         said(),
-        "level 12; all programs know level 12\nnext: nothing to do\n"
+        "level 13; all programs know level 13\nnext: nothing to do\n"
     );
-    assert!(lab.ok(&["events"]).contains("the cluster is at level 12"));
+    assert!(lab.ok(&["events"]).contains("the cluster is at level 13"));
 }

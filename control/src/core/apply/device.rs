@@ -1,0 +1,80 @@
+//! The front end and the sector size with which a host presents a volume. Both exist from level 13 on.
+//!
+//! A host reads them from the attach grant only, so neither may change while the volume is in use.
+
+use super::super::command::{Change, Reply, VolumeNews};
+use super::super::model::{HostId, Phase};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use super::snapshot::not_ready;
+use shardmap::device::{SectorSize, Via};
+use shardmap::units::VolumeId;
+
+impl Step<'_> {
+    pub(super) fn attach_via(
+        &mut self,
+        id: VolumeId,
+        host: HostId,
+        via: Via,
+    ) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        if volume.user() == Some(host) && volume.via != via {
+            let (name, current) = (volume.name.clone(), volume.via);
+            let host = self.state.host_name(host);
+            return Err(Refusal::new(
+                RefusalCode::StillAttached,
+                format!("volume {name} is already attached on {host} via {current}, not via {via}"),
+                format!("detach it first: `ubsctl volume detach {name} --wait`"),
+            ));
+        }
+        let reply = self.attach_by_hand(id, host)?;
+        self.volume(id)?.via = via;
+        Ok(reply)
+    }
+
+    /// The choice of front end lasts until the host has released the volume.
+    pub(super) fn reset_via(&mut self, id: VolumeId) {
+        let volume = self.state.volumes.get(&id);
+        if volume.is_some_and(|v| v.via != Via::Auto && v.user().is_none()) {
+            self.state.volumes.get_mut(&id).expect("just read").via = Via::Auto;
+        }
+    }
+
+    pub(super) fn set_sector_size(
+        &mut self,
+        id: VolumeId,
+        size: SectorSize,
+    ) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        // A rollback sets the sector size when it completes, which would undo this change.
+        if matches!(volume.phase, Phase::Deleting | Phase::RollingBack) {
+            return Err(not_ready(volume));
+        }
+        if volume.sector_size == size {
+            return Ok(Reply::Done);
+        }
+        check_sector_size(&volume.name, size, volume.open_access)?;
+        self.not_attached(id)?;
+        self.volume(id)?.sector_size = size;
+        self.say(Change::VolumeChanged(id, VolumeNews::SectorSize(size)));
+        Ok(Reply::Done)
+    }
+}
+
+/// clientd emulates 512-byte sectors, and standard NVMe hosts connect to a store without clientd.
+pub(super) fn check_sector_size(
+    name: &str,
+    size: SectorSize,
+    open_access: bool,
+) -> Result<(), Refusal> {
+    if !open_access || size == SectorSize::Bytes4096 {
+        return Ok(());
+    }
+    Err(Refusal::invalid(
+        format!("volume {name}: an open-access volume cannot have {size}-byte sectors"),
+        "use 4096-byte sectors, or create a volume without --open-access",
+    ))
+}
+
+#[cfg(test)]
+mod test;
