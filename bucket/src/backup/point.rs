@@ -8,6 +8,7 @@ use crate::frame::{self, Header, Kind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use shardmap::device::SectorSize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use uuid::Uuid;
@@ -36,6 +37,34 @@ pub struct Volume {
     pub size_blocks: u64,
     pub replicas: u8,
     pub shard_bytes: u64,
+    /// That of the snapshot. It is omitted if it is 4096, so such a record is the same as in release 0.2.
+    #[serde(
+        default,
+        with = "sector_size",
+        skip_serializing_if = "sector_size::is_default"
+    )]
+    pub sector_size: SectorSize,
+}
+
+/// Stores a sector size as its number of bytes.
+mod sector_size {
+    use super::SectorSize;
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn is_default(size: &SectorSize) -> bool {
+        *size == SectorSize::default()
+    }
+
+    pub(super) fn serialize<S: Serializer>(size: &SectorSize, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u32(size.bytes())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SectorSize, D::Error> {
+        let bytes = u32::deserialize(from)?;
+        let size = SectorSize::from_bytes(bytes);
+        size.ok_or_else(|| D::Error::custom(format!("unsupported sector size {bytes}")))
+    }
 }
 
 /// A snapshot of the cluster.
@@ -174,5 +203,34 @@ impl Needed {
         self.packs
             .get(&job)
             .is_some_and(|packs| packs.contains(&number))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    const OF_0_2: &str = r#"{"id":"00000000-0000-0000-0000-000000000001","name":"v","sizeBlocks":8,"replicas":3,"shardBytes":4096}"#;
+
+    fn with_sector_size(bytes: u32) -> String {
+        OF_0_2.replace('}', &format!(r#","sectorSize":{bytes}}}"#))
+    }
+
+    #[test]
+    fn the_sector_size_is_stored_only_if_it_is_not_4096() {
+        for (json, size) in [
+            (OF_0_2.to_owned(), SectorSize::Bytes4096),
+            (with_sector_size(512), SectorSize::Bytes512),
+        ] {
+            let volume: Volume = serde_json::from_str(&json).unwrap();
+            assert_eq!(volume.sector_size, size);
+            assert_eq!(serde_json::to_string(&volume).unwrap(), json);
+        }
+    }
+
+    #[test]
+    fn an_unknown_sector_size_is_an_error() {
+        let error = serde_json::from_str::<Volume>(&with_sector_size(520)).unwrap_err();
+        assert!(error.to_string().contains("sector size 520"), "{error}");
     }
 }

@@ -3,6 +3,7 @@
 use super::PLACE;
 use crate::backup::{BackupError, Snapshot, Turn, Vault, Volume, Writer};
 use crate::{Bucket, backup::Sizes};
+use shardmap::device::SectorSize;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -38,6 +39,7 @@ pub(super) fn facts(generation: u32) -> (Volume, Snapshot) {
         size_blocks: SIZE_BLOCKS,
         replicas: 3,
         shard_bytes: 64 << 20,
+        sector_size: SectorSize::default(),
     };
     let (name, created_unix_ms) = (format!("s{generation}"), 5);
     (

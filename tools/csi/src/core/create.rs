@@ -70,8 +70,9 @@ fn finish(claim: &Claim, seen: &Seen, made: &VolumeView) -> Next<Command, Volume
     let (volume, size_bytes) = (made.id, made.map.size_bytes());
     if !is_the_same(claim, made) {
         let why = format!(
-            "there is a volume {} already, of {size_bytes} bytes{}; delete it, or claim one of another name",
+            "there is a volume {} already, of {size_bytes} bytes with {}-byte sectors{}; delete it, or claim one of another name",
             made.name,
+            made.sector_size,
             if made.clone_of.is_empty() {
                 String::new()
             } else {
@@ -111,7 +112,11 @@ fn is_the_same(claim: &Claim, made: &VolumeView) -> bool {
         (Some(Source::Volume(of)), Some(origin)) => of == origin.volume,
         (None, Some(_)) | (Some(_), None) => false,
     };
-    same_source && size_bytes <= claim.most_bytes
+    let same_sectors = claim
+        .class
+        .sector_size
+        .is_none_or(|size| size == made.sector_size);
+    same_source && same_sectors && size_bytes <= claim.most_bytes
 }
 
 /// Why a volume is not ready, as far as that can be seen.
@@ -159,7 +164,10 @@ fn clone(claim: &Claim, source: Source, seen: &Seen) -> Next<Command, VolumeView
     let content = seen.snapshot.as_ref().map_or(of.content, |s| s.content);
     let covered = is_encrypted(content).filter(|is| *is != claim.class.encrypted);
     let covered = covered.map(|is| covered_otherwise(of, is));
-    if let Some(why) = differs(claim, of).or(covered) {
+    if let Some(why) = differs(claim, of)
+        .or(covered)
+        .or_else(|| other_sector_size(claim, of, seen))
+    {
         return Next::Refuse(Code::InvalidArgument, why);
     }
     if of.map.size_bytes() > claim.most_bytes {
@@ -223,6 +231,20 @@ fn differs(claim: &Claim, of: &VolumeView) -> Option<String> {
         "a copy of volume {} lies as that does: {replicas} replicas, shards of {shard_bytes} bytes, on {stride} \
          stores, domain {}; the class says another {key}: use one that says the same, or nothing of it",
         of.name, of.domain
+    ))
+}
+
+/// A clone has the sector size of its snapshot, so the class must not ask for another one.
+fn other_sector_size(claim: &Claim, of: &VolumeView, seen: &Seen) -> Option<String> {
+    let inherited = seen
+        .snapshot
+        .as_ref()
+        .map_or(of.sector_size, |s| s.sector_size);
+    let wanted = claim.class.sector_size.filter(|size| *size != inherited)?;
+    Some(format!(
+        "this copy of volume {} inherits {inherited}-byte sectors, but the class has sectorSize {wanted}; use a \
+         class with the same sectorSize, or with none",
+        of.name
     ))
 }
 

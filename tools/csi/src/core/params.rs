@@ -2,13 +2,14 @@
 
 use control::core::{Domain, NewVolume, limits};
 use input::size;
+use shardmap::device::SectorSize;
 use shardmap::map::Layout;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU16};
 
 /// Keys that a StorageClass may have.
-const KEYS: &str = "replicas, minInSync, shard, stride, layout, domain, encrypted";
+const KEYS: &str = "replicas, minInSync, shard, stride, layout, domain, sectorSize, encrypted";
 /// The one that nodes are told, too.
 const ENCRYPTED: &str = "encrypted";
 /// What keys begin with that the sidecars add.
@@ -33,6 +34,7 @@ pub struct Class {
     pub layout: Option<Layout>,
     /// What must differ between a volume's stores.
     pub domain: Option<Domain>,
+    pub sector_size: Option<SectorSize>,
     /// Nodes encrypt what they write.
     pub encrypted: bool,
 }
@@ -63,6 +65,12 @@ impl Class {
                 });
             }
             "domain" => self.domain = Some(domain(value)),
+            "sectorSize" => {
+                let size = value.parse().ok().and_then(SectorSize::from_bytes);
+                let unsupported =
+                    || format!("{key}: {value:?} is not supported; use \"512\" or \"4096\"");
+                self.sector_size = Some(size.ok_or_else(unsupported)?);
+            }
             ENCRYPTED => self.encrypted = truth(key, value)?,
             _ => {
                 return Err(format!(
@@ -82,6 +90,7 @@ impl Class {
             stride: self.stride,
             min_in_sync: self.min_in_sync.unwrap_or(1),
             domain: self.domain.clone().unwrap_or_default(),
+            sector_size: self.sector_size.unwrap_or_default(),
             ..NewVolume::new(id, name, size_bytes)
         }
     }
@@ -188,6 +197,7 @@ mod test {
             ("stride", "4"),
             ("layout", "block"),
             ("domain", "rack"),
+            ("sectorSize", "512"),
             ("encrypted", "true"),
             ("csi.storage.k8s.io/pv/name", "pvc-1"),
         ]))
@@ -195,6 +205,7 @@ mod test {
         let new = class.volume(VolumeId([1; 16]), "v".into(), 1 << 30);
         assert_eq!((new.replicas, new.min_in_sync), (2, 2));
         assert_eq!((new.shard_bytes, new.stride), (16 << 20, Some(4)));
+        assert_eq!(new.sector_size, SectorSize::Bytes512);
         assert_eq!(new.layout, Layout::Block);
         assert_eq!(new.domain, Domain::Label("rack".into()));
         assert_eq!(is_encrypted(&context(class.encrypted)), Ok(true));
@@ -215,6 +226,8 @@ mod test {
             ("domain", "server"),
             ("domain", "rack"),
             ("domain", "label:rack"),
+            ("sectorSize", "512"),
+            ("sectorSize", "4096"),
             ("encrypted", "true"),
         ];
         for key in KEYS.split(", ") {
@@ -252,6 +265,7 @@ mod test {
             ("replicas", "300", "replicas"),
             ("shard", "64Q", "shard"),
             ("layout", "raid5", "ring"),
+            ("sectorSize", "1024", "4096"),
             ("encrypted", "yes", "true"),
         ] {
             let why = Class::read(&map(&[(key, value)])).unwrap_err();

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the device has failed | unmount, close the mapping, then another device |
 //! | the volume is to go | unmount, close the mapping, and wait |
+//! | an NBD export instead of a block device | refuse |
 //! | no device yet | wait |
 //! | mounted, or mapped, from another device than the present one | unmount, close the mapping |
 //! | mounted | grow the file system to its device |
@@ -162,6 +163,10 @@ pub fn stage(wanted: Wanted, seen: &Seen) -> Next<Deed, ()> {
     if has_failed && volume.epoch != Epoch(0) && seen.done.renewed != Some(volume.epoch) {
         return Next::Do(Deed::Renew);
     }
+    let reported = &volume.report.device;
+    if volume.wanted && !reported.is_empty() && !reported.starts_with('/') {
+        return Next::Refuse(Code::FailedPrecondition, not_a_block_device(reported));
+    }
     let Some(device) = seen.device.filter(|_| volume.wanted && !has_failed) else {
         return Next::Wait(waits(volume));
     };
@@ -189,6 +194,13 @@ pub fn stage(wanted: Wanted, seen: &Seen) -> Next<Deed, ()> {
         (None, None) => Next::Do(Deed::Record(Content::Raw)),
         (None, Some(_)) => Next::Do(Deed::Record(Content::LuksRaw)),
     }
+}
+
+fn not_a_block_device(uri: &str) -> String {
+    format!(
+        "this node serves the volume as the NBD export {uri}, and a pod needs a block device; enable ublk in the \
+         node's clientd.toml, and do not attach the volume with `--via nbd` or `--via nbd-tcp`"
+    )
 }
 
 /// What is here of a device that is to go: from above to below.

@@ -89,11 +89,24 @@ pub(super) fn mapped(volume: &str, below: Option<&Device>) -> io::Result<Option<
     Ok(None)
 }
 
+fn logical_sector_size(device: &Path) -> io::Result<u32> {
+    Ok(rustix::fs::ioctl_blksszget(fs::File::open(device)?)?)
+}
+
 /// Whatever the device seems to hold is gone.
 pub(super) async fn encrypt(device: &Path, key: &Key) -> Result<(), Status> {
+    // By default cryptsetup uses the physical sector size, which would hide 512-byte sectors from the pod.
+    let sector_size = logical_sector_size(device).map_err(|error| {
+        Status::internal(format!(
+            "cannot read the sector size of {}: {error}",
+            device.display()
+        ))
+    })?;
+    let sector_size = format!("--sector-size={sector_size}");
     let options = [
         "luksFormat",
         "--type=luks2",
+        &sector_size,
         "--batch-mode",
         "--key-file=-",
         "--pbkdf-memory",

@@ -331,7 +331,7 @@ impl Work {
 }
 
 pub(super) fn device_of(held: &HeldVolume) -> Option<Device> {
-    let path = Some(&held.report.device).filter(|path| !path.is_empty())?;
+    let path = Some(&held.report.device).filter(|path| path.starts_with('/'))?;
     Device::at(Path::new(path))
 }
 

@@ -259,7 +259,7 @@ async fn make(
     let after = spared.unwrap_or(Generation(0));
     send(&reader, (volume, &snapshot), after, &mut writer).await?;
     let point = writer
-        .finish(volume_facts(volume), facts(&snapshot))
+        .finish(volume_facts(volume, &snapshot), facts(&snapshot))
         .await?;
     Ok(Made {
         point,
@@ -413,13 +413,14 @@ fn facts(snapshot: &SnapshotView) -> Snapshot {
     }
 }
 
-fn volume_facts(volume: &VolumeView) -> Volume {
+fn volume_facts(volume: &VolumeView, snapshot: &SnapshotView) -> Volume {
     Volume {
         id: Uuid::from_bytes(volume.id.0),
         name: volume.name.clone(),
         size_blocks: volume.map.size_blocks,
         replicas: volume.map.replicas(),
         shard_bytes: u64::from(volume.map.shape.shard_blocks) * u64::from(BLOCK_BYTES),
+        sector_size: snapshot.sector_size,
     }
 }
 

@@ -183,6 +183,7 @@ fn volume(id: VolumeId, name: String, point: &Point, replicas: Option<u8>) -> Ne
     NewVolume {
         replicas: replicas.unwrap_or(point.volume.replicas),
         shard_bytes: point.volume.shard_bytes,
+        sector_size: point.volume.sector_size,
         ..NewVolume::new(id, name, point.volume.size_blocks * u64::from(BLOCK_BYTES))
     }
 }

@@ -400,3 +400,22 @@ fn what_a_backup_has_restored_as_a_device_is_mounted_as_what_it_is() {
     let refused = (0..9).find_map(|_| node.step(Some(Fs::Ext4)));
     assert!(refused.unwrap().unwrap_err().contains("not formatted"));
 }
+
+#[test]
+fn an_nbd_export_is_refused() {
+    let node = Node::new(false);
+    for uri in [
+        "nbd+unix:///v?socket=/run/ublkstor/clientd/nbd.sock",
+        "nbd://127.0.0.1:10809/v",
+    ] {
+        let mut seen = node.seen();
+        seen.device = None;
+        seen.volume.as_mut().unwrap().report.device = uri.into();
+        for fs in [None, Some(Fs::Ext4)] {
+            let Next::Refuse(_, why) = stage(node.wanted(fs), &seen) else {
+                panic!("{uri} is not refused");
+            };
+            assert!(why.contains(uri) && why.contains("enable ublk"), "{why}");
+        }
+    }
+}

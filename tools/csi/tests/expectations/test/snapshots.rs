@@ -218,3 +218,33 @@ fn a_group_is_made_shown_and_deleted_as_one() {
         );
     });
 }
+
+#[test]
+fn a_copy_inherits_the_sector_size_and_a_class_cannot_change_it() {
+    with_lab(async |lab| {
+        let with_sectors = |name: &str, bytes: &str| CreateVolumeRequest {
+            parameters: [("sectorSize".to_owned(), bytes.to_owned())].into(),
+            ..claim(name)
+        };
+        let made = lab.controller.create_volume(with_sectors("v", "512")).await;
+        let source = made.unwrap().into_inner().volume.unwrap().volume_id;
+        let again = lab
+            .controller
+            .create_volume(with_sectors("v", "4096"))
+            .await;
+        refused(again, Code::AlreadyExists, &["volume v"]);
+        let copy_of = |request| CreateVolumeRequest {
+            volume_content_source: from_volume(&source),
+            ..request
+        };
+        let other = copy_of(with_sectors("copy", "4096"));
+        let other = lab.controller.create_volume(other).await;
+        refused(other, Code::InvalidArgument, &["512-byte", "sectorSize"]);
+        let copy = lab.controller.create_volume(copy_of(claim("copy"))).await;
+        copy.unwrap();
+        let volumes = lab.metad.volumes(control::api::Filter::default()).await;
+        let volumes = volumes.unwrap().list;
+        let sizes: Vec<u32> = volumes.iter().map(|v| v.sector_size.bytes()).collect();
+        assert_eq!(sizes, [512, 512]);
+    });
+}

@@ -3,6 +3,7 @@
 use super::*;
 use bucket::backup::{Place, Sizes, Snapshot, Turn, Volume, Writer};
 use bucket::memory::Memory;
+use shardmap::device::SectorSize;
 use shardmap::map::{Layout, Shape};
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -51,6 +52,7 @@ async fn point(bucket: &Memory) -> bucket::backup::Job {
         size_blocks: SIZE_BLOCKS,
         replicas: 1,
         shard_bytes: u64::from(SHARD_BLOCKS) * u64::from(BLOCK_BYTES),
+        sector_size: SectorSize::default(),
     };
     let snapshot = Snapshot {
         name: "s".into(),

@@ -9,6 +9,7 @@ use bucket::s3::S3;
 use bucket::{Bucket, Fault, Page, Part, Patient, list_all};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use shardmap::device::SectorSize;
 use shardmap::units::{BlockRange, Blocks, Lba};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -214,6 +215,7 @@ impl<'a> Lab<'a> {
             size_blocks: self.size_blocks(),
             replicas: 1,
             shard_bytes: 64 << 20,
+            sector_size: SectorSize::default(),
         };
         let snapshot = Snapshot {
             name: self.generation.to_string(),
