@@ -57,7 +57,7 @@ pub struct TimerId(pub u64);
 pub enum Op {
     /// Accept one connection; completes with [`Done::Socket`].
     Accept {
-        /// From [`Driver::listen`].
+        /// From [`Driver::listen`] or [`Driver::adopt`].
         listener: Handle,
     },
     /// Connect a TCP socket (no delay, close on exec); completes with [`Done::Socket`].
@@ -295,8 +295,18 @@ pub trait Driver {
     /// The size of an open file or block device now, in bytes.
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno>;
 
-    /// Takes over an open descriptor (the ublk character device).
+    /// Takes over an open descriptor: the ublk character device, or a listening socket.
     fn adopt(&mut self, fd: OwnedFd) -> Result<Handle, SetupError>;
+
+    /// The process that connected a Unix socket. `None` for other sockets.
+    fn peer_pid(&self, _socket: Handle) -> Option<u32> {
+        None
+    }
+
+    /// Whether the peer is known to have stopped sending, even if data that it sent earlier is still unread.
+    fn peer_has_closed(&self, _socket: Handle) -> bool {
+        false
+    }
 
     /// A bell whose ringing is delivered as [`Event::Rung`] under `token`.
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError>;

@@ -175,6 +175,11 @@ impl UringDriver {
         &self.ring.features
     }
 
+    /// Set if the arena could not be locked in memory. The driver works, but disk IO uses more CPU.
+    pub const fn memlock_shortage(&self) -> Option<&SetupError> {
+        self.ring.memlock_shortage.as_ref()
+    }
+
     /// Turns until the app is finished; then cancels what is in flight, delivers its completions
     /// and returns. Ops submitted meanwhile end at once with [`Errno::CANCELED`].
     pub fn run(&mut self, app: &mut (impl App + ?Sized)) {
@@ -336,6 +341,15 @@ impl Driver for UringDriver {
                 what: "adopt a descriptor".to_owned(),
                 errno,
             })
+    }
+
+    fn peer_pid(&self, socket: Handle) -> Option<u32> {
+        socket::peer_pid(self.handles.get(socket)?.fd.as_fd())
+    }
+
+    fn peer_has_closed(&self, socket: Handle) -> bool {
+        let open = self.handles.get(socket);
+        open.is_none_or(|open| socket::peer_has_closed(open.fd.as_fd()))
     }
 
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {

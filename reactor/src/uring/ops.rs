@@ -199,7 +199,7 @@ impl UringDriver {
     fn push_flight(&mut self, key: Key) {
         let flight = self.ops.get_mut(key).expect("in flight");
         flight.place = Place::Kernel;
-        let target = match handle_of(&flight.op) {
+        let mut target = match handle_of(&flight.op) {
             Some(handle) => self
                 .handles
                 .target(handle)
@@ -210,6 +210,7 @@ impl UringDriver {
                 fixed_memory: false,
             },
         };
+        target.fixed_memory &= self.ring.has_fixed_buffers();
         let entry = flight
             .sqe(target, &mut self.areas, self.arena_base)
             .user_data(key.to_u64());

@@ -74,6 +74,8 @@ pub(super) struct Ring {
     fixed_files: bool,
     /// The arena is registered.
     buffers: bool,
+    /// Why it is not.
+    pub(super) memlock_shortage: Option<SetupError>,
 }
 
 impl Ring {
@@ -98,6 +100,7 @@ impl Ring {
             arrived: VecDeque::new(),
             fixed_files: false,
             buffers: false,
+            memlock_shortage: None,
         };
         this.register_ring_fd();
         Ok(this)
@@ -131,6 +134,7 @@ impl Ring {
     }
 
     /// Registers the arena as fixed buffers 0, 1, … of [`FIXED_BUFFER_BYTES`] each.
+    /// If the limit on locked memory is too low, as it is for ordinary users, the ring works without them.
     pub(super) fn register_arena(&mut self, arena: &Arena) -> Result<(), SetupError> {
         let whole = arena.as_iovec();
         let mut pieces = Vec::new();
@@ -149,9 +153,19 @@ impl Ring {
         // kernel anyway. The memory is reached only through windows, never through references that
         // span it, so kernel writes under an op alias nothing.
         let done = unsafe { self.ring.submitter().register_buffers(&pieces) };
-        done.map_err(|e| probe::buffer_error(Errno::of(&e), whole.iov_len as u64))?;
-        self.buffers = true;
+        match done.map_err(|e| probe::buffer_error(Errno::of(&e), whole.iov_len as u64)) {
+            Ok(()) => self.buffers = true,
+            Err(low @ SetupError::MemlockTooLow { .. }) => {
+                tracing::warn!("disk IO uses more CPU, because buffers are not registered: {low}");
+                self.memlock_shortage = Some(low);
+            }
+            Err(error) => return Err(error),
+        }
         Ok(())
+    }
+
+    pub(super) const fn has_fixed_buffers(&self) -> bool {
+        self.buffers
     }
 
     /// Makes the table of registered files, if files leave it promptly (see [`Features`]). It has

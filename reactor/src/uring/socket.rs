@@ -1,9 +1,10 @@
 //! Socket calls that are made once per connection, synchronously.
 
 use crate::error::{Errno, SetupError};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
 use std::net::SocketAddr;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 const BACKLOG: i32 = 1024;
@@ -31,7 +32,8 @@ pub(super) fn for_connect(to: &SocketAddr) -> Result<OwnedFd, Errno> {
 /// What an accepted socket needs. The peer may be gone already, which shows at the first receive.
 pub(super) fn accepted(fd: BorrowedFd<'_>) -> SocketAddr {
     let nodelay = sockopt::set_tcp_nodelay(fd, true);
-    debug_assert!(nodelay.is_ok(), "set TCP_NODELAY: {nodelay:?}");
+    let is_unix = nodelay == Err(rustix::io::Errno::OPNOTSUPP);
+    debug_assert!(nodelay.is_ok() || is_unix, "set TCP_NODELAY: {nodelay:?}");
     let peer = net::getpeername(fd)
         .ok()
         .flatten()
@@ -55,6 +57,37 @@ pub(super) fn listen(at: &SocketAddr) -> Result<OwnedFd, SetupError> {
 
 pub(super) fn local_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
     SocketAddr::try_from(net::getsockname(fd).ok()?).ok()
+}
+
+pub(super) fn peer_pid(fd: BorrowedFd<'_>) -> Option<u32> {
+    // Not rustix's call: its result type cannot hold the pid 0 of a TCP peer or of a peer in another PID namespace.
+    let mut peer = libc::ucred {
+        pid: 0,
+        uid: 0,
+        gid: 0,
+    };
+    let mut len = libc::socklen_t::try_from(size_of::<libc::ucred>()).expect("12");
+    let (level, name) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
+    // SAFETY: the kernel writes at most `len` bytes to `peer`, which has that size and outlives the call.
+    let done = unsafe {
+        libc::getsockopt(
+            fd.as_raw_fd(),
+            level,
+            name,
+            (&raw mut peer).cast(),
+            &raw mut len,
+        )
+    };
+    u32::try_from(peer.pid)
+        .ok()
+        .filter(|pid| done == 0 && *pid != 0)
+}
+
+pub(super) fn peer_has_closed(fd: BorrowedFd<'_>) -> bool {
+    // Hang-ups and errors are always reported.
+    let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::RDHUP)];
+    let ready = rustix::io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default())));
+    ready != Ok(0)
 }
 
 /// Makes the next close abort the connection. A socket that never connected has nothing to abort.

@@ -33,18 +33,8 @@ impl App for Inbox {
     }
 }
 
-/// A driver. Locked memory is counted per user: on a machine with many cores and a low limit, tests
-/// wait for each other's.
 pub(crate) fn driver(config: UringConfig) -> UringDriver {
-    let patience = Instant::now() + std::time::Duration::from_secs(60);
-    loop {
-        match UringDriver::new(config) {
-            Err(SetupError::MemlockTooLow { .. }) if Instant::now() < patience => {
-                std::thread::yield_now();
-            }
-            made => return made.unwrap(),
-        }
-    }
+    UringDriver::new(config).unwrap()
 }
 
 pub(super) struct Bench {

@@ -4,7 +4,7 @@ use super::configs::Configs;
 use super::finding::{Finding, Level};
 use super::{stores, ublk_driver};
 use crate::output::size;
-use reactor::{SetupError, UringConfig, UringDriver};
+use reactor::{UringConfig, UringDriver};
 use std::path::Path;
 use uuid::Uuid;
 
@@ -109,16 +109,18 @@ fn locked_memory(configs: &Configs, level: Level) -> Finding {
         arena,
         ..UringConfig::default()
     };
-    match UringDriver::new(wanted) {
-        Ok(_) => Finding::ok(
+    let driver = match UringDriver::new(wanted) {
+        Ok(driver) => driver,
+        Err(error) => return Finding::of_error(level, CHECK, &error),
+    };
+    match driver.memlock_shortage() {
+        None => Finding::ok(
             CHECK,
             format!("an arena of {} can be locked", size(arena.len_bytes())),
         ),
         // The units set a limit of their own; what holds for this user may not hold for daemons.
-        Err(error @ SetupError::MemlockTooLow { .. }) if !is_root() => {
-            Finding::of_error(Level::Hint, CHECK, &error)
-        }
-        Err(error) => Finding::of_error(level, CHECK, &error),
+        Some(error) if !is_root() => Finding::of_error(Level::Hint, CHECK, error),
+        Some(error) => Finding::of_error(level, CHECK, error),
     }
 }
 
