@@ -189,8 +189,9 @@ pub enum HostOp {
         no_unmap: bool,
         fua: bool,
     },
-    /// Of a view: which blocks of 16 regions (64 MiB) may read otherwise than in an earlier snapshot,
-    /// from the maps; no data is read. The answer is [`HostBuffer::Changes`].
+    /// Which blocks of 16 regions (64 MiB) may differ from an earlier snapshot, according to the maps; no data is
+    /// read. The answer is [`HostBuffer::Changes`]. Of an attached volume `after` must be zero, which asks for its
+    /// allocated blocks.
     Changes {
         from: RegionIndex,
         /// The earlier snapshot; zero: one in which everything reads as zeroes.

@@ -88,7 +88,7 @@ pub enum HostWhat {
         deallocate: bool,
         fua: bool,
     },
-    /// Of a view: which blocks of some regions it may show otherwise than an earlier snapshot.
+    /// Which blocks of some regions may differ from an earlier snapshot. Only views can name such a snapshot.
     Changes {
         /// First region; as many as [`PRESENCE_REGIONS`](crate::limits::PRESENCE_REGIONS).
         from: RegionIndex,
@@ -98,6 +98,18 @@ pub enum HostWhat {
 }
 
 pub type Command = slice::Command<Payload, Payload>;
+
+/// Asks which blocks of the regions of `range` were written after one generation and up to another, a clone's parents included.
+pub(super) fn presence_of(range: BlockRange, after: Generation, upto: Generation) -> Command {
+    let mut regions = range.regions();
+    Command::ReadPresence {
+        from: regions.next().expect("never empty"),
+        regions: 1 + u32::try_from(regions.count()).expect("few"),
+        after,
+        upto,
+        shown: true,
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {

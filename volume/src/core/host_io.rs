@@ -6,12 +6,13 @@ mod write;
 use super::layout::Layout;
 use super::range_lock::Holder;
 use super::{
-    FlushFor, HostFault, HostWhat, Members, OpId, Payload, Phase, PieceId, Position, Replicator,
-    Step,
+    Effect, FlushFor, HostFault, HostWhat, Members, OpId, Payload, Phase, PieceId, Position,
+    Replicator, Step,
 };
-use crate::limits::{AWAITED_MS, IO_BLOCKS_MAX, ZERO_BLOCKS_MAX};
+use crate::limits::{AWAITED_MS, IO_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
 use shardmap::canary::{Mechanism, stands};
-use shardmap::units::{BlockRange, Generation, Moment};
+use shardmap::dirty::BlockSet;
+use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -66,11 +67,13 @@ struct Request {
     fault: Option<HostFault>,
     /// What it writes carries this: the head when it got its lock.
     generation: Generation,
+    /// For an allocation query: the allocated blocks that the stores have reported so far.
+    found: BlockSet,
 }
 
 impl Request {
     fn is_read(&self) -> bool {
-        matches!(self.what, HostWhat::Read(_))
+        matches!(self.what, HostWhat::Read(_) | HostWhat::Changes { .. })
     }
 
     fn is_started_write(&self) -> bool {
@@ -199,7 +202,12 @@ impl Replicator {
             }
             HostWhat::Read(range) | HostWhat::Write { range, .. } => (range, IO_BLOCKS_MAX),
             HostWhat::Zero { range, .. } => (range, ZERO_BLOCKS_MAX),
-            HostWhat::Changes { .. } => unreachable!("asked of views only"),
+            HostWhat::Changes { from, .. } => {
+                let Some(window) = self.layout.regions_range(from, PRESENCE_REGIONS) else {
+                    return step.complete(op, Err(HostFault::Range));
+                };
+                (window, PRESENCE_REGIONS * REGION_BLOCKS)
+            }
         };
         if !self.layout.map().contains(range) || range.blocks().0 > blocks_max {
             return step.complete(op, Err(HostFault::Range));
@@ -213,6 +221,7 @@ impl Replicator {
             start_no: 0,
             fault: None,
             generation: self.snapshots.tag(),
+            found: BlockSet::new(),
         };
         let before = self.host.requests.insert(op, request);
         assert!(before.is_none(), "{op:?} is outstanding already");
@@ -326,9 +335,9 @@ impl Replicator {
         let (what, generation) = (request.what, request.generation);
         for piece in &mut request.pieces {
             let has_enough = membership.has_enough(piece.replicas, &self.layout);
-            if let HostWhat::Read(_) = what {
+            if let HostWhat::Read(_) | HostWhat::Changes { .. } = what {
                 if has_enough {
-                    let fault = piece.advance_read(membership, replicas, step);
+                    let fault = piece.advance_read(what, membership, replicas, step);
                     request.fault = request.fault.or(fault);
                 }
                 continue;
@@ -354,8 +363,12 @@ impl Replicator {
         if !request.is_read() && !self.membership.is_stamped() {
             return;
         }
-        let request = self.host.requests.remove(&id).expect("just seen");
+        let mut request = self.host.requests.remove(&id).expect("just seen");
         self.lock.release(Holder::Host(id));
+        if let (HostWhat::Changes { .. }, None) = (request.what, request.fault) {
+            let found = std::mem::take(&mut request.found);
+            step.push(Effect::Found { op: id, found });
+        }
         step.complete(id, request.fault.map_or(Ok(()), Err));
         step.wake_waiting |= self.copies.wait_for_writes();
         self.after_host_request(request.began, step);

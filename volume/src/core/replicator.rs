@@ -222,6 +222,9 @@ impl Replicator {
                 self.replicas[at].note_read_time(step.now.since_ns(command.sent_at));
                 self.on_read_done(piece, at, step);
             }
+            (Purpose::HostRead(piece), Answer::Presence(blocks)) => {
+                self.on_allocation_read(piece, at, &blocks, step);
+            }
             (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, step),
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
             (Purpose::CopyRead(copy, _), Answer::Copied { all_zero }) => {

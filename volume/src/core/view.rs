@@ -12,7 +12,7 @@
 
 use super::event::{
     Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostWhat, OpId,
-    Payload, StoreState, Timer, TraceEvent,
+    Payload, StoreState, Timer, TraceEvent, presence_of,
 };
 use super::layout::Layout;
 use super::members::{Members, Position};
@@ -459,14 +459,7 @@ impl View {
         let piece = &mut op.pieces[index];
         piece.at = Some(at);
         let what = if let HostWhat::Changes { after, .. } = op.what {
-            let mut regions = piece.range.regions();
-            Command::ReadPresence {
-                from: regions.next().expect("never empty"),
-                regions: 1 + u32::try_from(regions.count()).expect("few"),
-                after,
-                upto: generation,
-                shown: true,
-            }
+            presence_of(piece.range, after, generation)
         } else {
             Command::Read {
                 range: piece.range,

@@ -275,7 +275,9 @@ impl Volumes {
             HostOp::Read { range, into } => range.len_bytes() == u64::from(into.len_bytes()),
             HostOp::Write { range, data, .. } => range.len_bytes() == u64::from(data.len_bytes()),
             HostOp::Flush | HostOp::Discard { .. } | HostOp::Zero { .. } => true,
-            HostOp::Changes { .. } if matches!(hosted.core, Machine::Volume(_)) => {
+            HostOp::Changes { after, .. }
+                if after.0 != 0 && matches!(hosted.core, Machine::Volume(_)) =>
+            {
                 let why = NotTakenWhy::NotAView;
                 return Err(NotTaken { request, why });
             }

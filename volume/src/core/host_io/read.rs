@@ -1,17 +1,21 @@
 //! Reads (rules R1 to R3): from one member that is sure to hold the last write, then the next one.
+//! An allocation query is ordered and retried like a read, and reads the map instead of the data.
 
 use super::Piece;
+use crate::core::event::presence_of;
 use crate::core::membership::Membership;
 use crate::core::replicas::{Eviction, Replicas};
 use crate::core::{
-    Command, Fault, HostFault, Members, PieceId, Position, Purpose, Replicator, Step,
+    Command, Fault, HostFault, HostWhat, Members, PieceId, Position, Purpose, Replicator, Step,
 };
 use crate::limits::AWAITED_MS;
+use shardmap::dirty::BlockSet;
 use shardmap::units::Generation;
 
 impl Piece {
     pub(super) fn advance_read(
         &mut self,
+        what: HostWhat,
         membership: &Membership,
         replicas: &mut Replicas,
         step: &mut Step,
@@ -31,10 +35,14 @@ impl Piece {
             replicas.choose_reader(readable, self.failed, turn)
         })?;
         self.sent.insert(at);
-        let what = Command::Read {
-            range: self.range,
-            into: self.buffer,
-            generation: Generation(0),
+        let what = if let HostWhat::Changes { .. } = what {
+            presence_of(self.range, Generation(0), Generation(0))
+        } else {
+            Command::Read {
+                range: self.range,
+                into: self.buffer,
+                generation: Generation(0),
+            }
         };
         replicas.send(at, Purpose::HostRead(self.id), what, step);
         None
@@ -53,6 +61,20 @@ impl Replicator {
         for bad in unreadable.iter() {
             self.repair(bad, range, step);
         }
+    }
+
+    pub(in crate::core) fn on_allocation_read(
+        &mut self,
+        id: PieceId,
+        at: Position,
+        blocks: &BlockSet,
+        step: &mut Step,
+    ) {
+        let request = self.host.requests.get_mut(&id.op);
+        let request = request.expect("a query is not over while it is outstanding");
+        request.found.merge(blocks);
+        request.pieces[id.index].unreadable = Members::EMPTY; // no data was read that could repair a replica
+        self.on_read_done(id, at, step);
     }
 
     /// The read's session ended; its buffer is free. Another member is asked.
