@@ -7,6 +7,7 @@
 
 use crate::core::{Request, VolumeEvent as Happened};
 use crate::front::{DeviceNews, FrontEnd};
+use crate::gate::Gate;
 use reactor::{Completion, Driver};
 use shardmap::generations::SnapshotNews;
 use shardmap::grant::{AttachGrant as Granted, MembershipRequest};
@@ -56,7 +57,7 @@ pub enum Notice<S = Infallible> {
 
 #[derive(Debug)]
 pub struct AttachedVolumes<F: FrontEnd> {
-    volumes: Volumes,
+    gate: Gate,
     options: VolumeOptions,
     front: F,
     attached: BTreeMap<VolumeId, Attached>,
@@ -67,7 +68,7 @@ pub struct AttachedVolumes<F: FrontEnd> {
 impl<F: FrontEnd> AttachedVolumes<F> {
     pub fn new(config: VolumesConfig, options: VolumeOptions, front: F) -> Self {
         Self {
-            volumes: Volumes::new(config),
+            gate: Gate::new(Volumes::new(config)),
             options,
             front,
             attached: BTreeMap::new(),
@@ -77,11 +78,15 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     pub const fn volumes(&self) -> &Volumes {
-        &self.volumes
+        self.gate.volumes()
     }
 
     pub const fn volumes_mut(&mut self) -> &mut Volumes {
-        &mut self.volumes
+        self.gate.volumes_mut()
+    }
+
+    pub const fn gate_mut(&mut self) -> &mut Gate {
+        &mut self.gate
     }
 
     pub const fn front_mut(&mut self) -> &mut F {
@@ -95,11 +100,11 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             Request::Detach => self.detach(io, volume),
             Request::Generations(generations) => {
                 // One that has left meanwhile needs none.
-                self.volumes.set_generations(io, volume, generations);
+                self.volumes_mut().set_generations(io, volume, generations);
             }
             Request::Grow(size_blocks) => self.grow(io, volume, size_blocks),
             Request::Slices(slices) => {
-                self.volumes.set_slices(io, volume, slices);
+                self.volumes_mut().set_slices(io, volume, slices);
             }
         }
         self.settle(io);
@@ -107,16 +112,16 @@ impl<F: FrontEnd> AttachedVolumes<F> {
 
     /// metad has answered [`Notice::Membership`].
     pub fn on_metad(&mut self, io: &mut dyn Driver, answer: MetadAnswer) {
-        self.volumes.on_metad(io, answer);
+        self.volumes_mut().on_metad(io, answer);
     }
 
     pub fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        self.volumes.on_completion(io, completion, &mut self.events);
+        self.gate.on_completion(io, completion, &mut self.events);
         self.settle(io);
     }
 
     pub fn on_device_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        self.front.on_completion(io, &mut self.volumes, completion);
+        self.front.on_completion(io, &mut self.gate, completion);
         self.settle(io);
     }
 
@@ -124,9 +129,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     pub fn on_turn_end(&mut self, io: &mut dyn Driver) {
         // What the volumes bring may give them more to send; nothing may be left unsent.
         loop {
-            self.front.on_turn_end(io, &mut self.volumes);
+            self.front.on_turn_end(io, &mut self.gate);
             self.settle(io);
-            self.volumes.on_turn_end(io, &mut self.events);
+            self.gate.on_turn_end(io, &mut self.events);
             if self.events.is_empty() {
                 return;
             }
@@ -144,7 +149,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     fn attach(&mut self, io: &mut dyn Driver, granted: Granted) {
-        let volume = granted.volume;
+        let (volume, sector_size) = (granted.volume, granted.sector_size);
         assert!(
             !self.attached.contains_key(&volume),
             "{volume} is asked for once"
@@ -153,8 +158,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let mut grant = AttachGrant::new(granted, self.options);
         let begun = reserved.and_then(|survived| {
             grant.survived = survived;
-            let attached = self.volumes.attach(io, &grant);
-            attached.map_err(|why| why.to_string())
+            self.gate.attach(io, &grant, sector_size)
         });
         if let Err(why) = begun {
             self.front.release(volume, true);
@@ -173,9 +177,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             return; // how it ended is on its way to control
         };
         attached.stage = Stage::Leaving;
-        if !self.front.stop(io, &mut self.volumes, volume) {
+        if !self.front.stop(io, &mut self.gate, volume) {
             attached.stage = Stage::Detaching;
-            self.volumes.detach(io, volume);
+            self.volumes_mut().detach(io, volume);
         }
     }
 
@@ -185,7 +189,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let Some(attached) = self.attached.get_mut(&volume) else {
             return;
         };
-        if !self.volumes.grow(io, volume, size_blocks) {
+        if !self.gate.volumes_mut().grow(io, volume, size_blocks) {
             return;
         }
         attached.size_blocks = attached.size_blocks.max(size_blocks);
@@ -273,7 +277,6 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         stores_needed: &BTreeSet<StoreId>,
     ) {
         self.attached.remove(&volume);
-        self.front.release(volume, true);
         let is_lost = why == AttachFault::DataLost;
         let why = explain_attach(volume, why, stores_needed);
         let event = if is_lost {
@@ -283,6 +286,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         } else {
             Happened::AttachFailed(why)
         };
+        self.front.release(volume, true);
         self.tell(volume, event);
     }
 
@@ -310,7 +314,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     fn leave(&mut self, io: &mut dyn Driver, volume: VolumeId) {
         if let Some(attached) = self.attached.get_mut(&volume) {
             attached.stage = Stage::Detaching;
-            self.volumes.detach(io, volume);
+            self.volumes_mut().detach(io, volume);
         }
     }
 
@@ -350,7 +354,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     fn tell_status(&mut self, volume: VolumeId) {
-        let Some(status) = self.volumes.status(volume) else {
+        let Some(status) = self.volumes().status(volume) else {
             return;
         };
         let stores = status.stores.iter();

@@ -1,16 +1,17 @@
-//! What makes attached volumes usable on their host. clientd's front end makes block devices of them, by ublk; that of
+//! What makes attached volumes usable on their host. clientd's front ends make ublk devices and NBD exports of them; that of
 //! the simulator is a device that only it can see.
 
+use crate::gate::Gate;
 use reactor::{Completion, Driver};
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Incarnation, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::fmt;
-use volume::{VolumeEvent, Volumes};
+use volume::VolumeEvent;
 
 /// A front end. [`AttachedVolumes`](crate::AttachedVolumes) asks for everything, in this order: `reserve` before a volume
 /// is attached, `open` when it is, `stop` before it is detached, `release` when it is gone. Requests of its users go to
-/// [`Volumes::submit`]; their answers come by [`Self::on_event`].
+/// [`Gate::submit`]; their answers come by [`Self::on_event`].
 ///
 /// Whatever is wrong is said in a sentence for people.
 pub trait FrontEnd {
@@ -38,7 +39,7 @@ pub trait FrontEnd {
 
     /// Asks the device to go, unless it is in use. Ends in [`DeviceNews::Gone`] or [`DeviceNews::StopRefused`]; false if
     /// there is no device.
-    fn stop(&mut self, io: &mut dyn Driver, volumes: &mut Volumes, volume: VolumeId) -> bool;
+    fn stop(&mut self, io: &mut dyn Driver, gate: &mut Gate, volume: VolumeId) -> bool;
 
     /// Nobody may take the device over any more, and it is still there.
     fn distrust(&mut self, volume: VolumeId);
@@ -50,10 +51,10 @@ pub trait FrontEnd {
     /// follow events gives them back.
     fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) -> Option<Self::Seen>;
 
-    fn on_completion(&mut self, io: &mut dyn Driver, volumes: &mut Volumes, completion: Completion);
+    fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion);
 
     /// All completions of this turn are handled.
-    fn on_turn_end(&mut self, io: &mut dyn Driver, volumes: &mut Volumes);
+    fn on_turn_end(&mut self, io: &mut dyn Driver, gate: &mut Gate);
 
     /// What has happened to devices since it was asked last.
     fn take_news(&mut self) -> Vec<DeviceNews>;

@@ -121,6 +121,8 @@ mechanisms! {
     Vouch = "vouch";
     /// Hazard: a clientd takes over a device and trusts a store that restarted unseen.
     Remembered = "remembered";
+    /// Hazard: the read-modify-write of a partial block undoes a concurrent write to other sectors of that block.
+    RmwLock = "rmw-lock";
 }
 
 #[cfg(not(debug_assertions))]

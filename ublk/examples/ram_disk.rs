@@ -130,6 +130,7 @@ impl RamDisk {
         let spec = DeviceSpec {
             wanted_id: options.id,
             size_blocks: size_bytes / BLOCK_BYTES,
+            sector_bytes: ublk::limits::BLOCK_BYTES,
             queue_count: options.queues,
             queue_depth: options.depth,
             read_only: false,
@@ -201,63 +202,65 @@ impl RamDisk {
     fn serve(&mut self, op: RequestOp) -> std::io::Result<Option<Buf>> {
         match op {
             RequestOp::Read {
-                first_block,
+                offset_bytes,
                 mut into,
                 ..
             } => {
                 self.counters.reads += 1;
-                self.content
-                    .read_exact_at(into.bytes_mut(), first_block * BLOCK_BYTES)?;
+                self.content.read_exact_at(into.bytes_mut(), offset_bytes)?;
                 return Ok(Some(into.freeze()));
             }
             RequestOp::Write {
-                first_block,
+                offset_bytes,
                 fua,
                 data,
                 ..
             } => {
                 self.counters.writes += 1;
                 self.counters.fua_writes += u64::from(fua);
-                self.content
-                    .write_all_at(data.bytes(), first_block * BLOCK_BYTES)?;
+                self.content.write_all_at(data.bytes(), offset_bytes)?;
             }
             RequestOp::Flush => self.counters.flushes += 1,
             RequestOp::Discard {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
             } => {
                 self.counters.discards += 1;
-                self.punch(first_block, blocks)?;
+                self.punch(offset_bytes, len_bytes)?;
             }
             RequestOp::WriteZeroes {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
                 no_unmap: false,
                 ..
             } => {
                 self.counters.zeroes += 1;
-                self.punch(first_block, blocks)?;
+                self.punch(offset_bytes, len_bytes)?;
             }
             RequestOp::WriteZeroes {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
                 no_unmap: true,
                 ..
             } => {
                 self.counters.zeroes_kept += 1;
-                for block in first_block..first_block + u64::from(blocks) {
-                    self.content
-                        .write_all_at(&ZERO_BLOCK, block * BLOCK_BYTES)?;
+                let range = offset_bytes..offset_bytes + u64::from(len_bytes);
+                for at in range.step_by(ZERO_BLOCK.len()) {
+                    self.content.write_all_at(&ZERO_BLOCK, at)?;
                 }
             }
         }
         Ok(None)
     }
 
-    fn punch(&self, first_block: u64, blocks: u32) -> std::io::Result<()> {
+    fn punch(&self, offset_bytes: u64, len_bytes: u32) -> std::io::Result<()> {
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let (at, len) = (first_block * BLOCK_BYTES, u64::from(blocks) * BLOCK_BYTES);
-        Ok(fallocate(&self.content, how, at, len)?)
+        Ok(fallocate(
+            &self.content,
+            how,
+            offset_bytes,
+            len_bytes.into(),
+        )?)
     }
 
     fn on_signal(&mut self, io: &mut dyn Driver) {

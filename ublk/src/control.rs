@@ -100,6 +100,8 @@ pub struct DeviceSpec {
     /// The N of `/dev/ublkbN`; `None` takes the next free one.
     pub wanted_id: Option<u32>,
     pub size_blocks: u64,
+    /// The logical sector size: 512 or 4096. The physical sector size is always 4096.
+    pub sector_bytes: u32,
     /// Queues. The kernel lowers it to the number of CPUs.
     pub queue_count: u16,
     pub queue_depth: u16,
@@ -332,7 +334,10 @@ impl Control {
             .basic;
         let block_bytes = 1u64.checked_shl(basic.logical_bs_shift.into()).unwrap_or(0);
         let io_bytes = u64::from(basic.max_sectors) * u64::from(SECTOR_BYTES);
-        if block_bytes != u64::from(BLOCK_BYTES) || io_bytes > u64::from(IO_BYTES_MAX) {
+        let is_known = [SECTOR_BYTES, BLOCK_BYTES]
+            .map(u64::from)
+            .contains(&block_bytes);
+        if !is_known || io_bytes > u64::from(IO_BYTES_MAX) {
             return Err(ControlError::Shape {
                 device,
                 block_bytes,
@@ -447,7 +452,7 @@ fn params(spec: &DeviceSpec) -> Params {
         types: uapi::PARAM_TYPE_BASIC | uapi::PARAM_TYPE_DISCARD,
         basic: uapi::ParamBasic {
             attrs: uapi::ATTR_VOLATILE_CACHE | uapi::ATTR_FUA | read_only,
-            logical_bs_shift: shift,
+            logical_bs_shift: u8::try_from(spec.sector_bytes.trailing_zeros()).expect("at most 32"),
             physical_bs_shift: shift,
             io_opt_shift: IO_OPTIMAL_SHIFT,
             io_min_shift: shift,
@@ -524,6 +529,7 @@ mod test {
     const SPEC: DeviceSpec = DeviceSpec {
         wanted_id: None,
         size_blocks: 1000,
+        sector_bytes: 4096,
         queue_count: 1,
         queue_depth: 128,
         read_only: false,
@@ -545,6 +551,12 @@ mod test {
             ),
             (4096, 1)
         );
+        let small = params(&DeviceSpec {
+            sector_bytes: 512,
+            ..SPEC
+        })
+        .basic;
+        assert_eq!((small.logical_bs_shift, small.physical_bs_shift), (9, 12));
         let frozen = params(&DeviceSpec {
             read_only: true,
             boundary_blocks: None,

@@ -14,7 +14,7 @@ use crate::control::{DeviceInfo, DeviceSpec, block_path};
 use crate::error::{ControlError, DeviceError};
 use crate::job::{Answer, Job, Prepared};
 use crate::life::{Life, LifeEffect, LifeEvent, Origin, Phase, Report};
-use crate::limits::{BLOCK_SECTORS, QUEUE_DEPTH_MAX, QUEUES_MAX};
+use crate::limits::{BLOCK_BYTES, BLOCK_SECTORS, QUEUE_DEPTH_MAX, QUEUES_MAX, SECTOR_BYTES};
 use crate::status::Fault;
 use crate::sys::Descriptors;
 use crate::tag::{TagEffect, TagEvent, TagIndex, Tags};
@@ -27,29 +27,29 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 #[derive(Debug)]
 pub enum RequestOp {
-    /// Read `blocks` into `into`, whose length is exactly theirs.
+    /// Read into `into`, whose length is `len_bytes`.
     Read {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
         /// To be filled, frozen, and given to [`Device::complete`].
         into: BufMut,
     },
     /// Write `data`, a stable copy of the application's bytes.
     Write {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
         fua: bool,
         data: Buf,
     },
     /// Make all writes durable that were answered before this was handed out.
     Flush,
     Discard {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
     },
     WriteZeroes {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
         no_unmap: bool,
         fua: bool,
     },
@@ -196,7 +196,7 @@ impl Device {
     /// must have the blocks already.
     pub fn grow(&mut self, size_blocks: u64) -> Result<(), DeviceError> {
         let refused = |rule| {
-            let size_bytes = size_blocks.saturating_mul(u64::from(crate::limits::BLOCK_BYTES));
+            let size_bytes = size_blocks.saturating_mul(u64::from(BLOCK_BYTES));
             Err(DeviceError::Resize { size_bytes, rule })
         };
         if self.life.phase() != Phase::Live {
@@ -457,6 +457,13 @@ fn check(spec: &DeviceSpec) -> Result<(), DeviceError> {
     let bad = |name, value, rule| Err(DeviceError::Config { name, value, rule });
     if spec.size_blocks == 0 || spec.size_blocks > BLOCKS_MAX {
         return bad("size_blocks", spec.size_blocks, "has to be 1 to 2^51");
+    }
+    if ![SECTOR_BYTES, BLOCK_BYTES].contains(&spec.sector_bytes) {
+        return bad(
+            "sector_bytes",
+            spec.sector_bytes.into(),
+            "has to be 512 or 4096",
+        );
     }
     if spec.queue_count == 0 || spec.queue_count > QUEUES_MAX {
         return bad("queue_count", spec.queue_count.into(), "has to be 1 to 16");

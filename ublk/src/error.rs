@@ -75,7 +75,7 @@ pub enum ControlError {
     },
     #[error(
         "ublk device {device} has blocks of {block_bytes} bytes and IOs of {io_bytes} bytes; this \
-         version serves 4096 and at most 131072: stop the device and make a new one"
+         version serves 512 or 4096 and at most 131072: stop the device and make a new one"
     )]
     Shape {
         device: u32,

@@ -19,7 +19,7 @@
 //!
 //! No bytes here, and no time: a request may take for ever, because deadlines are the volume's.
 
-use crate::limits::{BLOCK_BYTES, BLOCK_SECTORS, IO_BYTES_MAX, RANGE_BYTES_MAX};
+use crate::limits::{BLOCK_SECTORS, IO_BYTES_MAX, RANGE_BYTES_MAX, SECTOR_BYTES};
 use crate::status::{Fault, commit_result};
 use crate::uapi::{self, IoDesc};
 use std::collections::VecDeque;
@@ -31,25 +31,25 @@ pub struct TagIndex(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
     Read {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
     },
     Write {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
         fua: bool,
     },
     /// Make all writes durable that were answered before this was handed out.
     Flush,
     /// The range holds nothing of interest.
     Discard {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
     },
     /// The range reads as zeroes afterwards.
     WriteZeroes {
-        first_block: u64,
-        blocks: u32,
+        offset_bytes: u64,
+        len_bytes: u32,
         no_unmap: bool,
         fua: bool,
     },
@@ -59,7 +59,7 @@ impl Request {
     /// Bytes of payload that travel with it.
     pub fn payload_bytes(self) -> u32 {
         match self {
-            Self::Read { blocks, .. } | Self::Write { blocks, .. } => blocks * BLOCK_BYTES,
+            Self::Read { len_bytes, .. } | Self::Write { len_bytes, .. } => len_bytes,
             Self::Flush | Self::Discard { .. } | Self::WriteZeroes { .. } => 0,
         }
     }
@@ -404,43 +404,40 @@ impl Tags {
 }
 
 /// What a descriptor asks for. The driver keeps to the device's limits; what does not is an error
-/// of the request, never a wrong access.
+/// of the request, never a wrong access. The owner of the device checks alignment to its logical sectors.
 fn parse(desc: IoDesc, size_blocks: u64) -> Result<Request, Fault> {
     let op = desc.op_flags & uapi::OP_MASK;
     if op == uapi::OP_FLUSH {
         return Ok(Request::Flush);
     }
-    let aligned = desc.nr_sectors.is_multiple_of(BLOCK_SECTORS)
-        && desc.start_sector.is_multiple_of(u64::from(BLOCK_SECTORS));
-    let first_block = desc.start_sector / u64::from(BLOCK_SECTORS);
-    let blocks = desc.nr_sectors / BLOCK_SECTORS;
-    let is_inside = first_block
-        .checked_add(u64::from(blocks))
-        .is_some_and(|end| end <= size_blocks);
-    if !aligned || blocks == 0 || !is_inside {
+    let end = desc.start_sector.checked_add(u64::from(desc.nr_sectors));
+    let is_inside = end.is_some_and(|end| end <= size_blocks * u64::from(BLOCK_SECTORS));
+    let len_bytes = desc.nr_sectors.saturating_mul(SECTOR_BYTES);
+    if len_bytes == 0 || !is_inside {
         return Err(Fault::Io);
     }
+    let offset_bytes = desc.start_sector * u64::from(SECTOR_BYTES);
     let fua = desc.op_flags & uapi::IO_F_FUA != 0;
     let (request, bytes_max) = match op {
         uapi::OP_READ => (
             Request::Read {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
             },
             IO_BYTES_MAX,
         ),
         uapi::OP_WRITE => (
             Request::Write {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
                 fua,
             },
             IO_BYTES_MAX,
         ),
         uapi::OP_DISCARD => (
             Request::Discard {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
             },
             RANGE_BYTES_MAX,
         ),
@@ -448,8 +445,8 @@ fn parse(desc: IoDesc, size_blocks: u64) -> Result<Request, Fault> {
             let no_unmap = desc.op_flags & uapi::IO_F_NOUNMAP != 0;
             (
                 Request::WriteZeroes {
-                    first_block,
-                    blocks,
+                    offset_bytes,
+                    len_bytes,
                     no_unmap,
                     fua,
                 },
@@ -458,7 +455,7 @@ fn parse(desc: IoDesc, size_blocks: u64) -> Result<Request, Fault> {
         }
         _ => return Err(Fault::NotSupported),
     };
-    if blocks > bytes_max / BLOCK_BYTES {
+    if len_bytes > bytes_max {
         Err(Fault::Io)
     } else {
         Ok(request)

@@ -47,7 +47,7 @@ impl FrontEnd for Front {
         panic!("there is no device")
     }
 
-    fn stop(&mut self, _: &mut dyn Driver, _: &mut Volumes, _: VolumeId) -> bool {
+    fn stop(&mut self, _: &mut dyn Driver, _: &mut Gate, _: VolumeId) -> bool {
         false
     }
 
@@ -63,9 +63,9 @@ impl FrontEnd for Front {
         None
     }
 
-    fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Volumes, _: Completion) {}
+    fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Gate, _: Completion) {}
 
-    fn on_turn_end(&mut self, _: &mut dyn Driver, _: &mut Volumes) {}
+    fn on_turn_end(&mut self, _: &mut dyn Driver, _: &mut Gate) {}
 
     fn take_news(&mut self) -> Vec<DeviceNews> {
         Vec::new()

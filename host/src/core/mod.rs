@@ -1,8 +1,10 @@
 //! What a client host decides about its volumes, without IO.
 
+pub(crate) mod block_locks;
 mod event;
 mod held;
 mod host;
+pub(crate) mod sectors;
 mod takeover;
 #[cfg(test)]
 mod test;

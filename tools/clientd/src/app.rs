@@ -1,7 +1,7 @@
 //! The reactor thread: routes completions between the attached volumes, their devices and control.
 
 use crate::bridge::{ControlSender, ToReactor};
-use crate::disks::Disks;
+use crate::front_ends::FrontEnds;
 use crate::metrics;
 use host::AttachedVolumes;
 use reactor::{App, Completion, Driver, Event, Mailbox, Token};
@@ -18,6 +18,8 @@ pub(crate) const ROOM_INITIATOR: u8 = 2;
 pub(crate) const ROOM_DISKS: u8 = 3;
 /// The doorbell of control.
 pub(crate) const ROOM_CONTROL: u8 = 4;
+/// The NBD server.
+pub(crate) const ROOM_NBD: u8 = 5;
 
 pub(crate) const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
 
@@ -26,7 +28,7 @@ pub(crate) struct Clientd {
     control: ControlSender,
     /// A timer will look for room at control.
     looks_for_room: bool,
-    attached: AttachedVolumes<Disks>,
+    attached: AttachedVolumes<FrontEnds>,
 }
 
 impl Clientd {
@@ -34,7 +36,7 @@ impl Clientd {
     pub(crate) fn new(
         requests: Arc<Mailbox<ToReactor>>,
         control: ControlSender,
-        attached: AttachedVolumes<Disks>,
+        attached: AttachedVolumes<FrontEnds>,
     ) -> Self {
         Self {
             requests,
@@ -47,6 +49,9 @@ impl Clientd {
     fn on_control(&mut self, io: &mut dyn Driver, message: ToReactor) {
         match message {
             ToReactor::Volume(volume, request) => self.attached.request(io, volume, request),
+            ToReactor::Wanted(volumes) => {
+                self.attached.front_mut().exports.forget_unwanted(&volumes)
+            }
             ToReactor::Metad(answer) => self.attached.on_metad(io, answer),
             ToReactor::Metrics(answer) => {
                 let registry = metrics::registry(self.attached.volumes(), io.counters());
@@ -74,7 +79,7 @@ impl App for Clientd {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         match completion.token.room {
             ROOM_VOLUMES | ROOM_INITIATOR => self.attached.on_completion(io, completion),
-            ROOM_DISKS => self.attached.on_device_completion(io, completion),
+            ROOM_DISKS | ROOM_NBD => self.attached.on_device_completion(io, completion),
             ROOM_CONTROL if matches!(completion.event, Event::Timer(_)) => {
                 self.looks_for_room = false;
             }

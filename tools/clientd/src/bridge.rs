@@ -7,7 +7,7 @@ use host::{Notice, Request, VolumeEvent};
 use prometheus_client::registry::Registry;
 use reactor::Mailbox;
 use shardmap::units::VolumeId;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -24,6 +24,8 @@ const ROOM_PAUSE: Duration = Duration::from_millis(1);
 pub(crate) enum ToReactor {
     /// What the host wants of a volume.
     Volume(VolumeId, Request),
+    /// All volumes that the operator wants attached to this host.
+    Wanted(BTreeSet<VolumeId>),
     Metad(MetadAnswer),
     /// Figures for a scrape.
     Metrics(oneshot::Sender<Registry>),

@@ -39,10 +39,19 @@ pub(crate) struct ClientdConfig {
     pub(crate) volume: VolumeKnobs,
     #[serde(default)]
     pub(crate) ublk: UblkKnobs,
+    #[serde(default)]
+    pub(crate) nbd: NbdConfig,
+}
+
+impl ClientdConfig {
+    pub(crate) fn nbd_socket(&self) -> PathBuf {
+        let socket = self.nbd.socket.clone();
+        socket.unwrap_or_else(|| self.runtime_dir.join("nbd.sock"))
+    }
 }
 
 /// Empty, which is refused, if the machine has none.
-fn machine_name() -> String {
+pub(crate) fn machine_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     name.map_or_else(|_| String::new(), |name| name.trim().to_owned())
 }
@@ -127,6 +136,8 @@ impl VolumeKnobs {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct UblkKnobs {
+    /// If false, clientd needs no privileges and serves volumes by NBD only.
+    pub(crate) enabled: bool,
     pub(crate) queue_count: u16,
     pub(crate) queue_depth: u16,
 }
@@ -134,6 +145,7 @@ pub(crate) struct UblkKnobs {
 impl Default for UblkKnobs {
     fn default() -> Self {
         Self {
+            enabled: true,
             queue_count: 1,
             queue_depth: 128,
         }
@@ -169,6 +181,35 @@ impl UblkKnobs {
             return Err(Senseless::new("ublk.queue_depth", found, &remedy));
         }
         Ok(())
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct NbdConfig {
+    /// The Unix socket; absent: `nbd.sock` in `runtime_dir`.
+    pub(crate) socket: Option<PathBuf>,
+    /// The group that may connect to it; absent: that of clientd.
+    pub(crate) group: Option<String>,
+    /// The TCP address for volumes that are attached with `--via nbd-tcp`; absent: none.
+    pub(crate) listen: Option<SocketAddr>,
+    /// Allows an address other than loopback, although NBD has neither authentication nor encryption here.
+    pub(crate) allow_plaintext_network: bool,
+}
+
+impl NbdConfig {
+    fn check(&self) -> Result<(), Senseless> {
+        match self.listen {
+            Some(listen) if !listen.ip().is_loopback() && !self.allow_plaintext_network => {
+                Err(Senseless::new(
+                    "nbd.listen",
+                    listen,
+                    "any machine that reaches this address could read and write the exported volumes; use a loopback \
+                 address, or set nbd.allow_plaintext_network = true",
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -225,6 +266,7 @@ impl Config for ClientdConfig {
         )?;
         within("volume.slow_ms", self.volume.slow_ms, 0, 600_000)?;
         self.ublk.check()?;
+        self.nbd.check()?;
         check_spin(self.spin_us)?;
         self.arena.check()
     }
@@ -297,6 +339,14 @@ mod test {
             "{}",
             refused.remedy
         );
+    }
+
+    #[test]
+    fn nbd_beyond_loopback_needs_consent() {
+        let listen = |address: &str| format!("{GOOD}[nbd]\nlisten = \"{address}\"\n");
+        assert!(refused(&listen("127.0.0.1:10809")).is_none());
+        assert_eq!(refused(&listen("0.0.0.0:10809")).unwrap().key, "nbd.listen");
+        assert!(refused(&(listen("0.0.0.0:10809") + "allow_plaintext_network = true\n")).is_none());
     }
 
     #[test]

@@ -112,6 +112,7 @@ impl Control {
                     let desire = desire.context("metad ended the watch")?;
                     watch.set(client.watch_attachments(id, desire.index));
                     self.desired = desire.volumes;
+                    bridge::send(&self.to_reactor, ToReactor::Wanted(wanted_of(&self.desired))).await;
                     Some(self.wish())
                 }
                 Some(volume) = renewals.recv() => {
@@ -241,8 +242,7 @@ impl Control {
                 number_of(device).is_some_and(|number| self.numbers.keep(*volume, number))
             }
             Event::Desired(desired) => {
-                let wanted = desired.iter().filter(|d| d.wanted).map(|d| d.volume);
-                let wanted: BTreeSet<VolumeId> = wanted.collect();
+                let wanted = wanted_of(desired);
                 self.numbers.keep_only(|volume| wanted.contains(&volume))
             }
             Event::Volume(..) | Event::Due => false,
@@ -273,7 +273,11 @@ impl Control {
 
     /// Removes the device that an earlier clientd left, if there is one.
     fn clear(&self, volume: VolumeId) {
-        let mark = mark_of(self.identity.uuid, volume);
+        let mark = self
+            .config
+            .ublk
+            .enabled
+            .then(|| mark_of(self.identity.uuid, volume));
         let runtime_dir = self.config.runtime_dir.clone();
         self.answer(volume, async move {
             // The driver may take its time over a device with requests.
@@ -346,6 +350,14 @@ impl Control {
     }
 }
 
+fn wanted_of(desired: &[DesiredAttachment]) -> BTreeSet<VolumeId> {
+    desired
+        .iter()
+        .filter(|d| d.wanted)
+        .map(|d| d.volume)
+        .collect()
+}
+
 /// Volumes that are here, on their way in or out, or waited for.
 fn held_volumes(host: &Host, desired: &[DesiredAttachment]) -> Vec<HeldVolume> {
     let waited_for = desired.iter().map(|d| VolumeReport {
@@ -381,8 +393,9 @@ async fn sleep_until(started: Instant, due: Option<Moment>) {
     }
 }
 
-fn remove(mark: u64, volume: VolumeId, runtime_dir: PathBuf) -> Result<(), String> {
-    left_behind::remove(mark)?;
+/// `mark` is `None` if ublk is disabled: then clientd may not even be allowed to ask the driver.
+fn remove(mark: Option<u64>, volume: VolumeId, runtime_dir: PathBuf) -> Result<(), String> {
+    mark.map_or(Ok(()), left_behind::remove)?;
     Survival::new(&runtime_dir).forget(volume);
     Ok(())
 }

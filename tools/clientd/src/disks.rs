@@ -1,4 +1,4 @@
-//! The front end of clientd: attached volumes become block devices, and requests of the kernel become requests to the
+//! The ublk front end of clientd: attached volumes become block devices, and requests of the kernel become requests to the
 //! volume.
 
 use crate::config::UblkKnobs;
@@ -6,15 +6,16 @@ use crate::left_behind;
 use crate::numbers::Numbers;
 use crate::survival::Survival;
 use crate::udev::Udev;
-use host::{DeviceNews, FrontEnd};
+use host::{DeviceNews, DeviceOp, FrontEnd, Gate};
 use reactor::{Completion, Driver};
+use shardmap::device::SectorSize;
 use shardmap::grant::AttachGrant;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Incarnation, Lba, StoreId, VolumeId};
+use shardmap::units::{BLOCK_BYTES, Incarnation, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use ublk::{Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIndex, UblkEvent};
 use uuid::Uuid;
-use volume::{HostBuffer, HostFault, HostOp, HostRequest, VolumeEvent, Volumes};
+use volume::{HostBuffer, HostFault, VolumeEvent};
 
 /// The number that the kernel keeps with a device of ours: whose and which volume it is. Another
 /// clientd on this machine leaves it alone.
@@ -76,6 +77,7 @@ struct Reserved {
     left_behind: Option<u32>,
     requests: u32,
     read_only: bool,
+    sector_size: SectorSize,
 }
 
 #[derive(Debug)]
@@ -119,6 +121,13 @@ impl Disks {
         }
     }
 
+    /// If an earlier clientd may have left a device of the volume, no later one takes it over.
+    pub(crate) fn distrust_if_left_behind(&mut self, volume: VolumeId) {
+        if self.survival.has(volume) {
+            self.distrust(volume);
+        }
+    }
+
     /// Requests that a device may have in flight: one that an earlier clientd left, or a new one.
     fn requests_of(&self, left_behind: Option<&DeviceInfo>) -> u32 {
         left_behind.map_or_else(
@@ -151,6 +160,7 @@ impl Disks {
                 let spec = DeviceSpec {
                     wanted_id: Some(number),
                     size_blocks,
+                    sector_bytes: reserved.sector_size.bytes(),
                     queue_count: self.knobs.queue_count,
                     queue_depth: self.knobs.queue_depth,
                     read_only: reserved.read_only,
@@ -217,7 +227,7 @@ impl Disks {
     fn with(
         &mut self,
         io: &mut dyn Driver,
-        volumes: &mut Volumes,
+        gate: &mut Gate,
         index: u32,
         act: impl FnOnce(&mut Device, &mut dyn Driver, &mut Vec<UblkEvent>),
     ) {
@@ -225,13 +235,13 @@ impl Disks {
         if let Some(disk) = self.disks.get_mut(&index) {
             act(&mut disk.device, io, &mut events);
         }
-        self.handle(io, volumes, index, events);
+        self.handle(io, gate, index, events);
     }
 
     fn handle(
         &mut self,
         io: &mut dyn Driver,
-        volumes: &mut Volumes,
+        gate: &mut Gate,
         index: u32,
         mut events: Vec<UblkEvent>,
     ) {
@@ -241,7 +251,7 @@ impl Disks {
             };
             let volume = disk.volume;
             match event {
-                UblkEvent::Request { tag, op } => submit(io, volumes, disk, index, tag, op),
+                UblkEvent::Request { tag, op } => submit(io, gate, disk, index, tag, op),
                 UblkEvent::Live { path, .. } => {
                     self.news
                         .push(DeviceNews::Live(volume, path.display().to_string()));
@@ -294,6 +304,7 @@ impl FrontEnd for Disks {
             left_behind: left_behind.map(|device| device.id),
             requests,
             read_only: granted.view.is_some(),
+            sector_size: granted.sector_size,
         };
         // A view is the same on every store for ever: there is nothing to be trusted or not.
         let asks = reserved.left_behind.is_some() && !reserved.read_only;
@@ -324,14 +335,14 @@ impl FrontEnd for Disks {
         disk.device.grow(size_blocks).map_err(|e| e.to_string())
     }
 
-    fn stop(&mut self, io: &mut dyn Driver, volumes: &mut Volumes, volume: VolumeId) -> bool {
+    fn stop(&mut self, io: &mut dyn Driver, gate: &mut Gate, volume: VolumeId) -> bool {
         let Some(index) = self.index_of(volume) else {
             return false;
         };
         let stop = |device: &mut Device, io: &mut dyn Driver, events: &mut Vec<UblkEvent>| {
             device.stop(io, false, events);
         };
-        self.with(io, volumes, index, stop);
+        self.with(io, gate, index, stop);
         true
     }
 
@@ -378,23 +389,18 @@ impl FrontEnd for Disks {
         None
     }
 
-    fn on_completion(
-        &mut self,
-        io: &mut dyn Driver,
-        volumes: &mut Volumes,
-        completion: Completion,
-    ) {
+    fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion) {
         let index = completion.token.index;
-        self.with(io, volumes, index, |device, io, events| {
+        self.with(io, gate, index, |device, io, events| {
             device.on_completion(io, completion, events);
         });
     }
 
     /// Requests that waited for a buffer try again.
-    fn on_turn_end(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
+    fn on_turn_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
         let indices: Vec<u32> = self.disks.keys().copied().collect();
         for index in indices {
-            self.with(io, volumes, index, |device, io, events| {
+            self.with(io, gate, index, |device, io, events| {
                 device.on_turn_end(io, events);
             });
         }
@@ -417,66 +423,54 @@ fn split(id: u64) -> (u32, TagIndex) {
 
 fn submit(
     io: &mut dyn Driver,
-    volumes: &mut Volumes,
+    gate: &mut Gate,
     disk: &mut Disk,
     index: u32,
     tag: TagIndex,
     op: RequestOp,
 ) {
-    let Some(op) = host_op(op) else {
-        return disk.device.complete(io, tag, Err(Fault::Io), None);
-    };
-    let request = HostRequest {
-        volume: disk.volume,
-        id: join(index, tag),
-        op,
-    };
-    if let Err(refused) = volumes.submit(io, request) {
-        // Queue depths are below the volume's limit, so only a volume that is gone refuses.
-        tracing::error!(volume = %disk.volume, why = %refused.why, "request not taken");
-        disk.device.complete(io, tag, Err(Fault::Io), None);
+    if let Err(fault) = gate.submit(io, disk.volume, join(index, tag), device_op(op)) {
+        disk.device.complete(io, tag, Err(fault_of(fault)), None);
     }
 }
 
-fn host_op(op: RequestOp) -> Option<HostOp> {
-    let range = |first_block, blocks| BlockRange::new(Lba(first_block), Blocks(blocks));
-    Some(match op {
+fn device_op(op: RequestOp) -> DeviceOp {
+    match op {
         RequestOp::Read {
-            first_block,
-            blocks,
-            into,
-        } => HostOp::Read {
-            range: range(first_block, blocks)?,
-            into,
-        },
+            offset_bytes, into, ..
+        } => DeviceOp::Read { offset_bytes, into },
         RequestOp::Write {
-            first_block,
-            blocks,
+            offset_bytes,
             fua,
             data,
-        } => HostOp::Write {
-            range: range(first_block, blocks)?,
+            ..
+        } => DeviceOp::Write {
+            offset_bytes,
             data,
             fua,
         },
-        RequestOp::Flush => HostOp::Flush,
+        RequestOp::Flush => DeviceOp::Flush,
         RequestOp::Discard {
-            first_block,
-            blocks,
-        } => HostOp::Discard {
-            range: range(first_block, blocks)?,
+            offset_bytes,
+            len_bytes,
+        } => DeviceOp::Zero {
+            offset_bytes,
+            len_bytes,
+            no_unmap: false,
+            fua: false,
         },
         RequestOp::WriteZeroes {
-            first_block,
-            blocks,
+            offset_bytes,
+            len_bytes,
             no_unmap,
             fua,
-        } => HostOp::Zero {
-            range: range(first_block, blocks)?,
+        } => DeviceOp::Zero {
+            offset_bytes,
+            len_bytes,
             no_unmap,
             fua,
         },
-    })
+    }
 }
 
 /// What a volume's fault is called towards the kernel.

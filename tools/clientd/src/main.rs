@@ -1,10 +1,12 @@
-//! clientd: volumes as `/dev/ublkbN`. One reactor thread for data, one thread for control.
+//! clientd: volumes as `/dev/ublkbN` or as NBD exports. One reactor thread for data, one thread for control.
 
 mod app;
 mod bridge;
 mod config;
 mod control;
 mod disks;
+mod exports;
+mod front_ends;
 mod left_behind;
 mod metrics;
 mod numbers;
@@ -12,11 +14,13 @@ mod shutdown;
 mod survival;
 mod udev;
 
-use crate::app::{CONTROL_TOKEN, Clientd, ROOM_DISKS, ROOM_INITIATOR, ROOM_VOLUMES};
+use crate::app::{CONTROL_TOKEN, Clientd, ROOM_DISKS, ROOM_INITIATOR, ROOM_NBD, ROOM_VOLUMES};
 use crate::bridge::{ControlReceiver, ControlSender, TO_CONTROL_MAX, TO_REACTOR_MAX, ToReactor};
 use crate::config::ClientdConfig;
 use crate::control::Control;
 use crate::disks::Disks;
+use crate::exports::Exports;
+use crate::front_ends::FrontEnds;
 use crate::numbers::Numbers;
 use crate::survival::Survival;
 use crate::udev::Udev;
@@ -44,7 +48,7 @@ pub(crate) fn host_nqn(host: Uuid) -> String {
     format!("{}{host}", ::control::core::CLIENTD_NQN_PREFIX)
 }
 
-/// Makes volumes of ublkstor block devices of this host
+/// Serves ublkstor volumes on this host, as block devices or as NBD exports
 #[derive(clap::Parser)]
 #[command(name = "clientd", version)]
 struct Line {
@@ -86,14 +90,12 @@ fn serve(config: ClientdConfig) -> Result<()> {
         OwnDir::take(&config.data_dir)?,
         OwnDir::take(runtime_dir).context("runtime_dir")?,
     ];
-    // Before the first thread: what is set here is inherited.
-    let notify_socket = service::notify_socket();
-    let mut needed: Vec<&Path> = vec![&config.data_dir, runtime_dir];
-    needed.extend(notify_socket.as_deref());
-    ublk::protect_process(&needed)?;
+    if config.ublk.enabled {
+        protect_process(&config)?;
+    }
     let identity = Identity::load_or_create(&config.data_dir)?;
     let ring = UringConfig {
-        ops_max: disks::REQUESTS_MAX + OTHER_OPS_MAX,
+        ops_max: disks::REQUESTS_MAX + nbd::limits::OPS_MAX + OTHER_OPS_MAX,
         spin_us: config.spin_us,
         arena: config.arena.to_reactor(),
         ..UringConfig::default()
@@ -115,7 +117,9 @@ fn serve(config: ClientdConfig) -> Result<()> {
     let survival = Survival::new(&config.runtime_dir);
     let knobs = config.ublk.clone();
     let disks = Disks::new(ROOM_DISKS, identity.uuid, knobs, names, survival);
-    let attached = AttachedVolumes::new(volumes, config.volume.options(), disks);
+    let exports = Exports::new(&mut driver, ROOM_NBD, &config)?;
+    let front_ends = FrontEnds::new(disks, exports, config.ublk.enabled);
+    let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
     let control = ControlSender::new(to_control);
     let mut app = Clientd::new(Arc::clone(&to_reactor), control, attached);
     let control = thread::Builder::new()
@@ -137,6 +141,16 @@ fn serve(config: ClientdConfig) -> Result<()> {
     control
         .join()
         .map_err(|_| anyhow::anyhow!("the control thread panicked"))
+}
+
+/// Must run before the first thread starts, because threads inherit what it sets.
+fn protect_process(config: &ClientdConfig) -> Result<()> {
+    let (notify_socket, nbd_socket) = (service::notify_socket(), config.nbd_socket());
+    let mut needed: Vec<&Path> = vec![&config.data_dir, &config.runtime_dir];
+    needed.extend(notify_socket.as_deref());
+    needed.extend(nbd_socket.parent());
+    let protected = ublk::protect_process(&needed);
+    protected.context("ublk needs privileges (to serve NBD only, set ublk.enabled = false)")
 }
 
 fn initiator(config: &ClientdConfig, host: Uuid) -> InitiatorConfig {

@@ -96,6 +96,11 @@ impl Survival {
         self.remember(volume, Epoch(0), &BTreeMap::new()) // 0: no attachment ever had it
     }
 
+    /// Whether the volume may have a device on this machine.
+    pub(crate) fn has(&self, volume: VolumeId) -> bool {
+        self.path(volume).try_exists().unwrap_or(true)
+    }
+
     /// The volumes that may have a device on this machine. A directory that is not there holds none.
     pub(crate) fn volumes(&self) -> io::Result<Vec<VolumeId>> {
         let entries = match std::fs::read_dir(&self.dir) {

@@ -4,12 +4,12 @@
 
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
-use host::{DeviceNews, FrontEnd};
+use host::{DeviceNews, FrontEnd, Gate};
 use reactor::{Completion, Driver};
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
 use std::collections::BTreeMap;
-use volume::{VolumeEvent, Volumes};
+use volume::VolumeEvent;
 
 /// How long until a request is tried again that was not taken.
 const AGAIN_NS: u64 = 10_000_000;
@@ -53,7 +53,7 @@ impl FrontEnd for Front {
     }
 
     /// It goes when its volume is detached: until then users may wait for answers.
-    fn stop(&mut self, _: &mut dyn Driver, _: &mut Volumes, _: VolumeId) -> bool {
+    fn stop(&mut self, _: &mut dyn Driver, _: &mut Gate, _: VolumeId) -> bool {
         false
     }
 
@@ -65,11 +65,11 @@ impl FrontEnd for Front {
         Some(event)
     }
 
-    fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Volumes, completion: Completion) {
+    fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Gate, completion: Completion) {
         unreachable!("{completion:?}: it has asked for nothing")
     }
 
-    fn on_turn_end(&mut self, _: &mut dyn Driver, _: &mut Volumes) {}
+    fn on_turn_end(&mut self, _: &mut dyn Driver, _: &mut Gate) {}
 
     fn take_news(&mut self) -> Vec<DeviceNews> {
         std::mem::take(&mut self.news)

@@ -6,6 +6,7 @@ use crate::lexer::{Mention, Token, mentions, without_tests};
 /// A core's folder and what of its own crate it may import (`None`: everything).
 const CORES: &[(&str, Option<&[&str]>)] = &[
     ("nvmf/src/proto", Some(&["proto", "limits"])),
+    ("nbd/src/proto", Some(&["proto", "limits"])),
     ("store/src/core", Some(&["core", "limits"])),
     ("volume/src/core", Some(&["core", "limits"])),
     ("control/src/core", Some(&["core", "limits"])),

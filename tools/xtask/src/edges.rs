@@ -15,6 +15,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("ubs-capnp", &["shardmap", "ubs-capnp-derive"]),
     ("nvmf", &["slice", "reactor"]),
     ("ublk", &["reactor"]),
+    ("nbd", &["reactor"]),
     ("store", &["shardmap", "slice", "reactor"]),
     ("interface", &[]),
     // Not only a program: its oracle judges volume's seeded worlds, too, and its stamps fill storaged's tests.
@@ -72,6 +73,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "nvmf",
             "volume",
             "ublk",
+            "nbd",
             "control",
             "host",
             "interface",

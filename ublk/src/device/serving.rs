@@ -154,50 +154,50 @@ impl Device {
         match (request, self.payload(tag)) {
             (
                 Request::Read {
-                    first_block,
-                    blocks,
+                    offset_bytes,
+                    len_bytes,
                 },
                 Payload::Empty(into),
             ) => RequestOp::Read {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
                 into,
             },
             (
                 Request::Write {
-                    first_block,
-                    blocks,
+                    offset_bytes,
+                    len_bytes,
                     fua,
                 },
                 Payload::Full(data),
             ) => RequestOp::Write {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
                 fua,
                 data,
             },
             (Request::Flush, Payload::Absent) => RequestOp::Flush,
             (
                 Request::Discard {
-                    first_block,
-                    blocks,
+                    offset_bytes,
+                    len_bytes,
                 },
                 Payload::Absent,
             ) => RequestOp::Discard {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
             },
             (
                 Request::WriteZeroes {
-                    first_block,
-                    blocks,
+                    offset_bytes,
+                    len_bytes,
                     no_unmap,
                     fua,
                 },
                 Payload::Absent,
             ) => RequestOp::WriteZeroes {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
                 no_unmap,
                 fua,
             },

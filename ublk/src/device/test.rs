@@ -218,8 +218,8 @@ fn a_write_arrives_with_a_copy_of_its_bytes_and_is_committed_with_their_count() 
         panic!("no request")
     };
     let RequestOp::Write {
-        first_block: 5,
-        blocks: 2,
+        offset_bytes: 20_480,
+        len_bytes: 8192,
         fua: true,
         data,
     } = op
@@ -239,8 +239,8 @@ fn a_reads_bytes_go_to_its_own_place_before_the_commit() {
         panic!("no request")
     };
     let RequestOp::Read {
-        first_block: 9,
-        blocks: 1,
+        offset_bytes: 36_864,
+        len_bytes: 4096,
         mut into,
     } = op
     else {
@@ -408,8 +408,8 @@ fn new_blocks_are_served_as_soon_as_growth_was_asked_for() {
     rig.device.grow(2000).unwrap();
     rig.offer(0);
     let op = RequestOp::Discard {
-        first_block: 1999,
-        blocks: 1,
+        offset_bytes: 8_187_904,
+        len_bytes: 4096,
     };
     let Some(UblkEvent::Request { op: handed, .. }) = rig.out.pop() else {
         panic!("refused")
@@ -488,6 +488,7 @@ fn impossible_devices_are_refused_with_the_rule() {
     let spec = DeviceSpec {
         wanted_id: None,
         size_blocks: 1000,
+        sector_bytes: 4096,
         queue_count: 1,
         queue_depth: 128,
         read_only: false,
@@ -495,6 +496,10 @@ fn impossible_devices_are_refused_with_the_rule() {
         mark: 0,
     };
     let bad = [
+        DeviceSpec {
+            sector_bytes: 1024,
+            ..spec
+        },
         DeviceSpec {
             size_blocks: 0,
             ..spec

@@ -1,13 +1,14 @@
 use super::*;
+use crate::limits::BLOCK_BYTES;
 
 const SIZE_BLOCKS: u64 = 1000;
 const READ: Request = Request::Read {
-    first_block: 8,
-    blocks: 2,
+    offset_bytes: 32_768,
+    len_bytes: 8192,
 };
 const WRITE: Request = Request::Write {
-    first_block: 8,
-    blocks: 2,
+    offset_bytes: 32_768,
+    len_bytes: 8192,
     fua: false,
 };
 
@@ -147,10 +148,10 @@ fn a_short_copy_is_an_io_error_and_the_write_is_never_handed_out() {
 
 #[test]
 fn requests_without_payload_need_no_buffer() {
-    let (first_block, blocks) = (8, 2);
+    let (offset_bytes, len_bytes) = (8 * 4096, 2 * 4096);
     let zeroes = |no_unmap, fua| Request::WriteZeroes {
-        first_block,
-        blocks,
+        offset_bytes,
+        len_bytes,
         no_unmap,
         fua,
     };
@@ -159,8 +160,8 @@ fn requests_without_payload_need_no_buffer() {
         (
             uapi::OP_DISCARD,
             Request::Discard {
-                first_block,
-                blocks,
+                offset_bytes,
+                len_bytes,
             },
         ),
         (uapi::OP_WRITE_ZEROES, zeroes(false, false)),
@@ -188,8 +189,8 @@ fn fua_travels_with_the_write() {
     rig.step(TagEvent::BufferTaken { tag: T0 });
     let handed = rig.step(copied_in(T0, true));
     let request = Request::Write {
-        first_block: 8,
-        blocks: 2,
+        offset_bytes: 32_768,
+        len_bytes: 8192,
         fua: true,
     };
     assert_eq!(handed, [TagEffect::Hand { tag: T0, request }]);
@@ -198,14 +199,6 @@ fn fua_travels_with_the_write() {
 #[test]
 fn descriptors_outside_the_devices_limits_fail_and_touch_nothing() {
     let big = IO_BYTES_MAX / BLOCK_BYTES + 1;
-    let ragged = IoDesc {
-        nr_sectors: 9,
-        ..desc(uapi::OP_READ, 8, 1)
-    };
-    let shifted = IoDesc {
-        start_sector: 65,
-        ..desc(uapi::OP_READ, 8, 1)
-    };
     let wrapping = IoDesc {
         start_sector: u64::MAX - 7,
         ..desc(uapi::OP_WRITE, 8, 1)
@@ -217,8 +210,6 @@ fn descriptors_outside_the_devices_limits_fail_and_touch_nothing() {
         (desc(uapi::OP_WRITE, 0, big), libc::EIO),
         (desc(uapi::OP_DISCARD, 0, 1001), libc::EIO),
         (desc(11, 0, 1), libc::EOPNOTSUPP),
-        (ragged, libc::EIO),
-        (shifted, libc::EIO),
         (wrapping, libc::EIO),
     ];
     for (desc, code) in table {
@@ -226,6 +217,20 @@ fn descriptors_outside_the_devices_limits_fail_and_touch_nothing() {
         let refused = rig.step(TagEvent::Offered { tag: T0, desc });
         assert_eq!(refused, [commit(T0, -code)], "{desc:?}");
     }
+}
+
+#[test]
+fn a_request_may_begin_and_end_at_any_sector() {
+    let desc = IoDesc {
+        start_sector: 65,
+        nr_sectors: 9,
+        ..desc(uapi::OP_READ, 0, 0)
+    };
+    let request = Request::Read {
+        offset_bytes: 65 * 512,
+        len_bytes: 9 * 512,
+    };
+    assert_eq!(parse(desc, SIZE_BLOCKS), Ok(request));
 }
 
 #[test]
@@ -329,8 +334,8 @@ fn a_grown_device_serves_its_new_blocks() {
     rig.step(TagEvent::Grown { size_blocks: 2000 });
     let desc = desc(uapi::OP_DISCARD, 1999, 1);
     let request = Request::Discard {
-        first_block: 1999,
-        blocks: 1,
+        offset_bytes: 8_187_904,
+        len_bytes: 4096,
     };
     let handed = rig.step(TagEvent::Offered { tag: T0, desc });
     assert_eq!(handed, [TagEffect::Hand { tag: T0, request }]);

@@ -1,0 +1,215 @@
+//! The gate between front ends and volumes: requests in bytes go in, and requests in 4 KiB blocks come out.
+//!
+//! A request to a volume with 4096-byte sectors passes unchanged. Requests to a volume with 512-byte sectors go through
+//! an [`Emulator`], which turns partial blocks into read-modify-write cycles.
+
+mod emulator;
+
+use emulator::Emulator;
+use reactor::{Buf, BufMut, Completion, Driver};
+use shardmap::device::SectorSize;
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, RegionIndex, VolumeId};
+use std::collections::BTreeMap;
+use volume::{AttachGrant, HostFault, HostOp, HostRequest, VolumeEvent, Volumes};
+
+/// A request of a front end. Offsets and lengths are multiples of the volume's sector size, within the limits of
+/// [`HostOp`].
+#[derive(Debug)]
+pub enum DeviceOp {
+    Read {
+        offset_bytes: u64,
+        into: BufMut,
+    },
+    Write {
+        offset_bytes: u64,
+        data: Buf,
+        fua: bool,
+    },
+    Flush,
+    /// A discard or a write of zeroes; after either the range reads as zeroes.
+    Zero {
+        offset_bytes: u64,
+        len_bytes: u32,
+        /// The space stays allocated.
+        no_unmap: bool,
+        fua: bool,
+    },
+    /// Which blocks of the 16 regions from this one on are allocated. All others read as zeroes.
+    Allocation {
+        from: RegionIndex,
+    },
+}
+
+impl DeviceOp {
+    /// Offset and length in bytes.
+    fn extent(&self) -> Option<(u64, u32)> {
+        match self {
+            Self::Read { offset_bytes, into } => Some((*offset_bytes, into.len_bytes())),
+            Self::Write {
+                offset_bytes, data, ..
+            } => Some((*offset_bytes, data.len_bytes())),
+            Self::Zero {
+                offset_bytes,
+                len_bytes,
+                ..
+            } => Some((*offset_bytes, *len_bytes)),
+            Self::Flush | Self::Allocation { .. } => None,
+        }
+    }
+
+    fn is_aligned(&self, unit_bytes: u32) -> bool {
+        self.extent().is_none_or(|(offset, len)| {
+            offset.is_multiple_of(unit_bytes.into()) && len.is_multiple_of(unit_bytes)
+        })
+    }
+
+    /// The same request in blocks. Fails unless it covers one or more whole blocks.
+    fn into_blocks(self) -> Result<HostOp, HostFault> {
+        let extent = self.extent().filter(|_| self.is_aligned(BLOCK_BYTES));
+        let range = extent.and_then(|(offset, len)| {
+            BlockRange::new(
+                Lba(offset / u64::from(BLOCK_BYTES)),
+                Blocks(len / BLOCK_BYTES),
+            )
+        });
+        let range = range.ok_or(HostFault::Range);
+        Ok(match self {
+            Self::Read { into, .. } => HostOp::Read {
+                range: range?,
+                into,
+            },
+            Self::Write { data, fua, .. } => HostOp::Write {
+                range: range?,
+                data,
+                fua,
+            },
+            Self::Flush => HostOp::Flush,
+            Self::Zero { no_unmap, fua, .. } => HostOp::Zero {
+                range: range?,
+                no_unmap,
+                fua,
+            },
+            Self::Allocation { from } => HostOp::Changes {
+                from,
+                after: Generation(0),
+            },
+        })
+    }
+}
+
+#[derive(Debug)]
+pub struct Gate {
+    volumes: Volumes,
+    /// One for each volume with 512-byte sectors.
+    emulators: BTreeMap<VolumeId, Emulator>,
+    /// Events of the volumes that the emulators have not seen yet.
+    unfiltered: Vec<VolumeEvent>,
+}
+
+impl Gate {
+    pub(crate) const fn new(volumes: Volumes) -> Self {
+        Self {
+            volumes,
+            emulators: BTreeMap::new(),
+            unfiltered: Vec::new(),
+        }
+    }
+
+    pub(crate) const fn volumes(&self) -> &Volumes {
+        &self.volumes
+    }
+
+    pub(crate) const fn volumes_mut(&mut self) -> &mut Volumes {
+        &mut self.volumes
+    }
+
+    /// Begins to attach a volume, as [`Volumes::attach`] does.
+    pub(crate) fn attach(
+        &mut self,
+        io: &mut dyn Driver,
+        grant: &AttachGrant,
+        sector_size: SectorSize,
+    ) -> Result<(), String> {
+        let emulator = match sector_size {
+            SectorSize::Bytes4096 => None,
+            SectorSize::Bytes512 => Some(Emulator::new(io, grant.volume)?),
+        };
+        self.volumes
+            .attach(io, grant)
+            .map_err(|why| why.to_string())?;
+        self.emulators
+            .extend(emulator.map(|emulator| (grant.volume, emulator)));
+        Ok(())
+    }
+
+    /// Starts a request. Unless this fails, the request ends in exactly one [`VolumeEvent::HostDone`] with this `id`.
+    /// The front end keeps at most [`volume::limits::HOST_OPS_MAX`] requests outstanding per volume.
+    pub fn submit(
+        &mut self,
+        io: &mut dyn Driver,
+        volume: VolumeId,
+        id: u64,
+        op: DeviceOp,
+    ) -> Result<(), HostFault> {
+        if let Some(emulator) = self.emulators.get_mut(&volume) {
+            emulator.accept(id, op)?;
+            emulator.start_ready(io, &mut self.volumes);
+            return Ok(());
+        }
+        let op = op.into_blocks()?;
+        let submitted = self.volumes.submit(io, HostRequest { volume, id, op });
+        submitted.map_err(|refused| {
+            tracing::error!(%volume, why = %refused.why, "the volume refused a request");
+            HostFault::NotAttached
+        })
+    }
+
+    /// As [`Volumes::on_completion`].
+    pub(crate) fn on_completion(
+        &mut self,
+        io: &mut dyn Driver,
+        completion: Completion,
+        out: &mut Vec<VolumeEvent>,
+    ) {
+        self.volumes
+            .on_completion(io, completion, &mut self.unfiltered);
+        self.filter(out);
+    }
+
+    /// As [`Volumes::on_turn_end`].
+    pub(crate) fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
+        // A part that ends may let another one start, and nothing may be left unsent.
+        loop {
+            for emulator in self.emulators.values_mut() {
+                emulator.start_ready(io, &mut self.volumes);
+            }
+            self.volumes.on_turn_end(io, &mut self.unfiltered);
+            if self.unfiltered.is_empty() {
+                return;
+            }
+            self.filter(out);
+        }
+    }
+
+    /// Passes events on, except for the completions of parts, which become completions of whole requests.
+    fn filter(&mut self, out: &mut Vec<VolumeEvent>) {
+        for event in self.unfiltered.drain(..) {
+            if let VolumeEvent::Detached { volume } | VolumeEvent::AttachFailed { volume, .. } =
+                &event
+                && let Some(emulator) = self.emulators.remove(volume)
+            {
+                emulator.fail_all(out);
+            }
+            if let VolumeEvent::HostDone { volume, .. } = &event
+                && let Some(emulator) = self.emulators.get_mut(volume)
+                && let VolumeEvent::HostDone {
+                    id, result, buffer, ..
+                } = event
+            {
+                out.extend(emulator.on_done(id, result, buffer));
+            } else {
+                out.push(event);
+            }
+        }
+    }
+}

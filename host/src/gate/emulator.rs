@@ -1,0 +1,284 @@
+//! Emulates 512-byte sectors on a volume of 4 KiB blocks (rule W7).
+//!
+//! A request is split into at most three parts. Whole blocks go to the volume directly, without a copy. A partial block
+//! is read into a scratch buffer; a read copies its sectors out, and a write changes them and writes the block back.
+//! This happens once on the host, so every replica receives the same whole block.
+
+use super::DeviceOp;
+use crate::core::block_locks::BlockLocks;
+use crate::core::sectors::{Span, split};
+use reactor::{Buf, BufMut, Driver};
+use shardmap::device::SectorSize;
+use shardmap::units::{BLOCK_BYTES, VolumeId};
+use std::collections::{BTreeMap, VecDeque};
+use volume::{HostBuffer, HostFault, HostOp, HostRequest, NotTakenWhy, VolumeEvent, Volumes};
+
+/// The most parts of one request. The number of a part is that of its request times this, plus its index.
+const PARTS: u64 = 3;
+
+/// What to do with a partial block once it has been read.
+#[derive(Debug)]
+enum Partial {
+    CopyTo(BufMut),
+    /// Replace the sectors by these bytes, or by zeroes, and write the block back.
+    Modify {
+        data: Option<Buf>,
+        fua: bool,
+    },
+}
+
+#[derive(Debug)]
+enum Part {
+    /// Whole blocks, a flush or a query. The operation is here until it may start.
+    Whole(Option<HostOp>),
+    /// The block has yet to be read.
+    Reading(Span, Partial),
+    WritingBack,
+    /// Holds this part's share of the request's buffer.
+    Done(HostBuffer),
+}
+
+#[derive(Debug)]
+struct Request {
+    /// The front end's name for it.
+    id: u64,
+    is_write: bool,
+    parts: [Part; 3],
+    result: Result<(), HostFault>,
+}
+
+#[derive(Debug)]
+pub(super) struct Emulator {
+    volume: VolumeId,
+    requests: BTreeMap<u64, Request>,
+    next_request: u64,
+    locks: BlockLocks,
+    /// Partial blocks that hold their lock and wait for a scratch buffer.
+    unread: VecDeque<u64>,
+    /// Operations that wait to be submitted. The volume takes fewer than all requests may have parts.
+    ready: VecDeque<(u64, HostOp)>,
+    /// A scratch buffer that only this volume uses. Requests that wait here may hold every other buffer of the arena.
+    spare: Option<Buf>,
+}
+
+impl Emulator {
+    pub(super) fn new(io: &dyn Driver, volume: VolumeId) -> Result<Self, String> {
+        let spare = io.arena().take_as_guest(BLOCK_BYTES);
+        let spare = spare.ok_or("no buffer is free for 512-byte sectors; if this persists, raise arena.slots_4k in clientd.toml")?;
+        Ok(Self {
+            volume,
+            requests: BTreeMap::new(),
+            next_request: 0,
+            locks: BlockLocks::default(),
+            unread: VecDeque::new(),
+            ready: VecDeque::new(),
+            spare: Some(spare.freeze()),
+        })
+    }
+
+    /// Queues a request; [`Self::start_ready`] starts it.
+    pub(super) fn accept(&mut self, id: u64, mut op: DeviceOp) -> Result<(), HostFault> {
+        if !op.is_aligned(SectorSize::Bytes512.bytes()) {
+            return Err(HostFault::Range);
+        }
+        let number = self.next_request;
+        self.next_request += 1;
+        let mut request = Request {
+            id,
+            is_write: matches!(op, DeviceOp::Write { .. } | DeviceOp::Zero { .. }),
+            parts: std::array::from_fn(|_| Part::Done(HostBuffer::None)),
+            result: Ok(()),
+        };
+        if let Some((offset_bytes, len_bytes)) = op.extent() {
+            let spans = split(offset_bytes, len_bytes).ok_or(HostFault::Range)?;
+            for ((span, part), name) in spans.zip(&mut request.parts).zip(number * PARTS..) {
+                *part = part_of(&mut op, span);
+                if !request.is_write || self.locks.acquire(name, span.blocks, span.is_partial()) {
+                    part.queue(name, &mut self.unread, &mut self.ready);
+                }
+            }
+        } else {
+            self.ready.push_back((number * PARTS, op.into_blocks()?));
+            request.parts[0] = Part::Whole(None);
+        }
+        self.requests.insert(number, request);
+        Ok(())
+    }
+
+    /// Submits what may start, as far as there are scratch buffers and the volume takes it.
+    pub(super) fn start_ready(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
+        while let Some(&name) = self.unread.front()
+            && let Some(into) = self.take_scratch(io)
+        {
+            self.unread.pop_front();
+            let Part::Reading(span, _) = part_mut(&mut self.requests, name) else {
+                unreachable!("queued to be read")
+            };
+            let range = span.blocks;
+            self.ready.push_back((name, HostOp::Read { range, into }));
+        }
+        while let Some((id, op)) = self.ready.pop_front() {
+            let volume = self.volume;
+            if let Err(refused) = volumes.submit(io, HostRequest { volume, id, op }) {
+                // If the volume is gone, the event that says so is on its way and fails the request.
+                let can_wait =
+                    matches!(refused.why, NotTakenWhy::Full | NotTakenWhy::UnknownVolume);
+                assert!(can_wait, "{refused}");
+                return self.ready.push_front((id, refused.request.op));
+            }
+        }
+    }
+
+    fn take_scratch(&mut self, io: &dyn Driver) -> Option<BufMut> {
+        io.arena().take_as_guest(BLOCK_BYTES).or_else(|| {
+            // It may still be on its way to a replica that was removed.
+            let unshared = self.spare.take()?.try_unfreeze();
+            unshared.map_err(|shared| self.spare = Some(shared)).ok()
+        })
+    }
+
+    /// The volume has completed an operation. Returns the completion of the request if that was its last one.
+    pub(super) fn on_done(
+        &mut self,
+        name: u64,
+        result: Result<(), HostFault>,
+        buffer: HostBuffer,
+    ) -> Option<VolumeEvent> {
+        let part = part_mut(&mut self.requests, name);
+        let share = match (std::mem::replace(part, Part::WritingBack), buffer) {
+            (Part::Whole(None), buffer) => buffer,
+            (Part::Reading(span, Partial::Modify { data, fua }), HostBuffer::Read(mut block))
+                if result.is_ok() =>
+            {
+                let sectors = &mut block.bytes_mut()[span.in_block()];
+                match data {
+                    Some(data) => sectors.copy_from_slice(data.bytes()),
+                    None => sectors.fill(0),
+                }
+                let (range, data) = (span.blocks, block.freeze());
+                self.ready
+                    .push_back((name, HostOp::Write { range, data, fua }));
+                return None;
+            }
+            (Part::Reading(span, Partial::CopyTo(mut into)), HostBuffer::Read(block)) => {
+                into.bytes_mut()
+                    .copy_from_slice(&block.bytes()[span.in_block()]);
+                self.spare.get_or_insert(block.freeze());
+                HostBuffer::Read(into)
+            }
+            (Part::Reading(..), HostBuffer::Read(block)) => {
+                self.spare.get_or_insert(block.freeze());
+                HostBuffer::None
+            }
+            (Part::WritingBack, HostBuffer::Write(block)) => {
+                self.spare.get_or_insert(block);
+                HostBuffer::None
+            }
+            (part, buffer) => unreachable!("{part:?} completed with {buffer:?}"),
+        };
+        *part = Part::Done(share);
+        self.end_part(name, result)
+    }
+
+    fn end_part(&mut self, name: u64, result: Result<(), HostFault>) -> Option<VolumeEvent> {
+        let request = self
+            .requests
+            .get_mut(&(name / PARTS))
+            .expect("it has a part in flight");
+        request.result = request.result.and(result);
+        let is_over = request
+            .parts
+            .iter()
+            .all(|part| matches!(part, Part::Done(_)));
+        if request.is_write {
+            self.locks.release(name, |granted| {
+                part_mut(&mut self.requests, granted).queue(
+                    granted,
+                    &mut self.unread,
+                    &mut self.ready,
+                );
+            });
+        }
+        let request = is_over.then(|| self.requests.remove(&(name / PARTS)))??;
+        Some(VolumeEvent::HostDone {
+            volume: self.volume,
+            id: request.id,
+            result: request.result,
+            buffer: request.parts.into_iter().fold(HostBuffer::None, join),
+        })
+    }
+
+    /// The volume is gone: requests that have not ended fail.
+    pub(super) fn fail_all(self, out: &mut Vec<VolumeEvent>) {
+        out.extend(
+            self.requests
+                .into_values()
+                .map(|request| VolumeEvent::HostDone {
+                    volume: self.volume,
+                    id: request.id,
+                    result: Err(HostFault::NotAttached),
+                    buffer: HostBuffer::None,
+                }),
+        );
+    }
+}
+
+impl Part {
+    /// The part holds its lock, or needs none.
+    fn queue(
+        &mut self,
+        name: u64,
+        unread: &mut VecDeque<u64>,
+        ready: &mut VecDeque<(u64, HostOp)>,
+    ) {
+        match self {
+            Self::Whole(op) => ready.push_back((name, op.take().expect("queued once"))),
+            Self::Reading(..) => unread.push_back(name),
+            Self::WritingBack | Self::Done(_) => unreachable!("queued once"),
+        }
+    }
+}
+
+fn part_mut(requests: &mut BTreeMap<u64, Request>, name: u64) -> &mut Part {
+    let request = requests.get_mut(&(name / PARTS));
+    let index = usize::try_from(name % PARTS).expect("below three");
+    &mut request.expect("a request outlives its parts").parts[index]
+}
+
+/// The next part of a request. A read gives the part the front of its buffer.
+fn part_of(op: &mut DeviceOp, span: Span) -> Part {
+    let (range, is_partial) = (span.blocks, span.is_partial());
+    let modify = |data, fua| Part::Reading(span, Partial::Modify { data, fua });
+    let whole = |op| Part::Whole(Some(op));
+    match *op {
+        DeviceOp::Read { ref mut into, .. } => match into.split_to(span.len_bytes) {
+            into if is_partial => Part::Reading(span, Partial::CopyTo(into)),
+            into => whole(HostOp::Read { range, into }),
+        },
+        DeviceOp::Write { ref data, fua, .. } => {
+            match data.slice(span.request_offset, span.len_bytes) {
+                data if is_partial => modify(Some(data), fua),
+                data => whole(HostOp::Write { range, data, fua }),
+            }
+        }
+        DeviceOp::Zero { fua, .. } if is_partial => modify(None, fua),
+        DeviceOp::Zero { no_unmap, fua, .. } => whole(HostOp::Zero {
+            range,
+            no_unmap,
+            fua,
+        }),
+        DeviceOp::Flush | DeviceOp::Allocation { .. } => unreachable!("it has no extent"),
+    }
+}
+
+/// Puts the buffer of a request together again, part by part.
+fn join(so_far: HostBuffer, part: Part) -> HostBuffer {
+    match (so_far, part) {
+        (HostBuffer::Read(mut front), Part::Done(HostBuffer::Read(next))) => {
+            front.join(next);
+            HostBuffer::Read(front)
+        }
+        (HostBuffer::None, Part::Done(share)) => share,
+        (so_far, _) => so_far,
+    }
+}

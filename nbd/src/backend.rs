@@ -1,0 +1,75 @@
+//! What the server needs from the storage behind its exports.
+
+use crate::proto::reply::Fault;
+use reactor::{Buf, BufMut, Driver};
+use std::ops::Range;
+
+/// The server's name for an export. Names are not reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ExportId(pub(crate) u64);
+
+/// Names a piece until it completes. The highest bit is never set, so the backend can use it for requests of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PieceId(pub u64);
+
+/// A part of a client's request. It lies within the export and is aligned to its sectors.
+#[derive(Debug)]
+pub enum Piece {
+    Read {
+        offset_bytes: u64,
+        into: BufMut,
+    },
+    Write {
+        offset_bytes: u64,
+        data: Buf,
+        fua: bool,
+    },
+    /// Makes every completed write to the export durable, whichever connection it came from.
+    Flush,
+    Zero {
+        offset_bytes: u64,
+        len_bytes: u32,
+        /// The space stays allocated.
+        no_hole: bool,
+        fua: bool,
+    },
+    /// Asks what is allocated from here to the next multiple of [`crate::limits::RANGE_BYTES_MAX`].
+    Allocation {
+        offset_bytes: u64,
+    },
+}
+
+/// The result of a piece that succeeded.
+pub enum Outcome<'a> {
+    Done,
+    Read(BufMut),
+    /// Returns the first run of allocated bytes that ends after an offset. Everything else reads as zeroes.
+    Allocation(&'a dyn Fn(u64) -> Option<Range<u64>>),
+}
+
+impl std::fmt::Debug for Outcome<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Done => f.write_str("Done"),
+            Self::Read(data) => data.fmt(f),
+            Self::Allocation(_) => f.write_str("Allocation"),
+        }
+    }
+}
+
+pub trait Backend {
+    /// Starts a piece. Unless this fails, the backend calls [`crate::Server::complete`] for it exactly once.
+    fn submit(
+        &mut self,
+        io: &mut dyn Driver,
+        export: ExportId,
+        id: PieceId,
+        piece: Piece,
+    ) -> Result<(), Fault>;
+
+    /// A client is about to use the export. An error refuses the client, and is shown to its user.
+    fn admit(&mut self, export: ExportId) -> Result<(), String>;
+
+    /// The last client of the export has left, and all its pieces have completed.
+    fn on_unused(&mut self, export: ExportId);
+}

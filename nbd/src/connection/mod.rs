@@ -1,0 +1,358 @@
+//! One client connection: its socket, its phase and its timeouts.
+
+mod in_flight;
+mod inbox;
+mod outbox;
+mod session;
+
+use crate::backend::{Backend, ExportId, Outcome, PieceId};
+use crate::exports::{Exports, Lobby, Member, Transport};
+use crate::limits::{HANDSHAKE_NS, STALL_NS};
+use crate::proto::Violation;
+use crate::proto::handshake::{GREETING, Handshake, Progress};
+use crate::proto::reply::Fault;
+use inbox::Inbox;
+use outbox::Outbox;
+use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Op, TimerId, Token};
+use session::Session;
+
+/// What all connections use.
+pub(crate) struct Shared<'a> {
+    pub(crate) exports: &'a mut Exports,
+    pub(crate) backend: &'a mut dyn Backend,
+}
+
+/// Why a connection consumes no more input for now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pause {
+    /// It needs more bytes from the client.
+    Input,
+    /// It has reached a limit, or waits for another connection. It tries again at the end of the next turn.
+    Limit,
+    /// The client has said that it sends no more.
+    Disconnect,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Handshake(Handshake),
+    Transmission(Box<Session>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Socket {
+    Open,
+    /// It is closed when all replies have been sent.
+    Draining,
+    Closing,
+    Closed,
+}
+
+/// An accepted socket.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) handle: Handle,
+    pub(crate) transport: Transport,
+    /// For messages: "process 12" or an address.
+    pub(crate) name: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) client: Client,
+    /// Of all its completions; the index names the connection.
+    token: Token,
+    socket: Socket,
+    phase: Phase,
+    inbox: Inbox,
+    outbox: Outbox,
+    /// When it was accepted, and when the last receive and the last send were submitted.
+    accepted_ns: u64,
+    receive_ns: u64,
+    send_ns: u64,
+    /// Armed only while the server waits for the client, so that an idle connection causes no wake-ups.
+    timer: Option<TimerId>,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        client: Client,
+        token: Token,
+        [receive, send]: [BufMut; 2],
+        now_ns: u64,
+    ) -> Self {
+        let mut outbox = Outbox::new(send);
+        outbox.headers.extend(GREETING);
+        Self {
+            client,
+            token,
+            socket: Socket::Open,
+            phase: Phase::Handshake(Handshake::default()),
+            inbox: Inbox::new(receive),
+            outbox,
+            accepted_ns: now_ns,
+            receive_ns: now_ns,
+            send_ns: now_ns,
+            timer: None,
+        }
+    }
+
+    fn session(&self) -> Option<&Session> {
+        match &self.phase {
+            Phase::Handshake(_) => None,
+            Phase::Transmission(session) => Some(session),
+        }
+    }
+
+    pub(crate) fn export(&self) -> Option<ExportId> {
+        self.session().map(|session| session.export)
+    }
+
+    /// Whether the client is gone, or has said that it is leaving.
+    pub(crate) fn is_leaving(&self, io: &dyn Driver) -> bool {
+        self.socket != Socket::Open || io.peer_has_closed(self.client.handle)
+    }
+
+    /// The socket is closed and no piece is at the backend.
+    pub(crate) fn is_over(&self) -> bool {
+        self.socket == Socket::Closed && self.session().is_none_or(|session| session.pieces == 0)
+    }
+
+    pub(crate) fn on_event(&mut self, io: &mut dyn Driver, exports: &mut Exports, event: Event) {
+        match event {
+            Event::Op {
+                op: Op::Recv {
+                    into: (buffer, _), ..
+                },
+                result,
+            } => match result {
+                Ok(Done::Bytes(received @ 1..)) => self.inbox.refill(buffer, received),
+                ended => self.on_socket_ended(io, exports, ended.err()),
+            },
+            Event::Op {
+                op: Op::Send { parts, .. },
+                result,
+            } => {
+                let freed = self.outbox.on_sent(parts);
+                if let Phase::Transmission(session) = &mut self.phase {
+                    session.release(exports, freed);
+                }
+                if let Err(errno) = result {
+                    self.on_socket_ended(io, exports, Some(errno));
+                }
+            }
+            Event::Op {
+                op: Op::Close { .. },
+                ..
+            } => self.socket = Socket::Closed,
+            Event::Timer(_) => {
+                self.timer = None;
+                if let Some((_, why)) = self.deadline().filter(|(at_ns, _)| *at_ns <= io.now_ns()) {
+                    self.drop_client(io, exports, &why);
+                }
+            }
+            other @ (Event::Op { .. } | Event::Rung) => unreachable!("nbd: {other:?}"),
+        }
+    }
+
+    pub(crate) fn complete(
+        &mut self,
+        exports: &mut Exports,
+        id: PieceId,
+        result: Result<Outcome<'_>, Fault>,
+    ) {
+        let Phase::Transmission(session) = &mut self.phase else {
+            unreachable!("a piece of a connection without an export")
+        };
+        session.complete(exports, id, result);
+    }
+
+    /// Does everything that can be done now. Returns whether it has reached a limit and has to be driven again.
+    pub(crate) fn drive(&mut self, io: &mut dyn Driver, shared: &mut Shared<'_>) -> bool {
+        // Replies first, because they make room for requests; and again for the requests that failed at once.
+        self.reply(io, shared.exports);
+        let mut pause = None;
+        if self.socket == Socket::Open {
+            match self.receive(io, shared) {
+                Ok(why) => pause = Some(why),
+                Err(violation) => self.drop_client(io, shared.exports, &violation),
+            }
+            self.reply(io, shared.exports);
+        }
+        if self.socket == Socket::Open && pause == Some(Pause::Disconnect) {
+            self.socket = Socket::Draining;
+        }
+        let is_answered = self
+            .session()
+            .is_none_or(|session| session.in_flight.len() == 0);
+        if self.socket == Socket::Draining
+            && is_answered
+            && self.outbox.is_empty()
+            && !self.outbox.is_sending()
+        {
+            self.close(io, shared.exports);
+        }
+        if matches!(self.socket, Socket::Closing | Socket::Closed) {
+            return false;
+        }
+        self.submit_io(io);
+        pause == Some(Pause::Limit)
+    }
+
+    fn receive(
+        &mut self,
+        io: &mut dyn Driver,
+        shared: &mut Shared<'_>,
+    ) -> Result<Pause, Violation> {
+        loop {
+            let handshake = match &mut self.phase {
+                Phase::Transmission(session) => {
+                    return session.receive(io, shared, &mut self.inbox, &self.outbox);
+                }
+                Phase::Handshake(_) if self.inbox.is_empty() => return Ok(Pause::Input),
+                Phase::Handshake(_) if self.outbox.is_full() => return Ok(Pause::Limit),
+                Phase::Handshake(handshake) => handshake,
+            };
+            let (connection, transport) = (self.token.index, self.client.transport);
+            let mut lobby = Lobby {
+                io,
+                exports: shared.exports,
+                backend: shared.backend,
+                transport,
+                member: Member {
+                    connection,
+                    socket: Some(self.client.handle),
+                },
+                joined: None,
+            };
+            let out = &mut self.outbox.headers;
+            match self
+                .inbox
+                .read(|input| handshake.receive(input, &mut lobby, out))?
+            {
+                Progress::Negotiating => {}
+                Progress::Aborted => return Ok(Pause::Disconnect),
+                Progress::Agreed(terms) => {
+                    let export = lobby.joined.expect("it has joined");
+                    let name = &shared.exports.get_mut(export).spec.name;
+                    tracing::info!(
+                        client = self.client.name,
+                        export = name,
+                        "NBD client connected"
+                    );
+                    self.phase = Phase::Transmission(Box::new(Session::new(
+                        connection, export, terms, transport,
+                    )));
+                }
+            }
+        }
+    }
+
+    fn reply(&mut self, io: &mut dyn Driver, exports: &mut Exports) {
+        if let (Phase::Transmission(session), Socket::Open | Socket::Draining) =
+            (&mut self.phase, self.socket)
+            && session.in_flight.reply(&mut self.outbox).is_err()
+        {
+            let why = "a large read failed after its reply had begun; only a client with structured replies can be told";
+            self.drop_client(io, exports, &why);
+        }
+    }
+
+    fn submit_io(&mut self, io: &mut dyn Driver) {
+        let socket = self.client.handle;
+        if let Some(parts) = self.outbox.next_send() {
+            self.send_ns = io.now_ns();
+            io.submit(self.token, Op::Send { socket, parts });
+        }
+        if self.socket == Socket::Open
+            && let Some(buffer) = self.inbox.lend()
+        {
+            self.receive_ns = io.now_ns();
+            io.submit(
+                self.token,
+                Op::Recv {
+                    socket,
+                    into: (buffer, None),
+                },
+            );
+        }
+        // Deadlines only move away, so a timer that is armed is never late.
+        if self.timer.is_none()
+            && let Some((at_ns, _)) = self.deadline()
+        {
+            self.timer = Some(io.arm(self.token, at_ns));
+        }
+    }
+
+    /// When the client has kept the server waiting for too long, and for what.
+    fn deadline(&self) -> Option<(u64, &'static str)> {
+        let Some(session) = self.session() else {
+            return Some((
+                self.accepted_ns + HANDSHAKE_NS,
+                "the handshake took more than 10 s",
+            ));
+        };
+        let unread = self
+            .outbox
+            .is_sending()
+            .then_some((self.send_ns, "the client read no replies for 30 s"));
+        let unsent = session
+            .awaits_payload_since_ns()
+            .filter(|_| self.inbox.is_receiving());
+        let unsent = unsent.map(|since_ns| {
+            (
+                since_ns.max(self.receive_ns),
+                "the client left a write unfinished for 30 s",
+            )
+        });
+        unread
+            .into_iter()
+            .chain(unsent)
+            .min()
+            .map(|(since_ns, why)| (since_ns + STALL_NS, why))
+    }
+
+    fn on_socket_ended(
+        &mut self,
+        io: &mut dyn Driver,
+        exports: &mut Exports,
+        error: Option<Errno>,
+    ) {
+        if self.socket == Socket::Open && self.export().is_some() {
+            let why = error.map_or_else(|| "end of stream".to_owned(), |errno| errno.to_string());
+            tracing::info!(
+                client = self.client.name,
+                why,
+                "NBD client left without a disconnect request"
+            );
+        }
+        self.close(io, exports);
+    }
+
+    fn drop_client(
+        &mut self,
+        io: &mut dyn Driver,
+        exports: &mut Exports,
+        why: &dyn std::fmt::Display,
+    ) {
+        tracing::warn!(client = self.client.name, %why, "closing an NBD connection");
+        self.close(io, exports);
+    }
+
+    /// Drops unread requests and unsent replies. Pieces at the backend run to their end.
+    fn close(&mut self, io: &mut dyn Driver, exports: &mut Exports) {
+        if matches!(self.socket, Socket::Closing | Socket::Closed) {
+            return;
+        }
+        self.socket = Socket::Closing;
+        let freed = self.outbox.clear();
+        if let Phase::Transmission(session) = &mut self.phase {
+            session.release(exports, freed);
+            session.abandon(exports);
+        }
+        if let Some(timer) = self.timer.take() {
+            io.disarm(timer);
+        }
+        io.submit(self.token, Op::close(self.client.handle));
+    }
+}

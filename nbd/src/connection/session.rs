@@ -1,0 +1,271 @@
+//! The transmission phase of a connection: reads requests, and submits their pieces as far as the limits allow.
+
+use super::in_flight::InFlight;
+use super::inbox::Inbox;
+use super::outbox::Outbox;
+use super::{Pause, Shared};
+use crate::backend::{ExportId, Outcome, Piece, PieceId};
+use crate::budget::{self, Held};
+use crate::exports::{Exports, Transport};
+use crate::limits::{CONNECTION_BUFFER_BYTES_MAX, CONNECTION_PIECES_MAX, EXPORT_PIECES_MAX};
+use crate::proto::reply::Fault;
+use crate::proto::request::{Command, HEADER_BYTES, Request};
+use crate::proto::{Terms, Violation, gather};
+use reactor::{Buf, BufMut, Driver};
+
+impl PieceId {
+    fn new(connection: u32, (request, index): (u32, u16)) -> Self {
+        Self(u64::from(connection) << 48 | u64::from(request) << 16 | u64::from(index))
+    }
+
+    pub(crate) const fn connection(self) -> u32 {
+        (self.0 >> 48) as u32
+    }
+
+    const fn request_and_index(self) -> (u32, u16) {
+        (
+            (self.0 >> 16 & 0xffff_ffff) as u32,
+            (self.0 & 0xffff) as u16,
+        )
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Session {
+    connection: u32,
+    pub(super) export: ExportId,
+    terms: Terms,
+    write_through: bool,
+    /// No older connection of the export can still deliver requests of a client that has left.
+    may_start: bool,
+    /// The part of the next header that has arrived.
+    header: Vec<u8>,
+    /// What remains to be submitted of the newest request.
+    current: Option<Request>,
+    /// The buffer of the next piece of a write, how much of it is filled, and when it was taken.
+    filling: Option<(BufMut, usize, u64)>,
+    pub(super) in_flight: InFlight,
+    /// Pieces at the backend.
+    pub(super) pieces: u32,
+    held: Held,
+}
+
+impl Session {
+    pub(super) fn new(
+        connection: u32,
+        export: ExportId,
+        terms: Terms,
+        transport: Transport,
+    ) -> Self {
+        Self {
+            connection,
+            export,
+            terms,
+            write_through: transport == Transport::Tcp,
+            may_start: false,
+            header: Vec::with_capacity(HEADER_BYTES),
+            current: None,
+            filling: None,
+            in_flight: InFlight::new(terms.structured_replies),
+            pieces: 0,
+            held: Held::default(),
+        }
+    }
+
+    /// Since when a buffer has been waiting for the rest of a write's payload.
+    pub(super) fn awaits_payload_since_ns(&self) -> Option<u64> {
+        self.filling.as_ref().map(|(_, _, since_ns)| *since_ns)
+    }
+
+    /// Consumes input until something is missing.
+    pub(super) fn receive(
+        &mut self,
+        io: &mut dyn Driver,
+        shared: &mut Shared<'_>,
+        inbox: &mut Inbox,
+        outbox: &Outbox,
+    ) -> Result<Pause, Violation> {
+        if !self.may_start
+            && shared
+                .exports
+                .get_mut(self.export)
+                .must_wait(io, self.connection)
+        {
+            return Ok(Pause::Limit);
+        }
+        self.may_start = true;
+        loop {
+            if let Some(request) = self.current {
+                match self.advance(io, shared, inbox, request) {
+                    Ok(()) => continue,
+                    Err(pause) => return Ok(pause),
+                }
+            }
+            if outbox.is_full() || self.in_flight.len() >= CONNECTION_PIECES_MAX as usize {
+                return Ok(Pause::Limit);
+            }
+            if !inbox.read(|input| gather(&mut self.header, input, HEADER_BYTES)) {
+                return Ok(Pause::Input);
+            }
+            let request = Request::parse(&self.header, &self.terms)?;
+            self.header.clear();
+            if request.command == Command::Disconnect {
+                return Ok(Pause::Disconnect);
+            }
+            self.in_flight.begin(request);
+            self.current = Some(request);
+        }
+    }
+
+    /// Submits the next piece of the newest request.
+    fn advance(
+        &mut self,
+        io: &mut dyn Driver,
+        shared: &mut Shared<'_>,
+        inbox: &mut Inbox,
+        request: Request,
+    ) -> Result<(), Pause> {
+        let export = shared.exports.get_mut(self.export);
+        if self.pieces >= CONNECTION_PIECES_MAX || export.pieces >= EXPORT_PIECES_MAX {
+            return Err(Pause::Limit);
+        }
+        let (offset_bytes, len_bytes) = (request.offset_bytes, request.first_piece_bytes());
+        let (piece, buffer_bytes) = match request.command {
+            Command::Read => {
+                let into = self.take_buffer(io, shared.exports, len_bytes)?;
+                (Piece::Read { offset_bytes, into }, len_bytes)
+            }
+            Command::Write { fua } => {
+                let data = self.fill(io, shared.exports, inbox, len_bytes)?;
+                let fua = fua || self.write_through;
+                (
+                    Piece::Write {
+                        offset_bytes,
+                        data,
+                        fua,
+                    },
+                    len_bytes,
+                )
+            }
+            Command::Flush => (Piece::Flush, 0),
+            Command::Zero { no_hole, fua } => {
+                let fua = fua || self.write_through;
+                (
+                    Piece::Zero {
+                        offset_bytes,
+                        len_bytes,
+                        no_hole,
+                        fua,
+                    },
+                    0,
+                )
+            }
+            Command::BlockStatus { .. } => (Piece::Allocation { offset_bytes }, 0),
+            Command::Invalid(_) => return self.skip_payload(inbox, request),
+            Command::Disconnect => unreachable!("it has no pieces"),
+        };
+        let id = PieceId::new(self.connection, self.in_flight.add_piece(buffer_bytes));
+        self.current = request.rest();
+        if self.current.is_none() {
+            self.in_flight.seal();
+        }
+        self.pieces += 1;
+        shared.exports.get_mut(self.export).pieces += 1;
+        if let Err(fault) = shared.backend.submit(io, self.export, id, piece) {
+            self.complete(shared.exports, id, Err(fault));
+        }
+        Ok(())
+    }
+
+    fn skip_payload(&mut self, inbox: &mut Inbox, mut request: Request) -> Result<(), Pause> {
+        inbox.read(|input| {
+            let skipped = request
+                .len_bytes
+                .min(u32::try_from(input.len()).expect("one buffer"));
+            *input = &input[skipped as usize..];
+            request.len_bytes -= skipped;
+        });
+        self.current = Some(request).filter(|request| request.len_bytes > 0);
+        if self.current.is_some() {
+            return Err(Pause::Input);
+        }
+        self.in_flight.seal();
+        Ok(())
+    }
+
+    /// Copies the payload of a piece out of the receive buffer.
+    fn fill(
+        &mut self,
+        io: &dyn Driver,
+        exports: &mut Exports,
+        inbox: &mut Inbox,
+        len_bytes: u32,
+    ) -> Result<Buf, Pause> {
+        let (mut buffer, mut filled, since_ns) = match self.filling.take() {
+            Some(filling) => filling,
+            None => (self.take_buffer(io, exports, len_bytes)?, 0, io.now_ns()),
+        };
+        inbox.read(|input| {
+            let missing = &mut buffer.bytes_mut()[filled..];
+            let (taken, rest) = input.split_at(missing.len().min(input.len()));
+            missing[..taken.len()].copy_from_slice(taken);
+            filled += taken.len();
+            *input = rest;
+        });
+        if filled < len_bytes as usize {
+            self.filling = Some((buffer, filled, since_ns));
+            return Err(Pause::Input);
+        }
+        Ok(buffer.freeze())
+    }
+
+    fn take_buffer(
+        &mut self,
+        io: &dyn Driver,
+        exports: &mut Exports,
+        len_bytes: u32,
+    ) -> Result<BufMut, Pause> {
+        let mut held = self.held;
+        held.add(len_bytes);
+        if held.bytes() > CONNECTION_BUFFER_BYTES_MAX {
+            return Err(Pause::Limit);
+        }
+        let buffer =
+            budget::take(io.arena(), len_bytes, exports, self.export).ok_or(Pause::Limit)?;
+        self.held = held;
+        Ok(buffer)
+    }
+
+    pub(super) fn complete(
+        &mut self,
+        exports: &mut Exports,
+        id: PieceId,
+        result: Result<Outcome<'_>, Fault>,
+    ) {
+        self.pieces -= 1;
+        exports.get_mut(self.export).pieces -= 1;
+        let freed = self.in_flight.on_piece_done(id.request_and_index(), result);
+        self.release(exports, freed);
+    }
+
+    /// Takes buffers that have become free out of the accounts.
+    pub(super) fn release(&mut self, exports: &mut Exports, freed: Held) {
+        self.held.subtract(freed);
+        exports.held.subtract(freed);
+        exports.get_mut(self.export).held.subtract(freed);
+    }
+
+    /// The connection is closed. What has not been submitted is dropped.
+    pub(super) fn abandon(&mut self, exports: &mut Exports) {
+        let mut freed = self.in_flight.abandon();
+        if let Some((buffer, ..)) = self.filling.take() {
+            freed.add(buffer.len_bytes());
+        }
+        self.release(exports, freed);
+        let members = &mut exports.get_mut(self.export).members;
+        let member = members
+            .iter_mut()
+            .find(|member| member.connection == self.connection);
+        member.expect("it has joined").socket = None;
+    }
+}

@@ -1,0 +1,158 @@
+//! The table of exports, and the rules by which a connection joins one.
+
+use crate::backend::{Backend, ExportId};
+use crate::budget::Held;
+use crate::limits::EXPORT_CONNECTIONS_MAX;
+use crate::proto::Geometry;
+use crate::proto::handshake::Directory;
+use reactor::{Driver, Handle};
+use std::collections::BTreeMap;
+
+/// The kind of listener on which an export is offered. An export cannot be reached on the other kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    Unix,
+    /// A remote client can outlive this machine, and would not notice the loss of unflushed writes. So every write is
+    /// durable before it is acknowledged.
+    Tcp,
+}
+
+#[derive(Clone, Debug)]
+pub struct ExportSpec {
+    pub name: String,
+    pub transport: Transport,
+    pub size_bytes: u64,
+    pub sector_bytes: u32,
+    pub read_only: bool,
+}
+
+/// A connection that has joined an export.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Member {
+    pub(crate) connection: u32,
+    /// `None` once the server has closed it. It stays a member until its pieces have completed.
+    pub(crate) socket: Option<Handle>,
+}
+
+impl Member {
+    pub(crate) fn has_left(&self, io: &dyn Driver) -> bool {
+        self.socket.is_none_or(|socket| io.peer_has_closed(socket))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Export {
+    pub(crate) spec: ExportSpec,
+    /// In the order in which they joined.
+    pub(crate) members: Vec<Member>,
+    /// Pieces at the backend.
+    pub(crate) pieces: u32,
+    pub(crate) held: Held,
+    /// It is removed as soon as it has no members, and gets no new ones.
+    pub(crate) is_leaving: bool,
+}
+
+impl Export {
+    pub(crate) fn new(spec: ExportSpec) -> Self {
+        Self {
+            spec,
+            members: Vec::new(),
+            pieces: 0,
+            held: Held::default(),
+            is_leaving: false,
+        }
+    }
+
+    /// Whether a connection must wait for an older one whose client has left. The client may have reconnected and be about
+    /// to write newer data, which a request of the old connection would overwrite.
+    pub(crate) fn must_wait(&self, io: &dyn Driver, connection: u32) -> bool {
+        let mut older = self
+            .members
+            .iter()
+            .take_while(|m| m.connection != connection);
+        older.any(|member| member.has_left(io))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Exports {
+    pub(crate) all: BTreeMap<ExportId, Export>,
+    /// The buffers of all exports.
+    pub(crate) held: Held,
+}
+
+impl Exports {
+    pub(crate) fn get_mut(&mut self, id: ExportId) -> &mut Export {
+        self.all
+            .get_mut(&id)
+            .expect("an export outlives its connections")
+    }
+
+    fn offered(&self, transport: Transport) -> impl Iterator<Item = (&ExportId, &Export)> {
+        self.all
+            .iter()
+            .filter(move |(_, e)| e.spec.transport == transport && !e.is_leaving)
+    }
+}
+
+/// The exports as one connection sees them during its handshake.
+pub(crate) struct Lobby<'a> {
+    pub(crate) io: &'a dyn Driver,
+    pub(crate) exports: &'a mut Exports,
+    pub(crate) backend: &'a mut dyn Backend,
+    pub(crate) transport: Transport,
+    pub(crate) member: Member,
+    pub(crate) joined: Option<ExportId>,
+}
+
+impl Lobby<'_> {
+    fn find(&self, name: &[u8]) -> Option<(&ExportId, &Export)> {
+        self.exports
+            .offered(self.transport)
+            .find(|(_, export)| export.spec.name.as_bytes() == name)
+    }
+}
+
+impl Directory for Lobby<'_> {
+    fn names(&self) -> Vec<&str> {
+        self.exports
+            .offered(self.transport)
+            .map(|(_, export)| export.spec.name.as_str())
+            .collect()
+    }
+
+    fn describe(&self, name: &[u8]) -> Option<Geometry> {
+        self.find(name).map(|(_, Export { spec, .. })| Geometry {
+            size_bytes: spec.size_bytes,
+            sector_bytes: spec.sector_bytes,
+            read_only: spec.read_only,
+            multi_conn: spec.transport == Transport::Unix,
+        })
+    }
+
+    fn join(&mut self, name: &[u8]) -> Result<(), String> {
+        let (&id, export) = self.find(name).expect("it was described");
+        let name = &export.spec.name;
+        let clients = export
+            .members
+            .iter()
+            .filter(|m| !m.has_left(self.io))
+            .count();
+        if self.transport == Transport::Tcp && clients > 0 {
+            return Err(format!(
+                "volume {name} already has a client; an export on TCP accepts one connection at a time"
+            ));
+        }
+        // Connections that have ended count too, so that a client which keeps reconnecting to a stalled volume cannot
+        // use up the connections of all others.
+        if export.members.len() >= EXPORT_CONNECTIONS_MAX {
+            return Err(format!(
+                "volume {name} has {EXPORT_CONNECTIONS_MAX} connections, which is the limit; close one first"
+            ));
+        }
+        self.backend.admit(id)?;
+        self.exports.get_mut(id).members.push(self.member);
+        self.joined = Some(id);
+        Ok(())
+    }
+}

@@ -1,0 +1,21 @@
+//! A server for the Network Block Device protocol, on the reactor.
+//!
+//! [`Server`] accepts connections, negotiates an export, and hands each request to a [`Backend`] in pieces that fit the
+//! arena's buffers. It knows nothing about volumes. `proto` parses and encodes the protocol and does no IO.
+//! What is supported is listed in `docs/nbd.md`.
+
+mod backend;
+mod budget;
+mod connection;
+mod exports;
+pub mod limits;
+mod proto;
+mod server;
+
+pub use backend::{Backend, ExportId, Outcome, Piece, PieceId};
+pub use exports::{ExportSpec, Transport};
+pub use proto::reply::Fault;
+pub use server::Server;
+
+#[cfg(test)]
+mod test;

@@ -1,0 +1,241 @@
+//! The server: listeners, the table of connections, and the life of exports.
+
+use crate::backend::{Backend, ExportId, Outcome, PieceId};
+use crate::connection::{Client, Connection, Shared};
+use crate::exports::{Export, ExportSpec, Exports, Transport};
+use crate::limits::{ACCEPT_PAUSE_NS, CONNECTIONS_MAX, PIECE_BYTES_MAX, SMALL_BUFFER_BYTES};
+use crate::proto::reply::Fault;
+use reactor::{BufMut, Completion, Done, Driver, Event, Handle, Op, Token};
+use std::collections::BTreeMap;
+
+/// `Token::value` says what `Token::index` names.
+const OF_CONNECTION: u64 = 0;
+const OF_LISTENER: u64 = 1;
+/// The close of a socket that was refused.
+const OF_NOTHING: u64 = 2;
+
+#[derive(Debug)]
+pub struct Server {
+    room: u8,
+    listeners: Vec<(Handle, Transport)>,
+    /// By index, which is the lowest that was free.
+    connections: BTreeMap<u32, Connection>,
+    /// Connections to drive at the end of the turn.
+    active: Vec<u32>,
+    exports: Exports,
+    next_export: u64,
+    removed: Vec<ExportId>,
+}
+
+impl Server {
+    /// A server without listeners or exports. Its completions carry this `Token::room`.
+    pub fn new(room: u8) -> Self {
+        Self {
+            room,
+            listeners: Vec::new(),
+            connections: BTreeMap::new(),
+            active: Vec::new(),
+            exports: Exports::default(),
+            next_export: 0,
+            removed: Vec::new(),
+        }
+    }
+
+    /// Accepts connections on a listening socket.
+    pub fn listen(&mut self, io: &mut dyn Driver, listener: Handle, transport: Transport) {
+        let index = u32::try_from(self.listeners.len()).expect("few listeners");
+        self.listeners.push((listener, transport));
+        io.submit(self.token(OF_LISTENER, index), Op::Accept { listener });
+    }
+
+    /// Offers an export. The caller keeps names unique.
+    pub fn add_export(&mut self, spec: ExportSpec) -> ExportId {
+        let id = ExportId(self.next_export);
+        self.next_export += 1;
+        self.exports.all.insert(id, Export::new(spec));
+        id
+    }
+
+    /// Sets the size that clients see when they connect from now on.
+    pub fn grow(&mut self, export: ExportId, size_bytes: u64) {
+        let spec = &mut self.exports.get_mut(export).spec;
+        spec.size_bytes = spec.size_bytes.max(size_bytes);
+    }
+
+    /// Removes an export unless clients use it; the error names them. [`Self::take_removed`] reports the export once the
+    /// requests of clients that have left are over.
+    pub fn remove_export(&mut self, io: &dyn Driver, export: ExportId) -> Result<(), Vec<String>> {
+        let users = self
+            .connections
+            .values()
+            .filter(|c| c.export() == Some(export) && !c.is_leaving(io));
+        let mut names: Vec<String> = users.map(|c| c.client.name.clone()).collect();
+        if !names.is_empty() {
+            names.sort();
+            names.dedup();
+            return Err(names);
+        }
+        self.exports.get_mut(export).is_leaving = true;
+        self.finish_removal(export);
+        Ok(())
+    }
+
+    pub fn take_removed(&mut self) -> Vec<ExportId> {
+        std::mem::take(&mut self.removed)
+    }
+
+    /// Ends a piece that [`Backend::submit`] accepted. The reply is sent at the end of the turn.
+    pub fn complete(&mut self, id: PieceId, result: Result<Outcome<'_>, Fault>) {
+        let connection = self.connections.get_mut(&id.connection());
+        let connection = connection.expect("a connection outlives its pieces");
+        connection.complete(&mut self.exports, id, result);
+        self.activate(id.connection());
+    }
+
+    pub fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
+        let Completion { token, event } = completion;
+        match token.value {
+            OF_CONNECTION => {
+                let connection = self.connections.get_mut(&token.index);
+                let connection = connection.expect("a connection outlives its operations");
+                connection.on_event(io, &mut self.exports, event);
+                self.activate(token.index);
+            }
+            OF_LISTENER => self.on_listener(io, token, event),
+            _ => {}
+        }
+    }
+
+    /// Submits the requests that have arrived in this turn, and sends the replies that are ready.
+    pub fn on_turn_end(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
+        let mut active = std::mem::take(&mut self.active);
+        // First, because other connections may be waiting for these to end.
+        active.retain(|index| !self.remove_if_over(backend, *index));
+        let mut shared = Shared {
+            exports: &mut self.exports,
+            backend,
+        };
+        active.retain(|index| {
+            let connection = self.connections.get_mut(index).expect("it is not over");
+            connection.drive(io, &mut shared)
+        });
+        // Connections that compete for buffers take turns at being first.
+        if !active.is_empty() {
+            active.rotate_left(1);
+        }
+        self.active = active;
+    }
+
+    /// Whether no connection is left, and every buffer has been accounted for.
+    #[cfg(test)]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.connections.is_empty() && self.active.is_empty() && self.exports.held.bytes() == 0
+    }
+
+    const fn token(&self, value: u64, index: u32) -> Token {
+        Token {
+            room: self.room,
+            index,
+            value,
+        }
+    }
+
+    fn activate(&mut self, index: u32) {
+        if !self.active.contains(&index) {
+            self.active.push(index);
+        }
+    }
+
+    fn on_listener(&mut self, io: &mut dyn Driver, token: Token, event: Event) {
+        let (listener, transport) = self.listeners[token.index as usize];
+        match event {
+            Event::Op {
+                result: Ok(Done::Socket { handle, peer }),
+                ..
+            } => {
+                let name = match (transport, io.peer_pid(handle)) {
+                    (Transport::Tcp, _) => peer.to_string(),
+                    (Transport::Unix, Some(pid)) => format!("process {pid}"),
+                    (Transport::Unix, None) => "a process in another PID namespace".to_owned(),
+                };
+                self.add_connection(
+                    io,
+                    Client {
+                        handle,
+                        transport,
+                        name,
+                    },
+                );
+            }
+            Event::Op { result, .. } => {
+                tracing::warn!(?result, "cannot accept an NBD connection");
+                io.arm(token, io.now_ns() + ACCEPT_PAUSE_NS);
+                return;
+            }
+            Event::Timer(_) | Event::Rung => {}
+        }
+        io.submit(token, Op::Accept { listener });
+    }
+
+    fn add_connection(&mut self, io: &mut dyn Driver, client: Client) {
+        let free = (0..)
+            .take(CONNECTIONS_MAX)
+            .find(|index| !self.connections.contains_key(index));
+        let room = free
+            .ok_or("256 connections are open, which is the limit")
+            .and_then(|index| {
+                let buffers = buffers_for(io, index);
+                Ok((
+                    index,
+                    buffers.ok_or("no buffer is free; raise arena.slots_16k in clientd.toml")?,
+                ))
+            });
+        match room {
+            Ok((index, buffers)) => {
+                let token = self.token(OF_CONNECTION, index);
+                self.connections
+                    .insert(index, Connection::new(client, token, buffers, io.now_ns()));
+                self.activate(index);
+            }
+            Err(why) => {
+                tracing::warn!(client = client.name, why, "refusing an NBD connection");
+                io.submit(self.token(OF_NOTHING, 0), Op::close(client.handle));
+            }
+        }
+    }
+
+    fn remove_if_over(&mut self, backend: &mut dyn Backend, index: u32) -> bool {
+        if !self.connections[&index].is_over() {
+            return false;
+        }
+        if let Some(export) = self.connections.remove(&index).and_then(|c| c.export()) {
+            let members = &mut self.exports.get_mut(export).members;
+            members.retain(|member| member.connection != index);
+            if members.is_empty() {
+                backend.on_unused(export);
+                self.finish_removal(export);
+            }
+        }
+        true
+    }
+
+    fn finish_removal(&mut self, id: ExportId) {
+        let export = self.exports.get_mut(id);
+        if export.is_leaving && export.members.is_empty() {
+            self.exports.all.remove(&id);
+            self.removed.push(id);
+        }
+    }
+}
+
+/// The receive buffer and the header buffer of a connection, which it keeps for life. A large receive buffer takes many
+/// requests per system call. Only the first connections get one, so that idle ones hold at most an eighth of those.
+fn buffers_for(io: &dyn Driver, index: u32) -> Option<[BufMut; 2]> {
+    let arena = io.arena();
+    let is_early = index < arena.guest_slot_count(PIECE_BYTES_MAX) / 8;
+    let large = is_early
+        .then(|| arena.take_as_guest(PIECE_BYTES_MAX))
+        .flatten();
+    let receive = large.or_else(|| arena.take_as_guest(SMALL_BUFFER_BYTES))?;
+    Some([receive, arena.take_as_guest(SMALL_BUFFER_BYTES)?])
+}

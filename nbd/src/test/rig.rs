@@ -1,0 +1,381 @@
+//! A driver whose sockets are byte queues, a backend whose pieces complete when the test says so, and the server between.
+
+use crate::{Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
+use reactor::{
+    Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileFacts,
+    Handle, Op, OpId, OpenFile, SetupError, TimerId, Token,
+};
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+pub(super) const SIZE_BYTES: u64 = 200 << 20;
+pub(super) const SECOND_NS: u64 = 1_000_000_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Socket {
+    pub(super) to_server: VecDeque<u8>,
+    pub(super) to_client: VecDeque<u8>,
+    /// Sends of the server do not complete.
+    pub(super) is_stalled: bool,
+    pub(super) client_closed: bool,
+    pub(super) server_closed: bool,
+}
+
+pub(super) struct Io {
+    pub(super) arena: Arena,
+    now_ns: u64,
+    ops: Vec<(Token, Op)>,
+    pub(super) timers: BTreeMap<TimerId, (u64, Token)>,
+    next_timer: u64,
+    /// By handle index. The first two are the listeners.
+    pub(super) sockets: Vec<Socket>,
+    backlog: [VecDeque<u32>; 2],
+    /// The most that one receive returns.
+    pub(super) receive_bytes: usize,
+}
+
+impl Io {
+    /// The result of an operation, if it can complete.
+    fn perform(&mut self, op: &mut Op) -> Option<Result<Done, Errno>> {
+        match op {
+            Op::Accept { listener } => {
+                let index = self.backlog[listener.index as usize].pop_front()?;
+                let (handle, peer) = (Handle { index, turn: 0 }, ([127, 0, 0, 1], 4000).into());
+                Some(Ok(Done::Socket { handle, peer }))
+            }
+            Op::Recv { socket, .. } | Op::Send { socket, .. }
+                if self.sockets[socket.index as usize].server_closed =>
+            {
+                Some(Err(Errno::CANCELED))
+            }
+            Op::Recv { socket, into } => {
+                let socket = &mut self.sockets[socket.index as usize];
+                let len = socket
+                    .to_server
+                    .len()
+                    .min(self.receive_bytes)
+                    .min(into.0.bytes().len());
+                std::io::Read::read_exact(&mut socket.to_server, &mut into.0.bytes_mut()[..len])
+                    .unwrap();
+                (len > 0 || socket.client_closed).then(|| Ok(Done::Bytes(len.try_into().unwrap())))
+            }
+            Op::Send { socket, parts } => {
+                assert!((1..=reactor::SEND_PARTS_MAX).contains(&parts.len()));
+                let socket = &mut self.sockets[socket.index as usize];
+                if socket.client_closed {
+                    return Some(Err(Errno::CONNECTION_RESET));
+                }
+                (!socket.is_stalled).then(|| {
+                    parts
+                        .iter()
+                        .for_each(|part| socket.to_client.extend(part.bytes()));
+                    Ok(Done::Bytes(parts.iter().map(reactor::Buf::len_bytes).sum()))
+                })
+            }
+            Op::Close { .. } => Some(Ok(Done::Nothing)),
+            Op::Connect { .. }
+            | Op::Read { .. }
+            | Op::Write { .. }
+            | Op::Flush { .. }
+            | Op::Discard { .. }
+            | Op::Command { .. } => unreachable!("{op:?}"),
+        }
+    }
+
+    fn completions(&mut self) -> Vec<Completion> {
+        let mut done = Vec::new();
+        for (token, mut op) in std::mem::take(&mut self.ops) {
+            match self.perform(&mut op) {
+                Some(result) => done.push(Completion {
+                    token,
+                    event: Event::Op { op, result },
+                }),
+                None => self.ops.push((token, op)),
+            }
+        }
+        done
+    }
+}
+
+impl Driver for Io {
+    fn now_ns(&self) -> u64 {
+        self.now_ns
+    }
+    fn counters(&self) -> Counters {
+        Counters::default()
+    }
+    fn arena(&self) -> &Arena {
+        &self.arena
+    }
+    fn submit(&mut self, token: Token, op: Op) -> OpId {
+        if let Op::Close { handle, .. } = op {
+            let was_closed =
+                std::mem::replace(&mut self.sockets[handle.index as usize].server_closed, true);
+            assert!(!was_closed);
+        }
+        self.ops.push((token, op));
+        assert!(self.ops.len() <= crate::limits::OPS_MAX as usize);
+        OpId { index: 0, turn: 0 }
+    }
+    fn cancel(&mut self, _: OpId) {
+        unreachable!("the server closes instead")
+    }
+    fn arm(&mut self, token: Token, at_ns: u64) -> TimerId {
+        self.next_timer += 1;
+        self.timers.insert(TimerId(self.next_timer), (at_ns, token));
+        TimerId(self.next_timer)
+    }
+    fn disarm(&mut self, timer: TimerId) {
+        self.timers.remove(&timer);
+    }
+    fn listen(&mut self, _: SocketAddr) -> Result<Handle, SetupError> {
+        unreachable!("the rig has its listeners")
+    }
+    fn local_addr(&self, _: Handle) -> Option<SocketAddr> {
+        None
+    }
+    fn open(&mut self, _: &Path, _: OpenFile) -> Result<(Handle, FileFacts), SetupError> {
+        unreachable!("no files")
+    }
+    fn size_bytes(&self, _: Handle) -> Result<u64, Errno> {
+        unreachable!("no files")
+    }
+    fn adopt(&mut self, _: OwnedFd) -> Result<Handle, SetupError> {
+        unreachable!("no descriptors")
+    }
+    fn peer_pid(&self, socket: Handle) -> Option<u32> {
+        Some(socket.index)
+    }
+    fn peer_has_closed(&self, socket: Handle) -> bool {
+        self.sockets[socket.index as usize].client_closed
+    }
+    fn doorbell(&mut self, _: Token) -> Result<Doorbell, SetupError> {
+        unreachable!("no other threads")
+    }
+}
+
+/// All exports show the same sectors. Those that are absent are holes.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    pub(super) sectors: BTreeMap<u64, Vec<u8>>,
+    pub(super) pending: VecDeque<(PieceId, Piece)>,
+    pub(super) refusal: Option<String>,
+    pub(super) unused: Vec<ExportId>,
+}
+
+impl Backend for Memory {
+    fn submit(
+        &mut self,
+        _: &mut dyn Driver,
+        _: ExportId,
+        id: PieceId,
+        piece: Piece,
+    ) -> Result<(), Fault> {
+        let (offset, len) = match &piece {
+            Piece::Read { offset_bytes, into } => (*offset_bytes, into.len_bytes()),
+            Piece::Write {
+                offset_bytes, data, ..
+            } => (*offset_bytes, data.len_bytes()),
+            Piece::Zero {
+                offset_bytes,
+                len_bytes,
+                ..
+            } => (*offset_bytes, *len_bytes),
+            Piece::Allocation { offset_bytes } => (*offset_bytes, 512),
+            Piece::Flush => (0, 512),
+        };
+        assert!(
+            offset % 512 == 0 && len % 512 == 0 && offset + u64::from(len) <= SIZE_BYTES,
+            "{piece:?}"
+        );
+        assert!((1..=crate::limits::RANGE_BYTES_MAX).contains(&len) && id.0 >> 63 == 0);
+        self.pending.push_back((id, piece));
+        Ok(())
+    }
+
+    fn admit(&mut self, _: ExportId) -> Result<(), String> {
+        self.refusal.clone().map_or(Ok(()), Err)
+    }
+
+    fn on_unused(&mut self, export: ExportId) {
+        self.unused.push(export);
+    }
+}
+
+pub(super) struct Rig {
+    pub(super) io: Io,
+    pub(super) server: Server,
+    pub(super) memory: Memory,
+    /// The export "disk".
+    pub(super) disk: ExportId,
+}
+
+impl Rig {
+    pub(super) fn new() -> Self {
+        Self::with(Arena::new(&ArenaConfig::of([1024, 600, 256])).unwrap())
+    }
+
+    /// Exports: "disk" and "other" with 512-byte sectors, "large" with 4096, "view" read-only, and "remote" on TCP.
+    pub(super) fn with(arena: Arena) -> Self {
+        let mut io = Io {
+            arena,
+            now_ns: 0,
+            ops: Vec::new(),
+            timers: BTreeMap::new(),
+            next_timer: 0,
+            sockets: vec![Socket::default(), Socket::default()],
+            backlog: Default::default(),
+            receive_bytes: usize::MAX,
+        };
+        let mut server = Server::new(1);
+        server.listen(&mut io, Handle { index: 0, turn: 0 }, Transport::Unix);
+        server.listen(&mut io, Handle { index: 1, turn: 0 }, Transport::Tcp);
+        let [disk, ..] = ["disk", "other", "large", "view", "remote"].map(|name| {
+            server.add_export(ExportSpec {
+                name: name.to_owned(),
+                transport: if name == "remote" {
+                    Transport::Tcp
+                } else {
+                    Transport::Unix
+                },
+                size_bytes: SIZE_BYTES,
+                sector_bytes: if name == "large" { 4096 } else { 512 },
+                read_only: name == "view",
+            })
+        });
+        Self {
+            io,
+            server,
+            memory: Memory::default(),
+            disk,
+        }
+    }
+
+    /// Connects a socket. The server accepts it in a later turn.
+    pub(super) fn dial(&mut self, transport: Transport) -> usize {
+        let index = self.io.sockets.len();
+        self.io.sockets.push(Socket::default());
+        self.io.backlog[usize::from(transport == Transport::Tcp)]
+            .push_back(index.try_into().unwrap());
+        index
+    }
+
+    /// One turn. Returns whether anything had completed; a real reactor would have slept otherwise.
+    pub(super) fn turn(&mut self) -> bool {
+        let completions = self.io.completions();
+        let is_awake = !completions.is_empty();
+        for completion in completions {
+            self.server.on_completion(&mut self.io, completion);
+        }
+        if is_awake {
+            self.server.on_turn_end(&mut self.io, &mut self.memory);
+        }
+        is_awake
+    }
+
+    /// Runs until the server sleeps. The backend completes nothing.
+    pub(super) fn run(&mut self) {
+        assert!(
+            (0..10_000_000).any(|_| !self.turn()),
+            "the server never sleeps"
+        );
+    }
+
+    /// Runs until the server sleeps and the backend has completed everything.
+    pub(super) fn serve(&mut self) {
+        self.run();
+        while !self.memory.pending.is_empty() {
+            self.complete(0, Ok(()));
+            self.run();
+        }
+    }
+
+    pub(super) fn sleep(&mut self, duration_ns: u64) {
+        self.io.now_ns += duration_ns;
+        let now_ns = self.io.now_ns;
+        let due: Vec<_> = self
+            .io
+            .timers
+            .extract_if(.., |_, (at_ns, _)| *at_ns <= now_ns)
+            .collect();
+        for (timer, (_, token)) in due {
+            let event = Event::Timer(timer);
+            self.server
+                .on_completion(&mut self.io, Completion { token, event });
+        }
+        self.server.on_turn_end(&mut self.io, &mut self.memory);
+        self.run();
+    }
+
+    /// Completes one of the pending pieces, in a turn of its own.
+    pub(super) fn complete(&mut self, nth: usize, result: Result<(), Fault>) {
+        let (id, piece) = self.memory.pending.remove(nth).unwrap();
+        let sectors = &mut self.memory.sectors;
+        match (piece, result) {
+            (_, Err(fault)) => self.server.complete(id, Err(fault)),
+            (
+                Piece::Read {
+                    offset_bytes,
+                    mut into,
+                },
+                _,
+            ) => {
+                for (at, sector) in (offset_bytes / 512..).zip(into.bytes_mut().chunks_mut(512)) {
+                    sector.copy_from_slice(sectors.get(&at).map_or(&[0; 512], Vec::as_slice));
+                }
+                self.server.complete(id, Ok(Outcome::Read(into)));
+            }
+            (
+                Piece::Write {
+                    offset_bytes, data, ..
+                },
+                _,
+            ) => {
+                sectors.extend((offset_bytes / 512..).zip(data.bytes().chunks(512).map(Vec::from)));
+                drop(data);
+                self.server.complete(id, Ok(Outcome::Done));
+            }
+            (
+                Piece::Zero {
+                    offset_bytes,
+                    len_bytes,
+                    ..
+                },
+                _,
+            ) => {
+                let zeroed = offset_bytes / 512..(offset_bytes + u64::from(len_bytes)) / 512;
+                sectors.retain(|at, _| !zeroed.contains(at));
+                self.server.complete(id, Ok(Outcome::Done));
+            }
+            (Piece::Flush, _) => self.server.complete(id, Ok(Outcome::Done)),
+            (Piece::Allocation { .. }, _) => {
+                let next_data = |offset: u64| {
+                    let (&first, _) = sectors.range(offset / 512..).next()?;
+                    let end = (first..).find(|at| !sectors.contains_key(at))?;
+                    Some(first * 512..end * 512)
+                };
+                self.server
+                    .complete(id, Ok(Outcome::Allocation(&next_data)));
+            }
+        }
+        self.server.on_turn_end(&mut self.io, &mut self.memory);
+    }
+
+    /// Closes every client, and checks that the server keeps nothing.
+    pub(super) fn finish(mut self) {
+        self.io
+            .sockets
+            .iter_mut()
+            .for_each(|socket| socket.client_closed = true);
+        self.serve();
+        assert!(
+            self.io.sockets[2..]
+                .iter()
+                .all(|socket| socket.server_closed)
+        );
+        assert_eq!((self.io.arena.in_use_bytes(), self.io.timers.len()), (0, 0));
+        assert!(self.server.is_idle());
+    }
+}

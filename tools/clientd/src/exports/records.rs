@@ -1,0 +1,220 @@
+//! What the next clientd needs to know about the NBD exports of this one (rule K5), in `runtime_dir/nbd`.
+//!
+//! An NBD client such as QEMU reconnects after a restart of clientd and carries on. So an export must keep its name, and
+//! writes that were acknowledged must still be there. If they may not be, the export stays closed until the operator
+//! detaches the volume.
+
+use crate::survival::Survival;
+use serde::{Deserialize, Serialize};
+use shardmap::grant::AttachGrant;
+use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use uuid::Uuid;
+
+const EXTENSION: &str = "export";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    /// The volume's name when it was attached.
+    name: String,
+    /// A client is connected, or has left writes that are not flushed.
+    in_use: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Records {
+    dir: PathBuf,
+    /// Which stores hold everything that was acknowledged.
+    trusted: Survival,
+    records: BTreeMap<VolumeId, Record>,
+}
+
+impl Records {
+    pub(super) fn load(runtime_dir: &Path) -> io::Result<Self> {
+        let dir = runtime_dir.join("nbd");
+        std::fs::create_dir_all(&dir)?;
+        let mut records = BTreeMap::new();
+        for entry in std::fs::read_dir(&dir)? {
+            let path = entry?.path();
+            let stem = path
+                .file_stem()
+                .filter(|_| path.extension() == Some(EXTENSION.as_ref()));
+            if let Some(id) = stem.and_then(|stem| Uuid::parse_str(stem.to_str()?).ok()) {
+                records.insert(VolumeId(id.into_bytes()), read(&path));
+            }
+        }
+        Ok(Self {
+            trusted: Survival::new(&dir),
+            dir,
+            records,
+        })
+    }
+
+    /// The name under which a volume is exported: the one that it had when it was attached.
+    pub(super) fn claim_name(&mut self, volume: VolumeId, current: &str) -> Result<String, String> {
+        let record = self.records.get(&volume);
+        if let Some(record) = record.filter(|record| !record.name.is_empty()) {
+            return Ok(record.name.clone());
+        }
+        if let Some((other, _)) = self
+            .records
+            .iter()
+            .find(|(_, record)| record.name == current)
+        {
+            return Err(format!(
+                "volume {other} was renamed while it was attached and is still exported as {current}; detach that volume first"
+            ));
+        }
+        let in_use = record.is_some_and(|record| record.in_use);
+        self.write(
+            volume,
+            Record {
+                name: current.to_owned(),
+                in_use,
+            },
+        )?;
+        Ok(current.to_owned())
+    }
+
+    /// If a client of the previous clientd may come back: the stores that hold everything it was told. An error if there
+    /// are none.
+    pub(super) fn survivors(
+        &self,
+        granted: &AttachGrant,
+    ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
+        if !self
+            .records
+            .get(&granted.volume)
+            .is_some_and(|record| record.in_use)
+        {
+            return Ok(None);
+        }
+        let stores = self.trusted.recall(granted.volume, granted.held_since);
+        if stores.is_empty() {
+            return Err(format!(
+                "writes that an NBD client had not flushed may have been lost, so the export stays closed; stop the client, run \
+                 `ubsctl volume detach {} --wait`, and attach the volume again",
+                granted.name
+            ));
+        }
+        Ok(Some(stores))
+    }
+
+    pub(super) fn set_in_use(&mut self, volume: VolumeId, in_use: bool) -> Result<(), String> {
+        let record = self
+            .records
+            .get(&volume)
+            .expect("an export has claimed its name");
+        if record.in_use == in_use {
+            return Ok(());
+        }
+        self.write(
+            volume,
+            Record {
+                in_use,
+                ..record.clone()
+            },
+        )
+    }
+
+    pub(super) fn trust(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+        stores: &BTreeMap<StoreId, Incarnation>,
+    ) {
+        if let Err(error) = self.trusted.remember(volume, epoch, stores) {
+            tracing::error!(%volume, %error, "cannot record the trusted stores; a restart of clientd may close the export");
+        }
+    }
+
+    /// No later clientd may continue with the clients of this export.
+    pub(super) fn distrust(&self, volume: VolumeId) {
+        self.trusted.forget(volume);
+    }
+
+    /// Forgets the volumes for which `keep` returns false.
+    pub(super) fn retain(&mut self, keep: impl Fn(VolumeId) -> bool) {
+        for (volume, _) in self.records.extract_if(.., |volume, _| !keep(*volume)) {
+            self.trusted.forget(volume);
+            if let Err(error) = std::fs::remove_file(path(&self.dir, volume)) {
+                tracing::error!(%volume, %error, "cannot remove the record of an NBD export");
+            }
+        }
+    }
+
+    fn write(&mut self, volume: VolumeId, record: Record) -> Result<(), String> {
+        let path = path(&self.dir, volume);
+        let new = path.with_extension("export-new");
+        let text = toml::to_string(&record).expect("a string and a boolean");
+        let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &path));
+        written.map_err(|error| format!("clientd cannot write {}: {error}", path.display()))?;
+        self.records.insert(volume, record);
+        Ok(())
+    }
+}
+
+fn path(dir: &Path, volume: VolumeId) -> PathBuf {
+    dir.join(format!("{volume}.{EXTENSION}"))
+}
+
+/// A record that cannot be read counts as that of an export in use, without a name.
+fn read(path: &Path) -> Record {
+    let text = std::fs::read_to_string(path);
+    let record = text.and_then(|text| toml::from_str(&text).map_err(io::Error::other));
+    record.unwrap_or_else(|error| {
+        tracing::error!(path = %path.display(), %error, "cannot read the record of an NBD export");
+        Record {
+            name: String::new(),
+            in_use: true,
+        }
+    })
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    const ONE: VolumeId = VolumeId([1; 16]);
+    const TWO: VolumeId = VolumeId([2; 16]);
+
+    #[test]
+    fn a_renamed_volume_keeps_its_export_name_across_a_restart_and_no_other_volume_gets_it() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(
+            Records::load(dir.path())
+                .unwrap()
+                .claim_name(ONE, "a")
+                .unwrap(),
+            "a"
+        );
+        let mut records = Records::load(dir.path()).unwrap();
+        assert!(
+            records
+                .claim_name(TWO, "a")
+                .unwrap_err()
+                .contains("still exported as a")
+        );
+        assert_eq!(records.claim_name(ONE, "b").unwrap(), "a");
+        records.retain(|volume| volume != ONE);
+        assert_eq!(
+            Records::load(dir.path())
+                .unwrap()
+                .claim_name(TWO, "a")
+                .unwrap(),
+            "a"
+        );
+    }
+
+    #[test]
+    fn a_corrupt_record_counts_as_in_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let records = Records::load(dir.path()).unwrap();
+        std::fs::write(path(&records.dir, ONE), "name = ").unwrap();
+        let mut records = Records::load(dir.path()).unwrap();
+        assert_eq!(records.claim_name(ONE, "a").unwrap(), "a");
+        assert!(records.records[&ONE].in_use);
+    }
+}
