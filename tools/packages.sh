@@ -6,7 +6,8 @@ tools/deps.sh debhelper help2man
 
 # The commit that last wrote debian/changelog has the version there; the Nth after it has VERSION+N.gCOMMIT.
 version=$(dpkg-parsechangelog --show-field Version)
-grep -qx "version = \"$version\"" Cargo.toml || { echo "packages: debian/changelog has version $version, and Cargo.toml another one" >&2; exit 2; }
+# Debian marks a prerelease with a tilde (0.3.0~dev), and Cargo with a hyphen (0.3.0-dev).
+grep -qx "version = \"${version/\~/-}\"" Cargo.toml || { echo "packages: debian/changelog has version $version, and Cargo.toml another one" >&2; exit 2; }
 if [ -e .git ] && released=$(git log -1 --format=%H -- debian/changelog) && [ -n "$released" ]; then
     later=$(git rev-list --count "$released..HEAD")
     [ "$later" = 0 ] || version+="+$later.g$(git rev-parse --short=7 HEAD)"

@@ -45,7 +45,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: driver
-          image: registry.example/ublkstor/csi:0.1.0
+          image: registry.example/ublkstor/csi:0.3.0-dev
           command:
             - ubs-csi-controller
           env:

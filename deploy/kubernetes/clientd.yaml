@@ -38,7 +38,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: module
-          image: registry.example/ublkstor/csi:0.1.0
+          image: registry.example/ublkstor/csi:0.3.0-dev
           command:
             - modprobe
             - ublk_drv
@@ -50,7 +50,7 @@ spec:
               readOnly: true
       containers:
         - name: clientd
-          image: registry.example/ublkstor/csi:0.1.0
+          image: registry.example/ublkstor/csi:0.3.0-dev
           command:
             - clientd
             - --config

@@ -60,7 +60,7 @@ spec:
                     app: ubs-csi-controller
       containers:
         - name: driver
-          image: registry.example/ublkstor/csi:0.1.0
+          image: registry.example/ublkstor/csi:0.3.0-dev
           command:
             - ubs-csi-controller
           env:
@@ -147,7 +147,7 @@ spec:
         - operator: Exists
       containers:
         - name: driver
-          image: registry.example/ublkstor/csi:0.1.0
+          image: registry.example/ublkstor/csi:0.3.0-dev
           command:
             - ubs-csi-node
           securityContext:

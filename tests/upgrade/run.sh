@@ -112,7 +112,7 @@ refused() { # refused WORDS COMMAND...: exit code 3, and a sentence with these w
     local words=$1 code=0 said
     shift
     said=$("$@" 2>&1) || code=$?
-    [ "$code" = 3 ] && grep -q "$words" <<< "$said" || fail "$*: exit code $code, $said"
+    if [ "$code" != 3 ] || ! grep -q "$words" <<< "$said"; then fail "$*: exit code $code, $said"; fi
     echo "$said"
 }
 

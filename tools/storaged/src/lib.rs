@@ -38,7 +38,9 @@ pub fn subsystem_nqn(server: Uuid) -> String {
 /// What the target of a server says of itself.
 pub fn subsystem(server: Uuid) -> nvmf::proto::controller::Identity {
     let serial: String = server.simple().to_string().chars().take(20).collect();
-    let firmware = env!("CARGO_PKG_VERSION").chars().take(8).collect();
+    // The field has 8 bytes, so a suffix such as `-dev` is left out.
+    let version = env!("CARGO_PKG_VERSION").chars().take_while(|&c| c != '-');
+    let firmware = version.take(8).collect();
     nvmf::proto::controller::Identity {
         subnqn: subsystem_nqn(server),
         serial,
