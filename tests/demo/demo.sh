@@ -8,11 +8,11 @@ set -eu
 PATH=$PATH:/usr/sbin:/sbin
 export LC_ALL=C
 unset UBS_METAD # never act on the user's own cluster
-tree=$1
+tree=$(realpath "$1")
 
 # The volume holds the file system, followed by the region that fio writes.
 fs_bytes=$((48 << 20))
-load_bytes=$((16 << 20))
+load_bytes=$((8 << 20))
 # Every wait is for an event. This limit only ends a run that hangs.
 limit_s=120
 
@@ -35,9 +35,9 @@ field() { # field NAME: the first value of a JSON field, from standard input
 wait_for() { # wait_for WHAT COMMAND...
     deadline=$(($(now) + limit_s * 100)) what=$1
     shift
-    until "$@" > "$work/wait.out" 2>&1; do
+    until "$@" > wait.out 2>&1; do
         [ -z "$load" ] || kill -0 "$load" 2> /dev/null || fail "fio ended while the demo was waiting for $what"
-        [ "$(now)" -lt "$deadline" ] || fail "timed out after $limit_s s waiting for $what: $(cat "$work/wait.out")"
+        [ "$(now)" -lt "$deadline" ] || fail "timed out after $limit_s s waiting for $what: $(cat wait.out)"
         sleep 0.1
     done
 }
@@ -74,10 +74,10 @@ exec_fio() { # exec_fio OPTION...: 4 KiB random writes behind the file system; c
         ublk) set -- --ioengine=libaio --direct=1 --filename="$device" "$@" ;;
     esac
     exec fio --name=demo --thread --offset=$fs_bytes --size=$load_bytes --rw=randwrite --bs=4k --iodepth=16 \
-        --eta=never --aux-path="$work" "$@"
+        --eta=never "$@"
 }
 load_figure() { # load_figure FIELD: from the last complete line of fio's terse output, version 3
-    awk -F';' -v field="$1" 'NF > 120 { value = $field } END { printf "%.0f\n", value }' "$work/fio.log"
+    awk -F';' -v field="$1" 'NF > 120 { value = $field } END { printf "%.0f\n", value }' fio.log
 }
 written_kib() { load_figure 47; }
 has_written_more() { [ "$(written_kib)" -gt "$1" ]; }
@@ -89,11 +89,11 @@ wait_for_writes() {
 }
 
 stop_cluster() {
-    [ ! -e "$work/mnt/README.md" ] || umount "$work/mnt"
+    [ ! -e mnt/README.md ] || umount mnt
     # A ublk device outlives clientd, so it has to be removed first.
     if [ "$front_end" = ublk ]; then ubsctl volume detach demo --wait --timeout 30; fi
     for daemon in clientd storaged1 storaged2 storaged3 metad1 metad2 metad3; do
-        ubsctl dev kill --dir "$cluster" $daemon
+        ubsctl dev kill --dir cluster $daemon
     done
 }
 clean_up() {
@@ -101,14 +101,14 @@ clean_up() {
     trap '' INT TERM HUP PIPE
     set +e
     if [ "$code" != 0 ] && [ -z "$interrupted" ]; then
-        for log in "$cluster"/*.log "$work/fio.err"; do
+        for log in cluster/*.log fio.err; do
             [ ! -s "$log" ] || { echo "--- ${log##*/}"; tail -n 20 "$log"; } >&2
         done
         echo "demo: FAILED; the reason is above the logs" >&2
     fi
     [ -z "$load" ] || kill -KILL "$load" 2> /dev/null
     # Errors are expected here: some daemons are not running.
-    [ ! -e "$cluster/cluster.json" ] || stop_cluster > /dev/null 2>&1
+    [ ! -e cluster/cluster.json ] || stop_cluster > /dev/null 2>&1
     rm -rf "$work"
     exit "$code"
 }
@@ -122,55 +122,57 @@ began=$(now)
 load='' front_end='' interrupted=''
 # Not in the checkout: the path of a Unix socket is limited to 107 bytes.
 work=$(mktemp -d "${TMPDIR:-/var/tmp}/ublkstor-demo.XXXXXX")
-cluster=$work/cluster
+cd "$work"
+work=$PWD
 trap clean_up EXIT
 trap 'interrupted=yes; exit 130' INT TERM HUP PIPE
 
-step "Start a cluster on this machine: 3 metad, 3 storaged, 1 clientd"
-show ubsctl dev up --dir "$cluster" --store-bytes 256MiB --timeout $limit_s
-UBS_METAD=$(ubsctl dev status --dir "$cluster" | sed -n 's/^export UBS_METAD=//p')
+step "Start a cluster in $work: 3 metad, 3 storaged, 1 clientd"
+show ubsctl dev up --dir cluster --store-bytes 128MiB --timeout $limit_s
+UBS_METAD=$(ubsctl dev status --dir cluster | sed -n 's/^export UBS_METAD=//p')
 [ -n "$UBS_METAD" ] || fail "\`ubsctl dev status\` did not print the addresses of metad"
 export UBS_METAD
 
 step "Build an ext4 image from the files of this repository, and import it with three replicas"
-mkdir "$work/tree"
-tar -xf "$tree" -C "$work/tree"
-files=$(find "$work/tree" -type f | wc -l)
-truncate -s $((fs_bytes + load_bytes)) "$work/original.img"
-show mke2fs -q -t ext4 -b 4096 -d "$work/tree" "$work/original.img" $((fs_bytes / 4096))
-show ubsctl volume import demo --from "$work/original.img" --replicas 3 --timeout $limit_s
+mkdir tree
+tar -xf "$tree" -C tree
+files=$(find tree -type f | wc -l)
+truncate -s $((fs_bytes + load_bytes)) original.img
+show mke2fs -q -t ext4 -b 4096 -d tree original.img $((fs_bytes / 4096))
+rm -r tree # now, because deleting many files is slow on some file systems once they have been written back
+show ubsctl volume import demo --from original.img --replicas 3 --timeout $limit_s
 attach
-show qemu-img compare -f raw -F raw "$work/original.img" "$device"
+show qemu-img compare -f raw -F raw original.img "$device"
 
 step "Start fio, which writes behind the file system and verifies what it wrote"
-: > "$work/fio.log"
+: > fio.log
 # It runs until the trigger file appears. With --time_based, fio would not check the blocks' sequence numbers.
-exec_fio --loops=1000000 --verify=crc32c --verify_backlog=1024 --verify_fatal=1 --trigger-file="$work/stop" \
-    --output-format=terse --terse-version=3 --status-interval=200ms > "$work/fio.log" 2> "$work/fio.err" &
+exec_fio --loops=1000000 --verify=crc32c --verify_backlog=1024 --verify_fatal=1 --trigger-file=stop \
+    --output-format=terse --terse-version=3 --status-interval=200ms > fio.log 2> fio.err &
 load=$!
 wait_for_writes "to three replicas"
 
 step "Kill a storaged under load"
 killed=$(now)
-show ubsctl dev kill --dir "$cluster" storaged2
+show ubsctl dev kill --dir cluster storaged2
 wait_for "the volume to become degraded" state_is degraded
 to_degraded=$(($(now) - killed))
-show ubsctl volume ls
 wait_for_writes "to two replicas"
+show ubsctl volume ls
 
 step "Kill the metad leader as well"
 wait_for "a leader" find_leader
 killed_leader=$leader killed=$(now)
-show ubsctl dev kill --dir "$cluster" "metad$killed_leader"
+show ubsctl dev kill --dir cluster "metad$killed_leader"
 wait_for "a new leader" has_new_leader
 to_leader=$(($(now) - killed))
 echo "metad$leader is the new leader"
 wait_for_writes "after the election"
 
 step "Restart both; the storaged receives the writes that it missed"
-show ubsctl dev start --dir "$cluster" "metad$killed_leader"
+show ubsctl dev start --dir cluster "metad$killed_leader"
 restarted=$(now)
-show ubsctl dev start --dir "$cluster" storaged2
+show ubsctl dev start --dir cluster storaged2
 wait_for "the resilver" state_is online
 to_online=$(($(now) - restarted))
 wait_for "the report of the resilver" has_resilvered 0 1
@@ -179,7 +181,7 @@ show ubsctl resilver ls
 show ubsctl volume ls
 wait_for_writes "to three replicas again"
 pid=$load
-touch "$work/stop"
+touch stop
 has_ended() { ! kill -0 "$pid" 2> /dev/null; }
 wait_for "fio to stop" has_ended
 load=
@@ -191,29 +193,30 @@ errors=$(load_figure 5)
 step "Take a snapshot, compare its three replicas, and export it"
 show ubsctl snapshot create demo@after --timeout $limit_s
 show ubsctl snapshot compare demo@after --timeout $limit_s
-show ubsctl volume export demo@after --to "$work/export.img" --timeout $limit_s
+show ubsctl volume export demo@after --to export.img --timeout $limit_s
 
 step "Detach and attach; the volume must equal the export, and the file system must equal the original"
 detach
 attach
-show qemu-img compare -f raw -F raw "$work/export.img" "$device"
-show truncate -s $fs_bytes "$work/original.img" "$work/export.img"
-show qemu-img compare -f raw -F raw "$work/original.img" "$work/export.img"
-show e2fsck -fn "$work/export.img"
+show qemu-img compare -f raw -F raw export.img "$device"
+show truncate -s $fs_bytes original.img export.img
+show qemu-img compare -f raw -F raw original.img export.img
+show e2fsck -fn export.img
 if [ $front_end = ublk ]; then
-    mkdir "$work/mnt" "$work/tree/lost+found"
-    show mount -o ro "$device" "$work/mnt"
-    show diff -r "$work/tree" "$work/mnt"
-    show umount "$work/mnt"
+    mkdir mnt tree tree/lost+found
+    tar -xf "$tree" -C tree
+    show mount -o ro "$device" mnt
+    show diff -r tree mnt
+    show umount mnt
 fi
 
 step "A resilver copies only what a replica missed: write 512 scattered blocks while a storaged is offline"
 # The detach above flushed everything. Unflushed writes of a killed server would be copied and counted too.
 scattered=$((512 * 4096)) since=$(($(date +%s) * 1000))
-show ubsctl dev kill --dir "$cluster" storaged3
+show ubsctl dev kill --dir cluster storaged3
 wait_for "the volume to become degraded" state_is degraded
-(exec_fio --io_size=$scattered > "$work/fio.err" 2>&1) || fail "fio failed with exit code $?"
-show ubsctl dev start --dir "$cluster" storaged3
+(exec_fio --io_size=$scattered > fio.err 2>&1) || fail "fio failed with exit code $?"
+show ubsctl dev start --dir cluster storaged3
 wait_for "the resilver" state_is online
 wait_for "the report of the resilver" has_resilvered "$since" $scattered
 show ubsctl resilver ls
@@ -221,12 +224,12 @@ show ubsctl resilver ls
 
 step "Stop the cluster"
 detach
-show ubsctl dev down --dir "$cluster" --wipe
+show ubsctl dev down --dir cluster --wipe
 
-row() { printf '| %-42s | %-12s |\n' "$1" "$2"; }
+row() { printf '| %-43s | %-12s |\n' "$1" "$2"; }
 echo
 row "measurement" "value"
-echo "|--------------------------------------------|--------------|"
+echo "|---------------------------------------------|--------------|"
 row "front end" $front_end
 row "files in the file system" "$files"
 row "written by fio" "$(($(written_kib) / 1024)) MiB"
