@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 pub(crate) enum Verb {
     /// Which programs are still of an earlier release, and what to do next.
     Check,
-    /// Use what all programs know by now. The release before cannot be put back after it.
+    /// Raise the cluster to the newest level. Earlier releases cannot be reinstalled afterwards.
     #[command(
         after_help = "Refused, with exit code 3, while a member of metad, a server or a host has not reported \
         that it knows the newest level.\nExample: ubsctl upgrade finish --without s4   # s4 is gone"
@@ -109,7 +109,7 @@ impl Standing {
                 .into();
         }
         if behind.is_empty() {
-            return "`ubsctl upgrade finish`; there is no way back to the release before after it"
+            return "`ubsctl upgrade finish`; there is no way back to an earlier release after it"
                 .into();
         }
         let mut next = "install the newer release there, one program after the other; then \

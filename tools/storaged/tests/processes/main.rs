@@ -22,6 +22,7 @@ mod test {
     mod restarts;
     mod rollback;
     mod s3_server;
+    mod sector_size;
     mod snapshots;
     mod stored;
 }

@@ -110,6 +110,7 @@ pub(super) fn to_json(kept: &Kept, number: u32, point: &Point) -> Value {
         "point": number,
         "createdUnixMs": point.snapshot.created_unix_ms,
         "sizeBytes": size_bytes(point),
+        "sectorSize": point.volume.sector_size.bytes(),
         "sentBytes": point.sent_bytes,
     })
 }

@@ -45,7 +45,7 @@ pub(super) async fn run(
     }
     if context.client.cluster().await?.level < Level(12) {
         return Err(Failure::Unsafe(
-            "the cluster is still at the level of the release before; finish the upgrade first (`ubsctl upgrade check`)"
+            "the cluster is still at level 11; finish the upgrade first (`ubsctl upgrade check`)"
                 .into(),
         ));
     }
