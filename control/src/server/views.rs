@@ -201,6 +201,7 @@ impl Scene<'_> {
         let user = user.filter(|_| volume.rollback.is_none()); // who is to have it waits
         let host_or_server = user.map(Reporter::Host);
         let reporter = host_or_server.or(maintainer.map(Reporter::Server));
+        let domain = self.state.domain_of(volume);
         VolumeView {
             id,
             name: volume.name.clone(),
@@ -249,12 +250,7 @@ impl Scene<'_> {
             content: volume.content,
             published_on: volume.published.map(host).unwrap_or_default(),
             begins_with: volume.clone_of,
-            domain: self
-                .state
-                .sets
-                .get(&volume.set)
-                .map(|set| set.domain.to_string())
-                .unwrap_or_default(),
+            domain: domain.map(ToString::to_string).unwrap_or_default(),
             restores_from: volume
                 .arriving
                 .as_ref()
