@@ -44,10 +44,10 @@ pub(crate) struct Create {
     domain: String,
     /// Open its single slice to standard NVMe/TCP hosts instead of attaching it.
     #[arg(long)]
-    open_access: bool,
+    pub(super) open_access: bool,
     /// Logical sector size in bytes: 512 or 4096 [default: 4096]
     #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size)]
-    sector_size: Option<SectorSize>,
+    pub(super) sector_size: Option<SectorSize>,
     /// A label, as app=web; may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_label)]
     pub(super) labels: Vec<(String, String)>,
@@ -143,7 +143,7 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
 }
 
 /// The volume that has the name, if it has the requested size and sector size.
-async fn the_same(
+pub(super) async fn the_same(
     context: &Context,
     name: &str,
     size_bytes: u64,

@@ -16,6 +16,7 @@ use futures::stream::{StreamExt as _, TryStreamExt as _, iter};
 use indicatif::ProgressBar;
 use reader::{READS_MAX, Reader, WINDOW_BLOCKS, runs};
 use serde_json::json;
+use shardmap::device::SectorSize;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba};
 use snapshot::TemporarySnapshot;
 use std::path::PathBuf;
@@ -36,8 +37,9 @@ pub(crate) struct Export {
     yes: bool,
 }
 
-/// The amounts that an export has copied, in bytes.
+/// What an export has copied.
 struct Copied {
+    sector_size: SectorSize,
     size_bytes: u64,
     data_bytes: u64,
 }
@@ -70,7 +72,10 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
     let (total, data) = (size(copied.size_bytes), size(copied.data_bytes));
     if is_stdout {
         if context.format == Format::Table {
-            remark(&format!("exported {source}: {total}, with {data} of data"));
+            remark(&format!(
+                "exported {source}: {total} in {}-byte sectors, with {data} of data",
+                copied.sector_size
+            ));
         }
         return Ok(());
     }
@@ -78,6 +83,7 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
     let pairs = [
         ("exported", source),
         ("size", total),
+        ("sector size", copied.sector_size.to_string()),
         ("data read", data),
         ("target", target.clone()),
     ];
@@ -86,6 +92,7 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
         "id": volume.id.to_string(),
         "snapshot": snapshot,
         "sizeBytes": copied.size_bytes,
+        "sectorSize": copied.sector_size.bytes(),
         "dataBytes": copied.data_bytes,
         "target": target,
     });
@@ -183,6 +190,7 @@ async fn copy(
         let write = in_thread(move || destination.write(size_bytes, receive(pieces, size_bytes)));
         let (data_bytes, ()) = tokio::try_join!(read, write)?;
         Ok(Copied {
+            sector_size: snapshot.sector_size,
             size_bytes,
             data_bytes,
         })

@@ -1,6 +1,7 @@
 //! `ubsctl volume import`: creates a volume from a raw disk image.
 
 mod format;
+mod sectors;
 mod source;
 mod staging;
 
@@ -10,13 +11,15 @@ use super::transfer::{QUEUE_LENGTH, Signals, in_thread, poll, with_timeout};
 use crate::backup::fill::Filler;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{one, remark, size, whole_blocks};
+use crate::output::{Format, one, remark, size, whole_blocks};
 use crate::snapshot::progress;
 use control::core::limits::VOLUME_BYTES_MIN;
 use control::core::{NewVolume, Phase, RefusalCode, VolumeChange, check_name};
 use futures::stream::{StreamExt as _, TryStreamExt as _, poll_fn};
 use indicatif::ProgressBar;
+use sectors::Detected;
 use serde_json::json;
+use shardmap::device::SectorSize;
 use shardmap::level::Level;
 use shardmap::units::{BlockRange, VolumeId};
 use source::{Sink, Source};
@@ -35,6 +38,10 @@ const WRITES_MAX: usize = 16;
     mut_arg("size", |arg| arg.required(false).default_value("0").hide_default_value(true).help(
         "Size of the volume [default: the size of the image]. For a pipe it is required, and is \
          the exact length of the input"
+    )),
+    mut_arg("sector_size", |arg| arg.help(
+        "Logical sector size in bytes: 512 or 4096 [default: what the partition table or file \
+         system of the image needs, otherwise 4096]"
     )),
     mut_arg("wait", |arg| arg.hide(true)),
     mut_arg("open_access", |arg| arg.hide(true)),
@@ -64,22 +71,36 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
     let mut options = import.create;
     options.size = volume_bytes(options.size.max(source.length()));
     let name = options.name.clone();
-    if let Some(existing) = find_live(context, &name).await? {
-        if options.if_not_exists && existing.map.size_bytes() == options.size {
-            return report(context, existing.id, None).await;
+    if find_live(context, &name).await?.is_some() {
+        if options.if_not_exists {
+            let id = create::the_same(context, &name, options.size, options.sector_size).await?;
+            return report(context, id, None).await;
         }
         return Err(Failure::Unsafe(format!(
             "volume {name} already exists; choose another name, or delete that volume first"
         )));
     }
-    if options.dry_run {
-        return create::run(context, options).await;
-    }
-    if context.client.cluster().await?.level < Level(12) {
+    let level = context.client.cluster().await?.level;
+    if level < Level(12) {
         return Err(Failure::Unsafe(
             "importing needs cluster level 12; finish the upgrade first (`ubsctl upgrade check`)"
                 .into(),
         ));
+    }
+    if options.sector_size.is_none()
+        && let Some(detected) = sectors::detect(source.head())
+    {
+        options.sector_size = Some(adopt(detected, level)?);
+        if context.format == Format::Table {
+            remark(&format!(
+                "ubsctl: using {}-byte sectors, because the image contains {}; --sector-size \
+                 overrides this",
+                detected.sector_size, detected.evidence
+            ));
+        }
+    }
+    if options.dry_run {
+        return create::run(context, options).await;
     }
     let staging = Staging::new(&name);
     staging.remove_leftovers(context).await?;
@@ -101,7 +122,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
 fn open_source(import: &Import) -> Result<Source, Failure> {
     let options = &import.create;
     check_name("volume", &options.name).map_err(|why| Failure::usage(why.to_string()))?;
-    if options.volume(VolumeId([0; 16]), 0).open_access {
+    if options.open_access {
         return Err(Failure::usage(
             "import cannot write to an open-access volume; create the volume, connect to it with \
              `nvme connect`, and copy the image to the device",
@@ -116,6 +137,18 @@ fn open_source(import: &Import) -> Result<Source, Failure> {
         }
         _ => Ok(source),
     }
+}
+
+/// Returns the detected sector size, if a cluster at this level supports it.
+fn adopt(detected: Detected, level: Level) -> Result<SectorSize, Failure> {
+    if detected.sector_size == SectorSize::Bytes512 && level < Level(13) {
+        return Err(Failure::Unsafe(format!(
+            "the image contains {} and needs 512-byte sectors, which need cluster level 13; finish \
+             the upgrade (`ubsctl upgrade check`), or add --sector-size 4096 to import it anyway",
+            detected.evidence
+        )));
+    }
+    Ok(detected.sector_size)
 }
 
 /// Rounds up to a size that a volume can have, and says so.
@@ -306,6 +339,7 @@ async fn report(context: &Context, id: VolumeId, copied: Option<Copied>) -> Resu
     let pairs = [
         ("volume", name.clone()),
         ("size", size(volume.map.size_bytes())),
+        ("sector size", volume.sector_size.to_string()),
         ("data written", data),
     ];
     let json = json!({
@@ -313,9 +347,29 @@ async fn report(context: &Context, id: VolumeId, copied: Option<Copied>) -> Resu
         "id": id.to_string(),
         "imported": copied.is_some(),
         "sizeBytes": volume.map.size_bytes(),
+        "sectorSize": volume.sector_size.bytes(),
         "imageBytes": copied.as_ref().map(|copied| copied.image_bytes),
         "dataBytes": copied.as_ref().map(|copied| copied.data_bytes),
     });
     one(context.format, "VolumeImport", name, &pairs, json);
     Ok(())
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn detected_512_byte_sectors_are_refused_below_level_13() {
+        let adopt = |sector_size, level| {
+            let detected = Detected {
+                sector_size,
+                evidence: "a GPT",
+            };
+            adopt(detected, Level(level)).map_err(|failure| failure.exit_code())
+        };
+        assert_eq!(adopt(SectorSize::Bytes512, 12), Err(3));
+        assert_eq!(adopt(SectorSize::Bytes512, 13), Ok(SectorSize::Bytes512));
+        assert_eq!(adopt(SectorSize::Bytes4096, 12), Ok(SectorSize::Bytes4096));
+    }
 }

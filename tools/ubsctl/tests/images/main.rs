@@ -4,6 +4,7 @@
 
 #[cfg(test)]
 mod test {
+    mod attached;
     mod bad_input;
     mod cluster;
     mod failures;

@@ -12,10 +12,13 @@ use crate::volume::transfer::{Signals, poll};
 use control::api::{SnapshotView, VolumeView};
 use control::core::RefusalCode;
 use shardmap::units::VolumeId;
+use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 /// How often to try if other processes keep starting snapshots of the volume first.
 const CREATE_ATTEMPTS_MAX: u32 = 16;
+/// How long the cleanup waits for a pending snapshot before it leaves it to the next export.
+const PENDING_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) struct TemporarySnapshot {
     volume: VolumeId,
@@ -106,9 +109,10 @@ async fn until_none_pending(context: &Context, volume: VolumeId) -> Result<(), F
 
 async fn delete(context: &Context, volume: VolumeId, name: &str) -> Result<(), Failure> {
     // metad refuses to delete a pending snapshot.
-    let settled = async || {
-        let found = find(context, volume, name).await?;
-        Ok(found.as_ref().is_none_or(|s| !s.pending).then_some(found))
+    let deadline = Instant::now() + PENDING_WAIT;
+    let settled = async || match find(context, volume, name).await? {
+        Some(found) if found.pending && Instant::now() < deadline => Ok(None),
+        found => Ok(Some(found)),
     };
     let Some(snapshot) = poll(context, "the snapshot to complete", settled).await? else {
         return Ok(());

@@ -93,3 +93,26 @@ fn a_sparse_tebibyte_costs_only_its_data() {
         position = offset(i) + EXTENT as u64;
     }
 }
+
+#[test]
+fn the_partition_table_chooses_the_sector_size_unless_it_is_given() {
+    let cluster = Cluster::start();
+    let mut image = pattern(5, 4 * MIB);
+    assert_eq!(cluster.import("plain", &image)["sectorSize"], 4096);
+    image[512..520].copy_from_slice(b"EFI PART");
+    std::fs::write(cluster.path("gpt.raw"), &image).unwrap();
+    let output = cluster.run("volume import gpt --from gpt.raw");
+    expect(
+        &output,
+        0,
+        "using 512-byte sectors, because the image contains a GPT",
+    );
+    assert_eq!(cluster.json("volume show gpt")["sectorSize"], 512);
+    assert_eq!(
+        cluster.json("volume export gpt --to out.raw")["sectorSize"],
+        512
+    );
+    assert!(std::fs::read(cluster.path("out.raw")).unwrap() == image);
+    let given = cluster.json("volume import given --from gpt.raw --sector-size 4096");
+    assert_eq!(given["sectorSize"], 4096);
+}
