@@ -11,7 +11,7 @@ use crate::workload::InFlight;
 use control::core::{
     CLIENTD_NQN_PREFIX, Command, DesiredAttachment, HostId, NewHost, RefusalCode, Reply,
 };
-use host::{AttachedVolumes, Notice, Remembered, Request, VolumeEvent as Happened};
+use host::{AttachedVolumes, Gate, Notice, Remembered, Request, VolumeEvent as Happened};
 use nvmf::initiator;
 use reactor::sim::NodeId;
 use reactor::{App, Completion, Driver};
@@ -53,6 +53,10 @@ impl Client {
 
     pub(crate) fn volumes_mut(&mut self) -> &mut Volumes {
         self.attached.volumes_mut()
+    }
+
+    pub(crate) fn gate_mut(&mut self) -> &mut Gate {
+        self.attached.gate_mut()
     }
 
     /// Does what its host wants. What survived is of a volume to be attached that has a device.

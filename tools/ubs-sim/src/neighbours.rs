@@ -7,6 +7,7 @@ mod groups;
 mod lives;
 mod offspring;
 mod restored;
+mod sectors;
 mod sparse;
 
 use crate::holding::SOON_NS;
@@ -20,6 +21,7 @@ use groups::Groups;
 use offspring::Offspring;
 use reactor::sim::Prng;
 use restored::Restored;
+use sectors::{SECTOR_SEED, SECTORS};
 use shardmap::generations::SnapshotNews;
 use shardmap::grant::{AttachGrant, MembershipRequest};
 use shardmap::units::{Generation, VolumeId};
@@ -98,6 +100,8 @@ pub(crate) struct Neighbours {
     sparse: Option<Sparse>,
     /// If they begin with a backup.
     restored: Option<Restored>,
+    /// They have 512-byte sectors, and their requests and oracles count those instead of blocks.
+    in_sectors: bool,
 }
 
 /// Of the so many-th that is made.
@@ -110,12 +114,14 @@ fn volume_id(number: u64) -> VolumeId {
 impl Neighbours {
     pub(crate) fn draw(seed: u64) -> Self {
         let mut prng = Prng::new(seed ^ NEIGHBOUR_SEED);
+        let in_sectors = seed % 16 == SECTOR_SEED;
         let count = match seed % 16 {
             CROWD_SEED => CROWD,
-            few if NEIGHBOUR_SEEDS.contains(&few) => prng.within(FEW.0, FEW.1),
+            few if NEIGHBOUR_SEEDS.contains(&few) || in_sectors => prng.within(FEW.0, FEW.1),
             _ => 0,
         };
-        let groups = Groups::draw(seed).filter(|_| count > 0);
+        let in_blocks = count > 0 && !in_sectors;
+        let groups = Groups::draw(seed).filter(|_| in_blocks);
         // One alone has no group.
         let count = if groups.is_some() {
             count.max(2)
@@ -128,9 +134,10 @@ impl Neighbours {
             made: 0,
             all: BTreeMap::new(),
             offspring: Offspring::draw(seed).filter(|_| groups.is_some()),
-            restored: Restored::draw(seed).filter(|_| count > 0 && groups.is_none()),
+            restored: Restored::draw(seed).filter(|_| in_blocks && groups.is_none()),
             groups,
-            sparse: Sparse::draw(seed).filter(|_| count > 0),
+            sparse: Sparse::draw(seed).filter(|_| in_blocks),
+            in_sectors,
         }
     }
 
@@ -282,6 +289,9 @@ impl Sim {
         if let Some(range) = self.neighbour(id).to_read.pop() {
             return self.start_beside(id, served, Kind::Read, range);
         }
+        if self.neighbours.in_sectors {
+            return self.work_in_sectors(id, served);
+        }
         let size = self.neighbour(id).size_blocks;
         let prng = &mut self.neighbours.prng;
         let start = if prng.chance(1, 3) {
@@ -318,11 +328,16 @@ impl Sim {
         if others.any(|other| op.is_large() || other.is_large()) {
             return;
         }
-        let taken = self.on_host(served.host, |io, volumes| {
-            let request = request_of(io, volume, id, &op)?;
-            volumes.submit(io, request).ok()
-        });
-        if taken.flatten().is_none() {
+        let is_taken = if self.neighbours.in_sectors {
+            self.submit_sectors(served.host, volume, id, &op)
+        } else {
+            let taken = self.on_host(served.host, |io, volumes| {
+                let request = request_of(io, volume, id, &op)?;
+                volumes.submit(io, request).ok()
+            });
+            taken.flatten().is_some()
+        };
+        if !is_taken {
             return;
         }
         self.say(format_args!("beside: #{id} {kind:?} [{start}, {end})"));
@@ -439,7 +454,11 @@ impl Sim {
         let blocks = neighbour.blocks_to_note(&op);
         let oracle = &mut neighbour.oracle;
         let now = oracle.stamp();
-        let judged = judge(oracle, (&op, now), result.is_ok(), buffer, blocks);
+        let judged = if self.neighbours.in_sectors && op.kind == Kind::Read && result.is_ok() {
+            sectors::check_read(oracle, &op, buffer)
+        } else {
+            judge(oracle, (&op, now), result.is_ok(), buffer, blocks)
+        };
         self.say(format_args!("beside: #{id} {result:?}"));
         if let Err(why) = judged {
             self.find(format!("beside: #{id} of {volume}: {why}"));
@@ -509,10 +528,17 @@ impl Sim {
         let touched = self.neighbour(volume).oracle.touched();
         // What could not be written is written again: until then nobody may be able to read it.
         let record = &self.metad.state.volumes[&volume];
-        let failed = runs_of(&self.failed_of(record, &touched, Generation(0)));
+        let unit = if self.neighbours.in_sectors {
+            SECTORS
+        } else {
+            1
+        };
+        let mut blocks: Vec<u64> = touched.iter().map(|at| at / unit).collect();
+        blocks.dedup();
+        let failed = runs_of(&self.failed_of(record, &blocks, Generation(0)));
         let writes = failed
             .into_iter()
-            .map(|run| (Kind::Write { fua: false }, run));
+            .map(|(start, end)| (Kind::Write { fua: false }, (start * unit, end * unit)));
         let reads = runs_of(&touched).into_iter().map(|run| (Kind::Read, run));
         for (kind, run) in writes.chain(reads) {
             self.start_beside(volume, served, kind, run);
@@ -520,6 +546,11 @@ impl Sim {
                 s.neighbours.all[&volume].ops.is_empty()
             });
         }
+        self.prove_detached_neighbour(volume, blocks);
+    }
+
+    /// Detaches it, compares these blocks on all replicas, and deletes it.
+    fn prove_detached_neighbour(&mut self, volume: VolumeId, blocks: Vec<u64>) {
         self.tell_metad(Command::ClearDesiredAttachment { volume });
         self.must_soon("a neighbour is detached", |sim| {
             sim.metad.state.volumes[&volume].attachment.is_none()
@@ -528,7 +559,11 @@ impl Sim {
             return;
         }
         let record = self.metad.state.volumes[&volume].clone();
-        self.prove_equal(&record, touched);
+        if self.neighbours.in_sectors {
+            self.prove_equal_bytes(&record, &blocks);
+        } else {
+            self.prove_equal(&record, blocks);
+        }
         self.prove_parts_of(volume);
         let with_snapshots = false;
         self.tell_metad(Command::DeleteVolume {

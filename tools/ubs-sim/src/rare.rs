@@ -46,6 +46,7 @@ rare! {
     /// A store lost writes that it had acknowledged.
     Suspect = "a store became suspect", true;
     Resilvered = "resilvered", true;
+    PartialWrite = "a write of part of a block", true;
     ResilverDropped = "resilver dropped", true;
     /// A dropped resilver began again in the same attachment.
     ResilverAgain = "resilver dropped and begun again", true;

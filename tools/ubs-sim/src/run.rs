@@ -458,16 +458,27 @@ impl Sim {
         generation: Generation,
     ) -> Result<u64, String> {
         let bay = self.bay_of(store);
-        let place = self.with_store(store, |it| it.place_of(nsid, Lba(block), generation));
-        let place = place.ok_or_else(|| format!("server {bay} has no store open"))?;
-        let Some(offset) = place.map_err(|fault| format!("server {bay}: {fault}"))? else {
-            return Ok(0);
-        };
-        let mut bytes = [0; 4096];
-        self.medium(bay).peek(offset, &mut bytes);
-        self.see_through(bay, offset, &mut bytes);
+        let bytes = self.peek_bytes((store, nsid), block, generation)?;
         stamp::sequence_of(&bytes, block, stamped)
             .map_err(|broken| format!("block {block} on server {bay} is {broken}"))
+    }
+
+    /// The bytes that a store holds for a block.
+    pub(crate) fn peek_bytes(
+        &self,
+        (store, nsid): (StoreId, Nsid),
+        block: u64,
+        generation: Generation,
+    ) -> Result<[u8; 4096], String> {
+        let bay = self.bay_of(store);
+        let place = self.with_store(store, |it| it.place_of(nsid, Lba(block), generation));
+        let place = place.ok_or_else(|| format!("server {bay} has no store open"))?;
+        let mut bytes = [0; 4096];
+        if let Some(offset) = place.map_err(|fault| format!("server {bay}: {fault}"))? {
+            self.medium(bay).peek(offset, &mut bytes);
+            self.see_through(bay, offset, &mut bytes);
+        }
+        Ok(bytes)
     }
 
     /// A detach in order leaves no mark.

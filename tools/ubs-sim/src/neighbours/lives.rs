@@ -5,6 +5,7 @@ use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Party, Sim};
 use control::core::{Command, NewVolume, RefusalCode, Reply};
+use shardmap::device::SectorSize;
 use shardmap::units::VolumeId;
 
 /// How often one grows, at most: its stores are small.
@@ -25,6 +26,11 @@ impl Sim {
             id,
             name: format!("beside{number}"),
             size_bytes,
+            sector_size: if self.neighbours.in_sectors {
+                SectorSize::Bytes512
+            } else {
+                SectorSize::Bytes4096
+            },
             ..like
         });
         let (create, oracle) = self.begin_with(new);
