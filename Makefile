@@ -89,6 +89,11 @@ bench-metad: deps ## Measure metad with thousands of played daemons, and moves o
 	$(CARGO) build --release --workspace --bin ubs-bench --bin metad --bin storaged --bin ubsctl
 	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench scale $(if $(QUICK),--quick)
 
+.PHONY: bench-nbd
+bench-nbd: deps ## Measure the NBD front end and 512-byte sectors
+	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
+	UBS_PROGRAMS=$(or $(CARGO_TARGET_DIR),target)/release tests/nbd/bench.sh
+
 STATES ?= 1000000
 .PHONY: crash
 crash: deps ## Cut the power of the store's core in STATES= ways (FIRST= history)

@@ -174,7 +174,7 @@ impl nbd::Backend for Backend<'_> {
         if export.has_failed {
             let name = &export.spec.name;
             return Err(format!(
-                "volume {name} has failed on this host; `ubsctl volume show {name}` says why; detach it and attach it again"
+                "volume {name} has failed on this host; `ubsctl volume explain {name}` says why; detach it and attach it again"
             ));
         }
         // Writes over TCP are durable before they are acknowledged, and a view has none.

@@ -1,0 +1,188 @@
+#!/usr/bin/env bash
+# Tests the NBD front end with independent clients: qemu-img, qemu-io, nbdcopy, nbdinfo and fio.
+#   tests/nbd/clients.sh [CASE...]    build the programs first
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. tests/nbd/cluster.sh
+
+state_is() { ubsctl volume show "$1" -o json | grep -q "\"state\": *\"$2\""; }
+verify() { # verify URI FIO_OPTION...
+    fio --name=verify --ioengine=nbd --uri="$1" --rw=randwrite --iodepth=32 --verify=crc32c --verify_fatal=1 \
+        --aux-path="$work" --eta=never "${@:2}"
+}
+connections() { grep -c 'NBD client connected' "$cluster/clientd.log" || true; }
+has_more_connections() { [ "$(connections)" -gt "$1" ]; }
+# Runs a command that writes, and kills a storaged in the middle. The storaged is stopped before the command starts, so
+# that the command cannot finish first.
+despite_a_kill() { # despite_a_kill VOLUME COMMAND...
+    local pid storaged before
+    storaged=$(ubsctl dev status --dir "$cluster" | awk '$1 == "storaged2" { print $3 }')
+    kill -STOP "$storaged"
+    before=$(connections)
+    "${@:2}" > "$work/load.out" 2>&1 &
+    pid=$!
+    wait_for "the client to connect" has_more_connections "$before"
+    dev kill storaged2
+    wait_for "the volume to become degraded" state_is "$1" degraded
+    dev start storaged2
+    wait "$pid" || fail "exit code $? from ${*:2}: $(cat "$work/load.out")"
+    wait_for "the resilver" state_is "$1" online
+}
+
+# A qemu-io that stays connected, reconnects, and never flushes unless it is told to.
+qemu_start() { # qemu_start EXPORT
+    mkfifo "$work/commands"
+    qemu-io -t writeback --image-opts \
+        "driver=nbd,server.type=unix,server.path=$cluster/clientd/run/nbd.sock,export=$1,reconnect-delay=$limit_s" \
+        < "$work/commands" > "$work/qemu.out" 2>&1 &
+    qemu=$! prompts=1
+    exec 3> "$work/commands"
+    rm "$work/commands"
+    wait_for "qemu-io to connect" qemu_is_ready
+}
+qemu_is_ready() { [ "$(grep -o 'qemu-io> ' "$work/qemu.out" | wc -l)" -ge "$prompts" ]; }
+qemu_send() {
+    echo "$*" >&3
+    prompts=$((prompts + 1))
+}
+qemu_wait() {
+    wait_for "qemu-io" qemu_is_ready
+    ! grep -i 'fail\|error' "$work/qemu.out" || fail "qemu-io reported an error"
+}
+qemu_do() { qemu_send "$@" && qemu_wait; }
+qemu_kill() {
+    kill -KILL "$qemu"
+    wait "$qemu" 2> /dev/null || true
+    exec 3>&-
+}
+
+# ---- cases -------------------------------------------------------------------------------------
+
+copies() {
+    local uri offset
+    truncate -s 200M "$work/image"
+    for offset in 0 63 130 196; do
+        dd if=/dev/urandom of="$work/image" bs=1M seek=$offset count=4 conv=notrunc status=none
+    done
+    uri=$(new_volume copies 200MiB)
+    despite_a_kill copies qemu-img convert -n -f raw -O raw "$work/image" "$uri"
+    must qemu-img compare -f raw -F raw "$work/image" "$uri"
+    must nbdcopy --connections=4 --threads=4 "$uri" "$work/copy"
+    must cmp "$work/image" "$work/copy"
+    dd if=/dev/urandom of="$work/image" bs=1M seek=20 count=8 conv=notrunc status=none
+    despite_a_kill copies nbdcopy --connections=4 --threads=4 --flush "$work/image" "$uri"
+    must nbdcopy --no-extents "$uri" "$work/copy"
+    must cmp "$work/image" "$work/copy"
+    despite_a_kill copies verify "$uri" --bs=4k --size=4M
+    detach copies
+}
+
+holes_read_as_zeroes() {
+    local uri offset length type holes=0
+    uri=$(new_volume holes 130MiB)
+    must qemu-io -f raw -c 'write -P 1 4k 8k' -c 'write -P 2 63M 2M' -c 'write -P 3 129M 1M' "$uri"
+    must ubsctl snapshot create holes@one
+    must qemu-io -f raw -c 'discard 63M 64k' -c 'write -P 4 100M 4k' "$uri"
+    nbdinfo --map "$uri" > "$work/map"
+    while read -r offset length type _; do
+        [ "$type" != 0 ] || continue
+        must qemu-io -r -f raw -c "read -P 0 $offset $length" "$uri"
+        holes=$((holes + length))
+    done < "$work/map"
+    [ $holes -ge $((126 << 20)) ] || fail "only $holes bytes are reported as holes"
+    detach holes
+}
+
+small_sectors() {
+    local uri
+    uri=$(new_volume sectors 16MiB --sector-size 512)
+    must nbdinfo "$uri"
+    grep -q 'block_size_minimum: 512$' "$work/out" || fail "the minimum block size is not 512"
+    # So small a region that most requests in flight share a block with another one.
+    despite_a_kill sectors verify "$uri" --bs=512 --size=128k --loops=4
+    must verify "$uri" --bsrange=512-200k --blockalign=512 --size=8M --offset=512 --serialize_overlap=1
+    must qemu-io -f raw -c 'write -P 7 0 16k' -c 'write -z 512 1k' -c 'discard 7680 5k' -c 'read -P 7 0 512' \
+        -c 'read -P 0 512 1k' -c 'read -P 7 1536 6k' -c 'read -P 7 12800 3584' "$uri"
+    detach sectors
+}
+
+restart_loses_no_write() {
+    local round
+    new_volume restart 16MiB > /dev/null
+    qemu_start restart
+    must ubsctl volume rename restart renamed
+    for round in 1 2; do
+        qemu_do write -P $round ${round}M 1M
+        dev kill clientd
+        qemu_send write -P 1$round 1${round}M 1M
+        dev start clientd
+        qemu_wait
+    done
+    for round in 1 2; do
+        qemu_do read -P $round ${round}M 1M
+        qemu_do read -P 1$round 1${round}M 1M
+    done
+    refused "in use by process $qemu" ubsctl volume detach renamed --wait --timeout 3
+    qemu_kill
+    detach renamed
+}
+
+lost_writes_close_the_export() {
+    local uri daemon
+    uri=$(new_volume lost 16MiB)
+    qemu_start lost
+    qemu_do write -P 1 0 1M
+    qemu_do flush
+    qemu_do write -P 2 1M 1M
+    for daemon in clientd storaged1 storaged2 storaged3; do dev kill $daemon; done
+    for daemon in storaged1 storaged2 storaged3 clientd; do dev start $daemon; done
+    wait_for "the export to be refused" explains lost "the export stays closed"
+    refused "server replied with error" nbdinfo "$uri"
+    qemu_kill
+    detach lost
+    must qemu-io -f raw -c 'read -P 1 0 1M' "$(attach lost)"
+    detach lost
+}
+
+tcp_and_malformed_input() {
+    local uri address
+    must ubsctl volume create remote --size 16MiB --wait
+    uri=$(attach remote nbd-tcp)
+    address=${uri#nbd://}
+    address=${address%/*}
+    must qemu-io -f raw -c 'write -P 5 0 1M' "$uri"
+    exec 4<> "/dev/tcp/${address%:*}/${address#*:}"
+    printf 'GET / HTTP/1.0\r\n\r\n' >&4
+    timeout 5 cat <&4 > /dev/null || [ $? != 124 ] || fail "malformed input did not close its connection"
+    exec 4>&-
+    must qemu-io -f raw -c 'read -P 5 0 1M' "$uri"
+    refused "server replied with error" nbdinfo "nbd+unix:///remote?socket=$cluster/clientd/run/nbd.sock"
+    detach remote
+}
+
+size_is() { [ "$(nbdinfo --size "$1")" = "$2" ]; }
+views_and_growth() {
+    local uri view
+    uri=$(new_volume growing 16MiB)
+    must qemu-io -f raw -c 'write -P 8 0 1M' "$uri"
+    must ubsctl snapshot create growing@before
+    must ubsctl volume grow growing --size 32MiB --wait
+    wait_for "the larger export" size_is "$uri" $((32 << 20))
+    must qemu-io -f raw -c 'write -P 9 0 1M' -c 'write -P 9 31M 1M' "$uri"
+    must ubsctl snapshot view growing@before before
+    view=$(attach before)
+    must nbdinfo --is read-only "$view"
+    must qemu-io -r -f raw -c 'read -P 8 0 1M' "$view"
+    detach before
+    detach growing
+}
+
+cases=(copies holes_read_as_zeroes small_sectors restart_loses_no_write lost_writes_close_the_export tcp_and_malformed_input views_and_growth)
+[ $# = 0 ] || cases=("$@")
+start_cluster 1GiB
+for name in "${cases[@]}"; do
+    began=$SECONDS
+    "$name"
+    echo "ok $name ($((SECONDS - began)) s)"
+done
+echo "nbd-clients: ${#cases[@]} passed, 0 failed"
