@@ -17,7 +17,7 @@ if [ -z "${DEBIAN:-}" ]; then
     mmdebstrap --variant=apt --include=systemd-sysv,udev,kmod,e2fsprogs,iproute2 bookworm "$DEBIAN"
 fi
 
-files=(README.md:/usr/lib/ubs/README.md docs/operations.md:/usr/lib/ubs/operations.md)
+files=(docs/operations.md:/usr/lib/ubs/operations.md)
 mkdir "$work"/{packages,newer}
 # Not compressed: an emulated processor takes minutes to unpack them otherwise.
 for package in "${packages[@]}"; do

@@ -1,13 +1,13 @@
 #!/bin/sh
-# An operator's first day, on a Debian with systemd: the README's own commands make a cluster of the packages, and the
-# manual's line for fstab mounts a volume, which is there after a reboot. The packages are upgraded under load and each
+# An operator's first day, on a Debian with systemd: the manual's own commands make a cluster of the packages, and its
+# line for fstab mounts a volume, which is there after a reboot. The packages are upgraded under load and each
 # daemon restarted as they say, then removed, and installed again: the data stays.
 # Two more storage servers are network namespaces with a storaged of their own. `tests/deploy/first-day.sh` brings what is needed.
 # vm: mem=4G limit=1800 disk=64G,serial=sdb disk=64G,serial=sdb2 disk=64G,serial=sdb3
 . /usr/lib/ubs/prelude.sh
 
-readme() { # readme COMMAND: as it is typed there
-    grep -qF -- "$1" /usr/lib/ubs/README.md || fail "the README does not say: $1"
+manual() { # manual COMMAND: as it is typed there
+    grep -qF -- "$1" /usr/lib/ubs/operations.md || fail "the manual does not say: $1"
     say "$1"
     bash -c "$1" || { told; fail "$1"; }
 }
@@ -49,7 +49,7 @@ systemctl enable --now machines
 
 echo force-unsafe-io > /etc/dpkg/dpkg.cfg.d/test
 cd /packages
-readme 'apt install ./ublkstor-{metad,storage,client,tools}_*.deb'
+manual 'apt install ./ublkstor-{metad,storage,client,tools}_*.deb'
 # The examples are right for the first machine, but for metad: three members are too much for emulated processors.
 cat > /usr/local/bin/editor << 'END'
 #!/bin/sh -e
@@ -59,7 +59,7 @@ printf '[[member]]\nid = 1\naddress = "192.0.2.1:7700"\n' >> metad.toml
 sed -i 's/^metad = .*/metad = ["192.0.2.1:7700"]/' storaged.toml clientd.toml
 END
 chmod +x /usr/local/bin/editor
-readme 'editor /etc/ublkstor/*.toml'
+manual 'editor /etc/ublkstor/*.toml'
 for n in 2 3; do
     mkdir /etc/ublkstor$n
     sed -e "s/\"node1\"/\"node$n\"/" -e "s/192.0.2.1:4420/192.0.2.$n:4420/" -e "s,\"/dev/sdb\",\"/dev/sdb$n\"," \
@@ -67,20 +67,20 @@ for n in 2 3; do
     sed -e "/^\(ExecStart\|.*Directory\)=/s/ublkstor/&$n/" -e "/^\[Service\]/aNetworkNamespacePath=/run/netns/node$n" \
         /usr/lib/systemd/system/storaged.service > /etc/systemd/system/storaged$n.service
 done
-readme 'systemctl enable --now metad'
+manual 'systemctl enable --now metad'
 wait_for 300 "a leader" ubsctl cluster status
-readme 'ubsctl store prepare /dev/sdb'
+manual 'ubsctl store prepare /dev/sdb'
 for n in 2 3; do
     ip netns exec node$n ubsctl --metad 192.0.2.1:7700 store prepare /dev/sdb$n
     systemctl enable --now storaged$n
 done
-readme 'systemctl enable --now storaged clientd'
+manual 'systemctl enable --now storaged clientd'
 serving() { [ "$(ubsctl store ls -o json | grep -c '"state": "online"')" = 3 ]; }
 wait_for 120 "three stores" serving
-readme 'ubsctl volume create data --size 100GiB --wait'
-readme 'ubsctl volume attach data --on node1 --wait'
-readme 'mkfs.ext4 /dev/ublkstor/data'
-readme 'mount /dev/ublkstor/data /mnt'
+manual 'ubsctl volume create data --size 100GiB --wait'
+manual 'ubsctl volume attach data --on node1 --wait'
+manual 'mkfs.ext4 /dev/ublkstor/data'
+manual 'mount /dev/ublkstor/data /mnt'
 echo first > /mnt/day
 
 say "by fstab, over a reboot"
