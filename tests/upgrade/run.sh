@@ -158,7 +158,7 @@ same "$old" "with the old ubsctl and new servers"
 say "back"
 for daemon in "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" old; done
 same "$new" "with the new ubsctl and old servers"
-refused "know.* level" ctl upgrade finish
+refused "not \(know \)\?level $new_level" ctl upgrade finish
 [ "$(level level)" = "$old_level" ] || fail "a refused upgrade changed the level"
 
 say "forward again"
