@@ -41,6 +41,8 @@ unprivileged() {
     # The user may not be allowed to read the checkout.
     copy=$(mktemp -d /var/tmp/ublkstor-programs.XXXXXX)
     trap 'rm -rf "$copy"' EXIT
+    # With a trap, bash waits for the demo, which needs ubsctl to stop its daemons.
+    trap 'exit 130' INT TERM HUP
     cp "${programs[@]/#/$bin/}" tests/demo/demo.sh "$work/tree.tar" "$copy"
     chmod -R a+rX "$copy"
     env -i -C "$copy" PATH="$copy:/usr/bin:/bin" "$(command -v prlimit)" --memlock=$((8 << 20)) --nofile=1024: \
