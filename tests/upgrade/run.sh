@@ -140,6 +140,11 @@ under_load() { # attaches, reads and writes, detaches, until it is told to stop
     until [ -e "$work/stop" ]; do
         "${judged[@]}" --rw randrw --fsync 32 --ramp-time 0 --runtime 7 >> "$work/load.log" 2> "$work/load.said" ||
             { cp "$work/load.said" "$work/load.failed"; return; }
+        # A resilver yields to the load, and each detach interrupts it. Let a storaged finish it before the next attach.
+        for _ in $(seq 50); do
+            is_whole && break
+            sleep 0.2
+        done
     done
 }
 under_load &
