@@ -8,10 +8,12 @@ use crate::recovery::doubts;
 use crate::room::lacks_room;
 use crate::survey::Around;
 use crate::together::on_one_server;
-use control::api::{Liveness, SliceView, StoreHealth, VolumeView};
+use crate::volume::is_import_host;
+use control::api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
 use control::core::Phase;
 use documents::volume::{replicas, state};
 use serde_json::{Value, json};
+use shardmap::device::Via;
 use shardmap::map::Place;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,6 +86,9 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
     }
     if is_idle(v) {
         lines.push("nobody has it attached, and nobody is asked to".into());
+    }
+    if attachment(v).is_none() {
+        lines.extend(import(v).map(|m| format!("{}; {}", m.what, m.cure)));
     }
     if v.phase == Phase::RollingBack {
         lines.push(rollback(v));
@@ -284,26 +289,76 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     }
 }
 
+/// Describes the import whose temporary host has the volume or is about to attach it.
+fn import(v: &VolumeView) -> Option<Matter> {
+    let host = [&v.held_by, &v.desired_on]
+        .into_iter()
+        .find(|host| is_import_host(host))?;
+    Some(Matter::new(
+        format!("it belongs to a running or unfinished import ({host})"),
+        format!(
+            "if `ubsctl volume import` is no longer running, run it again, or delete the incomplete \
+             volume with `ubsctl volume force-detach {0} --yes` and `ubsctl volume delete {0} --now --yes`",
+            v.name
+        ),
+    ))
+}
+
+/// Tells the operator how to stop the users of an attached volume.
+pub(crate) fn how_to_stop_users(v: &VolumeView) -> String {
+    let host = &v.held_by;
+    let has_uri = v
+        .report
+        .as_ref()
+        .is_some_and(|r| r.device.starts_with("nbd"));
+    if has_uri || matches!(v.via, Via::Nbd | Via::NbdTcp) {
+        return format!("disconnect the NBD clients of its export on {host}");
+    }
+    format!("unmount the device on {host} and stop the programs that have it open (`fuser -vm`)")
+}
+
 fn attachment(v: &VolumeView) -> Option<Matter> {
+    let is_online = v.holder_liveness == Liveness::Online;
+    let has_failed = v
+        .report
+        .as_ref()
+        .is_some_and(|r| r.health == VolumeHealth::Failed);
+    if let Some(import) = import(v) {
+        return (!is_online).then_some(import);
+    }
     match (v.desired_on.as_str(), v.held_by.as_str()) {
         ("", "") => None,
         (wanted, "") => Some(Matter::new(
             format!("{wanted} is asked to attach it and has not"),
             format!("see that clientd runs on {wanted}, and its log"),
         )),
-        ("", held) => Some(Matter::new(
+        ("", held) if is_online => Some(Matter::new(
             format!("{held} is asked to detach it and has not yet"),
             format!(
-                "close what has the device open on {held} (`fuser -vm`): clientd tries again every \
-                 2 to 30 s"
+                "{}: clientd tries again every 2 to 30 s",
+                how_to_stop_users(v)
             ),
         )),
-        (_, held) if v.holder_liveness != Liveness::Online => Some(Matter::new(
+        (_, held) if !is_online => Some(Matter::new(
             format!("{held} has it and does not report; IO there goes on without metad"),
             format!(
                 "see that clientd runs on {held}; if {held} is gone for good, `ubsctl volume \
                  force-detach {}`",
                 v.name
+            ),
+        )),
+        (_, held) if has_failed => Some(Matter::new(
+            format!("it has failed on {held}, and all IO returns errors"),
+            format!(
+                "{0}, then run `ubsctl volume detach {1} --wait` and `ubsctl volume attach {1} --on {held}{2} --wait`",
+                how_to_stop_users(v),
+                v.name,
+                match v.via {
+                    Via::Auto => "",
+                    Via::Ublk => " --via ublk",
+                    Via::Nbd => " --via nbd",
+                    Via::NbdTcp => " --via nbd-tcp",
+                }
             ),
         )),
         _ => None,
@@ -482,7 +537,7 @@ fn in_sync(v: &VolumeView, counts: impl Fn(&SliceView) -> bool) -> impl Iterator
 #[cfg(test)]
 pub(crate) mod test {
     use super::*;
-    use control::api::{NotRestored, Resilvers, VolumeHealth, VolumeReport};
+    use control::api::{NotRestored, Resilvers, VolumeReport};
     use shardmap::layer::Layer;
     use shardmap::map::{Layout, Shape, VolumeMap};
     use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};
@@ -764,5 +819,36 @@ pub(crate) mod test {
             "not served by s2 now",
         ];
         assert_eq!(safe_to_stop(&v), told);
+    }
+
+    #[test]
+    fn the_remedy_for_a_failed_or_busy_volume_fits_its_front_end() {
+        for (device, remedy) in [("/dev/ublkb0", "fuser"), ("nbd+unix:///v", "NBD clients")] {
+            let mut v = volume([true; 3]);
+            let report = v.report.as_mut().unwrap();
+            (report.health, report.device) = (VolumeHealth::Failed, device.into());
+            let failed = attachment(&v).unwrap().cure;
+            assert!(failed.contains("detach v --wait` and `ubsctl volume attach v --on h"));
+            v.desired_on.clear();
+            for text in [failed, attachment(&v).unwrap().cure] {
+                assert!(text.contains(remedy), "{text}");
+                assert_eq!(text.contains("fuser"), remedy == "fuser", "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_host_of_an_import_is_not_taken_for_a_clientd() {
+        let mut v = volume([true; 3]);
+        v.desired_on = format!("import-0123abcd-{:032x}", 7);
+        for held_by in [String::new(), v.desired_on.clone()] {
+            for liveness in [Liveness::Online, Liveness::Offline] {
+                (v.held_by, v.holder_liveness) = (held_by.clone(), liveness);
+                let text = lines(&v, AROUND).join("\n");
+                assert_eq!(text.matches("unfinished import").count(), 1, "{text}");
+                assert!(!text.contains("clientd"), "{text}");
+            }
+        }
+        assert!(!is_import_host("import-server-1"));
     }
 }

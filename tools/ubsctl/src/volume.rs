@@ -14,7 +14,7 @@ mod transfer;
 pub(crate) use create::until_ready;
 pub(crate) use delete::{parse_seconds, seconds};
 pub(crate) use show::to_json;
-pub(crate) use temporary_host::TemporaryHost;
+pub(crate) use temporary_host::{TemporaryHost, is_import_host};
 
 use crate::complete;
 use crate::context::Context;

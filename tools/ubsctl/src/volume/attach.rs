@@ -2,11 +2,12 @@
 
 use super::still_going;
 use crate::context::Context;
+use crate::explain::how_to_stop_users;
 use crate::failure::Failure;
 use crate::output::{Format, document, done, or_dash, remark, say};
 use clap::ValueEnum;
-use control::api::{VolumeHealth, VolumeView};
-use control::core::VolumeChange;
+use control::api::{Filter, Liveness, VolumeHealth, VolumeReport, VolumeView};
+use control::core::{Phase, VolumeChange};
 use serde_json::{Value, json};
 use shardmap::device::Via;
 use std::path::Path;
@@ -18,6 +19,9 @@ const DESCRIBED: &str = "/run/ublkstor/clientd/udev";
 const UDEV: &str = "/run/udev/control";
 /// Longest wait for udev. What it does not name is usable all the same.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);
+/// A host that is online reports at least every 5 s, so a report that outlasts this is current.
+const REPORT_REPLACED_WITHIN: Duration = Duration::from_secs(6);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The values of `--via`.
 #[derive(Clone, Copy, ValueEnum)]
@@ -51,6 +55,7 @@ pub(super) async fn attach(
     let volumes = context.volumes(names).await?;
     let host = context.host(on).await?;
     let on = host.name.as_str();
+    let mut earlier_reports = Vec::new();
     for volume in &volumes {
         match via {
             None => context.client.want_attached(volume.id, host.id).await?,
@@ -59,7 +64,9 @@ pub(super) async fn attach(
                 context.client.change_volume(volume.id, change).await?;
             }
         }
-        if !wait {
+        if wait {
+            earlier_reports.push(EarlierReport::fetch(context, volume, on).await?);
+        } else {
             let sentence = format!("{on} is asked to attach volume {}", volume.name);
             done(context.format, &sentence);
         }
@@ -68,8 +75,8 @@ pub(super) async fn attach(
         return Ok(());
     }
     let mut attached = Vec::new();
-    for VolumeView { id, name, .. } in &volumes {
-        let device = until_attached(context, &id.to_string(), name, on).await?;
+    for (VolumeView { id, name, .. }, earlier) in volumes.iter().zip(earlier_reports) {
+        let device = until_attached(context, &id.to_string(), name, on, earlier).await?;
         until_named(&device, &id.to_string()).await;
         if context.format != Format::Json {
             say(&device);
@@ -82,30 +89,98 @@ pub(super) async fn attach(
     Ok(())
 }
 
-/// Waits for the device. If the host reports why it cannot serve the volume yet, that is shown at once.
+/// A report that may describe the previous attachment of the volume on the same host.
+///
+/// Reports do not name their attachment, and they reach metad later than the host's requests to
+/// detach and attach. metad can therefore show the new attachment together with the old report.
+#[derive(Default)]
+struct EarlierReport {
+    report: Option<VolumeReport>,
+    /// Since when the host has been online and has held the volume.
+    held_since: Option<Instant>,
+}
+
+impl EarlierReport {
+    /// Call this directly after the attach request. `before` is the volume before that request.
+    async fn fetch(context: &Context, before: &VolumeView, on: &str) -> Result<Self, Failure> {
+        if before.held_by == on && before.desired_on == on {
+            return Ok(Self::default());
+        }
+        Ok(Self {
+            report: context.volume(&before.id.to_string()).await?.report,
+            held_since: None,
+        })
+    }
+
+    /// Whether `v` still shows this report. The new attachment may produce an identical report, so
+    /// the report is accepted once the host has had time to replace it.
+    fn is_shown(&mut self, v: &VolumeView, on: &str, now: Instant) -> bool {
+        let held = v.held_by == on && v.holder_liveness == Liveness::Online;
+        self.held_since = held.then(|| self.held_since.unwrap_or(now));
+        let expired = |since: Instant| now >= since + REPORT_REPLACED_WITHIN;
+        if self.report != v.report || self.held_since.is_some_and(expired) {
+            self.report = None;
+        }
+        self.report.is_some()
+    }
+}
+
+/// Why the host does not serve the volume yet, if that is known.
+fn obstacle(v: &VolumeView) -> Option<String> {
+    let host = [&v.held_by, &v.desired_on]
+        .into_iter()
+        .find(|host| !host.is_empty())?;
+    if v.phase != Phase::RollingBack && v.holder_liveness != Liveness::Online {
+        return Some(format!("clientd on {host} is not reporting to metad"));
+    }
+    let report = v.report.as_ref()?;
+    (report.health == VolumeHealth::Attaching && !report.note.is_empty())
+        .then(|| report.note.clone())
+}
+
+/// Waits for the device. If it is known why the host cannot serve the volume yet, that is shown at once.
 async fn until_attached(
     context: &Context,
     id: &str,
     name: &str,
     on: &str,
+    mut earlier: EarlierReport,
 ) -> Result<String, Failure> {
     let mut reason = String::new();
-    let look = |v: Option<&VolumeView>| {
-        let report = v.and_then(|v| v.report.as_ref());
-        let attaching =
-            report.filter(|r| r.health == VolumeHealth::Attaching && !r.note.is_empty());
-        let now = attaching
-            .map(|r| format!(": {}", r.note))
-            .unwrap_or_default();
-        if now != reason && !now.is_empty() && context.format == Format::Table {
-            remark(&format!(
-                "ubsctl: waiting for {on} to attach volume {name}{now}"
-            ));
+    let follow = async {
+        let mut version = 0;
+        loop {
+            let filter = Filter {
+                name: id.to_owned(),
+                version,
+            };
+            let seen = context.client.volumes(filter).await?;
+            let v = seen
+                .list
+                .first()
+                .ok_or_else(|| Failure::not_found("volume", name))?;
+            let now = obstacle(v)
+                .map(|why| format!(": {why}"))
+                .unwrap_or_default();
+            if now != reason && !now.is_empty() && context.format == Format::Table {
+                remark(&format!(
+                    "ubsctl: waiting for {on} to attach volume {name}{now}"
+                ));
+            }
+            reason = now;
+            version = seen.version;
+            if earlier.is_shown(v, on, Instant::now()) {
+                // The report can expire without a change in metad, so do not wait for one.
+                version = 0;
+                tokio::time::sleep(POLL_INTERVAL).await;
+            } else if let Some(device) = device(name, on, v)? {
+                return Ok::<_, Failure>(device);
+            }
         }
-        reason = now;
-        device(name, on, v)
     };
-    let device = context.follow_volume(id, look).await?;
+    let in_time = tokio::time::timeout(context.timeout, follow);
+    let ended = context.interrupts.during(in_time).await;
+    let device = ended.and_then(Result::ok).transpose()?;
     still_going(device, || {
         format!(
             "volume {name} is not attached on {on} yet{reason}; see `ubsctl volume explain {name}`"
@@ -148,11 +223,10 @@ fn print(mut attached: Vec<Value>) {
 }
 
 /// The path or NBD URI of the device once it serves.
-fn device(name: &str, on: &str, v: Option<&VolumeView>) -> Result<Option<String>, Failure> {
-    let Some(v) = v else {
-        return Err(Failure::not_found("volume", name));
-    };
-    let Some(report) = v.report.as_ref().filter(|_| v.held_by == on) else {
+fn device(name: &str, on: &str, v: &VolumeView) -> Result<Option<String>, Failure> {
+    // metad keeps the last report of a host that has stopped.
+    let is_current = v.held_by == on && v.holder_liveness == Liveness::Online;
+    let Some(report) = v.report.as_ref().filter(|_| is_current) else {
         return Ok(None);
     };
     match report.health {
@@ -199,10 +273,17 @@ async fn until_detached(context: &Context, id: &str, name: &str) -> Result<(), F
     if context.follow_volume(id, free).await?.is_some() {
         return Ok(());
     }
-    let why = context.volume(id).await?.report.map(|r| r.note);
-    let why = why.filter(|note| !note.is_empty()).unwrap_or_else(|| {
-        "something may have its device open (`fuser -vm`), or its host is away".into()
-    });
+    let v = context.volume(id).await?;
+    let why = if v.holder_liveness == Liveness::Online {
+        let note = v.report.as_ref().map(|r| r.note.clone());
+        note.filter(|note| !note.is_empty())
+            .unwrap_or_else(|| how_to_stop_users(&v))
+    } else {
+        format!(
+            "{} is not reporting to metad; see `ubsctl volume explain {name}`",
+            v.held_by
+        )
+    };
     Err(Failure::StillGoing(format!(
         "volume {name} is still attached and goes when it can: {why}"
     )))

@@ -76,6 +76,14 @@ pub(super) struct RunNames {
     prefix: String,
 }
 
+/// Whether this is the name of the temporary host of an import.
+pub(crate) fn is_import_host(name: &str) -> bool {
+    let parts = name
+        .strip_prefix("import-")
+        .and_then(|rest| rest.split_once('-'));
+    parts.is_some_and(|(checksum, run)| checksum.len() == 8 && Uuid::try_parse(run).is_ok())
+}
+
 /// What has become of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunState {

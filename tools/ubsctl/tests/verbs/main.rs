@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod test {
     mod answers;
+    mod attach_reports;
     mod bad_input;
     mod devices;
     mod doctor;

@@ -21,7 +21,7 @@ fn an_interrupted_wait_says_that_the_work_goes_on() {
     let said = String::from_utf8(ended.stderr).unwrap();
     assert_eq!(ended.status.code(), Some(4), "{said}");
     assert!(
-        said.contains("not attached on absent yet; see `ubsctl volume explain v`"),
+        said.contains("not attached on absent yet: clientd on absent is not reporting to metad; see `ubsctl volume explain v`"),
         "{said}"
     );
 }
