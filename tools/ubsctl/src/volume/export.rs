@@ -46,11 +46,7 @@ struct Copied {
 
 pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failure> {
     let (volume, named_snapshot) = resolve(context, &export.volume).await?;
-    if let Err(why) = snapshot::remove_leftovers(context, &volume).await {
-        remark(&format!(
-            "ubsctl: cannot clean up after an earlier export: {why}"
-        ));
-    }
+    remove_leftovers(context, &volume).await;
     let Opened {
         destination,
         partial,
@@ -63,6 +59,18 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
     };
     if let Some(partial) = partial {
         partial.commit()?;
+    }
+    if !volume.pending_snapshot.is_empty() {
+        // A leftover that was pending at the start may be complete now.
+        let cleanup = async {
+            remove_leftovers(context, &volume).await;
+            Ok(())
+        };
+        if let Err(why) = signals.clean_up(cleanup).await {
+            remark(&format!(
+                "ubsctl: the export is complete, but its cleanup was {why}"
+            ));
+        }
     }
     let snapshot = named_snapshot.map(|snapshot| snapshot.name);
     let source = match &snapshot {
@@ -98,6 +106,14 @@ pub(super) async fn run(context: &Context, export: &Export) -> Result<(), Failur
     });
     one(context.format, "VolumeExport", &target, &pairs, json);
     Ok(())
+}
+
+async fn remove_leftovers(context: &Context, volume: &VolumeView) {
+    if let Err(why) = snapshot::remove_leftovers(context, volume).await {
+        remark(&format!(
+            "ubsctl: cannot clean up after an earlier export: {why}"
+        ));
+    }
 }
 
 /// Finds the volume, and the snapshot if the operator named one or named a view of one.
@@ -154,12 +170,12 @@ async fn copy_current(
     volume: &VolumeView,
     destination: Destination,
 ) -> Result<Copied, Failure> {
-    let temporary = TemporarySnapshot::prepare(context, volume.id).await?;
+    let mut temporary = TemporarySnapshot::prepare(context, volume.id).await?;
     let copied = match temporary.create(context, signals).await {
         Ok(snapshot) => copy(context, signals, &snapshot, destination).await,
         Err(failure) => Err(failure),
     };
-    if let Err(why) = signals.interruptible(temporary.delete(context)).await {
+    if let Err(why) = signals.clean_up(temporary.delete(context)).await {
         remark(&format!(
             "ubsctl: cannot delete the temporary snapshot: {why}; the next export of {} deletes it",
             volume.name

@@ -52,7 +52,7 @@ pub(crate) struct Import {
     from: PathBuf,
     #[command(flatten)]
     create: Create,
-    /// Import the bytes as they are, even if they look like qcow2, VMDK or a compressed file.
+    /// Import the bytes as they are, even if they look like qcow2, VMDK, an archive or a compressed file.
     #[arg(long)]
     raw: bool,
     /// Accept a pipe that ends before --size. A truncated image is then not detected.
@@ -114,7 +114,14 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
         new,
         labels: options.labels,
     };
+    let has_gpt = sectors::has_gpt(source.head());
     let copied = job.run(source).await?;
+    if has_gpt && copied.image_bytes < options.size {
+        remark(&format!(
+            "ubsctl: volume {name} is larger than the image, so the backup GPT is no longer at the \
+             end; to move it, attach the volume as a block device and run `sgdisk -e DEVICE`"
+        ));
+    }
     report(context, id, Some(copied)).await
 }
 
@@ -182,7 +189,7 @@ impl Job<'_> {
             Ok(copied) => self.rename().await.map(|()| copied),
             Err(failure) => {
                 let deletion = self.staging.delete(context, id);
-                if let Err(why) = signals.interruptible(deletion).await {
+                if let Err(why) = signals.clean_up(deletion).await {
                     // The host stays, because it marks the volume as an unfinished import.
                     remark(&format!(
                         "ubsctl: cannot delete the incomplete volume {}: {why}; the next import \
@@ -195,7 +202,7 @@ impl Job<'_> {
             }
         };
         let host_name = host.name.clone();
-        if let Err(why) = signals.interruptible(host.remove()).await {
+        if let Err(why) = signals.clean_up(host.remove()).await {
             remark(&format!(
                 "ubsctl: cannot remove the temporary host: {why}; run `ubsctl host rm {host_name}`"
             ));

@@ -14,7 +14,7 @@ pub(super) const QUEUE_LENGTH: usize = 32;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Catches SIGINT and SIGTERM, so that a transfer can clean up before the process exits.
+/// Catches SIGINT, SIGTERM and SIGHUP, so that a transfer can clean up before the process exits.
 ///
 /// A signal that arrives between two calls of [`Self::interruptible`] interrupts the second call.
 /// A metad command that is sent between them is therefore never cancelled with an unknown outcome.
@@ -23,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
+    /// `None` if SIGHUP is ignored, as under nohup.
+    hangup: Option<Signal>,
 }
 
 impl Signals {
@@ -32,6 +34,9 @@ impl Signals {
         Ok(Self {
             interrupt: catch(SignalKind::interrupt())?,
             terminate: catch(SignalKind::terminate())?,
+            hangup: hangup_is_fatal()
+                .then(|| catch(SignalKind::hangup()))
+                .transpose()?,
         })
     }
 
@@ -40,13 +45,40 @@ impl Signals {
         &mut self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
+        let hangup = async {
+            match &mut self.hangup {
+                Some(hangup) => hangup.recv().await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
             biased;
+            _ = hangup => Err(Failure::error("interrupted by SIGHUP")),
             _ = self.interrupt.recv() => Err(Failure::error("interrupted by SIGINT")),
             _ = self.terminate.recv() => Err(Failure::error("interrupted by SIGTERM")),
             result = work => result,
         }
     }
+
+    /// Like [`Self::interruptible`], but ignores SIGHUP from now on. A closed terminal can send it
+    /// twice, through the shell and through the kernel, and the second must not cancel the cleanup.
+    pub(super) async fn clean_up<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        // The handler stays installed.
+        self.hangup = None;
+        self.interruptible(work).await
+    }
+}
+
+/// Whether SIGHUP would end this process. Without /proc that is unknown, and the answer is no, so
+/// that a handler never overrides nohup.
+fn hangup_is_fatal() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+    ignored.is_some_and(|ignored| ignored & (1 << (SignalKind::hangup().as_raw_value() - 1)) == 0)
 }
 
 /// Fails if `work` takes longer than `--timeout`. `what` completes "waiting for".

@@ -8,6 +8,7 @@ use crate::output::remark;
 use crate::volume::transfer::cannot;
 use std::fs::{File, Metadata, TryLockError};
 use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 /// Deletes the partial file when it is dropped without [`Self::commit`].
@@ -32,6 +33,7 @@ impl PartialFile {
         let failed = |error| cannot("create", &partial.path, error);
         // For example a private file from mktemp.
         if let Some(existing) = existing {
+            partial.copy_owner(&existing)?;
             partial
                 .file
                 .set_permissions(existing.permissions())
@@ -39,6 +41,24 @@ impl PartialFile {
         }
         let writer = partial.file.try_clone().map_err(failed)?;
         Ok((partial, writer))
+    }
+
+    fn copy_owner(&self, existing: &Metadata) -> Result<(), Failure> {
+        let ours = self
+            .file
+            .metadata()
+            .map_err(|e| cannot("examine", &self.path, e))?;
+        let (user, group) = (existing.uid(), existing.gid());
+        if (ours.uid(), ours.gid()) == (user, group) {
+            return Ok(());
+        }
+        fchown(&self.file, Some(user), Some(group)).map_err(|error| {
+            Failure::error(format!(
+                "cannot keep the owner and group ({user}:{group}) of {}: {error}; run the export as \
+                 root, or use `--to -` and redirect standard output to the file",
+                self.target.display()
+            ))
+        })
     }
 
     /// Gives the file its final name, durably. Its data must have been synced.
@@ -181,5 +201,22 @@ mod test {
             target.metadata().unwrap().permissions().mode() & 0o777,
             0o600
         );
+    }
+
+    #[test]
+    fn an_empty_file_keeps_its_owner_and_group() {
+        use rustix::process::{getegid, geteuid, getgroups};
+        let other_group = getgroups().unwrap().into_iter().find(|g| *g != getegid());
+        let (user, group) = match other_group {
+            _ if geteuid().is_root() => (1, 2),
+            Some(group) => (geteuid().as_raw(), group.as_raw()),
+            None => return eprintln!("skipped: needs root or a supplementary group"),
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("disk");
+        fchown(File::create(&target).unwrap(), Some(user), Some(group)).unwrap();
+        PartialFile::create(&target).unwrap().0.commit().unwrap();
+        let found = target.metadata().unwrap();
+        assert_eq!((found.uid(), found.gid()), (user, group));
     }
 }

@@ -9,9 +9,10 @@ use crate::find::named;
 use crate::output::remark;
 use crate::volume::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use crate::volume::transfer::{Signals, poll};
-use control::api::{SnapshotView, VolumeView};
+use control::api::{Liveness, SnapshotView, VolumeView};
 use control::core::RefusalCode;
 use shardmap::units::VolumeId;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
@@ -23,6 +24,8 @@ const PENDING_WAIT: Duration = Duration::from_secs(10);
 pub(super) struct TemporarySnapshot {
     volume: VolumeId,
     host: TemporaryHost,
+    /// When the wait for the snapshot times out. The cleanup does not wait beyond it.
+    deadline: Option<Instant>,
 }
 
 impl TemporarySnapshot {
@@ -30,11 +33,15 @@ impl TemporarySnapshot {
     pub(super) async fn prepare(context: &Context, volume: VolumeId) -> Result<Self, Failure> {
         let run = Uuid::new_v4();
         let host = TemporaryHost::register(context, run, run_names(volume).name(run)).await?;
-        Ok(Self { volume, host })
+        Ok(Self {
+            volume,
+            host,
+            deadline: None,
+        })
     }
 
     pub(super) async fn create(
-        &self,
+        &mut self,
         context: &Context,
         signals: &mut Signals,
     ) -> Result<SnapshotView, Failure> {
@@ -64,13 +71,21 @@ impl TemporarySnapshot {
                 "the temporary snapshot {name} was deleted; run the export again"
             ))),
         };
-        let wait = poll(context, "the temporary snapshot to complete", complete);
+        self.deadline = Some(Instant::now() + context.timeout);
+        let wait = poll_snapshot(
+            context,
+            volume,
+            "the temporary snapshot to complete",
+            complete,
+        );
         signals.interruptible(wait).await
     }
 
     /// Deletes the snapshot, if it exists, and removes the host.
     pub(super) async fn delete(self, context: &Context) -> Result<(), Failure> {
-        let deleted = delete(context, self.volume, &self.host.name).await;
+        let limit = Instant::now() + PENDING_WAIT;
+        let deadline = self.deadline.map_or(limit, |deadline| deadline.min(limit));
+        let deleted = delete(context, self.volume, &self.host.name, deadline).await;
         // A snapshot that remains is recognized by its name, so it does not need the host.
         let removed = self.host.remove().await;
         deleted.and(removed)
@@ -99,17 +114,61 @@ async fn until_none_pending(context: &Context, volume: VolumeId) -> Result<(), F
         let volume = context.volume(&volume.to_string()).await?;
         Ok(volume.pending_snapshot.is_empty().then_some(()))
     };
-    poll(
+    poll_snapshot(
         context,
+        volume,
         "a pending snapshot of the volume to complete",
         idle,
     )
     .await
 }
 
-async fn delete(context: &Context, volume: VolumeId, name: &str) -> Result<(), Failure> {
-    // metad refuses to delete a pending snapshot.
-    let deadline = Instant::now() + PENDING_WAIT;
+/// Like [`poll`], and adds to a timeout why the snapshot cannot complete, if that is known.
+async fn poll_snapshot<T>(
+    context: &Context,
+    volume: VolumeId,
+    what: &str,
+    mut check: impl AsyncFnMut() -> Result<Option<T>, Failure>,
+) -> Result<T, Failure> {
+    let mut cause = None;
+    let check = async || {
+        let ended = check().await.transpose();
+        if ended.is_none() {
+            cause = why_pending(&context.volume(&volume.to_string()).await?);
+        }
+        Ok(ended)
+    };
+    let ended = poll(context, what, check).await;
+    ended.map_err(|failure| match cause {
+        Some(cause) => Failure::error(format!("{failure}. {cause}")),
+        None => failure,
+    })?
+}
+
+fn why_pending(volume: &VolumeView) -> Option<String> {
+    let slices = volume.slices.iter();
+    let offline: BTreeSet<String> = slices
+        .filter(|slice| slice.in_sync && slice.liveness != Liveness::Online)
+        .map(|slice| format!("{} on {}", slice.store.disk(), slice.server_name))
+        .collect();
+    (volume.held_by.is_empty() && !offline.is_empty()).then(|| {
+        format!(
+            "A snapshot of a detached volume needs every in-sync store, and these are offline: {}. \
+             Start their servers, or attach the volume first (`ubsctl volume attach {} --on HOST`), \
+             which lets the snapshot proceed without them",
+            Vec::from_iter(offline).join(", "),
+            volume.name
+        )
+    })
+}
+
+/// metad refuses to delete a pending snapshot, so this waits for its completion until `deadline`.
+async fn delete(
+    context: &Context,
+    volume: VolumeId,
+    name: &str,
+    deadline: Instant,
+) -> Result<(), Failure> {
     let settled = async || match find(context, volume, name).await? {
         Some(found) if found.pending && Instant::now() < deadline => Ok(None),
         found => Ok(Some(found)),
@@ -117,6 +176,9 @@ async fn delete(context: &Context, volume: VolumeId, name: &str) -> Result<(), F
     let Some(snapshot) = poll(context, "the snapshot to complete", settled).await? else {
         return Ok(());
     };
+    if snapshot.pending {
+        return Err(Failure::error(format!("{name} is still pending")));
+    }
     match context
         .client
         .delete_snapshot(volume, snapshot.generation)
@@ -127,7 +189,7 @@ async fn delete(context: &Context, volume: VolumeId, name: &str) -> Result<(), F
     }
 }
 
-/// Deletes the snapshots and hosts of dead exports of this volume.
+/// Deletes the completed snapshots and the hosts of dead exports of this volume.
 pub(super) async fn remove_leftovers(
     context: &Context,
     volume: &VolumeView,
@@ -137,13 +199,17 @@ pub(super) async fn remove_leftovers(
         .client
         .snapshots(named(&volume.id.to_string()))
         .await?;
-    for snapshot in snapshots.list.iter().filter(|s| names.contains(&s.name)) {
+    for snapshot in snapshots
+        .list
+        .iter()
+        .filter(|s| !s.pending && names.contains(&s.name))
+    {
         if run_state(context, &snapshot.name).await? != RunState::Running {
             remark(&format!(
                 "ubsctl: deleting snapshot {}@{}, left by an export that did not finish",
                 volume.name, snapshot.name
             ));
-            delete(context, volume.id, &snapshot.name).await?;
+            delete(context, volume.id, &snapshot.name, Instant::now()).await?;
         }
     }
     names.remove_dead_hosts(context).await

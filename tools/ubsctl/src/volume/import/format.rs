@@ -13,6 +13,11 @@ pub(super) enum Format {
     },
     /// A compressed file, and the program that decompresses it.
     Compressed(&'static str),
+    /// An archive of files, and the command that extracts it.
+    Archive {
+        name: &'static str,
+        extract: &'static str,
+    },
 }
 
 /// Returns the format that the first bytes of the input identify, or `None` for a raw image.
@@ -20,6 +25,7 @@ pub(super) fn detect(head: &[u8]) -> Option<Format> {
     let has = |offset: usize, magic: &[u8]| head.get(offset..offset + magic.len()) == Some(magic);
     let field = |offset: usize| head.get(offset..)?.first_chunk::<8>().copied();
     let container = |driver, disk_bytes| Some(Format::Container { driver, disk_bytes });
+    let archive = |name, extract| Some(Format::Archive { name, extract });
     if has(0, b"QFI\xfb") {
         let driver = if has(4, &[0, 0, 0, 1]) {
             "qcow"
@@ -38,6 +44,18 @@ pub(super) fn detect(head: &[u8]) -> Option<Format> {
         container("vpc", None)
     } else if has(64, b"\x7f\x10\xda\xbe") {
         container("vdi", field(368).map(u64::from_le_bytes))
+    } else if has(0, b"QED\0") {
+        container("qed", field(48).map(u64::from_le_bytes))
+    } else if has(0, b"WithoutFreeSpace") || has(0, b"WithouFreSpacExt") {
+        container("parallels", None)
+    } else if has(257, b"ustar\0") || has(257, b"ustar  \0") {
+        archive("tar or OVA", "tar -xf")
+    } else if has(0, b"PK\x03\x04") {
+        archive("zip", "unzip")
+    } else if has(0, b"7z\xbc\xaf\x27\x1c") {
+        archive("7z", "7z x")
+    } else if has(0, b"\x04\x22\x4d\x18") {
+        Some(Format::Compressed("lz4"))
     } else if has(0, b"\x1f\x8b\x08") {
         Some(Format::Compressed("gzip"))
     } else if has(0, b"\xfd7zXZ\0") {
@@ -69,6 +87,10 @@ pub(super) fn advice(format: Format, file: Option<&Path>, volume: &str) -> Strin
                  Use the address that `volume attach` prints. `qemu-img info` shows the size."
             )
         }
+        Format::Archive { name, extract } => format!(
+            "{input} is a {name} archive, not a raw image. Extract it, and import the disk image \
+             that it contains:\n  {extract} {file}"
+        ),
         Format::Compressed(program) => format!(
             "{input} is compressed with {program}. Decompress it into a pipe:\n  \
              {program} -dc {file} | ubsctl volume import {volume} --from - --size SIZE\n\

@@ -29,6 +29,10 @@ pub(super) fn detect(head: &[u8]) -> Option<Detected> {
     })
 }
 
+pub(super) fn has_gpt(head: &[u8]) -> bool {
+    gpt(head).is_some()
+}
+
 /// The smallest unit that a structure addresses, in bytes, and its description.
 type Found = Option<(u32, &'static str)>;
 

@@ -30,6 +30,7 @@ pub(super) struct Source {
     file: File,
     /// For messages.
     path: PathBuf,
+    is_stdin: bool,
     kind: Kind,
     /// The length of the image in bytes. For a stream, the length that the operator announced.
     length: u64,
@@ -48,14 +49,13 @@ impl Source {
     /// Opens a file, a block device, a pipe, or `-` for standard input. `size` is `--size`.
     pub(super) fn open(from: &Path, size: Option<u64>, allow_short: bool) -> Result<Self, Failure> {
         let stream = Kind::Stream { allow_short };
-        let (file, path, kind) = if from == Path::new("-") {
+        let is_stdin = from == Path::new("-");
+        let (file, path, kind) = if is_stdin {
             let path = Path::new("standard input");
             let stdin = std::io::stdin().as_fd().try_clone_to_owned();
-            (
-                stdin.map_err(|e| cannot("open", path, e))?.into(),
-                path,
-                stream,
-            )
+            let file = File::from(stdin.map_err(|e| cannot("open", path, e))?);
+            let kind = redirected_file(&file).map_err(|e| cannot("examine", path, e))?;
+            (file, path, kind.unwrap_or(stream))
         } else {
             let (file, kind) = open_path(from, size)?;
             (file, from, kind.unwrap_or(stream))
@@ -73,6 +73,7 @@ impl Source {
         let mut source = Self {
             file,
             path: path.to_owned(),
+            is_stdin,
             kind,
             length,
             head: Vec::new(),
@@ -97,7 +98,7 @@ impl Source {
 
     /// The path, if the input can be read a second time.
     pub(super) fn seekable_path(&self) -> Option<&Path> {
-        (!matches!(self.kind, Kind::Stream { .. })).then_some(&self.path)
+        (!self.is_stdin && !matches!(self.kind, Kind::Stream { .. })).then_some(&self.path)
     }
 
     /// Passes all non-zero blocks to `sink`, and returns the length of the image in bytes.
@@ -197,6 +198,18 @@ impl Source {
             self.path.display()
         )))
     }
+}
+
+/// Returns the kind of standard input if it is a regular file. A file that another program has
+/// partly read is a stream, because the image begins at the current position.
+fn redirected_file(file: &File) -> std::io::Result<Option<Kind>> {
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || seek(file, SeekFrom::Current(0))? != 0 {
+        return Ok(None);
+    }
+    Ok(Some(Kind::File {
+        modified: metadata.modified()?,
+    }))
 }
 
 /// Returns the kind of a file or block device, and `None` for a stream.

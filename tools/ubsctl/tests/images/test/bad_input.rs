@@ -12,7 +12,15 @@ fn bad_images_and_options_create_no_volume() {
     write("a.qcow2", b"QFI\xfb\0\0\0\x03");
     write("a.vmdk", b"KDMV\x01\0\0\0");
     write("a.gz", b"\x1f\x8b\x08\0");
+    write("a.ova", &[&[b'a'; 257][..], b"ustar\0"].concat());
+    write("a.zip", b"PK\x03\x04");
+    write("a.qed", b"QED\0");
+    write("a.hds", b"WithouFreSpacExt");
     for (options, code, message) in [
+        ("v --from a.ova", 2, "tar -xf a.ova"),
+        ("v --from a.zip", 2, "unzip a.zip"),
+        ("v --from a.qed", 2, "-f qed"),
+        ("v --from a.hds", 2, "-f parallels"),
         ("v --from missing", 1, "cannot open missing"),
         ("v --from .", 2, "is a directory"),
         ("v --from empty", 2, "is empty"),
@@ -76,6 +84,11 @@ fn existing_volumes_are_never_replaced() {
     );
     let kept = cluster.json("volume import importing-v --from in.raw --if-not-exists");
     assert_eq!(kept["imported"], false);
+    cluster.fails(
+        "volume import importing-v --from in.raw --if-not-exists --sector-size 512",
+        1,
+        "4096-byte sectors, not 512",
+    );
     assert!(cluster.content("importing-v") == first);
 
     // Volumes in the trash neither block an import nor are removed by it.

@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, MIB, expect, pattern, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{Read as _, Write as _};
-use std::process::{Child, Output};
+use std::process::{Child, Command, Output, Stdio};
 
 /// Starts an import of 16 MiB and feeds it half. That exceeds all buffers, so it has begun to write.
 fn stalled_import(cluster: &Cluster, name: &str) -> Child {
@@ -43,10 +43,10 @@ fn stop(mut child: Child, signal: Signal) -> Output {
 }
 
 #[test]
-fn sigint_and_sigterm_leave_nothing_behind() {
+fn sigint_sigterm_and_sighup_leave_nothing_behind() {
     let cluster = Cluster::start();
     cluster.import("v", &pattern(1, 16 * MIB));
-    for signal in [Signal::INT, Signal::TERM] {
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         expect(
             &stop(stalled_import(&cluster, "w"), signal),
             1,
@@ -166,4 +166,46 @@ fn an_import_survives_one_server_and_an_export_without_servers_leaves_no_file() 
     cluster.fails("volume export v@s --to out --timeout 3", 1, "");
     assert!(!cluster.path("out").exists());
     assert!(!cluster.path("out.ubsctl-partial").exists());
+}
+
+#[test]
+fn an_import_under_nohup_survives_sighup() {
+    let cluster = Cluster::start();
+    let ubsctl = cluster.command("volume import v --from - --size 16MiB");
+    let mut import = Command::new("nohup")
+        .arg(ubsctl.get_program())
+        .args(ubsctl.get_args())
+        .envs(ubsctl.get_envs().map(|(key, value)| (key, value.unwrap())))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    import
+        .stdin
+        .as_mut()
+        .unwrap()
+        .write_all(&pattern(1, 8 * MIB))
+        .unwrap();
+    kill_process(Pid::from_child(&import), Signal::HUP).unwrap();
+    expect(&finish_import(import), 0, "");
+    cluster.assert_only(&["v"]);
+}
+
+#[test]
+fn a_detached_volume_with_an_offline_server_is_exported_once_it_is_attached() {
+    let cluster = Cluster::start_with("--storageds 3 --store-bytes 256MiB");
+    let image = pattern(1, 4 * MIB);
+    cluster.import("v", &image);
+    cluster.ok("dev kill --dir cluster storaged3");
+    // The second export finds the pending snapshot of the first.
+    for _ in 0..2 {
+        let output = cluster.run("volume export v --to out --timeout 3");
+        expect(&output, 1, "needs every in-sync store");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(stderr.matches("timed out").count(), 1, "{stderr}");
+    }
+    cluster.ok("volume attach v --on dev --via nbd --wait");
+    assert!(cluster.content("v") == image);
+    assert_eq!(cluster.names("snapshot"), [""; 0]);
 }

@@ -116,3 +116,26 @@ fn the_partition_table_chooses_the_sector_size_unless_it_is_given() {
     let given = cluster.json("volume import given --from gpt.raw --sector-size 4096");
     assert_eq!(given["sectorSize"], 4096);
 }
+
+#[test]
+fn a_redirected_file_needs_no_size_and_a_displaced_backup_gpt_is_reported() {
+    let cluster = Cluster::start();
+    for (name, length, options, displaced) in [
+        ("exact", 4 * MIB, "", false),
+        ("rounded", 4 * MIB + 512, "", true),
+        ("larger", 4 * MIB, "--size 8MiB", true),
+    ] {
+        let mut image = pattern(6, length);
+        image[512..520].copy_from_slice(b"EFI PART");
+        std::fs::write(cluster.path("in.raw"), &image).unwrap();
+        let mut import = cluster.command(&format!("volume import {name} --from - {options}"));
+        let output = import
+            .stdin(File::open(cluster.path("in.raw")).unwrap())
+            .output()
+            .unwrap();
+        expect(&output, 0, "");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(stderr.contains("backup GPT"), displaced, "{stderr}");
+        assert!(cluster.content(name).starts_with(&image));
+    }
+}
