@@ -77,7 +77,7 @@ exec_fio() { # exec_fio OPTION...: 4 KiB random writes behind the file system; c
         --eta=never "$@"
 }
 load_figure() { # load_figure FIELD: from the last complete line of fio's terse output, version 3
-    awk -F';' -v field="$1" 'NF > 120 { value = $field } END { printf "%.0f\n", value }' fio.log
+    tail -n 3 fio.log | awk -F';' -v field="$1" 'NF > 120 { value = $field } END { printf "%.0f\n", value }'
 }
 written_kib() { load_figure 47; }
 has_written_more() { [ "$(written_kib)" -gt "$1" ]; }
@@ -145,6 +145,7 @@ attach
 show qemu-img compare -f raw -F raw original.img "$device"
 
 step "Start fio, which writes behind the file system and verifies what it wrote"
+wait_for "three replicas" state_is online
 : > fio.log
 # It runs until the trigger file appears. With --time_based, fio would not check the blocks' sequence numbers.
 exec_fio --loops=1000000 --verify=crc32c --verify_backlog=1024 --verify_fatal=1 --trigger-file=stop \
