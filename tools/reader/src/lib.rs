@@ -249,7 +249,7 @@ impl Clerk for Reading {
             }
             Order::Read(range, tell) => self.starved.push_back((range, tell)),
             Order::End => {
-                // A view that is ending never completes a new read, and would wait for it forever.
+                // Reads that still wait for a buffer could only fail.
                 self.starved.clear();
                 if !desk.volumes.detach(io, self.view) {
                     desk.over = true;

@@ -116,7 +116,8 @@ impl View {
 
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Outbox) {
         let step = &mut Step::new(now, out);
-        if self.phase == Phase::Ended {
+        // A request that comes after the end must still fail: the shell waits for its buffer.
+        if self.phase == Phase::Ended && !matches!(event, Event::Host { .. }) {
             return; // the answers of what was on the way
         }
         match event {

@@ -300,4 +300,5 @@ fn letting_go_ends_what_is_under_way_and_late_answers_are_nothing() {
     expected.push(Effect::Detached);
     assert_eq!(script.step(Event::Detach), expected);
     assert_eq!(script.done(&sends[0], Ok(Answer::Done)), []);
+    assert_eq!(script.read(2, 0, 1), ends(2, Err(HostFault::NotAttached)));
 }
