@@ -2,6 +2,7 @@
 //!
 //! All exports together may hold half of the buffers of each size. One export may hold no more than remains free of that
 //! half. So the first export that stalls takes at most half of the share, the second a quarter, and so on.
+//! Every export may hold one buffer of each size even when the share is used up.
 
 use crate::backend::ExportId;
 use crate::exports::Exports;
@@ -47,10 +48,9 @@ pub(crate) fn take(
     export: ExportId,
 ) -> Option<BufMut> {
     let class = size_class(len_bytes);
-    // If the arena has no buffers of this size it hands out larger ones.
-    let share = (arena.guest_slot_count(len_bytes) / 2).max(1);
+    let share = arena.guest_slot_count(len_bytes) / 2;
     let free = share.saturating_sub(exports.held.0[class]);
-    if exports.get_mut(export).held.0[class] >= free {
+    if exports.get_mut(export).held.0[class] >= free.max(1) {
         return None;
     }
     let buffer = arena.take_as_guest(len_bytes)?;

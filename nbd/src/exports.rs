@@ -5,7 +5,7 @@ use crate::budget::Held;
 use crate::limits::EXPORT_CONNECTIONS_MAX;
 use crate::proto::Geometry;
 use crate::proto::handshake::Directory;
-use reactor::{Driver, Handle};
+use reactor::{Driver, Handle, Hangup};
 use std::collections::BTreeMap;
 
 /// The kind of listener on which an export is offered. An export cannot be reached on the other kind.
@@ -36,7 +36,8 @@ pub(crate) struct Member {
 
 impl Member {
     pub(crate) fn has_left(&self, io: &dyn Driver) -> bool {
-        self.socket.is_none_or(|socket| io.peer_has_closed(socket))
+        self.socket
+            .is_none_or(|socket| io.peer_hangup(socket) != Hangup::None)
     }
 }
 
@@ -96,7 +97,7 @@ impl Exports {
 }
 
 /// The exports as one connection sees them during its handshake.
-pub(crate) struct Lobby<'a> {
+pub(crate) struct Negotiation<'a> {
     pub(crate) io: &'a dyn Driver,
     pub(crate) exports: &'a mut Exports,
     pub(crate) backend: &'a mut dyn Backend,
@@ -105,7 +106,7 @@ pub(crate) struct Lobby<'a> {
     pub(crate) joined: Option<ExportId>,
 }
 
-impl Lobby<'_> {
+impl Negotiation<'_> {
     fn find(&self, name: &[u8]) -> Option<(&ExportId, &Export)> {
         self.exports
             .offered(self.transport)
@@ -113,7 +114,7 @@ impl Lobby<'_> {
     }
 }
 
-impl Directory for Lobby<'_> {
+impl Directory for Negotiation<'_> {
     fn names(&self) -> Vec<&str> {
         self.exports
             .offered(self.transport)

@@ -9,10 +9,10 @@ use reactor::{BufMut, Completion, Done, Driver, Event, Handle, Op, Token};
 use std::collections::BTreeMap;
 
 /// `Token::value` says what `Token::index` names.
-const OF_CONNECTION: u64 = 0;
-const OF_LISTENER: u64 = 1;
+const KIND_CONNECTION: u64 = 0;
+const KIND_LISTENER: u64 = 1;
 /// The close of a socket that was refused.
-const OF_NOTHING: u64 = 2;
+const KIND_REFUSED: u64 = 2;
 
 #[derive(Debug)]
 pub struct Server {
@@ -45,7 +45,7 @@ impl Server {
     pub fn listen(&mut self, io: &mut dyn Driver, listener: Handle, transport: Transport) {
         let index = u32::try_from(self.listeners.len()).expect("few listeners");
         self.listeners.push((listener, transport));
-        io.submit(self.token(OF_LISTENER, index), Op::Accept { listener });
+        io.submit(self.token(KIND_LISTENER, index), Op::Accept { listener });
     }
 
     /// Offers an export. The caller keeps names unique.
@@ -95,13 +95,13 @@ impl Server {
     pub fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         let Completion { token, event } = completion;
         match token.value {
-            OF_CONNECTION => {
+            KIND_CONNECTION => {
                 let connection = self.connections.get_mut(&token.index);
                 let connection = connection.expect("a connection outlives its operations");
                 connection.on_event(io, &mut self.exports, event);
                 self.activate(token.index);
             }
-            OF_LISTENER => self.on_listener(io, token, event),
+            KIND_LISTENER => self.on_listener(io, token, event),
             _ => {}
         }
     }
@@ -181,7 +181,7 @@ impl Server {
         let free = (0..)
             .take(CONNECTIONS_MAX)
             .find(|index| !self.connections.contains_key(index));
-        let room = free
+        let admitted = free
             .ok_or("256 connections are open, which is the limit")
             .and_then(|index| {
                 let buffers = buffers_for(io, index);
@@ -190,16 +190,16 @@ impl Server {
                     buffers.ok_or("no buffer is free; raise arena.slots_16k in clientd.toml")?,
                 ))
             });
-        match room {
+        match admitted {
             Ok((index, buffers)) => {
-                let token = self.token(OF_CONNECTION, index);
+                let token = self.token(KIND_CONNECTION, index);
                 self.connections
                     .insert(index, Connection::new(client, token, buffers, io.now_ns()));
                 self.activate(index);
             }
             Err(why) => {
                 tracing::warn!(client = client.name, why, "refusing an NBD connection");
-                io.submit(self.token(OF_NOTHING, 0), Op::close(client.handle));
+                io.submit(self.token(KIND_REFUSED, 0), Op::close(client.handle));
             }
         }
     }
@@ -229,9 +229,13 @@ impl Server {
 }
 
 /// The receive buffer and the header buffer of a connection, which it keeps for life. A large receive buffer takes many
-/// requests per system call. Only the first connections get one, so that idle ones hold at most an eighth of those.
+/// requests per system call. Only the first connections get one. All connections together hold at most an eighth of the
+/// large buffers and half of the small ones.
 fn buffers_for(io: &dyn Driver, index: u32) -> Option<[BufMut; 2]> {
     let arena = io.arena();
+    if index >= (arena.slot_count(SMALL_BUFFER_BYTES) / 4).max(1) {
+        return None;
+    }
     let is_early = index < arena.guest_slot_count(PIECE_BYTES_MAX) / 8;
     let large = is_early
         .then(|| arena.take_as_guest(PIECE_BYTES_MAX))

@@ -235,6 +235,14 @@ pub struct FileFacts {
     pub direct: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hangup {
+    None,
+    /// The peer sends no more, and may still receive. On TCP an orderly close looks like this too.
+    Half,
+    Full,
+}
+
 /// Wakes a reactor from another thread.
 ///
 /// Ringing is cheap while the reactor is awake and one system call while it sleeps. Data travels
@@ -303,9 +311,9 @@ pub trait Driver {
         None
     }
 
-    /// Whether the peer is known to have stopped sending, even if data that it sent earlier is still unread.
-    fn peer_has_closed(&self, _socket: Handle) -> bool {
-        false
+    /// How far the peer is known to have closed the connection, even if data that it sent earlier is still unread.
+    fn peer_hangup(&self, _socket: Handle) -> Hangup {
+        Hangup::None
     }
 
     /// A bell whose ringing is delivered as [`Event::Rung`] under `token`.

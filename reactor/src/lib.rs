@@ -37,8 +37,8 @@ pub use app::App;
 pub use arena::{Arena, ArenaConfig, Buf, BufMut};
 pub use counters::Counters;
 pub use driver::{
-    Completion, Done, Doorbell, Driver, Event, FileFacts, FileKind, Handle, Op, OpId, OpenFile,
-    SEND_PARTS_MAX, TimerId, Token,
+    Completion, Done, Doorbell, Driver, Event, FileFacts, FileKind, Handle, Hangup, Op, OpId,
+    OpenFile, SEND_PARTS_MAX, TimerId, Token,
 };
 pub use error::{Errno, SetupError};
 pub use probe::{Feature, Features};

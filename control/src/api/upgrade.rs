@@ -85,8 +85,11 @@ impl UpgradeView {
         }
         Err(Refusal::new(
             RefusalCode::Schema,
-            format!("{level} is not known to all: {}", behind.join("; ")),
-            "install the newer release there (`ubsctl upgrade check` says what to do about those that are gone)",
+            format!(
+                "these programs do not support {level}: {}",
+                behind.join("; ")
+            ),
+            "install the newer release there (`ubsctl upgrade check` says what to do about machines that no longer exist)",
         ))
     }
 }

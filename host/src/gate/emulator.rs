@@ -13,7 +13,7 @@ use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{HostBuffer, HostFault, HostOp, HostRequest, NotTakenWhy, VolumeEvent, Volumes};
 
-/// The most parts of one request. The number of a part is that of its request times this, plus its index.
+/// The most parts of one request. The id of a part is the number of its request times this, plus its index.
 const PARTS: u64 = 3;
 
 /// What to do with a partial block once it has been read.
@@ -40,7 +40,7 @@ enum Part {
 
 #[derive(Debug)]
 struct Request {
-    /// The front end's name for it.
+    /// The front end's id for it.
     id: u64,
     is_write: bool,
     parts: [Part; 3],
@@ -55,7 +55,7 @@ pub(super) struct Emulator {
     locks: BlockLocks,
     /// Partial blocks that hold their lock and wait for a scratch buffer.
     unread: VecDeque<u64>,
-    /// Operations that wait to be submitted. The volume takes fewer than all requests may have parts.
+    /// Operations that wait to be submitted. There can be more parts than the volume accepts at once.
     ready: VecDeque<(u64, HostOp)>,
     /// A scratch buffer that only this volume uses. Requests that wait here may hold every other buffer of the arena.
     spare: Option<Buf>,
@@ -91,10 +91,11 @@ impl Emulator {
         };
         if let Some((offset_bytes, len_bytes)) = op.extent() {
             let spans = split(offset_bytes, len_bytes).ok_or(HostFault::Range)?;
-            for ((span, part), name) in spans.zip(&mut request.parts).zip(number * PARTS..) {
+            for ((span, part), part_id) in spans.zip(&mut request.parts).zip(number * PARTS..) {
                 *part = part_of(&mut op, span);
-                if !request.is_write || self.locks.acquire(name, span.blocks, span.is_partial()) {
-                    part.queue(name, &mut self.unread, &mut self.ready);
+                if !request.is_write || self.locks.acquire(part_id, span.blocks, span.is_partial())
+                {
+                    part.queue(part_id, &mut self.unread, &mut self.ready);
                 }
             }
         } else {
@@ -107,15 +108,16 @@ impl Emulator {
 
     /// Submits what may start, as far as there are scratch buffers and the volume takes it.
     pub(super) fn start_ready(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
-        while let Some(&name) = self.unread.front()
+        while let Some(&part_id) = self.unread.front()
             && let Some(into) = self.take_scratch(io)
         {
             self.unread.pop_front();
-            let Part::Reading(span, _) = part_mut(&mut self.requests, name) else {
+            let Part::Reading(span, _) = part_mut(&mut self.requests, part_id) else {
                 unreachable!("queued to be read")
             };
             let range = span.blocks;
-            self.ready.push_back((name, HostOp::Read { range, into }));
+            self.ready
+                .push_back((part_id, HostOp::Read { range, into }));
         }
         while let Some((id, op)) = self.ready.pop_front() {
             let volume = self.volume;
@@ -131,7 +133,7 @@ impl Emulator {
 
     fn take_scratch(&mut self, io: &dyn Driver) -> Option<BufMut> {
         io.arena().take_as_guest(BLOCK_BYTES).or_else(|| {
-            // It may still be on its way to a replica that was removed.
+            // A send to a replica that was removed may still hold the spare buffer.
             let unshared = self.spare.take()?.try_unfreeze();
             unshared.map_err(|shared| self.spare = Some(shared)).ok()
         })
@@ -140,11 +142,11 @@ impl Emulator {
     /// The volume has completed an operation. Returns the completion of the request if that was its last one.
     pub(super) fn on_done(
         &mut self,
-        name: u64,
+        part_id: u64,
         result: Result<(), HostFault>,
         buffer: HostBuffer,
     ) -> Option<VolumeEvent> {
-        let part = part_mut(&mut self.requests, name);
+        let part = part_mut(&mut self.requests, part_id);
         let share = match (std::mem::replace(part, Part::WritingBack), buffer) {
             (Part::Whole(None), buffer) => buffer,
             (Part::Reading(span, Partial::Modify { data, fua }), HostBuffer::Read(mut block))
@@ -157,7 +159,7 @@ impl Emulator {
                 }
                 let (range, data) = (span.blocks, block.freeze());
                 self.ready
-                    .push_back((name, HostOp::Write { range, data, fua }));
+                    .push_back((part_id, HostOp::Write { range, data, fua }));
                 return None;
             }
             (Part::Reading(span, Partial::CopyTo(mut into)), HostBuffer::Read(block)) => {
@@ -177,13 +179,13 @@ impl Emulator {
             (part, buffer) => unreachable!("{part:?} completed with {buffer:?}"),
         };
         *part = Part::Done(share);
-        self.end_part(name, result)
+        self.end_part(part_id, result)
     }
 
-    fn end_part(&mut self, name: u64, result: Result<(), HostFault>) -> Option<VolumeEvent> {
+    fn end_part(&mut self, part_id: u64, result: Result<(), HostFault>) -> Option<VolumeEvent> {
         let request = self
             .requests
-            .get_mut(&(name / PARTS))
+            .get_mut(&(part_id / PARTS))
             .expect("it has a part in flight");
         request.result = request.result.and(result);
         let is_over = request
@@ -191,7 +193,7 @@ impl Emulator {
             .iter()
             .all(|part| matches!(part, Part::Done(_)));
         if request.is_write {
-            self.locks.release(name, |granted| {
+            self.locks.release(part_id, |granted| {
                 part_mut(&mut self.requests, granted).queue(
                     granted,
                     &mut self.unread,
@@ -199,7 +201,7 @@ impl Emulator {
                 );
             });
         }
-        let request = is_over.then(|| self.requests.remove(&(name / PARTS)))??;
+        let request = is_over.then(|| self.requests.remove(&(part_id / PARTS)))??;
         Some(VolumeEvent::HostDone {
             volume: self.volume,
             id: request.id,
@@ -227,21 +229,21 @@ impl Part {
     /// The part holds its lock, or needs none.
     fn queue(
         &mut self,
-        name: u64,
+        part_id: u64,
         unread: &mut VecDeque<u64>,
         ready: &mut VecDeque<(u64, HostOp)>,
     ) {
         match self {
-            Self::Whole(op) => ready.push_back((name, op.take().expect("queued once"))),
-            Self::Reading(..) => unread.push_back(name),
+            Self::Whole(op) => ready.push_back((part_id, op.take().expect("queued once"))),
+            Self::Reading(..) => unread.push_back(part_id),
             Self::WritingBack | Self::Done(_) => unreachable!("queued once"),
         }
     }
 }
 
-fn part_mut(requests: &mut BTreeMap<u64, Request>, name: u64) -> &mut Part {
-    let request = requests.get_mut(&(name / PARTS));
-    let index = usize::try_from(name % PARTS).expect("below three");
+fn part_mut(requests: &mut BTreeMap<u64, Request>, part_id: u64) -> &mut Part {
+    let request = requests.get_mut(&(part_id / PARTS));
+    let index = usize::try_from(part_id % PARTS).expect("below three");
     &mut request.expect("a request outlives its parts").parts[index]
 }
 

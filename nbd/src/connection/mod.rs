@@ -6,14 +6,14 @@ mod outbox;
 mod session;
 
 use crate::backend::{Backend, ExportId, Outcome, PieceId};
-use crate::exports::{Exports, Lobby, Member, Transport};
+use crate::exports::{Exports, Member, Negotiation, Transport};
 use crate::limits::{HANDSHAKE_NS, STALL_NS};
 use crate::proto::Violation;
 use crate::proto::handshake::{GREETING, Handshake, Progress};
 use crate::proto::reply::Fault;
 use inbox::Inbox;
 use outbox::Outbox;
-use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Op, TimerId, Token};
+use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Hangup, Op, TimerId, Token};
 use session::Session;
 
 /// What all connections use.
@@ -110,7 +110,7 @@ impl Connection {
 
     /// Whether the client is gone, or has said that it is leaving.
     pub(crate) fn is_leaving(&self, io: &dyn Driver) -> bool {
-        self.socket != Socket::Open || io.peer_has_closed(self.client.handle)
+        self.socket != Socket::Open || io.peer_hangup(self.client.handle) != Hangup::None
     }
 
     /// The socket is closed and no piece is at the backend.
@@ -171,6 +171,9 @@ impl Connection {
     pub(crate) fn drive(&mut self, io: &mut dyn Driver, shared: &mut Shared<'_>) -> bool {
         // Replies first, because they make room for requests; and again for the requests that failed at once.
         self.reply(io, shared.exports);
+        if self.may_be_superseded(io, shared.exports) {
+            self.on_socket_ended(io, shared.exports, None);
+        }
         let mut pause = None;
         if self.socket == Socket::Open {
             match self.receive(io, shared) {
@@ -199,6 +202,18 @@ impl Connection {
         pause == Some(Pause::Limit)
     }
 
+    /// Whether the client has closed this connection while the export has others. It may have repeated its unanswered
+    /// requests there and written newer data since, so what is still unread here must be dropped.
+    fn may_be_superseded(&self, io: &dyn Driver, exports: &mut Exports) -> bool {
+        let Some(session) = self.session().filter(|_| self.socket == Socket::Open) else {
+            return false;
+        };
+        let has_work = !self.inbox.is_empty() || session.has_unsubmitted_pieces();
+        has_work
+            && exports.get_mut(session.export).members.len() > 1
+            && io.peer_hangup(self.client.handle) == Hangup::Full
+    }
+
     fn receive(
         &mut self,
         io: &mut dyn Driver,
@@ -214,7 +229,7 @@ impl Connection {
                 Phase::Handshake(handshake) => handshake,
             };
             let (connection, transport) = (self.token.index, self.client.transport);
-            let mut lobby = Lobby {
+            let mut negotiation = Negotiation {
                 io,
                 exports: shared.exports,
                 backend: shared.backend,
@@ -228,12 +243,12 @@ impl Connection {
             let out = &mut self.outbox.headers;
             match self
                 .inbox
-                .read(|input| handshake.receive(input, &mut lobby, out))?
+                .read(|input| handshake.receive(input, &mut negotiation, out))?
             {
                 Progress::Negotiating => {}
                 Progress::Aborted => return Ok(Pause::Disconnect),
                 Progress::Agreed(terms) => {
-                    let export = lobby.joined.expect("it has joined");
+                    let export = negotiation.joined.expect("it has joined");
                     let name = &shared.exports.get_mut(export).spec.name;
                     tracing::info!(
                         client = self.client.name,
@@ -253,7 +268,7 @@ impl Connection {
             (&mut self.phase, self.socket)
             && session.in_flight.reply(&mut self.outbox).is_err()
         {
-            let why = "a large read failed after its reply had begun; only a client with structured replies can be told";
+            let why = "a large read failed after its reply had begun; the error cannot be reported without structured replies";
             self.drop_client(io, exports, &why);
         }
     }
@@ -276,7 +291,7 @@ impl Connection {
                 },
             );
         }
-        // Deadlines only move away, so a timer that is armed is never late.
+        // A deadline never becomes earlier, so a timer that is armed is never late.
         if self.timer.is_none()
             && let Some((at_ns, _)) = self.deadline()
         {

@@ -36,7 +36,7 @@ pub(super) struct Session {
     pub(super) export: ExportId,
     terms: Terms,
     write_through: bool,
-    /// No older connection of the export can still deliver requests of a client that has left.
+    /// All older connections that the client has closed have finished their requests.
     may_start: bool,
     /// The part of the next header that has arrived.
     header: Vec<u8>,
@@ -70,6 +70,10 @@ impl Session {
             pieces: 0,
             held: Held::default(),
         }
+    }
+
+    pub(super) const fn has_unsubmitted_pieces(&self) -> bool {
+        self.current.is_some()
     }
 
     /// Since when a buffer has been waiting for the rest of a write's payload.

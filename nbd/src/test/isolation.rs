@@ -3,6 +3,7 @@
 use super::client::*;
 use super::rig::{Rig, SECOND_NS};
 use crate::Transport;
+use reactor::{Arena, ArenaConfig};
 
 #[test]
 fn malformed_input_closes_that_connection_only() {
@@ -104,4 +105,42 @@ fn a_write_of_a_closed_connection_never_lands_after_a_write_of_the_next() {
         assert_eq!(rig.memory.sectors[&0], [2; 512]);
         rig.finish();
     }
+}
+
+/// Linux does this after a timeout: it closes one connection, and repeats the requests on another one that is open.
+#[test]
+fn a_waiting_write_of_a_closed_connection_never_lands_after_its_retry() {
+    let mut rig = Rig::new();
+    let [hog, second_hog, old, other] = [true; 4].map(|structured| rig.open("disk", structured));
+    for socket in [hog, second_hog] {
+        rig.send(socket, &request(READ, 0, 1, 1 << 20, 4 << 20));
+    }
+    rig.run();
+    rig.send(
+        old,
+        &[write(1, 0, &[1; 128 << 10]), write(2, 0, &[1; 4096])].concat(),
+    );
+    rig.run();
+    rig.io.sockets[old].client_closed = true;
+    rig.send(other, &write(1, 0, &[2; 4096]));
+    rig.run();
+    rig.serve();
+    assert_eq!(rig.memory.sectors[&0], [2; 512]);
+    rig.finish();
+}
+
+#[test]
+fn an_export_gets_a_buffer_even_if_stalled_exports_have_used_up_the_share() {
+    let mut rig = Rig::with(Arena::new(&ArenaConfig::of([8, 16, 4])).unwrap());
+    for name in ["disk", "large"] {
+        let socket = rig.open(name, true);
+        rig.io.sockets[socket].is_stalled = true;
+        rig.send(socket, &request(READ, 0, 1, 0, 4 << 20));
+        rig.serve();
+    }
+    let good = rig.open("other", true);
+    assert_eq!(
+        rig.call(good, &request(READ, 0, 1, 0, 1 << 20)).data.len(),
+        1 << 20
+    );
 }

@@ -142,11 +142,12 @@ fn a_streamed_read_that_fails_late_never_looks_like_a_success() {
 #[test]
 fn requests_before_a_disconnect_are_answered() {
     let mut rig = Rig::new();
-    let socket = rig.open("disk", false);
+    let [socket, _] = [false; 2].map(|structured| rig.open("disk", structured));
     rig.send(
         socket,
         &[write(1, 0, &[7; 512]), request(DISC, 0, 2, 0, 0)].concat(),
     );
+    rig.io.sockets[socket].client_sends_no_more = true;
     rig.run();
     assert!(!rig.is_closed(socket));
     rig.serve();

@@ -3,7 +3,7 @@
 use crate::{Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
 use reactor::{
     Arena, ArenaConfig, Completion, Counters, Done, Doorbell, Driver, Errno, Event, FileFacts,
-    Handle, Op, OpId, OpenFile, SetupError, TimerId, Token,
+    Handle, Hangup, Op, OpId, OpenFile, SetupError, TimerId, Token,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -19,6 +19,7 @@ pub(super) struct Socket {
     pub(super) to_client: VecDeque<u8>,
     /// Sends of the server do not complete.
     pub(super) is_stalled: bool,
+    pub(super) client_sends_no_more: bool,
     pub(super) client_closed: bool,
     pub(super) server_closed: bool,
 }
@@ -148,8 +149,18 @@ impl Driver for Io {
     fn peer_pid(&self, socket: Handle) -> Option<u32> {
         Some(socket.index)
     }
-    fn peer_has_closed(&self, socket: Handle) -> bool {
-        self.sockets[socket.index as usize].client_closed
+    fn peer_hangup(&self, socket: Handle) -> Hangup {
+        match &self.sockets[socket.index as usize] {
+            Socket {
+                client_closed: true,
+                ..
+            } => Hangup::Full,
+            Socket {
+                client_sends_no_more: true,
+                ..
+            } => Hangup::Half,
+            _ => Hangup::None,
+        }
     }
     fn doorbell(&mut self, _: Token) -> Result<Doorbell, SetupError> {
         unreachable!("no other threads")
@@ -214,7 +225,7 @@ pub(super) struct Rig {
 
 impl Rig {
     pub(super) fn new() -> Self {
-        Self::with(Arena::new(&ArenaConfig::of([1024, 600, 256])).unwrap())
+        Self::with(Arena::new(&ArenaConfig::of([1024, 1024, 256])).unwrap())
     }
 
     /// Exports: "disk" and "other" with 512-byte sectors, "large" with 4096, "view" read-only, and "remote" on TCP.

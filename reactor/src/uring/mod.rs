@@ -22,8 +22,8 @@ use crate::app::App;
 use crate::arena::{Arena, ArenaConfig};
 use crate::counters::Counters;
 use crate::driver::{
-    Completion, Done, Doorbell, Driver, Event, FileFacts, FileKind, Handle, Op, OpId, OpenFile,
-    TimerId, Token,
+    Completion, Done, Doorbell, Driver, Event, FileFacts, FileKind, Handle, Hangup, Op, OpId,
+    OpenFile, TimerId, Token,
 };
 use crate::error::{Errno, SetupError};
 use crate::probe::{self, Features};
@@ -347,9 +347,9 @@ impl Driver for UringDriver {
         socket::peer_pid(self.handles.get(socket)?.fd.as_fd())
     }
 
-    fn peer_has_closed(&self, socket: Handle) -> bool {
+    fn peer_hangup(&self, socket: Handle) -> Hangup {
         let open = self.handles.get(socket);
-        open.is_none_or(|open| socket::peer_has_closed(open.fd.as_fd()))
+        open.map_or(Hangup::Full, |open| socket::peer_hangup(open.fd.as_fd()))
     }
 
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError> {

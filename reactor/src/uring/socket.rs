@@ -1,5 +1,6 @@
 //! Socket calls that are made once per connection, synchronously.
 
+use crate::driver::Hangup;
 use crate::error::{Errno, SetupError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
@@ -83,15 +84,39 @@ pub(super) fn peer_pid(fd: BorrowedFd<'_>) -> Option<u32> {
         .filter(|pid| done == 0 && *pid != 0)
 }
 
-pub(super) fn peer_has_closed(fd: BorrowedFd<'_>) -> bool {
+pub(super) fn peer_hangup(fd: BorrowedFd<'_>) -> Hangup {
     // Hang-ups and errors are always reported.
     let mut polled = [PollFd::from_borrowed_fd(fd, PollFlags::RDHUP)];
     let ready = rustix::io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default())));
-    ready != Ok(0)
+    match (ready, polled[0].revents()) {
+        (Ok(0), _) => Hangup::None,
+        (Ok(_), PollFlags::RDHUP) => Hangup::Half,
+        _ => Hangup::Full,
+    }
 }
 
 /// Makes the next close abort the connection. A socket that never connected has nothing to abort.
 pub(super) fn reset_on_close(fd: BorrowedFd<'_>) {
     let linger = sockopt::set_socket_linger(fd, Some(Duration::ZERO));
     debug_assert!(linger.is_ok(), "set SO_LINGER: {linger:?}");
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use std::net::Shutdown;
+    use std::os::fd::AsFd as _;
+    use std::os::unix::net::UnixStream;
+
+    #[test]
+    fn a_hangup_is_seen_while_data_is_unread() {
+        let (ours, mut peer) = UnixStream::pair().unwrap();
+        std::io::Write::write_all(&mut peer, b"unread").unwrap();
+        assert_eq!(peer_pid(ours.as_fd()), Some(std::process::id()));
+        assert_eq!(peer_hangup(ours.as_fd()), Hangup::None);
+        peer.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(peer_hangup(ours.as_fd()), Hangup::Half);
+        peer.shutdown(Shutdown::Both).unwrap();
+        assert_eq!(peer_hangup(ours.as_fd()), Hangup::Full);
+    }
 }

@@ -57,8 +57,8 @@ impl FrontEnd for FrontEnds {
         &mut self,
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
-        // A change of `ublk.enabled` moves an attachment to the other front end. The users of the one before have then
-        // missed writes, and must never be served again as if nothing had happened.
+        // A change of `ublk.enabled` moves an attachment to the other front end. Clients of the previous front end then
+        // have stale state, and must never be served again as if nothing had happened.
         let volume = granted.volume;
         if is_nbd(granted.via, self.has_ublk)? {
             self.disks.distrust_if_left_behind(volume);

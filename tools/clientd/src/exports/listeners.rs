@@ -4,6 +4,7 @@ use crate::config::{ClientdConfig, machine_name};
 use anyhow::{Context as _, Result, bail};
 use nbd::{Server, Transport};
 use reactor::Driver;
+use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use std::fs::Permissions;
 use std::io::ErrorKind;
@@ -11,11 +12,12 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const BACKLOG: i32 = 128;
+const PREDECESSOR_WAIT: Duration = Duration::from_secs(10);
+const PREDECESSOR_STEP: Duration = Duration::from_millis(20);
 /// A TCP client that vanishes blocks its export until these probes have failed: after 10 s and four times 5 s.
 const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,7 +39,7 @@ impl Addresses {
         config: &ClientdConfig,
     ) -> Result<Self> {
         let socket = std::path::absolute(config.nbd_socket())?;
-        let unix = listen_unix(&socket, config.nbd.group.as_deref());
+        let unix = once_free(|| listen_unix(&socket, config.nbd.group.as_deref()));
         let unix = unix.with_context(|| {
             format!(
                 "cannot listen for NBD clients at {} (nbd.socket)",
@@ -48,7 +50,7 @@ impl Addresses {
         server.listen(io, unix, Transport::Unix);
         let mut tcp = None;
         if let Some(address) = config.nbd.listen {
-            let listener = listen_tcp(address).with_context(|| {
+            let listener = once_free(|| listen_tcp(address)).with_context(|| {
                 format!("cannot listen for NBD clients on {address} (nbd.listen)")
             })?;
             tcp = Some(listener.local_addr()?);
@@ -71,6 +73,25 @@ impl Addresses {
     }
 }
 
+/// The kernel closes the listeners of the previous clientd some time after that process has ended, because they belong to
+/// its ring.
+fn once_free<T>(listen: impl Fn() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + PREDECESSOR_WAIT;
+    loop {
+        let listening = listen();
+        let cause = listening
+            .as_ref()
+            .err()
+            .and_then(|error| error.downcast_ref::<std::io::Error>());
+        if cause.is_none_or(|cause| cause.kind() != ErrorKind::AddrInUse)
+            || Instant::now() >= deadline
+        {
+            return listening;
+        }
+        std::thread::sleep(PREDECESSOR_STEP);
+    }
+}
+
 fn escape(path: &Path) -> String {
     let escape = |byte: &u8| match byte {
         b'/' | b'-' | b'.' | b'_' | b'~' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => {
@@ -85,13 +106,8 @@ fn escape(path: &Path) -> String {
 fn listen_unix(path: &Path, group: Option<&str>) -> Result<OwnedFd> {
     let address =
         SocketAddrUnix::new(path).context("the path of a socket may have 107 bytes at most")?;
-    remove_stale_socket(path)?;
-    let socket = rustix::net::socket_with(
-        AddressFamily::UNIX,
-        SocketType::STREAM,
-        SocketFlags::CLOEXEC,
-        None,
-    )?;
+    remove_stale_socket(path, &address)?;
+    let socket = unix_socket(SocketFlags::empty())?;
     rustix::net::bind(&socket, &address)?;
     std::fs::set_permissions(path, Permissions::from_mode(0o660))?;
     if let Some(group) = group {
@@ -109,21 +125,31 @@ fn listen_unix(path: &Path, group: Option<&str>) -> Result<OwnedFd> {
     Ok(socket)
 }
 
-fn remove_stale_socket(path: &Path) -> Result<()> {
+fn remove_stale_socket(path: &Path, address: &SocketAddrUnix) -> Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error.into()),
         Ok(found) if !found.file_type().is_socket() => {
             bail!("it exists and is not a socket; choose another path")
         }
-        Ok(_) => match UnixStream::connect(path) {
-            Ok(_) => bail!("another process listens there; stop it, or choose another path"),
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                Ok(std::fs::remove_file(path)?)
+        Ok(_) => match rustix::net::connect(unix_socket(SocketFlags::NONBLOCK)?, address) {
+            Ok(()) | Err(Errno::AGAIN) => {
+                let why = "another process listens there; stop it, or choose another path";
+                Err(std::io::Error::new(ErrorKind::AddrInUse, why).into())
             }
+            Err(Errno::CONNREFUSED) => Ok(std::fs::remove_file(path)?),
             Err(error) => Err(error.into()),
         },
     }
+}
+
+fn unix_socket(flags: SocketFlags) -> Result<OwnedFd, Errno> {
+    rustix::net::socket_with(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC | flags,
+        None,
+    )
 }
 
 fn group_id(group: &str, etc_group: &str) -> Option<u32> {
@@ -174,6 +200,17 @@ mod test {
             ["kvm", "77", "kv"].map(|group| group_id(group, groups)),
             [Some(104), Some(77), None]
         );
+    }
+
+    #[test]
+    fn the_listeners_of_a_predecessor_are_waited_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("nbd.sock");
+        let unix = std::cell::Cell::new(Some(listen_unix(&path, None).unwrap()));
+        once_free(|| listen_unix(&path, None).inspect_err(|_| drop(unix.take()))).unwrap();
+        let tcp = listen_tcp(([127, 0, 0, 1], 0).into()).unwrap();
+        let (address, tcp) = (tcp.local_addr().unwrap(), std::cell::Cell::new(Some(tcp)));
+        once_free(|| listen_tcp(address).inspect_err(|_| drop(tcp.take()))).unwrap();
     }
 
     #[test]

@@ -22,7 +22,7 @@ use std::ops::Range;
 use volume::limits::{HOST_OPS_MAX, IO_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
-// The gate takes every piece as one request, and all pieces of an export beside our own flush.
+// Each piece is one request to the gate, and the pieces of an export plus one flush must fit in a volume.
 const _: () = assert!(nbd::limits::PIECE_BYTES_MAX == IO_BLOCKS_MAX * BLOCK_BYTES);
 const _: () = assert!(nbd::limits::RANGE_BYTES_MAX == ZERO_BLOCKS_MAX * BLOCK_BYTES);
 const _: () =
@@ -32,6 +32,8 @@ const _: () = assert!((nbd::limits::EXPORT_PIECES_MAX as usize) < HOST_OPS_MAX);
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The request id of the flush that follows the last client. No piece has it.
 const OWN_FLUSH: u64 = 1 << 63;
+/// The note that names them has to fit in a report to metad.
+const CLIENTS_NAMED_MAX: usize = 4;
 
 /// Whether a client may rely on writes that are not flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +42,7 @@ enum Usage {
     Used,
     /// The last client has left; a flush is due.
     Left,
-    /// The last client had left before the flush in flight began.
+    /// A flush that started after the last disconnect is in progress.
     Flushing,
 }
 
@@ -79,8 +81,8 @@ impl Exports {
         config: &ClientdConfig,
     ) -> anyhow::Result<Self> {
         let dir = &config.runtime_dir;
-        let records =
-            Records::load(dir).with_context(|| format!("cannot read {}/nbd", dir.display()))?;
+        let records = Records::load(dir, boot_id()?)
+            .with_context(|| format!("cannot read {}/nbd", dir.display()))?;
         let mut server = Server::new(room);
         Ok(Self {
             addresses: Addresses::listen(io, &mut server, config)?,
@@ -238,7 +240,12 @@ impl FrontEnd for Exports {
         export.spec.size_bytes = size_blocks * BLOCK;
         let id = self.server.add_export(export.spec.clone());
         export.id = Some(id);
-        self.news.push(DeviceNews::Live(volume, export.uri.clone()));
+        let uri = export.uri.clone();
+        // A client of the previous clientd may never return. By rule K2 this flush covers its writes.
+        if self.table.records.is_in_use(volume) {
+            self.table.get_mut(volume).usage = Usage::Left;
+        }
+        self.news.push(DeviceNews::Live(volume, uri));
         self.table.volumes.insert(id, volume);
         Ok(())
     }
@@ -258,7 +265,10 @@ impl FrontEnd for Exports {
         let Some(id) = self.table.get_mut(volume).id else {
             return false;
         };
-        if let Err(clients) = self.server.remove_export(io, id) {
+        if let Err(mut clients) = self.server.remove_export(io, id) {
+            if clients.len() > CLIENTS_NAMED_MAX {
+                clients.splice(CLIENTS_NAMED_MAX.., ["others".to_owned()]);
+            }
             let why = format!(
                 "the NBD export is in use by {}; disconnect first",
                 clients.join(", ")
@@ -323,6 +333,12 @@ impl FrontEnd for Exports {
         }
         std::mem::take(&mut self.news)
     }
+}
+
+fn boot_id() -> anyhow::Result<String> {
+    const PATH: &str = "/proc/sys/kernel/random/boot_id";
+    let id = std::fs::read_to_string(PATH).with_context(|| format!("cannot read {PATH}"))?;
+    Ok(id.trim().to_owned())
 }
 
 fn device_op(piece: Piece) -> DeviceOp {

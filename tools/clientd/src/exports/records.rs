@@ -21,18 +21,21 @@ struct Record {
     name: String,
     /// A client is connected, or has left writes that are not flushed.
     in_use: bool,
+    /// No client of a Unix socket outlives a reboot, even if `runtime_dir` does.
+    boot_id: String,
 }
 
 #[derive(Debug)]
 pub(super) struct Records {
     dir: PathBuf,
+    boot_id: String,
     /// Which stores hold everything that was acknowledged.
     trusted: Survival,
     records: BTreeMap<VolumeId, Record>,
 }
 
 impl Records {
-    pub(super) fn load(runtime_dir: &Path) -> io::Result<Self> {
+    pub(super) fn load(runtime_dir: &Path, boot_id: String) -> io::Result<Self> {
         let dir = runtime_dir.join("nbd");
         std::fs::create_dir_all(&dir)?;
         let mut records = BTreeMap::new();
@@ -42,12 +45,13 @@ impl Records {
                 .file_stem()
                 .filter(|_| path.extension() == Some(EXTENSION.as_ref()));
             if let Some(id) = stem.and_then(|stem| Uuid::parse_str(stem.to_str()?).ok()) {
-                records.insert(VolumeId(id.into_bytes()), read(&path));
+                records.insert(VolumeId(id.into_bytes()), read(&path, &boot_id));
             }
         }
         Ok(Self {
             trusted: Survival::new(&dir),
             dir,
+            boot_id,
             records,
         })
     }
@@ -67,28 +71,23 @@ impl Records {
                 "volume {other} was renamed while it was attached and is still exported as {current}; detach that volume first"
             ));
         }
-        let in_use = record.is_some_and(|record| record.in_use);
-        self.write(
-            volume,
-            Record {
-                name: current.to_owned(),
-                in_use,
-            },
-        )?;
+        self.write(volume, current.to_owned(), self.is_in_use(volume))?;
         Ok(current.to_owned())
     }
 
-    /// If a client of the previous clientd may come back: the stores that hold everything it was told. An error if there
+    pub(super) fn is_in_use(&self, volume: VolumeId) -> bool {
+        self.records
+            .get(&volume)
+            .is_some_and(|record| record.in_use && record.boot_id == self.boot_id)
+    }
+
+    /// If a client of the previous clientd may come back: the stores that hold every acknowledged write. An error if there
     /// are none.
     pub(super) fn survivors(
         &self,
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
-        if !self
-            .records
-            .get(&granted.volume)
-            .is_some_and(|record| record.in_use)
-        {
+        if !self.is_in_use(granted.volume) {
             return Ok(None);
         }
         let stores = self.trusted.recall(granted.volume, granted.held_since);
@@ -107,16 +106,10 @@ impl Records {
             .records
             .get(&volume)
             .expect("an export has claimed its name");
-        if record.in_use == in_use {
+        if self.is_in_use(volume) == in_use {
             return Ok(());
         }
-        self.write(
-            volume,
-            Record {
-                in_use,
-                ..record.clone()
-            },
-        )
+        self.write(volume, record.name.clone(), in_use)
     }
 
     pub(super) fn trust(
@@ -145,10 +138,15 @@ impl Records {
         }
     }
 
-    fn write(&mut self, volume: VolumeId, record: Record) -> Result<(), String> {
+    fn write(&mut self, volume: VolumeId, name: String, in_use: bool) -> Result<(), String> {
+        let record = Record {
+            name,
+            in_use,
+            boot_id: self.boot_id.clone(),
+        };
         let path = path(&self.dir, volume);
         let new = path.with_extension("export-new");
-        let text = toml::to_string(&record).expect("a string and a boolean");
+        let text = toml::to_string(&record).expect("strings and a boolean");
         let written = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &path));
         written.map_err(|error| format!("clientd cannot write {}: {error}", path.display()))?;
         self.records.insert(volume, record);
@@ -161,7 +159,7 @@ fn path(dir: &Path, volume: VolumeId) -> PathBuf {
 }
 
 /// A record that cannot be read counts as that of an export in use, without a name.
-fn read(path: &Path) -> Record {
+fn read(path: &Path, boot_id: &str) -> Record {
     let text = std::fs::read_to_string(path);
     let record = text.and_then(|text| toml::from_str(&text).map_err(io::Error::other));
     record.unwrap_or_else(|error| {
@@ -169,6 +167,7 @@ fn read(path: &Path) -> Record {
         Record {
             name: String::new(),
             in_use: true,
+            boot_id: boot_id.to_owned(),
         }
     })
 }
@@ -184,13 +183,13 @@ mod test {
     fn a_renamed_volume_keeps_its_export_name_across_a_restart_and_no_other_volume_gets_it() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(
-            Records::load(dir.path())
+            Records::load(dir.path(), "boot".into())
                 .unwrap()
                 .claim_name(ONE, "a")
                 .unwrap(),
             "a"
         );
-        let mut records = Records::load(dir.path()).unwrap();
+        let mut records = Records::load(dir.path(), "boot".into()).unwrap();
         assert!(
             records
                 .claim_name(TWO, "a")
@@ -200,7 +199,7 @@ mod test {
         assert_eq!(records.claim_name(ONE, "b").unwrap(), "a");
         records.retain(|volume| volume != ONE);
         assert_eq!(
-            Records::load(dir.path())
+            Records::load(dir.path(), "boot".into())
                 .unwrap()
                 .claim_name(TWO, "a")
                 .unwrap(),
@@ -211,10 +210,21 @@ mod test {
     #[test]
     fn a_corrupt_record_counts_as_in_use() {
         let dir = tempfile::tempdir().unwrap();
-        let records = Records::load(dir.path()).unwrap();
+        let records = Records::load(dir.path(), "boot".into()).unwrap();
         std::fs::write(path(&records.dir, ONE), "name = ").unwrap();
-        let mut records = Records::load(dir.path()).unwrap();
+        let mut records = Records::load(dir.path(), "boot".into()).unwrap();
         assert_eq!(records.claim_name(ONE, "a").unwrap(), "a");
-        assert!(records.records[&ONE].in_use);
+        assert!(records.is_in_use(ONE));
+    }
+
+    #[test]
+    fn an_export_is_in_use_after_a_restart_and_not_after_a_reboot() {
+        let dir = tempfile::tempdir().unwrap();
+        let load = |boot_id: &str| Records::load(dir.path(), boot_id.into()).unwrap();
+        let mut records = load("first");
+        records.claim_name(ONE, "a").unwrap();
+        records.set_in_use(ONE, true).unwrap();
+        assert!(load("first").is_in_use(ONE));
+        assert!(!load("second").is_in_use(ONE));
     }
 }
