@@ -20,6 +20,8 @@ pub enum Transport {
 #[derive(Clone, Debug)]
 pub struct ExportSpec {
     pub name: String,
+    /// A second name, which is not listed.
+    pub alias: String,
     pub transport: Transport,
     pub size_bytes: u64,
     pub sector_bytes: u32,
@@ -108,9 +110,9 @@ pub(crate) struct Negotiation<'a> {
 
 impl Negotiation<'_> {
     fn find(&self, name: &[u8]) -> Option<(&ExportId, &Export)> {
-        self.exports
-            .offered(self.transport)
-            .find(|(_, export)| export.spec.name.as_bytes() == name)
+        let offered = || self.exports.offered(self.transport);
+        let by_alias = offered().find(|(_, export)| export.spec.alias.as_bytes() == name);
+        by_alias.or_else(|| offered().find(|(_, export)| export.spec.name.as_bytes() == name))
     }
 }
 

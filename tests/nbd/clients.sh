@@ -107,8 +107,8 @@ small_sectors() {
 }
 
 restart_loses_no_write() {
-    local round
-    new_volume restart 16MiB > /dev/null
+    local uri round
+    uri=$(new_volume restart 16MiB)
     qemu_start restart
     must ubsctl volume rename restart renamed
     for round in 1 2; do
@@ -122,7 +122,9 @@ restart_loses_no_write() {
         qemu_do read -P $round ${round}M 1M
         qemu_do read -P 1$round 1${round}M 1M
     done
+    must nbdinfo "${uri/restart/$(ubsctl volume show renamed -o json | sed -n 's/^  "id": "\(.*\)".*/\1/p')}"
     refused "in use by process $qemu" ubsctl volume detach renamed --wait --timeout 3
+    refused "server replied with error" nbdinfo "$uri"
     qemu_kill
     detach renamed
 }

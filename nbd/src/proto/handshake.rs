@@ -275,7 +275,9 @@ impl Handshake {
 fn describe(exports: &dyn Directory, name: &[u8]) -> Result<Geometry, Refusal> {
     exports.describe(name).ok_or_else(|| {
         let shown = name[..name.len().min(128)].escape_ascii();
-        let why = format!("no volume \"{shown}\" is exported at this address; `ubsctl volume show NAME` prints the URI of an attached volume");
+        let why = format!(
+            "no volume \"{shown}\" is exported at this address; see `ubsctl volume explain NAME`"
+        );
         Refusal(REP_ERR_UNKNOWN, why)
     })
 }

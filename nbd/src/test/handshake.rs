@@ -27,6 +27,7 @@ fn an_export_is_listed_and_reached_on_its_own_transport_only() {
     let unix = negotiating(&mut rig, Transport::Unix);
     assert_eq!(rig.negotiate(unix, &option(3, &[])).len(), 4 + 1);
     assert_eq!(rig.negotiate(unix, &go("remote"))[0].0, UNKNOWN);
+    assert_eq!(rig.negotiate(unix, &go("id-of-disk")).pop().unwrap().0, ACK);
     rig.finish();
 }
 

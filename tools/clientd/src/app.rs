@@ -49,9 +49,7 @@ impl Clientd {
     fn on_control(&mut self, io: &mut dyn Driver, message: ToReactor) {
         match message {
             ToReactor::Volume(volume, request) => self.attached.request(io, volume, request),
-            ToReactor::Wanted(volumes) => {
-                self.attached.front_mut().exports.forget_unwanted(&volumes)
-            }
+            ToReactor::Wanted(volumes) => self.attached.front_mut().exports.set_wanted(&volumes),
             ToReactor::Metad(answer) => self.attached.on_metad(io, answer),
             ToReactor::Metrics(answer) => {
                 let registry = metrics::registry(self.attached.volumes(), io.counters());

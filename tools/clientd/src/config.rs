@@ -8,6 +8,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use volume::VolumeOptions;
 
+/// The size of `sockaddr_un.sun_path`, without the terminating zero.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientdConfig {
@@ -267,6 +270,13 @@ impl Config for ClientdConfig {
         within("volume.slow_ms", self.volume.slow_ms, 0, 600_000)?;
         self.ublk.check()?;
         self.nbd.check()?;
+        let socket = self.nbd_socket();
+        if socket.file_name().is_none() || socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+            let remedy = format!(
+                "use the path of a socket with at most {SOCKET_PATH_BYTES_MAX} bytes; the default is in runtime_dir"
+            );
+            return Err(Senseless::new("nbd.socket", format!("{socket:?}"), &remedy));
+        }
         check_spin(self.spin_us)?;
         self.arena.check()
     }
@@ -347,6 +357,14 @@ mod test {
         assert!(refused(&listen("127.0.0.1:10809")).is_none());
         assert_eq!(refused(&listen("0.0.0.0:10809")).unwrap().key, "nbd.listen");
         assert!(refused(&(listen("0.0.0.0:10809") + "allow_plaintext_network = true\n")).is_none());
+    }
+
+    #[test]
+    fn a_socket_path_that_cannot_be_bound_is_refused() {
+        for path in [String::new(), "s".repeat(108)] {
+            let text = format!("{GOOD}[nbd]\nsocket = \"{path}\"\n");
+            assert_eq!(refused(&text).unwrap().key, "nbd.socket");
+        }
     }
 
     #[test]

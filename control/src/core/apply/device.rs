@@ -21,9 +21,13 @@ impl Step<'_> {
         if volume.user() == Some(host) && volume.via != via {
             let (name, current) = (volume.name.clone(), volume.via);
             let host = self.state.host_name(host);
+            let current = match current {
+                Via::Auto => "without --via".to_owned(),
+                Via::Ublk | Via::Nbd | Via::NbdTcp => format!("via {current}"),
+            };
             return Err(Refusal::new(
                 RefusalCode::StillAttached,
-                format!("volume {name} is already attached on {host} via {current}, not via {via}"),
+                format!("volume {name} is already attached on {host} {current}, not via {via}"),
                 format!("detach it first: `ubsctl volume detach {name} --wait`"),
             ));
         }

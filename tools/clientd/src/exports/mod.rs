@@ -55,6 +55,8 @@ struct Export {
     usage: Usage,
     has_flush_in_flight: bool,
     has_failed: bool,
+    /// False once the operator has asked for a detach, or has forced one.
+    is_wanted: bool,
 }
 
 /// The volumes that are exported, or about to be.
@@ -96,11 +98,14 @@ impl Exports {
         })
     }
 
-    /// Forgets the exports of an earlier clientd whose volumes the operator has detached.
-    pub(crate) fn forget_unwanted(&mut self, wanted: &BTreeSet<VolumeId>) {
+    /// Other volumes than these get no new clients, and what an earlier clientd has recorded about them is forgotten.
+    pub(crate) fn set_wanted(&mut self, wanted: &BTreeSet<VolumeId>) {
         let Table {
             exports, records, ..
         } = &mut self.table;
+        for (volume, export) in exports.iter_mut() {
+            export.is_wanted = wanted.contains(volume);
+        }
         records.retain(|volume| wanted.contains(&volume) || exports.contains_key(&volume));
     }
 
@@ -173,8 +178,13 @@ impl nbd::Backend for Backend<'_> {
     fn admit(&mut self, export: ExportId) -> Result<(), String> {
         let volume = self.table.volumes[&export];
         let export = self.table.get_mut(volume);
+        let name = &export.spec.name;
+        if !export.is_wanted {
+            return Err(format!(
+                "volume {name} is being detached from this host, and accepts no new clients"
+            ));
+        }
         if export.has_failed {
-            let name = &export.spec.name;
             return Err(format!(
                 "volume {name} has failed on this host; `ubsctl volume explain {name}` says why; detach it and attach it again"
             ));
@@ -216,6 +226,7 @@ impl FrontEnd for Exports {
             uri: self.addresses.uri(transport, &name)?,
             spec: ExportSpec {
                 name,
+                alias: granted.volume.to_string(),
                 transport,
                 size_bytes: granted.map.size_blocks * BLOCK,
                 sector_bytes: granted.sector_size.bytes(),
@@ -225,6 +236,7 @@ impl FrontEnd for Exports {
             usage: Usage::Unused,
             has_flush_in_flight: false,
             has_failed: false,
+            is_wanted: true,
         };
         self.table.exports.insert(granted.volume, export);
         Ok(survivors)
