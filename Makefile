@@ -9,6 +9,7 @@ export CARGO
 ifeq ($(wildcard $(or $(CARGO_TARGET_DIR),target)/debug/incremental/*),)
 export CARGO_INCREMENTAL ?= 0
 export CARGO_PROFILE_DEV_DEBUG ?= 0
+export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 2
 endif
 # What a cluster and its benchmark are made of. Always built with the workspace's features, so that
 # the demo, the benchmark and the VM use the same files.
@@ -107,7 +108,7 @@ demo-vm: deps ## Run the demo on ublk, in a VM with a Debian kernel
 .PHONY: demo
 demo: ## Start a cluster, import a file system, kill servers under load, and verify the data
 	@tools/deps.sh --for demo
-	@PROFILE=$(PROFILE) tests/demo/run.sh
+	@PROFILE=$(if $(filter file,$(origin PROFILE)),quick,$(PROFILE)) tests/demo/run.sh
 
 .PHONY: upgrade
 upgrade: deps ## Upgrade clusters of 0.2 and 0.1 under load, and roll back (FROM= for one release)

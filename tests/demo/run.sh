@@ -17,7 +17,10 @@ case $mode in
 esac
 
 echo "demo: building the programs, which takes several minutes the first time"
-"${CARGO:-cargo}" build --profile "$profile" --workspace "${build[@]/#/--bin=}"
+# Other profiles share their files with the tests, which use the features of the whole workspace.
+packages=(--workspace)
+[ "$profile" != quick ] || packages=("${build[@]/#/--package=}")
+"${CARGO:-cargo}" build --profile "$profile" "${packages[@]}" "${build[@]/#/--bin=}"
 target=$(cd "$target" && pwd)
 bin=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")
 work=$target/demo
