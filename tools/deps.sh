@@ -65,6 +65,10 @@ if [ ${#missing[@]} -gt 0 ]; then
     "${as_root[@]}" apt-get -q update
     "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
         apt-get -q -y install --no-install-recommends "${missing[@]}"
+    # To install Debian's emulator, apt removes a qemu-utils that came from backports.
+    if ! installed qemu-utils && [[ " ${missing[*]} " = *" qemu-system-x86 "* ]]; then
+        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -q -y install --no-install-recommends qemu-utils
+    fi
 fi
 
 if [ "$set" = lint ] || [ "$set" = all ]; then

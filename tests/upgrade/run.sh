@@ -152,6 +152,8 @@ load=$!
 
 metads=(metad1 metad2 metad3) storageds=(storaged1 storaged2 storaged3)
 say "forward"
+# An old metad would ignore the option, so ubsctl has to refuse it.
+refused "ubsctl upgrade finish" ctl volume create small --size 32MiB --sector-size 512
 for daemon in "${metads[@]}"; do exchange "$daemon" new; done
 refused "server storaged1 (storaged/.*) knows level $old_level" ctl upgrade finish
 for daemon in "${storageds[@]}"; do exchange "$daemon" new; done

@@ -91,7 +91,7 @@ mod test {
         assert!(!locks.acquire(4, blocks(2, 1), true));
         assert!(!locks.acquire(5, blocks(1, 2), false));
         assert!(locks.acquire(6, blocks(4, 1), true), "another block");
-        assert_eq!(release(&mut locks, 2), []);
+        assert!(release(&mut locks, 2).is_empty());
         assert_eq!(release(&mut locks, 1), [3]);
         assert_eq!(release(&mut locks, 3), [4]);
         assert_eq!(release(&mut locks, 4), [5]);
