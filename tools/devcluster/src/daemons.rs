@@ -3,27 +3,33 @@
 use crate::plan::{Daemon, FrontEnd, Kind, Plan};
 use crate::{Fault, trying};
 use std::fmt::Write as _;
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 const CLIENTD: &str = "clientd";
 
-/// Ports nobody uses now, and that are not `taken` by daemons which may not run. They are chosen at once, so that no two
-/// are the same, and stay with their daemons for good: a restarted daemon must be found where it was.
+/// Below the ports that Linux gives to outgoing connections, which could take the port of a daemon that is not running.
+const PORTS: Range<u16> = 10_000..32_000;
+/// How far apart two processes begin their search, so that clusters which are created at the same time do not collide.
+const PORTS_PER_PROCESS: usize = 32;
+
+/// Ports that are free now, and are not `taken` by daemons that may be stopped. A daemon keeps its ports for good, because
+/// it must be found at the same address after a restart.
 fn free_ports(count: usize, taken: &[SocketAddr]) -> Result<Vec<SocketAddr>, Fault> {
-    let bind = |_| {
-        let listener = trying(
-            "find a free port",
-            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)),
-        )?;
-        let address = trying("ask for a port", listener.local_addr())?;
-        Ok((listener, address))
-    };
-    let held: Vec<(TcpListener, SocketAddr)> = (0..count + taken.len())
-        .map(bind)
-        .collect::<Result<_, Fault>>()?;
-    let free = held.into_iter().map(|(_, address)| address);
-    Ok(free.filter(|at| !taken.contains(at)).take(count).collect())
+    let first = std::process::id() as usize * PORTS_PER_PROCESS % PORTS.len();
+    let ports = PORTS.cycle().skip(first).take(PORTS.len());
+    let addresses = ports.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    let is_free = |at: &SocketAddr| !taken.contains(at) && TcpListener::bind(at).is_ok();
+    let free: Vec<SocketAddr> = addresses.filter(is_free).take(count).collect();
+    let enough = (free.len() == count)
+        .then_some(free)
+        .ok_or(ErrorKind::AddrNotAvailable.into());
+    trying(
+        format!("find {count} free ports in {PORTS:?} on loopback"),
+        enough,
+    )
 }
 
 /// Makes directories and configurations; returns the daemons in starting order.

@@ -4,12 +4,13 @@ use super::lab::{Cluster, run, server};
 use super::members::begin_hasty;
 use control::api::{Filter, Stage};
 use control::server::{Image, Restore, RestoreError};
+use shardmap::level::Level;
 
 /// Loses all members, and gives the last image of their state.
 async fn lose_all(cluster: &mut Cluster) -> Image {
     let leader = cluster.leader(&cluster.client()).await;
     let image = cluster.node(leader).image().await.unwrap();
-    assert_eq!((image.lineage, image.level), (1, 12));
+    assert_eq!((image.lineage, image.level), (1, Level::NEWEST.0));
     for i in 0..3 {
         cluster.stop(i).await;
         std::fs::remove_dir_all(&cluster.members[i].config.data_dir).unwrap();
