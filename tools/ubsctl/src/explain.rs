@@ -114,8 +114,18 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
         };
         lines.push(format!("{who} says: {note}"));
     }
+    lines.extend(deletion(v));
+    if v.phase == Phase::Ready && v.shows.is_empty() && v.doubt.is_none() {
+        lines.extend(replicas_in_reach(v));
+        lines.extend(safe_to_stop(v));
+    }
+    lines
+}
+
+/// How to restore a deleted volume.
+fn deletion(v: &VolumeView) -> Option<String> {
     if let Some(trash) = v.trash.filter(|_| !v.retired) {
-        lines.push(format!(
+        return Some(format!(
             "it was deleted, and can be had back until {} (`ubsctl volume restore {}`)",
             time(trash.until_unix_ms),
             v.name
@@ -125,17 +135,13 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
         let kept = v.trash.map_or(String::new(), |trash| {
             format!(", not before {}", time(trash.until_unix_ms))
         });
-        lines.push(format!(
+        return Some(format!(
             "it was deleted, and goes with its last snapshot (`ubsctl snapshot ls {0}`){kept}; `ubsctl volume restore \
              {0}` takes it back",
             v.name
         ));
     }
-    if v.phase == Phase::Ready && v.shows.is_empty() && v.doubt.is_none() {
-        lines.extend(replicas_in_reach(v));
-        lines.extend(safe_to_stop(v));
-    }
-    lines
+    None
 }
 
 /// How many copies there are, unless the count of parts that are in sync says it.
