@@ -9,8 +9,7 @@ table=tools/deep-parts.txt
 rows=$(table_rows < $table)
 names=$(cut -d' ' -f1 <<< "$rows")
 groups=$(awk '{ print $2 }' <<< "$rows" | sort -u | wc -l)
-# 55 minutes, less 15 for `make test` and 6 for `make lint`.
-group_seconds_max=2040
+group_seconds_max=$(sed -n 's/^group_seconds=//p' .ci/run)
 
 errors=0
 error() {

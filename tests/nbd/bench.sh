@@ -5,8 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 export TMPDIR=${TMPDIR:-/dev/shm}
 . tests/nbd/cluster.sh
-pairs=${UBS_BENCH_PAIRS:-5}
-seconds=${UBS_BENCH_SECONDS:-3}
+pairs=${UBS_BENCH_PAIRS:-9}
+seconds=${UBS_BENCH_SECONDS:-1}
 
 # Each of these prints the IOPS of 4 KiB requests at queue depth 32.
 with_fio() { # with_fio URI RW
