@@ -22,7 +22,7 @@ listed() { grep -qxF -- "$1" <<< "$names" || error "add the part $1 to $table"; 
 # Every group fits.
 same "malformed rows" '' "$(grep -vE '^\S+ +[1-9] +[0-9]+ (limit|measured|derived|guess)( +[A-Z_]+=\S+)*$' <<< "$rows")"
 same "parts listed twice" '' "$(sort <<< "$names" | uniq -d)"
-same "groups above $group_seconds_max s" '' "$(awk -v max=$group_seconds_max '
+same "groups above $group_seconds_max s" '' "$(awk -v max="$group_seconds_max" '
     { sum[$2] += $3 } END { for (group in sum) if (sum[group] > max) print "group " group ": " sum[group] " s" }' <<< "$rows")"
 
 # Every model and every VM script belongs to a part, and every part of the VM has a script.
