@@ -11,6 +11,8 @@ wanted=${1:-test}
 # Random histories: a quarter of what `cargo test` tries, and a thirtieth of what the deep tests try.
 export PROPTEST_CASES=${PROPTEST_CASES:-64}
 rust_tests() {
+    # Tests start daemons of other packages, and cargo builds a program only for the integration tests of its own.
+    "$cargo" build --workspace --bin metad --bin storaged --bin clientd --bin ubsctl || return
     if has cargo-nextest; then
         # Many tests wait for processes: more of them than cores.
         "$cargo" nextest run --workspace --no-fail-fast --test-threads $((2 * $(nproc))) -E 'not binary(vm)'
