@@ -19,7 +19,7 @@
 (* empty member may be taken in at once, or much later, by a leader that    *)
 (* does not know yet that it was replaced.  Directories are not copied.     *)
 (*                                                                          *)
-(*   here                       code, in control/src                        *)
+(*   here                       code, in control/node/src                        *)
 (*   Adopt, Teach, Redirect,    members/mod.rs     Members::look, Step      *)
 (*   Change, Settle, Forget                                                 *)
 (*   Wanted, NewestLife, Over,  members/seen.rs    Seen                     *)

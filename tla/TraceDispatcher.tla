@@ -8,7 +8,7 @@
 (* silent.  Every record says in d which slices metad knows after it: NSID, *)
 (* volume, store, position, how it stands, and what its store has of it.    *)
 (* The stores, and who has the volumes, are played by                       *)
-(* control/src/core/apply/reseat/test/world.rs.                             *)
+(* control/state/src/apply/reseat/test/world.rs.                             *)
 (*                                                                          *)
 (*   action of the model   event          from                              *)
 (*   Place, Tell           place, tell    core/moves.rs, what can begin;    *)

@@ -4,7 +4,7 @@ use crate::errands::Errand;
 use crate::event::{Effect, Registered, Request, StoreNews};
 use crate::fates::Fault;
 use crate::server::Server;
-use control::core::{Command, NewStore, Refusal};
+use control_state::{Command, NewStore, Refusal};
 use shardmap::level::Level;
 use shardmap::units::{Life, Moment, Nsid, StoreId};
 use std::collections::BTreeSet;

@@ -2,7 +2,7 @@
 //! metad is away serves, opens stores that come late, and stops.
 
 use crate::event::{Effect, Question};
-use control::core::{Command, NewServer, NewStore};
+use control_state::{Command, NewServer, NewStore};
 use shardmap::units::StoreId;
 use std::collections::VecDeque;
 use uuid::Uuid;

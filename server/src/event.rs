@@ -1,7 +1,7 @@
 //! What a server hears, and what it wants done.
 
 use crate::fates::Fault;
-use control::core::{Command, DesiredSlice, NewServer, Reply};
+use control_state::{Command, DesiredSlice, NewServer, Reply};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Life, Nsid, ServerId, StoreId};
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use crate::{
     Answer, Effect, Event, Memory, Parts, Question, Registered, Request, Server, SliceEnd,
     SliceNews, StoreNews,
 };
-use control::core::{Command, DesiredSlice, NewServer, NewStore, Refusal, RefusalCode, Reply};
+use control_state::{Command, DesiredSlice, NewServer, NewStore, Refusal, RefusalCode, Reply};
 use shardmap::map::Shape;
 use shardmap::units::{Incarnation, Life, Moment, Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Which slices a server should hold, and which it was told to make or remove.
 
 use crate::event::{Bringing, Request, SliceEnd};
-use control::core::{Command, DesiredSlice};
+use control_state::{Command, DesiredSlice};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
 use shardmap::units::{Nsid, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -277,7 +277,7 @@ fn deletes_more(before: &VolumeGenerations, now: &VolumeGenerations) -> bool {
 #[cfg(test)]
 mod test {
     use super::*;
-    use control::core::SliceParent;
+    use control_state::SliceParent;
     use shardmap::generations::SnapshotState;
     use shardmap::map::Shape;
     use shardmap::units::{Generation, VolumeId};

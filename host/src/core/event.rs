@@ -1,6 +1,6 @@
 //! What a host hears, and what it wants done.
 
-use control::core::DesiredAttachment;
+use control_state::DesiredAttachment;
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::units::{Epoch, StoreId, VolumeId};

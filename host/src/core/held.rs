@@ -1,6 +1,6 @@
 //! One volume of a host.
 
-use control::api::VolumeHealth;
+use control_api::VolumeHealth;
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::units::{Epoch, Moment};

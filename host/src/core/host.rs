@@ -2,8 +2,8 @@
 
 use super::event::{Effect, Event, Request, VolumeEvent};
 use super::held::{Attachment, Held, Stage};
-use control::api::{VolumeHealth, VolumeReport};
-use control::core::DesiredAttachment;
+use control_api::{VolumeHealth, VolumeReport};
+use control_state::DesiredAttachment;
 use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 use super::*;
-use control::api::{VolumeHealth, VolumeReport};
-use control::core::{Content, DesiredAttachment};
+use control_api::{VolumeHealth, VolumeReport};
+use control_state::{Content, DesiredAttachment};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::{AttachGrant, SliceAddress};

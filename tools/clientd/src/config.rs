@@ -1,6 +1,6 @@
 //! `clientd.toml`.
 
-use control::core::check_name;
+use control_state::check_name;
 use daemon::config::{ArenaConfig, Config, Senseless, check_spin};
 use input::Address;
 use serde::{Deserialize, Serialize};

@@ -7,13 +7,13 @@ use crate::left_behind;
 use crate::numbers::{Keeper, Numbers, number_of};
 use crate::survival::Survival;
 use anyhow::{Context, Result};
-use control::api::{ReportContents, Reporter, VolumeHealth, VolumeReport};
-use control::client::{
+use control_api::client::{
     ClientConfig, MembershipRequest, MetadClient, MetadError, ReportHandle, ResilverLog,
 };
-use control::core::{DesiredAttachment, HostId, NewHost};
-use control::host::{HeldVolume, HostServer, HostState, SOCKET};
-use control::wall_clock::unix_ms;
+use control_api::host::{HeldVolume, HostServer, HostState, SOCKET};
+use control_api::wall_clock::unix_ms;
+use control_api::{ReportContents, Reporter, VolumeHealth, VolumeReport};
+use control_state::{DesiredAttachment, HostId, NewHost};
 use daemon::identity::Identity;
 use daemon::service;
 use host::{Effect, Event, Host, Notice, VolumeEvent};

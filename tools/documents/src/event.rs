@@ -1,6 +1,6 @@
 //! Something that happened.
 
-use control::core::{EventRecord, Subject};
+use control_state::{EventRecord, Subject};
 use serde_json::{Value, json};
 
 /// As an item of `ubsctl events`.

@@ -1,6 +1,6 @@
 //! A client host.
 
-use control::api::HostView;
+use control_api::HostView;
 use serde_json::{Value, json};
 
 /// `online` …, or `standard` for a host that reports to nobody.

@@ -1,7 +1,7 @@
 //! A member of metad, as it sees itself.
 
-use control::api::MemberStatus;
-use control::client::MetadError;
+use control_api::MemberStatus;
+use control_api::client::MetadError;
 use serde_json::{Value, json};
 
 /// As an item of `ubsctl cluster status`.

@@ -1,6 +1,6 @@
 //! A part of a volume that moves to another store.
 
-use control::api::{MoveStage, MoveView};
+use control_api::{MoveStage, MoveView};
 use serde_json::{Value, json};
 
 /// `running`, `next`, `waits`, `stuck`.

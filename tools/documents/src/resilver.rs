@@ -1,6 +1,6 @@
 //! A replica being brought up to date.
 
-use control::api::{ResilverOutcome, ResilverReport, ResilverView};
+use control_api::{ResilverOutcome, ResilverReport, ResilverView};
 use serde_json::{Value, json};
 
 /// Seconds that are left at the rate so far; `None` if it does not run or has not moved yet.

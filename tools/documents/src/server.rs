@@ -1,7 +1,7 @@
 //! A storage server.
 
-use control::api::ServerView;
-use control::core::Standing;
+use control_api::ServerView;
+use control_state::Standing;
 use serde_json::{Value, json};
 
 /// `online`, `suspect,cordoned` …

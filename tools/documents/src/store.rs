@@ -1,7 +1,7 @@
 //! A store.
 
-use control::api::{Liveness, StoreView};
-use control::core::Standing;
+use control_api::{Liveness, StoreView};
+use control_state::Standing;
 use serde_json::{Value, json};
 
 /// `online`, `faulted`, or how its server is if that does not report.

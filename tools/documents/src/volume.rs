@@ -1,7 +1,7 @@
 //! A volume.
 
-use control::api::{Liveness, VolumeHealth, VolumeView};
-use control::core::Phase;
+use control_api::{Liveness, VolumeHealth, VolumeView};
+use control_state::Phase;
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 

@@ -1,7 +1,7 @@
 //! `metad.toml`.
 
-use control::api::MemberAddress;
-use control::server::NodeConfig;
+use control_api::MemberAddress;
+use control_node::NodeConfig;
 use daemon::config::{Config, Senseless};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

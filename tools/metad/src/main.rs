@@ -12,7 +12,7 @@ mod restore;
 
 use clap::Parser as _;
 use config::MetadConfig;
-use control::server::{Node, RecoverError, StartError, listen};
+use control_node::{Node, RecoverError, StartError, listen};
 use daemon::config::Cli;
 use daemon::service;
 use images::Images;
@@ -121,7 +121,7 @@ fn usage(error: &dyn std::fmt::Display) -> ExitCode {
 }
 
 async fn go_on_alone(config: &MetadConfig, cluster: &str, sure: bool) -> Result<(), Failure> {
-    let old = control::server::recover(&config.node(), cluster, sure).await?;
+    let old = control_node::recover(&config.node(), cluster, sure).await?;
     println!(
         "member {} is all of cluster {cluster} now. Start it, then the other members with empty data directories: they are \
          taken in within minutes, once no upgrade is unfinished (`ubsctl upgrade check`). `ubsctl doctor` lists all that is \

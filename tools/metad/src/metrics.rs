@@ -1,9 +1,9 @@
 //! What a scrape shows.
 
 use crate::images::Images;
-use control::api::BackupView;
-use control::server::Node;
-use control::wall_clock::unix_ms;
+use control_api::BackupView;
+use control_api::wall_clock::unix_ms;
+use control_node::Node;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;

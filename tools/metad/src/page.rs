@@ -1,8 +1,8 @@
 //! The status page: static files, and `status.json`, which is what `ubsctl -o json` shows, in one document. Any member
 //! has it, as it asks the leader like everybody else.
 
-use control::api::Filter;
-use control::client::{ClientConfig, MetadClient, MetadError};
+use control_api::Filter;
+use control_api::client::{ClientConfig, MetadClient, MetadError};
 use daemon::metrics::Page;
 use documents::{API_VERSION, event, host, member, resilver, server, store, volume};
 use serde_json::{Value, json};

@@ -4,9 +4,9 @@
 pub mod desk;
 pub mod ring;
 
-use control::api::{Filter, SliceView, SnapshotView, VolumeView};
-use control::client::{MetadClient, MetadError};
-use control::core::reader_host_nqn;
+use control_api::client::{MetadClient, MetadError};
+use control_api::{Filter, SliceView, SnapshotView, VolumeView};
+use control_state::reader_host_nqn;
 use desk::{Clerk, Desk, Started};
 use futures::stream::{Stream, StreamExt as _, iter};
 use reactor::{BufMut, Driver, Mailbox};

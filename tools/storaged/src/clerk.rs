@@ -1,8 +1,8 @@
 //! Asks metad what the [`Server`](server::Server) wants to know, until it answers.
 
-use control::api::Filter;
-use control::client::{MetadClient, MetadError};
-use control::core::{Command, NewStore, Refusal, Reply};
+use control_api::Filter;
+use control_api::client::{MetadClient, MetadError};
+use control_state::{Command, NewStore, Refusal, Reply};
 use server::{Answer, Question, Registered};
 use shardmap::level::Level;
 

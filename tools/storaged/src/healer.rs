@@ -4,7 +4,7 @@
 
 use crate::healing::{End, Fetched, Finder, Healing, Place, Replica, Replicas, Step};
 use crate::namespaces::{Found, HealAnswer, Slices};
-use control::core::storaged_host_nqn;
+use control_state::storaged_host_nqn;
 use nvmf::initiator::{self, AssociationId, Failure, Initiator, InitiatorEvent, Request};
 use reactor::{Buf, Completion, Driver, Event, TimerId, Token};
 use shardmap::units::{BLOCK_BYTES, Moment, VolumeId};

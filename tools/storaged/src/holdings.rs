@@ -1,8 +1,8 @@
 //! What the slices of this server hold, counted now and then: metad has to know which stores have room for which.
 
 use crate::bridge::Reactors;
-use control::api::HeldSlice;
-use control::core::limits::HELD_SLICES_MAX;
+use control_api::HeldSlice;
+use control_state::limits::HELD_SLICES_MAX;
 use shardmap::units::Nsid;
 use std::cell::RefCell;
 use std::cmp::Reverse;

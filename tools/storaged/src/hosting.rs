@@ -4,7 +4,7 @@
 use crate::maintenance::{Ending, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
 use crate::orders::MaintenanceNews;
 use crate::roller::{self, Roller, Told};
-use control::core::{Rollback, storaged_host_nqn};
+use control_state::{Rollback, storaged_host_nqn};
 use nvmf::initiator;
 use reactor::{Completion, Driver};
 use shardmap::generations::VolumeGenerations;

@@ -9,8 +9,8 @@
 //!                    |refused: a pause        |the volume ended by itself ----------^
 //! ```
 
-use control::core::desire::{is_of_lost_history, was_restored_between};
-use control::core::{DesiredMaintenance, Rollback};
+use control_state::desire::{is_of_lost_history, was_restored_between};
+use control_state::{DesiredMaintenance, Rollback};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Epoch, Generation, Moment, StoreId, VolumeId};
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use crate::maintenance::Ending;
 use crate::namespaces::Slices;
 use crate::performed::Performed;
 use bytes::Bytes;
-use control::core::Rollback;
+use control_state::Rollback;
 use nvmf::target::Target;
 use server::{Request, SliceNews, StoreNews, reactor_of};
 use shardmap::dirty::BlockSet;

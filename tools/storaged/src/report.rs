@@ -1,8 +1,8 @@
 //! What metad is told of the stores now and then.
 
 use crate::holdings::Holdings;
-use control::api::{ScrubReport, StoreHealth, StoreReport};
-use control::wall_clock::unix_ms;
+use control_api::wall_clock::unix_ms;
+use control_api::{ScrubReport, StoreHealth, StoreReport};
 use server::Server;
 use shardmap::units::BLOCK_BYTES;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! and carries out what [`Rolling`] asks for, as a client of all three.
 
 use crate::rollback::{Ask, PIECES_MAX, Rolling};
-use control::core::Rollback;
+use control_state::Rollback;
 use reactor::{Buf, Driver};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Epoch, Generation, VolumeId};

@@ -1,10 +1,10 @@
 //! The control side of maintenance: carries out what [`Maintenance`] decides, and reports it.
 
 use crate::bridge::{MaintenanceReceiver, Reactors};
-use control::api::{ResilverReport, VolumeHealth, VolumeReport};
-use control::client::{MembershipRequest, MetadClient, MetadError, ResilverLog};
-use control::core::{AttachGrant, DesiredMaintenance, Rollback};
-use control::wall_clock::unix_ms;
+use control_api::client::{MembershipRequest, MetadClient, MetadError, ResilverLog};
+use control_api::wall_clock::unix_ms;
+use control_api::{ResilverReport, VolumeHealth, VolumeReport};
+use control_state::{AttachGrant, DesiredMaintenance, Rollback};
 use shardmap::generations::{SnapshotNews, SnapshotStep};
 use shardmap::units::{Epoch, Generation, Moment, ServerId, VolumeId};
 use std::time::{Duration, Instant};

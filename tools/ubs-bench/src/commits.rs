@@ -3,8 +3,8 @@
 use crate::outcome::float;
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use control::client::{ClientConfig, MetadClient};
-use control::core::NewHost;
+use control_api::client::{ClientConfig, MetadClient};
+use control_state::NewHost;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};

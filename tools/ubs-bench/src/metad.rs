@@ -2,9 +2,9 @@
 
 use crate::engine::VolumeOptions;
 use anyhow::{Context, Result, anyhow};
-use control::api::{Filter, Reporter};
-use control::client::{ClientConfig, MetadClient, MetadError};
-use control::core::{HostId, NewHost};
+use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::{Filter, Reporter};
+use control_state::{HostId, NewHost};
 use reactor::Mailbox;
 use shardmap::generations::{SnapshotNews, VolumeGenerations};
 use shardmap::grant::{MembershipRequest, SliceAddress};

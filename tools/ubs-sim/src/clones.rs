@@ -12,7 +12,7 @@ use crate::rare::Rare;
 use crate::sim::Sim;
 use crate::snapshots::Snapshot;
 use crate::visits::Visits;
-use control::core::{Command, NewSpaceLimits, Origin, Phase, Refusal, RefusalCode, Reply, Volume};
+use control_state::{Command, NewSpaceLimits, Origin, Phase, Refusal, RefusalCode, Reply, Volume};
 use lines::Lines;
 use reactor::sim::{Prng, SimWorld};
 use shardmap::units::{Generation, Nsid, StoreId, VolumeId};

@@ -3,7 +3,7 @@
 use crate::deaths::Death;
 use crate::plan::{DEVICE_BYTES, Plan, index};
 use crate::sim::Sim;
-use control::core::Domain;
+use control_state::Domain;
 use reactor::FileKind;
 use reactor::sim::{Disk as Medium, NodeId, Prng};
 use shardmap::units::{ShardIndex, StoreId};

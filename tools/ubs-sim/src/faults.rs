@@ -4,7 +4,7 @@ use crate::disks::Bay;
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
-use control::core::{Command, Volume};
+use control_state::{Command, Volume};
 use reactor::Errno;
 use reactor::sim::{Fault, FaultKind, NodeId};
 use shardmap::units::StoreId;

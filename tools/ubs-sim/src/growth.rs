@@ -6,7 +6,7 @@ use crate::disks::Bay;
 use crate::plan::{DEVICE_BYTES, index};
 use crate::rare::Rare;
 use crate::sim::{CLUSTER, Sim, Task};
-use control::core::reader_host_nqn;
+use control_state::reader_host_nqn;
 use nvmf::initiator::{Config, Errand, ErrandFault, Reply, Request};
 use reactor::sim::{NodeId, Prng, SimWorld};
 use slice::growth;

@@ -8,7 +8,7 @@ use crate::plan::Plan;
 use crate::rare::Rare;
 use crate::sim::{Item, Party, Sim, Task};
 use crate::workload::InFlight;
-use control::core::{
+use control_state::{
     CLIENTD_NQN_PREFIX, Command, DesiredAttachment, HostId, NewHost, RefusalCode, Reply,
 };
 use host::{AttachedVolumes, Gate, Notice, Remembered, Request, VolumeEvent as Happened};

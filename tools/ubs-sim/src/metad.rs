@@ -4,7 +4,7 @@
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::snapshots::generation_of;
-use control::core::{
+use control_state::{
     Change, ClientId, Command, Envelope, HostId, RefusalCode, Reply, SnapshotFate, State, Volume,
     apply,
 };

@@ -16,7 +16,7 @@ use crate::rare::Rare;
 use crate::run::runs_of;
 use crate::sim::{Sim, Task};
 use crate::workload::{InFlight, Kind, judge, request_of};
-use control::core::{Command, HostId};
+use control_state::{Command, HostId};
 use groups::Groups;
 use offspring::Offspring;
 use reactor::sim::Prng;

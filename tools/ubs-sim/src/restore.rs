@@ -7,7 +7,7 @@
 use crate::metad::VOLUME;
 use crate::rare::Rare;
 use crate::sim::{Sim, Task};
-use control::core::{Command, Reply, RollbackFate, State};
+use control_state::{Command, Reply, RollbackFate, State};
 use reactor::sim::Prng;
 use shardmap::units::{Nsid, StoreId};
 

@@ -11,7 +11,7 @@ use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::snapshots::SNAPSHOTS_MAX;
-use control::core::{Command, Phase, Reply, Rollback, RollbackFate};
+use control_state::{Command, Phase, Reply, Rollback, RollbackFate};
 use reactor::sim::Prng;
 use shardmap::units::{Epoch, Generation};
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@ use crate::recorder::Recorder;
 use crate::sim::{Party, Sim, Task};
 use crate::stamp;
 use crate::workload::Kind;
-use control::core::Volume;
+use control_state::Volume;
 use shardmap::units::{Generation, Lba, Nsid, StoreId};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use volume::StoreState;
@@ -261,7 +261,7 @@ impl Sim {
     /// It gets whole although nobody has it; then somebody is given it again.
     fn prove_health_with_nobody(&mut self) {
         self.must_soon("the operator is through", |s| s.operator.todo.is_empty());
-        let command = control::core::Command::ForceDetach { volume: VOLUME };
+        let command = control_state::Command::ForceDetach { volume: VOLUME };
         self.operator.todo.push_back(command);
         self.operate();
         // A storaged that has failed pauses, for up to 300 s.
@@ -491,7 +491,7 @@ impl Sim {
         });
         self.operator
             .todo
-            .push_back(control::core::Command::ClearDesiredAttachment { volume: VOLUME });
+            .push_back(control_state::Command::ClearDesiredAttachment { volume: VOLUME });
         self.operate();
         self.must(SOON_S, "the volume is detached", |s| {
             s.recorded().attachment.is_none()

@@ -5,8 +5,8 @@ use crate::disks::{self, Bay};
 use crate::metad::{Ask, Why, server_index};
 use crate::rare::Rare;
 use crate::sim::{CLUSTER, Party, Sim, Task};
-use control::core::desire::{known_hosts, slices_of_server};
-use control::core::{Command, NewServer, RefusalCode, Reply};
+use control_state::desire::{known_hosts, slices_of_server};
+use control_state::{Command, NewServer, RefusalCode, Reply};
 use server::{
     Answer, Effect, Event, Fault, Parts, Question, Registered, Request, Server, SliceNews,
     StoreNews,

@@ -6,7 +6,7 @@ use crate::disks::Bay;
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Sim, Task};
-use control::core::Volume;
+use control_state::Volume;
 use reactor::sim::{Image, Prng};
 use shardmap::units::{MembershipSeq, StoreId};
 use std::collections::BTreeMap;

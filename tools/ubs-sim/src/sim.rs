@@ -24,7 +24,7 @@ use crate::set_back::SetBacks;
 use crate::snapshots::Snapshots;
 use crate::timeline::Timeline;
 use crate::upkeep::Upkept;
-use control::core::{ClientId, Command, NewVolume, Phase, Reply, Sequence};
+use control_state::{ClientId, Command, NewVolume, Phase, Reply, Sequence};
 use host::Notice;
 use reactor::sim::{Prng, SimConfig, SimWorld};
 use reactor::{ArenaConfig, FileKind};

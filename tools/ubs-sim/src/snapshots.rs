@@ -11,7 +11,7 @@ use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::stamp::HEAD;
 use crate::workload::Kind;
-use control::core::{Command, Reply, Volume, VolumeChange};
+use control_state::{Command, Reply, Volume, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::generations::{SnapshotNews, SnapshotStep, VolumeGenerations};
 use shardmap::units::{EXTENT_BYTES, Generation, Nsid, StoreId};

@@ -8,7 +8,7 @@ use crate::rare::Rare;
 use crate::run::runs_of;
 use crate::sim::{Item, Sim, Task};
 use crate::workload::{InFlight, Kind, judge, request_of};
-use control::core::{Command, HostId, NewHost, Reply};
+use control_state::{Command, HostId, NewHost, Reply};
 use host::Notice;
 use reactor::sim::{NodeId, Prng, SimWorld};
 use shardmap::grant::MembershipRequest;

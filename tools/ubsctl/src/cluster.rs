@@ -6,9 +6,9 @@ use crate::output::{Row, one, or_dash, print_list};
 use crate::survey::Asked;
 use crate::volume::{parse_seconds, seconds};
 use clap::Subcommand;
-use control::api::MemberStatus;
-use control::client::MetadError;
-use control::core::NewSpaceLimits;
+use control_api::MemberStatus;
+use control_api::client::MetadError;
+use control_state::NewSpaceLimits;
 use documents::member::to_json;
 use serde_json::json;
 

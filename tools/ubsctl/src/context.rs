@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use crate::interrupt::Interrupts;
 use crate::output::{Format, Output, remark};
-use control::client::{ClientConfig, MetadClient};
+use control_api::client::{ClientConfig, MetadClient};
 use input::{Address, read_toml};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};

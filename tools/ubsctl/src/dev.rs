@@ -3,8 +3,8 @@
 use crate::failure::Failure;
 use crate::output::{Format, Row, print_list, remark, say, size, whole_blocks};
 use ::store::core::format::geometry::DEVICE_BYTES_MIN;
-use control::api::{Filter, Liveness, StoreView};
-use control::client::{ClientConfig, MetadClient};
+use control_api::client::{ClientConfig, MetadClient};
+use control_api::{Filter, Liveness, StoreView};
 use devcluster::{Cluster, Daemon, FrontEnd, Kind, Plan};
 use input::size::parse;
 use serde::Deserialize;

@@ -4,7 +4,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, Row, document_of_stream, print_list, say, time};
-use control::core::{EventRecord, Subject};
+use control_state::{EventRecord, Subject};
 use documents::event::to_json;
 
 /// `events`.

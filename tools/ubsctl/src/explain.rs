@@ -9,8 +9,8 @@ use crate::room::lacks_room;
 use crate::survey::Around;
 use crate::together::on_one_server;
 use crate::volume::is_import_host;
-use control::api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
-use control::core::Phase;
+use control_api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
+use control_state::Phase;
 use documents::volume::{replicas, state};
 use serde_json::{Value, json};
 use shardmap::device::Via;
@@ -543,7 +543,7 @@ fn in_sync(v: &VolumeView, counts: impl Fn(&SliceView) -> bool) -> impl Iterator
 #[cfg(test)]
 pub(crate) mod test {
     use super::*;
-    use control::api::{NotRestored, Resilvers, VolumeReport};
+    use control_api::{NotRestored, Resilvers, VolumeReport};
     use shardmap::layer::Layer;
     use shardmap::map::{Layout, Shape, VolumeMap};
     use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};

@@ -1,7 +1,7 @@
 //! How a run can end, and the exit code of each end.
 
-use control::client::MetadError;
-use control::core::RefusalCode;
+use control_api::client::MetadError;
+use control_state::RefusalCode;
 
 /// For `--help`.
 pub(crate) const EXIT_CODES: &str = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 refused for \
@@ -105,7 +105,7 @@ impl From<reader::Fault> for Failure {
 #[cfg(test)]
 mod test {
     use super::*;
-    use control::core::Refusal;
+    use control_state::Refusal;
 
     #[test]
     fn the_interface_keeps_exit_codes() {

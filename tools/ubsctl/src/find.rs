@@ -2,8 +2,8 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use control::api::{Filter, HostView, ServerView, SnapshotView, StoreView, Versioned, VolumeView};
-use control::client::MetadError;
+use control_api::client::MetadError;
+use control_api::{Filter, HostView, ServerView, SnapshotView, StoreView, Versioned, VolumeView};
 use uuid::Uuid;
 
 /// As many digits as the first group of a UUID has: fewer could be meant as a name.

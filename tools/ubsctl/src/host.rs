@@ -6,8 +6,8 @@ use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, Row, document, done, print_list, say};
 use clap::Subcommand;
-use control::api::Liveness;
-use control::core::NewHost;
+use control_api::Liveness;
+use control_state::NewHost;
 use documents::host::{state, to_json};
 use uuid::Uuid;
 

@@ -3,7 +3,7 @@
 use crate::doctor::{Finding, Level};
 use crate::explain::Matter;
 use crate::survey::Survey;
-use control::api::{MemberView, VolumeView};
+use control_api::{MemberView, VolumeView};
 use shardmap::units::StoreId;
 use std::collections::BTreeMap;
 
@@ -134,7 +134,7 @@ fn some(volumes: &[&str]) -> String {
 mod test {
     use super::*;
     use crate::explain::test::volume;
-    use control::api::{ClusterView, Resilvers, VolumeDoubt};
+    use control_api::{ClusterView, Resilvers, VolumeDoubt};
 
     #[test]
     fn all_that_is_missing_after_a_recovery_is_listed_in_order() {

@@ -8,10 +8,10 @@ use crate::output::{Format, Row, print_list, say, size, time};
 use crate::room::lacks_room;
 use crate::survey::Around;
 use clap::Subcommand;
-use control::api::{
+use control_api::{
     Filter, Liveness, ResilverOutcome, ResilverView, Resilvers, SliceView, VolumeView,
 };
-use control::core::Phase;
+use control_state::Phase;
 use documents::resilver::{eta_s, state, to_json};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use shardmap::units::{StoreId, VolumeId};

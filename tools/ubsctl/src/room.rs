@@ -3,7 +3,7 @@
 use crate::output::size;
 use crate::survey::Around;
 use ::store::limits::KEPT_FOR_WHOLE_SHARE;
-use control::api::{ResilverOutcome, SliceView, StoreReport, VolumeView};
+use control_api::{ResilverOutcome, SliceView, StoreReport, VolumeView};
 
 /// From there on a store has as good as no metadata pages left.
 const FULL_PERCENT: u64 = 99;
@@ -62,9 +62,9 @@ pub(crate) mod test {
     use super::*;
     use crate::explain::test::{rolling_back, volume};
     use crate::explain::{how_to_give_up, matters};
-    use control::api::{Liveness, ResilverReport, ResilverView, Resilvers, StoreView};
-    use control::core::Phase;
-    use control::core::Standing;
+    use control_api::{Liveness, ResilverReport, ResilverView, Resilvers, StoreView};
+    use control_state::Phase;
+    use control_state::Standing;
     use shardmap::units::{Generation, ServerId, StoreId};
     use uuid::Uuid;
 

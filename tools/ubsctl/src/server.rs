@@ -9,8 +9,8 @@ use crate::output::{Detail, Row, done, print_list, several};
 use crate::standing;
 use crate::stop;
 use clap::Subcommand;
-use control::api::{Liveness, ServerView};
-use control::core::Standing;
+use control_api::{Liveness, ServerView};
+use control_state::Standing;
 use documents::server::{state, to_json};
 
 #[derive(Subcommand)]

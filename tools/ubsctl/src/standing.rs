@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::done;
-use control::core::Standing;
+use control_state::Standing;
 use shardmap::units::{ServerId, StoreId};
 
 pub(crate) enum Subject {

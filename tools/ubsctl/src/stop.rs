@@ -8,9 +8,9 @@ use crate::find::named;
 use crate::output::{Format, document, done, say, time};
 use crate::volume::parse_seconds;
 use clap::Args;
-use control::api::{MemberStatus, ServerView, VolumeView};
-use control::core::Phase;
-use control::wall_clock::unix_ms;
+use control_api::wall_clock::unix_ms;
+use control_api::{MemberStatus, ServerView, VolumeView};
+use control_state::Phase;
 use serde_json::json;
 use shardmap::units::ServerId;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -153,7 +153,7 @@ fn metad_needs(members: &[MemberStatus], stopped: &[IpAddr]) -> Option<String> {
 mod test {
     use super::*;
     use crate::explain::test::volume;
-    use control::api::{MemberAddress, MemberFacts};
+    use control_api::{MemberAddress, MemberFacts};
 
     #[test]
     fn a_volume_needs_its_minimum_without_all_that_stop() {

@@ -4,7 +4,7 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
-use control::api::SliceView;
+use control_api::SliceView;
 use nvmf::initiator::{
     self, AssociationId, Config, ErrandFault, Initiator, InitiatorEvent, Reply, Request,
 };

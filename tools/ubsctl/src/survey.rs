@@ -4,13 +4,13 @@ use crate::backup::overdue;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
-use control::api::{
+use control_api::client::MetadError;
+use control_api::wall_clock::unix_ms;
+use control_api::{
     ClusterView, Filter, HostView, MemberStatus, MemberView, ResilverView, Resilvers, ServerView,
     StoreView, VolumeView,
 };
-use control::client::MetadError;
-use control::core::EventRecord;
-use control::wall_clock::unix_ms;
+use control_state::EventRecord;
 use shardmap::level::Level;
 use std::time::{Duration, Instant};
 

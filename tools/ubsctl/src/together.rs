@@ -1,7 +1,7 @@
 //! Replicas that are lost together, as a disk was moved to a server that had another one.
 
 use crate::explain::Matter;
-use control::api::{SliceView, VolumeView};
+use control_api::{SliceView, VolumeView};
 
 /// The first two replicas of the same data on one server, unless the volume may lie so.
 pub(crate) fn on_one_server(v: &VolumeView) -> Option<Matter> {

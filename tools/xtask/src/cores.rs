@@ -9,7 +9,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("nbd/src/proto", Some(&["proto", "limits"])),
     ("store/src/core", Some(&["core", "limits"])),
     ("volume/src/core", Some(&["core", "limits"])),
-    ("control/src/core", Some(&["core", "limits"])),
+    ("control/state/src", None),
     ("tools/ubs-verify/src/core", Some(&["core", "limits"])),
     ("tools/csi/src/core", Some(&["core"])),
     ("bucket/src/images/core", None),

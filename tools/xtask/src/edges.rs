@@ -24,16 +24,28 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "volume",
         &["shardmap", "slice", "reactor", "nvmf", "ubs-verify"],
     ),
-    ("control", &["shardmap", "ubs-capnp"]),
+    ("control-state", &["shardmap", "ubs-capnp"]),
+    ("control-api", &["shardmap", "ubs-capnp", "control-state"]),
+    (
+        "control-node",
+        &["shardmap", "ubs-capnp", "control-api", "control-state"],
+    ),
     (
         "host",
-        &["shardmap", "reactor", "nvmf", "volume", "control"],
+        &[
+            "shardmap",
+            "reactor",
+            "nvmf",
+            "volume",
+            "control-api",
+            "control-state",
+        ],
     ),
-    ("server", &["shardmap", "store", "control"]),
+    ("server", &["shardmap", "store", "control-state"]),
     ("input", &[]),
     ("daemon", &["reactor", "input"]),
     ("devcluster", &[]),
-    ("documents", &["shardmap", "control"]),
+    ("documents", &["shardmap", "control-api", "control-state"]),
     (
         "metad",
         &[
@@ -41,7 +53,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "daemon",
             "documents",
             "shardmap",
-            "control",
+            "control-api",
+            "control-node",
+            "control-state",
             "interface",
         ],
     ),
@@ -57,7 +71,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "nvmf",
             "store",
             "volume",
-            "control",
+            "control-api",
+            "control-node",
+            "control-state",
             "server",
             "ubs-verify",
             "interface",
@@ -74,14 +90,22 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "volume",
             "ublk",
             "nbd",
-            "control",
+            "control-api",
+            "control-state",
             "host",
             "interface",
         ],
     ),
     (
         "reader",
-        &["shardmap", "reactor", "nvmf", "volume", "control"],
+        &[
+            "shardmap",
+            "reactor",
+            "nvmf",
+            "volume",
+            "control-api",
+            "control-state",
+        ],
     ),
     (
         "ubs-csi",
@@ -89,7 +113,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "input",
             "daemon",
             "shardmap",
-            "control",
+            "control-api",
+            "control-node",
+            "control-state",
             "reader",
             "interface",
         ],
@@ -109,14 +135,25 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
             "volume",
             "ublk",
-            "control",
+            "control-api",
+            "control-node",
+            "control-state",
             "interface",
         ],
     ),
     (
         "ubs-bench",
         &[
-            "bucket", "input", "shardmap", "reactor", "nvmf", "store", "volume", "control",
+            "bucket",
+            "input",
+            "shardmap",
+            "reactor",
+            "nvmf",
+            "store",
+            "volume",
+            "control-api",
+            "control-node",
+            "control-state",
         ],
     ),
     (
@@ -128,7 +165,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "nvmf",
             "store",
             "volume",
-            "control",
+            "control-state",
             "host",
             "server",
             "storaged",
@@ -280,7 +317,7 @@ mod test {
             ("nvmf", "shardmap"),
             ("shardmap", "reactor"),
             ("ublk", "nvmf"),
-            ("store", "control"),
+            ("store", "control-api"),
         ] {
             let found = workspace(&[(from, &[to]), (to, &[])]);
             assert_eq!(found.len(), 1, "{from} -> {to}: {found:?}");
@@ -302,8 +339,8 @@ mod test {
     #[test]
     fn a_runtime_in_the_data_path_and_anyhow_in_a_library_are_found() {
         assert_eq!(workspace(&[("volume", &["tokio"])]).len(), 1);
-        assert_eq!(workspace(&[("control", &["tokio"])]), []);
-        assert_eq!(workspace(&[("control", &["anyhow"])]).len(), 1);
+        assert_eq!(workspace(&[("control-api", &["tokio"])]), []);
+        assert_eq!(workspace(&[("control-api", &["anyhow"])]).len(), 1);
     }
 
     #[test]

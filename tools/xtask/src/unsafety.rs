@@ -9,7 +9,7 @@ const ROOMS: &[&str] = &[
     "reactor/",
     "capnp/",
     "ublk/src/sys.rs",
-    "control/src/raft/env.rs",
+    "control/node/src/raft/env.rs",
 ];
 
 /// No file outside of those rooms has the word.

@@ -1,7 +1,7 @@
 //! The CSI driver's controller: volumes, snapshots and where they are, for the sidecars of Kubernetes.
 
 use clap::Parser;
-use control::client::{ClientConfig, MetadClient};
+use control_api::client::{ClientConfig, MetadClient};
 use daemon::service;
 use input::Address;
 use std::process::ExitCode;

@@ -9,8 +9,8 @@ use crate::proto::{
     BlockMetadata, BlockMetadataType, GetMetadataAllocatedRequest, GetMetadataAllocatedResponse,
     GetMetadataDeltaRequest, GetMetadataDeltaResponse,
 };
-use control::client::MetadClient;
-use control::core::Origin;
+use control_api::client::MetadClient;
+use control_state::Origin;
 use futures::stream::StreamExt as _;
 use reader::{Reader, runs};
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};

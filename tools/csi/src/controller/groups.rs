@@ -15,9 +15,9 @@ use crate::proto::{
     GroupControllerGetCapabilitiesRequest, GroupControllerGetCapabilitiesResponse,
     GroupControllerServiceCapability, VolumeGroupSnapshot,
 };
-use control::api::SnapshotView;
-use control::client::{MetadClient, MetadError};
-use control::core::Origin;
+use control_api::SnapshotView;
+use control_api::client::{MetadClient, MetadError};
+use control_state::Origin;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};

@@ -2,9 +2,9 @@
 
 use crate::call::Patience;
 use crate::core::{Next, names};
-use control::api::{Filter, HostView, SnapshotView, VolumeView};
-use control::client::{MetadClient, MetadError};
-use control::core::{Command, Origin, RefusalCode, VolumeChange};
+use control_api::client::{MetadClient, MetadError};
+use control_api::{Filter, HostView, SnapshotView, VolumeView};
+use control_state::{Command, Origin, RefusalCode, VolumeChange};
 use shardmap::units::VolumeId;
 use std::time::Duration;
 use tonic::{Code, Status};

@@ -18,7 +18,7 @@ use crate::proto::group_controller_server::GroupControllerServer;
 use crate::proto::identity_server::IdentityServer;
 use crate::proto::snapshot_metadata_server::SnapshotMetadataServer;
 use crate::proto::*;
-use control::client::MetadClient;
+use control_api::client::MetadClient;
 use std::sync::Arc;
 use tonic::transport::Server;
 use tonic::transport::server::Router;

@@ -8,9 +8,9 @@ use crate::core::{names, snapshot};
 use crate::proto::{
     ListSnapshotsRequest, ListSnapshotsResponse, Snapshot, list_snapshots_response,
 };
-use control::api::SnapshotView;
-use control::client::{MetadClient, MetadError};
-use control::core::Origin;
+use control_api::SnapshotView;
+use control_api::client::{MetadClient, MetadError};
+use control_state::Origin;
 use prost_types::Timestamp;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;

@@ -16,9 +16,9 @@ use crate::proto::{
     Topology, Volume, VolumeCondition, VolumeContentSource, controller_get_volume_response,
     list_volumes_response,
 };
-use control::api::VolumeView;
-use control::client::{MetadClient, MetadError};
-use control::core::{Origin, limits};
+use control_api::VolumeView;
+use control_api::client::{MetadClient, MetadError};
+use control_state::{Origin, limits};
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;

@@ -4,8 +4,8 @@
 //! force: the next host fences it.
 
 use super::{Code, Next};
-use control::api::{HostView, Liveness, VolumeView};
-use control::core::{Command, HostId, VolumeChange};
+use control_api::{HostView, Liveness, VolumeView};
+use control_state::{Command, HostId, VolumeChange};
 
 /// Towards a volume on a host. `asked`: names, for sentences.
 pub fn attach(

@@ -11,8 +11,8 @@
 use super::params::{Attributes, Class};
 use super::stage::is_encrypted;
 use super::{Code, Next};
-use control::api::{SnapshotView, VolumeView};
-use control::core::{Command, Origin, Phase, VolumeChange};
+use control_api::{SnapshotView, VolumeView};
+use control_state::{Command, Origin, Phase, VolumeChange};
 use shardmap::map::Shape;
 use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

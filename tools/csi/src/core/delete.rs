@@ -1,8 +1,8 @@
 //! A volume that is not claimed any more.
 
 use super::{Code, Next};
-use control::api::VolumeView;
-use control::core::{Command, VolumeChange};
+use control_api::VolumeView;
+use control_state::{Command, VolumeChange};
 
 /// Its snapshots live on, as Kubernetes has it: the volume goes with the last of them.
 pub fn delete(volume: Option<&VolumeView>) -> Next<Command, ()> {

@@ -2,8 +2,8 @@
 
 use super::snapshot::waits;
 use super::{Code, Next};
-use control::api::{SnapshotView, VolumeView};
-use control::core::Command;
+use control_api::{SnapshotView, VolumeView};
+use control_state::Command;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Lists in pages, and how a volume is.
 
-use control::api::VolumeView;
+use control_api::VolumeView;
 use std::num::NonZeroUsize;
 
 /// A part of a list, and whether there is more.

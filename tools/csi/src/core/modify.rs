@@ -8,8 +8,8 @@
 
 use super::Next;
 use super::params::{Attributes, domain};
-use control::api::{MoveStage, MoveView, VolumeView};
-use control::core::{Command, Copies, VolumeChange};
+use control_api::{MoveStage, MoveView, VolumeView};
+use control_state::{Command, Copies, VolumeChange};
 use shardmap::map::NOBODY;
 
 /// What the volume is to have, if that is not what it has.

@@ -1,6 +1,6 @@
 //! Names and identities, as Kubernetes and as metad have them.
 
-use control::core::{Origin, limits};
+use control_state::{Origin, limits};
 use shardmap::units::{Generation, VolumeId};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_128;

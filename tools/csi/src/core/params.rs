@@ -1,6 +1,6 @@
 //! What classes of Kubernetes say about volumes.
 
-use control::core::{Domain, NewVolume, limits};
+use control_state::{Domain, NewVolume, limits};
 use input::size;
 use shardmap::device::SectorSize;
 use shardmap::map::Layout;

@@ -1,8 +1,8 @@
 //! Snapshots of single volumes.
 
 use super::{Code, Next};
-use control::api::{SnapshotView, VolumeView};
-use control::core::{Command, Origin};
+use control_api::{SnapshotView, VolumeView};
+use control_state::{Command, Origin};
 use shardmap::units::VolumeId;
 
 /// Towards a snapshot of this name. `named`: all snapshots that have it, of any volume.

@@ -16,9 +16,9 @@
 //! A failure is an error, and never a reason to format: a device that cannot be read looks blank.
 
 use super::{Code, Next};
-use control::api::VolumeHealth;
-use control::core::Content;
-use control::host::HeldVolume;
+use control_api::VolumeHealth;
+use control_api::host::HeldVolume;
+use control_state::Content;
 use shardmap::units::Epoch;
 
 /// A file system that the driver makes.

@@ -7,7 +7,7 @@ use super::work::{Work, away, device_of, failed, mapped, mounts};
 use crate::call::Patience;
 use crate::core::Next;
 use crate::core::stage::{self, Deed, Done, Fs, Mapping, Seen, Wanted};
-use control::host::HeldVolume;
+use control_api::host::HeldVolume;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};

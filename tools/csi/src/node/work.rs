@@ -8,7 +8,7 @@ use crate::call::Patience;
 use crate::core::{Next, names, publish};
 use crate::proto::volume_usage::Unit;
 use crate::proto::{NodeGetVolumeStatsResponse, VolumeCondition, VolumeUsage};
-use control::host::{HeldVolume, HostClient, HostState};
+use control_api::host::{HeldVolume, HostClient, HostState};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;

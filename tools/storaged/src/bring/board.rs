@@ -1,8 +1,8 @@
 //! How far all slices are that are brought something, and what is in the way.
 
-use control::api::NotRestored;
-use control::client::ResilverLog;
-use control::wall_clock::unix_ms;
+use control_api::NotRestored;
+use control_api::client::ResilverLog;
+use control_api::wall_clock::unix_ms;
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -177,7 +177,7 @@ impl Board {
 #[cfg(test)]
 mod test {
     use super::*;
-    use control::api::ResilverOutcome;
+    use control_api::ResilverOutcome;
 
     const NSID: Nsid = Nsid(7);
 

@@ -4,7 +4,7 @@ use super::answers::Pending;
 use super::target::Head;
 use super::{Notable, Slices};
 use crate::faults::status_of_malformed;
-use control::core::READER_HOST_NQN_PREFIX;
+use control_state::READER_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
 use nvmf::target::{AssociationId, CommandId};
 use reactor::Driver;

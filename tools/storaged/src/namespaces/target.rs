@@ -3,7 +3,7 @@
 use super::answers::Pending;
 use super::{ANY_BIT, FAREWELL_BIT, Notable, Slices};
 use crate::faults::status_of_malformed;
-use control::core::STORAGED_HOST_NQN_PREFIX;
+use control_state::STORAGED_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
 use nvmf::target::{
     AssociationId, Command, CommandId, CommandKind, NamespaceFacts, Namespaces, Reply, ReplyData,

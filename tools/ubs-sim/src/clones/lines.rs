@@ -7,7 +7,7 @@ use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::Sim;
 use crate::snapshots::{Snapshot, generation_of, name_of};
-use control::core::{Command, Origin, RefusalCode, Reply, SnapshotFate};
+use control_state::{Command, Origin, RefusalCode, Reply, SnapshotFate};
 use reactor::sim::Prng;
 use shardmap::units::{Generation, VolumeId};
 use std::collections::BTreeMap;

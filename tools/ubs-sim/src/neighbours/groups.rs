@@ -9,7 +9,7 @@ use crate::rare::Rare;
 use crate::sim::{Sim, Task};
 use crate::snapshots::{PLACES, Snapshot, is_a_moment};
 use crate::workload::Kind;
-use control::core::{Command, Origin, RefusalCode, Reply};
+use control_state::{Command, Origin, RefusalCode, Reply};
 use reactor::sim::Prng;
 use shardmap::units::{Epoch, Generation, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,7 +4,7 @@ use super::{Neighbour, volume_id};
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Party, Sim};
-use control::core::{Command, NewVolume, RefusalCode, Reply};
+use control_state::{Command, NewVolume, RefusalCode, Reply};
 use shardmap::device::SectorSize;
 use shardmap::units::VolumeId;
 

@@ -8,7 +8,7 @@ use crate::metad::Refused;
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::Sim;
-use control::core::{Command, Origin, RefusalCode, Reply};
+use control_state::{Command, Origin, RefusalCode, Reply};
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use crate::run::runs_of;
 use crate::sim::{Party, Sim, Task};
 use crate::stamp;
 use bytes::Bytes;
-use control::core::{Command, NewVolume};
+use control_state::{Command, NewVolume};
 use reactor::sim::Prng;
 use server::Bringing;
 use shardmap::dirty::BlockSet;

@@ -7,7 +7,7 @@ use crate::metad::replicas_of;
 use crate::rare::Rare;
 use crate::sim::Sim;
 use crate::workload::{InFlight, Kind};
-use control::core::Volume;
+use control_state::Volume;
 use host::DeviceOp;
 use reactor::Driver;
 use shardmap::units::{Generation, Lba, REGION_BLOCKS, RegionIndex, VolumeId};

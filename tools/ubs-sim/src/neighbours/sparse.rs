@@ -5,7 +5,7 @@ use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::Sim;
 use crate::workload::{InFlight, Kind};
-use control::core::NewVolume;
+use control_state::NewVolume;
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;
 

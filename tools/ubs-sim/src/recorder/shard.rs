@@ -6,7 +6,7 @@ use super::{HIDDEN, Recorder, Seen, Story};
 use crate::disks::Bay;
 use crate::metad::{VOLUME, replicas_of};
 use crate::sim::Sim;
-use control::core::{Change, Reply};
+use control_state::{Change, Reply};
 use shardmap::units::{Epoch, Lba, Nsid, StoreId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use storaged::{Deed, Performed};

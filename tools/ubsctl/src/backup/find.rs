@@ -7,7 +7,7 @@ use super::Safe;
 use crate::failure::Failure;
 use crate::output::time;
 use bucket::backup::{Job, Place, Point, Stored, newest, places, points};
-use control::api::VolumeView;
+use control_api::VolumeView;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::fmt;
 use uuid::Uuid;
@@ -302,7 +302,7 @@ mod test {
     fn a_name_that_no_volume_has_now_means_the_only_one_that_had_it() {
         let find = |all: Vec<Kept>| {
             let gone = VolumeView {
-                phase: control::core::Phase::Deleting,
+                phase: control_state::Phase::Deleting,
                 ..there(3, "data")
             };
             the_one(all, "data", ("site", &[gone]))

@@ -1,8 +1,8 @@
 //! Why a scheduled backup is not there, as the events of its volume tell.
 
 use crate::output::time;
-use control::api::{BackupView, VolumeView};
-use control::core::{EventRecord, Subject};
+use control_api::{BackupView, VolumeView};
+use control_state::{EventRecord, Subject};
 
 /// Whoever makes backups looks more often than this, and goes on where another one has failed.
 pub(super) const GRACE_MS: u64 = 60_000;

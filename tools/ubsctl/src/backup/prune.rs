@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, document, remark, say, size, time};
 use bucket::backup::{Address, Job, Place, Reading, Swept, Turn};
-use control::api::VolumeView;
+use control_api::VolumeView;
 use serde_json::json;
 
 /// Points that volumes of the cluster are restored from, and how these are called.

@@ -6,9 +6,9 @@ use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Row, one, or_dash, print_list, remark, time};
 use crate::volume::seconds;
-use control::api::{BackupView, VolumeView};
-use control::core::{EventRecord, VolumeChange};
-use control::wall_clock::unix_ms;
+use control_api::wall_clock::unix_ms;
+use control_api::{BackupView, VolumeView};
+use control_state::{EventRecord, VolumeChange};
 use serde_json::{Value, json};
 
 /// `wish`: seconds from one to the next, 0 for no more, and how many stay.

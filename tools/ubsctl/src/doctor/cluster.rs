@@ -10,11 +10,11 @@ use crate::recovery::{self, waits};
 use crate::survey::{Around, Asked, Survey};
 use crate::together::on_one_server;
 use crate::volume::seconds;
-use control::api::{
+use control_api::{
     Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
     VolumeView,
 };
-use control::core::{EventRecord, Phase, Standing as Wanted};
+use control_state::{EventRecord, Phase, Standing as Wanted};
 use documents::volume;
 use shardmap::level::Level as ClusterLevel;
 
@@ -451,8 +451,8 @@ pub(super) fn fsck(wrong: &[String]) -> Vec<Finding> {
 mod test {
     use super::*;
     use crate::explain::test::{AROUND, rolling_back, volume as volume_with};
-    use control::api::{BackupView, MemberAddress, NotRestored};
-    use control::client::MetadError;
+    use control_api::client::MetadError;
+    use control_api::{BackupView, MemberAddress, NotRestored};
 
     fn status(id: u64, term: u64, leader: u64) -> Asked {
         let mut status = MemberStatus {

@@ -1,7 +1,7 @@
 //! Whether this host reaches the servers' targets.
 
 use super::finding::{Finding, Level};
-use control::api::{Liveness, ServerView, StoreView};
+use control_api::{Liveness, ServerView, StoreView};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::finding::{Finding, Level};
 use crate::explain::{least_in_reach, least_in_sync, some_names};
-use control::api::{MoveStage, MoveView, VolumeView};
+use control_api::{MoveStage, MoveView, VolumeView};
 
 /// Volumes whose replicas count as in sync, as nobody has written since, and mostly do not answer.
 pub(super) fn out_of_reach(volumes: &[VolumeView]) -> Option<Finding> {

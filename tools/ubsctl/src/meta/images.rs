@@ -9,7 +9,7 @@ use bucket::images::core::ImageId;
 use bucket::images::{Known, known};
 use bucket::s3::S3;
 use bytes::Bytes;
-use control::server::Image;
+use control_node::Image;
 use serde_json::json;
 
 /// Which bucket.

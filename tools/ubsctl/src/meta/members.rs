@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Row, done, or_dash, print_list};
 use clap::Args;
-use control::api::MemberView;
+use control_api::MemberView;
 use input::Address;
 use serde_json::json;
 use std::collections::BTreeSet;

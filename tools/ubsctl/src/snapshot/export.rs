@@ -5,7 +5,7 @@ use super::{Which, full_name, progress, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, one, remark, say, size};
-use control::api::{SnapshotView, VolumeView};
+use control_api::{SnapshotView, VolumeView};
 use futures::stream::{TryStreamExt as _, iter};
 use indicatif::ProgressDrawTarget;
 use reader::{READS_MAX, Reader, WINDOW_BLOCKS, runs};

@@ -7,8 +7,8 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, one, say, time};
-use control::api::{SnapshotView, VolumeView};
-use control::core::{EventRecord, Phase, Subject};
+use control_api::{SnapshotView, VolumeView};
+use control_state::{EventRecord, Phase, Subject};
 use indicatif::ProgressBar;
 use jiff::Timestamp;
 use serde_json::json;
@@ -176,7 +176,7 @@ fn fate(to: &SnapshotView, events: &[EventRecord]) -> Fate {
 mod test {
     use super::*;
     use crate::explain::test::rolling_back;
-    use control::core::Content;
+    use control_state::Content;
     use shardmap::device::SectorSize;
     use shardmap::units::{Generation, VolumeId};
 

@@ -6,8 +6,8 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{done, size, time};
-use control::api::VolumeView;
-use control::core::VolumeChange;
+use control_api::VolumeView;
+use control_state::VolumeChange;
 use jiff::{Span, SpanRelativeTo};
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;
@@ -225,7 +225,7 @@ async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Fai
 #[cfg(test)]
 mod test {
     use super::*;
-    use control::core::Origin;
+    use control_state::Origin;
     use shardmap::units::Generation;
 
     #[test]

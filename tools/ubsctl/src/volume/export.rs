@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, one, remark, size};
 use crate::snapshot::progress;
-use control::api::{SnapshotView, VolumeView};
+use control_api::{SnapshotView, VolumeView};
 use destination::{Destination, Opened, Piece};
 use futures::stream::{StreamExt as _, TryStreamExt as _, iter};
 use indicatif::ProgressBar;

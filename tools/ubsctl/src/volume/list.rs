@@ -9,7 +9,7 @@ use crate::output::{Row, or_dash, print_list, size};
 use crate::space;
 use clap::ValueEnum;
 use clap::builder::PossibleValuesParser;
-use control::api::VolumeView;
+use control_api::VolumeView;
 use documents::volume;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;

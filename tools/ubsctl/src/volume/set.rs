@@ -6,8 +6,8 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::moves::{self, HowToMove};
 use crate::output::{count_of, done};
-use control::api::{MoveView, VolumeView};
-use control::core::{Command, Copies, VolumeChange};
+use control_api::{MoveView, VolumeView};
+use control_state::{Command, Copies, VolumeChange};
 use shardmap::device::SectorSize;
 
 /// `volume set`.

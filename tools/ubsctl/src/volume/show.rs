@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, one, or_dash, say, size, table, time};
-use control::api::VolumeView;
+use control_api::VolumeView;
 pub(crate) use documents::volume::to_json;
 use documents::volume::{replicas, state};
 use serde_json::{Value, json};

@@ -8,9 +8,9 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::remark;
-use control::api::{HostView, Liveness, Reporter};
-use control::client::{MetadClient, ReportHandle};
-use control::core::{CLIENTD_NQN_PREFIX, HostId, NewHost, RefusalCode};
+use control_api::client::{MetadClient, ReportHandle};
+use control_api::{HostView, Liveness, Reporter};
+use control_state::{CLIENTD_NQN_PREFIX, HostId, NewHost, RefusalCode};
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -180,7 +180,7 @@ mod test {
     fn run_names_match_only_their_own_command_and_volume() {
         let names = RunNames::new("export", "a");
         let name = names.name(Uuid::from_u128(7));
-        control::core::check_name("host", &name).unwrap();
+        control_state::check_name("host", &name).unwrap();
         assert!(names.contains(&name));
         assert!(!names.contains(&format!("{name}-keep")));
         assert!(!names.contains("export-monday"));

@@ -3,8 +3,8 @@
 use super::world::World;
 use crate::core::list::condition;
 use crate::core::params::Class;
-use control::api::{VolumeHealth, VolumeReport};
-use control::core::Command;
+use control_api::{VolumeHealth, VolumeReport};
+use control_state::Command;
 use shardmap::units::VolumeId;
 
 #[test]

@@ -7,7 +7,7 @@ use crate::core::create::{Claim, Seen, Source, clear, create};
 use crate::core::delete::delete;
 use crate::core::params::{Attributes, Class};
 use crate::core::{Next, snapshot};
-use control::core::{Command, Origin, RefusalCode};
+use control_state::{Command, Origin, RefusalCode};
 use proptest::prelude::*;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,7 +88,7 @@ impl Kubernetes {
         let (origin, snapshot) = match claim.source {
             None => (None, None),
             Some(Source::Snapshot(o)) => {
-                let is_it = |s: &&control::api::SnapshotView| {
+                let is_it = |s: &&control_api::SnapshotView| {
                     (s.volume, s.generation) == (o.volume, o.generation)
                 };
                 (self.world.volume(o.volume), snapshots.iter().find(is_it))

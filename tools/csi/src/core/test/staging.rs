@@ -3,9 +3,9 @@
 
 use crate::core::Next;
 use crate::core::stage::{Deed, Done, Fs, Mapping, Number, Seen, Wanted, is_encrypted, stage};
-use control::api::{VolumeHealth, VolumeReport};
-use control::core::Content;
-use control::host::HeldVolume;
+use control_api::host::HeldVolume;
+use control_api::{VolumeHealth, VolumeReport};
+use control_state::Content;
 use proptest::prelude::*;
 use shardmap::units::{Epoch, VolumeId};
 

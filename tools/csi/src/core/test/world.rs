@@ -1,7 +1,7 @@
 //! metad's state machine, with daemons that do what they are told when it is their turn.
 
-use control::api::{HostView, Liveness, SliceView, SnapshotView, VolumeView};
-use control::core::{
+use control_api::{HostView, Liveness, SliceView, SnapshotView, VolumeView};
+use control_state::{
     ClientId, Command, Envelope, HostId, NewHost, NewServer, NewStore, Phase, Refusal, Reply,
     State, Volume, apply, fsck,
 };
@@ -49,7 +49,7 @@ impl World {
             world.expect(Command::RegisterHost(NewHost {
                 uuid: Uuid::from_u128(i),
                 name: name.into(),
-                host_nqn: format!("{}{i}", control::core::CLIENTD_NQN_PREFIX),
+                host_nqn: format!("{}{i}", control_state::CLIENTD_NQN_PREFIX),
             }));
         }
         world

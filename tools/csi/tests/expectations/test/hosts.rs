@@ -1,8 +1,8 @@
 //! Where volumes are.
 
 use super::lab::{until, with_lab};
-use control::core::Content;
-use control::host::{HostClient, SOCKET};
+use control_api::host::{HostClient, SOCKET};
+use control_state::Content;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
@@ -49,7 +49,7 @@ fn what_an_operator_has_taken_away_stays_listed_and_comes_back_when_it_is_asked_
         let state = lab.list().await.remove(0).status.unwrap();
         assert_eq!(state.published_node_ids, ["h1"]);
         lab.publish(&volume, "h1").await.unwrap();
-        let shown = lab.metad.volumes(control::api::Filter::default()).await;
+        let shown = lab.metad.volumes(control_api::Filter::default()).await;
         assert_eq!(shown.unwrap().list[0].desired_on, "h1");
     });
 }
@@ -107,7 +107,7 @@ fn only_a_volume_that_nobody_has_had_may_be_formatted() {
 
         let by_hand = lab.create("by-hand").await;
         let id = ubs_csi::core::names::volume_id(&by_hand).unwrap();
-        let hosts = lab.metad.hosts(control::api::Filter::default()).await;
+        let hosts = lab.metad.hosts(control_api::Filter::default()).await;
         let host = hosts.unwrap().list.into_iter().find(|h| h.name == "h1");
         lab.metad.want_attached(id, host.unwrap().id).await.unwrap();
         let (id, epoch) = held(&by_hand).await;

@@ -1,13 +1,13 @@
 //! A metad of one member, daemons that do what they are told, and the driver's programs at their sockets.
 
 use super::disks::Disks;
-use control::api::{
+use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::host::{HeldVolume, HostServer, HostState, SOCKET};
+use control_api::{
     Filter, HostView, Liveness, MemberAddress, Reporter, Versioned, VolumeHealth, VolumeReport,
 };
-use control::client::{ClientConfig, MetadClient, MetadError};
-use control::core::{Content, DesiredAttachment, HostId, NewHost, NewServer, NewStore};
-use control::host::{HeldVolume, HostServer, HostState, SOCKET};
-use control::server::{Node, NodeConfig};
+use control_node::{Node, NodeConfig};
+use control_state::{Content, DesiredAttachment, HostId, NewHost, NewServer, NewStore};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Epoch, ServerId, VolumeId};
 use std::collections::BTreeMap;
@@ -158,7 +158,7 @@ impl Lab {
         let new = NewHost {
             uuid: Uuid::from_u128(number),
             name: name.into(),
-            host_nqn: format!("{}{number}", control::core::CLIENTD_NQN_PREFIX),
+            host_nqn: format!("{}{number}", control_state::CLIENTD_NQN_PREFIX),
         };
         let id = client.register_host(new).await.unwrap();
         let cluster = client.cluster().await.unwrap().uuid;

@@ -100,7 +100,7 @@ fn snapshots_outlive_their_volume_which_goes_with_the_last() {
         }
         lab.delete(&restored.volume_id).await.unwrap();
         let id = ubs_csi::core::names::volume_id(&volume).unwrap();
-        let mut filter = control::api::Filter::default();
+        let mut filter = control_api::Filter::default();
         loop {
             let seen = lab.metad.volumes(filter.clone()).await.unwrap();
             if !seen.list.iter().any(|v| v.id == id) {
@@ -242,7 +242,7 @@ fn a_copy_inherits_the_sector_size_and_a_class_cannot_change_it() {
         refused(other, Code::InvalidArgument, &["512-byte", "sectorSize"]);
         let copy = lab.controller.create_volume(copy_of(claim("copy"))).await;
         copy.unwrap();
-        let volumes = lab.metad.volumes(control::api::Filter::default()).await;
+        let volumes = lab.metad.volumes(control_api::Filter::default()).await;
         let volumes = volumes.unwrap().list;
         let sizes: Vec<u32> = volumes.iter().map(|v| v.sector_size.bytes()).collect();
         assert_eq!(sizes, [512, 512]);

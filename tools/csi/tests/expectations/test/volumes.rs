@@ -79,7 +79,7 @@ fn a_claim_says_whose_volume_it_is_and_where_it_can_be_used() {
         let made = made.unwrap().into_inner().volume.unwrap();
         assert_eq!(made.accessible_topology, std::slice::from_ref(&here));
         assert_eq!(made.capacity_bytes, GIB);
-        let shown = lab.metad.volumes(control::api::Filter {
+        let shown = lab.metad.volumes(control_api::Filter {
             name: "pvc-1".into(),
             ..Default::default()
         });
@@ -203,7 +203,7 @@ fn volumes_grow_and_take_other_attributes() {
             .controller_modify_volume(modify("2"))
             .await
             .unwrap();
-        let shown = lab.metad.volumes(control::api::Filter::default()).await;
+        let shown = lab.metad.volumes(control_api::Filter::default()).await;
         assert_eq!(shown.unwrap().list[0].min_in_sync, 2);
         refused(
             lab.controller.controller_modify_volume(modify("4")).await,
@@ -246,14 +246,14 @@ fn a_volume_gets_other_replicas_while_it_is_used() {
             let answer = lab.controller.controller_modify_volume(modify(&wanted));
             refused(answer.await, Code::Aborted, &["ubsctl moves"]);
         }
-        let shown = lab.metad.volumes(control::api::Filter::default()).await;
+        let shown = lab.metad.volumes(control_api::Filter::default()).await;
         let shown = shown.unwrap().list.remove(0);
         assert_eq!((shown.map.replicas(), shown.min_in_sync), (3, 1));
         let fewer = lab
             .controller
             .controller_modify_volume(modify(&[("replicas", "1")]));
         fewer.await.unwrap();
-        let shown = lab.metad.volumes(control::api::Filter::default()).await;
+        let shown = lab.metad.volumes(control_api::Filter::default()).await;
         assert_eq!(shown.unwrap().list[0].map.replicas(), 1);
     });
 }
@@ -286,7 +286,7 @@ fn what_cannot_be_had_leaves_nothing_behind() {
 #[test]
 fn a_deleted_claim_is_kept_as_long_as_the_cluster_says_and_its_name_is_free() {
     with_lab(async |lab| {
-        let limits = control::core::NewSpaceLimits {
+        let limits = control_state::NewSpaceLimits {
             keep_deleted_s: Some(3600),
             ..Default::default()
         };
@@ -311,7 +311,7 @@ fn a_deleted_claim_is_kept_as_long_as_the_cluster_says_and_its_name_is_free() {
         lab.controller.delete_snapshot(delete).await.unwrap();
         for volume in [plain, source] {
             let id = ubs_csi::core::names::volume_id(&volume).unwrap();
-            let back = control::core::VolumeChange::Restore(format!("back-{volume}"));
+            let back = control_state::VolumeChange::Restore(format!("back-{volume}"));
             lab.metad.change_volume(id, back).await.unwrap();
             lab.publish(&volume, "h1").await.unwrap();
         }

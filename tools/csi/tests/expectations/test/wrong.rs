@@ -3,8 +3,8 @@
 use super::lab::{
     GIB, Lab, block, claim, from_snapshot, from_volume, program, refused, size, usage, with_lab,
 };
-use control::client::{ClientConfig, MetadClient};
-use control::core::Content;
+use control_api::client::{ClientConfig, MetadClient};
+use control_state::Content;
 use tonic::{Code, Status};
 use ubs_csi::proto::controller_client::ControllerClient;
 use ubs_csi::proto::volume_capability::access_mode::Mode;

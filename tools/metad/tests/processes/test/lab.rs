@@ -1,7 +1,7 @@
 //! Members of metad in a directory of their own, on loopback.
 
-use control::client::{ClientConfig, MetadClient};
-use control::core::{Command as Order, Subject};
+use control_api::client::{ClientConfig, MetadClient};
+use control_state::{Command as Order, Subject};
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;

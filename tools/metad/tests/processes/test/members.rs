@@ -2,8 +2,8 @@
 
 use super::lab::{Cluster, note, run};
 use super::lives::stop;
-use control::api::MemberView;
-use control::client::{ClientConfig, MetadClient};
+use control_api::MemberView;
+use control_api::client::{ClientConfig, MetadClient};
 use std::cell::Cell;
 use std::net::TcpListener;
 use std::rc::Rc;

@@ -2,7 +2,7 @@
 //! names the file of its bucket in `UBS_TEST_BUCKET`.
 
 use super::lab::{Cluster, get, metad, note, run};
-use control::client::{ClientConfig, MetadClient};
+use control_api::client::{ClientConfig, MetadClient};
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;

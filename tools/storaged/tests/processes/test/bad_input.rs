@@ -1,7 +1,7 @@
 //! storaged as a process, given what it cannot use: it says so, serves the rest and touches nothing.
 
 use super::lab::{Metad, PATIENCE, Storaged, command, run};
-use control::api::{Filter, StoreHealth, StoreView};
+use control_api::{Filter, StoreHealth, StoreView};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -2,8 +2,8 @@
 
 use super::lab::{Metad, PATIENCE};
 use super::maintenance::VOLUME;
-use control::client::MetadClient;
-use control::core::{CLIENTD_NQN_PREFIX, HostId, NewHost};
+use control_api::client::MetadClient;
+use control_state::{CLIENTD_NQN_PREFIX, HostId, NewHost};
 use nvmf::initiator;
 use reactor::{App, ArenaConfig, Completion, Driver, Mailbox, Token, UringConfig, UringDriver};
 use shardmap::generations::{SnapshotNews, SnapshotState, VolumeGenerations};

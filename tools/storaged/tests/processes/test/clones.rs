@@ -3,8 +3,8 @@
 use super::client::Client;
 use super::lab::run;
 use super::maintenance::{CHUNKS, Cluster, VOLUME, check_chunks, used_bytes};
-use control::api::{StoreView, VolumeView};
-use control::core::{Origin, Phase};
+use control_api::{StoreView, VolumeView};
+use control_state::{Origin, Phase};
 use shardmap::units::{Generation, StoreId, VolumeId};
 use std::collections::BTreeMap;
 

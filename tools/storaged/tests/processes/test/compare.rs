@@ -4,7 +4,7 @@ use super::client::{CHUNK_BLOCKS, Client};
 use super::healing::{flipped, healed, spoil, until};
 use super::lab::run;
 use super::maintenance::{CHUNKS, Cluster, VOLUME};
-use control::api::VolumeView;
+use control_api::VolumeView;
 use shardmap::units::StoreId;
 
 /// Exit code, answer, and the sentence of a failure.

@@ -4,7 +4,7 @@
 use super::client::{CHUNK_BLOCKS, Client};
 use super::lab::run;
 use super::maintenance::{CHUNKS, Cluster, check_chunk};
-use control::api::VolumeView;
+use control_api::VolumeView;
 use shardmap::units::{Lba, Nsid, ServerId, VolumeId};
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -3,7 +3,7 @@
 use super::client::{CHUNK_BLOCKS, Client};
 use super::lab::run;
 use super::maintenance::{CHUNKS, Cluster, VOLUME, check_chunk, check_chunks, in_sync, store};
-use control::api::{Filter, Liveness, SliceView, StoreView, VolumeView};
+use control_api::{Filter, Liveness, SliceView, StoreView, VolumeView};
 use shardmap::units::{Lba, StoreId, VolumeId};
 use std::path::Path;
 use store::Examined;

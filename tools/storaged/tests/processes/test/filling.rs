@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::lab::{PATIENCE, run};
 use super::maintenance::{CHUNKS, Cluster, VOLUME, in_sync};
-use control::api::{Filter, VolumeView};
+use control_api::{Filter, VolumeView};
 
 async fn ubsctl(it: &Cluster, args: &[&str]) {
     let done = it.metad.ubsctl(args).await.unwrap();
@@ -29,7 +29,7 @@ fn a_copy_ends_although_each_snapshot_is_deleted_as_soon_as_there_is_the_next() 
                 ubsctl(&it, &["snapshot", "create", &format!("v@{number}")]).await;
                 ubsctl(&it, &["snapshot", "rm", &format!("v@{}", number - 1)]).await;
                 let volumes = it.metad.client.volumes(Filter::default()).await.unwrap();
-                let has_all = |told: &control::api::Resilvers| {
+                let has_all = |told: &control_api::Resilvers| {
                     told.running.iter().any(|r| r.report.generation.0 > 1)
                 };
                 let told = it.metad.client.resilvers(Filter::default()).await.unwrap();

@@ -3,8 +3,8 @@
 use super::client::Client;
 use super::lab::{PATIENCE, run};
 use super::maintenance::{Cluster, VOLUME};
-use control::api::{Filter, SnapshotView};
-use control::client::MetadClient;
+use control_api::client::MetadClient;
+use control_api::{Filter, SnapshotView};
 use shardmap::units::{BlockRange, Blocks, Generation, Lba, VolumeId};
 use std::cell::Cell;
 use std::path::Path;

@@ -3,8 +3,8 @@
 use super::client::{CHUNK_BLOCKS, Client};
 use super::lab::{Metad, Storaged, run};
 use super::maintenance::{VOLUME, check_chunks};
-use control::api::{Filter, Liveness, StoreView, VolumeView};
-use control::core::{NewVolume, reader_host_nqn};
+use control_api::{Filter, Liveness, StoreView, VolumeView};
+use control_state::{NewVolume, reader_host_nqn};
 use nvmf::initiator::{Config, Errand, ErrandFault, Reply, Request};
 use nvmf::proto::status::Status;
 use reactor::{ArenaConfig, UringConfig, UringDriver};

@@ -3,7 +3,7 @@
 use super::client::{CHUNK_BLOCKS, Client, content};
 use super::lab::{PATIENCE, run};
 use super::maintenance::{Cluster, VOLUME, store};
-use control::api::{StoreReport, StoreView};
+use control_api::{StoreReport, StoreView};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

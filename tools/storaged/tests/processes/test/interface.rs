@@ -6,10 +6,10 @@ use super::healing::{flipped, spoil};
 use super::lab::{PATIENCE, run};
 use super::programs::{Programs, program};
 use bucket::config::BucketConfig;
-use control::api::{
+use control_api::client::ReportHandle;
+use control_api::{
     Filter, Reporter, ResilverOutcome, ResilverReport, VolumeHealth, VolumeReport, VolumeView,
 };
-use control::client::ReportHandle;
 use interface::{Lines, keep, keep_configuration, keys, metrics};
 use shardmap::units::{StoreId, VolumeId};
 use std::io::{BufRead as _, BufReader};

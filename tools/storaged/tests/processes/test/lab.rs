@@ -1,9 +1,9 @@
 //! A metad of one member in this process, and storageds as processes.
 
 use super::programs::program;
-use control::api::{Filter, MemberAddress, StoreView, VolumeView};
-use control::client::{ClientConfig, MetadClient};
-use control::server::{Node, NodeConfig};
+use control_api::client::{ClientConfig, MetadClient};
+use control_api::{Filter, MemberAddress, StoreView, VolumeView};
+use control_node::{Node, NodeConfig};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

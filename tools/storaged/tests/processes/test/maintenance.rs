@@ -2,10 +2,10 @@
 
 use super::client::{CHUNK_BLOCKS, Client, stamp};
 use super::lab::{Metad, PATIENCE, Setup, Storaged, run};
-use control::api::{
+use control_api::{
     Filter, Liveness, ResilverOutcome, ResilverReport, Resilvers, StoreView, VolumeView,
 };
-use control::core::NewVolume;
+use control_state::NewVolume;
 use shardmap::units::{
     BlockRange, Blocks, Generation, Lba, MembershipSeq, Nsid, StoreId, VolumeId,
 };

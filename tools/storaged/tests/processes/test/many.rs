@@ -1,8 +1,8 @@
 //! A server with more slices than fit into any queue.
 
 use super::lab::{Metad, Storaged, run};
-use control::api::{Filter, StoreHealth};
-use control::core::{Command, NewVolume, Phase, RefusalCode};
+use control_api::{Filter, StoreHealth};
+use control_state::{Command, NewVolume, Phase, RefusalCode};
 use shardmap::units::VolumeId;
 use std::fs::File;
 use std::path::Path;
@@ -45,8 +45,8 @@ fn a_server_with_more_slices_than_messages_in_a_queue_starts_again_and_serves() 
         let metad = Metad::begin(dir).await;
         prepare_store(dir, &metad).await;
         let storaged = Storaged::with_store(dir, &metad, STORE_BYTES);
-        let online = |stores: &[control::api::StoreView]| {
-            let report = |s: &control::api::StoreView| s.report.as_ref().map(|r| r.health);
+        let online = |stores: &[control_api::StoreView]| {
+            let report = |s: &control_api::StoreView| s.report.as_ref().map(|r| r.health);
             stores
                 .iter()
                 .any(|s| report(s) == Some(StoreHealth::Online))

@@ -3,8 +3,8 @@
 
 use super::lab::{Metad, PATIENCE};
 use super::s3_server;
-use control::api::StoreView;
-use control::client::{ClientConfig, MetadClient};
+use control_api::StoreView;
+use control_api::client::{ClientConfig, MetadClient};
 use shardmap::units::StoreId;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -3,8 +3,8 @@
 use super::client::Client;
 use super::lab::{Metad, Setup, Storaged, run};
 use super::maintenance::{VOLUME, store};
-use control::api::{Filter, StoreHealth, StoreView, VolumeView};
-use control::core::{Domain, NewVolume};
+use control_api::{Filter, StoreHealth, StoreView, VolumeView};
+use control_state::{Domain, NewVolume};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;

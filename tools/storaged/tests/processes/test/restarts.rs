@@ -2,9 +2,9 @@
 //! restored from a backup what that does not know any more.
 
 use super::lab::{Metad, Storaged, run};
-use control::api::{Filter, Liveness, StoreHealth, StoreView};
-use control::core::{Command, NewServer, NewStore, RefusalCode};
-use control::server::NodeConfig;
+use control_api::{Filter, Liveness, StoreHealth, StoreView};
+use control_node::NodeConfig;
+use control_state::{Command, NewServer, NewStore, RefusalCode};
 use std::fs::File;
 use std::time::Duration;
 

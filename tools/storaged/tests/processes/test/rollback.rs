@@ -3,8 +3,8 @@
 use super::client::Client;
 use super::lab::run;
 use super::maintenance::{CHUNKS, Cluster, VOLUME};
-use control::api::VolumeView;
-use control::core::Phase;
+use control_api::VolumeView;
+use control_state::Phase;
 use shardmap::units::Generation;
 use std::collections::BTreeMap;
 

@@ -3,8 +3,8 @@
 use super::client::Client;
 use super::lab::run;
 use super::maintenance::{CHUNKS, Cluster, VOLUME};
-use control::api::{Filter, Reporter, VolumeView};
-use control::core::Command;
+use control_api::{Filter, Reporter, VolumeView};
+use control_state::Command;
 use shardmap::units::StoreId;
 
 #[test]

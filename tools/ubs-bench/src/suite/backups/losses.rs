@@ -5,8 +5,8 @@ use super::super::{paired, progress};
 use super::judged;
 use super::site::Site;
 use anyhow::{Context, Result, bail, ensure};
-use control::client::{ClientConfig, MetadClient, MetadError};
-use control::core::{Origin, VolumeChange};
+use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_state::{Origin, VolumeChange};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use shardmap::units::{Generation, VolumeId};
 use std::path::Path;
@@ -100,7 +100,7 @@ async fn make_views(site: &Site, volumes: u32) -> Result<()> {
 
 /// The volume, and the last commit that it knows.
 async fn data(client: &MetadClient) -> Result<(VolumeId, usize)> {
-    let filter = control::api::Filter {
+    let filter = control_api::Filter {
         name: "data".into(),
         version: 0,
     };

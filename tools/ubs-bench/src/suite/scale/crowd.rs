@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
-use control::api::{ReportContents, Reporter, StoreReport, VolumeHealth, VolumeReport};
-use control::client::{ClientConfig, MetadClient, MetadError};
-use control::core::HostId;
+use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::{ReportContents, Reporter, StoreReport, VolumeHealth, VolumeReport};
+use control_state::HostId;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use shardmap::units::{ServerId, StoreId};
 use std::io::Read as _;

@@ -1,10 +1,10 @@
 //! Three metads on loopback that begin with a made state, and what is measured at them from outside.
 
 use anyhow::{Context, Result, bail};
-use control::api::MemberAddress;
-use control::client::{ClientConfig, MetadClient};
-use control::core::State;
-use control::server::{NodeConfig, plant};
+use control_api::MemberAddress;
+use control_api::client::{ClientConfig, MetadClient};
+use control_node::{NodeConfig, plant};
+use control_state::State;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt::Write as _;
 use std::fs::File;
@@ -305,11 +305,11 @@ async fn silences(address: &str, pid: u32, ended: &AtomicU64) -> Result<Vec<Dura
         Ok(waited_ns(&format!("/proc/{pid}/task/{pid}/schedstat"))?
             + waited_ns("/proc/thread-self/schedstat")?)
     };
-    client.ask(&control::api::Question::MemberStatus).await?;
+    client.ask(&control_api::Question::MemberStatus).await?;
     let mut found = Vec::new();
     while ended.load(Ordering::Relaxed) == 0 {
         let (began, before) = (Instant::now(), waited()?);
-        client.ask(&control::api::Question::MemberStatus).await?;
+        client.ask(&control_api::Question::MemberStatus).await?;
         let waited = Duration::from_nanos(waited()? - before);
         found.push(began.elapsed().saturating_sub(waited));
         tokio::time::sleep(Duration::from_millis(1)).await;

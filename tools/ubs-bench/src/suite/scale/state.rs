@@ -1,11 +1,11 @@
 //! The state of a large cluster: what commands have made, and volumes like those.
 
 use anyhow::{Result, bail, ensure};
-use control::core::{
+use control_api::wall_clock::unix_ms;
+use control_state::{
     Attachment, ClientId, Command, Domain, Envelope, HostId, NewHost, NewServer, NewStore,
     NewVolume, Reply, Slice, State, Volume, apply, fsck,
 };
-use control::wall_clock::unix_ms;
 use shardmap::device::SectorSize;
 use shardmap::level::Level;
 use shardmap::map::Layout;

@@ -10,9 +10,9 @@ use crate::find::named;
 use crate::output::remark;
 use crate::volume::temporary_host::{RunNames, RunState, run_state};
 use crate::volume::transfer::poll;
-use control::api::VolumeView;
-use control::core::Phase;
-use control::core::limits::NAME_BYTES_MAX;
+use control_api::VolumeView;
+use control_state::Phase;
+use control_state::limits::NAME_BYTES_MAX;
 use shardmap::units::VolumeId;
 use std::time::Duration;
 use uuid::Uuid;
@@ -113,7 +113,7 @@ pub(super) async fn find_live(
 #[cfg(test)]
 mod test {
     use super::*;
-    use control::core::check_name;
+    use control_state::check_name;
 
     #[test]
     fn long_names_get_valid_and_distinct_staging_names() {

@@ -1,9 +1,9 @@
 //! `volume attach --wait` does not believe outdated reports.
 
 use super::lab::Lab;
-use control::api::{Filter, Reporter, VolumeHealth, VolumeReport, VolumeView};
-use control::client::MetadClient;
-use control::core::HostId;
+use control_api::client::MetadClient;
+use control_api::{Filter, Reporter, VolumeHealth, VolumeReport, VolumeView};
+use control_state::HostId;
 use shardmap::units::VolumeId;
 use std::process::{Output, Stdio};
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! A metad of one member in this process, and daemons that are played.
 
-use control::api::{
+use control_api::client::{ClientConfig, IsrAnswer, MetadClient};
+use control_api::{
     MemberAddress, Reporter, ResilverOutcome, ResilverReport, StoreReport, VolumeHealth,
     VolumeReport,
 };
-use control::client::{ClientConfig, IsrAnswer, MetadClient};
-use control::core::{HostId, NewHost, NewServer, NewStore, Rollback};
-use control::server::{Node, NodeConfig};
+use control_node::{Node, NodeConfig};
+use control_state::{HostId, NewHost, NewServer, NewStore, Rollback};
 use shardmap::device::Via;
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;

@@ -1,7 +1,7 @@
 //! Lists: what is in them, in which order, and how they look.
 
 use super::lab::Lab;
-use control::core::NewStore;
+use control_state::NewStore;
 use shardmap::units::ServerId;
 use uuid::Uuid;
 

@@ -1,7 +1,7 @@
 //! Rolling back by name. Nothing is written to the volumes.
 
 use super::lab::Lab;
-use control::core::Rollback;
+use control_state::Rollback;
 use shardmap::units::Generation;
 
 /// A lab with the detached volume `v` and its complete snapshot `good`, generation 1.

@@ -1,8 +1,8 @@
 //! From one level to the next.
 
 use super::lab::Lab;
-use control::api::{Filter, Reporter};
-use control::client::{ClientConfig, MetadClient};
+use control_api::client::{ClientConfig, MetadClient};
+use control_api::{Filter, Reporter};
 use shardmap::level::Level;
 use std::time::Duration;
 

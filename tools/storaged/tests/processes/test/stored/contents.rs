@@ -1,7 +1,7 @@
 //! What volumes and snapshots hold, as digests, and the list of that which lies beside stored data.
 
 use super::super::programs::{Programs, SERVERS};
-use control::api::Filter;
+use control_api::Filter;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, VolumeId};
 use std::collections::BTreeMap;
 use std::fmt;

@@ -6,7 +6,7 @@ use super::super::lab::run;
 use super::super::programs::{Programs, SERVERS, STORE_BYTES};
 use super::contents::{Content, Stores, known};
 use super::{ARCHIVE, EXPORTS, STATES, is_idle};
-use control::api::{Filter, VolumeView};
+use control_api::{Filter, VolumeView};
 use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
 use std::path::{Path, PathBuf};
 use std::process::Command;

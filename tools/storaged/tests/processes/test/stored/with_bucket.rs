@@ -10,7 +10,7 @@ use super::{
     check_stores, exported, finish_upgrade, goes_on, is_idle, releases, remove_hosts,
     unpack_archive,
 };
-use control::api::VolumeView;
+use control_api::VolumeView;
 use shardmap::units::Generation;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@ use super::super::super::programs::{OBJECTS, Programs, SERVERS};
 use super::super::contents::digest;
 use super::super::make::{attach, empty_directory, idle, output_directory, pack, write};
 use super::{ARCHIVE, DIGESTS, ENCRYPTED, KEY_FILE, PLAIN, add_buckets};
-use control::api::VolumeView;
+use control_api::VolumeView;
 use shardmap::units::BLOCK_BYTES;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,0 +1,60 @@
+//! The client against a member that answers every request in the same way.
+
+use super::*;
+use crate::link::{halves, server_reader_options};
+use capnp::capability::Rc as CapRc;
+use capnp_rpc::rpc_twoparty_capnp::Side;
+use capnp_rpc::{RpcSystem, twoparty};
+use tokio::net::TcpListener;
+use ubs_capnp::control_capnp::{entrance, metad};
+
+struct Member;
+
+impl entrance::Server for Member {
+    async fn metad(
+        self: CapRc<Self>,
+        _: entrance::MetadParams,
+        mut results: entrance::MetadResults,
+    ) -> Result<(), capnp::Error> {
+        results.get().set_metad(capnp_rpc::new_client(Self));
+        Ok(())
+    }
+}
+
+impl metad::Server for Member {
+    async fn ask(
+        self: CapRc<Self>,
+        _: metad::AskParams,
+        mut results: metad::AskResults,
+    ) -> Result<(), capnp::Error> {
+        results.get().set_answer(Answer::Servers(Vec::new()).put())
+    }
+}
+
+/// Serves one connection, and returns its address.
+async fn start_member() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::task::spawn_local(async move {
+        let (reader, writer) = halves(listener.accept().await.unwrap().0);
+        let options = server_reader_options();
+        let network = twoparty::VatNetwork::new(reader, writer, Side::Server, options);
+        let entrance: entrance::Client = capnp_rpc::new_client(Member);
+        RpcSystem::new(Box::new(network), Some(entrance.client)).await
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_member_that_answers_is_no_longer_reported_as_excluded() {
+    let test = async {
+        let address = start_member().await;
+        let client = MetadClient::new(ClientConfig::new(vec![address.clone()], "test"));
+        for (excluded, remains) in [("127.0.0.1:1", true), (address.as_str(), false)] {
+            client.on_left_out(excluded, Vec::new());
+            client.servers().await.unwrap();
+            assert_eq!(client.left_out().is_some(), remains, "{excluded}");
+        }
+    };
+    tokio::task::LocalSet::new().run_until(test).await;
+}

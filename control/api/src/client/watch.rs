@@ -1,0 +1,73 @@
+//! What a daemon is to do, as it changes. metad sends only the changes of a list that it knows the client to have.
+
+use super::{MetadClient, MetadError};
+use crate::changes::Changing;
+use crate::{Answer, AttachmentDesire, Question, SliceDesire};
+use control_state::HostId;
+use shardmap::units::ServerId;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// The last lists that came.
+#[derive(Debug, Default)]
+pub(super) struct Lists {
+    slices: BTreeMap<ServerId, Rc<SliceDesire>>,
+    attachments: BTreeMap<HostId, Rc<AttachmentDesire>>,
+}
+
+impl MetadClient {
+    /// storaged: what its server should hold, once that is newer than `after` (0: at once).
+    ///
+    /// # Errors
+    /// It is refused; see [`MetadError`].
+    pub async fn watch_slices(
+        &self,
+        server: ServerId,
+        after: u64,
+    ) -> Result<SliceDesire, MetadError> {
+        let before = self.0.lists.borrow().slices.get(&server).cloned();
+        let ask = |known| Question::WatchSlices {
+            server,
+            after,
+            known,
+        };
+        let now = self.follow(before, after, ask).await?;
+        let lists = &mut self.0.lists.borrow_mut().slices;
+        lists.insert(server, Rc::clone(&now));
+        Ok((*now).clone())
+    }
+
+    /// clientd: what its host should attach, once that is newer than `after` (0: at once).
+    ///
+    /// # Errors
+    /// It is refused; see [`MetadError`].
+    pub async fn watch_attachments(
+        &self,
+        host: HostId,
+        after: u64,
+    ) -> Result<AttachmentDesire, MetadError> {
+        let before = self.0.lists.borrow().attachments.get(&host).cloned();
+        let ask = |known| Question::WatchAttachments { host, after, known };
+        let now = self.follow(before, after, ask).await?;
+        let lists = &mut self.0.lists.borrow_mut().attachments;
+        lists.insert(host, Rc::clone(&now));
+        Ok((*now).clone())
+    }
+
+    async fn follow<T>(
+        &self,
+        before: Option<Rc<T>>,
+        after: u64,
+        ask: impl Fn(u64) -> Question,
+    ) -> Result<Rc<T>, MetadError>
+    where
+        T: Changing + TryFrom<Answer, Error = String>,
+    {
+        let before = before.filter(|list| after != 0 && list.index() == after);
+        let question = ask(before.as_ref().map_or(0, |list| list.token()));
+        let news: T = self.look(question.clone()).await?;
+        let now = news.over(before.as_deref());
+        let unasked = || MetadError::unexpected(&question, &"changes of another list");
+        now.map(Rc::new).ok_or_else(unasked)
+    }
+}

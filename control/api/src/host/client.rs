@@ -1,0 +1,94 @@
+//! The other programs' end.
+
+use super::HostState;
+use capnp::message::ReaderOptions;
+use capnp_rpc::rpc_twoparty_capnp::Side;
+use capnp_rpc::{RpcSystem, twoparty};
+use control_state::Content;
+use futures::io::AsyncReadExt as _;
+use shardmap::units::{Epoch, VolumeId};
+use std::io;
+use std::path::Path;
+use tokio::net::UnixStream;
+use tokio::task::JoinHandle;
+use tokio_util::compat::TokioAsyncReadCompatExt as _;
+use ubs_capnp::host_capnp::host;
+use ubs_capnp::wire::{Wire as _, Written as _};
+
+/// A connection to the clientd of this host. Needs a `LocalSet`.
+pub struct HostClient {
+    host: host::Client,
+    task: JoinHandle<()>,
+}
+
+impl std::fmt::Debug for HostClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("HostClient")
+    }
+}
+
+impl Drop for HostClient {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+fn broken(error: capnp::Error) -> io::Error {
+    io::Error::other(error.extra)
+}
+
+impl HostClient {
+    pub async fn connect(socket: &Path) -> io::Result<Self> {
+        let (reader, writer) = UnixStream::connect(socket).await?.compat().split();
+        let network = twoparty::VatNetwork::new(reader, writer, Side::Client, ReaderOptions::new());
+        let mut system = RpcSystem::new(Box::new(network), None);
+        let host = system.bootstrap(Side::Server);
+        let task = tokio::task::spawn_local(async move {
+            if let Err(error) = system.await {
+                tracing::debug!(%error, "connection to clientd ended");
+            }
+        });
+        Ok(Self { host, task })
+    }
+
+    /// The host, as soon as its turn is another one than `after`.
+    pub async fn state(&self, after: u64) -> io::Result<HostState> {
+        let mut asked = self.host.state_request();
+        asked.get().set_after(after);
+        let answer = asked.send().promise.await.map_err(broken)?;
+        let read = || HostState::get(answer.get()?.get_state());
+        read().map_err(broken)
+    }
+
+    /// Whether nobody can have written to a volume that is here under this epoch, as metad says now.
+    pub async fn may_format(&self, volume: VolumeId, epoch: Epoch) -> io::Result<bool> {
+        let mut asked = self.host.may_format_request();
+        asked.get().set_volume(volume.put()).done();
+        asked.get().set_epoch(epoch.0);
+        let answer = asked.send().promise.await.map_err(broken)?;
+        Ok(answer.get().map_err(broken)?.get_may())
+    }
+
+    /// What a volume holds from now on, before somebody is let write to it. False: it is not here under this epoch.
+    pub async fn record(
+        &self,
+        volume: VolumeId,
+        epoch: Epoch,
+        content: Content,
+    ) -> io::Result<bool> {
+        let mut asked = self.host.record_request();
+        asked.get().set_volume(volume.put()).done();
+        asked.get().set_epoch(epoch.0);
+        asked.get().set_content(content.put());
+        let answer = asked.send().promise.await.map_err(broken)?;
+        Ok(answer.get().map_err(broken)?.get_ours())
+    }
+
+    /// Asks for another device in place of one that has failed; it comes when nobody has that open any more.
+    pub async fn renew(&self, volume: VolumeId) -> io::Result<()> {
+        let mut asked = self.host.renew_request();
+        asked.get().set_volume(volume.put()).done();
+        asked.send().promise.await.map_err(broken)?;
+        Ok(())
+    }
+}

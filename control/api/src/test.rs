@@ -1,0 +1,193 @@
+//! What goes over the wire comes back the same, and means what it meant to earlier releases.
+
+mod filled;
+
+use super::*;
+use crate::any_command::any_command;
+use crate::host::HostState;
+use capnp::Word;
+use capnp::introspect::{Introspect, TypeVariant};
+use capnp::message::{Builder, HeapAllocator, Reader, ReaderOptions, SegmentArray};
+use capnp::schema::StructSchema;
+use control_state::{ClientId, RefusalCode};
+use filled::{Filler, ways};
+use proptest::prelude::*;
+use ubs_capnp::wire::{Decoded, Message, Wire};
+use ubs_capnp::{control_capnp, host_capnp};
+
+/// One line for each message: which, its bytes, and what they meant. Written by the release that came before the
+/// translation was derived from the types. New fields leave it as it is; only what Rust calls a thing may change in it.
+const RECORDED: &str = include_str!("test/recorded.txt");
+
+/// A value as Rust shows it, and the message that it makes.
+type Understood = (String, Vec<u8>);
+
+/// Above every level that may not be written.
+const FIRST_NUMBER: u32 = 20;
+
+/// The outermost messages; all others are part of one.
+struct Root {
+    name: &'static str,
+    schema: fn() -> StructSchema,
+    /// A message in one of its ways.
+    filled: fn(usize) -> Vec<u8>,
+    /// What it means, and the same written again.
+    again: fn(&[u8]) -> Decoded<Understood>,
+    /// As text, with the names of its fields.
+    text: fn(&[u8]) -> String,
+}
+
+macro_rules! root {
+    ($name:literal, $of:ty, $capnp:ident::$message:ident) => {
+        Root {
+            name: $name,
+            schema: schema::<$capnp::$message::Owned>,
+            filled: |way| {
+                let mut message = Builder::new_default();
+                let root = message.init_root::<$capnp::$message::Builder<'_>>();
+                let root = capnp::dynamic_value::Builder::from(root);
+                Filler(FIRST_NUMBER).fill(root.downcast(), way);
+                canonical(&message)
+            },
+            again: |bytes| {
+                let value = <$of>::read(reader(&[bytes]).get_root()?)?;
+                let mut message = Builder::new_default();
+                value.write(message.init_root());
+                Ok((format!("{value:?}"), canonical(&message)))
+            },
+            text: |bytes| {
+                let segments = [bytes];
+                let reader = reader(&segments);
+                let root: $capnp::$message::Reader<'_> = reader.get_root().unwrap();
+                format!("{root:?}")
+            },
+        }
+    };
+}
+
+const ROOTS: [Root; 4] = [
+    root!("question", Question, control_capnp::question),
+    root!("answer", Answer, control_capnp::answer),
+    root!("facts", MemberFacts, control_capnp::member_facts),
+    root!("host", HostState, host_capnp::host_state),
+];
+
+fn schema<T: Introspect>() -> StructSchema {
+    let TypeVariant::Struct(schema) = T::introspect().which() else {
+        panic!("not a message")
+    };
+    schema.into()
+}
+
+fn reader<'a>(segments: &'a [&'a [u8]]) -> Reader<SegmentArray<'a>> {
+    Reader::new(SegmentArray::new(segments), ReaderOptions::new())
+}
+
+/// The order in which a message was written is not seen in it.
+fn canonical(message: &Builder<HeapAllocator>) -> Vec<u8> {
+    let words = reader(&message.get_segments_for_output()).canonicalize();
+    Word::words_to_bytes(&words.unwrap()).to_vec()
+}
+
+#[test]
+fn every_field_of_every_message_survives() {
+    for root in ROOTS {
+        for way in 0..ways((root.schema)()) {
+            let filled = (root.filled)(way);
+            let (value, again) = (root.again)(&filled).unwrap();
+            let (before, after) = ((root.text)(&filled), (root.text)(&again));
+            assert_eq!(before, after, "{value}");
+            assert!(filled == again, "{value}");
+        }
+    }
+}
+
+/// Whether a text has all words of another one, in that order.
+fn has_all(text: &str, of: &str) -> bool {
+    let between = [' ', ',', '(', ')', '[', ']'];
+    let mut words = text.split(between);
+    let mut of = of.split(between).filter(|word| !word.is_empty());
+    of.all(|word| words.any(|w| w == word))
+}
+
+#[test]
+fn messages_mean_what_they_meant_to_earlier_releases() {
+    for line in RECORDED.lines() {
+        let [name, bytes, meaning] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+            panic!("{line}")
+        };
+        let digits = (0..bytes.len()).step_by(2).map(|i| &bytes[i..i + 2]);
+        let bytes: Vec<u8> = digits.map(|d| u8::from_str_radix(d, 16).unwrap()).collect();
+        let root = ROOTS.iter().find(|root| root.name == name).unwrap();
+        let (value, again) = (root.again)(&bytes).unwrap();
+        assert!(has_all(&value, meaning), "meant {meaning}\nmeans {value}");
+        let (before, after) = ((root.text)(&bytes), (root.text)(&again));
+        assert!(has_all(&after, &before), "was {before}\nis  {after}");
+    }
+}
+
+#[test]
+fn every_refusal_survives() {
+    for code in RefusalCode::ALL {
+        assert_eq!(RefusalCode::get(Ok(code.put().into())).unwrap(), code);
+    }
+}
+
+proptest! {
+    #[test]
+    fn commands_survive(command in any_command(), client in 1u128.., sequence: u64) {
+        let client = ClientId(Uuid::from_u128(client));
+        let question = Question::Command { client, sequence, command };
+        let mut message = Builder::new_default();
+        question.write(message.init_root());
+        prop_assert_eq!(Question::read(message.get_root_as_reader().unwrap()).unwrap(), question);
+    }
+
+    #[test]
+    fn bytes_that_are_no_message_are_an_error_not_a_panic(
+        words in proptest::collection::vec(any::<u64>(), 1..40),
+    ) {
+        let bytes: Vec<u8> = words.iter().flat_map(|w| w.to_le_bytes()).collect();
+        let segments: &[&[u8]] = &[&bytes];
+        // Either answer will do: most are errors, a few decode to something.
+        drop(reader(segments).get_root().and_then(Question::read));
+        drop(reader(segments).get_root().and_then(Answer::read));
+    }
+}
+
+#[test]
+fn a_backup_is_due_at_once_and_then_when_its_time_has_passed() {
+    let mut backups = BackupView {
+        bucket: "site".into(),
+        every_s: 60,
+        keep: 0,
+        since_unix_ms: 1_000,
+        last_point: 0,
+        last_unix_ms: 0,
+    };
+    assert!(backups.is_due(1_000));
+    backups.last_unix_ms = 5_000;
+    assert!(!backups.is_due(64_999));
+    assert!(backups.is_due(65_000));
+    assert_eq!(backups.age_ms(64_999), 59_999);
+    backups.every_s = 0;
+    assert!(!backups.is_due(u64::MAX), "made by hand");
+}
+
+#[test]
+fn a_backup_is_due_if_the_last_one_was_made_while_the_clock_was_ahead() {
+    let mut backups = BackupView {
+        bucket: "site".into(),
+        every_s: 60,
+        keep: 0,
+        since_unix_ms: 1_000,
+        last_point: 1,
+        last_unix_ms: 100_000,
+    };
+    assert!(!backups.is_due(40_000), "clocks differ a little");
+    assert!(backups.is_due(39_999));
+    assert_eq!(backups.age_ms(39_999), 38_999, "since it was scheduled");
+    (backups.last_point, backups.last_unix_ms) = (0, 0);
+    backups.since_unix_ms = 100_000;
+    assert!(backups.is_due(39_999));
+}

@@ -1,0 +1,95 @@
+//! Who knows which level.
+
+use control_state::{Refusal, RefusalCode};
+use serde::Serialize;
+use shardmap::level::Level;
+use shardmap::units::ServerId;
+use std::collections::BTreeSet;
+use std::fmt;
+use ubs_capnp::Wire;
+
+/// What a program is in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Wire)]
+#[wire(name = program::Kind)]
+pub enum ProgramKind {
+    Member,
+    Server,
+    Host,
+}
+
+/// A program that takes part in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
+#[wire(name = program)]
+pub struct ProgramView {
+    pub kind: ProgramKind,
+    /// Id of the member, server or host.
+    pub id: u64,
+    /// Name of the server or host, address of the member.
+    pub name: String,
+    /// Version of the program as it says it; empty: it has said nothing to this leader.
+    pub version: String,
+    /// The newest level it knows. `None`: it has said nothing to this leader.
+    pub knows: Option<Level>,
+}
+
+impl fmt::Display for ProgramView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { id, name, .. } = self;
+        match self.kind {
+            ProgramKind::Member => write!(f, "member {id} of metad")?,
+            ProgramKind::Server => write!(f, "server {name}")?,
+            ProgramKind::Host => write!(f, "host {name}")?,
+        }
+        match self.knows {
+            Some(level) => write!(f, " ({}) knows {level}", self.version),
+            None if self.kind == ProgramKind::Member => f.write_str(" does not answer"),
+            None => f.write_str(" has not reported"),
+        }
+    }
+}
+
+/// The cluster's level, and who knows the next one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
+pub struct UpgradeView {
+    /// The cluster's.
+    pub level: Level,
+    /// The newest that the answering leader knows.
+    pub knows: Level,
+    /// Everybody who takes part.
+    pub programs: Vec<ProgramView>,
+}
+
+impl UpgradeView {
+    /// Those that are not known to know a level.
+    pub fn behind(&self, level: Level) -> impl Iterator<Item = &ProgramView> {
+        let programs = self.programs.iter();
+        programs.filter(move |p| p.knows.is_none_or(|known| known < level))
+    }
+
+    /// Refuses a level unless every program knows it, except for the servers and members that are left out.
+    pub fn check_known(
+        &self,
+        level: Level,
+        without: &BTreeSet<ServerId>,
+        without_members: &BTreeSet<u64>,
+    ) -> Result<(), Refusal> {
+        let counts = |p: &&ProgramView| match p.kind {
+            ProgramKind::Member => !without_members.contains(&p.id),
+            ProgramKind::Server => !without.iter().any(|id| u64::from(id.0) == p.id),
+            ProgramKind::Host => true,
+        };
+        let behind = self.behind(level).filter(counts);
+        let behind: Vec<String> = behind.map(ToString::to_string).collect();
+        if behind.is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            RefusalCode::Schema,
+            format!(
+                "these programs do not support {level}: {}",
+                behind.join("; ")
+            ),
+            "install the newer release there (`ubsctl upgrade check` says what to do about machines that no longer exist)",
+        ))
+    }
+}

@@ -1,0 +1,62 @@
+//! What messages have of questions and views in another form, so that no line beside a field can say it.
+
+use super::{MemberStatus, Question, VolumeView};
+use control_state::{ClientId, Command};
+use shardmap::level::Level;
+use ubs_capnp::control_capnp as wire;
+use ubs_capnp::wire::{Decoded, Message as _, Wire as _, Written as _, malformed};
+use uuid::Uuid;
+
+/// What a message means that says nothing.
+impl Default for VolumeView {
+    fn default() -> Self {
+        let mut message = capnp::message::Builder::new_default();
+        let mut nothing: wire::volume_view::Builder<'_> = message.init_root();
+        let mut map = nothing.reborrow().init_map();
+        map.reborrow().init_shape().set_shard_blocks(1);
+        Self::read(nothing.into_reader()).expect("all but the map may be missing")
+    }
+}
+
+/// Programs that say nothing know the first level.
+pub(super) mod knows {
+    use super::*;
+
+    pub(in crate::api) fn put(of: &MemberStatus, mut to: wire::member_status::Builder<'_>) {
+        to.set_knows(of.knows.0);
+    }
+
+    pub(in crate::api) fn get(from: wire::member_status::Reader<'_>) -> Decoded<Level> {
+        Ok(Level(from.get_knows()).max(Level::FIRST))
+    }
+}
+
+/// One message has the command, who asks and the number.
+pub(super) mod command {
+    use super::*;
+
+    pub(in crate::api) fn put(
+        client: &ClientId,
+        sequence: &u64,
+        command: &Command,
+        to: wire::question::Builder<'_>,
+    ) {
+        let mut to = to.init_command();
+        to.set_client(client.put()).done();
+        to.set_sequence(*sequence);
+        command.write(to);
+    }
+
+    pub(in crate::api) fn get(from: capnp::Result<wire::command::Reader<'_>>) -> Decoded<Question> {
+        let from = from?;
+        let client = ClientId::get(from.get_client())?;
+        if client.0 == Uuid::nil() {
+            return Err(malformed("the client id", client.0));
+        }
+        Ok(Question::Command {
+            client,
+            sequence: from.get_sequence(),
+            command: Command::read(from)?,
+        })
+    }
+}

@@ -1,0 +1,16 @@
+//! A member of metad: Raft, its LMDB store, the RPC server, bootstrap and recovery.
+//!
+//! The replicated state machine is in `control_state`, and the messages and the client are in `control_api`.
+//! The only unsafe code is one call in `raft::env`.
+
+#[cfg(test)]
+#[path = "../../state/src/test/commands.rs"]
+mod any_command;
+mod members;
+mod raft;
+mod server;
+
+pub use server::{
+    Image, ImageFacts, Node, NodeConfig, RecoverError, Restore, RestoreError, Sealed, StartError,
+    listen, plant, recover,
+};

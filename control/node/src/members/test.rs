@@ -1,0 +1,430 @@
+//! Cases, and random histories: members lose their directories, leaders die between any two steps, and wishes change
+//! meanwhile.
+
+mod world;
+
+use super::*;
+use crate::raft::life::Place;
+use proptest::prelude::*;
+use proptest::strategy::ValueTree as _;
+use proptest::test_runner::TestRunner;
+use uuid::Uuid;
+use world::{MEMBERS, World};
+
+const CLUSTER: Uuid = Uuid::from_u128(1);
+const PATIENCE_MS: u64 = 60_000;
+/// Histories that are recorded, and what happens in each.
+const RECORDED: usize = 24;
+const RECORDED_HAPPENINGS: usize = 100;
+
+fn at(member: u64) -> String {
+    format!("m{member}:1")
+}
+
+fn facts(id: u64, stage: Stage, life: u16) -> MemberFacts {
+    MemberFacts {
+        id,
+        stage,
+        cluster: if stage == Stage::Blank {
+            Uuid::nil()
+        } else {
+            CLUSTER
+        },
+        life,
+        lineage: 1,
+        start: id,
+        last_index: 100,
+        doubt: Doubt::None,
+    }
+}
+
+/// Three members that are well, seen by the first.
+fn three() -> Seen {
+    let all = || 1..=3;
+    Seen {
+        us: 1,
+        place: Place::first(CLUSTER),
+        voters: vec![all().collect()],
+        nodes: all().map(|id| (id, at(id))).collect(),
+        last_index: 100,
+        matched: all().map(|id| (id, 100)).collect(),
+        wishes: BTreeMap::new(),
+        listed: all()
+            .map(|id| MemberAddress {
+                id,
+                address: at(id),
+            })
+            .collect(),
+        answers: all()
+            .map(|id| (at(id), facts(id, Stage::Running, 0)))
+            .collect(),
+    }
+}
+
+fn wish(seen: &mut Seen, member: u64, address: &str) {
+    let over = seen.over_with(member, address);
+    let address = address.to_owned();
+    seen.wishes.insert(member, MemberWish { address, over });
+}
+
+fn course(look: &Look, member: u64) -> &Course {
+    &look
+        .members
+        .iter()
+        .find(|m| m.at.id == member)
+        .unwrap()
+        .course
+}
+
+#[test]
+fn who_is_well_is_left_alone() {
+    let look = Members::new(PATIENCE_MS).look(Moment(0), &three());
+    assert_eq!(look.step, None);
+    assert!(look.members.iter().all(|m| m.course == Course::Votes));
+}
+
+#[test]
+fn an_emptied_member_is_taken_in_after_a_while_as_another_one() {
+    let mut members = Members::new(PATIENCE_MS);
+    let mut seen = three();
+    seen.answers.insert(at(3), facts(3, Stage::Blank, 0));
+    let look = members.look(Moment(0), &seen);
+    assert_eq!(
+        (course(&look, 3), look.step.clone()),
+        (&Course::Empty(60_000), None)
+    );
+    let later = Moment(0).plus_ms(PATIENCE_MS);
+    let place = MemberAddress {
+        id: 3,
+        address: at(3),
+    };
+    assert_eq!(members.look(later, &seen).step, Some(Step::Adopt(place, 1)));
+
+    let id = id_of(3, 1);
+    seen.answers.insert(at(3), facts(3, Stage::Fresh, 1));
+    assert_eq!(
+        members.look(later, &seen).step,
+        Some(Step::Teach(id, at(3)))
+    );
+    seen.nodes.insert(id, at(3));
+    seen.matched.insert(id, 40);
+    let look = members.look(later, &seen);
+    assert_eq!(
+        (course(&look, 3), look.step.clone()),
+        (&Course::Learns(60), None)
+    );
+    // What has come since does not count.
+    (seen.last_index, _) = (130, seen.matched.insert(id, 100));
+    let Some(Step::Vote(voters, Some(news))) = members.look(later, &seen).step else {
+        panic!("it has everything")
+    };
+    assert_eq!(voters, [1, 2, id].into());
+    assert!(news.contains("member 3"), "{news}");
+}
+
+#[test]
+fn a_directory_that_is_put_back_in_time_goes_on() {
+    let mut members = Members::new(PATIENCE_MS);
+    let mut seen = three();
+    seen.nodes.insert(id_of(3, 1), at(3)); // it was being taken in
+    let step = members.look(Moment(0), &seen).step;
+    assert_eq!(step, Some(Step::Forget([id_of(3, 1)].into())));
+    // Once it was, it is too late.
+    seen.voters = vec![[1, 2, id_of(3, 1)].into()];
+    seen.nodes.remove(&3);
+    let look = members.look(Moment(0), &seen);
+    assert!(matches!(course(&look, 3), Course::Unfit(why) if why.contains("old data directory")));
+    assert_eq!(look.step, None);
+}
+
+#[test]
+fn a_member_moves_with_its_directory_or_without() {
+    let mut members = Members::new(PATIENCE_MS);
+    let mut seen = three();
+    wish(&mut seen, 3, "new:1");
+    seen.answers.remove(&at(3));
+    assert_eq!(members.look(Moment(0), &seen).step, None, "nobody is there");
+    seen.answers
+        .insert("new:1".into(), facts(3, Stage::Running, 0));
+    let step = members.look(Moment(0), &seen).step;
+    assert_eq!(step, Some(Step::Redirect(3, "new:1".into())));
+    seen.answers
+        .insert("new:1".into(), facts(3, Stage::Blank, 0));
+    let place = MemberAddress {
+        id: 3,
+        address: "new:1".into(),
+    };
+    let step = members.look(Moment(0), &seen).step;
+    assert_eq!(
+        step,
+        Some(Step::Adopt(place, 2)),
+        "at once: it was asked for"
+    );
+}
+
+#[test]
+fn a_directory_moves_and_is_not_copied() {
+    let mut members = Members::new(PATIENCE_MS);
+    let mut seen = three();
+    let there = facts(3, Stage::Running, 0);
+    wish(&mut seen, 3, "new:1");
+    seen.answers.insert("new:1".into(), there.clone());
+    let redirect = Some(Step::Redirect(3, "new:1".into()));
+    let one = members.look(Moment(0), &seen).step;
+    assert_eq!(one, redirect, "one program, at two addresses");
+
+    let copy = MemberFacts { start: 9, ..there };
+    seen.answers.insert("new:1".into(), copy.clone());
+    let look = members.look(Moment(0), &seen);
+    assert_eq!(look.step, None, "it runs twice");
+    let why = course(&look, 3).to_string();
+    assert!(why.contains("also runs at m3:1"), "{why}");
+    let refused = may_come(&seen, (3, "new:1"), Some(&copy)).unwrap_err();
+    assert!(refused.to_string().contains("also runs"), "{refused}");
+
+    // The first one is stopped; the copy is of before it was.
+    seen.answers.remove(&at(3));
+    assert_eq!(members.look(Moment(0), &seen).step, redirect);
+    let older = MemberFacts {
+        last_index: 99,
+        ..copy
+    };
+    seen.answers.insert("new:1".into(), older);
+    let look = members.look(Moment(0), &seen);
+    assert_eq!(look.step, None, "it has forgotten an entry");
+    let why = course(&look, 3).to_string();
+    assert!(why.contains("ends at entry 99"), "{why}");
+}
+
+#[test]
+fn a_wish_of_long_ago_does_not_say_that_a_directory_is_lost() {
+    let mut members = Members::new(PATIENCE_MS);
+    let mut seen = three();
+    let well = facts(3, Stage::Running, 0);
+    let empty = facts(3, Stage::Blank, 0);
+    members.hear_wish(3, Some(&well));
+    wish(&mut seen, 3, &at(3));
+    assert_eq!(members.look(Moment(0), &seen).step, None);
+    seen.answers.insert(at(3), empty.clone());
+    let look = members.look(Moment(0), &seen);
+    assert_eq!(course(&look, 3), &Course::Empty(PATIENCE_MS));
+
+    // Now somebody says so, and it holds as long as nothing else is there.
+    members.hear_wish(3, Some(&empty));
+    let look = members.look(Moment(0), &seen);
+    assert_eq!(course(&look, 3), &Course::Empty(0));
+    seen.answers.insert(at(3), well);
+    assert_eq!(members.look(Moment(0), &seen).step, None);
+    seen.answers.insert(at(3), empty);
+    let look = members.look(Moment(0), &seen);
+    assert_eq!(course(&look, 3), &Course::Empty(PATIENCE_MS));
+}
+
+#[test]
+fn whoever_leaves_already_is_not_counted_on() {
+    let mut seen = three();
+    for member in [1, 2] {
+        assert_eq!(may_leave(&seen, member), Ok(()));
+        wish(&mut seen, member, "");
+    }
+    let refused = may_leave(&seen, 3).unwrap_err();
+    assert_eq!(refused.code, control_state::RefusalCode::StillUsed);
+    assert_eq!(may_leave(&seen, 2), Ok(()), "it is leaving");
+}
+
+#[test]
+fn whoever_leaves_must_not_be_needed() {
+    let mut members = Members::new(PATIENCE_MS);
+    let mut seen = three();
+    wish(&mut seen, 3, "");
+    let mut lonely = seen.clone();
+    lonely.answers.remove(&at(2));
+    let look = members.look(Moment(0), &lonely);
+    assert_eq!(
+        (course(&look, 3), look.step.clone()),
+        (&Course::Needed, None)
+    );
+    let look = members.look(Moment(0), &seen);
+    assert!(matches!(look.step, Some(Step::Vote(voters, _)) if voters == [1, 2].into()));
+
+    // We go last.
+    wish(&mut seen, 1, "");
+    assert!(matches!(
+        members.look(Moment(0), &seen).step,
+        Some(Step::Vote(..))
+    ));
+    seen.voters = vec![[1, 2].into()];
+    seen.nodes.remove(&3);
+    assert_eq!(members.look(Moment(0), &seen).step, Some(Step::HandOver));
+
+    // Whoever has left stays away, whatever configurations say, and comes back only empty.
+    let look = members.look(Moment(0), &seen);
+    assert!(look.members.iter().all(|m| m.at.id != 3));
+    wish(&mut seen, 3, &at(3));
+    let look = members.look(Moment(0), &seen);
+    assert!(matches!(course(&look, 3), Course::Unfit(_)), "{look:?}");
+}
+
+#[test]
+fn strangers_are_named() {
+    let mut seen = three();
+    seen.answers.insert(at(2), facts(3, Stage::Running, 0));
+    let other = MemberFacts {
+        cluster: Uuid::from_u128(2),
+        ..facts(3, Stage::Running, 0)
+    };
+    seen.answers.insert(at(3), other);
+    let look = Members::new(PATIENCE_MS).look(Moment(0), &seen);
+    let why = |member| course(&look, member).to_string();
+    assert!(why(2).contains("is called member 3 there"), "{}", why(2));
+    assert!(why(3).contains("takes part in cluster"), "{}", why(3));
+    assert_eq!(look.step, None);
+}
+
+#[test]
+fn whoever_has_parted_from_the_others_is_named_and_does_not_count() {
+    let mut seen = three();
+    let all = [1, 2, 3].into();
+    seen.answers.remove(&at(2));
+    assert!(seen.can_go_on(&all));
+    let parted = MemberFacts {
+        doubt: Doubt::Parted,
+        ..facts(3, Stage::Running, 0)
+    };
+    seen.answers.insert(at(3), parted);
+    assert!(!seen.can_go_on(&all));
+    let look = Members::new(PATIENCE_MS).look(Moment(0), &seen);
+    let why = course(&look, 3).to_string();
+    assert!(why.contains("that the others have lost"), "{why}");
+}
+
+#[test]
+fn the_heir_has_most_and_enough_votes() {
+    let mut seen = three();
+    seen.matched.insert(3, 99);
+    assert_eq!(heir(&seen, None), Ok(2));
+    assert_eq!(heir(&seen, Some(3)), Ok(3));
+    assert_eq!(
+        heir(&seen, Some(7)).unwrap_err().code,
+        control_state::RefusalCode::NotFound
+    );
+    wish(&mut seen, 2, "");
+    assert_eq!(heir(&seen, None), Ok(3), "the other one is to leave");
+    seen.answers.clear();
+    assert!(heir(&seen, None).is_err());
+
+    let mut four = three();
+    four.voters[0].insert(4);
+    four.nodes.insert(4, at(4));
+    four.answers.insert(at(4), facts(4, Stage::Running, 0));
+    let refused = heir(&four, None).unwrap_err();
+    assert!(refused.remedy.contains("elect"), "{refused:?}");
+    let mut changing = three();
+    changing.voters.push([1, 2].into());
+    assert!(heir(&changing, Some(2)).is_err());
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Happening {
+    /// The leader looks, and does what is next; or it dies before that is known to anybody.
+    Look {
+        dies: bool,
+    },
+    /// Time passes, and entries are written.
+    Time,
+    /// Somebody else leads.
+    Elect(u64),
+    /// Somebody is away, or back.
+    Switch(u64),
+    /// A directory is lost, or the one of before turns up again.
+    Lose(u64),
+    PutBack(u64),
+    /// Disks go to another machine of the same member.
+    Swap(u64),
+    /// What people want.
+    Want(u64, usize),
+    Dismiss(u64),
+    /// One goes on alone.
+    Recover(u64),
+    /// An image goes to a bucket; all are lost, and one begins with it.
+    Ship,
+    LoseAll(u64),
+}
+
+fn any_happening() -> impl Strategy<Value = Happening> {
+    let member = || 1..=MEMBERS;
+    prop_oneof![
+        12 => proptest::bool::weighted(0.2).prop_map(|dies| Happening::Look { dies }),
+        6 => Just(Happening::Time),
+        2 => member().prop_map(Happening::Elect),
+        2 => member().prop_map(Happening::Switch),
+        2 => member().prop_map(Happening::Lose),
+        1 => member().prop_map(Happening::PutBack),
+        1 => member().prop_map(Happening::Swap),
+        1 => (member(), 0..2usize).prop_map(|(member, place)| Happening::Want(member, place)),
+        1 => member().prop_map(Happening::Dismiss),
+        1 => member().prop_map(Happening::Recover),
+        1 => Just(Happening::Ship),
+        1 => proptest::option::weighted(0.2, member())
+            .prop_map(|member| member.map_or(Happening::Time, Happening::LoseAll)),
+    ]
+}
+
+fn world_after(mut world: World, history: Vec<Happening>) -> World {
+    for happening in history {
+        match happening {
+            Happening::Look { dies } => world.look(dies),
+            Happening::Time => world.pass(),
+            Happening::Elect(member) => world.elect(member),
+            Happening::Switch(member) => world.switch(member),
+            Happening::Lose(member) => world.lose(member),
+            Happening::PutBack(member) => world.put_back(member),
+            Happening::Swap(member) => world.swap(member),
+            Happening::Want(member, place) => world.want(member, place),
+            Happening::Dismiss(member) => world.dismiss(member),
+            Happening::Recover(member) => world.recover(member),
+            Happening::Ship => world.ship(),
+            Happening::LoseAll(member) => world.lose_all(member),
+        }
+        world.check();
+    }
+    world
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
+
+    #[test]
+    fn whatever_happens_nothing_committed_is_lost_and_wishes_come_true(
+        history in proptest::collection::vec(any_happening(), 1..80),
+    ) {
+        world_after(World::begin(None), history).settle();
+    }
+}
+
+/// `cargo xtask trace` follows them in `tla/TraceMembers.tla`.
+#[test]
+fn runs_of_members_are_recorded() {
+    let mut runner = TestRunner::deterministic();
+    let histories = proptest::collection::vec(any_happening(), RECORDED_HAPPENINGS);
+    let mut text = String::new();
+    for member in (1..=3).cycle().take(RECORDED) {
+        let mut world = World::begin(Some(Vec::new()));
+        if member > 1 {
+            // Its disk goes to its other machine, and people say so.
+            world.swap(member);
+            world.want(member, 1);
+        }
+        let history = histories.new_tree(&mut runner).expect("any will do");
+        let world = world_after(world, history.current());
+        text += &world.recorded.expect("it was asked for").join("\n");
+        text += "\n\n";
+    }
+    print!("\n{text}");
+    for event in [
+        "adopt", "teach", "redirect", "forget", "vote", "settle", "elect", "entry", "learn",
+        "wish", "lose", "back", "move", "down", "up", "recover", "ship", "restore",
+    ] {
+        assert!(text.contains(&format!("[a |-> \"{event}\"")), "no {event}");
+    }
+}

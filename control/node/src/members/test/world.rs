@@ -1,0 +1,662 @@
+//! Members with directories that can be lost, and a log that is committed as Raft does it: by a majority of each set of
+//! voters. Consensus itself is taken for granted; who takes part in it is not.
+
+use super::{CLUSTER, PATIENCE_MS};
+use crate::members::{Course, Members, Seen, Step, heir, majority_left, next_life, seat};
+use crate::raft::history::{LINEAGES_SKIPPED, lineage_after};
+use crate::raft::life::{Place, id_of, life_of, member_of};
+use control_api::{Doubt, MemberAddress, MemberFacts, Stage};
+use control_state::MemberWish;
+use shardmap::units::Moment;
+use std::collections::{BTreeMap, BTreeSet};
+use uuid::Uuid;
+
+/// Members that there can be; the first three begin.
+pub(super) const MEMBERS: u64 = 5;
+/// Looks in which everything must have come to its end when nothing happens any more.
+const LOOKS_MAX: usize = 200;
+
+/// What a member has on its disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Directory {
+    /// `None`: it is empty.
+    life: Option<u16>,
+    lineage: u16,
+    /// Up to this entry.
+    has: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Machine {
+    member: u64,
+    is_up: bool,
+    directory: Directory,
+    /// What was lost, and may turn up.
+    lost: Option<Directory>,
+}
+
+impl Machine {
+    fn id(&self) -> Option<u64> {
+        self.directory.life.map(|life| id_of(self.member, life))
+    }
+
+    /// Adopted a moment ago: nobody keeps such a directory, or carries it elsewhere.
+    fn is_fresh(&self) -> bool {
+        self.directory.life.is_some() && self.directory.has == 0
+    }
+}
+
+/// Each member has two, and runs at both.
+fn place_of(member: u64, place: usize) -> String {
+    format!("m{member}:{place}")
+}
+
+/// What an entry says of members.
+#[derive(Clone, Debug)]
+struct Entry {
+    voters: Vec<BTreeSet<u64>>,
+    nodes: BTreeMap<u64, String>,
+}
+
+/// A lineage up to one of its entries.
+#[derive(Clone, Debug)]
+struct History {
+    lineage: u16,
+    log: Vec<Entry>,
+}
+
+#[derive(Debug)]
+pub(super) struct World {
+    now: Moment,
+    /// By address.
+    machines: BTreeMap<String, Machine>,
+    voters: Vec<BTreeSet<u64>>,
+    nodes: BTreeMap<u64, String>,
+    wishes: BTreeMap<u64, MemberWish>,
+    /// The last entry, which is committed.
+    last: u64,
+    /// The lineage that somebody has begun last; nobody looks after others.
+    history: History,
+    /// In the bucket, with the newest lineage that it knows.
+    image: Option<History>,
+    known: u16,
+    /// Address of the leader, and what it remembers.
+    leader: String,
+    members: Members,
+    /// It was elected since it has last started.
+    leads: bool,
+    /// What has happened, for `tla/TraceMembers.tla`, if that is wanted.
+    pub(super) recorded: Option<Vec<String>>,
+}
+
+/// As the model calls a machine.
+fn machine_name(at: &str) -> String {
+    format!("<<{}>>", at.trim_start_matches('m').replace(':', ", "))
+}
+
+/// As the model calls members in their lives.
+fn ids_named(ids: &BTreeSet<u64>) -> String {
+    let name = |id: &u64| format!("<<{}, {}>>", member_of(*id), life_of(*id));
+    format!(
+        "{{{}}}",
+        ids.iter().map(name).collect::<Vec<_>>().join(", ")
+    )
+}
+
+impl World {
+    pub(super) fn begin(recorded: Option<Vec<String>>) -> Self {
+        let mut world = Self::before_elections();
+        world.recorded = recorded;
+        world.elect(1);
+        world
+    }
+
+    fn before_elections() -> Self {
+        let machine = |member: u64, place: usize| {
+            let is_first = member <= 3 && place == 0;
+            let directory = Directory {
+                life: is_first.then_some(0),
+                lineage: is_first.into(),
+                has: is_first.into(),
+            };
+            Machine {
+                member,
+                is_up: true,
+                directory,
+                lost: None,
+            }
+        };
+        let all = (1..=MEMBERS).flat_map(|m| [0, 1].map(|p| (place_of(m, p), machine(m, p))));
+        let first = Entry {
+            voters: vec![[1, 2, 3].into()],
+            nodes: (1..=3).map(|m| (m, place_of(m, 0))).collect(),
+        };
+        Self {
+            now: Moment(0),
+            machines: all.collect(),
+            voters: first.voters.clone(),
+            nodes: first.nodes.clone(),
+            history: History {
+                lineage: 1,
+                log: vec![first],
+            },
+            image: None,
+            known: 1,
+            wishes: BTreeMap::new(),
+            last: 1,
+            leader: place_of(1, 0),
+            members: Members::new(PATIENCE_MS),
+            leads: false,
+            recorded: None,
+        }
+    }
+
+    /// Records an event, with what all machines have on their disks after it.
+    fn note(&mut self, what: &str, more: &str) {
+        let Some(lines) = &mut self.recorded else {
+            return;
+        };
+        let has = |(at, machine): (&String, &Machine)| {
+            let Directory { life, lineage, has } = machine.directory;
+            let name = machine_name(at);
+            let name = name.trim_end_matches('>');
+            Some(format!("{name}, {lineage}, {}, {has}>>", life?))
+        };
+        let disks: Vec<_> = self.machines.iter().filter_map(has).collect();
+        let disks = disks.join(", ");
+        lines.push(format!("[a |-> \"{what}\", {more}d |-> {{{disks}}}]"));
+    }
+
+    /// Whether this id is where it is said to be, and runs.
+    fn is_there(&self, id: u64) -> bool {
+        let machine = self.nodes.get(&id).and_then(|at| self.machines.get(at));
+        machine.is_some_and(|m| m.is_up && self.is_it(m, id))
+    }
+
+    fn is_it(&self, machine: &Machine, id: u64) -> bool {
+        machine.id() == Some(id) && machine.directory.lineage == self.history.lineage
+    }
+
+    /// Whether enough of each set of voters are so.
+    fn is_majority(&self, so: impl Fn(u64) -> bool) -> bool {
+        let enough = |v: &BTreeSet<u64>| v.iter().filter(|id| so(**id)).count() > v.len() / 2;
+        self.voters.iter().all(enough)
+    }
+
+    /// Whether there is a leader that can do anything.
+    fn is_led(&self) -> bool {
+        let leader = self.machines[&self.leader].id();
+        self.leads
+            && leader.is_some_and(|id| self.is_there(id))
+            && self.is_majority(|id| self.is_there(id))
+    }
+
+    fn commit(&mut self) {
+        self.commit_as("entry", "");
+    }
+
+    /// Everybody who is there gets what there is; who does not vote does by and by.
+    fn commit_as(&mut self, what: &str, more: &str) {
+        assert!(self.is_led());
+        self.last += 1;
+        self.history.log.push(Entry {
+            voters: self.voters.clone(),
+            nodes: self.nodes.clone(),
+        });
+        let ids = self.nodes.keys().copied();
+        let there: Vec<u64> = ids.filter(|id| self.is_there(*id)).collect();
+        let votes = |id: &u64| self.voters.iter().any(|v| v.contains(id));
+        let (voters, learners): (Vec<u64>, Vec<u64>) = there.into_iter().partition(votes);
+        for id in voters {
+            self.directory(id).has = self.last;
+        }
+        self.note(what, more);
+        for id in learners {
+            let last = self.last;
+            let directory = self.directory(id);
+            directory.has = last.min(directory.has + 3);
+            let to = directory.has;
+            self.note(
+                "learn",
+                &format!(
+                    "i |-> <<{}, {}>>, to |-> {to}, ",
+                    member_of(id),
+                    life_of(id)
+                ),
+            );
+        }
+        self.check();
+    }
+
+    /// Of somebody who is there.
+    fn directory(&mut self, id: u64) -> &mut Directory {
+        let machine = self.machines.get_mut(&self.nodes[&id]);
+        &mut machine.expect("it is there").directory
+    }
+
+    /// What is committed is with somebody of every majority that there can be.
+    pub(super) fn check(&self) {
+        let lacks = |id: &&u64| {
+            let machine = self.machines.values().find(|m| self.is_it(m, **id));
+            machine.is_some_and(|m| m.directory.has < self.last)
+        };
+        for voters in &self.voters {
+            let lacking = voters.iter().filter(lacks).count();
+            assert!(lacking <= voters.len() / 2, "{voters:?} forget: {self:#?}");
+            assert!(voters.iter().all(|id| self.nodes.contains_key(id)));
+        }
+    }
+
+    fn us(&self) -> u64 {
+        self.machines[&self.leader].id().expect("it leads")
+    }
+
+    fn seen(&self) -> Seen {
+        let us = self.us();
+        let has = |(id, at): (&u64, &String)| {
+            let machine = &self.machines[at];
+            (self.is_it(machine, *id)).then_some((*id, machine.directory.has))
+        };
+        let listed = (1..=3).map(|id| MemberAddress {
+            id,
+            address: place_of(id, 0),
+        });
+        let mut seen = Seen {
+            us,
+            place: Place {
+                cluster: CLUSTER,
+                lineage: self.history.lineage,
+                life: life_of(us),
+            },
+            voters: self.voters.clone(),
+            nodes: self.nodes.clone(),
+            last_index: self.last,
+            matched: self.nodes.iter().filter_map(has).collect(),
+            wishes: self.wishes.clone(),
+            listed: listed.collect(),
+            answers: BTreeMap::new(),
+        };
+        for at in seen.addresses() {
+            if let Some(facts) = self.facts(&at) {
+                seen.answers.insert(at, facts);
+            }
+        }
+        seen
+    }
+
+    /// What a machine says of itself, if it runs.
+    fn facts(&self, at: &str) -> Option<MemberFacts> {
+        let machine = self.machines.get(at).filter(|m| m.is_up)?;
+        let Directory { life, lineage, has } = machine.directory;
+        Some(MemberFacts {
+            id: machine.member,
+            stage: match (life, has) {
+                (None, _) => Stage::Blank,
+                (Some(_), 0) => Stage::Fresh,
+                (Some(_), _) => Stage::Running,
+            },
+            cluster: life.map_or(Uuid::nil(), |_| CLUSTER),
+            life: life.unwrap_or_default(),
+            lineage: lineage.max(1),
+            // Each machine runs a program of its own.
+            start: self.machines.range(..=at.to_owned()).count() as u64,
+            last_index: has,
+            doubt: Doubt::None,
+        })
+    }
+
+    /// The leader looks, and does one step of what is next; it may die in the middle.
+    pub(super) fn look(&mut self, dies: bool) {
+        if !self.is_led() {
+            return;
+        }
+        let seen = self.seen();
+        if let Some(step) = self.members.look(self.now, &seen).step {
+            self.carry_out(&seen, step, dies);
+        }
+        if dies {
+            self.elect_another(seen.us);
+        }
+    }
+
+    fn elect_another(&mut self, than: u64) {
+        let others = self.voters.iter().flatten().filter(|id| **id != than);
+        let others: Vec<u64> = others.copied().collect();
+        others.into_iter().for_each(|id| self.elect(member_of(id)));
+    }
+
+    fn carry_out(&mut self, seen: &Seen, step: Step, dies: bool) {
+        match step {
+            Step::Adopt(at, life) => {
+                let machine = self.machines.get_mut(&at.address).expect("it answered");
+                assert_eq!(machine.directory.life, None, "only who is empty is adopted");
+                machine.directory.life = Some(life);
+                machine.directory.lineage = self.history.lineage;
+                self.note("adopt", &format!("m |-> {}, ", at.id));
+            }
+            Step::HandOver => match heir(seen, None) {
+                Ok(next) => self.elect_id(next),
+                // Somebody stops it, as the refusal says.
+                Err(_) => self.elect_another(seen.us),
+            },
+            Step::Teach(id, at) => {
+                assert!(!self.nodes.contains_key(&id));
+                self.nodes.insert(id, at);
+                self.commit_as("teach", &format!("m |-> {}, ", member_of(id)));
+            }
+            Step::Redirect(id, at) => {
+                self.nodes.insert(id, at).expect("it was elsewhere");
+                self.commit_as("redirect", &format!("m |-> {}, ", member_of(id)));
+            }
+            Step::Forget(ids) => {
+                for id in &ids {
+                    assert!(!self.voters.iter().any(|v| v.contains(id)));
+                    self.nodes.remove(id);
+                }
+                let member = ids.first().map_or(0, |id| member_of(*id));
+                self.commit_as("forget", &format!("m |-> {member}, "));
+            }
+            Step::Vote(voters, _) => self.change_voters(voters, dies),
+        }
+    }
+
+    /// First both sets decide, then the new one alone.
+    fn change_voters(&mut self, voters: BTreeSet<u64>, dies: bool) {
+        if self.voters != [voters.clone()] && self.voters.len() == 1 {
+            self.voters.push(voters.clone());
+            assert!(self.is_led(), "{voters:?} cannot go on: {self:#?}");
+            self.commit_as("vote", &format!("v |-> {}, ", ids_named(&voters)));
+            if dies {
+                return;
+            }
+        }
+        let before = std::mem::replace(&mut self.voters, vec![voters]);
+        if !self.voters[0].contains(&self.us()) {
+            // One that was elected between the two steps goes with the second.
+            let next = self.voters[0].iter().map(|id| member_of(*id));
+            next.collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|member| self.elect(member));
+        }
+        let gone = before.into_iter().flatten();
+        for id in gone
+            .filter(|id| !self.voters[0].contains(id))
+            .collect::<Vec<_>>()
+        {
+            self.nodes.remove(&id);
+        }
+        self.commit_as("settle", "");
+    }
+
+    pub(super) fn pass(&mut self) {
+        self.now = self.now.plus_ms(PATIENCE_MS / 3);
+        if self.is_led() {
+            self.commit();
+        }
+    }
+
+    /// This member leads, if it can be elected.
+    pub(super) fn elect(&mut self, member: u64) {
+        let ids = self
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| member_of(*id) == member);
+        let ids: Vec<u64> = ids.collect();
+        ids.into_iter().for_each(|id| self.elect_id(id));
+    }
+
+    fn elect_id(&mut self, id: u64) {
+        let has = |id: u64| self.machines[&self.nodes[&id]].directory.has;
+        let votes = self.voters.iter().any(|v| v.contains(&id));
+        let gives = |other: u64| self.is_there(other) && has(other) <= has(id);
+        if votes && self.is_there(id) && self.is_majority(gives) {
+            assert_eq!(
+                has(id),
+                self.last,
+                "{id} leads, and has forgotten something"
+            );
+            self.leader = self.nodes[&id].clone();
+            self.leads = true;
+            self.members.begin(self.now);
+            // The first entry of a leader takes along what they lack.
+            let voters: BTreeSet<u64> = self.voters.iter().flatten().copied().collect();
+            for id in voters
+                .into_iter()
+                .filter(|id| self.is_there(*id))
+                .collect::<Vec<_>>()
+            {
+                self.directory(id).has = self.last;
+            }
+            self.note("elect", &format!("x |-> {}, ", machine_name(&self.leader)));
+        }
+    }
+
+    fn both(&mut self, member: u64) -> [&mut Machine; 2] {
+        let mut machines = self.machines.values_mut().filter(|m| m.member == member);
+        [(); 2].map(|()| machines.next().expect("each has two"))
+    }
+
+    pub(super) fn switch(&mut self, member: u64) {
+        let [is_up, _] = self.both(member).map(|machine| {
+            machine.is_up = !machine.is_up;
+            machine.is_up
+        });
+        let what = if is_up { "up" } else { "down" };
+        self.note(what, &format!("m |-> {member}, "));
+        if self.machines[&self.leader].member == member {
+            self.leads = false;
+            self.elect(member);
+        }
+    }
+
+    /// Loses directories as long as a majority has all that there is: for more there is `--recover`.
+    pub(super) fn lose(&mut self, member: u64) {
+        let has_all = |id: u64| {
+            let machine = self.machines.values().find(|m| self.is_it(m, id));
+            member_of(id) != member && machine.is_some_and(|m| m.directory.has == self.last)
+        };
+        if self.is_majority(has_all) && self.machines[&self.leader].member != member {
+            self.lose_now(member);
+        }
+    }
+
+    fn lose_now(&mut self, member: u64) {
+        for machine in self.both(member) {
+            let keeps = machine.id().is_some() && !machine.is_fresh();
+            let lost = std::mem::take(&mut machine.directory);
+            machine.lost = Some(lost).filter(|_| keeps).or(machine.lost.take());
+        }
+        self.note("lose", &format!("m |-> {member}, "));
+    }
+
+    /// As it was when it last ran.
+    pub(super) fn put_back(&mut self, member: u64) {
+        for machine in self.both(member) {
+            if machine.directory.life.is_none() {
+                machine.directory = machine.lost.take().unwrap_or_default();
+            }
+        }
+        self.note("back", &format!("m |-> {member}, "));
+    }
+
+    /// The disks go from one machine of a member to the other.
+    pub(super) fn swap(&mut self, member: u64) {
+        let leads = self.machines[&self.leader].member == member;
+        let [one, other] = self.both(member);
+        if !leads && !one.is_fresh() && !other.is_fresh() {
+            std::mem::swap(&mut one.directory, &mut other.directory);
+            self.note("move", &format!("m |-> {member}, "));
+        }
+    }
+
+    /// Without a leader nobody can be told where a disk is now.
+    fn swap_back(&mut self) {
+        let lineage = self.history.lineage;
+        // Of a member that has begun anew, the one that votes counts.
+        let votes = |id: &u64| self.voters.iter().any(|v| v.contains(id));
+        let mut nodes = self.nodes.clone();
+        nodes.retain(|id, _| votes(id));
+        for (id, at) in nodes {
+            let [one, other] = self.both(member_of(id));
+            let is_elsewhere = |m: &Machine, place: usize| {
+                let is_it = m.id() == Some(id) && m.directory.lineage == lineage;
+                is_it && place_of(member_of(id), place) != at
+            };
+            if is_elsewhere(one, 0) || is_elsewhere(other, 1) {
+                std::mem::swap(&mut one.directory, &mut other.directory);
+            }
+        }
+    }
+
+    /// A member that has something of the newest lineage goes on alone, if it may.
+    pub(super) fn recover(&mut self, member: u64) {
+        let is_left = |(_, m): &(&String, &Machine)| {
+            let of_this = m.directory.lineage == self.history.lineage;
+            m.member == member && of_this && m.directory.has > 0
+        };
+        let Some((at, machine)) = self.machines.iter().find(is_left) else {
+            return;
+        };
+        let (at, had) = (at.clone(), machine.directory.clone());
+        let mut history = self.history.clone();
+        history
+            .log
+            .truncate(usize::try_from(had.has).expect("some entries"));
+        let knows = history.log.last().expect("it has something");
+        // Its configuration says where members are now.
+        let asked: BTreeSet<&String> = knows.nodes.values().chain(self.nodes.values()).collect();
+        let others: Vec<MemberFacts> = asked.iter().filter_map(|at| self.facts(at)).collect();
+        if majority_left((member, CLUSTER), &knows.voters, &others).is_none() {
+            let lineage = lineage_after(history.lineage, seat(member, &[]));
+            self.begin_anew((member, at), history, (lineage, had.life), "recover");
+        }
+    }
+
+    /// Everybody is lost, and one begins with what the bucket has.
+    pub(super) fn lose_all(&mut self, member: u64) {
+        let Some(image) = self.image.clone() else {
+            return;
+        };
+        for member in 1..=MEMBERS {
+            self.lose_now(member);
+        }
+        let after = self.known + LINEAGES_SKIPPED;
+        let lineage = lineage_after(after, seat(member, &[]));
+        self.begin_anew(
+            (member, place_of(member, 0)),
+            image,
+            (lineage, None),
+            "restore",
+        );
+        self.known = self.history.lineage;
+    }
+
+    fn begin_anew(
+        &mut self,
+        (member, at): (u64, String),
+        mut history: History,
+        (lineage, life): (Option<u16>, Option<u16>),
+        how: &str,
+    ) {
+        let last = history.log.last_mut().expect("never empty");
+        let ids = last.nodes.keys().copied();
+        let life = next_life(ids, life.unwrap_or_default());
+        let id = id_of(member, life);
+        *last = Entry {
+            voters: vec![[id].into()],
+            nodes: [(id, at.clone())].into(),
+        };
+        (self.voters, self.nodes) = (last.voters.clone(), last.nodes.clone());
+        self.last = history.log.len() as u64;
+        history.lineage = lineage.expect("there are enough");
+        self.history = history;
+        self.wishes.clear();
+        self.leads = false;
+        self.machines.get_mut(&at).expect("just seen").directory = Directory {
+            life: Some(life),
+            lineage: self.history.lineage,
+            has: self.last,
+        };
+        let (at, lineage) = (machine_name(&at), self.history.lineage);
+        self.note(how, &format!("x |-> {at}, o |-> {lineage}, "));
+        self.elect(member);
+    }
+
+    /// The leader sends an image.
+    pub(super) fn ship(&mut self) {
+        if self.is_led() {
+            self.image = Some(self.history.clone());
+            self.known = self.known.max(self.history.lineage);
+            self.note("ship", "");
+        }
+    }
+
+    fn wish(&mut self, member: u64, address: String) {
+        let over = self.seen().over_with(member, &address);
+        let at = match &*address {
+            "" => "<<0, 1>>".into(),
+            at => machine_name(at),
+        };
+        self.wishes.insert(member, MemberWish { address, over });
+        self.commit_as(
+            "wish",
+            &format!("m |-> {member}, at |-> {at}, o |-> {over}, "),
+        );
+    }
+
+    pub(super) fn want(&mut self, member: u64, place: usize) {
+        if self.is_led() {
+            self.wish(member, place_of(member, place));
+        }
+    }
+
+    /// One stays at least.
+    pub(super) fn dismiss(&mut self, member: u64) {
+        if self.is_led() && self.seen().wanted().keys().any(|other| *other != member) {
+            self.wish(member, String::new());
+        }
+    }
+
+    /// Everybody is there again, and people do what they are told.
+    pub(super) fn settle(&mut self) {
+        self.machines.values_mut().for_each(|m| m.is_up = true);
+        if !self.is_led() {
+            self.swap_back();
+            (1..=MEMBERS).for_each(|member| self.elect(member));
+        }
+        assert!(self.is_led(), "nobody leads: {self:#?}");
+        for _ in 0..LOOKS_MAX {
+            self.pass();
+            let seen = self.seen();
+            let look = self.members.look(self.now, &seen);
+            let unfit = look
+                .members
+                .iter()
+                .filter(|m| matches!(m.course, Course::Unfit(_)));
+            for unfit in unfit {
+                let machine = self
+                    .machines
+                    .get_mut(&unfit.at.address)
+                    .expect("it answered");
+                machine.directory = Directory::default();
+            }
+            if let Some(step) = look.step {
+                self.carry_out(&seen, step, false);
+            }
+        }
+        let wanted = self.seen().wanted();
+        let there = self
+            .nodes
+            .iter()
+            .map(|(id, at)| (member_of(*id), at.clone()));
+        assert_eq!(there.collect::<BTreeMap<_, _>>(), wanted, "{self:#?}");
+        assert_eq!(
+            self.nodes.len(),
+            wanted.len(),
+            "somebody is there twice: {self:#?}"
+        );
+        let all: BTreeSet<u64> = self.nodes.keys().copied().collect();
+        assert_eq!(self.voters, [all], "{self:#?}");
+    }
+}

@@ -1,0 +1,82 @@
+//! Whether what an operator wants of a member can come true. Whoever refuses says why at once, and not in a note.
+
+use super::{Seen, unfit};
+use crate::raft::history::SEATS;
+use crate::raft::life::member_of;
+use control_api::MemberFacts;
+use control_state::{Refusal, RefusalCode, limits};
+
+/// The member is to take part at an address, where `there` answers.
+pub(crate) fn may_come(
+    seen: &Seen,
+    (member, address): (u64, &str),
+    there: Option<&MemberFacts>,
+) -> Result<(), Refusal> {
+    let mut others = seen.wanted();
+    others.remove(&member);
+    if others.len() >= limits::MEMBERS_MAX {
+        return Err(Refusal::new(
+            RefusalCode::Limit,
+            format!(
+                "metad has {} members, which is the most it can have",
+                others.len()
+            ),
+            "remove one first (`ubsctl meta rm`)",
+        ));
+    }
+    if let Some((other, _)) = others.iter().find(|(_, at)| *at == address) {
+        return Err(Refusal::invalid(
+            format!("member {other} of metad is at {address}"),
+            "give each member an address of its own",
+        ));
+    }
+    // Each begins lineages of its own (`--recover`).
+    let seats = SEATS as u64;
+    if let Some(other) = others.keys().find(|other| *other % seats == member % seats) {
+        return Err(Refusal::invalid(
+            format!("member {member} of metad cannot be told from member {other} after a disaster"),
+            format!("use an id from 1 to {seats} that no other member has"),
+        ));
+    }
+    match there.and_then(|facts| unfit(seen, (member, address), facts)) {
+        None => Ok(()),
+        Some((why, remedy)) => {
+            let why = format!("member {member} at {address} {why}");
+            Err(Refusal::new(RefusalCode::NotReady, why, remedy))
+        }
+    }
+}
+
+/// The member is to leave.
+pub(crate) fn may_leave(seen: &Seen, member: u64) -> Result<(), Refusal> {
+    let mut others = seen.wanted();
+    if others.remove(&member).is_none() {
+        // It is leaving, or has left.
+        return match seen.wishes.contains_key(&member) {
+            true => Ok(()),
+            false => Err(Refusal::new(
+                RefusalCode::NotFound,
+                format!("there is no member {member} of metad"),
+                "see `ubsctl meta members`",
+            )),
+        };
+    }
+    if seen.ids_of(member).all(|id| !seen.votes(id)) {
+        return Ok(());
+    }
+    let mut left = seen.voters_without(&seen.ids_of(member).collect());
+    // Some may be leaving already.
+    left.retain(|id| others.contains_key(&member_of(*id)));
+    if seen.can_go_on(&left) {
+        return Ok(());
+    }
+    let there = left.iter().filter(|id| seen.answers(**id)).count();
+    Err(Refusal::new(
+        RefusalCode::StillUsed,
+        format!(
+            "without member {member} of metad, {there} of {} members would answer, and no majority",
+            left.len()
+        ),
+        "start the others first, or add one (`ubsctl meta add`)",
+    ))
+}

@@ -1,0 +1,171 @@
+//! The state with its place in the log, outside of consensus: to keep it elsewhere, or to begin anew from it.
+//!
+//! ```text
+//! image   length of the first record u32 | SnapshotMeta record | Snapshot record     (see `record`)
+//! ```
+
+use super::LogId;
+use super::machine::{Meta, SnapshotStore, open_state};
+use super::record::{self, Kind};
+use control_api::wall_clock::unix_ms;
+use control_state::{ClientId, Command, Envelope, Reply, State, apply};
+use openraft::{BasicNode, Membership, SnapshotMeta, StoredMembership};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use uuid::Uuid;
+
+/// Of members that may each begin a lineage.
+pub(crate) const SEATS: usize = 8;
+/// Lineages that members may have begun alone since an image was made, and no bucket knows of.
+pub(crate) const LINEAGES_SKIPPED: u16 = 64;
+
+#[derive(Clone, Debug)]
+pub(crate) struct History {
+    pub(crate) state: State,
+    pub(crate) last: LogId,
+    pub(crate) membership: StoredMembership<u64, BasicNode>,
+}
+
+/// The first lineage after another one that a member may begin. Members with different seats never begin the same one.
+pub(crate) fn lineage_after(after: u16, seat: usize) -> Option<u16> {
+    let mut later = after.saturating_add(1)..=u16::MAX;
+    later.find(|lineage| usize::from(*lineage) % SEATS == seat % SEATS)
+}
+
+fn damaged(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+impl History {
+    /// In one piece, at the state's own level.
+    pub(crate) fn seal(&self) -> Vec<u8> {
+        let meta = SnapshotMeta {
+            last_log_id: Some(self.last),
+            last_membership: self.membership.clone(),
+            snapshot_id: self.last.to_string(),
+        };
+        let meta = record::seal(Kind::SnapshotMeta, &meta);
+        let length = u32::try_from(meta.len()).expect("a few members");
+        let state = record::seal_at(self.state.level(), Kind::Snapshot, &self.state);
+        [&length.to_le_bytes(), &*meta, &state].concat()
+    }
+
+    /// Reads what was sealed.
+    pub(crate) fn open(image: &[u8]) -> io::Result<Self> {
+        let cut = || damaged("an image that was cut off");
+        let (length, rest) = image.split_first_chunk::<4>().ok_or_else(cut)?;
+        let length = usize::try_from(u32::from_le_bytes(*length)).map_err(io::Error::other)?;
+        let (meta, state) = rest.split_at_checked(length).ok_or_else(cut)?;
+        let meta: Meta = record::open(Kind::SnapshotMeta, meta)?;
+        let state = open_state(state)?;
+        if state.cluster.is_none() {
+            return Err(damaged("an image of no cluster"));
+        }
+        Ok(Self {
+            state,
+            last: meta
+                .last_log_id
+                .ok_or_else(|| damaged("an image of nothing"))?,
+            membership: meta.last_membership,
+        })
+    }
+
+    /// The first lineage after this one, and after another one, that a member may begin.
+    pub(crate) fn next_lineage(&self, after: u16, seat: usize) -> io::Result<u16> {
+        let ours = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
+        lineage_after(ours.max(after), seat).ok_or_else(|| io::Error::other("no lineage is left"))
+    }
+
+    /// Puts the state into a directory of its own, as the beginning of a new lineage with this member alone.
+    pub(crate) fn begin(
+        mut self,
+        lineage: u16,
+        (dir, map_bytes): (&Path, usize),
+        (id, address): (u64, &str),
+    ) -> io::Result<()> {
+        let begin = Envelope {
+            level: self.state.level(),
+            client: ClientId(Uuid::new_v4()),
+            sequence: 1,
+            at_unix_ms: unix_ms(),
+            command: Command::BeginLineage { lineage },
+        };
+        let last = self.last;
+        if let (Reply::Refused(refusal), _) = apply(&mut self.state, last.index, begin) {
+            return Err(io::Error::other(refusal.to_string()));
+        }
+        let node = BTreeMap::from([(id, BasicNode::new(address))]);
+        let alone = Membership::new(vec![BTreeSet::from([id])], node);
+        self.membership = StoredMembership::new(Some(last), alone);
+        self.put((dir, map_bytes), format!("{last}-lineage-{lineage}"))
+    }
+
+    /// Puts the state into a directory of its own, as a snapshot.
+    pub(crate) fn put(&self, (dir, map_bytes): (&Path, usize), id: String) -> io::Result<()> {
+        let meta = SnapshotMeta {
+            last_log_id: Some(self.last),
+            last_membership: self.membership.clone(),
+            snapshot_id: id,
+        };
+        let bytes = record::seal_at(self.state.level(), Kind::Snapshot, &self.state);
+        open_state(&bytes)?;
+        let store = SnapshotStore::open(dir, map_bytes)?;
+        store.put(&meta, &bytes)?;
+        store.close();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use openraft::CommittedLeaderId;
+
+    fn history() -> History {
+        let mut state = State::default();
+        let begin = Envelope {
+            level: shardmap::level::Level::NEWEST,
+            client: ClientId(Uuid::from_u128(1)),
+            sequence: 1,
+            at_unix_ms: 0,
+            command: Command::InitCluster {
+                uuid: Uuid::from_u128(2),
+                name: "lab".into(),
+            },
+        };
+        apply(&mut state, 3, begin);
+        History {
+            state,
+            last: LogId::new(CommittedLeaderId::new(1, 1), 3),
+            membership: StoredMembership::default(),
+        }
+    }
+
+    #[test]
+    fn an_image_comes_back_and_damage_is_found() {
+        let image = history().seal();
+        let opened = History::open(&image).unwrap();
+        assert_eq!((opened.last.index, &opened.state), (3, &history().state));
+        for bytes in 0..image.len() {
+            assert!(History::open(&image[..bytes]).is_err(), "{bytes} bytes");
+        }
+        for byte in 0..image.len() {
+            let mut harmed = image.clone();
+            harmed[byte] ^= 4;
+            assert!(History::open(&harmed).is_err(), "byte {byte}");
+        }
+    }
+
+    #[test]
+    fn no_two_members_begin_the_same_lineage() {
+        let history = history();
+        let begun = |after| (0..5).map(move |seat| (after, seat));
+        let begun = [0, 1, 9, 60].into_iter().flat_map(begun);
+        for (after, seat) in begun {
+            let lineage = history.next_lineage(after, seat).unwrap();
+            assert!(lineage > after.max(1) && usize::from(lineage) % SEATS == seat);
+        }
+        assert!(history.next_lineage(u16::MAX, 0).is_err());
+    }
+}

@@ -1,0 +1,401 @@
+//! The replicated state machine as openraft sees it: in memory, with durable snapshots.
+//!
+//! A snapshot and its position are written in one LMDB transaction. After a start the state is the
+//! last snapshot, and openraft applies the log behind it again: the log is purged only up to a
+//! durable snapshot.
+
+use super::bells::Bells;
+use super::env::{self, OwnedEnv, to_io};
+use super::history::History;
+use super::record::{self, Kind};
+use super::{Batch, Entry, LogId, Replies, StorageError, TypeConfig};
+use control_state::{Change, State, Woken, apply_and_wake, fsck};
+use heed::Database;
+use heed::types::{Bytes, Str};
+use openraft::storage::{RaftStateMachine, Snapshot};
+use openraft::{
+    AnyError, BasicNode, EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder,
+    SnapshotMeta, StorageIOError, StoredMembership,
+};
+use shardmap::level::Level;
+use std::cell::{Ref, RefCell};
+use std::io::{self, Cursor};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use tokio::sync::watch;
+
+const META: &str = "meta";
+const STATE: &str = "state";
+
+pub(super) type Meta = SnapshotMeta<u64, BasicNode>;
+
+/// The state machine of a member. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Machine {
+    mem: Rc<RefCell<Mem>>,
+    store: Arc<SnapshotStore>,
+    applied: watch::Sender<u64>,
+    level: watch::Sender<Level>,
+    bells: Bells,
+}
+
+#[derive(Debug, Default)]
+struct Mem {
+    state: State,
+    last_applied: Option<LogId>,
+    membership: StoredMembership<u64, BasicNode>,
+    snapshots_built: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct SnapshotStore {
+    /// `None` once closed.
+    owned: RwLock<Option<OwnedEnv>>,
+    table: Database<Str, Bytes>,
+    reach: watch::Sender<Reach>,
+}
+
+/// Index of the last entry in the durable snapshot; zero without one. Or why a newer one could not be written.
+pub(crate) type Reach = Result<u64, String>;
+
+fn last_index(meta: &Meta) -> u64 {
+    meta.last_log_id.map_or(0, |id| id.index)
+}
+
+fn closed() -> io::Error {
+    io::Error::other("the snapshots are closed")
+}
+
+impl SnapshotStore {
+    pub(super) fn open(dir: &Path, map_bytes: usize) -> io::Result<Self> {
+        let owned = env::open(dir, map_bytes, 1)?;
+        let table = (|| {
+            let mut txn = owned.env.write_txn()?;
+            let table = owned.env.create_database(&mut txn, Some("snapshot"))?;
+            txn.commit()?;
+            Ok(table)
+        })()
+        .map_err(to_io)?;
+        Ok(Self {
+            owned: RwLock::new(Some(owned)),
+            table,
+            reach: watch::Sender::new(Ok(0)),
+        })
+    }
+
+    pub(super) fn close(&self) {
+        self.owned
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Option<OwnedEnv>> {
+        self.owned.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Durable when it returns. Tells how far it reaches, or that it could not be written.
+    pub(super) fn put(&self, meta: &Meta, state: &[u8]) -> io::Result<()> {
+        let kept = self.keep_newest(meta, state);
+        let told = kept.as_ref().map(|reach| *reach);
+        let told = told.map_err(ToString::to_string);
+        self.reach.send_modify(|reach| *reach = told);
+        kept.map(drop)
+    }
+
+    /// One transaction. A snapshot that took long to make does not take the place of a newer one, up to which
+    /// the log may be purged. The index of the last entry in the one that is there then.
+    fn keep_newest(&self, meta: &Meta, state: &[u8]) -> io::Result<u64> {
+        let guard = self.read();
+        let owned = guard.as_ref().ok_or_else(closed)?;
+        let mut txn = owned.env.write_txn().map_err(to_io)?;
+        let there = self.table.get(&txn, META).map_err(to_io)?;
+        let there = there.map(|there| record::open::<Meta>(Kind::SnapshotMeta, there));
+        if let Some(there) = there.transpose()?
+            && there.last_log_id > meta.last_log_id
+        {
+            return Ok(last_index(&there));
+        }
+        (|| {
+            let record = record::seal(Kind::SnapshotMeta, meta);
+            self.table.put(&mut txn, META, &record)?;
+            self.table.put(&mut txn, STATE, state)?;
+            txn.commit()
+        })()
+        .map_err(to_io)?;
+        Ok(last_index(meta))
+    }
+
+    fn get(&self) -> io::Result<Option<(Meta, Vec<u8>)>> {
+        let guard = self.read();
+        let owned = guard.as_ref().ok_or_else(closed)?;
+        let txn = owned.env.read_txn().map_err(to_io)?;
+        let meta = self.table.get(&txn, META).map_err(to_io)?;
+        let state = self.table.get(&txn, STATE).map_err(to_io)?;
+        match (meta, state) {
+            (Some(meta), Some(state)) => Ok(Some((
+                record::open(Kind::SnapshotMeta, meta)?,
+                state.to_vec(),
+            ))),
+            (None, None) => Ok(None),
+            (Some(_), None) | (None, Some(_)) => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "half a snapshot",
+            )),
+        }
+    }
+}
+
+/// Decodes a snapshot and refuses one that contradicts itself.
+pub(super) fn open_state(bytes: &[u8]) -> io::Result<State> {
+    let mut state: State = record::open(Kind::Snapshot, bytes)?;
+    match fsck(&state).into_iter().next() {
+        None => {
+            state.reindex();
+            Ok(state)
+        }
+        Some(finding) => Err(io::Error::new(io::ErrorKind::InvalidData, finding.sentence)),
+    }
+}
+
+fn failed(subject: ErrorSubject<u64>, verb: ErrorVerb, e: &io::Error) -> StorageError {
+    StorageIOError::new(subject, verb, AnyError::new(e)).into()
+}
+
+impl Machine {
+    /// Opens the snapshot in a directory, or begins with an empty state.
+    pub(crate) fn open(dir: &Path, map_bytes: usize) -> io::Result<Self> {
+        let store = SnapshotStore::open(dir, map_bytes)?;
+        let mut mem = Mem::default();
+        if let Some((meta, bytes)) = store.get()? {
+            store
+                .reach
+                .send_modify(|reach| *reach = Ok(last_index(&meta)));
+            mem.state = open_state(&bytes)?;
+            mem.last_applied = meta.last_log_id;
+            mem.membership = meta.last_membership;
+        }
+        let applied = watch::Sender::new(mem.state.applied_index);
+        let level = watch::Sender::new(mem.state.level());
+        Ok(Self {
+            mem: Rc::new(RefCell::new(mem)),
+            store: Arc::new(store),
+            applied,
+            level,
+            bells: Bells::default(),
+        })
+    }
+
+    /// Waits for a snapshot that is being written and gives the directory free.
+    pub(crate) fn close(&self) {
+        self.store.close();
+    }
+
+    /// The state as of the last applied entry. Don't hold it across an `await`.
+    pub(crate) fn state(&self) -> Ref<'_, State> {
+        Ref::map(self.mem.borrow(), |mem| &mem.state)
+    }
+
+    /// Tells how far the durable snapshot reaches, and when that changes.
+    pub(crate) fn reach(&self) -> watch::Receiver<Reach> {
+        self.store.reach.subscribe()
+    }
+
+    /// Tells the index of the last applied entry, and when it grows.
+    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
+    }
+
+    /// Ring for daemons whose lists may have changed.
+    pub(crate) const fn bells(&self) -> &Bells {
+        &self.bells
+    }
+
+    /// The cluster's level as of the last applied entry, and when it is raised.
+    pub(crate) fn level(&self) -> watch::Receiver<Level> {
+        self.level.subscribe()
+    }
+
+    /// The level of the durable snapshot; without one, that of the first entry that there can be.
+    pub(crate) fn snapshot_level(&self) -> io::Result<Level> {
+        let found = self.store.get()?;
+        found.map_or(Ok(Level::FIRST), |(_, state)| {
+            record::level_of(Kind::Snapshot, &state)
+        })
+    }
+
+    /// The state with its place in the log; `None`: nothing has been applied.
+    pub(crate) fn history(&self) -> Option<History> {
+        let mem = self.mem.borrow();
+        Some(History {
+            state: mem.state.bare(),
+            last: mem.last_applied?,
+            membership: mem.membership.clone(),
+        })
+    }
+
+    /// Tells who waits that the state has moved on.
+    fn tell(&self) {
+        let (index, level) = {
+            let state = self.state();
+            (state.applied_index, state.level())
+        };
+        self.level
+            .send_if_modified(|known| std::mem::replace(known, level) != level);
+        self.applied.send_replace(index);
+    }
+
+    fn apply_one(mem: &mut Mem, woken: &mut Woken, entry: Entry) -> Replies {
+        let index = entry.log_id.index;
+        mem.last_applied = Some(entry.log_id);
+        mem.state.applied_index = index;
+        match entry.payload {
+            EntryPayload::Blank => Replies::default(),
+            EntryPayload::Membership(membership) => {
+                mem.membership = StoredMembership::new(Some(entry.log_id), membership);
+                Replies::default()
+            }
+            EntryPayload::Normal(Batch(envelopes)) => {
+                let carry_out = |envelope| {
+                    let (reply, changes) = apply_and_wake(&mut mem.state, index, envelope, woken);
+                    log_changes(index, &mem.state, &changes);
+                    reply
+                };
+                Replies(envelopes.into_iter().map(carry_out).collect())
+            }
+        }
+    }
+}
+
+/// One line per transition, as in the event log.
+fn log_changes(index: u64, state: &State, changes: &[Change]) {
+    let newest = state.events.iter().rev().take(changes.len()).rev();
+    for event in newest {
+        tracing::info!(index, kind = %event.kind, "{}", event.text);
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for Machine {
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(
+        &mut self,
+    ) -> Result<(Option<LogId>, StoredMembership<u64, BasicNode>), StorageError> {
+        let mem = self.mem.borrow();
+        Ok((mem.last_applied, mem.membership.clone()))
+    }
+
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Replies>, StorageError>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let mut woken = Woken::default();
+        let replies = {
+            let mut mem = self.mem.borrow_mut();
+            let entries = entries.into_iter();
+            let replies = entries.map(|e| Self::apply_one(&mut mem, &mut woken, e));
+            replies.collect()
+        };
+        self.tell();
+        self.bells.ring(&woken);
+        Ok(replies)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        let mut mem = self.mem.borrow_mut();
+        mem.snapshots_built += 1;
+        let position = mem
+            .last_applied
+            .map_or_else(|| "0".to_owned(), |id| id.to_string());
+        Builder {
+            state: mem.state.bare(),
+            meta: SnapshotMeta {
+                last_log_id: mem.last_applied,
+                last_membership: mem.membership.clone(),
+                snapshot_id: format!("{position}-{}", mem.snapshots_built),
+            },
+            store: Arc::clone(&self.store),
+        }
+    }
+
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
+        Ok(Box::new(Cursor::new(Vec::new())))
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &Meta,
+        snapshot: Box<Cursor<Vec<u8>>>,
+    ) -> Result<(), StorageError> {
+        let wrong = |e| {
+            failed(
+                ErrorSubject::Snapshot(Some(meta.signature())),
+                ErrorVerb::Write,
+                &e,
+            )
+        };
+        let (store, its_meta) = (Arc::clone(&self.store), meta.clone());
+        let install = move || {
+            let bytes = snapshot.into_inner();
+            let state = open_state(&bytes)?;
+            store.put(&its_meta, &bytes)?;
+            Ok(state)
+        };
+        let installed = tokio::task::spawn_blocking(install).await;
+        let state = installed
+            .map_err(io::Error::other)
+            .and_then(|state: io::Result<State>| state)
+            .map_err(wrong)?;
+        {
+            let mut mem = self.mem.borrow_mut();
+            mem.state = state;
+            mem.last_applied = meta.last_log_id;
+            mem.membership = meta.last_membership.clone();
+        }
+        self.tell();
+        self.bells.ring_all();
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+        let found = self
+            .store
+            .get()
+            .map_err(|e| failed(ErrorSubject::Snapshot(None), ErrorVerb::Read, &e))?;
+        Ok(found.map(|(meta, bytes)| Snapshot {
+            meta,
+            snapshot: Box::new(Cursor::new(bytes)),
+        }))
+    }
+}
+
+/// Makes one snapshot of the state it was created with.
+#[derive(Debug)]
+pub(crate) struct Builder {
+    state: State,
+    meta: Meta,
+    store: Arc<SnapshotStore>,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
+        let state = std::mem::take(&mut self.state);
+        let meta = self.meta.clone();
+        let store = Arc::clone(&self.store);
+        let built = tokio::task::spawn_blocking(move || {
+            let bytes = record::seal_at(state.level(), Kind::Snapshot, &state);
+            store.put(&meta, &bytes).map(|()| bytes)
+        });
+        let bytes = built
+            .await
+            .map_err(io::Error::other)
+            .and_then(|stored| stored)
+            .map_err(|e| failed(ErrorSubject::Snapshot(None), ErrorVerb::Write, &e))?;
+        Ok(Snapshot {
+            meta: self.meta.clone(),
+            snapshot: Box::new(Cursor::new(bytes)),
+        })
+    }
+}

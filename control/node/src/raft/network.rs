@@ -1,0 +1,339 @@
+//! Raft messages to other members, over Cap'n Proto.
+
+use super::life::Place;
+use super::machine::Machine;
+use super::progress::{Progress, Promises};
+use super::record::{decode, encode};
+use super::{LogId, Raft, TypeConfig, level_of};
+use control_api::link::Link;
+use openraft::error::{
+    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable,
+};
+use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use openraft::{AnyError, BasicNode, Vote};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use shardmap::level::Level;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::time::Duration;
+use ubs_capnp::control_capnp::member;
+use ubs_capnp::wire::{Wire as _, Written as _};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Network {
+    /// Members of another cluster, or of another lineage of it, refuse our messages. Settled once the cluster has begun.
+    pub(crate) place: Rc<Cell<Place>>,
+    /// Knows the level that messages are written at.
+    pub(crate) machine: Machine,
+    /// The levels that we know.
+    pub(crate) levels: RangeInclusive<Level>,
+    /// Connections in use, by id of the member.
+    pub(crate) links: Links,
+    /// What members have told us.
+    pub(crate) promises: Promises,
+    /// Who gets no message of consensus, as if he were cut off.
+    #[cfg(test)]
+    pub(crate) silent_to: Rc<std::cell::RefCell<std::collections::BTreeSet<u64>>>,
+}
+
+/// Connections to members. openraft makes a new [`Peer`] for each proof that we lead.
+pub(crate) type Links = Rc<RefCell<BTreeMap<u64, Rc<Link>>>>;
+
+/// The way to one member.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    network: Network,
+    id: u64,
+    address: String,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: u64, node: &BasicNode) -> Peer {
+        Peer {
+            network: self.clone(),
+            id: target,
+            address: node.addr.clone(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Append,
+    Vote,
+    InstallSnapshot,
+}
+
+type Failed<E> = RPCError<u64, BasicNode, RaftError<u64, E>>;
+type Answered<A> = Result<A, RPCError<u64, BasicNode, RaftError<u64>>>;
+
+impl Peer {
+    /// The level that the cluster is at, as far as we know; before there is one, the oldest that we speak.
+    fn level(&self) -> Level {
+        let level = *self.network.machine.level().borrow();
+        level.max(*self.network.levels.start())
+    }
+
+    async fn call<Q, A, E>(
+        &self,
+        kind: Kind,
+        level: Level,
+        ask: &Q,
+        within: Duration,
+    ) -> Result<A, Failed<E>>
+    where
+        Q: Serialize,
+        A: DeserializeOwned,
+        E: DeserializeOwned + std::error::Error,
+    {
+        #[cfg(test)]
+        if self.network.silent_to.borrow().contains(&self.id) {
+            let why = io::Error::other("it is cut off");
+            return Err(RPCError::Unreachable(Unreachable::new(&why)));
+        }
+        let message = encode(level, ask).map_err(|e| network(&e))?;
+        let exchange = self.exchange(kind, (level, &message), within);
+        let answer = match tokio::time::timeout(within, exchange).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(failure)) => {
+                self.network.links.borrow_mut().remove(&self.id);
+                return Err(failure);
+            }
+            Err(_) => {
+                self.network.links.borrow_mut().remove(&self.id);
+                let late = io::Error::new(io::ErrorKind::TimedOut, format!("after {within:?}"));
+                return Err(network(&late));
+            }
+        };
+        let answer: Result<A, RaftError<u64, E>> =
+            decode(level, &answer).map_err(|e| network(&e))?;
+        answer.map_err(|e| RPCError::RemoteError(RemoteError::new(self.id, e)))
+    }
+
+    /// The connection in use, or a new one.
+    async fn link(&self, within: Duration) -> io::Result<Rc<Link>> {
+        let links = &self.network.links;
+        let there = links.borrow().get(&self.id).cloned();
+        if let Some(link) = there.filter(|l| l.is_open() && l.address == self.address) {
+            return Ok(link);
+        }
+        let link = Rc::new(Link::connect(&self.address, within).await?);
+        links.borrow_mut().insert(self.id, Rc::clone(&link));
+        Ok(link)
+    }
+
+    async fn exchange<E: std::error::Error>(
+        &self,
+        kind: Kind,
+        (level, message): (Level, &[u8]),
+        within: Duration,
+    ) -> Result<Vec<u8>, Failed<E>> {
+        let link = self.link(within).await;
+        let link = link.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
+        let member = enter(&link, level, *self.network.levels.end());
+        let Place {
+            cluster, lineage, ..
+        } = self.network.place.get();
+        let known = self.network.promises.of(self.id);
+        let answer = match kind {
+            Kind::Append => {
+                let mut request = member.append_request();
+                request.get().set_known(known.put()).done();
+                request.get().set_cluster(cluster.put()).done();
+                request.get().set_receiver(self.id);
+                request.get().set_lineage(lineage);
+                request.get().set_message(message);
+                let response = request.send().promise.await.map_err(|e| refused(&e))?;
+                let results = response.get().map_err(|e| network(&e))?;
+                results.get_message().map_err(|e| network(&e))?.to_vec()
+            }
+            Kind::Vote => {
+                let mut request = member.vote_request();
+                request.get().set_known(known.put()).done();
+                request.get().set_cluster(cluster.put()).done();
+                request.get().set_receiver(self.id);
+                request.get().set_lineage(lineage);
+                request.get().set_message(message);
+                let response = request.send().promise.await.map_err(|e| refused(&e))?;
+                let results = response.get().map_err(|e| network(&e))?;
+                results.get_message().map_err(|e| network(&e))?.to_vec()
+            }
+            Kind::InstallSnapshot => {
+                let mut request = member.install_snapshot_request();
+                request.get().set_cluster(cluster.put()).done();
+                request.get().set_receiver(self.id);
+                request.get().set_lineage(lineage);
+                request.get().set_message(message);
+                let response = request.send().promise.await.map_err(|e| refused(&e))?;
+                let results = response.get().map_err(|e| network(&e))?;
+                results.get_message().map_err(|e| network(&e))?.to_vec()
+            }
+        };
+        Ok(answer)
+    }
+}
+
+/// The member interface at the other end, pipelined, for messages of a level.
+pub(crate) fn enter(link: &Link, level: Level, knows: Level) -> member::Client {
+    let mut enter = link.entrance().member_request();
+    enter.get().set_protocol(protocol_of(level));
+    enter.get().set_knows(knows.0);
+    enter.send().pipeline.get_member()
+}
+
+/// What members call the level of a message: releases that do not know it refuse it.
+const fn protocol_of(level: Level) -> u16 {
+    if level.0 == Level::FIRST.0 {
+        ubs_capnp::PROTOCOL
+    } else {
+        level.0
+    }
+}
+
+/// The level of the messages of a member that entered with this protocol.
+pub(crate) const fn level_of_protocol(protocol: u16) -> Level {
+    if protocol == ubs_capnp::PROTOCOL {
+        Level::FIRST
+    } else {
+        Level(protocol)
+    }
+}
+
+/// A member that hangs up, or does not want to hear us: openraft waits before it tries again, and would not
+/// after [`network`].
+fn refused<E: std::error::Error>(e: &capnp::Error) -> Failed<E> {
+    RPCError::Unreachable(Unreachable::new(e))
+}
+
+fn network<E: std::error::Error>(e: &(impl Display + ?Sized)) -> Failed<E> {
+    RPCError::Network(NetworkError::new(&AnyError::error(e)))
+}
+
+impl RaftNetwork<TypeConfig> for Peer {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Answered<AppendEntriesResponse<u64>> {
+        // An entry may be of the next level before it is committed.
+        let entries = rpc.entries.iter().filter_map(level_of);
+        let level = entries.fold(self.level(), Level::max);
+        let answer = self.call(Kind::Append, level, &rpc, option.hard_ttl());
+        let answer: Answered<AppendEntriesResponse<u64>> = answer.await;
+        let answer = answer?;
+        let up_to = |last: Option<LogId>| Progress::new(&rpc.vote, last.map_or(0, |id| id.index));
+        let promises = &self.network.promises;
+        match &answer {
+            AppendEntriesResponse::Success => promises.hear(self.id, up_to(last_of(&rpc))),
+            AppendEntriesResponse::PartialSuccess(last) => promises.hear(self.id, up_to(*last)),
+            // openraft would not survive it. A member that knows what it has promised does not answer so.
+            AppendEntriesResponse::Conflict => {
+                let known = promises.of(self.id);
+                if known.index > 0 && up_to(rpc.prev_log_id) <= known {
+                    let why = io::Error::other("it lacks entries that it has had");
+                    return Err(RPCError::Unreachable(Unreachable::new(&why)));
+                }
+            }
+            AppendEntriesResponse::HigherVote(_) => {}
+        }
+        Ok(answer)
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        rpc: InstallSnapshotRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<
+        InstallSnapshotResponse<u64>,
+        RPCError<u64, BasicNode, RaftError<u64, InstallSnapshotError>>,
+    > {
+        self.call(Kind::InstallSnapshot, self.level(), &rpc, option.hard_ttl())
+            .await
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<u64>,
+        option: RPCOption,
+    ) -> Answered<VoteResponse<u64>> {
+        let answer = self.call(Kind::Vote, self.level(), &rpc, option.hard_ttl());
+        let answer: Answered<VoteResponse<u64>> = answer.await;
+        let answer = answer?;
+        if answer.vote_granted {
+            let promises = &self.network.promises;
+            promises.hear(self.id, Progress::new(&rpc.vote, 0));
+        }
+        Ok(answer)
+    }
+}
+
+pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
+pub(crate) type Ballot = VoteRequest<u64>;
+
+/// The last entry that its receiver has then.
+fn last_of(rpc: &Append) -> Option<LogId> {
+    rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id)
+}
+
+/// The message for [`take_append`].
+pub(crate) fn read_append(level: Level, message: &[u8]) -> Result<Append, postcard::Error> {
+    decode(level, message)
+}
+
+/// The receiving end: carries out one Raft message of a level and encodes the outcome.
+pub(crate) async fn take_append(
+    (raft, promises): (&Raft, &Promises),
+    level: Level,
+    rpc: Append,
+) -> Result<Vec<u8>, postcard::Error> {
+    let (vote, last) = (rpc.vote, last_of(&rpc).map_or(0, |id| id.index));
+    let answer = raft.append_entries(rpc).await;
+    if matches!(answer, Ok(AppendEntriesResponse::Success)) {
+        // A leader has on its disk what it sends.
+        promises.hear(vote.leader_id.node_id, Progress::new(&vote, last));
+    }
+    encode(level, &answer)
+}
+
+/// The message for [`take_vote`].
+pub(crate) fn read_vote(level: Level, message: &[u8]) -> Result<Ballot, postcard::Error> {
+    decode(level, message)
+}
+
+/// As consensus answers whoever lacks an entry: he lets others stand for election before he does so again.
+pub(crate) fn deny_vote(
+    level: Level,
+    vote: Vote<u64>,
+    lacked: Progress,
+) -> Result<Vec<u8>, postcard::Error> {
+    let denied = VoteResponse::new(vote, Some(LogId::from(lacked)), false);
+    encode(level, &Ok::<_, RaftError<u64>>(denied))
+}
+
+pub(crate) async fn take_vote(
+    raft: &Raft,
+    level: Level,
+    rpc: Ballot,
+) -> Result<Vec<u8>, postcard::Error> {
+    encode(level, &raft.vote(rpc).await)
+}
+
+pub(crate) async fn take_snapshot(
+    raft: &Raft,
+    level: Level,
+    message: &[u8],
+) -> Result<Vec<u8>, postcard::Error> {
+    let rpc: InstallSnapshotRequest<TypeConfig> = decode(level, message)?;
+    encode(level, &raft.install_snapshot(rpc).await)
+}

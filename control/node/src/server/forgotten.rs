@@ -1,0 +1,200 @@
+//! A member whose directory was set back to an older copy, say with the snapshot of a machine, has forgotten whom it has
+//! voted for, and which entries it has acknowledged.
+//!
+//! Those whom it has told remember it as long as they run ([`Promises`](crate::raft::progress::Promises)). It asks them
+//! before it takes part, and hears it again with each of their messages. Then it puts the directory aside, and is taken in
+//! again like a member that was emptied.
+
+use super::bootstrap::{Recalled, ask_recall};
+use super::directory::{Directory, progress, put_aside};
+use super::node::{Node, NodeConfig};
+use crate::raft::Raft;
+use crate::raft::life::{Place, id_of, member_of};
+use crate::raft::network::{Append, Ballot};
+use crate::raft::progress::Progress;
+use control_api::{Doubt, MemberAddress};
+use openraft::storage::RaftStateMachine as _;
+use openraft::{BasicNode, StorageError};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// For others to say what they remember. Who is late says it with his next message.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// What is later than all that a directory has, if others know that its member has said so.
+pub(super) async fn forgotten(
+    config: &NodeConfig,
+    directory: &mut Directory,
+) -> Result<Option<Progress>, StorageError<u64>> {
+    let Some(marker) = &directory.marker else {
+        return Ok(None);
+    };
+    let place = marker.place();
+    let us = id_of(config.id, place.life);
+    let named = directory.log.membership();
+    let (_, before) = directory.machine.applied_state().await?;
+    let members = named.unwrap_or_else(|| before.membership().clone());
+    let nodes: BTreeMap<u64, BasicNode> = members.nodes().map(|(i, n)| (*i, n.clone())).collect();
+    let mut listed = config.members.iter();
+    let is_here = |m: &MemberAddress| {
+        m.id == config.id && nodes.get(&us).is_some_and(|n| n.addr == m.address)
+    };
+    if !listed.any(is_here) {
+        // It has moved: the leader looks whether this is its directory before it goes on here.
+        return Ok(None);
+    }
+    let all = recall(config, (place, us), &nodes, PATIENCE).await;
+    let latest = all.into_iter().map(|(_, known)| known.promised).max();
+    Ok(latest.filter(|latest| *latest > progress(&directory.log, &directory.machine)))
+}
+
+/// What other members remember of this one, as far as they answer in time.
+async fn recall(
+    config: &NodeConfig,
+    us: (Place, u64),
+    nodes: &BTreeMap<u64, BasicNode>,
+    within: Duration,
+) -> Vec<(u64, Recalled)> {
+    let others = nodes.iter().filter(|(id, _)| member_of(**id) != config.id);
+    let asked = others.map(async |(id, node)| {
+        let peer = MemberAddress {
+            id: member_of(*id),
+            address: node.addr.clone(),
+        };
+        let answer = tokio::time::timeout(within, ask_recall(config, &peer, us)).await;
+        Some((peer.id, answer.ok()?.ok()?))
+    });
+    let answers = futures::future::join_all(asked).await;
+    answers.into_iter().flatten().collect()
+}
+
+impl Node {
+    /// Fails, and ends the member, if it has forgotten what others know it to have said.
+    pub(super) fn heed(&self, known: Progress) -> Result<(), capnp::Error> {
+        let ends = *self.has_forgotten.borrow();
+        if known <= progress(&self.log, &self.machine) && !ends {
+            return Ok(());
+        }
+        let why = set_back(self.config.id, known);
+        if !ends {
+            if let Err(error) = put_aside(&self.config.data_dir) {
+                tracing::error!(%error, "the directory cannot be put aside");
+            }
+            self.warn_once(&why);
+            self.has_forgotten.send_replace(true);
+        }
+        Err(capnp::Error::failed(why))
+    }
+
+    /// What another member knows to be committed, if the candidate lacks it: a majority has had it, and some of them were
+    /// set back. Nobody can be elected so otherwise.
+    pub(super) async fn lacked(&self, raft: &Raft, ask: &Ballot) -> Option<Progress> {
+        let metrics = raft.server_metrics().borrow().clone();
+        let members = metrics.membership_config.membership();
+        let nodes = members.nodes().map(|(id, node)| (*id, node.clone()));
+        let candidate = ask.vote.leader_id.node_id;
+        let nodes: BTreeMap<u64, BasicNode> = nodes.filter(|(id, _)| *id != candidate).collect();
+        // Who lives answers in a few milliseconds. Waiting longer for one that is dead would let the next member stand
+        // for election before this one has its votes.
+        let within = Duration::from_millis(self.config.election_min_ms / 8);
+        let us = (self.place(), self.raft_id());
+        let all = recall(&self.config, us, &nodes, within).await;
+        let (other, known) = all.into_iter().max_by_key(|(_, known)| known.committed)?;
+        if known.committed <= ask.last_log_id.map(Progress::from).unwrap_or_default() {
+            return None;
+        }
+        let candidate = member_of(candidate);
+        tracing::info!(
+            "member {candidate} gets no vote: it lacks committed entries that member {other} has"
+        );
+        Some(known.committed)
+    }
+
+    /// Refuses to follow a leader who lacks what is committed here: consensus takes for granted that there is none.
+    pub(super) fn agree(&self, rpc: &Append) -> Result<(), capnp::Error> {
+        if Progress::new(&rpc.vote, 0) < Progress::new(&self.log.vote(), 0) {
+            return Ok(()); // it does not lead any more, and is told so
+        }
+        let committed = self.log.committed().map_or(0, |id| id.index);
+        let committed = committed.max(self.applied_index());
+        let before = rpc.prev_log_id.into_iter();
+        let before = before.map(|id| (id.index, self.log.has_id(id)));
+        let entries = rpc.entries.iter();
+        let entries = entries.map(|entry| (entry.log_id.index, self.log.has(entry)));
+        let all = before.chain(entries);
+        let all: Vec<_> = all.take_while(|(index, _)| *index <= committed).collect();
+        let Some((other, _)) = all.iter().find(|(_, is_same)| *is_same == Some(false)) else {
+            let has_all = all.last() == Some(&(committed, Some(true)));
+            if has_all && self.doubt.get() == Doubt::Parted {
+                self.doubt.set(Doubt::None);
+                self.warn_once("");
+            }
+            return Ok(());
+        };
+        let leader = member_of(rpc.vote.leader_id.node_id);
+        let why = format!(
+            "member {} has committed entries, up to {committed}, that the leader, member {leader}, lacks (entry {other} is \
+             another one there): a majority was set back to older copies of their directories. To keep what this member \
+             knows, stop the others, use `metad --recover` here, and start them with empty directories; to go on without \
+             it, start this one with an empty directory",
+            self.config.id
+        );
+        self.doubt.set(Doubt::Parted);
+        self.warn_once(&why);
+        Err(capnp::Error::failed(why))
+    }
+}
+
+/// What people are told.
+pub(super) fn set_back(member: u64, known: Progress) -> String {
+    format!(
+        "the data directory of member {member} is an older copy: it ends before entry {} of term {}, which this member has \
+         acknowledged or voted in; it is put aside, and the member is taken in again as if it were empty",
+        known.index, known.term
+    )
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::raft::{Batch, Entry};
+    use openraft::{EntryPayload, Vote};
+
+    async fn a_leader_parts_and_another_one_agrees() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let node = Node::alone(dir.path()).await;
+        while node.committed().index < 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        // Nothing is written before the next pause.
+        let committed = node.committed().index.max(node.applied_index());
+        let mut entries = node.log.behind_index(0);
+        entries.retain(|entry| entry.log_id.index <= committed);
+        let hear = |entries: &[Entry]| {
+            node.agree(&Append {
+                vote: Vote::new_committed(99, 2),
+                prev_log_id: None,
+                entries: entries.to_vec(),
+                leader_commit: None,
+            })
+        };
+        let mut others = entries.clone();
+        others.last_mut().unwrap().payload = EntryPayload::Normal(Batch(Vec::new()));
+        let why = hear(&others).unwrap_err().to_string();
+        assert!(why.contains("is another one there"), "{why}");
+        hear(&entries[..1]).unwrap();
+        assert_eq!(node.facts().doubt, Doubt::Parted, "it has not said enough");
+        hear(&entries).unwrap();
+        assert_eq!(node.facts().doubt, Doubt::None);
+        assert_eq!(node.status().note, "");
+        node.stop().await;
+    }
+
+    #[test]
+    fn another_entry_with_the_same_id_is_noticed_until_a_leader_has_the_right_one() {
+        let runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = { runtime }.enable_all().build().unwrap();
+        let test = a_leader_parts_and_another_one_agrees();
+        tokio::task::LocalSet::new().block_on(&runtime, test);
+    }
+}

@@ -1,0 +1,185 @@
+//! Which deleted snapshots are kept for a copy, and for how long.
+
+use crate::server::health::Health;
+use crate::server::views::Scene;
+use control_api::{Report, ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreReport};
+use control_state::fixtures::{Cluster0, VOL, asks, stores};
+use control_state::{Command, HostId, Origin, Reply, VolumeChange};
+use shardmap::level::Level;
+use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+const HOUR_S: u64 = 3_600;
+
+/// A volume with the snapshots 1 to 4, and a leader that has heard nothing yet.
+struct Lab {
+    it: Cluster0,
+    health: Health,
+    now: Moment,
+}
+
+impl Lab {
+    fn new(level: Level, isr: &[u32]) -> Self {
+        let mut it = Cluster0::at_level(level, 3);
+        it.ready_volume();
+        let grant = it.attach(1);
+        for generation in 1..=4 {
+            it.run(asks::snapshot(&[VOL], &format!("s{generation}")));
+            it.run(asks::complete(VOL, grant.epoch, generation));
+        }
+        it.run(Command::SetIsr {
+            volume: VOL,
+            epoch: grant.epoch,
+            seq: grant.seq,
+            new_isr: stores(isr),
+        });
+        let (health, now) = (Health::new(10, 30), Moment(0).plus_ms(HOUR_S * 1000));
+        Self { it, health, now }
+    }
+
+    fn degraded() -> Self {
+        Self::new(Level::NEWEST, &[1, 2])
+    }
+
+    fn scene(&self) -> Scene<'_> {
+        let (state, health, now) = (&self.it.state, &self.health, self.now);
+        Scene { state, health, now }
+    }
+
+    fn hear(&mut self, from: Reporter, contents: ReportContents) {
+        let report = Report {
+            from,
+            run: Uuid::nil(),
+            client: None,
+            turn: 1,
+            contents: Some(contents),
+        };
+        self.health.on_report(self.now, 1, report);
+    }
+
+    fn gives(&mut self, generation: u32) {
+        let resilver = ResilverReport {
+            volume: VOL,
+            store: StoreId(3),
+            started_unix_ms: 1,
+            done_bytes: 1,
+            total_bytes: 2,
+            bytes_per_s: 1,
+            outcome: ResilverOutcome::Running,
+            ended_unix_ms: 0,
+            generation: Generation(generation),
+        };
+        let contents = ReportContents {
+            resilvers: vec![resilver],
+            ..ReportContents::default()
+        };
+        self.hear(Reporter::Host(HostId(1)), contents);
+    }
+
+    /// As the leader does it.
+    fn delete(&mut self, snapshots: &[u32]) {
+        for snapshot in snapshots {
+            let later = self.scene().deletion_later(VOL, Generation(*snapshot));
+            let command = later.unwrap_or(asks::delete_snapshot(VOL, *snapshot));
+            assert_eq!(self.it.run(command), Reply::Done);
+        }
+    }
+
+    /// The snapshots that stores are to have when the leader looks so many seconds later.
+    fn after(&mut self, s: u64) -> Vec<u32> {
+        self.now = self.now.plus_ms(s * 1000);
+        for (volume, generation) in self.scene().unneeded() {
+            let change = VolumeChange::DropKept(generation);
+            let reply = self.it.run(Command::ChangeVolume { volume, change });
+            assert_eq!(reply, Reply::Done);
+        }
+        let generations = self.it.state.volumes[&VOL].generations();
+        generations.complete().map(|g| g.0).collect()
+    }
+}
+
+#[test]
+fn the_snapshot_that_a_store_is_given_and_the_one_before_stay_until_it_has_gone_on() {
+    let mut lab = Lab::degraded();
+    lab.gives(3);
+    lab.delete(&[1, 2, 3, 4]);
+    assert!(lab.it.state.volumes[&VOL].snapshots.is_empty());
+    assert_eq!(lab.after(5), [2, 3]);
+    lab.gives(5);
+    assert_eq!(lab.after(5), [3]);
+    let volume = &lab.it.state.volumes[&VOL];
+    lab.it.run(Command::SetIsr {
+        volume: VOL,
+        epoch: volume.epoch,
+        seq: volume.seq,
+        new_isr: stores(&[1, 2, 3]),
+    });
+    assert_eq!(lab.after(5), [0; 0]);
+}
+
+#[test]
+fn a_copy_that_says_nothing_is_waited_for_a_while_and_by_a_new_leader_anew() {
+    let mut lab = Lab::degraded();
+    lab.gives(1);
+    lab.delete(&[1]);
+    assert_eq!(lab.after(540), [1, 2, 3, 4]);
+    lab.health.begin(lab.now);
+    assert_eq!(lab.after(540), [1, 2, 3, 4]);
+    assert_eq!(lab.after(60), [2, 3, 4]);
+    lab.gives(2);
+    lab.delete(&[2]);
+    assert_eq!(lab.after(600), [3, 4]);
+}
+
+#[test]
+fn nothing_is_kept_on_a_full_store() {
+    let mut lab = Lab::degraded();
+    lab.gives(2);
+    lab.delete(&[1]);
+    let full = StoreReport {
+        store: StoreId(1),
+        used_bytes: 990,
+        size_bytes: 1000,
+        ..StoreReport::default()
+    };
+    let contents = ReportContents {
+        stores: vec![full],
+        ..ReportContents::default()
+    };
+    lab.hear(Reporter::Server(ServerId(1)), contents);
+    assert_eq!(lab.scene().deletion_later(VOL, Generation(2)), None);
+    assert_eq!(lab.after(5), [2, 3, 4]);
+}
+
+#[test]
+fn nothing_is_kept_without_a_copy_nor_before_the_upgrade_is_finished() {
+    let mut whole = Lab::new(Level::NEWEST, &[1, 2, 3]);
+    let mut old = Lab::new(Level::FIRST, &[1, 2]);
+    whole.gives(1);
+    old.gives(1);
+    for lab in [whole, old, Lab::degraded()] {
+        assert_eq!(lab.scene().deletion_later(VOL, Generation(1)), None);
+    }
+}
+
+#[test]
+fn what_a_clone_shows_stays_whatever_copies_need() {
+    let mut lab = Lab::degraded();
+    let generation = Generation(1);
+    let made = lab.it.run(Command::CreateClone {
+        id: VolumeId([9; 16]),
+        name: "clone".into(),
+        origin: Origin {
+            volume: VOL,
+            generation,
+        },
+        avoid: BTreeSet::new(),
+    });
+    assert!(!matches!(made, Reply::Refused(_)), "{made:?}");
+    lab.delete(&[1]);
+    assert_eq!(lab.scene().unneeded(), []);
+    let (volume, change) = (VOL, VolumeChange::DropKept(generation));
+    lab.it.run(Command::ChangeVolume { volume, change });
+    assert_eq!(lab.after(HOUR_S), [1, 2, 3, 4]);
+}

@@ -1,0 +1,236 @@
+//! What daemons are told of what they should do: all of it, or what has changed since they were told last.
+//!
+//! The leader remembers of each list that it has sent a checksum of every item, and a daemon says which list it has by
+//! the checksum of all. So another leader can go on: it looks whether the daemon has what it would be sent.
+
+use control_api::{AttachmentDesire, SliceDesire};
+use control_state::desire::{
+    attachments_of_host, known_hosts, maintenance_of_server, slices_of_server,
+};
+use control_state::{HostId, State};
+use serde::Serialize;
+use shardmap::units::{Nsid, ServerId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// FNV-1a: the same on every member, and another one if a single byte differs.
+fn checksum(item: &impl Serialize) -> u64 {
+    let bytes = postcard::to_stdvec(item).expect("plain values");
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
+        (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+/// Checksums of the items of a list.
+type Sums<K> = BTreeMap<K, u64>;
+
+fn sums<K: Ord, T: Serialize>(items: &[T], key: impl Fn(&T) -> K) -> Sums<K> {
+    items
+        .iter()
+        .map(|item| (key(item), checksum(item)))
+        .collect()
+}
+
+/// Leaves of a list what is new or different; gives what is gone.
+fn keep_changes<K: Ord + Copy, T>(
+    items: &mut Vec<T>,
+    (before, now): (&Sums<K>, &Sums<K>),
+    key: impl Fn(&T) -> K,
+) -> BTreeSet<K> {
+    items.retain(|item| before.get(&key(item)) != now.get(&key(item)));
+    let gone = before.keys().filter(|key| !now.contains_key(key));
+    gone.copied().collect()
+}
+
+/// Whom storageds let in.
+#[derive(Debug, Default)]
+struct Admitted {
+    nqns: BTreeSet<String>,
+    sum: u64,
+}
+
+/// Who has come, and who has gone.
+type Admissions = (Vec<String>, Vec<String>);
+
+/// What the storaged of a server was told.
+#[derive(Debug)]
+struct OfServer {
+    slices: Sums<Nsid>,
+    maintenance: Sums<VolumeId>,
+    /// Of both.
+    sum: u64,
+    admitted: Rc<Admitted>,
+    /// What its bell had rung last.
+    rung: u64,
+}
+
+impl OfServer {
+    fn token(&self) -> u64 {
+        token(&(self.sum, self.admitted.sum))
+    }
+}
+
+/// 0 names no list.
+fn token(of: &impl Serialize) -> u64 {
+    checksum(of).max(1)
+}
+
+/// All that was told last, by this leader.
+#[derive(Debug, Default)]
+pub(super) struct Lists {
+    servers: BTreeMap<ServerId, OfServer>,
+    hosts: BTreeMap<HostId, Sums<VolumeId>>,
+    admitted: Rc<Admitted>,
+    /// What the bell for that had rung last.
+    admissions: u64,
+    /// What was different between two of them, for the next server.
+    between: Option<(u64, u64, Rc<Admissions>)>,
+}
+
+/// What the bell of a daemon has rung last, and that of all servers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rung {
+    pub(super) own: u64,
+    pub(super) admissions: u64,
+}
+
+impl Lists {
+    /// Somebody else may have led.
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// A storaged says which list it has; nothing of it has to be sent now.
+    pub(super) fn has_slices(&mut self, state: &State, server: ServerId, known: u64, rung: Rung) {
+        let told = self.servers.get(&server).map(OfServer::token);
+        if known != 0 && told != Some(known) {
+            let (list, _) = self.whole(state, server, rung);
+            if list.token() == known {
+                self.servers.insert(server, list);
+            }
+        }
+    }
+
+    /// The same of a clientd.
+    pub(super) fn has_attachments(&mut self, state: &State, host: HostId, known: u64) {
+        let told = self.hosts.get(&host).map(token);
+        if known != 0 && told != Some(known) {
+            let list = sums(&attachments_of_host(state, host), |v| v.volume);
+            if token(&list) == known {
+                self.hosts.insert(host, list);
+            }
+        }
+    }
+
+    /// For a storaged that has the list `known`.
+    pub(super) fn slices(
+        &mut self,
+        state: &State,
+        server: ServerId,
+        known: u64,
+        rung: Rung,
+    ) -> SliceDesire {
+        let index = state.servers[&server].desired_index;
+        let told = self.servers.remove(&server);
+        let told = told.filter(|told| known != 0 && told.token() == known);
+        let Some(before) = told else {
+            let (list, answer) = self.whole(state, server, rung);
+            let (token, nqns) = (list.token(), list.admitted.nqns.iter());
+            let host_nqns = nqns.cloned().collect();
+            self.servers.insert(server, list);
+            return SliceDesire {
+                index,
+                token,
+                host_nqns,
+                ..answer
+            };
+        };
+        let admitted = self.admitted(state, rung.admissions);
+        let (came, went) = (*self.between(&before.admitted, &admitted)).clone();
+        let (now, mut answer) = if before.rung == rung.own {
+            let now = OfServer { admitted, ..before };
+            (now, SliceDesire::default())
+        } else {
+            let (now, mut answer) = self.whole(state, server, rung);
+            let slices = (&before.slices, &now.slices);
+            answer.gone_slices = keep_changes(&mut answer.slices, slices, |s| s.nsid);
+            let volumes = (&before.maintenance, &now.maintenance);
+            answer.gone_maintenance = keep_changes(&mut answer.maintenance, volumes, |m| m.volume);
+            (now, answer)
+        };
+        (answer.host_nqns, answer.gone_nqns) = (came, went);
+        (answer.index, answer.token, answer.changes) = (index, now.token(), true);
+        self.servers.insert(server, now);
+        answer
+    }
+
+    /// For a clientd that has the list `known`.
+    pub(super) fn attachments(
+        &mut self,
+        state: &State,
+        host: HostId,
+        known: u64,
+    ) -> AttachmentDesire {
+        let mut volumes = attachments_of_host(state, host);
+        let now = sums(&volumes, |v| v.volume);
+        let told = self.hosts.remove(&host);
+        let told = told.filter(|told| known != 0 && token(told) == known);
+        let changes = told.is_some();
+        let gone = told.map(|before| keep_changes(&mut volumes, (&before, &now), |v| v.volume));
+        let answer = AttachmentDesire {
+            index: state.hosts[&host].desired_index,
+            volumes,
+            token: token(&now),
+            changes,
+            gone: gone.unwrap_or_default(),
+        };
+        self.hosts.insert(host, now);
+        answer
+    }
+
+    /// All of it, but for whom it lets in.
+    fn whole(&mut self, state: &State, server: ServerId, rung: Rung) -> (OfServer, SliceDesire) {
+        let admitted = self.admitted(state, rung.admissions);
+        let answer = SliceDesire {
+            slices: slices_of_server(state, server),
+            maintenance: maintenance_of_server(state, server),
+            ..SliceDesire::default()
+        };
+        let slices = sums(&answer.slices, |s| s.nsid);
+        let maintenance = sums(&answer.maintenance, |m| m.volume);
+        let list = OfServer {
+            sum: checksum(&(&slices, &maintenance)),
+            slices,
+            maintenance,
+            admitted,
+            rung: rung.own,
+        };
+        (list, answer)
+    }
+
+    fn admitted(&mut self, state: &State, admissions: u64) -> Rc<Admitted> {
+        if self.admissions != admissions || self.admitted.nqns.is_empty() {
+            let nqns: BTreeSet<String> = known_hosts(state).into_iter().collect();
+            let sum = checksum(&nqns);
+            self.admitted = Rc::new(Admitted { nqns, sum });
+            self.admissions = admissions;
+        }
+        Rc::clone(&self.admitted)
+    }
+
+    fn between(&mut self, before: &Admitted, now: &Admitted) -> Rc<Admissions> {
+        if let Some((from, to, between)) = &self.between
+            && (*from, *to) == (before.sum, now.sum)
+        {
+            return Rc::clone(between);
+        }
+        let came = now.nqns.difference(&before.nqns).cloned().collect();
+        let went = before.nqns.difference(&now.nqns).cloned().collect();
+        let between = Rc::new((came, went));
+        self.between = Some((before.sum, now.sum, Rc::clone(&between)));
+        between
+    }
+}
+
+#[cfg(test)]
+mod test;

@@ -1,0 +1,180 @@
+//! What daemons make of changes is what they would be sent whole, and little is sent for a little change.
+
+use super::*;
+use crate::any_command::any_command;
+use capnp::message::Builder;
+use control_api::Answer;
+use control_api::changes::Changing as _;
+use control_state::fixtures::{Cluster0, server, volume};
+use control_state::{Command, NewHost, NewVolume, VolumeChange, Woken};
+use proptest::prelude::*;
+use std::mem::take;
+use ubs_capnp::wire::Message as _;
+use uuid::Uuid;
+
+/// The leader, and daemons with what they were told.
+#[derive(Default)]
+struct World {
+    lists: Lists,
+    own: BTreeMap<ServerId, u64>,
+    admissions: u64,
+    servers: BTreeMap<ServerId, (SliceDesire, u64)>,
+    hosts: BTreeMap<HostId, AttachmentDesire>,
+}
+
+impl World {
+    fn rung(&self, server: ServerId) -> Rung {
+        Rung {
+            own: self.own.get(&server).copied().unwrap_or(0),
+            admissions: self.admissions,
+        }
+    }
+
+    fn wake(&mut self, woken: Woken) {
+        for server in woken.servers {
+            *self.own.entry(server).or_default() += 1;
+        }
+        self.admissions += u64::from(woken.admissions);
+    }
+
+    /// Another member leads, and all daemons ask it.
+    fn elect(&mut self, state: &State) {
+        self.lists.clear();
+        for server in state.servers.keys() {
+            let known = self.servers.get(server).map_or(0, |(has, _)| has.token);
+            let rung = self.rung(*server);
+            self.lists.has_slices(state, *server, known, rung);
+        }
+        for host in state.hosts.keys() {
+            let known = self.hosts.get(host).map_or(0, |has| has.token);
+            self.lists.has_attachments(state, *host, known);
+        }
+    }
+
+    /// What a storaged is sent now, if it waits for news; it has the whole list then.
+    fn tell_server(&mut self, state: &State, server: ServerId) -> Option<SliceDesire> {
+        let has = self.servers.get(&server).map(|(has, _)| has.clone());
+        let has = has.unwrap_or_default();
+        if state.servers[&server].desired_index <= has.index {
+            return None;
+        }
+        let rung = self.rung(server);
+        let sent = self.lists.slices(state, server, has.token, rung);
+        let now = sent.clone().over(Some(&has)).unwrap();
+        self.servers.insert(server, (now, rung.own));
+        Some(sent)
+    }
+
+    fn tell_host(&mut self, state: &State, host: HostId) -> Option<AttachmentDesire> {
+        let has = self.hosts.get(&host).cloned().unwrap_or_default();
+        if state.hosts[&host].desired_index <= has.index {
+            return None;
+        }
+        let sent = self.lists.attachments(state, host, has.token);
+        let now = sent.clone().over(Some(&has)).unwrap();
+        self.hosts.insert(host, now);
+        Some(sent)
+    }
+
+    /// Lets all daemons hear what is new, and compares what they have then with the whole.
+    fn tell_all(&mut self, state: &State) {
+        for server in state.servers.keys() {
+            let before = self.servers.get(server).cloned();
+            let Some(sent) = self.tell_server(state, *server) else {
+                continue;
+            };
+            let (now, rung) = &self.servers[server];
+            let whole = Lists::default().slices(state, *server, 0, self.rung(*server));
+            assert_eq!(now.host_nqns, whole.host_nqns);
+            match before {
+                Some((before, then)) if sent.changes && then == *rung => assert_eq!(
+                    (&now.slices, &now.maintenance),
+                    (&before.slices, &before.maintenance)
+                ),
+                _ => assert_eq!(*now, whole),
+            }
+        }
+        for host in state.hosts.keys() {
+            if self.tell_host(state, *host).is_some() {
+                let whole = Lists::default().attachments(state, *host, 0);
+                assert_eq!(self.hosts[host], whole);
+            }
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn changes_make_the_whole_list(
+        history in prop::collection::vec((any_command(), 0..8u8), 1..80),
+    ) {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let mut world = World::default();
+        for (command, luck) in history {
+            it.run(command);
+            world.wake(take(&mut it.woken));
+            match luck {
+                0 => world.elect(&it.state),
+                1..=3 => {} // daemons are busy
+                _ => world.tell_all(&it.state),
+            }
+        }
+        world.tell_all(&it.state);
+    }
+}
+
+fn bytes_of(answer: Answer) -> usize {
+    let mut message = Builder::new_default();
+    answer.write(message.init_root());
+    let segments = message.get_segments_for_output();
+    segments.iter().map(|segment| segment.len()).sum()
+}
+
+#[test]
+fn little_is_sent_for_a_little_change() {
+    let mut it = Cluster0::with_servers(3);
+    for i in 1..=100 {
+        let id = VolumeId([i; 16]);
+        it.run(Command::CreateVolume(NewVolume {
+            id,
+            size_bytes: 64 << 20,
+            ..volume(&format!("v{i}"))
+        }));
+    }
+    it.confirm_all();
+    let (first, mut world) = (ServerId(1), World::default());
+    world.wake(take(&mut it.woken));
+    let whole = world.tell_server(&it.state, first).unwrap();
+    assert!(!whole.changes && whole.slices.len() == 100);
+
+    let volume = VolumeId([7; 16]);
+    let size_bytes = 128 << 20;
+    it.run(Command::GrowVolume { volume, size_bytes });
+    world.wake(take(&mut it.woken));
+    let sent = world.tell_server(&it.state, first).unwrap();
+    assert!(sent.changes && sent.slices.len() == 1 && sent.host_nqns.is_empty());
+    let bytes = bytes_of(Answer::Slices(sent));
+    assert!(bytes <= 1024, "{bytes} bytes for a slice");
+
+    let uuid = Uuid::from_u128(77);
+    let host_nqn = format!("nqn.2026-01.io.ublkstor:clientd:{uuid}");
+    it.run(Command::RegisterHost(NewHost {
+        uuid,
+        name: "another".into(),
+        host_nqn: host_nqn.clone(),
+    }));
+    world.wake(take(&mut it.woken));
+    let sent = world.tell_server(&it.state, first).unwrap();
+    assert_eq!((&sent.host_nqns, &*sent.slices), (&vec![host_nqn], &[][..]));
+    let bytes = bytes_of(Answer::Slices(sent));
+    assert!(bytes <= 256, "{bytes} bytes for a host");
+
+    // What is none of its business reaches nobody.
+    let labels = [("a".to_owned(), "b".to_owned())].into();
+    let change = VolumeChange::Label(labels);
+    it.run(Command::ChangeVolume { volume, change });
+    assert_eq!(take(&mut it.woken), Woken::default());
+    it.run(server(4));
+    assert!(it.woken.admissions && it.woken.hosts.is_empty());
+}

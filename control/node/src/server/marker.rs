@@ -1,0 +1,152 @@
+//! The provenance marker: what a member's directory belongs to, beside its LMDB.
+//!
+//! A directory without a marker is blank: its member never votes until the cluster is begun with it
+//! or it is taken in again. That keeps a member that lost its disk from voting a committed entry
+//! away.
+
+use crate::raft::life::Place;
+use control_api::MemberAddress;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use uuid::Uuid;
+
+pub(super) const FILE: &str = "member.toml";
+/// Of a first life, and of a later one, which releases before level 12 do not know.
+const FORMATS: [u16; 2] = [1, 2];
+
+/// Contents of `member.toml`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Marker {
+    /// Version of this file.
+    pub(super) format: u16,
+    pub(super) cluster: Uuid,
+    /// Which history of the cluster.
+    pub(super) lineage: u16,
+    /// Who this member is.
+    pub(super) node_id: u64,
+    /// How often it has begun anew with an empty directory.
+    #[serde(default, skip_serializing_if = "is_first")]
+    pub(super) life: u16,
+    /// `voter` or `learner`.
+    pub(super) role: String,
+    /// The membership it was stamped in.
+    pub(super) members: Vec<Peer>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Peer {
+    id: u64,
+    address: String,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
+const fn is_first(life: &u16) -> bool {
+    *life == 0
+}
+
+impl Marker {
+    pub(super) const fn place(&self) -> Place {
+        Place {
+            cluster: self.cluster,
+            lineage: self.lineage,
+            life: self.life,
+        }
+    }
+
+    pub(super) fn new(at: Place, node_id: u64, members: &[MemberAddress]) -> Self {
+        let Place {
+            cluster,
+            lineage,
+            life,
+        } = at;
+        let members = members
+            .iter()
+            .map(|m| Peer {
+                id: m.id,
+                address: m.address.clone(),
+            })
+            .collect();
+        Self {
+            format: FORMATS[usize::from(life > 0)],
+            cluster,
+            lineage,
+            node_id,
+            life,
+            role: "voter".into(),
+            members,
+        }
+    }
+
+    /// Reads the marker of a directory; `None`: blank.
+    pub(super) fn read(dir: &Path) -> io::Result<Option<Self>> {
+        let path = dir.join(FILE);
+        let text = match fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(e) => return Err(e),
+        };
+        let wrong = |why: String| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{}: {why}", path.display()),
+            )
+        };
+        let marker: Self = toml::from_str(&text).map_err(|e| wrong(e.to_string()))?;
+        if !FORMATS.contains(&marker.format) {
+            return Err(wrong(format!(
+                "format {}; this program knows {FORMATS:?}: upgrade it",
+                marker.format
+            )));
+        }
+        Ok(Some(marker))
+    }
+
+    /// Writes it so that a crash leaves the old one or the new one, and returns when the new one
+    /// is durable.
+    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
+        let text = toml::to_string(self).map_err(io::Error::other)?;
+        let fresh = dir.join("member.toml.new");
+        let mut file = File::create(&fresh)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&fresh, dir.join(FILE))?;
+        File::open(dir)?.sync_all()
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_marker_comes_back_and_nonsense_is_refused() {
+        let dir = tempfile::TempDir::new().unwrap();
+        assert_eq!(Marker::read(dir.path()).unwrap(), None);
+        let members = [MemberAddress {
+            id: 1,
+            address: "a:1".into(),
+        }];
+        for life in [0, 3] {
+            let at = Place {
+                life,
+                ..Place::first(Uuid::from_u128(5))
+            };
+            let marker = Marker::new(at, 1, &members);
+            assert_eq!(marker.place(), at);
+            marker.write(dir.path()).unwrap();
+            let text = fs::read_to_string(dir.path().join(FILE)).unwrap();
+            assert_eq!(
+                text.contains("life"),
+                life > 0,
+                "as the first release reads it"
+            );
+            assert_eq!(Marker::read(dir.path()).unwrap(), Some(marker));
+        }
+        fs::write(dir.path().join(FILE), "format = 1\nsurprise = 2\n").unwrap();
+        assert!(Marker::read(dir.path()).is_err());
+    }
+}

@@ -1,0 +1,363 @@
+//! Keeps the members of metad as they are wanted. What is to be done about them, [`crate::members`] decides.
+
+use super::bootstrap::{ask_adopt, ask_facts, connect};
+use super::node::Node;
+use crate::members::{Course, Judged, Seen, Step, may_come, may_leave};
+use crate::raft::Raft;
+use crate::raft::life::{Place, life_of};
+use control_api::{Answer, Doubt, MemberAddress, MemberFacts, MemberStatus, MemberView, Stage};
+use control_state::{Command, Refusal, Subject};
+use openraft::{BasicNode, ChangeMembers};
+use shardmap::level::Level;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Members of releases before do not say whom a message is for.
+const SINCE: Level = Level(12);
+/// Looks at every member in the time that one must have been empty.
+const LOOKS: u32 = 6;
+/// To the next look while somebody is being taken in.
+const SOON: Duration = Duration::from_millis(200);
+/// To the next look while no leader is heard of.
+const LEADERLESS: Duration = Duration::from_secs(1);
+/// For one change to be committed; then the next look goes on with it.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// That the others go on without this member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LeftOut {
+    /// With what helps.
+    why: String,
+    /// If somebody knows.
+    pub(super) leader: Option<MemberAddress>,
+    pub(super) heirs: Vec<MemberAddress>,
+}
+
+/// Runs as long as the member.
+pub(super) async fn run(node: Rc<Node>) {
+    let raft = node.raft_when_started().await;
+    let seldom = Duration::from_millis(node.config.rejoin_after_ms) / LOOKS;
+    loop {
+        let leads = node.is_leader() && node.level() >= SINCE;
+        let is_busy = leads && keep(&node, &raft).await;
+        let found = node.look_around(&raft).await;
+        let is_news = *node.left_out.borrow() != found;
+        if is_news {
+            node.warn_once(found.as_ref().map_or("", |found| &found.why));
+            *node.left_out.borrow_mut() = found;
+        }
+        let is_led = node.is_led(&raft);
+        let pause = match (is_busy, is_led) {
+            (true, _) => seldom.min(SOON),
+            // Who asks this member waits for what it finds out.
+            (false, false) => seldom.min(LEADERLESS),
+            (false, true) => seldom,
+        };
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = node.member_wanted.notified() => {}
+            () = node.until_leaderless(&raft), if is_led => {}
+        }
+    }
+}
+
+/// One look, and one step if there is something to do. Whether there is more to come soon.
+async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
+    let Ok(_alone) = node.changing.try_lock() else {
+        return true;
+    };
+    let seen = node.see_members(raft).await;
+    let look = node.members.borrow_mut().look(node.now(), &seen);
+    let is_busy = look.is_busy();
+    let Some(step) = look.step else {
+        return is_busy;
+    };
+    let what = format!("{step:?}");
+    match take(node, raft, &seen, step).await {
+        Ok(()) => tracing::info!(what, "the members of metad change"),
+        Err(why) => {
+            tracing::warn!(what, why, "the members of metad do not change yet");
+            return false;
+        }
+    }
+    true
+}
+
+async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(), String> {
+    match step {
+        Step::Adopt(member, life) => {
+            let link = connect(&member).await?;
+            let at = Place {
+                life,
+                ..node.place()
+            };
+            let all = seen.wanted().into_iter();
+            let all: Vec<MemberAddress> = all
+                .map(|(id, address)| MemberAddress { id, address })
+                .collect();
+            ask_adopt(&node.config, &link, &member, at, &all).await
+        }
+        Step::Teach(id, address) => {
+            let learner = raft.add_learner(id, BasicNode::new(address), false);
+            in_time(learner).await
+        }
+        // A message says whom it is for: nobody else takes it who may be at that address.
+        Step::Redirect(id, address) => {
+            let nodes = BTreeMap::from([(id, BasicNode::new(address))]);
+            in_time(raft.change_membership(ChangeMembers::SetNodes(nodes), true)).await
+        }
+        Step::Vote(voters, news) => {
+            in_time(raft.change_membership(voters, false)).await?;
+            if let Some(text) = news {
+                tracing::info!("{text}");
+                let subject = Subject::Cluster;
+                // The note is for people; it is in the log in any case.
+                node.propose(Command::Note { subject, text }).await;
+            }
+            Ok(())
+        }
+        Step::Forget(ids) => {
+            in_time(raft.change_membership(ChangeMembers::RemoveNodes(ids), false)).await
+        }
+        Step::HandOver => {
+            let next = node.hand_over_to(raft, seen, None).await;
+            next.map(drop).map_err(|refusal| refusal.to_string())
+        }
+    }
+}
+
+/// A change that is not committed now may be later: the next look finds out.
+async fn in_time<T, E: Display>(change: impl Future<Output = Result<T, E>>) -> Result<(), String> {
+    let changed = tokio::time::timeout(PATIENCE, change).await;
+    let changed = changed.map_err(|_| "the members do not agree to it in time")?;
+    changed.map(drop).map_err(|e| e.to_string())
+}
+
+/// What somebody who hears of no leader is told by one who does: that he is not counted on any more, if it is so.
+pub(super) fn left_out(us: &MemberAddress, at: Place, other: &MemberStatus) -> Option<String> {
+    let theirs = (other.facts.cluster, other.facts.lineage);
+    if theirs != (at.cluster, at.lineage) || other.leader == 0 {
+        return None;
+    }
+    match other.members.iter().find(|m| m.id == us.id) {
+        None => Some(format!(
+            "metad goes on without member {}, which was removed: stop it (`systemctl disable --now metad`), or let it take \
+             part again with an empty data directory (`ubsctl meta add`)",
+            us.id
+        )),
+        Some(there) if there.address != us.address => Some(format!(
+            "member {} takes part at {}, and not at {}: stop it here, or say where it is (`ubsctl meta add`)",
+            us.id, there.address, us.address
+        )),
+        Some(_) => None,
+    }
+}
+
+impl Node {
+    /// Whether a leader is heard of, who counts on this member.
+    fn is_led(&self, raft: &Raft) -> bool {
+        let metrics = raft.server_metrics();
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        let counts = membership.get_node(&self.raft_id()).is_some();
+        metrics.current_leader.is_some() && counts
+    }
+
+    async fn until_leaderless(&self, raft: &Raft) {
+        let mut metrics = raft.server_metrics();
+        while self.is_led(raft) && metrics.changed().await.is_ok() {}
+    }
+
+    /// Finds out why there is no leader, if others have one: nobody speaks to a member that was removed.
+    async fn look_around(&self, raft: &Raft) -> Option<LeftOut> {
+        let mut listed = self.config.members.iter();
+        let us = listed.find(|m| m.id == self.config.id)?;
+        if self.is_led(raft) {
+            return None;
+        }
+        let others = self.status().members.into_iter().filter(|m| m.id != us.id);
+        let others: Vec<MemberAddress> = others.collect();
+        let asked = others.iter().map(|other| self.status_of(other));
+        let answers = futures::future::join_all(asked).await;
+        let answers: Vec<MemberStatus> = answers.into_iter().flatten().collect();
+        let found = answers.iter().find_map(|other| {
+            let why = left_out(us, self.place(), other)?;
+            let mut heirs = other.members.iter();
+            Some(LeftOut {
+                why,
+                leader: heirs.find(|m| m.id == other.leader).cloned(),
+                heirs: other.members.clone(),
+            })
+        });
+        // Others who answer may be about to elect a leader, who lets this one go.
+        if found.is_some() || !answers.is_empty() {
+            return found;
+        }
+        let before = self.left_out.borrow().clone();
+        let before = before.map(|before| LeftOut {
+            leader: None,
+            ..before
+        });
+        before.or_else(|| self.was_to_leave(us.id, others))
+    }
+
+    /// That is the last thing that it has heard of the cluster.
+    fn was_to_leave(&self, us: u64, others: Vec<MemberAddress>) -> Option<LeftOut> {
+        let state = self.machine.state();
+        let wish = state.cluster.as_ref()?.members.get(&us)?;
+        wish.address.is_empty().then(|| LeftOut {
+            why: format!(
+                "member {us} was removed, and no other one answers: stop it (`systemctl disable --now metad`)"
+            ),
+            leader: None,
+            heirs: others,
+        })
+    }
+
+    /// What there is to know of the members; asks all of them.
+    pub(super) async fn see_members(&self, raft: &Raft) -> Seen {
+        let metrics = raft.metrics().borrow().clone();
+        let membership = metrics.membership_config.membership();
+        let index = |(id, log): (&u64, &Option<openraft::LogId<u64>>)| Some((*id, (*log)?.index));
+        let matched = metrics.replication.iter().flatten().filter_map(index);
+        let wishes = self
+            .machine
+            .state()
+            .cluster
+            .as_ref()
+            .map(|c| c.members.clone());
+        let nodes = membership
+            .nodes()
+            .map(|(id, node)| (*id, node.addr.clone()));
+        let mut seen = Seen {
+            us: self.raft_id(),
+            place: self.place(),
+            voters: membership.get_joint_config().clone(),
+            nodes: nodes.collect(),
+            last_index: metrics.last_log_index.unwrap_or_default(),
+            matched: matched.collect(),
+            wishes: wishes.unwrap_or_default(),
+            listed: self.config.members.clone(),
+            answers: BTreeMap::new(),
+        };
+        let ours = seen.nodes.get(&seen.us).cloned();
+        let asked: BTreeSet<String> = seen.addresses();
+        let asked = asked.into_iter().filter(|at| Some(at) != ours.as_ref());
+        let asked = asked.map(async |at| Some((at.clone(), self.facts_at(at).await?)));
+        let answers = futures::future::join_all(asked).await;
+        seen.answers = answers.into_iter().flatten().collect();
+        seen.answers.extend(ours.map(|at| (at, self.facts())));
+        seen
+    }
+
+    /// What whoever is there says of himself; `None`: nobody answers.
+    async fn facts_at(&self, address: String) -> Option<MemberFacts> {
+        let peer = MemberAddress { id: 0, address };
+        let link = connect(&peer).await.ok()?;
+        ask_facts(&self.config, &link, &peer).await.ok()
+    }
+
+    /// For `ubsctl meta members`.
+    pub(super) async fn answer_members(self: &Rc<Self>) -> Answer {
+        if let Some(refused) = self.linearizable().await {
+            return refused;
+        }
+        let Some(raft) = self.raft() else {
+            return self.not_leader();
+        };
+        let seen = self.see_members(&raft).await;
+        let look = self.members.borrow_mut().look(self.now(), &seen);
+        let view = |judged| self.view(&seen, judged);
+        Answer::Members(look.members.into_iter().map(view).collect())
+    }
+
+    fn view(&self, seen: &Seen, judged: Judged) -> MemberView {
+        let Judged { at, id, course } = judged;
+        let role = match id {
+            Some(id) if id == seen.us => "leader",
+            Some(id) if seen.votes(id) => "follower",
+            Some(_) => "learner",
+            None => "waiting",
+        };
+        let note = if matches!(course, Course::Empty(_)) && self.level() < SINCE {
+            "is empty, and is taken in when the upgrade is finished".into()
+        } else {
+            course.to_string()
+        };
+        let facts = seen.answers.get(&at.address);
+        let note = match facts.map(|facts| (facts.stage, facts.doubt)) {
+            Some((Stage::Blank, Doubt::SetBack)) => {
+                format!("was set back to an older copy of its directory, {note}")
+            }
+            _ => note,
+        };
+        MemberView {
+            id: at.id,
+            address: at.address,
+            life: id.map_or(0, life_of),
+            role: role.into(),
+            note,
+        }
+    }
+
+    /// Refuses a wish for a member that cannot come true, and notes which of its lives are over.
+    pub(super) async fn may_set_member(&self, command: &mut Command) -> Result<(), Refusal> {
+        let Command::SetMember {
+            member,
+            address,
+            over,
+        } = command
+        else {
+            return Ok(());
+        };
+        let Some(raft) = self.raft() else {
+            return Ok(()); // nobody leads, as the next step finds
+        };
+        let seen = self.see_members(&raft).await;
+        *over = seen.over_with(*member, address);
+        if address.is_empty() {
+            return may_leave(&seen, *member);
+        }
+        let there = self.facts_at(address.clone()).await;
+        may_come(&seen, (*member, address), there.as_ref())?;
+        self.members.borrow_mut().hear_wish(*member, there.as_ref());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use uuid::Uuid;
+
+    #[test]
+    fn who_is_left_out_is_told_by_those_who_have_a_leader() {
+        let at = Place::first(Uuid::from_u128(1));
+        let member = |id, address: &str| MemberAddress {
+            id,
+            address: address.into(),
+        };
+        let us = member(3, "c:1");
+        let told = |leader, members: &[MemberAddress]| {
+            let facts = MemberFacts {
+                cluster: at.cluster,
+                lineage: at.lineage,
+                ..MemberFacts::default()
+            };
+            let other = MemberStatus {
+                facts,
+                leader,
+                members: members.to_vec(),
+                ..MemberStatus::default()
+            };
+            left_out(&us, at, &other).unwrap_or_default()
+        };
+        let others = [member(1, "a:1"), member(2, "b:1")];
+        assert!(told(1, &others).contains("was removed"));
+        assert_eq!(told(0, &others), "", "nobody knows");
+        assert_eq!(told(1, std::slice::from_ref(&us)), "");
+        assert!(told(1, &[member(3, "d:1")]).contains("takes part at d:1, and not at c:1"));
+    }
+}

@@ -1,0 +1,643 @@
+//! One member: its stores, its part in consensus, its listener.
+
+use super::directory::{Directory, progress, put_aside};
+use super::forgotten::{forgotten, set_back};
+use super::health::Health;
+use super::lists::Lists;
+use super::marker::Marker;
+use super::members::LeftOut;
+use super::proof::Proofs;
+use super::proposals::Proposals;
+use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, duties, members, rpc, upgrade, views};
+use crate::members::Members;
+use crate::raft::Raft;
+use crate::raft::life::{Place, id_of, member_of};
+use crate::raft::log::LogStore;
+use crate::raft::machine::Machine;
+use crate::raft::network::Network;
+use crate::raft::progress::{Progress, Promises};
+use control_api::{BackupView, Doubt, MemberAddress, MemberFacts, MemberStatus, Stage};
+use control_state::ClientId;
+use openraft::{ServerState, SnapshotPolicy};
+use shardmap::level::Level;
+use shardmap::units::Moment;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::net::TcpListener;
+use tokio::sync::{Mutex, Notify, RwLock, Semaphore, watch};
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+/// For a member to take a part of a snapshot, and with the last one all of it; or more with rare elections.
+const SNAPSHOT_PART_MS: u64 = 6_000;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeConfig {
+    /// Its id, from 1, one of `members`.
+    pub id: u64,
+    /// Where its log and snapshots live; its own.
+    pub data_dir: PathBuf,
+    /// Name of a cluster that is begun by it.
+    pub cluster_name: String,
+    /// All members of a cluster that is begun by it, in any order.
+    pub members: Vec<MemberAddress>,
+    /// Between two heartbeats of the leader.
+    pub heartbeat_ms: u64,
+    /// A follower that hears nothing for a random time from this …
+    pub election_min_ms: u64,
+    /// … up to this stands for election.
+    pub election_max_ms: u64,
+    /// Entries between two snapshots; bounds what is applied again after a start.
+    pub snapshot_entries: u64,
+    /// Map of the log, bytes; sparse.
+    pub log_map_bytes: usize,
+    /// Map of the snapshots, bytes; sparse.
+    pub state_map_bytes: usize,
+    /// A daemon that is silent this long is suspect.
+    pub suspect_after_ms: u64,
+    /// A daemon that is silent this long is offline.
+    pub offline_after_ms: u64,
+    /// A member whose directory is empty this long is taken in again.
+    pub rejoin_after_ms: u64,
+    /// A cluster is not begun before [`Node::allow_beginning`] says so: somebody has to look first whether it is there
+    /// already, lost by all members.
+    pub asks_before_it_begins: bool,
+    /// Levels that it works at: those of this release, unless a test plays another one.
+    pub levels: RangeInclusive<Level>,
+}
+
+impl NodeConfig {
+    /// The usual times and sizes.
+    pub fn new(id: u64, data_dir: impl Into<PathBuf>, members: Vec<MemberAddress>) -> Self {
+        Self {
+            id,
+            data_dir: data_dir.into(),
+            cluster_name: "ublkstor".into(),
+            members,
+            heartbeat_ms: 250,
+            election_min_ms: 750,
+            election_max_ms: 1_000,
+            snapshot_entries: 5_000,
+            log_map_bytes: 2 << 30,
+            state_map_bytes: 4 << 30,
+            suspect_after_ms: 12_000,
+            offline_after_ms: 30_000,
+            rejoin_after_ms: 60_000,
+            asks_before_it_begins: false,
+            levels: Level::FIRST..=Level::NEWEST,
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("data directory {dir}: {source}")]
+    Data { dir: String, source: io::Error },
+    #[error(
+        "data directory {dir} belongs to member {theirs}, the configuration says member {ours}; \
+         give each member its own directory"
+    )]
+    OtherMember { dir: String, theirs: u64, ours: u64 },
+    /// There is a log and nothing says which cluster it belongs to.
+    #[error(
+        "data directory {dir} has a log and no member.toml: it was damaged or copied in part; \
+         restore member.toml, or empty the directory and let the member join again"
+    )]
+    NoMarker { dir: String },
+    /// What the directory holds is of a release that does not work beside this one.
+    #[error("data directory {dir} is at {found}, this program knows {} to {}; {}", known.start(), known.end(), remedy(*found, known))]
+    Level {
+        dir: String,
+        /// Its level, or that of a command that it has still to apply.
+        found: Level,
+        known: RangeInclusive<Level>,
+    },
+    #[error("consensus does not start: {0}")]
+    Raft(String),
+}
+
+/// What helps a directory of a level that is not known.
+fn remedy(found: Level, known: &RangeInclusive<Level>) -> String {
+    if found > *known.end() {
+        return "install the release that the other members have".into();
+    }
+    let next = found.next();
+    format!(
+        "install the release between, which knows {found} and {next} (docs/formats.md names it), on all \
+         machines, run `ubsctl upgrade finish`, and then install this one"
+    )
+}
+
+/// A running member. Lives on a tokio `LocalSet`.
+#[derive(Debug)]
+pub struct Node {
+    pub(super) config: NodeConfig,
+    pub(super) machine: Machine,
+    pub(super) health: RefCell<Health>,
+    /// Places for connections that are not of daemons.
+    pub(super) tools: Arc<Semaphore>,
+    /// What the leader has told daemons.
+    pub(super) lists: RefCell<Lists>,
+    /// Grows whenever the leader's memory changes.
+    pub(super) reported: watch::Sender<u64>,
+    /// When a report will be overdue, as far as the task knows that watches for that.
+    pub(super) awaited: Cell<Option<Moment>>,
+    /// Wakes it.
+    pub(super) deadline_moved: Notify,
+    pub(super) proposals: Semaphore,
+    pub(super) waiting: Proposals,
+    pub(super) proofs: Proofs,
+    /// Whose commands those of the leader itself are.
+    pub(super) own_client: ClientId,
+    pub(super) own_sequence: Cell<u64>,
+    /// What it waits for, for people.
+    pub(super) note: RefCell<String>,
+    /// Who goes on without it, if it was removed.
+    pub(super) left_out: RefCell<Option<LeftOut>>,
+    /// Or why it must not begin a cluster.
+    pub(super) may_begin: RefCell<Result<(), String>>,
+    /// What the leader remembers of the members.
+    pub(super) members: RefCell<Members>,
+    /// Rung when somebody wants something else of them.
+    pub(super) member_wanted: Notify,
+    /// Whoever changes them, or lets another one lead, does it alone.
+    pub(super) changing: Mutex<()>,
+    /// Shared by those who write entries; whoever has it alone lets commands wait.
+    pub(super) writing: RwLock<()>,
+    /// Members that get no message of consensus, as if they were cut off.
+    #[cfg(test)]
+    pub(super) silent_to: Rc<RefCell<BTreeSet<u64>>>,
+    /// What other members have told this one.
+    pub(super) promises: Promises,
+    pub(super) doubt: Cell<Doubt>,
+    /// It cannot go on with its directory.
+    pub(super) has_forgotten: watch::Sender<bool>,
+    pub(super) log: LogStore,
+    place: Rc<Cell<Place>>,
+    raft: RefCell<Option<RaftHandle>>,
+    raft_started: watch::Sender<bool>,
+    began: Instant,
+    tasks: RefCell<JoinSet<()>>,
+}
+
+struct RaftHandle(Raft);
+
+impl std::fmt::Debug for RaftHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Raft")
+    }
+}
+
+impl Node {
+    /// Opens the data directory, begins to serve, and takes part in consensus as soon as the
+    /// directory belongs to a cluster.
+    pub async fn start(config: NodeConfig, listener: TcpListener) -> Result<Rc<Self>, StartError> {
+        let Directory {
+            marker,
+            log,
+            machine,
+            was_set_back,
+        } = open_remembered(&config).await?;
+        let place = marker.map_or(Place::first(Uuid::nil()), |m| m.place());
+        let health = Health::new(config.suspect_after_ms, config.offline_after_ms);
+        let node = Rc::new(Self {
+            machine,
+            health: RefCell::new(health),
+            tools: Arc::new(Semaphore::new(TOOLS_MAX)),
+            lists: RefCell::default(),
+            reported: watch::Sender::new(0),
+            awaited: Cell::new(None),
+            deadline_moved: Notify::new(),
+            proposals: Semaphore::new(PROPOSALS_MAX),
+            waiting: Proposals::default(),
+            proofs: Proofs::default(),
+            own_client: ClientId(Uuid::new_v4()),
+            own_sequence: Cell::new(0),
+            note: RefCell::default(),
+            left_out: RefCell::default(),
+            may_begin: RefCell::new(if config.asks_before_it_begins {
+                Err("does not know yet whether the cluster has been before".into())
+            } else {
+                Ok(())
+            }),
+            members: RefCell::new(Members::new(config.rejoin_after_ms)),
+            member_wanted: Notify::new(),
+            changing: Mutex::new(()),
+            writing: RwLock::new(()),
+            #[cfg(test)]
+            silent_to: Rc::default(),
+            promises: Promises::default(),
+            doubt: Cell::new(if was_set_back {
+                Doubt::SetBack
+            } else {
+                Doubt::None
+            }),
+            has_forgotten: watch::Sender::new(false),
+            log,
+            place: Rc::new(Cell::new(place)),
+            raft: RefCell::new(None),
+            raft_started: watch::Sender::new(false),
+            began: Instant::now(),
+            tasks: RefCell::new(JoinSet::new()),
+            config,
+        });
+        if place.cluster != Uuid::nil() {
+            node.start_raft().await?;
+        }
+        node.spawn(rpc::serve(Rc::clone(&node), listener));
+        node.spawn(bootstrap::run(Rc::clone(&node)));
+        node.spawn(duties::run(Rc::clone(&node)));
+        node.spawn(upgrade::run(Rc::clone(&node)));
+        node.spawn(members::run(Rc::clone(&node)));
+        Ok(node)
+    }
+
+    /// The only member of its cluster.
+    #[cfg(test)]
+    pub(crate) async fn alone(dir: &Path) -> Rc<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let config = NodeConfig {
+            log_map_bytes: 64 << 20,
+            state_map_bytes: 64 << 20,
+            ..NodeConfig::new(1, dir, vec![MemberAddress { id: 1, address }])
+        };
+        Self::start(config, listener).await.unwrap()
+    }
+
+    async fn start_raft(&self) -> Result<(), StartError> {
+        let c = &self.config;
+        let raft_config = openraft::Config {
+            cluster_name: c.cluster_name.clone(),
+            heartbeat_interval: c.heartbeat_ms,
+            election_timeout_min: c.election_min_ms,
+            election_timeout_max: c.election_max_ms,
+            install_snapshot_timeout: SNAPSHOT_PART_MS.max(c.election_max_ms * 2),
+            max_payload_entries: 64,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(c.snapshot_entries),
+            max_in_snapshot_log_to_keep: c.snapshot_entries / 2,
+            snapshot_max_chunk_size: 1 << 20,
+            ..openraft::Config::default()
+        };
+        let raft_config = raft_config
+            .validate()
+            .map_err(|e| StartError::Raft(e.to_string()))?;
+        let network = Network {
+            place: Rc::clone(&self.place),
+            machine: self.machine.clone(),
+            levels: c.levels.clone(),
+            links: Rc::default(),
+            promises: self.promises.clone(),
+            #[cfg(test)]
+            silent_to: Rc::clone(&self.silent_to),
+        };
+        let log = self.log.clone().of(self.raft_id());
+        let machine = self.machine.clone();
+        let raft = Raft::new(self.raft_id(), Arc::new(raft_config), network, log, machine)
+            .await
+            .map_err(|e| StartError::Raft(e.to_string()))?;
+        *self.raft.borrow_mut() = Some(RaftHandle(raft));
+        self.raft_started.send_replace(true);
+        Ok(())
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let mut tasks = self.tasks.borrow_mut();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn_local(task);
+    }
+
+    /// Consensus, once the member belongs to a cluster.
+    pub(super) fn raft(&self) -> Option<Raft> {
+        self.raft.borrow().as_ref().map(|r| r.0.clone())
+    }
+
+    /// As [`Self::raft`], waiting for it.
+    pub(super) async fn raft_when_started(&self) -> Raft {
+        let mut started = self.raft_started.subscribe();
+        loop {
+            if let Some(raft) = self.raft() {
+                return raft;
+            }
+            // The sender is ours, so it is there as long as we are.
+            drop(started.changed().await);
+        }
+    }
+
+    pub(super) fn now(&self) -> Moment {
+        Moment(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    /// The instant of a moment on the member's own clock.
+    pub(super) fn instant(&self, at: Moment) -> Instant {
+        self.began + Duration::from_nanos(at.0)
+    }
+
+    /// Who it is for consensus.
+    pub(super) fn raft_id(&self) -> u64 {
+        id_of(self.config.id, self.place().life)
+    }
+
+    pub(super) fn place(&self) -> Place {
+        self.place.get()
+    }
+
+    /// The last entry that it knows to be committed.
+    pub(super) fn committed(&self) -> Progress {
+        self.log.committed().map(Progress::from).unwrap_or_default()
+    }
+
+    /// The cluster it belongs to; nil: none.
+    pub(super) fn cluster(&self) -> Uuid {
+        self.place().cluster
+    }
+
+    /// Makes the directory one of the cluster's, durably, and takes part from now on.
+    pub(super) async fn adopt(
+        &self,
+        at: Place,
+        members: &[MemberAddress],
+    ) -> Result<(), StartError> {
+        let now = self.place();
+        let is_in = now.cluster == at.cluster || self.facts().stage == Stage::Running;
+        if is_in && now != at {
+            return Err(StartError::Raft(format!(
+                "member {} takes part in cluster {} already, in lineage {}, life {}",
+                self.config.id, now.cluster, now.lineage, now.life
+            )));
+        }
+        if now != at {
+            let dir = &self.config.data_dir;
+            let marker = Marker::new(at, self.config.id, members);
+            marker.write(dir).map_err(|source| StartError::Data {
+                dir: dir.display().to_string(),
+                source,
+            })?;
+            self.place.set(at);
+        }
+        if self.raft.borrow().is_none() {
+            self.start_raft().await?;
+        }
+        Ok(())
+    }
+
+    pub fn facts(&self) -> MemberFacts {
+        let Place {
+            cluster,
+            lineage,
+            life,
+        } = self.place();
+        let stage = if cluster == Uuid::nil() {
+            Stage::Blank
+        } else if self.log.is_untouched() {
+            Stage::Fresh
+        } else {
+            Stage::Running
+        };
+        MemberFacts {
+            id: self.config.id,
+            stage,
+            cluster,
+            life,
+            lineage,
+            start: self.own_client.0.as_u64_pair().0,
+            last_index: progress(&self.log, &self.machine).index,
+            doubt: self.doubt.get(),
+        }
+    }
+
+    /// What it knows, without asking anybody.
+    pub fn status(&self) -> MemberStatus {
+        let mut status = MemberStatus {
+            facts: self.facts(),
+            role: "waiting".into(),
+            members: self.config.members.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            note: self.note.borrow().clone(),
+            applied_index: self.machine.state().applied_index,
+            log_fill_percent: self.log_fill_percent(),
+            knows: *self.config.levels.end(),
+            ..MemberStatus::default()
+        };
+        let Some(raft) = self.raft() else {
+            return status;
+        };
+        let metrics = raft.metrics().borrow().clone();
+        status.role = role(metrics.state).into();
+        status.term = metrics.current_term;
+        status.leader = metrics.current_leader.map_or(0, member_of);
+        status.committed_index = metrics.last_applied.map_or(0, |id| id.index);
+        let membership = metrics.membership_config.membership();
+        if membership.nodes().next().is_some() {
+            // While one is taken in again, it is there in two lives.
+            let nodes = membership.nodes();
+            let nodes: BTreeMap<u64, &str> = nodes
+                .map(|(id, node)| (member_of(*id), node.addr.as_str()))
+                .collect();
+            let nodes = nodes.into_iter();
+            status.members = nodes
+                .map(|(id, address)| MemberAddress {
+                    id,
+                    address: address.to_owned(),
+                })
+                .collect();
+            // One that takes the place of what it was does not count before that is over.
+            let configs = membership.get_joint_config();
+            let voters = membership.voter_ids();
+            let voters = voters.filter(|id| configs.iter().all(|config| config.contains(id)));
+            let voters: BTreeSet<u64> = voters.map(member_of).collect();
+            status.voters = voters.into_iter().collect();
+        }
+        status
+    }
+
+    /// Names of volumes with their backups, those that are made by themselves.
+    pub fn scheduled_backups(&self) -> Vec<(String, BackupView)> {
+        let state = self.machine.state();
+        let volumes = state.volumes.values().filter(|volume| !volume.is_deleted());
+        let all = volumes.flat_map(|volume| {
+            let backups = volume.backups.iter().map(views::backups);
+            backups.map(|view| (volume.name.clone(), view))
+        });
+        all.filter(|(_, view)| view.every_s > 0).collect()
+    }
+
+    /// How full the log's map is, in percent.
+    pub fn log_fill_percent(&self) -> u8 {
+        self.log.fill_gauge().load(Ordering::Relaxed)
+    }
+
+    /// Puts what is wrong into the status, and once into the log.
+    pub(super) fn warn_once(&self, what: &str) {
+        if *self.note.borrow() != what {
+            if !what.is_empty() {
+                tracing::warn!("{what}");
+            }
+            what.clone_into(&mut self.note.borrow_mut());
+        }
+    }
+
+    /// Whether this member leads, as far as it knows.
+    pub(super) fn is_leader(&self) -> bool {
+        self.raft()
+            .is_some_and(|r| r.server_metrics().borrow().state == ServerState::Leader)
+    }
+
+    pub(super) fn leader(&self) -> Option<MemberAddress> {
+        let raft = self.raft()?;
+        let metrics = raft.server_metrics().borrow().clone();
+        let id = metrics.current_leader?;
+        let node = metrics.membership_config.membership().get_node(&id)?;
+        Some(MemberAddress {
+            id: member_of(id),
+            address: node.addr.clone(),
+        })
+    }
+
+    /// Waits until consensus has stopped for good, and says why. The process should then end:
+    /// what the disk holds is not certain any more.
+    pub async fn failed(&self) -> String {
+        let raft = self.raft_when_started().await;
+        let mut metrics = raft.metrics();
+        let mut has_forgotten = self.has_forgotten.subscribe();
+        loop {
+            if let Err(fatal) = &metrics.borrow_and_update().running_state {
+                return fatal.to_string();
+            }
+            let changed = tokio::select! {
+                changed = metrics.changed() => changed,
+                Ok(_) = has_forgotten.wait_for(|has| *has) => return self.note.borrow().clone(),
+            };
+            if changed.is_err() {
+                return "consensus has ended".into();
+            }
+        }
+    }
+
+    /// Waits for a change of the member's own status worth telling (`sd_notify`, log).
+    pub async fn status_changed(&self) {
+        let raft = self.raft_when_started().await;
+        let mut metrics = raft.server_metrics();
+        metrics.mark_unchanged();
+        // Ends also when consensus has ended: then there is something to tell, too.
+        drop(metrics.changed().await);
+    }
+
+    /// Ends connections and consensus, and gives the data directory free. What was acknowledged is durable with or without it.
+    pub async fn stop(&self) {
+        let mut tasks = std::mem::take(&mut *self.tasks.borrow_mut());
+        tasks.shutdown().await;
+        let raft = self.raft.borrow_mut().take();
+        if let Some(RaftHandle(raft)) = raft
+            && let Err(e) = raft.shutdown().await
+        {
+            tracing::warn!(error = %e, "consensus did not end in order");
+        }
+        self.log.close();
+        self.machine.close();
+    }
+}
+
+/// Opens the data directory, or an empty one in the place of an older copy of it.
+async fn open_remembered(config: &NodeConfig) -> Result<Directory, StartError> {
+    let mut directory = Directory::open(config)?;
+    let known = forgotten(config, &mut directory).await;
+    let Some(known) = known.map_err(|e| StartError::Raft(e.to_string()))? else {
+        return Ok(directory);
+    };
+    tracing::warn!("{}", set_back(config.id, known));
+    directory.close();
+    let dir = &config.data_dir;
+    let old = put_aside(dir).map_err(|source| StartError::Data {
+        dir: dir.display().to_string(),
+        source,
+    })?;
+    tracing::info!("the older copy is in {}", old.display());
+    Directory::open(config)
+}
+
+const fn role(state: ServerState) -> &'static str {
+    match state {
+        ServerState::Learner => "learner",
+        ServerState::Follower => "follower",
+        ServerState::Candidate => "candidate",
+        ServerState::Leader => "leader",
+        ServerState::Shutdown => "stopped",
+    }
+}
+
+/// Refuses, and leaves as it is, what was written at a level that is not known, or has still to be applied
+/// at one.
+pub(super) fn check_levels(
+    config: &NodeConfig,
+    log: &LogStore,
+    machine: &Machine,
+    dir: &Path,
+) -> Result<(), StartError> {
+    let state = machine.state();
+    let behind = log.levels_behind(state.applied_index);
+    let at = state.cluster.as_ref().map(|c| c.level);
+    match unknown_level(at, &behind, &config.levels) {
+        None => Ok(()),
+        Some(found) => Err(StartError::Level {
+            dir: dir.display().to_string(),
+            found,
+            known: config.levels.clone(),
+        }),
+    }
+}
+
+/// The level that is not known, of a state and of the commands behind it. Those of lower levels than the
+/// state's were on their way when it was raised, and are carried out at the state's.
+fn unknown_level(
+    state: Option<Level>,
+    behind: &BTreeSet<Level>,
+    known: &RangeInclusive<Level>,
+) -> Option<Level> {
+    let first = state.or(behind.first().copied())?;
+    let last = behind.last().map_or(first, |last| first.max(*last));
+    [first, last].into_iter().find(|l| !known.contains(l))
+}
+
+pub(super) fn check_marker(
+    marker: Option<&Marker>,
+    config: &NodeConfig,
+    log: &LogStore,
+    dir: &Path,
+) -> Result<(), StartError> {
+    let dir = dir.display().to_string();
+    match marker {
+        Some(m) if m.node_id != config.id => Err(StartError::OtherMember {
+            dir,
+            theirs: m.node_id,
+            ours: config.id,
+        }),
+        None if !log.is_untouched() => Err(StartError::NoMarker { dir }),
+        Some(_) | None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn commands_that_were_on_their_way_when_the_level_was_raised_keep_nobody_out() {
+        let (of_11, of_12, of_13) = (Level(11), Level(12), Level(13));
+        let next_release = |state, behind: &[Level]| {
+            unknown_level(state, &behind.iter().copied().collect(), &(of_12..=of_13))
+        };
+        assert_eq!(next_release(Some(of_12), &[of_11, of_12]), None);
+        assert_eq!(next_release(Some(of_11), &[of_12]), Some(of_11));
+        assert_eq!(next_release(None, &[of_11, of_12]), Some(of_11));
+        assert_eq!(next_release(Some(of_12), &[Level(14)]), Some(Level(14)));
+        assert_eq!(next_release(None, &[]), None);
+    }
+}

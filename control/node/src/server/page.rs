@@ -1,0 +1,124 @@
+//! Lists in pages, by id, so that nobody waits for the answer to somebody else.
+
+use control_api::Listing;
+use control_state::HostId;
+use shardmap::units::{ServerId, StoreId, VolumeId};
+use uuid::Uuid;
+
+/// Which part of a list is wanted.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Page<'a> {
+    /// Behind this one; empty: from the beginning.
+    after: &'a str,
+    most: usize,
+}
+
+/// What a page ends with.
+pub(super) trait Last: Copy + Ord + ToString {
+    /// `None`: no such id.
+    fn of(text: &str) -> Option<Self>;
+}
+
+macro_rules! numbers {
+    ($($of:ident: $prefix:literal),*) => {$(
+        impl Last for $of {
+            fn of(text: &str) -> Option<Self> {
+                text.strip_prefix($prefix)?.parse().ok().map(Self)
+            }
+        }
+    )*};
+}
+numbers!(ServerId: "server-", StoreId: "store-", HostId: "host-");
+
+impl Last for VolumeId {
+    fn of(text: &str) -> Option<Self> {
+        let id = Uuid::try_parse(text).ok()?;
+        Some(Self(id.into_bytes()))
+    }
+}
+
+impl<'a> Page<'a> {
+    /// Everything.
+    #[cfg(test)]
+    pub(super) const ALL: Page<'static> = Page {
+        after: "",
+        most: usize::MAX,
+    };
+
+    pub(super) fn of(listing: &'a Listing) -> Self {
+        let most = usize::try_from(listing.most).unwrap_or(usize::MAX);
+        Self {
+            after: &listing.after,
+            most: if most == 0 { usize::MAX } else { most },
+        }
+    }
+
+    /// The things of the page, each with its id and as many items as `weigh` says, and what comes next. `None`: nothing
+    /// can come behind what the asker has.
+    pub(super) fn cut<K: Last, V>(
+        self,
+        all: impl IntoIterator<Item = (K, V)>,
+        weigh: impl Fn(&V) -> usize,
+    ) -> Option<(Vec<(K, V)>, String)> {
+        let after = match self.after {
+            "" => None,
+            text => Some(K::of(text)?),
+        };
+        let behind = |(id, _): &(K, V)| after.is_none_or(|after| *id > after);
+        let mut all = all.into_iter().filter(behind).peekable();
+        let (mut page, mut items) = (Vec::new(), 0);
+        while items < self.most
+            && let Some((id, of)) = all.next()
+        {
+            items += weigh(&of);
+            page.push((id, of));
+        }
+        let next = page.last().filter(|_| all.peek().is_some());
+        let next = next.map(|(id, _)| id.to_string());
+        Some((page, next.unwrap_or_default()))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn pages_have_everything_once() {
+        let all: Vec<(StoreId, u32)> = (1..=10).map(|n| (StoreId(n * 3), n)).collect();
+        for most in [1, 3, 5, 10, 99] {
+            let (mut seen, mut after, mut pages) = (Vec::new(), String::new(), 0);
+            loop {
+                let page = Page {
+                    after: &after,
+                    most,
+                };
+                let (page, next) = page.cut(all.clone(), |_| 1).unwrap();
+                assert!(page.len() <= most);
+                seen.extend(page);
+                pages += 1;
+                if next.is_empty() {
+                    break;
+                }
+                after = next;
+            }
+            assert_eq!((&seen, pages), (&all, 10usize.div_ceil(most)), "{most}");
+        }
+        let nonsense = Page {
+            after: "x",
+            most: 1,
+        };
+        assert!(nonsense.cut(all, |_| 1).is_none());
+    }
+
+    #[test]
+    fn ids_come_back_from_their_text() {
+        fn comes_back<K: Last + std::fmt::Debug>(id: K) {
+            assert_eq!(K::of(&id.to_string()), Some(id));
+        }
+        comes_back(ServerId(7));
+        comes_back(StoreId(7));
+        comes_back(HostId(7));
+        comes_back(VolumeId([7; 16]));
+    }
+}

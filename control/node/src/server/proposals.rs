@@ -1,0 +1,318 @@
+//! Group commit: commands that come while an entry of the log is being made durable share the next
+//! entry, so that many clients cost one `fdatasync` and not one each.
+//!
+//! openraft 0.9 appends the next entry only when the one before is durable; without this, commands
+//! of 64 clients would be written one after the other.
+
+use super::COMMAND_BYTES_MAX;
+use super::node::Node;
+use crate::raft::{Batch, Raft};
+use control_state::{Envelope, Reply};
+use openraft::error::{ClientWriteError, RaftError};
+use openraft::metrics::RaftServerMetrics;
+use openraft::{BasicNode, ServerState};
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use tokio::sync::oneshot;
+
+const ENTRY_COMMANDS_MAX: usize = 64;
+/// Most bytes of the commands of one entry; the largest command fits alone.
+const ENTRY_BYTES_MAX: usize = COMMAND_BYTES_MAX;
+/// Entries on their way: one is made durable here while the one before is replicated.
+const ENTRIES_MAX: usize = 2;
+
+/// Why a command is not committed, or perhaps not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Unproposed {
+    /// Ask another member.
+    NotLeader,
+    /// Whether it will be committed is not known.
+    Unavailable(String),
+}
+
+/// Log index of the entry that holds the command, and what came of it.
+pub(super) type Proposed = Result<(u64, Reply), Unproposed>;
+
+/// What waits for its entry. The callers' permits bound it.
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    waiting: RefCell<VecDeque<Waiting>>,
+    entries: Cell<usize>,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    envelope: Envelope,
+    bytes: usize,
+    done: oneshot::Sender<Proposed>,
+}
+
+impl Proposals {
+    /// The commands of the next entry; none: nothing waits.
+    fn take_entry(&self) -> (Batch, Vec<oneshot::Sender<Proposed>>) {
+        let mut waiting = self.waiting.borrow_mut();
+        let (mut batch, mut callers, mut total_bytes) = (Vec::new(), Vec::new(), 0);
+        while let Some(next) = waiting.front() {
+            let fits =
+                batch.len() < ENTRY_COMMANDS_MAX && total_bytes + next.bytes <= ENTRY_BYTES_MAX;
+            if !batch.is_empty() && !fits {
+                break;
+            }
+            let next = waiting.pop_front().expect("seen just now");
+            total_bytes += next.bytes;
+            batch.push(next.envelope);
+            callers.push(next.done);
+        }
+        (Batch(batch), callers)
+    }
+}
+
+impl Node {
+    /// Commits a command of so many bytes, alone or with others.
+    pub(super) async fn commit(
+        self: &Rc<Self>,
+        raft: Raft,
+        envelope: Envelope,
+        bytes: usize,
+    ) -> Proposed {
+        let (done, answer) = oneshot::channel();
+        let waiting = Waiting {
+            envelope,
+            bytes,
+            done,
+        };
+        self.waiting.waiting.borrow_mut().push_back(waiting);
+        if self.waiting.entries.get() < ENTRIES_MAX {
+            self.waiting.entries.set(self.waiting.entries.get() + 1);
+            let node = Rc::clone(self);
+            self.spawn(async move { node.write_entries(raft).await });
+        }
+        let stopped = || Unproposed::Unavailable("this member stops".into());
+        answer.await.unwrap_or_else(|_| Err(stopped()))
+    }
+
+    async fn write_entries(&self, raft: Raft) {
+        loop {
+            let (batch, callers) = self.waiting.take_entry();
+            if callers.is_empty() {
+                break;
+            }
+            tell(callers, self.write_entry(&raft, batch).await);
+        }
+        self.waiting.entries.set(self.waiting.entries.get() - 1);
+    }
+
+    /// Commits an entry and applies it here: its index, and a reply for every command.
+    pub(super) async fn write_entry(
+        &self,
+        raft: &Raft,
+        batch: Batch,
+    ) -> Result<(u64, Vec<Reply>), Unproposed> {
+        let _open = self.writing.read().await;
+        let written = tokio::select! {
+            biased;
+            written = raft.client_write(batch) => written,
+            () = until_deposed(raft) => {
+                let why = "this member leads no more, and the next leader decides about the entry";
+                return Err(Unproposed::Unavailable(why.into()));
+            }
+        };
+        let done = written.map_err(|e| match e {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Unproposed::NotLeader,
+            e @ (RaftError::APIError(_) | RaftError::Fatal(_)) => {
+                Unproposed::Unavailable(e.to_string())
+            }
+        })?;
+        Ok((done.log_id.index, done.data.0))
+    }
+}
+
+/// Waits until this member has led, and does so no more. openraft 0.9 never answers whoever waits for an entry that a
+/// snapshot of the next leader has taken the place of.
+async fn until_deposed(raft: &Raft) {
+    let mut metrics = raft.server_metrics();
+    // Who does not lead is told so when it writes. An error is the end of consensus here.
+    let Ok(vote) = metrics
+        .wait_for(|m| m.state == ServerState::Leader)
+        .await
+        .map(|m| m.vote)
+    else {
+        return;
+    };
+    let leads =
+        |m: &RaftServerMetrics<u64, BasicNode>| m.state == ServerState::Leader && m.vote == vote;
+    drop(metrics.wait_for(|m| !leads(m)).await);
+}
+
+fn tell(callers: Vec<oneshot::Sender<Proposed>>, outcome: Result<(u64, Vec<Reply>), Unproposed>) {
+    match outcome {
+        Ok((index, replies)) => {
+            assert_eq!(
+                replies.len(),
+                callers.len(),
+                "a reply for every command of entry {index}"
+            );
+            for (caller, reply) in callers.into_iter().zip(replies) {
+                // A caller that has gone needs no answer.
+                drop(caller.send(Ok((index, reply))));
+            }
+        }
+        Err(why) => {
+            for caller in callers {
+                drop(caller.send(Err(why.clone())));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::server::NodeConfig;
+    use control_api::MemberAddress;
+    use control_state::{ClientId, Command, Subject};
+    use shardmap::level::Level;
+    use std::path::Path;
+    use std::time::Duration;
+    use tokio::net::TcpListener;
+    use uuid::Uuid;
+
+    /// A cluster that keeps few entries.
+    async fn three(dir: &Path) -> Vec<Rc<Node>> {
+        let (mut listeners, mut all) = (Vec::new(), Vec::new());
+        for id in 1..=3 {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            all.push(MemberAddress { id, address });
+            listeners.push(listener);
+        }
+        let mut nodes = Vec::new();
+        for (member, listener) in all.iter().zip(listeners) {
+            let config = NodeConfig {
+                heartbeat_ms: 60,
+                election_min_ms: 300,
+                election_max_ms: 600,
+                log_map_bytes: 64 << 20,
+                state_map_bytes: 64 << 20,
+                snapshot_entries: 10,
+                ..NodeConfig::new(member.id, dir.join(member.id.to_string()), all.clone())
+            };
+            nodes.push(Node::start(config, listener).await.unwrap());
+        }
+        nodes
+    }
+
+    async fn leader_of(nodes: &[Rc<Node>]) -> Rc<Node> {
+        loop {
+            if let Some(node) = nodes.iter().find(|node| node.leads()) {
+                return Rc::clone(node);
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// The others go on without their leader, until its next entry is in their snapshot and not in their logs.
+    async fn go_on_without(left: &Node, others: &[Rc<Node>]) {
+        let next = left.raft().unwrap().metrics().borrow().last_log_index;
+        let raft = leader_of(others).await.raft().unwrap();
+        while raft.metrics().borrow().purged.map(|id| id.index) <= next.map(|last| last + 1) {
+            raft.client_write(Batch(Vec::new())).await.unwrap();
+        }
+    }
+
+    async fn a_leader_is_cut_off_for_long() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let nodes = three(dir.path()).await;
+        let old = leader_of(&nodes).await;
+        let is_old = |node: &Rc<Node>| Rc::ptr_eq(node, &old);
+        let others: Vec<_> = nodes.iter().filter(|n| !is_old(n)).cloned().collect();
+        for node in &others {
+            node.silent_to.borrow_mut().insert(old.raft_id());
+            old.silent_to.borrow_mut().insert(node.raft_id());
+        }
+        let raft = old.raft().unwrap();
+        let written = old.write_entry(&raft, Batch(Vec::new()));
+        let healed = async {
+            go_on_without(&old, &others).await;
+            for node in &nodes {
+                node.silent_to.borrow_mut().clear();
+            }
+        };
+        let (written, ()) = tokio::join!(written, healed);
+        assert!(
+            matches!(written, Err(Unproposed::Unavailable(_))),
+            "{written:?}"
+        );
+        for node in nodes {
+            node.stop().await;
+        }
+    }
+
+    #[test]
+    fn nobody_waits_for_an_entry_that_a_snapshot_has_taken_the_place_of() {
+        let runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = { runtime }.enable_all().build().unwrap();
+        let test = async {
+            let test =
+                tokio::time::timeout(Duration::from_secs(20), a_leader_is_cut_off_for_long());
+            test.await.expect("it waits for ever");
+        };
+        tokio::task::LocalSet::new().block_on(&runtime, test);
+    }
+
+    fn wait(proposals: &Proposals, sequence: u64, bytes: usize) {
+        let envelope = Envelope {
+            level: Level::NEWEST,
+            client: ClientId(Uuid::nil()),
+            sequence,
+            at_unix_ms: 0,
+            command: Command::Note {
+                subject: Subject::Cluster,
+                text: String::new(),
+            },
+        };
+        let (done, _) = oneshot::channel();
+        proposals.waiting.borrow_mut().push_back(Waiting {
+            envelope,
+            bytes,
+            done,
+        });
+    }
+
+    fn sequences(batch: &Batch) -> Vec<u64> {
+        batch.0.iter().map(|envelope| envelope.sequence).collect()
+    }
+
+    #[test]
+    fn an_entry_takes_what_waits_in_order_up_to_its_limits() {
+        let proposals = Proposals::default();
+        for sequence in 0..70 {
+            wait(&proposals, sequence, 10);
+        }
+        let (first, callers) = proposals.take_entry();
+        assert_eq!(sequences(&first), (0..64).collect::<Vec<_>>());
+        assert_eq!(callers.len(), 64);
+        assert_eq!(
+            sequences(&proposals.take_entry().0),
+            (64..70).collect::<Vec<_>>()
+        );
+        assert!(proposals.take_entry().1.is_empty());
+    }
+
+    #[test]
+    fn bytes_are_a_limit_too_and_the_largest_command_goes_alone() {
+        let proposals = Proposals::default();
+        for (sequence, bytes) in [
+            (0, ENTRY_BYTES_MAX),
+            (1, 1),
+            (2, ENTRY_BYTES_MAX - 1),
+            (3, 1),
+        ] {
+            wait(&proposals, sequence, bytes);
+        }
+        assert_eq!(sequences(&proposals.take_entry().0), [0]);
+        assert_eq!(sequences(&proposals.take_entry().0), [1, 2]);
+        assert_eq!(sequences(&proposals.take_entry().0), [3]);
+    }
+}

@@ -1,0 +1,247 @@
+//! A majority of the members is lost for good: one that is left goes on alone, and takes the others in again, empty.
+//!
+//! What only the lost ones had is missing. So a new lineage of the cluster begins, as after a restore from a backup: its
+//! epochs are past all that anybody has seen, and the stores say which memberships were the last ones.
+
+use super::marker::{self, Marker};
+use super::members::left_out;
+use super::node::{NodeConfig, StartError, check_levels, check_marker};
+use super::upgrade::ask_status;
+use crate::members::{majority_left, next_life, seat};
+use crate::raft::history::History;
+use crate::raft::life::{Place, id_of, member_of};
+use crate::raft::log::LogStore;
+use crate::raft::machine::Machine;
+use control_api::{MemberAddress, MemberFacts, MemberStatus};
+use control_state::MemberWish;
+use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
+use openraft::{BasicNode, StorageError, StoredMembership, Vote};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The new history, until all of it is there.
+const FRESH: &str = "recovered";
+/// What a member's directory has; the marker last.
+const PARTS: [&str; 3] = ["log", "state", marker::FILE];
+
+/// Why a member does not go on alone.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error("data directory {0} is empty: choose a member that still has its data")]
+    Blank(String),
+    #[error("this is a member of cluster {found}, not of {asked}; nothing was changed")]
+    OtherCluster { found: String, asked: String },
+    #[error(
+        "{answering} of {voters} members have their data and can go on together: if they have lost what this one knows, stop them \
+         first, and give them empty directories afterwards; otherwise start them, and let them take the others in again"
+    )]
+    Majority {
+        /// So many, this one too.
+        answering: usize,
+        voters: usize,
+    },
+    #[error("{0}; nothing was changed")]
+    GoesOn(String),
+    #[error(
+        "member {0} was to leave the cluster, and no other member answers: if they go on anywhere, this begins a second \
+         cluster beside them, with old data; nothing was changed. Choose a member that has stayed, or, if all of those are \
+         lost for good, add --yes"
+    )]
+    Removed(u64),
+    #[error("{0}; nothing was changed")]
+    Io(#[from] io::Error),
+    #[error("{0}; the new history is written, and takes effect when metad starts")]
+    Unfinished(io::Error),
+}
+
+impl From<StorageError<u64>> for RecoverError {
+    fn from(error: StorageError<u64>) -> Self {
+        Self::Io(io::Error::other(error.to_string()))
+    }
+}
+
+/// Makes the member of this directory, which does not run, the only one of the cluster called `name`. Tells where the
+/// old data is kept.
+/// One that was removed has to be `sure` that all others are lost.
+/// If this fails, nothing was changed.
+pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<PathBuf, RecoverError> {
+    let dir = &config.data_dir;
+    let data = |source| StartError::Data {
+        dir: dir.display().to_string(),
+        source,
+    };
+    put_in_place(dir).map_err(data)?;
+    let Some(marker) = Marker::read(dir).map_err(data)? else {
+        return Err(RecoverError::Blank(dir.display().to_string()));
+    };
+    let mut log = LogStore::open(&dir.join("log"), config.log_map_bytes).map_err(data)?;
+    let mut machine = Machine::open(&dir.join("state"), config.state_map_bytes).map_err(data)?;
+    check_marker(Some(&marker), config, &log, dir)?;
+    check_levels(config, &log, &machine, dir)?;
+    let begun = begin(config, (&marker, name, sure), (&mut log, &mut machine)).await;
+    log.close();
+    machine.close();
+    let lineage = begun?;
+    put_in_place(dir).map_err(RecoverError::Unfinished)?;
+    Ok(dir.join(aside(lineage)))
+}
+
+/// Writes the new history beside the old one.
+async fn begin(
+    config: &NodeConfig,
+    (marker, name, sure): (&Marker, &str, bool),
+    (log, machine): (&mut LogStore, &mut Machine),
+) -> Result<u16, RecoverError> {
+    let (applied, _) = machine.applied_state().await?;
+    // Whether what is behind was committed, nobody can say any more.
+    let behind = log.behind_index(applied.map_or(0, |id| id.index));
+    machine.apply(behind).await?;
+    let found = machine.state().cluster.as_ref().map(|c| c.name.clone());
+    if found.as_deref() != Some(name) {
+        let (found, asked) = (found.unwrap_or_default(), name.to_owned());
+        return Err(RecoverError::OtherCluster { found, asked });
+    }
+    let (_, membership) = machine.applied_state().await?;
+    let history = machine.history().expect("it names the cluster");
+    let wishes = machine.state().cluster.as_ref().map(|c| c.members.clone());
+    let wishes = wishes.expect("just named");
+    let others = ask_others(config, &membership, &wishes).await;
+    check_others(config, marker, &membership, &others)?;
+    let is_unwanted = wishes.get(&config.id).is_some_and(|w| w.address.is_empty());
+    if is_unwanted && !sure {
+        return Err(RecoverError::Removed(config.id));
+    }
+    if others.is_empty() && config.members.len() > 1 {
+        tracing::warn!(
+            "no other member answers: if a majority of them goes on anywhere, there are two clusters from now on, and this \
+             one has old data"
+        );
+    }
+
+    let lineage = history.next_lineage(0, seat(config.id, &config.members))?;
+    let old = config.data_dir.join(aside(lineage));
+    if old.exists() {
+        let there = format!("{} is there already: move it away", old.display());
+        return Err(io::Error::other(there).into());
+    }
+    let at = Place {
+        lineage,
+        life: next_life(membership.nodes().map(|(id, _)| *id), marker.life),
+        ..marker.place()
+    };
+    let term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+    write_alone(config, history, at, term).await?;
+    Ok(lineage)
+}
+
+/// Writes a new history with this member alone, whole, beside what the directory has. `term` is past.
+pub(super) async fn write_alone(
+    config: &NodeConfig,
+    history: History,
+    at: Place,
+    term: u64,
+) -> Result<(), RecoverError> {
+    let fresh = config.data_dir.join(FRESH);
+    fs::create_dir_all(&fresh)?;
+    let id = id_of(config.id, at.life);
+    let mut ours = config.members.iter().filter(|m| m.id == config.id);
+    let ours = std::slice::from_ref(ours.next().expect("a member is among the members"));
+    let state = (&*fresh.join("state"), config.state_map_bytes);
+    history.begin(at.lineage, state, (id, &ours[0].address))?;
+    // It has voted, so that nobody takes it for a member that has never begun.
+    let mut log = LogStore::open(&fresh.join("log"), config.log_map_bytes)?;
+    log.save_vote(&Vote::new(term + 1, id)).await?;
+    log.close();
+    Marker::new(at, config.id, ours).write(&fresh)?;
+    Ok(())
+}
+
+/// What the others say, as far as they answer.
+async fn ask_others(
+    config: &NodeConfig,
+    membership: &StoredMembership<u64, BasicNode>,
+    wishes: &BTreeMap<u64, MemberWish>,
+) -> Vec<MemberStatus> {
+    // Members may have moved since this one has last heard of them.
+    let then = membership.nodes();
+    let then = then.map(|(id, node)| (node.addr.clone(), member_of(*id)));
+    let wanted = wishes.iter().map(|(id, wish)| (wish.address.clone(), *id));
+    let now = config.members.iter().map(|m| (m.address.clone(), m.id));
+    let all: BTreeMap<String, u64> = then.chain(wanted).chain(now).collect();
+    let others = all.into_iter();
+    let others = others.filter(|(address, id)| *id != config.id && !address.is_empty());
+    let asked = others.map(async |(address, id)| {
+        ask_status(&MemberAddress { id, address }, *config.levels.end()).await
+    });
+    let answers = futures::future::join_all(asked).await;
+    answers.into_iter().flatten().collect()
+}
+
+/// Refuses if the cluster goes on without this member, or if enough voters have their data to do so.
+fn check_others(
+    config: &NodeConfig,
+    marker: &Marker,
+    membership: &StoredMembership<u64, BasicNode>,
+    others: &[MemberStatus],
+) -> Result<(), RecoverError> {
+    let mut us = config.members.iter().filter(|m| m.id == config.id);
+    let us = us.next().expect("a member is among the members");
+    let goes_on = |other: &MemberStatus| {
+        let theirs = &other.facts;
+        let is_newer = theirs.cluster == marker.cluster && theirs.lineage > marker.lineage;
+        let newer = || {
+            format!(
+                "the cluster was recovered without this member, and member {} takes part there: start this one with an empty \
+                 data directory",
+                theirs.id
+            )
+        };
+        is_newer
+            .then(newer)
+            .or_else(|| left_out(us, marker.place(), other))
+    };
+    if let Some(why) = others.iter().find_map(goes_on) {
+        return Err(RecoverError::GoesOn(why));
+    }
+    let voters = membership.membership().get_joint_config();
+    let facts: Vec<MemberFacts> = others.iter().map(|other| other.facts.clone()).collect();
+    match majority_left((config.id, marker.cluster), voters, &facts) {
+        Some((answering, voters)) => Err(RecoverError::Majority { answering, voters }),
+        None => Ok(()),
+    }
+}
+
+/// Where the data of before is kept.
+fn aside(lineage: u16) -> String {
+    format!("before-lineage-{lineage}")
+}
+
+/// Puts a history that was written whole in the place of the old one, also after a crash in between; drops one that
+/// was not.
+pub(super) fn put_in_place(dir: &Path) -> io::Result<()> {
+    let fresh = dir.join(FRESH);
+    if !fresh.exists() {
+        return Ok(());
+    }
+    let Some(marker) = Marker::read(&fresh)? else {
+        return fs::remove_dir_all(&fresh);
+    };
+    let old = dir.join(aside(marker.lineage));
+    fs::create_dir_all(&old)?;
+    // The marker is the last: until it has moved, all of this is done again.
+    for part in PARTS {
+        let (from, to) = (fresh.join(part), dir.join(part));
+        if from.exists() {
+            if to.exists() {
+                fs::rename(&to, old.join(part))?;
+            }
+            fs::rename(&from, &to)?;
+            File::open(dir)?.sync_all()?;
+        }
+    }
+    fs::remove_dir(&fresh)
+}

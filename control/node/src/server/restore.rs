@@ -1,0 +1,168 @@
+//! All members are lost: one that is empty begins again with an image of what the cluster was, and takes the others in.
+//!
+//! As with [`super::recover()`], a new lineage begins: stores know which memberships and snapshots are newer.
+
+use super::bootstrap::{ask_facts, connect};
+use super::marker::Marker;
+use super::node::{NodeConfig, StartError};
+use super::recover::{RecoverError, put_in_place, write_alone};
+use crate::members::{next_life, seat};
+use crate::raft::history::{History, LINEAGES_SKIPPED};
+use crate::raft::life::{Place, member_of};
+use crate::raft::log::LogStore;
+use control_api::{MemberAddress, Stage};
+use control_state::State;
+use openraft::StoredMembership;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use uuid::Uuid;
+
+/// The whole state of a cluster, as [`super::Node::image`] gave it.
+#[derive(Clone, Debug)]
+pub struct Image(History);
+
+/// What somebody wants to know of an image before it is used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageFacts {
+    pub cluster: Uuid,
+    /// What people call it.
+    pub name: String,
+    /// How many volumes it knows, without views.
+    pub volumes: usize,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error(
+        "{0} is not empty: a member that has its data goes on with `--recover`, which loses less; for an old image move \
+         the directory away"
+    )]
+    OwnData(String),
+    #[error(
+        "member {id} at {address} takes part in a cluster; nothing was changed. If it is the one to restore, stop it and use \
+         `--recover` there, which loses less; otherwise empty its directory"
+    )]
+    NotBlank { id: u64, address: String },
+    #[error(transparent)]
+    Write(#[from] RecoverError),
+}
+
+impl From<io::Error> for RestoreError {
+    fn from(e: io::Error) -> Self {
+        Self::Write(e.into())
+    }
+}
+
+impl Image {
+    pub fn open(bytes: &[u8]) -> io::Result<Self> {
+        History::open(bytes).map(Self)
+    }
+
+    pub fn facts(&self) -> ImageFacts {
+        let state = &self.0.state;
+        let cluster = state.cluster.as_ref().expect("checked when it was opened");
+        ImageFacts {
+            cluster: cluster.uuid,
+            name: cluster.name.clone(),
+            volumes: real_volumes(state),
+        }
+    }
+
+    /// The same under another identity, which no store accepts: to look at.
+    pub fn for_drill(mut self) -> Self {
+        let cluster = self.0.state.cluster.as_mut();
+        let cluster = cluster.expect("checked when it was opened");
+        cluster.uuid = Uuid::new_v4();
+        cluster.name.push_str("-drill");
+        // They take part in another one.
+        self.0.membership = StoredMembership::default();
+        self
+    }
+}
+
+fn real_volumes(state: &State) -> usize {
+    let volumes = state.volumes.values();
+    volumes.filter(|volume| volume.origin.is_none()).count()
+}
+
+/// A restore that may be done: nobody is known who has the cluster.
+#[derive(Debug)]
+pub struct Restore<'a> {
+    config: &'a NodeConfig,
+    image: Image,
+}
+
+impl<'a> Restore<'a> {
+    /// Makes sure that this member and all others that answer are empty. Changes nothing.
+    pub async fn prepare(config: &'a NodeConfig, image: Image) -> Result<Self, RestoreError> {
+        check_empty(config)?;
+        // Those of its time as well as those of today.
+        let then = image.0.membership.nodes();
+        let then = then.map(|(id, node)| (node.addr.clone(), member_of(*id)));
+        let now = config.members.iter().map(|m| (m.address.clone(), m.id));
+        let all: BTreeMap<String, u64> = then.chain(now).collect();
+        for (address, id) in all {
+            let peer = MemberAddress { id, address };
+            if config
+                .members
+                .iter()
+                .any(|m| m.id == config.id && m.address == peer.address)
+            {
+                continue; // us
+            }
+            let Ok(link) = connect(&peer).await else {
+                continue; // lost, as it should be
+            };
+            let facts = ask_facts(config, &link, &peer).await;
+            if !facts.is_ok_and(|facts| facts.stage == Stage::Blank) {
+                let MemberAddress { id, address } = peer;
+                return Err(RestoreError::NotBlank { id, address });
+            }
+        }
+        Ok(Self { config, image })
+    }
+
+    /// The number of the history that would begin: past all that may have been, if `last` is the last one known.
+    pub fn lineage(&self, last: u16) -> Result<u16, RestoreError> {
+        let ours = self.image.0.state.cluster.as_ref().map_or(0, |c| c.lineage);
+        let after = last.max(ours).saturating_add(LINEAGES_SKIPPED);
+        Ok(self
+            .image
+            .0
+            .next_lineage(after, seat(self.config.id, &self.config.members))?)
+    }
+
+    /// Makes this member all of the cluster, in that lineage. It takes part when it starts.
+    pub async fn begin(self, lineage: u16) -> Result<(), RestoreError> {
+        let Self { config, image } = self;
+        let at = Place {
+            cluster: image.facts().cluster,
+            lineage,
+            life: next_life(image.0.membership.nodes().map(|(id, _)| *id), 0),
+        };
+        let term = image.0.last.leader_id.term;
+        write_alone(config, image.0, at, term).await?;
+        put_in_place(&config.data_dir).map_err(RecoverError::Unfinished)?;
+        Ok(())
+    }
+}
+
+/// What a daemon leaves that waited there, without a cluster, is nothing.
+fn check_empty(config: &NodeConfig) -> Result<(), RestoreError> {
+    let dir: &Path = &config.data_dir;
+    let data = |source| {
+        let dir = dir.display().to_string();
+        RecoverError::from(StartError::Data { dir, source })
+    };
+    std::fs::create_dir_all(dir).map_err(data)?;
+    put_in_place(dir).map_err(data)?;
+    let has_marker = Marker::read(dir).map_err(data)?.is_some();
+    let log = LogStore::open(&dir.join("log"), config.log_map_bytes).map_err(data)?;
+    let untouched = log.is_untouched();
+    log.close();
+    if has_marker || !untouched {
+        return Err(RestoreError::OwnData(dir.display().to_string()));
+    }
+    Ok(())
+}

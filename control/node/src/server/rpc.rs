@@ -1,0 +1,418 @@
+//! The RPC listener. A connection that sends nonsense ends; the others do not notice.
+
+use super::node::Node;
+use super::upgrade::Program;
+use super::{CONNECTIONS_MAX, QUESTIONS_PER_CONNECTION_MAX, TOOLS_MAX};
+use crate::raft::Raft;
+use crate::raft::life::{Place, is_for, life_of};
+use crate::raft::network::{
+    deny_vote, level_of_protocol, read_append, read_vote, take_append, take_snapshot, take_vote,
+};
+use crate::raft::progress::Progress;
+use capnp::Error;
+use capnp::capability::Rc as CapRc;
+use capnp_rpc::rpc_twoparty_capnp::Side;
+use capnp_rpc::{RpcSystem, twoparty};
+use control_api::link::{halves, server_reader_options, tune};
+use control_api::{Answer, MemberAddress, Question};
+use shardmap::level::Level;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ubs_capnp::control_capnp::{entrance, member, metad};
+use ubs_capnp::wire::{Wire as _, Written as _};
+use uuid::Uuid;
+
+/// After a failed accept (out of descriptors): let some connections end first.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A listener for all daemons of a cluster: they come at once when another member leads, and who finds no room in the
+/// queue tries again after seconds.
+///
+/// # Errors
+/// The address is taken, or not ours.
+pub fn listen(at: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if at.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(at)?;
+    socket.listen(u32::try_from(CONNECTIONS_MAX).expect("a few thousand"))
+}
+
+/// Accepts connections for as long as the member runs.
+pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
+    let open = Rc::new(Cell::new(0usize));
+    let mut next_id = 0;
+    loop {
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(e) => {
+                tracing::warn!(error = %e, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        if open.get() >= CONNECTIONS_MAX {
+            tracing::warn!(%peer, "closed: {CONNECTIONS_MAX} connections are open");
+            continue;
+        }
+        next_id += 1;
+        open.set(open.get() + 1);
+        let (served, open, id) = (Rc::clone(&node), Rc::clone(&open), next_id);
+        node.spawn(async move {
+            if let Err(e) = connection(&served, stream, id).await {
+                tracing::info!(%peer, error = %e, "connection closed");
+            }
+            open.set(open.get() - 1);
+            let lost = served.health.borrow_mut().on_connection_lost(id);
+            if served.is_leader() {
+                served.tell(lost);
+                served.deadline_moved.notify_one();
+            }
+        });
+    }
+}
+
+async fn connection(node: &Rc<Node>, stream: TcpStream, id: u64) -> Result<(), Error> {
+    tune(&stream).map_err(|e| Error::failed(e.to_string()))?;
+    let (reader, writer) = halves(stream);
+    let network = twoparty::VatNetwork::new(reader, writer, Side::Server, server_reader_options());
+    let questions = Semaphore::new(QUESTIONS_PER_CONNECTION_MAX);
+    let shared = Rc::new(Connection {
+        node: Rc::clone(node),
+        id,
+        questions,
+        place: RefCell::default(),
+    });
+    let door: entrance::Client = capnp_rpc::new_client(Door(shared));
+    RpcSystem::new(Box::new(network), Some(door.client)).await
+}
+
+struct Connection {
+    node: Rc<Node>,
+    id: u64,
+    questions: Semaphore,
+    /// If it is not a daemon's.
+    place: RefCell<Option<OwnedSemaphorePermit>>,
+}
+
+impl Connection {
+    /// Refuses one tool more than there is a place for.
+    fn admit(&self, program: &Program) -> Result<(), Error> {
+        let mut place = self.place.borrow_mut();
+        if place.is_none() && !program.is_daemon() {
+            let free = Arc::clone(&self.node.tools).try_acquire_owned();
+            let full =
+                |_| format!("{TOOLS_MAX} connections are open that are not of daemons: end some");
+            *place = Some(free.map_err(full).map_err(Error::overloaded)?);
+        }
+        Ok(())
+    }
+}
+
+struct Door(Rc<Connection>);
+
+fn check_protocol(theirs: u16) -> Result<(), Error> {
+    if theirs == ubs_capnp::PROTOCOL {
+        return Ok(());
+    }
+    let ours = ubs_capnp::PROTOCOL;
+    Err(Error::failed(format!(
+        "this metad speaks protocol {ours}, the other program {theirs}: upgrade the older one"
+    )))
+}
+
+/// The level of another member's messages, if this one can read them.
+fn check_level(node: &Node, protocol: u16) -> Result<Level, Error> {
+    let (level, known) = (level_of_protocol(protocol), &node.config.levels);
+    if known.contains(&level) {
+        return Ok(level);
+    }
+    Err(Error::failed(format!(
+        "member {} knows {} to {}, the message is of {level}: upgrade the older one",
+        node.config.id,
+        known.start(),
+        known.end()
+    )))
+}
+
+impl entrance::Server for Door {
+    async fn metad(
+        self: CapRc<Self>,
+        params: entrance::MetadParams,
+        mut results: entrance::MetadResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        check_protocol(params.get_protocol())?;
+        let program = Program::new(String::get(params.get_program())?, params.get_knows());
+        self.0.admit(&program)?;
+        let asked = Asked {
+            connection: Rc::clone(&self.0),
+            program: Rc::new(program),
+        };
+        results.get().set_metad(capnp_rpc::new_client(asked));
+        Ok(())
+    }
+
+    async fn member(
+        self: CapRc<Self>,
+        params: entrance::MemberParams,
+        mut results: entrance::MemberResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        let node = Rc::clone(&self.0.node);
+        let peer = Peer {
+            level: check_level(&node, params.get_protocol())?,
+            knows: Level(params.get_knows()).max(Level::FIRST),
+            node,
+        };
+        results.get().set_member(capnp_rpc::new_client(peer));
+        Ok(())
+    }
+}
+
+struct Asked {
+    connection: Rc<Connection>,
+    program: Rc<Program>,
+}
+
+impl metad::Server for Asked {
+    async fn ask(
+        self: CapRc<Self>,
+        params: metad::AskParams,
+        mut results: metad::AskResults,
+    ) -> Result<(), Error> {
+        let question = Question::get(params.get()?.get_question())?;
+        drop(params);
+        let Connection {
+            node,
+            id,
+            questions,
+            ..
+        } = self.connection.as_ref();
+        let answer = match questions.try_acquire() {
+            Ok(_open) => node.answer((*id, &self.program), question).await,
+            Err(_) => Answer::Unavailable(format!(
+                "{QUESTIONS_PER_CONNECTION_MAX} questions are open on this connection"
+            )),
+        };
+        results.get().set_answer(answer.put())
+    }
+}
+
+/// Another member.
+struct Peer {
+    node: Rc<Node>,
+    /// Of its messages.
+    level: Level,
+    /// The newest level that its program knows.
+    knows: Level,
+}
+
+impl Peer {
+    /// Consensus, for a message of the same cluster to this member as it is now.
+    fn raft_of(&self, cluster: Uuid, (receiver, lineage): (u64, u16)) -> Result<Raft, Error> {
+        let node = &self.node;
+        if self.knows < node.level() {
+            return Err(Error::failed(format!(
+                "the cluster is at {}, which this program does not know: upgrade it",
+                node.level()
+            )));
+        }
+        let facts = node.facts();
+        if let Some(raft) = node.raft().filter(|_| facts.cluster == cluster) {
+            let lineage = lineage.max(1); // releases before level 12 do not say it
+            if lineage != facts.lineage {
+                return Err(Error::failed(format!(
+                    "member {} is in lineage {} of the cluster, the message is of lineage {lineage}",
+                    facts.id, facts.lineage
+                )));
+            }
+            if is_for(receiver, node.raft_id()) {
+                return Ok(raft);
+            }
+            return Err(self.other_life(receiver));
+        }
+        if facts.cluster == Uuid::nil() {
+            let note = format!(
+                "cluster {cluster} counts on this member, whose data directory is empty: a member \
+                 that lost its data must not vote; put its own directory back if it still exists, \
+                 or wait until it is taken in again"
+            );
+            node.warn_once(&note);
+        }
+        Err(Error::failed(format!(
+            "member {} belongs to cluster {}, the message to cluster {cluster}",
+            facts.id, facts.cluster
+        )))
+    }
+
+    /// The message is for the member before it lost its directory, or for the one that came after this directory.
+    fn other_life(&self, receiver: u64) -> Error {
+        let node = &self.node;
+        let (ours, meant) = (node.place().life, life_of(receiver));
+        if meant > ours {
+            node.warn_once(
+                "this data directory is an old one: the member was empty since, and was taken in again; move the \
+                 directory away and start metad again",
+            );
+        }
+        let id = node.config.id;
+        Error::failed(format!(
+            "member {id} is in life {ours}, the message is for life {meant}"
+        ))
+    }
+}
+
+fn malformed(e: &postcard::Error) -> Error {
+    Error::failed(format!("malformed Raft message: {e}"))
+}
+
+impl member::Server for Peer {
+    async fn facts(
+        self: CapRc<Self>,
+        _: member::FactsParams,
+        mut results: member::FactsResults,
+    ) -> Result<(), Error> {
+        results.get().set_facts(self.node.facts().put())
+    }
+
+    async fn adopt(
+        self: CapRc<Self>,
+        params: member::AdoptParams,
+        _: member::AdoptResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        let cluster = Uuid::get(params.get_cluster())?;
+        let members = Vec::<MemberAddress>::get(params.get_members())?;
+        let node = &self.node;
+        if !members.iter().any(|m| m.id == node.config.id) || cluster == Uuid::nil() {
+            return Err(Error::failed(format!(
+                "member {} is not among the members of the cluster it is asked to join",
+                node.config.id
+            )));
+        }
+        let at = Place {
+            cluster,
+            lineage: params.get_lineage().max(1),
+            life: params.get_life(),
+        };
+        node.adopt(at, &members)
+            .await
+            .map_err(|e| Error::failed(e.to_string()))
+    }
+
+    async fn lead(
+        self: CapRc<Self>,
+        params: member::LeadParams,
+        _: member::LeadResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        let raft = self.raft_of(
+            Uuid::get(params.get_cluster())?,
+            (params.get_receiver(), params.get_lineage()),
+        )?;
+        let stands = raft.trigger().elect().await;
+        stands.map_err(|e| Error::failed(e.to_string()))
+    }
+
+    async fn append(
+        self: CapRc<Self>,
+        params: member::AppendParams,
+        mut results: member::AppendResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        let raft = self.raft_of(
+            Uuid::get(params.get_cluster())?,
+            (params.get_receiver(), params.get_lineage()),
+        )?;
+        let rpc = read_append(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
+        let node = &self.node;
+        node.heed(Progress::get(params.get_known())?)?;
+        node.agree(&rpc)?;
+        let answer = take_append((&raft, &node.promises), self.level, rpc).await;
+        let answer = answer.map_err(|e| malformed(&e))?;
+        results.get().set_message(&answer);
+        Ok(())
+    }
+
+    async fn vote(
+        self: CapRc<Self>,
+        params: member::VoteParams,
+        mut results: member::VoteResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        let raft = self.raft_of(
+            Uuid::get(params.get_cluster())?,
+            (params.get_receiver(), params.get_lineage()),
+        )?;
+        let rpc = read_vote(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
+        let node = &self.node;
+        node.heed(Progress::get(params.get_known())?)?;
+        let answer = match node.lacked(&raft, &rpc).await {
+            Some(committed) => deny_vote(self.level, node.log.vote(), committed),
+            None => take_vote(&raft, self.level, rpc).await,
+        };
+        let answer = answer.map_err(|e| malformed(&e))?;
+        results.get().set_message(&answer);
+        Ok(())
+    }
+
+    async fn recall(
+        self: CapRc<Self>,
+        params: member::RecallParams,
+        mut results: member::RecallResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        let (node, at) = (&self.node, self.node.place());
+        let theirs = (Uuid::get(params.get_cluster())?, params.get_lineage());
+        // Who is elsewhere has heard nothing from there.
+        if theirs == (at.cluster, at.lineage) {
+            let promised = node.promises.of(params.get_member());
+            results.get().set_promised(promised.put()).done();
+            results.get().set_committed(node.committed().put()).done();
+        }
+        Ok(())
+    }
+
+    async fn install_snapshot(
+        self: CapRc<Self>,
+        params: member::InstallSnapshotParams,
+        mut results: member::InstallSnapshotResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        let raft = self.raft_of(
+            Uuid::get(params.get_cluster())?,
+            (params.get_receiver(), params.get_lineage()),
+        )?;
+        let answer = take_snapshot(&raft, self.level, params.get_message()?)
+            .await
+            .map_err(|e| malformed(&e))?;
+        results.get().set_message(&answer);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[tokio::test]
+    async fn hundreds_can_come_before_anybody_is_let_in() {
+        let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let at = listener.local_addr().unwrap();
+        let all = (0..400).map(|_| TcpStream::connect(at));
+        let all = futures::future::try_join_all(all);
+        // Who finds no room in the queue waits for it, and nobody makes any.
+        let all = tokio::time::timeout(Duration::from_secs(20), all).await;
+        assert_eq!(all.expect("there is room").unwrap().len(), 400);
+    }
+}

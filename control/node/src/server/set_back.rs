@@ -1,0 +1,121 @@
+//! When it may be said what a store that was set back has lost: while somebody is there who has it.
+
+use super::views::Scene;
+use control_api::{Liveness, StoreHealth};
+use control_state::{Phase, Refusal, RefusalCode, Volume};
+use shardmap::units::StoreId;
+
+impl Scene<'_> {
+    /// Refuses as long as other replicas, by metad's record in sync, are on stores that do not answer: they may be gone
+    /// for good, and this one is all there is. If all were set back, each has asked by the time that one is told.
+    pub(super) fn may_disown(&self, id: StoreId) -> Result<(), Refusal> {
+        let volumes = self.state.volumes.values();
+        let volumes = volumes.filter(|volume| volume.phase != Phase::Deleting);
+        let mut missed = volumes.filter_map(|volume| Some((volume, self.missed_by(id, volume)?)));
+        let Some((volume, store)) = missed.next() else {
+            return Ok(());
+        };
+        let store = self.state.store_name(store);
+        Err(Refusal::new(
+            RefusalCode::LastReplica,
+            format!(
+                "{id} was set back, and {store}, which has newer data of volume {}, does not answer",
+                volume.name
+            ),
+            "start the storaged that is missing, or bring back its disk; it is tried again by itself",
+        ))
+    }
+
+    /// A store that should have what this one has lost of the volume, if none such is there.
+    fn missed_by(&self, id: StoreId, volume: &Volume) -> Option<StoreId> {
+        let sound = |store: &StoreId| {
+            store.disk() != id && volume.isr.contains(store) && !volume.set_back.contains(store)
+        };
+        let map = &volume.map;
+        let counts = |store| volume.isr.contains(&store) && !volume.set_back.contains(&store);
+        if !volume.verified || !volume.parts_on(id).any(counts) {
+            return None; // all of it stays, or it is brought up to date anyway
+        }
+        map.round_there()
+            .filter(|shard| map.stores_of(*shard).any(|store| store.disk() == id))
+            .find_map(|shard| {
+                let others: Vec<StoreId> = map.stores_of(shard).filter(sound).collect();
+                if others.iter().any(|store| self.serves(*store)) {
+                    return None;
+                }
+                let mut others = others.into_iter();
+                others.find(|store| !self.health.was_set_back(self.now, store.disk()))
+            })
+    }
+
+    fn serves(&self, store: StoreId) -> bool {
+        let server = self.state.store(store).map(|s| s.server);
+        server.is_some_and(|server| {
+            let said = self.health.says_of(server, store.disk());
+            self.server_liveness(server) == Liveness::Online
+                && said.is_some_and(|report| report.health == StoreHealth::Online)
+        })
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::server::health::Health;
+    use control_api::{Report, ReportContents, Reporter, StoreReport};
+    use control_state::fixtures::Cluster0;
+    use shardmap::units::{Moment, ServerId};
+    use uuid::Uuid;
+
+    fn hear(health: &mut Health, server: u32, state: StoreHealth) {
+        let store = StoreReport {
+            store: StoreId(server),
+            health: state,
+            ..StoreReport::default()
+        };
+        let report = Report {
+            from: Reporter::Server(ServerId(server)),
+            run: Uuid::from_u128(server.into()),
+            client: None,
+            turn: 1,
+            contents: Some(ReportContents {
+                stores: vec![store],
+                ..ReportContents::default()
+            }),
+        };
+        health.on_report(Moment(0), 1, report);
+    }
+
+    #[test]
+    fn nothing_is_lost_while_nobody_is_there_who_has_it() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let mut health = Health::new(10, 30);
+        let may = |health: &Health, store| {
+            let (state, now) = (&it.state, Moment(0));
+            let scene = Scene { state, health, now };
+            scene.may_disown(StoreId(store)).is_ok()
+        };
+        assert!(!may(&health, 1), "nobody reports");
+        hear(&mut health, 2, StoreHealth::Faulted);
+        assert!(!may(&health, 1));
+        hear(&mut health, 3, StoreHealth::Online);
+        assert!(may(&health, 1));
+        assert!(!may(&health, 3), "one is dead, the other silent");
+    }
+
+    #[test]
+    fn of_stores_that_were_all_set_back_the_last_one_that_asks_is_answered() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let mut health = Health::new(10, 30);
+        let mut ask = |store| {
+            health.on_set_back(Moment(0), StoreId(store));
+            let (state, now) = (&it.state, Moment(0));
+            let health = &health;
+            let scene = Scene { state, health, now };
+            scene.may_disown(StoreId(store)).is_ok()
+        };
+        assert_eq!([1, 2, 3, 1].map(&mut ask), [false, false, true, true]);
+    }
+}

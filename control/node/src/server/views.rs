@@ -1,0 +1,574 @@
+//! Listings: the replicated state and the leader's memory, side by side.
+
+use super::health::Health;
+use super::page::Page;
+use control_api::{
+    BackupView, HostView, Liveness, PlanView, Reporter, ResilverReport, ResilverView, ServerView,
+    SliceView, SnapshotView, StoreHealth, StoreReport, StoreView, VolumeView,
+};
+use control_state::apply::{newcomers, place_volume, plan_volume};
+use control_state::desire::slices_read;
+use control_state::limits;
+use control_state::{
+    Backups, Host, HostId, NewStore, NewVolume, Refusal, RefusalCode, Server, SliceMark, State,
+    Store, Volume, VolumeMark,
+};
+use shardmap::generations::SnapshotState;
+use shardmap::level::Level;
+use shardmap::placement::forecast;
+use shardmap::units::{Moment, ServerId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+use uuid::Uuid;
+
+/// A page of a list, and what comes next. `None`: nothing comes behind what was asked for.
+type Listed<T> = Option<(Vec<T>, String)>;
+
+/// Backups of a volume, with the bucket that they go to.
+pub(super) fn backups((bucket, backups): (&String, &Backups)) -> BackupView {
+    BackupView {
+        bucket: bucket.clone(),
+        every_s: backups.every_s,
+        keep: backups.keep,
+        since_unix_ms: backups.since_unix_ms,
+        last_point: backups.last_point,
+        last_unix_ms: backups.last_unix_ms,
+    }
+}
+
+/// The state, the memory and the time of one answer.
+pub(super) struct Scene<'a> {
+    pub(super) state: &'a State,
+    pub(super) health: &'a Health,
+    pub(super) now: Moment,
+}
+
+impl Scene<'_> {
+    pub(super) fn server_liveness(&self, id: ServerId) -> Liveness {
+        self.health.liveness(self.now, Reporter::Server(id))
+    }
+
+    /// As its server; offline if that is alive and does not serve the store.
+    fn store_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
+        let of_server = self.server_liveness(server);
+        if of_server == Liveness::Online && self.health.is_lost(self.now, server, id) {
+            return Liveness::Offline;
+        }
+        of_server
+    }
+
+    /// Refuses a store that another server serves, as when a disk was copied, and says which.
+    pub(super) fn may_register(&self, new: &NewStore) -> Result<(), (StoreId, Refusal)> {
+        let mut stores = self.state.stores.iter();
+        let Some((id, known)) = stores.find(|(_, s)| s.uuid == new.uuid) else {
+            return Ok(());
+        };
+        let said = self.health.says_of(known.server, *id);
+        let served = said.is_some_and(|r| r.health != StoreHealth::Faulted);
+        let alive = self.server_liveness(known.server) == Liveness::Online;
+        if known.server == new.server || !served || !alive {
+            return Ok(());
+        }
+        let server = self.state.server_name(known.server);
+        let refusal = Refusal::new(
+            RefusalCode::StillUsed,
+            format!("{id} is served by {server}"),
+            format!(
+                "if this is a copy of its disk, prepare it anew (`ubsctl store prepare --wipe`); if the disk was \
+                 moved, restart storaged on {server}"
+            ),
+        );
+        Err((*id, refusal))
+    }
+
+    pub(super) fn servers(&self, name: &str, page: Page<'_>) -> Listed<ServerView> {
+        let is_uuid = |(_, s): &(&ServerId, &Server)| s.uuid.to_string() == name;
+        let servers = meant(&self.state.servers, name, is_uuid, |s| &s.name);
+        let (servers, next) = page.cut(servers, |_| 1)?;
+        let mut stores: BTreeMap<ServerId, u32> = BTreeMap::new();
+        for store in self.state.stores.values() {
+            *stores.entry(store.server).or_default() += 1;
+        }
+        let views = servers.into_iter().map(|(id, s)| ServerView {
+            id,
+            uuid: s.uuid,
+            name: s.name.clone(),
+            address: s.address,
+            subsystem_nqn: s.subsystem_nqn.clone(),
+            labels: s.labels.clone(),
+            standing: s.standing,
+            liveness: self.server_liveness(id),
+            stores: stores.get(&id).copied().unwrap_or(0),
+            paused_until_unix_ms: s.paused_until_unix_ms,
+        });
+        Some((views.collect(), next))
+    }
+
+    /// What its server says of it, and whether another one has a copy.
+    fn store_report(&self, id: StoreId, server: ServerId) -> Option<StoreReport> {
+        let mut report = self.health.store(self.now, server, id)?;
+        if report.note.is_empty()
+            && let Some(other) = self.health.copy_at(self.now, id)
+        {
+            let other = self.state.server_name(other);
+            report.note = format!("{other} has a copy of it, which is not served");
+        }
+        Some(report)
+    }
+
+    pub(super) fn stores(&self, name: &str, page: Page<'_>) -> Listed<StoreView> {
+        let keeps_lives = self.state.level() >= Level(12);
+        let stores = self.state.stores.iter().filter(|(id, s)| {
+            name.is_empty() || id.to_string() == name || s.uuid.to_string() == name
+        });
+        let (stores, next) = page.cut(stores.map(|(id, s)| (*id, s)), |_| 1)?;
+        let replaced_in_ns = self.replaced_in_ns();
+        let view = |(id, s): (StoreId, &Store)| {
+            let here = || self.state.slices.with(SliceMark::Store(id));
+            StoreView {
+                id,
+                uuid: s.uuid,
+                server: s.server,
+                server_name: self.state.server_name(s.server),
+                size_bytes: s.size_bytes,
+                promised_bytes: here().map(|(_, slice)| slice.promised_bytes).sum(),
+                slices: count(here().filter(|(_, slice)| !slice.dropped)),
+                liveness: self.server_liveness(s.server),
+                report: self.store_report(id, s.server),
+                life: keeps_lives.then_some(s.life),
+                standing: s.standing,
+                address: self.state.address_of(s),
+                replaced_in_s: replaced_in_ns.get(&id).map(|ns| ns.div_ceil(1_000_000_000)),
+            }
+        };
+        Some((stores.into_iter().map(view).collect(), next))
+    }
+
+    pub(super) fn hosts(&self, name: &str, page: Page<'_>) -> Listed<HostView> {
+        let is_uuid = |(_, h): &(&HostId, &Host)| h.uuid.to_string() == name;
+        let hosts = meant(&self.state.hosts, name, is_uuid, |h| &h.name);
+        let (hosts, next) = page.cut(hosts, |_| 1)?;
+        let holds = |(_, v): &(&VolumeId, &Volume), id| v.attachment.is_some_and(|a| a.host == id);
+        let views = hosts.into_iter().map(|(id, h)| HostView {
+            id,
+            uuid: h.uuid,
+            name: h.name.clone(),
+            host_nqn: h.host_nqn.clone(),
+            liveness: if h.is_standard() {
+                Liveness::Unknown
+            } else {
+                self.health.liveness(self.now, Reporter::Host(id))
+            },
+            volumes: count(
+                self.state
+                    .volumes
+                    .with(VolumeMark::Host(id))
+                    .filter(|volume| holds(volume, id)),
+            ),
+            standard: h.is_standard(),
+        });
+        Some((views.collect(), next))
+    }
+
+    pub(super) fn volumes(&self, name: &str, page: Page<'_>) -> Listed<VolumeView> {
+        let (volumes, next) = page.cut(self.volumes_named(name), |_| 1)?;
+        let volumes = volumes.into_iter();
+        Some((volumes.map(|(id, v)| self.volume(id, v)).collect(), next))
+    }
+
+    /// Volumes of a name or id; empty: all. Of two with one name the one that is deleted comes last.
+    fn volumes_named(&self, name: &str) -> Vec<(VolumeId, &Volume)> {
+        let all = &self.state.volumes;
+        if name.is_empty() {
+            return all.iter().map(|(id, v)| (*id, v)).collect();
+        }
+        let id = Uuid::try_parse(name).map(|id| VolumeId(id.into_bytes()));
+        if let Ok(id) = id
+            && let Some(volume) = all.get(&id)
+        {
+            return vec![(id, volume)];
+        }
+        let found = all.with(VolumeMark::Name(name.to_owned()));
+        let mut found: Vec<_> = found.map(|(id, v)| (*id, v)).collect();
+        found.sort_by_key(|(_, v)| v.is_deleted());
+        found
+    }
+
+    fn volume(&self, id: VolumeId, volume: &Volume) -> VolumeView {
+        let host = |id| self.state.host_name(id);
+        let holder = volume.attachment.map(|a| a.host);
+        let maintainer = volume.maintenance.map(|m| m.server);
+        let user = holder.or(volume.desired);
+        let user = user.filter(|_| volume.rollback.is_none()); // who is to have it waits
+        let host_or_server = user.map(Reporter::Host);
+        let reporter = host_or_server.or(maintainer.map(Reporter::Server));
+        let domain = self.state.domain_of(volume);
+        VolumeView {
+            id,
+            name: volume.name.clone(),
+            map: match volume.map.wanted {
+                0 => volume.resting_map(),
+                _ => volume.resting_seats(),
+            },
+            set: volume.set.0,
+            min_in_sync: volume.min_in_sync,
+            open_access: volume.open_access,
+            growing_to: volume.growing_to.unwrap_or(0),
+            phase: volume.phase,
+            desired_on: volume.desired.map(host).unwrap_or_default(),
+            held_by: holder.map(host).unwrap_or_default(),
+            epoch: volume.epoch,
+            seq: volume.seq,
+            slices: self.slices(volume),
+            report: reporter.and_then(|r| self.health.volume(r, id)).cloned(),
+            holder_liveness: reporter
+                .map_or(Liveness::Unknown, |r| self.health.liveness(self.now, r)),
+            maintained_by: maintainer
+                .map(|server| self.state.server_name(server))
+                .unwrap_or_default(),
+            head: volume.head,
+            snapshots: count(volume.snapshots.keys()),
+            pending_snapshot: volume
+                .pending_snapshot()
+                .map(|(_, snapshot)| snapshot.name.clone())
+                .unwrap_or_default(),
+            pending_for: self.pending_for(volume),
+            rolls_back_to: volume
+                .rollback
+                .map(|rollback| volume.snapshots[&rollback.to].name.clone())
+                .unwrap_or_default(),
+            shows: volume
+                .origin
+                .map(|origin| self.state.snapshot_name(origin))
+                .unwrap_or_default(),
+            clone_of: volume
+                .clone_of
+                .map(|origin| self.state.snapshot_name(origin))
+                .unwrap_or_default(),
+            labels: volume.labels.clone(),
+            trash: volume.trash,
+            retired: volume.retired,
+            content: volume.content,
+            published_on: volume.published.map(host).unwrap_or_default(),
+            begins_with: volume.clone_of,
+            domain: domain.map(ToString::to_string).unwrap_or_default(),
+            restores_from: volume
+                .arriving
+                .as_ref()
+                .map(|arriving| arriving.backup.clone())
+                .unwrap_or_default(),
+            backups: volume.backups.iter().map(backups).collect(),
+            doubt: self.doubt(id, volume),
+            via: volume.via,
+            sector_size: volume.sector_size,
+        }
+    }
+
+    fn pending_for(&self, volume: &Volume) -> String {
+        let Some(part) = volume.pending_part() else {
+            return String::new();
+        };
+        let behind = self.state.behind_in_group(part.group, part.step);
+        let others = behind.filter(|other| *other != &volume.name);
+        others.map(String::as_str).collect::<Vec<_>>().join(", ")
+    }
+
+    /// `name`: empty for all, a volume, or `VOLUME@NAME`.
+    pub(super) fn snapshots(&self, name: &str, page: Page<'_>) -> Listed<SnapshotView> {
+        let (volume, only) = match name.split_once('@') {
+            Some((volume, only)) => (volume, Some(only)),
+            None => (name, None),
+        };
+        let volumes = self.volumes_named(volume);
+        let (volumes, next) = page.cut(volumes, |v| v.snapshots.len())?;
+        let all = volumes
+            .into_iter()
+            .flat_map(|(id, v)| v.snapshots.iter().map(move |s| (id, v, s)));
+        let ours = all.filter(|(_, _, (_, s))| only.is_none_or(|name| s.name == name));
+        let ours = ours.filter(|(_, _, (_, s))| !s.abandoned);
+        let views = ours.map(|(id, v, (generation, s))| SnapshotView {
+            volume: id,
+            volume_name: v.name.clone(),
+            name: s.name.clone(),
+            generation: *generation,
+            created_unix_ms: s.created_unix_ms,
+            pending: s.state == SnapshotState::Pending,
+            content: s.content,
+            sector_size: s.sector_size,
+        });
+        Some((views.collect(), next))
+    }
+
+    /// A store that was set back counts for metad until it has left the set, and for people no more.
+    fn slices(&self, volume: &Volume) -> Vec<SliceView> {
+        let in_sync = &volume.isr - &volume.set_back;
+        let joining: Vec<StoreId> = newcomers(volume).collect();
+        let slices = slices_read(self.state, volume).iter().filter_map(|nsid| {
+            let slice = self.state.slices.get(nsid)?;
+            let store = self.state.store(slice.store)?;
+            let server = self.state.servers.get(&store.server)?;
+            Some(SliceView {
+                nsid: *nsid,
+                store: slice.store,
+                server: store.server,
+                server_name: server.name.clone(),
+                address: self.state.address_of(store)?,
+                position: slice.position,
+                confirmed: slice.confirmed,
+                size_blocks: slice.size_blocks,
+                in_sync: in_sync.contains(&slice.store),
+                leaving: volume.leaving.contains(&slice.store),
+                joining: joining.contains(&slice.store),
+                layer: volume.map.place_of(slice.position).layer,
+                liveness: self.store_liveness(slice.store.disk(), store.server),
+            })
+        });
+        slices.collect()
+    }
+
+    pub(super) fn resilver(&self, report: &ResilverReport) -> ResilverView {
+        ResilverView {
+            volume_name: self.state.volume_name(report.volume),
+            store_name: self.state.store_name(report.store),
+            report: *report,
+        }
+    }
+
+    /// Stores that should take nothing new: lost, above the high-water mark, or of a server that does not answer.
+    pub(super) fn avoid(&self) -> BTreeSet<StoreId> {
+        let high_water = self.state.space_limits().high_water_percent;
+        let full = self.health.full_stores(high_water);
+        let stores = self.state.stores.iter();
+        let lost = stores.filter(|(id, s)| self.health.is_lost(self.now, s.server, **id));
+        self.silent()
+            .chain(full)
+            .chain(lost.map(|(id, _)| *id))
+            .collect()
+    }
+
+    /// Stores of servers that do not answer.
+    pub(super) fn silent(&self) -> impl Iterator<Item = StoreId> {
+        let stores = self.state.stores.iter();
+        let silent = stores.filter(|(_, s)| self.server_liveness(s.server) >= Liveness::Suspect);
+        silent.map(|(id, _)| *id)
+    }
+
+    /// Refuses to take a volume from a host that is heard of: its programs may be writing.
+    pub(super) fn may_take(&self, id: VolumeId, from: Option<HostId>) -> Result<(), Refusal> {
+        let volume = self.state.volumes.get(&id);
+        let holder = volume.and_then(|v| v.attachment).map(|held| held.host);
+        let Some(holder) = holder.filter(|holder| from.is_none_or(|from| from == *holder)) else {
+            return Ok(());
+        };
+        if self.health.is_silent(self.now, Reporter::Host(holder)) {
+            return Ok(());
+        }
+        let (host, name) = (self.state.host_name(holder), self.state.volume_name(id));
+        Err(Refusal::new(
+            RefusalCode::StillUsed,
+            format!("{host} has volume {name}, and is heard of"),
+            format!(
+                "end what uses the volume there; if that is impossible, `ubsctl volume force-detach {name}`"
+            ),
+        ))
+    }
+
+    /// The largest volume of this kind that there is a place for.
+    pub(super) fn room(&self, new: &NewVolume) -> Result<u64, Refusal> {
+        let fits = |size_bytes: u64| {
+            let new = NewVolume {
+                size_bytes,
+                ..new.clone()
+            };
+            place_volume(self.state, &new)
+        };
+        let step = new.shard_bytes.max(limits::VOLUME_BYTES_MIN);
+        match fits(step) {
+            Ok(_) => {}
+            Err(refusal) if refusal.code == RefusalCode::Invalid => return Err(refusal),
+            Err(_) => return Ok(0),
+        }
+        // One that fits, and one that does not, in steps.
+        let (mut most, mut more) = (1, limits::VOLUME_BYTES_MAX / step + 1);
+        while more - most > 1 {
+            let middle = u64::midpoint(most, more);
+            if fits(middle * step).is_ok() {
+                most = middle;
+            } else {
+                more = middle;
+            }
+        }
+        Ok(most * step)
+    }
+
+    pub(super) fn plan(&self, new: &NewVolume) -> Result<PlanView, Refusal> {
+        let choice = plan_volume(self.state, new)?;
+        let servers: Vec<ServerId> = choice
+            .stores
+            .iter()
+            .map(|s| self.state.stores[s].server)
+            .collect();
+        let total = count(self.state.servers.values());
+        let seen = forecast(&choice, &servers, total);
+        Ok(PlanView {
+            reused_set: choice.reused.unwrap_or(0),
+            shape: choice.shape,
+            stores: choice.stores,
+            server_names: servers.iter().map(|s| self.state.server_name(*s)).collect(),
+            slice_bytes: choice.slice_bytes,
+            copysets: seen.copysets,
+            loss_probability: seen.loss_probability.to_vec(),
+            resilver_seconds: seen.resilver_s,
+        })
+    }
+}
+
+/// What a UUID, a name or an id stands for, in this order; empty: all. A UUID is never taken for a name: otherwise a
+/// command for one thing could reach another that somebody has called so. Who calls a server `server-2` means the name.
+fn meant<'a, K: Copy + ToString, V>(
+    all: &'a BTreeMap<K, V>,
+    wanted: &str,
+    is_uuid: impl Fn(&(&'a K, &'a V)) -> bool,
+    name: impl Fn(&'a V) -> &'a str,
+) -> Vec<(K, &'a V)> {
+    let with_id = |(id, value): (&K, &'a V)| (*id, value);
+    if wanted.is_empty() {
+        return all.iter().map(with_id).collect();
+    }
+    if let Some(one) = all.iter().find(is_uuid) {
+        return vec![with_id(one)];
+    }
+    let named = all.iter().filter(|(_, v)| name(v) == wanted);
+    let named: Vec<_> = named.map(with_id).collect();
+    if named.is_empty() {
+        let of_id = all.iter().filter(|(id, _)| id.to_string() == wanted);
+        return of_id.map(with_id).collect();
+    }
+    named
+}
+
+fn count<T>(items: impl Iterator<Item = T>) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use control_api::{Report, ReportContents};
+    use control_state::Command;
+    use control_state::fixtures::{Cluster0, VOL};
+
+    #[test]
+    fn a_store_that_was_set_back_is_not_called_in_sync() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let store = StoreId(2);
+        it.run(Command::ReportSetBack { store });
+        let scene = Scene {
+            state: &it.state,
+            health: &Health::new(10, 30),
+            now: Moment(0),
+        };
+        let seen = scene.volumes("", Page::ALL).unwrap().0.remove(0).slices;
+        let seen: Vec<bool> = seen.iter().map(|slice| slice.in_sync).collect();
+        assert_eq!(seen, [true, false, true]);
+    }
+
+    fn scene<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> Scene<'a> {
+        Scene {
+            state,
+            health,
+            now: Moment(0).plus_ms(now_ms),
+        }
+    }
+
+    #[test]
+    fn a_volume_is_taken_only_from_a_host_that_is_silent() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        it.attach(1);
+        let health = Health::new(10, 30);
+        let (held, other) = (Some(HostId(1)), Some(HostId(2)));
+        for from in [None, held] {
+            let refused = scene(&it.state, &health, 9).may_take(VOL, from);
+            assert_eq!(refused.unwrap_err().code, RefusalCode::StillUsed);
+            assert_eq!(scene(&it.state, &health, 10).may_take(VOL, from), Ok(()));
+        }
+        assert_eq!(scene(&it.state, &health, 9).may_take(VOL, other), Ok(()));
+    }
+
+    #[test]
+    fn the_room_for_a_volume_is_taken_and_not_a_shard_more() {
+        let mut it = Cluster0::with_servers(3);
+        let kind = control_state::fixtures::volume("v");
+        let health = Health::new(10, 30);
+        let size_bytes = scene(&it.state, &health, 0).room(&kind).unwrap();
+        let of_size = |size_bytes| {
+            Command::CreateVolume(NewVolume {
+                size_bytes,
+                ..kind.clone()
+            })
+        };
+        let more = size_bytes + kind.shard_bytes;
+        assert_eq!(it.refused(of_size(more)), RefusalCode::NoRoom);
+        it.run(of_size(size_bytes));
+        assert!(it.state.volumes.contains_key(&VOL));
+        let four = NewVolume {
+            replicas: 4,
+            ..kind
+        };
+        assert_eq!(scene(&it.state, &health, 0).room(&four), Ok(0));
+    }
+
+    /// Its server serves another one: the disk is missing.
+    #[test]
+    fn a_store_that_its_server_does_not_speak_of_gets_nothing_new() {
+        let mut it = Cluster0::with_servers(3);
+        it.run(control_state::fixtures::store(4, 1));
+        let mut health = Health::new(10, 30);
+        let says = |stores: &[(u32, StoreHealth)]| {
+            let said = stores.iter().map(|(store, health)| StoreReport {
+                store: StoreId(*store),
+                health: *health,
+                ..StoreReport::default()
+            });
+            Report {
+                from: Reporter::Server(ServerId(1)),
+                run: Uuid::from_u128(1),
+                client: None,
+                turn: 1,
+                contents: Some(ReportContents {
+                    stores: said.collect(),
+                    ..ReportContents::default()
+                }),
+            }
+        };
+        for (said, avoid) in [
+            (
+                &[(1, StoreHealth::Online), (4, StoreHealth::Online)][..],
+                &[][..],
+            ),
+            (&[(4, StoreHealth::Online)], &[1]),
+            (&[(1, StoreHealth::Online), (4, StoreHealth::Faulted)], &[4]),
+        ] {
+            health.on_report(Moment(0), 1, says(said));
+            let avoided = scene(&it.state, &health, 0).avoid();
+            assert_eq!(avoided, control_state::fixtures::stores(avoid), "{said:?}");
+        }
+    }
+
+    #[test]
+    fn a_uuid_is_never_taken_for_a_name_and_a_name_not_for_an_id() {
+        let all = BTreeMap::from([(1, "2"), (2, "other"), (3, "other"), (4, "uuid-3")]);
+        let found = |wanted: &str| {
+            let is_uuid = |(id, _): &(&i32, &&str)| format!("uuid-{id}") == wanted;
+            let found = meant(&all, wanted, is_uuid, |name| name);
+            found.into_iter().map(|(id, _)| id).collect::<Vec<_>>()
+        };
+        assert_eq!(found("uuid-3"), [3]);
+        assert_eq!(found("2"), [1]);
+        assert_eq!(found("3"), [3]);
+        assert_eq!(found("other"), [2, 3]);
+        assert_eq!(found(""), [1, 2, 3, 4]);
+        assert!(found("5").is_empty());
+    }
+}

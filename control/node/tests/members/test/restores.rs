@@ -1,0 +1,85 @@
+//! All members are lost, and somebody has an image.
+
+use super::lab::{Cluster, run, server};
+use super::members::begin_hasty;
+use control_api::{Filter, Stage};
+use control_node::{Image, Restore, RestoreError};
+use shardmap::level::Level;
+
+/// Loses all members, and gives the last image of their state.
+async fn lose_all(cluster: &mut Cluster) -> Image {
+    let leader = cluster.leader(&cluster.client()).await;
+    let image = cluster.node(leader).image().await.unwrap();
+    assert_eq!((image.lineage, image.level), (1, Level::NEWEST.0));
+    for i in 0..3 {
+        cluster.stop(i).await;
+        std::fs::remove_dir_all(&cluster.members[i].config.data_dir).unwrap();
+    }
+    Image::open(&image.bytes).unwrap()
+}
+
+#[test]
+fn an_empty_member_begins_again_from_an_image_and_takes_the_others_in() {
+    run(async {
+        let (mut cluster, client, uuid) = begin_hasty().await;
+        let (server, _) = server(&client, 1).await;
+        let image = lose_all(&mut cluster).await;
+        assert_eq!((image.facts().cluster, image.facts().volumes), (uuid, 0));
+
+        // One that waits, empty, is in nobody's way.
+        cluster.members[0].config.asks_before_it_begins = true;
+        cluster.restart(0).await;
+        let config = cluster.members[2].config.clone();
+        let restore = Restore::prepare(&config, image.clone()).await.unwrap();
+        let lineage = restore.lineage(9).unwrap();
+        assert!(lineage > 9 + 64 && lineage % 8 == 2, "{lineage}");
+        restore.begin(lineage).await.unwrap();
+        let again = Restore::prepare(&config, image.clone()).await.unwrap_err();
+        assert!(matches!(again, RestoreError::OwnData(_)), "{again}");
+
+        cluster.restart(2).await;
+        let restored = client.cluster().await.unwrap();
+        assert_eq!((restored.uuid, restored.lineage), (uuid, lineage));
+        let known = client.servers(Filter::default()).await.unwrap().list;
+        assert_eq!(known[0].id, server);
+        let other = cluster.members[1].config.clone();
+        let second = Restore::prepare(&other, image).await.unwrap_err();
+        assert!(
+            matches!(second, RestoreError::NotBlank { id: 3, .. }),
+            "{second}"
+        );
+
+        cluster.restart(1).await;
+        while client.cluster().await.unwrap().members.len() < 3 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(client.fsck().await.unwrap(), Vec::<String>::new());
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn nobody_begins_a_cluster_before_somebody_has_looked() {
+    run(async {
+        let (mut cluster, listeners) = Cluster::prepare(1).await;
+        cluster.members[0].config.asks_before_it_begins = true;
+        for listener in listeners {
+            cluster.start(0, listener).await;
+        }
+        let client = cluster.client();
+        cluster
+            .node(0)
+            .allow_beginning(Err("there are images".into()));
+        loop {
+            let status = client.member_statuses().await.swap_remove(0).1.unwrap();
+            assert_eq!(status.facts.stage, Stage::Blank);
+            if status.note == "there are images" {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        cluster.node(0).allow_beginning(Ok(()));
+        assert_eq!(client.cluster().await.unwrap().members.len(), 1);
+        cluster.stop_all().await;
+    });
+}

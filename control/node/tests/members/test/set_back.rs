@@ -1,0 +1,228 @@
+//! A member gets an older copy of its directory, as when the snapshot of a machine is restored.
+
+use super::lab::{Cluster, run, server};
+use super::members::{begin_hasty, copy_all, until_it_votes};
+use control_api::Filter;
+use control_api::client::MetadClient;
+use control_node::recover;
+use shardmap::units::ServerId;
+use std::path::{Path, PathBuf};
+use uuid::Uuid;
+
+/// Three members, one of which has a copy of its directory from before.
+struct Copied {
+    cluster: Cluster,
+    client: MetadClient,
+    uuid: Uuid,
+    leader: usize,
+    victim: usize,
+    /// Neither of them.
+    third: usize,
+    copy: PathBuf,
+}
+
+impl Copied {
+    async fn begin() -> Self {
+        let (mut cluster, client, uuid) = begin_hasty().await;
+        let leader = cluster.leader(&client).await;
+        let (victim, third) = ((leader + 1) % 3, (leader + 2) % 3);
+        let dir = cluster.members[victim].config.data_dir.clone();
+        let copy = dir.with_extension("copy");
+        cluster.stop(victim).await;
+        copy_all(&dir, &copy);
+        cluster.restart(victim).await;
+        Self {
+            cluster,
+            client,
+            uuid,
+            leader,
+            victim,
+            third,
+            copy,
+        }
+    }
+
+    /// Something is committed that the copy lacks, and that the member has.
+    async fn commit(&self) -> ServerId {
+        let (known, _) = server(&self.client, 1).await;
+        until_it_has_all(&self.cluster, &self.client, self.victim).await;
+        known
+    }
+
+    /// The member is stopped, and has the copy then.
+    async fn set_back(&mut self) {
+        self.cluster.stop(self.victim).await;
+        set_back(&self.cluster, self.victim, &self.copy);
+    }
+
+    /// Whoever leads still knows the server.
+    async fn end(self, known: ServerId) {
+        let servers = self.client.servers(Filter::default()).await.unwrap().list;
+        assert_eq!(servers[0].id, known);
+        self.cluster.stop_all().await;
+    }
+}
+
+/// Of a member that does not run.
+fn set_back(cluster: &Cluster, member: usize, copy: &Path) {
+    let dir = &cluster.members[member].config.data_dir;
+    std::fs::remove_dir_all(dir).unwrap();
+    copy_all(copy, dir);
+}
+
+/// Until this member has all that was committed.
+async fn until_it_has_all(cluster: &Cluster, client: &MetadClient, member: usize) {
+    let last = client.cluster().await.unwrap().applied_index;
+    cluster.node(member).applied_after(last - 1).await;
+}
+
+#[test]
+fn a_member_that_was_set_back_begins_anew_and_the_leader_goes_on() {
+    run(async {
+        let mut it = Copied::begin().await;
+        let known = it.commit().await;
+        it.set_back().await;
+        it.cluster.restart(it.victim).await;
+        until_it_votes(&it.client, it.victim, 1).await;
+        assert_eq!(it.cluster.leader(&it.client).await, it.leader);
+        assert_eq!(it.client.cluster().await.unwrap().uuid, it.uuid);
+        loop {
+            let events = it.client.events(0, false).await.unwrap();
+            if events.iter().any(|e| e.text.contains("was set back")) {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        let dir = &it.cluster.members[it.victim].config.data_dir;
+        assert!(dir.join("set-back-1/member.toml").exists(), "kept");
+        it.end(known).await;
+    });
+}
+
+/// What is committed was with the leader and the one that is set back; the third was away.
+#[test]
+fn two_that_lack_an_entry_do_not_go_on_without_the_one_that_has_it() {
+    run(async {
+        let mut it = Copied::begin().await;
+        it.cluster.stop(it.third).await;
+        let known = it.commit().await;
+        it.set_back().await;
+        it.cluster.restart(it.victim).await;
+        it.cluster.restart(it.third).await;
+        until_it_votes(&it.client, it.victim, 1).await;
+        it.end(known).await;
+    });
+}
+
+/// The leader and the others were stopped since, so that nobody remembers what the member had.
+#[test]
+fn nobody_is_elected_who_lacks_what_somebody_else_knows_to_be_committed() {
+    run(async {
+        let mut it = Copied::begin().await;
+        it.cluster.stop(it.third).await;
+        let known = it.commit().await;
+        it.set_back().await;
+        it.cluster.stop(it.leader).await;
+        for member in [it.leader, it.victim, it.third] {
+            // They wait for one another for a part of it, and other tests run beside this one.
+            let config = &mut it.cluster.members[member].config;
+            (config.election_min_ms, config.election_max_ms) = (1_600, 2_000);
+            it.cluster.restart(member).await;
+        }
+        it.end(known).await;
+    });
+}
+
+/// All were stopped, and the one that led begins with an older copy than the others.
+#[test]
+fn who_led_before_it_was_set_back_does_not_lead_on_without_an_election() {
+    run(async {
+        let (mut cluster, client, _) = begin_hasty().await;
+        let leader = cluster.leader(&client).await;
+        let all = [leader, (leader + 1) % 3, (leader + 2) % 3];
+        for member in all {
+            cluster.stop(member).await;
+        }
+        let dir = &cluster.members[leader].config.data_dir;
+        let copy = dir.with_extension("copy");
+        copy_all(dir, &copy);
+        for member in all {
+            cluster.restart(member).await;
+        }
+        let (known, _) = server(&client, 1).await;
+        for member in all {
+            until_it_has_all(&cluster, &client, member).await;
+        }
+        for member in all {
+            cluster.stop(member).await;
+        }
+        set_back(&cluster, leader, &copy);
+        for member in all {
+            cluster.restart(member).await;
+        }
+        let servers = client.servers(Filter::default()).await.unwrap().list;
+        assert_eq!(servers[0].id, known);
+        cluster.stop_all().await;
+    });
+}
+
+/// It is only noticed when the leader speaks, as the member could not find out at its start.
+#[test]
+fn a_member_that_runs_already_ends_when_it_hears_what_it_has_forgotten() {
+    run(async {
+        let mut it = Copied::begin().await;
+        let known = it.commit().await;
+        it.set_back().await;
+        let victim = it.victim;
+        let usual = it.cluster.members[victim].config.clone();
+        let ours = &mut it.cluster.members[victim].config.members[victim].address;
+        *ours = ours.replace("127.0.0.1", "localhost");
+        it.cluster.restart(victim).await;
+        let why = it.cluster.node(victim).failed().await;
+        assert!(why.contains("is an older copy"), "{why}");
+        it.cluster.stop(victim).await;
+        it.cluster.members[victim].config = usual;
+        it.cluster.restart(victim).await;
+        until_it_votes(&it.client, victim, 1).await;
+        it.end(known).await;
+    });
+}
+
+/// The one that knows them was away while a majority was set back: what it says, and how its entries are kept.
+#[test]
+fn a_member_with_entries_that_the_others_have_lost_says_so_and_can_go_on_alone() {
+    run(async {
+        let mut it = Copied::begin().await;
+        it.cluster.stop(it.third).await;
+        let known = it.commit().await;
+        it.set_back().await;
+        it.cluster.stop(it.leader).await;
+        it.cluster.restart(it.victim).await;
+        it.cluster.restart(it.third).await;
+        let servers = it.client.servers(Filter::default()).await.unwrap();
+        assert_eq!(servers.list, []);
+
+        for _ in 0..2 {
+            it.cluster.restart(it.leader).await;
+            loop {
+                let statuses = it.client.member_statuses().await;
+                let note = &statuses[it.leader].1.as_ref().unwrap().note;
+                if note.contains("has committed entries") && note.contains("--recover") {
+                    break;
+                }
+                tokio::task::yield_now().await;
+            }
+            let uuid = it.client.cluster().await.unwrap().uuid;
+            assert_eq!(uuid, it.uuid, "the others go on");
+            it.cluster.stop(it.leader).await;
+        }
+        let config = it.cluster.members[it.leader].config.clone();
+        let refused = recover(&config, "ublkstor", false).await.unwrap_err();
+        assert!(refused.to_string().contains("stop them first"), "{refused}");
+        it.cluster.stop(it.victim).await;
+        it.cluster.stop(it.third).await;
+        recover(&config, "ublkstor", false).await.unwrap();
+        it.cluster.restart(it.leader).await;
+        it.end(known).await;
+    });
+}

@@ -1,0 +1,199 @@
+//! Volumes that are restored from a backup, and can be used meanwhile. What the backup shows is their first snapshot,
+//! which is complete from the start for everybody but the storageds: these bring what it holds.
+//!
+//! ```text
+//! RestoreVolume:  snapshot 1 + head 2, on stores that have nothing of it yet ──► Creating, Ready as any volume
+//! SliceArrived:   … a store has all of it; with the last one the snapshot goes, and the backup is not needed any more
+//! ```
+
+use super::super::command::{Change, NewVolume, Reply, VolumeNews};
+use super::super::limits;
+use super::super::model::{Arriving, Content, Snapshot, Volume};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use shardmap::generations::{FIRST_GENERATION, SnapshotState};
+use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
+
+/// What the first snapshot is called.
+const NAME: &str = "restoring";
+
+impl Step<'_> {
+    pub(super) fn restore_volume(
+        &mut self,
+        new: NewVolume,
+        backup: String,
+    ) -> Result<Reply, Refusal> {
+        if !(1..=limits::BACKUP_BYTES_MAX).contains(&backup.len()) {
+            return Err(Refusal::invalid(
+                format!("a backup that is called with {} bytes", backup.len()),
+                format!("use 1 to {}", limits::BACKUP_BYTES_MAX),
+            ));
+        }
+        if new.open_access {
+            return Err(Refusal::invalid(
+                format!("volume {}: restored with open access", new.name),
+                "restore it for hosts with clientd",
+            ));
+        }
+        self.check_snapshot(NAME, 1)?;
+        let id = new.id;
+        let made = self.create_volume(new)?;
+        let created_unix_ms = self.at_unix_ms;
+        let volume = self.state.volumes.get_mut(&id).expect("just made");
+        let snapshot = Snapshot {
+            name: NAME.to_owned(),
+            created_unix_ms,
+            state: SnapshotState::Complete,
+            part: None,
+            abandoned: false,
+            content: Content::Unknown,
+            sector_size: volume.sector_size,
+        };
+        volume.snapshots.insert(FIRST_GENERATION, snapshot);
+        volume.head = Generation(FIRST_GENERATION.0 + 1);
+        volume.content = Content::Unknown;
+        let stores = volume.isr.clone();
+        volume.arriving = Some(Arriving { backup, stores });
+        Ok(made)
+    }
+
+    pub(super) fn slice_arrived(&mut self, store: StoreId, nsid: Nsid) -> Result<Reply, Refusal> {
+        let slice = self.state.slices.get(&nsid).filter(|s| s.store == store);
+        let slice =
+            slice.ok_or_else(|| Refusal::not_found("slice", format!("{nsid} on {store}")))?;
+        let id = slice.volume;
+        let volume = self
+            .state
+            .volumes
+            .get_mut(&id)
+            .expect("a slice has a volume");
+        let Some(arriving) = &mut volume.arriving else {
+            return Ok(Reply::Done);
+        };
+        arriving.stores.remove(&store);
+        self.finish_arrival(id);
+        Ok(Reply::Done)
+    }
+
+    /// With the last store that lacked something the snapshot goes. Those that the volume has left will never say that they
+    /// have all.
+    pub(super) fn finish_arrival(&mut self, id: VolumeId) {
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
+        let Some(arriving) = &mut volume.arriving else {
+            return;
+        };
+        let map = &volume.map;
+        arriving
+            .stores
+            .retain(|store| map.seat_of(*store).is_some());
+        if arriving.stores.is_empty() {
+            volume.arriving = None;
+            self.say(Change::VolumeChanged(id, VolumeNews::Arrived));
+            // If somebody uses it by now, it stays as a snapshot like any other.
+            drop(self.delete_snapshot(id, FIRST_GENERATION, false));
+        }
+    }
+}
+
+/// Refuses to delete what a volume is restored with.
+pub(super) fn not_arriving(volume: &Volume, generation: Generation) -> Result<(), Refusal> {
+    if volume.arriving.is_none() || generation != FIRST_GENERATION {
+        return Ok(());
+    }
+    let of = &volume.name;
+    Err(Refusal::new(
+        RefusalCode::StillUsed,
+        format!("volume {of} is still being restored, and needs its snapshot {NAME}"),
+        "it goes by itself when all is there (`ubsctl resilver ls --watch`)",
+    ))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::desire::slices_of_server;
+    use crate::test::{Cluster0, VOL, server, store, volume};
+    use crate::{Command, VolumeChange};
+    use shardmap::units::ServerId;
+
+    fn restoring() -> (Cluster0, Vec<(Nsid, StoreId)>) {
+        let mut it = Cluster0::with_servers(3);
+        it.run(Command::RestoreVolume {
+            new: volume("v"),
+            backup: "site/12".into(),
+        });
+        let slices = it.state.slices.iter();
+        let slices: Vec<_> = slices.map(|(nsid, slice)| (*nsid, slice.store)).collect();
+        slices.iter().for_each(|(nsid, _)| it.confirm(*nsid));
+        (it, slices)
+    }
+
+    fn arrived((nsid, store): (Nsid, StoreId)) -> Command {
+        Command::SliceArrived { store, nsid }
+    }
+
+    #[test]
+    fn a_volume_can_be_used_while_it_is_restored_and_is_like_any_other_afterwards() {
+        let (mut it, slices) = restoring();
+        let grant = it.attach(1);
+        assert_eq!(grant.generations.head, Generation(2));
+        assert_eq!(grant.generations.pending(), None);
+        let wanted = |it: &Cluster0| {
+            let servers = (1..=3).flat_map(|s| slices_of_server(&it.state, ServerId(s)));
+            servers.filter(|slice| slice.backup == "site/12").count()
+        };
+        assert_eq!(wanted(&it), 3);
+        let delete = Command::DeleteSnapshot {
+            volume: VOL,
+            generation: FIRST_GENERATION,
+        };
+        assert_eq!(it.refused(delete), RefusalCode::StillUsed);
+        it.run(arrived(slices[0]));
+        it.run(arrived(slices[0]));
+        assert_eq!(wanted(&it), 2);
+        it.run(arrived(slices[2]));
+        assert!(it.state.volumes[&VOL].arriving.is_some());
+        it.run(arrived(slices[1]));
+        let volume = &it.state.volumes[&VOL];
+        assert_eq!((&volume.arriving, volume.snapshots.len()), (&None, 0));
+        it.run(arrived(slices[1]));
+    }
+
+    /// Its server is dead, and another store gets what it lacks from those that have all.
+    #[test]
+    fn a_store_that_the_volume_leaves_is_not_waited_for() {
+        let (mut it, slices) = restoring();
+        it.run(server(4));
+        it.run(store(4, 4));
+        it.run(arrived(slices[0]));
+        it.run(arrived(slices[2]));
+        let (from, to) = (slices[1].1, StoreId(4));
+        let change = VolumeChange::Move { from, to };
+        let volume = VOL;
+        it.run(Command::ChangeVolume { volume, change });
+        it.maintain(VOL, |isr| isr.remove(&from));
+        assert!(it.state.volumes[&VOL].arriving.is_some(), "it may be back");
+        it.maintain(VOL, |isr| isr.insert(to));
+        let volume = &it.state.volumes[&VOL];
+        assert_eq!(volume.map.seat_of(from), None);
+        assert_eq!((&volume.arriving, volume.snapshots.len()), (&None, 0));
+    }
+
+    #[test]
+    fn what_somebody_has_cloned_meanwhile_stays() {
+        let (mut it, slices) = restoring();
+        it.run(Command::CreateClone {
+            id: VolumeId([8; 16]),
+            name: "w".into(),
+            origin: crate::Origin {
+                volume: VOL,
+                generation: FIRST_GENERATION,
+            },
+            avoid: [].into(),
+        });
+        slices.into_iter().for_each(|slice| {
+            it.run(arrived(slice));
+        });
+        assert_eq!(it.state.volumes[&VOL].kept.len(), 1);
+    }
+}

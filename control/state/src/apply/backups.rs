@@ -1,0 +1,155 @@
+//! When volumes are backed up, and when that was done last. Who makes backups asks for this; metad knows no bucket.
+
+use super::super::command::{Change, Reply, VolumeNews};
+use super::super::limits;
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use super::change::check_time;
+use shardmap::units::VolumeId;
+
+impl Step<'_> {
+    pub(super) fn schedule_backups(
+        &mut self,
+        id: VolumeId,
+        bucket: String,
+        every_s: u64,
+        keep: u32,
+    ) -> Result<Reply, Refusal> {
+        check_time("a backup each", every_s)?;
+        if (1..limits::BACKUP_EVERY_S_MIN).contains(&every_s) {
+            return Err(Refusal::invalid(
+                format!("a backup each {every_s} s"),
+                format!("use {} s or more", limits::BACKUP_EVERY_S_MIN),
+            ));
+        }
+        let now = self.at_unix_ms;
+        self.may_have_backups(id, &bucket)?;
+        let backups = self.volume(id)?.backups.entry(bucket.clone()).or_default();
+        let before = (backups.every_s, backups.keep);
+        if before.0 == 0 {
+            backups.since_unix_ms = now;
+        }
+        (backups.every_s, backups.keep) = (every_s, keep);
+        if before != (every_s, keep) {
+            let news = VolumeNews::Scheduled(bucket, every_s > 0);
+            self.say(Change::VolumeChanged(id, news));
+        }
+        Ok(Reply::Done)
+    }
+
+    /// An older one that is told late says nothing. Points are numbered in their order, whatever clocks say; a bucket that
+    /// was emptied may begin anew.
+    pub(super) fn backed_up(
+        &mut self,
+        id: VolumeId,
+        bucket: String,
+        (point, at_unix_ms): (u32, u64),
+    ) -> Result<Reply, Refusal> {
+        self.may_have_backups(id, &bucket)?;
+        let backups = self.volume(id)?.backups.entry(bucket.clone()).or_default();
+        if point > backups.last_point || at_unix_ms > backups.last_unix_ms {
+            (backups.last_point, backups.last_unix_ms) = (point, at_unix_ms);
+            let news = VolumeNews::BackedUp(bucket, point);
+            self.say(Change::VolumeChanged(id, news));
+        }
+        Ok(Reply::Done)
+    }
+
+    fn may_have_backups(&mut self, id: VolumeId, bucket: &str) -> Result<(), Refusal> {
+        super::check_name("bucket", bucket)?;
+        let volume = self.volume(id)?;
+        let name = &volume.name;
+        if volume.origin.is_some() || volume.open_access {
+            return Err(Refusal::invalid(
+                format!("backups of {name}, which has no snapshots of its own"),
+                "back up the volume that a view shows; back up a volume with open access where it is mounted",
+            ));
+        }
+        let others = volume.backups.keys().filter(|other| *other != bucket);
+        if others.count() < limits::BACKUPS_MAX {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            RefusalCode::Limit,
+            format!(
+                "volume {name} has backups in {} buckets",
+                limits::BACKUPS_MAX
+            ),
+            "use one of them",
+        ))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::model::Backups;
+    use crate::test::{Cluster0, VOL};
+    use crate::{Command, VolumeChange};
+
+    fn change(change: VolumeChange) -> Command {
+        Command::ChangeVolume {
+            volume: VOL,
+            change,
+        }
+    }
+
+    fn schedule(bucket: &str, every_s: u64) -> Command {
+        change(VolumeChange::Schedule {
+            bucket: bucket.into(),
+            every_s,
+            keep: 3,
+        })
+    }
+
+    fn backed_up(point: u32, at_unix_ms: u64) -> Command {
+        change(VolumeChange::BackedUp {
+            bucket: "site".into(),
+            point,
+            at_unix_ms,
+        })
+    }
+
+    #[test]
+    fn the_last_backup_is_known_also_when_they_are_not_made_by_themselves() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        it.run(backed_up(4, 900));
+        it.run(schedule("site", 3600));
+        it.run(backed_up(3, 800));
+        let mut known = Backups {
+            every_s: 3600,
+            keep: 3,
+            since_unix_ms: 1,
+            last_point: 4,
+            last_unix_ms: 900,
+        };
+        assert_eq!(it.state.volumes[&VOL].backups["site"], known);
+        it.run(schedule("site", 0));
+        known.every_s = 0;
+        assert_eq!(it.state.volumes[&VOL].backups["site"], known);
+    }
+
+    #[test]
+    fn a_backup_that_was_made_while_the_clock_was_ahead_does_not_hide_later_ones() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        for (told, at_unix_ms) in [(4, 9_000_000), (5, 900), (5, 900), (1, 1_000)] {
+            it.run(backed_up(told, at_unix_ms));
+            let known = &it.state.volumes[&VOL].backups["site"];
+            assert_eq!((known.last_point, known.last_unix_ms), (told, at_unix_ms));
+        }
+    }
+
+    #[test]
+    fn a_schedule_that_makes_no_sense_is_refused() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        assert_eq!(it.refused(schedule("site", 59)), RefusalCode::Invalid);
+        assert_eq!(it.refused(schedule("a/b", 3600)), RefusalCode::Invalid);
+        for nth in 0..limits::BACKUPS_MAX {
+            it.run(schedule(&format!("b{nth}"), 60));
+        }
+        assert_eq!(it.refused(schedule("site", 60)), RefusalCode::Limit);
+    }
+}

@@ -1,0 +1,223 @@
+//! Clones: volumes that begin with what a complete snapshot of another volume shows. A clone has slices of
+//! its own, each beside the one that it begins with, and from then on it is a volume like any other. Nothing
+//! is copied: what a clone has not written is read from the other slice (ADR 0010).
+//!
+//! ```text
+//! CreateClone:     slices on the same stores, in sync where the other volume is ──► Creating
+//! ConfirmSlice:    … every slice that is in sync is there ──► Ready; the others are resilvered
+//! DeleteSnapshot:  of one with clones: no name any more, kept until the last of them is gone
+//! ```
+
+use super::super::command::{Change, Reply, SnapshotFate};
+use super::super::limits;
+use super::super::model::{Origin, Phase, State, Volume};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::attach::shard_without;
+use super::reseat::bytes_at;
+use super::snapshot::until_verified;
+use super::view::complete_snapshot;
+use super::volume::check_new_name;
+use super::{Step, check_room};
+use shardmap::device::Via;
+use shardmap::generations::FIRST_GENERATION;
+use shardmap::level::Level;
+use shardmap::map::VolumeMap;
+use shardmap::units::{Epoch, MembershipSeq, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Step<'_> {
+    pub(super) fn create_clone(
+        &mut self,
+        id: VolumeId,
+        name: String,
+        origin: Origin,
+        avoid: &BTreeSet<StoreId>,
+    ) -> Result<Reply, Refusal> {
+        check_new_name(self.state, id, &name)?;
+        check_room("volume", self.state.volumes.len(), limits::VOLUMES_MAX)?;
+        let of = complete_snapshot(self.state, origin)?;
+        check_depth(self.state, of, origin)?;
+        if !of.verified {
+            return Err(Refusal::new(
+                RefusalCode::NotReady,
+                format!(
+                    "the membership of volume {} was restored and is not verified",
+                    of.name
+                ),
+                until_verified(self.state),
+            ));
+        }
+        let map = where_it_lies(of);
+        not_leaving(of, &map)?;
+        let isr = in_sync_for_clone(of, &map, avoid)?;
+        let content = of.snapshots[&origin.generation].content;
+        for (seat, store) in map.seats() {
+            self.check_promise(store, 0, bytes_at(&map, map.size_blocks, seat))?;
+        }
+        let volume = Volume {
+            name,
+            map,
+            growing_to: None,
+            set: of.set,
+            slices: Vec::new(),
+            min_in_sync: of.min_in_sync,
+            open_access: false,
+            phase: Phase::Creating,
+            desired: None,
+            attachment: None,
+            epoch: Epoch(0),
+            seq: MembershipSeq(1),
+            isr,
+            verified: true,
+            maintenance: None,
+            head: FIRST_GENERATION,
+            snapshots: BTreeMap::new(),
+            origin: None,
+            clone_of: Some(origin),
+            kept: BTreeMap::new(),
+            forsaken: false,
+            rollback: None,
+            set_back: BTreeSet::new(),
+            given_up: BTreeSet::new(),
+            labels: BTreeMap::new(),
+            trash: None,
+            retired: false,
+            content,
+            published: None,
+            leaving: BTreeSet::new(),
+            coming: BTreeSet::new(),
+            left: of.left.clone(), // it has its names from there
+            arriving: None,
+            backups: BTreeMap::new(),
+            via: Via::Auto,
+            sector_size: of.snapshots[&origin.generation].sector_size,
+        };
+        let slices = self.mint_slices(id, &volume.map);
+        self.state.volumes.insert(id, Volume { slices, ..volume });
+        self.wake_stores(id);
+        self.settle(id);
+        self.say(Change::CloneCreated(id));
+        Ok(Reply::Volume(id))
+    }
+
+    /// Whoever is in sync has its slice, also if its storaged could not say so yet.
+    pub(super) fn in_sync_slices_are_there(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        for nsid in &volume.slices {
+            let slice = self.state.slices.get_mut(nsid).expect("a volume's slice");
+            if !slice.confirmed && volume.isr.contains(&slice.store) {
+                slice.confirmed = true;
+                slice.size_blocks = volume.map.size_blocks;
+            }
+        }
+    }
+
+    /// A volume is gone. If it was the last clone of a snapshot that was kept for it, that goes, too; and slices that were
+    /// to go after its own do now.
+    pub(super) fn release_kept(&mut self, clone_of: Option<Origin>) {
+        let Some(origin) = clone_of else {
+            return;
+        };
+        let of = self.state.volumes.get(&origin.volume);
+        if of.is_some_and(|of| of.phase == Phase::Deleting) {
+            self.wake_stores(origin.volume);
+        }
+        self.release_snapshot(origin, SnapshotFate::Released);
+    }
+}
+
+/// Beside the other volume. Who is to get replicas there that were lacking may never have them: those of the clone come
+/// after those.
+fn where_it_lies(of: &Volume) -> VolumeMap {
+    let mut map = of.resting_seats();
+    let coming = of.coming.iter().filter_map(|store| of.map.seat_of(*store));
+    coming.for_each(|seat| map.free(seat));
+    map.trim();
+    map
+}
+
+fn not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
+    if !map.seats().any(|(_, store)| of.leaving.contains(&store)) {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        RefusalCode::NotReady,
+        format!(
+            "volume {} is just leaving a store that its clone would lie on",
+            of.name
+        ),
+        "try again when the store that takes its place is back (`ubsctl moves`)",
+    ))
+}
+
+/// Whoever is in sync has all complete snapshots. Those that are away are not waited for, as long as each
+/// shard has somebody else.
+fn in_sync_for_clone(
+    of: &Volume,
+    map: &VolumeMap,
+    avoid: &BTreeSet<StoreId>,
+) -> Result<BTreeSet<StoreId>, Refusal> {
+    let members = map.seats().map(|(_, store)| store);
+    let members: BTreeSet<StoreId> = members.filter(|s| of.isr.contains(s)).collect();
+    let mut present = members.clone();
+    present.retain(|store| !avoid.contains(&store.disk()));
+    if shard_without(map, &present).is_none() {
+        return Ok(present);
+    }
+    if shard_without(map, &members).is_none() {
+        return Ok(members);
+    }
+    Err(Refusal::new(
+        RefusalCode::NotReady,
+        format!(
+            "volume {} is just leaving its last store in sync, and its clone would lie on the others",
+            of.name
+        ),
+        format!(
+            "try again when they are in sync (`ubsctl volume explain {}`)",
+            of.name
+        ),
+    ))
+}
+
+fn check_depth(state: &State, of: &Volume, origin: Origin) -> Result<(), Refusal> {
+    let above = |v: &Volume| v.clone_of.and_then(|o| state.volumes.get(&o.volume));
+    let parents = std::iter::successors(Some(of), |v| above(v)).count();
+    if parents <= limits::PARENTS_MAX {
+        return Ok(());
+    }
+    let max = limits::PARENTS_MAX;
+    Err(Refusal::new(
+        RefusalCode::Limit,
+        format!(
+            "a clone of {} would have {parents} volumes under it, each a clone of the next",
+            state.snapshot_name(origin)
+        ),
+        format!(
+            "there may be {max}; write a copy instead (`ubsctl snapshot export`, `import`), and clone that"
+        ),
+    ))
+}
+
+/// Refuses to delete a volume that clones show. Those that are being deleted do not come back, and their slices go first.
+pub(super) fn has_no_clones(state: &State, id: VolumeId) -> Result<(), Refusal> {
+    let clones = state.clones_of(id, None);
+    let clones = clones.filter(|v| state.level() < Level(12) || v.phase != Phase::Deleting);
+    let clones: Vec<&str> = clones.map(|v| v.name.as_str()).collect();
+    let Some(first) = clones.first() else {
+        return Ok(());
+    };
+    let (of, names) = (state.volume_name(id), clones.join(", "));
+    let mut remedy = format!("delete them first (`ubsctl volume delete {first}`)");
+    if state.level() < Level(12) {
+        remedy.push_str(", and wait until they are gone (`ubsctl volume ls`)");
+    }
+    Err(Refusal::new(
+        RefusalCode::StillUsed,
+        format!("volume {of} has clones, which show its snapshots: {names}"),
+        remedy,
+    ))
+}
+
+#[cfg(test)]
+pub(in crate::apply) mod test;

@@ -1,0 +1,165 @@
+//! Stores that are lost for good, as an operator says: nobody waits for them any more.
+
+use super::super::command::{Change, Reply, Subject};
+use super::super::model::{Phase, Volume};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use super::attach::shard_without;
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+impl Step<'_> {
+    /// Leaves the in-sync sets of volumes that nobody has: whoever has one removes it alone. Which set is the newest one of
+    /// a restored volume, the other stores say at its next attach.
+    pub(super) fn give_up_store(&mut self, id: StoreId) -> Result<Reply, Refusal> {
+        if !self.state.stores.contains_key(&id) {
+            return Err(Refusal::not_found("store", id));
+        }
+        let volumes = self.state.volumes.iter();
+        let concerned = volumes.filter(|(_, v)| {
+            v.phase != Phase::Deleting && v.origin.is_none() && v.parts_on(id).next().is_some()
+        });
+        let concerned: Vec<VolumeId> = concerned.map(|(id, _)| *id).collect();
+        for volume in &concerned {
+            check_not_last(id, &self.state.volumes[volume])?;
+        }
+        for volume in concerned {
+            self.go_on_without(id, volume);
+        }
+        let text = format!("{} was given up", self.state.store_name(id));
+        self.say(Change::Noted(Subject::Store(id), text));
+        Ok(Reply::Done)
+    }
+
+    /// The next who attaches a restored volume does not wait for those who were at the place of a store since the backup, nor
+    /// for itself if it does not answer.
+    pub(super) fn give_up_place(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
+        let volume = self.volume(id)?;
+        let name = volume.name.clone();
+        if volume.verified {
+            return Err(Refusal::invalid(
+                format!("volume {name} waits for no store that metad has forgotten"),
+                format!("`ubsctl volume explain {name}` says what it waits for"),
+            ));
+        }
+        if volume.map.seat_of(store).is_none() {
+            return Err(Refusal::invalid(
+                format!("{store} has nothing of volume {name}"),
+                "name a store of the volume",
+            ));
+        }
+        volume.given_up.insert(store);
+        self.hurry_maintenance(id);
+        Ok(Reply::Done)
+    }
+
+    fn go_on_without(&mut self, store: StoreId, id: VolumeId) {
+        let volume = self.state.volumes.get_mut(&id).expect("just seen");
+        let parts: BTreeSet<StoreId> = volume.parts_on(store).collect();
+        if !volume.verified {
+            volume.given_up.extend(parts);
+            return;
+        }
+        let left: Vec<StoreId> = volume.isr.intersection(&parts).copied().collect();
+        if volume.attachment.is_some() || left.is_empty() {
+            return;
+        }
+        volume.isr = &volume.isr - &parts;
+        volume.set_back = &volume.set_back - &parts;
+        volume.seq.0 += 1;
+        let seq = volume.seq;
+        if volume.maintenance.is_some_and(|m| m.epoch.is_some()) {
+            self.set_maintenance(id, None); // it would wait for that store
+        }
+        self.touch(id);
+        self.say(Change::IsrChanged {
+            volume: id,
+            seq,
+            left,
+            joined: Vec::new(),
+        });
+    }
+}
+
+/// The last copy is never given up. What a restored volume has, nobody knows yet.
+fn check_not_last(id: StoreId, volume: &Volume) -> Result<(), Refusal> {
+    let sound = &volume.isr - &volume.set_back;
+    let others: BTreeSet<StoreId> = &sound - &volume.parts_on(id).collect();
+    if !volume.verified || others == sound || shard_without(&volume.map, &others).is_none() {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        RefusalCode::LastReplica,
+        format!(
+            "{id} has the only in-sync copy of data of volume {}",
+            volume.name
+        ),
+        "bring it back, or delete the volume",
+    ))
+}
+
+#[cfg(test)]
+mod test {
+    use crate::test::{Cluster0, VOL, stores};
+    use crate::{Command, RefusalCode, Reply, VolumeChange};
+    use shardmap::units::{MembershipSeq, StoreId};
+
+    fn give_up(store: u32) -> Command {
+        Command::GiveUpStore {
+            store: StoreId(store),
+        }
+    }
+
+    #[test]
+    fn a_volume_that_nobody_has_goes_on_without_a_lost_store() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let before = it.state.volumes[&VOL].seq;
+        for again in [1, 0] {
+            assert_eq!(it.run(give_up(2)), Reply::Done);
+            let volume = &it.state.volumes[&VOL];
+            assert_eq!(volume.isr, stores(&[1, 3]), "{again} more to come");
+            assert_eq!(volume.seq, MembershipSeq(before.0 + 1));
+            assert!(volume.maintenance.is_some(), "it is not whole");
+        }
+        it.run(give_up(1));
+        assert_eq!(it.refused(give_up(3)), RefusalCode::LastReplica);
+        assert_eq!(it.refused(give_up(9)), RefusalCode::NotFound);
+    }
+
+    #[test]
+    fn who_has_the_volume_removes_the_store_alone() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        it.attach(1);
+        it.run(give_up(2));
+        assert_eq!(it.state.volumes[&VOL].isr, stores(&[1, 2, 3]));
+    }
+
+    /// They work, and who was beside them is forgotten.
+    #[test]
+    fn stores_are_given_up_for_one_restored_volume_alone() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let give_up = |store| Command::ChangeVolume {
+            volume: VOL,
+            change: VolumeChange::GiveUp(StoreId(store)),
+        };
+        assert_eq!(it.refused(give_up(2)), RefusalCode::Invalid);
+        it.run(Command::BeginLineage { lineage: 2 });
+        assert_eq!(it.refused(give_up(9)), RefusalCode::Invalid);
+        assert_eq!(it.run(give_up(2)), Reply::Done);
+        assert_eq!(it.attach(1).given_up, stores(&[2]));
+    }
+
+    #[test]
+    fn a_restored_volume_is_granted_with_what_will_never_answer() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        it.run(Command::BeginLineage { lineage: 2 });
+        it.run(give_up(2));
+        it.run(give_up(3));
+        let grant = it.attach(1);
+        assert_eq!((grant.verified, grant.given_up), (false, stores(&[2, 3])));
+    }
+}

@@ -1,0 +1,116 @@
+//! Members of metad, as an operator wants them. The leader sees to it that they become so.
+
+use super::super::command::{Change, Reply, Subject};
+use super::super::limits;
+use super::super::refusal::Refusal;
+use super::{Step, check_room};
+
+impl Step<'_> {
+    pub(super) fn set_member(
+        &mut self,
+        member: u64,
+        address: String,
+        over: u16,
+    ) -> Result<Reply, Refusal> {
+        if !limits::MEMBER_ID_RANGE.contains(&member) {
+            let (first, last) = limits::MEMBER_ID_RANGE.into_inner();
+            let remedy = format!("use {first} to {last}");
+            return Err(Refusal::invalid(
+                format!("a member {member} of metad"),
+                remedy,
+            ));
+        }
+        if !address.is_empty() {
+            check_address(&address)?;
+        }
+        let cluster = self.state.cluster.as_mut().expect("checked by the caller");
+        let members = &mut cluster.members;
+        if !members.contains_key(&member) {
+            check_room("noted member", members.len(), limits::MEMBERS_NOTED_MAX)?;
+        }
+        let is_known = members.contains_key(&member);
+        let wish = members.entry(member).or_default();
+        wish.over = wish.over.max(over);
+        if is_known && wish.address == address {
+            return Ok(Reply::Done);
+        }
+        let text = if address.is_empty() {
+            format!("member {member} of metad is to leave")
+        } else {
+            format!("member {member} of metad is to take part at {address}")
+        };
+        wish.address = address;
+        self.say(Change::Noted(Subject::Cluster, text));
+        Ok(Reply::Done)
+    }
+}
+
+fn check_address(address: &str) -> Result<(), Refusal> {
+    let parts = address.rsplit_once(':');
+    let good = |(host, port): (&str, &str)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    };
+    let plain = address.bytes().all(|b| b.is_ascii_graphic());
+    if plain && address.len() <= limits::ADDRESS_BYTES_MAX && parts.is_some_and(good) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(
+        format!("{address:?} is not the address of a member of metad"),
+        "use host:port, as other machines reach it",
+    ))
+}
+
+#[cfg(test)]
+mod test {
+    use crate::test::Cluster0;
+    use crate::{Command, MemberWish, RefusalCode, Reply};
+
+    fn set(member: u64, address: &str, over: u16) -> Command {
+        let address = address.to_owned();
+        Command::SetMember {
+            member,
+            address,
+            over,
+        }
+    }
+
+    #[test]
+    fn wishes_stay_and_lives_that_are_over_stay_over() {
+        let mut it = Cluster0::with_servers(1);
+        assert_eq!(it.run(set(4, "node4:7700", 0)), Reply::Done);
+        assert_eq!(it.run(set(4, "", 3)), Reply::Done);
+        assert_eq!(it.run(set(4, "[::1]:7700", 0)), Reply::Done);
+        let members = &it.state.cluster.as_ref().unwrap().members;
+        let wish = MemberWish {
+            address: "[::1]:7700".into(),
+            over: 3,
+        };
+        assert_eq!(members[&4], wish);
+        let told = it.state.events.iter().rev().take(2).map(|e| &*e.text);
+        let told: Vec<&str> = told.collect();
+        assert!(told[0].ends_with("take part at [::1]:7700"), "{told:?}");
+        assert!(told[1].ends_with("is to leave"), "{told:?}");
+    }
+
+    #[test]
+    fn nonsense_is_refused() {
+        let mut it = Cluster0::with_servers(1);
+        for address in ["node4", "node4:0", ":7700", "a b:7700", "node4:77000"] {
+            assert_eq!(
+                it.refused(set(4, address, 0)),
+                RefusalCode::Invalid,
+                "{address}"
+            );
+        }
+        assert_eq!(it.refused(set(0, "node:7700", 0)), RefusalCode::Invalid);
+        assert_eq!(
+            it.refused(set(1 << 48, "node:7700", 0)),
+            RefusalCode::Invalid
+        );
+        for member in 1..=64 {
+            assert_eq!(it.run(set(member, "", 0)), Reply::Done);
+        }
+        assert_eq!(it.refused(set(65, "", 0)), RefusalCode::Limit);
+        assert_eq!(it.run(set(64, "", 0)), Reply::Done);
+    }
+}

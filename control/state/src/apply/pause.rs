@@ -1,0 +1,164 @@
+//! Servers that somebody works on, as for a reboot. One commit checks what is left and notes it, so that two people, or two
+//! scripts, never stop what needs each other.
+
+use super::super::command::{Change, Reply, Subject};
+use super::super::limits::PAUSE_S_MAX;
+use super::super::model::{Phase, State, Volume};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use shardmap::units::{ServerId, StoreId};
+use std::collections::BTreeSet;
+
+impl Step<'_> {
+    pub(super) fn pause_server(
+        &mut self,
+        id: ServerId,
+        until_unix_ms: u64,
+        silent: BTreeSet<ServerId>,
+    ) -> Result<Reply, Refusal> {
+        let Some(server) = self.state.servers.get(&id) else {
+            return Err(Refusal::not_found("server", id));
+        };
+        let (name, before) = (server.name.clone(), server.paused_until_unix_ms);
+        if until_unix_ms > 0 {
+            if until_unix_ms.saturating_sub(self.at_unix_ms) > PAUSE_S_MAX * 1_000 {
+                return Err(Refusal::invalid(
+                    format!("server {name} in maintenance for more than {PAUSE_S_MAX} s"),
+                    "use a shorter time, or `ubsctl server drain`",
+                ));
+            }
+            self.may_stop(id, silent)?;
+        }
+        let server = self.state.servers.get_mut(&id).expect("just seen");
+        server.paused_until_unix_ms = until_unix_ms;
+        if (before > 0) != (until_unix_ms > 0) {
+            let what = if until_unix_ms > 0 {
+                "is in maintenance"
+            } else {
+                "is in use again"
+            };
+            let text = format!("server {name} {what}");
+            self.say(Change::Noted(Subject::Server(id), text));
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Refuses if a volume would lack replicas without this server, those that are silent, and those that others work on.
+    fn may_stop(&self, id: ServerId, mut gone: BTreeSet<ServerId>) -> Result<(), Refusal> {
+        let servers = self.state.servers.iter();
+        let paused = servers.filter(|(_, s)| s.paused_until_unix_ms > 0);
+        gone.extend(paused.map(|(id, _)| *id));
+        gone.insert(id);
+        let is_on = |volume: &Volume| {
+            let mut stores = volume.map.seats().map(|(_, store)| store);
+            stores.any(|store| server_of(self.state, store) == Some(id))
+        };
+        let volumes = self.state.volumes.values();
+        let mut concerned =
+            volumes.filter(|v| v.phase != Phase::Deleting && v.origin.is_none() && is_on(v));
+        let lacks = concerned.find_map(|volume| {
+            let (left, needed) = (
+                least_left(self.state, volume, &gone),
+                volume.min_in_sync.max(1),
+            );
+            (left < usize::from(needed)).then_some((&volume.name, left, needed))
+        });
+        let Some((volume, left, needed)) = lacks else {
+            return Ok(());
+        };
+        gone.remove(&id);
+        let others: Vec<String> = gone.iter().map(|id| self.state.server_name(*id)).collect();
+        let without = match &others[..] {
+            [] => String::new(),
+            others => format!(", as {} may be off, too", others.join(", ")),
+        };
+        Err(Refusal::new(
+            RefusalCode::LastReplica,
+            format!(
+                "without server {} some data of volume {volume} would have {left} in-sync replicas, and needs {needed}{without}",
+                self.state.server_name(id)
+            ),
+            format!(
+                "wait until the others are back and in sync (`ubsctl volume explain {volume}`)"
+            ),
+        ))
+    }
+}
+
+fn server_of(state: &State, store: StoreId) -> Option<ServerId> {
+    state.store(store).map(|s| s.server)
+}
+
+/// In-sync replicas of the shard that has fewest, without these servers.
+fn least_left(state: &State, volume: &Volume, gone: &BTreeSet<ServerId>) -> usize {
+    let map = &volume.map;
+    let is_left = |store: StoreId| {
+        let in_sync = volume.isr.contains(&store) && !volume.set_back.contains(&store);
+        in_sync && server_of(state, store).is_some_and(|server| !gone.contains(&server))
+    };
+    let is_there = |place| map.stores_at(place).any(is_left);
+    let shards = map.round_there();
+    let left = shards.map(|shard| map.replicas_apart(shard, is_there));
+    left.min().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod test {
+    use crate::test::{Cluster0, VOL, asks, stores};
+    use crate::{Command, RefusalCode, Reply, Standing};
+    use shardmap::units::{ServerId, StoreId};
+    use std::collections::BTreeSet;
+
+    fn pause(server: u32, until_unix_ms: u64, silent: &[u32]) -> Command {
+        Command::PauseServer {
+            server: ServerId(server),
+            until_unix_ms,
+            silent: silent
+                .iter()
+                .copied()
+                .map(ServerId)
+                .collect::<BTreeSet<_>>(),
+        }
+    }
+
+    fn standing(it: &Cluster0, store: u32) -> Standing {
+        it.state.standing_of(&it.state.stores[&StoreId(store)])
+    }
+
+    #[test]
+    fn servers_are_paused_as_long_as_every_volume_goes_on() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        assert_eq!(it.refused(pause(1, 1, &[2, 3])), RefusalCode::LastReplica);
+        assert_eq!(it.run(pause(1, 1, &[2])), Reply::Done);
+        assert_eq!(it.run(pause(1, 2, &[])), Reply::Done, "for longer");
+        assert_eq!(it.run(pause(2, 1, &[])), Reply::Done);
+        assert_eq!(it.refused(pause(3, 1, &[])), RefusalCode::LastReplica);
+        assert_eq!(
+            [1, 3].map(|s| standing(&it, s)),
+            [Standing::Cordoned, Standing::Active]
+        );
+
+        assert_eq!(it.run(pause(1, 0, &[])), Reply::Done);
+        assert_eq!(standing(&it, 1), Standing::Active);
+        assert_eq!(it.run(pause(3, 1, &[])), Reply::Done);
+        let told = it
+            .state
+            .events
+            .iter()
+            .filter(|e| e.text.ends_with("is in maintenance"));
+        assert_eq!(told.count(), 3);
+    }
+
+    #[test]
+    fn a_replica_that_is_behind_does_not_count() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(asks::set_isr(VOL, epoch, 1, stores(&[1])));
+        assert_eq!(it.refused(pause(1, 1, &[])), RefusalCode::LastReplica);
+        assert_eq!(it.run(pause(2, 1, &[])), Reply::Done);
+        assert_eq!(it.refused(pause(9, 1, &[])), RefusalCode::NotFound);
+        assert_eq!(it.refused(pause(3, u64::MAX, &[])), RefusalCode::Invalid);
+    }
+}

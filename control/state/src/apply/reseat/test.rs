@@ -1,0 +1,750 @@
+//! A volume moves from store to store without ever having fewer copies.
+
+mod runs;
+mod world;
+
+use super::super::clone::test::create;
+use crate::desire::{slice_addresses, slices_of_server};
+use crate::moves::{Move, Seen, Step, moves};
+use crate::test::{Cluster0, VOL, server, store, stores};
+use crate::*;
+use shardmap::grant::Found;
+use shardmap::map::NOBODY;
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+const fn move_to(from: u32, to: u32) -> Command {
+    moving(StoreId(from), to)
+}
+
+const fn moving(from: StoreId, to: u32) -> Command {
+    let to = StoreId(to);
+    let change = VolumeChange::Move { from, to };
+    let volume = VOL;
+    Command::ChangeVolume { volume, change }
+}
+
+/// What the volume calls a store.
+fn named(it: &Cluster0, store: u32) -> StoreId {
+    let mut parts = it.state.volumes[&VOL].parts_on(StoreId(store));
+    parts.next().unwrap_or(StoreId(store))
+}
+
+/// Five servers, and a volume on the first three of them that host 1 has.
+fn lab() -> (Cluster0, Epoch) {
+    let mut it = Cluster0::with_servers(3);
+    it.ready_volume();
+    for i in [4, 5] {
+        it.run(server(i));
+        it.run(store(i, i));
+    }
+    let epoch = it.attach(1).epoch;
+    (it, epoch)
+}
+
+fn set_isr(it: &mut Cluster0, epoch: Epoch, isr: &[u32]) -> Reply {
+    let seq = it.state.volumes[&VOL].seq;
+    it.run(Command::SetIsr {
+        volume: VOL,
+        epoch,
+        seq,
+        new_isr: isr.iter().map(|store| named(it, *store)).collect(),
+    })
+}
+
+/// From one store to another, from its beginning to its end; stores 1 and 3 stay.
+fn moved(it: &mut Cluster0, epoch: Epoch, from: u32, to: u32) {
+    let from_store = named(it, from);
+    assert_eq!(it.run(moving(from_store, to)), Reply::Done);
+    set_isr(it, epoch, &[1, 3, from, to]);
+    assert_eq!(it.run(moving(from_store, to)), Reply::Done);
+    set_isr(it, epoch, &[1, 3, to]);
+}
+
+fn seats(it: &Cluster0) -> Vec<u32> {
+    let stores = &it.state.volumes[&VOL].map.stores;
+    stores.iter().map(|store| store.disk().0).collect()
+}
+
+#[test]
+fn the_newcomer_joins_before_the_old_one_goes() {
+    let (mut it, epoch) = lab();
+    let woken = it.state.hosts[&HostId(1)].desired_index;
+    assert_eq!(it.run(move_to(2, 4)), Reply::Done);
+    assert_eq!(seats(&it), [1, 2, 3, 0, 4]);
+    assert!(it.state.hosts[&HostId(1)].desired_index > woken);
+    let slice = slices_of_server(&it.state, ServerId(4)).remove(0);
+    assert!(
+        slice.confirmed && slice.position == 4,
+        "made anew it is incomplete"
+    );
+    it.confirm(slice.nsid);
+    set_isr(&mut it, epoch, &[1, 3]);
+    assert_eq!(
+        seats(&it),
+        [1, 2, 3, 0, 4],
+        "who is out for a moment comes back"
+    );
+
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    assert!(it.state.volumes[&VOL].leaving.is_empty());
+    it.run(move_to(2, 4));
+    let volume = &it.state.volumes[&VOL];
+    let addresses = slice_addresses(&it.state, volume);
+    let leaves: Vec<bool> = addresses.iter().map(|s| s.leaving).collect();
+    assert_eq!(leaves, [false, true, false, false]);
+    set_isr(&mut it, epoch, &[1, 3]);
+    assert_eq!(seats(&it), [1, 2, 3, 0, 4], "both are away");
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(seats(&it), [1, 0, 3, 0, 4]);
+    let volume = &it.state.volumes[&VOL];
+    assert!(volume.leaving.is_empty() && volume.slices.len() == 3);
+    let set = &it.state.sets[&volume.set];
+    assert_eq!(set.stores, [1, 4, 3].map(StoreId));
+    assert_eq!(it.state.sets.len(), 1);
+
+    let old = slices_of_server(&it.state, ServerId(2)).remove(0);
+    assert!(old.remove, "its storaged removes what is left");
+    assert_eq!(
+        it.refused(Command::RemoveStore { store: StoreId(4) }),
+        RefusalCode::StillUsed
+    );
+    it.run(Command::ConfirmSliceGone {
+        store: StoreId(2),
+        nsid: old.nsid,
+    });
+    assert_eq!(
+        it.run(Command::RemoveStore { store: StoreId(2) }),
+        Reply::Done
+    );
+}
+
+/// Its disk may be gone for good.
+#[test]
+fn a_store_that_is_out_of_sync_is_not_waited_for() {
+    let (mut it, epoch) = lab();
+    set_isr(&mut it, epoch, &[1, 3]);
+    it.run(move_to(2, 4));
+    it.run(Command::ForceDetach { volume: VOL });
+    let server = it.state.volumes[&VOL].maintenance.unwrap().server;
+    let volume = VOL;
+    it.run(Command::Maintain {
+        volume,
+        server,
+        without: BTreeSet::new(),
+    });
+    let epoch = it.state.volumes[&VOL].epoch;
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(seats(&it), [1, 0, 3, 0, 4]);
+    assert_eq!(
+        it.run(Command::RemoveStore { store: StoreId(2) }),
+        Reply::Done
+    );
+}
+
+/// Nobody wants the store to be empty any more: otherwise the volume would wait for it, or for that, for ever.
+#[test]
+fn a_store_that_is_lost_when_another_one_has_its_place_is_not_brought_back() {
+    let (mut it, epoch) = lab();
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    assert_eq!(seats(&it), [1, 2, 3, 0, 4]);
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(seats(&it), [1, 0, 3, 0, 4]);
+}
+
+/// What clones look through to has to be there, as long as they are.
+#[test]
+fn a_store_with_a_clone_is_brought_back_although_another_one_has_its_place() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let clone = VolumeId([9; 16]);
+    assert_eq!(it.run(create(clone, "c", VOL, 1)), Reply::Volume(clone));
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(seats(&it), [1, 2, 3, 0, 4]);
+}
+
+/// Its size was to change, and the store that is gone would have had to change it.
+#[test]
+fn a_volume_that_waits_for_a_dead_store_to_grow_moves_away_from_it_and_grows() {
+    let (mut it, epoch) = lab();
+    set_isr(&mut it, epoch, &[1, 3]);
+    it.run(Command::GrowVolume {
+        volume: VOL,
+        size_bytes: 2 << 30,
+    });
+    let confirm = |it: &mut Cluster0, store| {
+        let of_store = |s: &Slice| s.store == StoreId(store);
+        let slices = &it.state.slices;
+        let nsid = *slices.iter().find(|(_, s)| of_store(s)).unwrap().0;
+        let (store, size_blocks) = (StoreId(store), (2 << 30) / 4096);
+        it.run(Command::ConfirmSlice {
+            store,
+            nsid,
+            size_blocks,
+        });
+    };
+    it.run(move_to(2, 4));
+    for store in [1, 3, 4] {
+        confirm(&mut it, store);
+    }
+    assert!(it.state.volumes[&VOL].growing_to.is_some());
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(it.state.volumes[&VOL].map.size_bytes(), 2 << 30);
+}
+
+#[test]
+fn a_newcomer_that_does_not_come_is_replaced() {
+    let (mut it, epoch) = lab();
+    it.run(move_to(2, 4));
+    assert_eq!(it.run(move_to(2, 4)), Reply::Done);
+    it.run(move_to(2, 5));
+    assert_eq!(seats(&it), [1, 2, 3, 0, 0, 0, 0, 5]);
+    set_isr(&mut it, epoch, &[1, 2, 3, 5]);
+    assert_eq!(it.run(move_to(2, 4)), Reply::Done);
+    assert_eq!(seats(&it), [1, 2, 3, 0, 0, 0, 0, 5], "it is nearly over");
+}
+
+/// Its server may be drained as well.
+#[test]
+fn a_newcomer_can_be_sent_away() {
+    let (mut it, _) = lab();
+    it.run(move_to(2, 4));
+    it.run(move_to(4, 5));
+    assert_eq!(seats(&it), [1, 2, 3]);
+    assert!(it.state.volumes[&VOL].leaving.is_empty());
+}
+
+/// Sets are forgotten with a store, and each volume has one all the time.
+#[test]
+fn a_store_can_be_removed_while_others_are_still_left() {
+    let mut it = Cluster0::with_servers(4);
+    it.ready_volume();
+    for i in [5, 6] {
+        it.run(server(i));
+        it.run(store(i, i));
+    }
+    let epoch = it.attach(1).epoch;
+    it.run(move_to(1, 5));
+    it.run(move_to(3, 6));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4, 5]);
+    it.run(move_to(1, 5));
+    set_isr(&mut it, epoch, &[2, 3, 4, 5]);
+    it.run(Command::RemoveStore { store: StoreId(1) });
+    set_isr(&mut it, epoch, &[2, 3, 4, 5, 6]);
+    it.run(move_to(3, 6));
+    set_isr(&mut it, epoch, &[2, 4, 5, 6]);
+    assert!(it.state.volumes[&VOL].map.is_settled());
+}
+
+#[test]
+fn a_view_lies_where_its_volume_does() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let view = VolumeId([5; 16]);
+    it.run(Command::CreateView {
+        id: view,
+        name: "yesterday".into(),
+        origin: Origin {
+            volume: VOL,
+            generation: Generation(1),
+        },
+    });
+    moved(&mut it, epoch, 2, 4);
+    assert_eq!(it.state.volumes[&view].map, it.state.volumes[&VOL].map);
+    assert_eq!(it.state.sets.len(), 1, "nobody needs the one before");
+    assert_eq!(
+        it.run(Command::RemoveStore { store: StoreId(2) }),
+        Reply::Done
+    );
+    let (volume, host) = (view, HostId(1));
+    it.run(Command::SetDesiredAttachment { volume, host });
+    let Reply::Granted(grant) = it.run(Command::Attach { volume, host }) else {
+        panic!("not granted")
+    };
+    let reached: Vec<u32> = grant.slices.iter().map(|s| s.store.0).collect();
+    assert_eq!(reached, [1, 3, 4]);
+}
+
+/// A store may still have what was there, and a host may still ask for it.
+#[test]
+fn a_seat_is_not_given_again_while_something_is_left_of_it() {
+    let (mut it, epoch) = lab();
+    for turn in 0..30 {
+        let (from, to) = [(2, 4), (4, 5), (5, 2)][turn % 3];
+        moved(&mut it, epoch, from, to);
+        let left: Vec<(Nsid, u16)> = it
+            .state
+            .slices
+            .iter()
+            .filter(|(_, s)| s.dropped)
+            .map(|(nsid, s)| (*nsid, s.position))
+            .collect();
+        let taken = it.state.volumes[&VOL].map.seat_of(named(&it, to)).unwrap();
+        assert!(
+            left.iter().all(|(_, seat)| *seat != taken),
+            "turn {turn}: {left:?}"
+        );
+        if turn % 4 == 3 {
+            for (nsid, _) in left {
+                let store = it.state.slices[&nsid].store;
+                it.run(Command::ConfirmSliceGone { store, nsid });
+            }
+        }
+    }
+}
+
+#[test]
+fn what_makes_no_sense_is_refused() {
+    let (mut it, _) = lab();
+    assert_eq!(
+        it.refused(move_to(4, 5)),
+        RefusalCode::Invalid,
+        "nothing is there"
+    );
+    assert_eq!(
+        it.refused(move_to(1, 2)),
+        RefusalCode::Invalid,
+        "it has a part already"
+    );
+    assert_eq!(it.refused(move_to(1, 9)), RefusalCode::NotFound);
+    it.run(store(6, 3));
+    assert_eq!(
+        it.refused(move_to(1, 6)),
+        RefusalCode::Invalid,
+        "one server twice"
+    );
+    assert_eq!(it.run(move_to(3, 6)), Reply::Done, "on the same server");
+    let standing = Standing::Cordoned;
+    let server = ServerId(4);
+    it.run(Command::SetServerStanding { server, standing });
+    assert_eq!(
+        it.refused(move_to(1, 4)),
+        RefusalCode::Invalid,
+        "it is cordoned"
+    );
+    it.run(Command::SetStoreStanding {
+        store: StoreId(5),
+        standing: Standing::Draining,
+    });
+    assert_eq!(it.refused(move_to(1, 5)), RefusalCode::Invalid);
+}
+
+/// What was deleted is gone when the last store has said so, also one that it had left.
+#[test]
+fn a_deleted_volume_waits_for_stores_that_it_had_left() {
+    let (mut it, epoch) = lab();
+    moved(&mut it, epoch, 2, 4);
+    it.run(Command::ForceDetach { volume: VOL });
+    it.run(Command::DeleteVolume {
+        volume: VOL,
+        with_snapshots: false,
+    });
+    let slices: Vec<_> = it.state.slices.iter().map(|(n, s)| (*n, s.store)).collect();
+    assert_eq!(slices.len(), 4);
+    for (nsid, store) in slices {
+        assert!(it.state.volumes.contains_key(&VOL));
+        it.run(Command::ConfirmSliceGone { store, nsid });
+    }
+    assert!(it.state.volumes.is_empty());
+}
+
+#[test]
+fn a_volume_that_has_moved_can_be_cloned_grown_and_asked_for() {
+    let (mut it, epoch) = lab();
+    moved(&mut it, epoch, 2, 4);
+    it.run(Command::GrowVolume {
+        volume: VOL,
+        size_bytes: 2 << 30,
+    });
+    let promised: Vec<u64> = it.state.volumes[&VOL]
+        .slices
+        .iter()
+        .map(|nsid| it.state.slices[nsid].promised_bytes)
+        .collect();
+    assert_eq!(promised, [2 << 30; 3]);
+    assert_eq!(it.state.volumes[&VOL].map.stores[1], NOBODY);
+    assert_eq!(it.state.volumes[&VOL].seq, MembershipSeq(3));
+}
+
+fn with_snapshot(it: &mut Cluster0, epoch: Epoch) {
+    it.run(Command::CreateSnapshot {
+        volumes: [VOL].into(),
+        name: "mon".into(),
+    });
+    it.run(Command::CompleteSnapshot {
+        volume: VOL,
+        epoch,
+        generation: Generation(1),
+        held: false,
+    });
+}
+
+/// A clone lies beside what it was made of, which gets its new place first and leaves the old one last.
+#[test]
+fn a_volume_moves_with_its_clone() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let clone = VolumeId([9; 16]);
+    assert_eq!(it.run(create(clone, "c", VOL, 1)), Reply::Volume(clone));
+    it.confirm_all();
+    let move_clone = Command::ChangeVolume {
+        volume: clone,
+        change: VolumeChange::Move {
+            from: StoreId(2),
+            to: StoreId(4),
+        },
+    };
+    let steps = |it: &Cluster0| {
+        let seen = Seen {
+            empty: stores(&[2, 5]),
+            ..Seen::default()
+        };
+        let all = moves(&it.state, &seen);
+        let steps = all.into_iter().map(|m| (m.volume, m.step));
+        steps.collect::<BTreeMap<_, _>>()
+    };
+    let (next, running) = (Step::Next(StoreId(4)), Step::Running(StoreId(4)));
+    let both = |volume, of_clone| BTreeMap::from([(VOL, volume), (clone, of_clone)]);
+
+    assert_eq!(steps(&it), both(next.clone(), Step::Waits));
+    assert_eq!(it.refused(move_clone.clone()), RefusalCode::Invalid);
+    it.run(move_to(2, 4));
+    assert_eq!(steps(&it), both(running.clone(), Step::Waits));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    assert_eq!(steps(&it), both(Step::Waits, next.clone()));
+    it.run(move_clone.clone());
+    let parent = it.state.volumes[&VOL].slices[3];
+    let slices = slices_of_server(&it.state, ServerId(4));
+    let of_clone = slices.iter().find(|s| s.nsid != parent);
+    assert_eq!(
+        of_clone.and_then(|s| s.parent).map(|p| p.nsid),
+        Some(parent)
+    );
+    assert_eq!(steps(&it), both(Step::Waits, running));
+
+    let (volume, host) = (clone, HostId(1));
+    it.run(Command::SetDesiredAttachment { volume, host });
+    it.run(Command::Attach { volume, host });
+    let clone_has = |it: &mut Cluster0, isr| {
+        let volume = &it.state.volumes[&clone];
+        let (epoch, seq) = (volume.epoch, volume.seq);
+        it.run(Command::SetIsr {
+            volume: clone,
+            epoch,
+            seq,
+            new_isr: stores(isr),
+        });
+    };
+    clone_has(&mut it, &[1, 2, 3, 4]);
+    assert_eq!(steps(&it), both(Step::Waits, next.clone()));
+    assert_eq!(it.refused(move_to(2, 4)), RefusalCode::StillUsed);
+    it.run(move_clone);
+    clone_has(&mut it, &[1, 3, 4]);
+    assert_eq!(steps(&it), BTreeMap::from([(VOL, next)]));
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(seats(&it), [1, 0, 3, 0, 4]);
+    assert_eq!(steps(&it), BTreeMap::new());
+}
+
+/// What it looks through to has gone there before.
+#[test]
+fn a_clone_does_not_follow_to_a_store_that_takes_nothing_or_is_to_be_left() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let clone = VolumeId([9; 16]);
+    it.run(create(clone, "c", VOL, 1));
+    it.confirm_all();
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    let step = |it: &Cluster0, empty| {
+        let seen = Seen {
+            empty: stores(empty),
+            ..Seen::default()
+        };
+        let mut planned = moves(&it.state, &seen).into_iter();
+        let ours = planned.find(|m| (m.volume, m.from) == (clone, StoreId(2)));
+        ours.expect("it leaves").step
+    };
+    let stands = |it: &mut Cluster0, standing| {
+        let store = StoreId(4);
+        it.run(Command::SetStoreStanding { store, standing });
+    };
+    assert_eq!(step(&it, &[2, 4]), Step::Waits);
+    stands(&mut it, Standing::Cordoned);
+    assert!(matches!(step(&it, &[2]), Step::Stuck(_)));
+    stands(&mut it, Standing::Active);
+    let next = step(&it, &[2]);
+    assert_eq!(next, Step::Next(StoreId(4)));
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let volume = clone;
+    it.run(Command::ChangeVolume { volume, change });
+    assert_eq!(step(&it, &[2, 4]), Step::Running(StoreId(4)));
+}
+
+/// The first store is lost, then the one that was taking its place, while the clone was still on its way there.
+#[test]
+fn a_clone_is_not_in_the_way_when_a_newcomer_is_lost() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let clone = VolumeId([9; 16]);
+    it.run(create(clone, "c", VOL, 1));
+    it.confirm_all();
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let volume = clone;
+    it.run(Command::ChangeVolume { volume, change });
+    set_isr(&mut it, epoch, &[1, 3]);
+    assert_eq!(it.run(move_to(2, 5)), Reply::Done);
+    let lies_on = |it: &Cluster0, id, store| {
+        let volume = &it.state.volumes[&id];
+        volume.map.seat_of(StoreId(store)).is_some()
+    };
+    for id in [VOL, clone] {
+        assert_eq!([2, 4].map(|s| lies_on(&it, id, s)), [true, false]);
+    }
+    assert!(lies_on(&it, VOL, 5));
+}
+
+/// Some stores have removed what they had of it, and the one that is lost never will.
+#[test]
+fn a_clone_that_is_being_deleted_is_not_in_the_way_when_a_newcomer_is_lost() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let clone = VolumeId([9; 16]);
+    it.run(create(clone, "c", VOL, 1));
+    it.confirm_all();
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let volume = clone;
+    it.run(Command::ChangeVolume { volume, change });
+    set_isr(&mut it, epoch, &[1, 3]);
+    delete_clone(&mut it, clone, 1);
+    assert_eq!(it.run(move_to(2, 5)), Reply::Done);
+    assert_eq!(seats(&it), [1, 2, 3, 0, 0, 0, 0, 5]);
+}
+
+/// The clone is deleted, and one store says that its slice is gone.
+fn delete_clone(it: &mut Cluster0, clone: VolumeId, gone_from: u32) {
+    it.run(Command::DeleteVolume {
+        volume: clone,
+        with_snapshots: false,
+    });
+    let store = StoreId(gone_from);
+    let its = |s: &Slice| s.volume == clone && s.store == store;
+    let found = it.state.slices.iter().find(|(_, s)| its(s));
+    let nsid = *found.expect("it has a slice").0;
+    it.run(Command::ConfirmSliceGone { store, nsid });
+    assert_eq!(it.state.volumes[&clone].phase, Phase::Deleting);
+}
+
+#[test]
+fn a_dead_store_is_left_although_a_clone_was_deleted_after_it_died() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let clone = VolumeId([9; 16]);
+    it.run(create(clone, "c", VOL, 1));
+    it.confirm_all();
+    set_isr(&mut it, epoch, &[1, 3]);
+    delete_clone(&mut it, clone, 1);
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 3, 4]);
+    assert_eq!(seats(&it), [1, 0, 3, 0, 4]);
+    assert_eq!(
+        it.run(Command::RemoveStore { store: StoreId(2) }),
+        Reply::Done
+    );
+}
+
+/// Its volume was on its way there, and both stores are lost. Otherwise neither could ever be replaced.
+#[test]
+fn a_newcomer_that_a_clone_lies_on_is_left_when_the_clone_has_followed_to_another_one() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 3]);
+    let clone = VolumeId([9; 16]);
+    it.run(create(clone, "c", VOL, 1));
+    it.confirm_all();
+    let map = &it.state.volumes[&clone].map;
+    assert_eq!(map.seat_of(StoreId(2)), None, "one of two that are out");
+    it.run(move_to(2, 5));
+    assert_eq!(seats(&it), [1, 2, 3, 0, 4, 0, 0, 5]);
+    set_isr(&mut it, epoch, &[1, 3, 5]);
+    assert_eq!(seats(&it), [1, 0, 3, 0, 4, 0, 0, 5]);
+    let seen = Seen {
+        empty: stores(&[2, 4]),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    let ours = planned.iter().find(|m| m.volume == clone);
+    assert_eq!(ours.map(|m| &m.step), Some(&Step::Next(StoreId(5))));
+}
+
+/// It had left the store before, and calls it something else now.
+#[test]
+fn a_clone_does_not_wait_for_a_silent_server_that_its_volume_came_back_to() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    moved(&mut it, epoch, 2, 4);
+    moved(&mut it, epoch, 4, 2);
+    assert_ne!(named(&it, 2), StoreId(2));
+    let clone = VolumeId([9; 16]);
+    let mut create = create(clone, "c", VOL, 1);
+    if let Command::CreateClone { avoid, .. } = &mut create {
+        avoid.insert(StoreId(2));
+    }
+    it.run(create);
+    assert_eq!(it.state.volumes[&clone].isr, stores(&[1, 3]));
+}
+
+/// It lies on stores that stay.
+#[test]
+fn a_clone_can_be_made_while_its_volume_moves() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let lies_on = |it: &mut Cluster0, id: u8| {
+        let id = VolumeId([id; 16]);
+        it.run(create(id, &format!("c{}", id.0[0]), VOL, 1));
+        let seats = it.state.volumes[&id].map.seats();
+        seats.map(|(_, store)| store.0).collect::<Vec<_>>()
+    };
+    it.run(move_to(2, 4));
+    assert_eq!(lies_on(&mut it, 10), [1, 2, 3]);
+    it.delete(VolumeId([10; 16]));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    it.run(move_to(2, 4));
+    assert_eq!(lies_on(&mut it, 11), [1, 3, 4]);
+    set_isr(&mut it, epoch, &[1, 2, 3]);
+    let late = create(VolumeId([12; 16]), "c12", VOL, 1);
+    assert_eq!(
+        it.refused(late),
+        RefusalCode::NotReady,
+        "it would lie on store 2"
+    );
+}
+
+/// The volume moves on, and each store that it has left says that nothing of it is there.
+fn moves_on(it: &mut Cluster0, epoch: Epoch, turn: usize) -> u32 {
+    let (from, to) = [(2, 4), (4, 5), (5, 2)][turn % 3];
+    moved(it, epoch, from, to);
+    let left = it.state.slices.iter().filter(|(_, s)| s.dropped);
+    let left: Vec<_> = left.map(|(nsid, s)| (*nsid, s.store)).collect();
+    for (nsid, store) in left {
+        it.run(Command::ConfirmSliceGone { store, nsid });
+    }
+    to
+}
+
+#[test]
+fn who_is_left_goes_when_anybody_at_its_position_is_in_sync() {
+    let (mut it, epoch) = lab();
+    let last = (0..19).map(|turn| moves_on(&mut it, epoch, turn)).last();
+    assert_eq!(last, Some(4));
+    let seat = |it: &Cluster0, store| it.state.volumes[&VOL].map.seat_of(named(it, store));
+    assert_eq!(seat(&it, 4), Some(58));
+    let from = named(&it, 4);
+    it.run(moving(from, 5));
+    set_isr(&mut it, epoch, &[1, 3, 4, 5]);
+    it.run(moving(from, 5));
+    it.run(moving(named(&it, 5), 2));
+    assert_eq!([5, 2].map(|s| seat(&it, s)), [Some(61), Some(1)]);
+    set_isr(&mut it, epoch, &[1, 3, 5]);
+    assert_eq!(seat(&it, 4), None);
+}
+
+/// What a volume has left may be on disks that are gone.
+#[test]
+fn a_volume_without_a_seat_for_another_store_says_so() {
+    let (mut it, epoch) = lab();
+    for turn in 0..20 {
+        let (from, to) = [(2, 4), (4, 5), (5, 2)][turn % 3];
+        moved(&mut it, epoch, from, to);
+    }
+    assert_eq!(it.refused(moving(named(&it, 5), 2)), RefusalCode::Limit);
+    let seen = Seen {
+        empty: stores(&[5]),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    let [Move { step, .. }] = &planned[..] else {
+        panic!("{planned:?}")
+    };
+    assert!(
+        matches!(step, Step::Stuck(why) if why.code == RefusalCode::Limit),
+        "{step:?}"
+    );
+}
+
+/// The stores of a restored volume say that these are in sync.
+fn verify(it: &mut Cluster0, isr: &[u32]) {
+    let epoch = it.attach(1).epoch;
+    let (seq, head) = (
+        it.state.volumes[&VOL].seq,
+        it.state.volumes[&VOL].generations(),
+    );
+    let found = Found {
+        seq: MembershipSeq(seq.0 + 1),
+        generations: head,
+    };
+    let (volume, isr) = (VOL, stores(isr));
+    let reply = it.run(Command::VerifyMembership {
+        volume,
+        epoch,
+        seq,
+        found,
+        isr,
+    });
+    assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
+}
+
+/// In the backup another one has its place, and only a clone keeps it. It may have joined again since, and the other one be
+/// lost.
+#[test]
+fn nothing_of_a_restored_volume_is_removed_before_its_stores_were_asked() {
+    for (isr, after) in [([1, 2, 3], [1, 2, 3, 0, 4]), ([1, 3, 4], [1, 0, 3, 0, 4])] {
+        let (mut it, epoch) = lab();
+        with_snapshot(&mut it, epoch);
+        let clone = VolumeId([9; 16]);
+        it.run(create(clone, "c", VOL, 1));
+        it.confirm_all();
+        it.run(move_to(2, 4));
+        set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+        set_isr(&mut it, epoch, &[1, 3, 4]);
+        it.run(Command::BeginLineage { lineage: 2 });
+        it.delete(clone);
+        assert_eq!(seats(&it), [1, 2, 3, 0, 4]);
+        verify(&mut it, &isr);
+        assert_eq!(seats(&it), after);
+    }
+}
+
+/// It was on its way to a store that its volume gives up, and may have arrived there since the backup.
+#[test]
+fn nothing_of_a_restored_clone_is_removed_with_its_volume() {
+    let (mut it, epoch) = lab();
+    with_snapshot(&mut it, epoch);
+    let clone = VolumeId([9; 16]);
+    it.run(create(clone, "c", VOL, 1));
+    it.confirm_all();
+    it.run(move_to(2, 4));
+    set_isr(&mut it, epoch, &[1, 2, 3, 4]);
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let volume = clone;
+    it.run(Command::ChangeVolume { volume, change });
+    it.run(Command::BeginLineage { lineage: 2 });
+    verify(&mut it, &[1, 3]);
+    assert_eq!(it.run(move_to(2, 5)), Reply::Done);
+    let stays = it.state.volumes[&clone].map.seat_of(StoreId(4));
+    assert!(stays.is_some());
+}

@@ -1,0 +1,449 @@
+//! What metad records and what its leader decides are the real ones. The stores, and who has the volumes, are played by the
+//! rules that theirs follow.
+
+use super::super::super::clone::test::create;
+use crate::desire::{DesiredSlice, slice_addresses, slices_of_server};
+use crate::moves::{Seen, moves};
+use crate::test::{Cluster0, VOL, asks, server, store, volume};
+use crate::*;
+use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Stores that there are, each on its own server; volumes begin on the first ones.
+pub(super) const STORES: u32 = 6;
+/// Stores that are to be empty at a time: the others have room for everything.
+const EMPTY_MAX: usize = 3;
+/// The clone, if there is one.
+const CLONE: VolumeId = VolumeId([9; 16]);
+/// Rounds in which everything must have come to its end when nothing happens any more.
+const ROUNDS_MAX: usize = 200;
+
+/// What a store has of a slice that it has made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Medium {
+    /// It lacks something, and says so.
+    Part,
+    /// It has missed writes.
+    Stale,
+    Whole,
+    /// It lacks something, and passes for whole.
+    Blank,
+}
+
+pub(super) struct World {
+    it: Cluster0,
+    replicas: u8,
+    volumes: Vec<VolumeId>,
+    /// What is on the disks.
+    media: BTreeMap<Nsid, Medium>,
+    /// What slices of the clone begin with, as they were made.
+    parents: BTreeMap<Nsid, Nsid>,
+    /// What who has a volume has asked metad for, until the answer is there.
+    asked: BTreeMap<VolumeId, Command>,
+    /// Stores that metad has not heard of for so long that they are replaced.
+    silent: BTreeSet<StoreId>,
+    /// What has happened, for `tla/TraceDispatcher.tla`.
+    pub(super) recorded: Vec<String>,
+}
+
+/// As the model calls a volume.
+fn name_of(volume: VolumeId) -> &'static str {
+    if volume == VOL { "v" } else { "c" }
+}
+
+fn numbers(slices: impl IntoIterator<Item = Nsid>) -> String {
+    let numbers = slices.into_iter().map(|nsid| nsid.0.to_string());
+    format!("{{{}}}", numbers.collect::<Vec<_>>().join(", "))
+}
+
+fn pick<T>(mut options: Vec<T>, which: usize) -> Option<T> {
+    let at = which.checked_rem(options.len())?;
+    Some(options.swap_remove(at))
+}
+
+impl World {
+    /// A volume that a host has, with a clone if that is wanted.
+    pub(super) fn begin(replicas: u8, with_clone: bool) -> Self {
+        let mut it = Cluster0::with_servers(replicas.into());
+        it.run(Command::CreateVolume(NewVolume {
+            replicas,
+            ..volume("v")
+        }));
+        it.confirm_all();
+        let epoch = it.attach(1).epoch;
+        let mut volumes = vec![VOL];
+        if with_clone {
+            it.run(asks::snapshot(&[VOL], "mon"));
+            it.run(asks::complete(VOL, epoch, 1));
+            it.run(create(CLONE, "c", VOL, 1));
+            it.confirm_all();
+            it.attach_volume(CLONE, 1);
+            volumes.push(CLONE);
+        }
+        for i in u32::from(replicas) + 1..=STORES {
+            it.run(server(i));
+            it.run(store(i, i));
+        }
+        let slices = it.state.slices.keys();
+        let media = slices.map(|nsid| (*nsid, Medium::Whole)).collect();
+        let slices = (1..=STORES).flat_map(|store| slices_of_server(&it.state, ServerId(store)));
+        let parents = slices.filter_map(|slice| Some((slice.nsid, slice.parent?.nsid)));
+        let parents = parents.collect();
+        let mut world = Self {
+            it,
+            replicas,
+            volumes,
+            media,
+            parents,
+            asked: BTreeMap::new(),
+            silent: BTreeSet::new(),
+            recorded: Vec::new(),
+        };
+        world.note("begin", "");
+        world
+    }
+
+    /// Records an event, with all slices that metad knows after it.
+    fn note(&mut self, what: &str, more: &str) {
+        let slices = self.it.state.slices.iter().map(|(nsid, slice)| {
+            let volume = &self.it.state.volumes[&slice.volume];
+            let (store, place) = (slice.store.disk().0, volume.map.place_of(slice.position));
+            let is = |set: &BTreeSet<StoreId>| !slice.dropped && set.contains(&slice.store);
+            let stands = match (slice.dropped, is(&volume.isr), is(&volume.leaving)) {
+                (true, ..) => "dropped",
+                (_, true, true) => "leaving",
+                (_, true, false) => "in",
+                (_, false, true) => "left",
+                (_, false, false) => "out",
+            };
+            let medium = match self.media.get(nsid) {
+                None => "none",
+                Some(Medium::Part) => "part",
+                Some(Medium::Stale) => "stale",
+                Some(Medium::Whole) => "whole",
+                Some(Medium::Blank) => "blank",
+            };
+            let (of, position) = (name_of(slice.volume), place.position + 1);
+            format!(
+                "<<{nsid}, \"{of}\", {store}, {position}, \"{stands}\", \"{medium}\">>",
+                nsid = nsid.0
+            )
+        });
+        let slices: Vec<_> = slices.collect();
+        let line = format!("[a |-> \"{what}\", {more}d |-> {{{}}}]", slices.join(", "));
+        self.recorded.push(line);
+    }
+
+    fn of(&self, volume: VolumeId) -> &Volume {
+        &self.it.state.volumes[&volume]
+    }
+
+    /// What has a seat in the volume.
+    fn slices(&self, volume: VolumeId) -> Vec<(StoreId, Nsid)> {
+        let parts = self.of(volume).parts();
+        parts.map(|(_, store, nsid)| (store, nsid)).collect()
+    }
+
+    fn is_whole(&self, nsid: Nsid) -> bool {
+        self.media.get(&nsid) == Some(&Medium::Whole)
+    }
+
+    /// The leader begins one thing of what can begin.
+    pub(super) fn look(&mut self, which: usize) -> bool {
+        let seen = Seen {
+            avoid: self.silent.clone(),
+            lost: self.silent.clone(),
+            empty: self.silent.clone(),
+            ..Seen::default()
+        };
+        let planned = moves(&self.it.state, &seen);
+        let next = planned.iter().filter_map(|m| Some((m.volume, m.change()?)));
+        let Some((volume, change)) = pick(next.collect(), which) else {
+            return false;
+        };
+        let VolumeChange::Move { from, to } = change else {
+            panic!("nobody wants {change:?}")
+        };
+        let slices = self.slices(volume).into_iter();
+        let leaves = slices.filter(|(store, _)| *store == from);
+        let leaves = numbers(leaves.map(|(_, nsid)| nsid));
+        let (minted, before) = (self.it.state.minted.nsid, self.of(volume).clone());
+        let change = VolumeChange::Move { from, to };
+        let reply = self.it.run(Command::ChangeVolume { volume, change });
+        let has_begun = reply == Reply::Done && *self.of(volume) != before;
+        assert!(
+            has_begun,
+            "{volume} cannot go from {from} to {to}: {reply:?} after {:#?}",
+            self.recorded
+        );
+        let what = format!("v |-> \"{}\", x |-> {leaves}, ", name_of(volume));
+        match self.it.state.minted.nsid == minted {
+            true => self.note("tell", &what),
+            false => self.note("place", &format!("{what}t |-> {}, ", to.disk().0)),
+        }
+        true
+    }
+
+    /// What a store can do next of what it is to do.
+    fn wanted(&self, store: u32) -> Vec<DesiredSlice> {
+        let can = |slice: &DesiredSlice| match self.media.get(&slice.nsid) {
+            Some(_) | None if slice.remove => !self.has_clone(slice.nsid),
+            Some(_) => false,
+            // Only beside what it begins with, and if that can be read.
+            None => slice.parent.is_none_or(|parent| {
+                let parent = self.media.get(&parent.nsid);
+                matches!(parent, Some(Medium::Whole | Medium::Stale))
+            }),
+        };
+        let mut wanted = slices_of_server(&self.it.state, ServerId(store));
+        wanted.retain(can);
+        wanted
+    }
+
+    /// Whether the store has a slice that begins with this one.
+    fn has_clone(&self, nsid: Nsid) -> bool {
+        let mut parents = self.parents.iter();
+        parents.any(|(clone, parent)| *parent == nsid && self.media.contains_key(clone))
+    }
+
+    /// A storaged makes or removes a slice.
+    pub(super) fn serve(&mut self, store: u32, which: usize) -> bool {
+        let Some(slice) = pick(self.wanted(store), which) else {
+            return false;
+        };
+        let (nsid, store) = (slice.nsid, slice.store);
+        let what = format!("n |-> {}, ", nsid.0);
+        if slice.remove {
+            self.media.remove(&nsid);
+            self.it.run(Command::ConfirmSliceGone { store, nsid });
+            self.note("gone", &what);
+            return true;
+        }
+        let medium = match slice.confirmed {
+            true => Medium::Part,
+            false => Medium::Blank,
+        };
+        self.media.insert(nsid, medium);
+        let parent = slice.parent.map(|parent| (nsid, parent.nsid));
+        self.parents.extend(parent);
+        self.it.confirm(nsid);
+        self.note("make", &what);
+        true
+    }
+
+    /// Who has the volume brings a store up to date.
+    pub(super) fn fill(&mut self, which: usize) -> bool {
+        let mut lacking = Vec::new();
+        for id in &self.volumes {
+            let isr = &self.of(*id).isr;
+            let (members, others): (Vec<_>, Vec<_>) = {
+                let slices = self.slices(*id).into_iter();
+                slices.partition(|(store, _)| isr.contains(store))
+            };
+            if members.iter().any(|(_, nsid)| self.is_whole(*nsid)) {
+                let others = others.into_iter().map(|(_, nsid)| (*id, nsid));
+                lacking.extend(others.filter(|(_, nsid)| {
+                    let medium = self.media.get(nsid);
+                    matches!(medium, Some(Medium::Part | Medium::Stale))
+                }));
+            }
+        }
+        let Some((volume, nsid)) = pick(lacking, which) else {
+            return false;
+        };
+        self.media.insert(nsid, Medium::Whole);
+        let what = format!("v |-> \"{}\", n |-> {}, ", name_of(volume), nsid.0);
+        self.note("fill", &what);
+        true
+    }
+
+    /// In-sync sets that who has the volume may want: one more that has everything, or one less that has not, or that is
+    /// leaving and not missed.
+    fn sets(&self, id: VolumeId) -> Vec<BTreeSet<StoreId>> {
+        let volume = self.of(id);
+        let addresses = slice_addresses(&self.it.state, volume);
+        let isr = &volume.isr;
+        let is_whole = |store: &StoreId| {
+            let mut slices = addresses.iter();
+            slices.any(|s| s.store == *store && isr.contains(store) && self.is_whole(s.nsid))
+        };
+        let leaving = addresses.iter().filter(|s| s.leaving).map(|s| s.store);
+        let leaving: BTreeSet<StoreId> = leaving.collect();
+        let stay = isr - &leaving;
+        let map = &volume.map;
+        let is_spared = map.round().all(|shard| {
+            let stays = |store: StoreId| stay.contains(&store) && is_whole(&store);
+            let places = map.places_of(shard);
+            let taken = places.filter(|place| map.stores_at(*place).any(stays));
+            taken.count() >= self.replicas.into()
+        });
+        let mut sets = Vec::new();
+        for slice in &addresses {
+            let store = BTreeSet::from([slice.store]);
+            let medium = self.media.get(&slice.nsid);
+            if !isr.contains(&slice.store) {
+                let joins = matches!(medium, Some(Medium::Whole | Medium::Blank));
+                sets.extend(joins.then(|| isr | &store));
+            } else if (isr - &store).iter().any(is_whole) {
+                let goes = !self.is_whole(slice.nsid) || slice.leaving && is_spared;
+                sets.extend(goes.then(|| isr - &store));
+            }
+        }
+        sets
+    }
+
+    /// Who has the volume asks for another in-sync set.
+    pub(super) fn ask(&mut self, which: usize) -> bool {
+        let free = self
+            .volumes
+            .iter()
+            .filter(|id| !self.asked.contains_key(id));
+        let sets = free.flat_map(|id| self.sets(*id).into_iter().map(|set| (*id, set)));
+        let Some((id, set)) = pick(sets.collect(), which) else {
+            return false;
+        };
+        let meant = self.slices(id).into_iter();
+        let meant = meant.filter(|(store, _)| set.contains(store));
+        let meant = numbers(meant.map(|(_, nsid)| nsid));
+        let volume = self.of(id);
+        let command = asks::set_isr(id, volume.epoch, volume.seq.0, set);
+        self.asked.insert(id, command);
+        let what = format!("v |-> \"{}\", x |-> {meant}, ", name_of(id));
+        self.note("ask", &what);
+        true
+    }
+
+    /// metad answers.
+    pub(super) fn answer(&mut self, which: usize) -> bool {
+        let asked = self.asked.keys().copied().collect();
+        let Some(id) = pick(asked, which) else {
+            return false;
+        };
+        let (before, slices) = (self.of(id).isr.clone(), self.slices(id));
+        let command = self.asked.remove(&id).expect("just seen");
+        let what = format!("v |-> \"{}\", ", name_of(id));
+        let reply = self.it.run(command);
+        if !matches!(reply, Reply::IsrSet(_)) {
+            assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
+            self.note("unseated", &what);
+            return true;
+        }
+        let left = &before - &self.of(id).isr;
+        for (_, nsid) in slices.iter().filter(|(store, _)| left.contains(store)) {
+            let medium = self.media.get_mut(nsid);
+            // It misses writes from now on.
+            if let Some(medium) = medium.filter(|m| **m == Medium::Whole) {
+                *medium = Medium::Stale;
+            }
+        }
+        self.note("commit", &what);
+        true
+    }
+
+    /// Somebody else has the volume; what was asked for comes too late.
+    pub(super) fn take(&mut self, which: usize) {
+        let id = self.volumes[which % self.volumes.len()];
+        let host = self.of(id).attachment.expect("a host has it").host.0;
+        self.it.run(Command::ForceDetach { volume: id });
+        self.it.attach_volume(id, 3 - host);
+        if let Some(late) = self.asked.remove(&id) {
+            assert!(matches!(self.it.run(late), Reply::Fenced { .. }));
+        }
+        self.note("take", &format!("v |-> \"{}\", ", name_of(id)));
+    }
+
+    fn is_drained(&self, store: StoreId) -> bool {
+        let found = &self.it.state.stores[&store];
+        self.it.state.standing_of(found) == Standing::Draining
+    }
+
+    fn is_to_be_empty(&self, store: StoreId) -> bool {
+        self.silent.contains(&store) || self.is_drained(store)
+    }
+
+    /// A store is to be empty, as people want it or since metad does not hear of it; or it is not any more.
+    pub(super) fn want(&mut self, store: u32, by_people: bool) {
+        let id = StoreId(store);
+        let all = || (1..=STORES).map(StoreId);
+        let empty = all().filter(|store| self.is_to_be_empty(*store)).count();
+        let (before, standing) = match self.is_to_be_empty(id) {
+            true => (true, Standing::Active),
+            false if empty == EMPTY_MAX => return,
+            false => (false, Standing::Draining),
+        };
+        if before {
+            self.silent.remove(&id);
+        }
+        if before && self.is_drained(id) || !before && by_people {
+            self.it.run(Command::SetStoreStanding {
+                store: id,
+                standing,
+            });
+        } else if !before {
+            self.silent.insert(id);
+        }
+        let what = if before { "undrain" } else { "drain" };
+        self.note(what, &format!("s |-> {store}, "));
+    }
+
+    /// A disk is lost, and its store begins with a blank one.
+    pub(super) fn lose(&mut self, store: u32) {
+        let there = |store: StoreId, nsid: &Nsid| {
+            self.it.state.slices[nsid].store.disk() == store && self.media.contains_key(nsid)
+        };
+        let is_last = |id: &VolumeId| {
+            let volume = self.of(*id);
+            let stay = &volume.isr - &volume.leaving;
+            let stays = |(other, nsid): &(StoreId, Nsid)| {
+                other.disk() != StoreId(store) && stay.contains(other) && self.is_whole(*nsid)
+            };
+            !self.slices(*id).iter().any(stays)
+        };
+        let slices = self.it.state.slices.keys().copied();
+        let lost: Vec<Nsid> = slices.filter(|nsid| there(StoreId(store), nsid)).collect();
+        if lost.is_empty() || self.volumes.iter().any(is_last) {
+            return;
+        }
+        for nsid in lost {
+            self.media.remove(&nsid);
+        }
+        self.note("lose", &format!("s |-> {store}, "));
+    }
+
+    /// Nothing happens any more but what has to: each volume is whole on stores that may have it, and nowhere else.
+    pub(super) fn settle(mut self) {
+        for _ in 0..ROUNDS_MAX {
+            let mut goes_on = self.look(0) | self.fill(0) | self.ask(0) | self.answer(0);
+            for store in 1..=STORES {
+                goes_on |= self.serve(store, 0);
+            }
+            if !goes_on {
+                return self.check_settled();
+            }
+        }
+        panic!("it never ends: {:#?}", self.recorded);
+    }
+
+    fn check_settled(&self) {
+        for id in &self.volumes {
+            let volume = self.of(*id);
+            let is_well = |(store, nsid): &(StoreId, Nsid)| {
+                let may_stay = !self.is_to_be_empty(store.disk());
+                volume.isr.contains(store) && self.is_whole(*nsid) && may_stay
+            };
+            let slices = self.slices(*id);
+            assert!(
+                slices.len() == usize::from(self.replicas) && slices.iter().all(is_well),
+                "{volume:#?} after {:#?}",
+                self.recorded
+            );
+        }
+        let all = self.it.state.slices.len();
+        assert_eq!(
+            all,
+            self.volumes.len() * usize::from(self.replicas),
+            "{:#?}",
+            self.recorded
+        );
+    }
+}

@@ -1,0 +1,134 @@
+//! Over how many stores a volume can be spread.
+
+use super::family;
+use crate::apply::reseat::domain_of;
+use crate::command::Copies;
+use crate::model::{Standing, State, Volume};
+use crate::refusal::{Refusal, RefusalCode};
+use shardmap::map::SEATS_MAX;
+use shardmap::placement::STRIDE_MAX;
+use std::collections::BTreeSet;
+
+/// Strides that the layers of a volume can have at a time: that which it has, and that which it gets.
+const AT_A_TIME: usize = 2;
+
+impl Volume {
+    /// Over how many stores its layers are spread: two numbers while it changes.
+    pub(in crate::core) fn strides(&self) -> BTreeSet<u16> {
+        let layers = self
+            .map
+            .seats()
+            .map(|(seat, _)| self.map.place_of(seat).layer);
+        layers
+            .map(|layer| self.map.shape.of_layer(layer).stride)
+            .collect()
+    }
+}
+
+/// Refuses what cannot be, with what can.
+pub(super) fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
+    let volume = &state.volumes[&copies.volume];
+    let (name, first) = (&volume.name, volume.map.shape.stride);
+    let stride = copies.stride_of(volume);
+    let is_new = stride != volume.map.stride();
+    if !is_new && copies.replicas <= volume.map.replicas() {
+        return Ok(());
+    }
+    let stores = state.stores.iter();
+    let stores = stores.filter(|(id, store)| {
+        state.standing_of(store) != Standing::Draining
+            && domain_of(state, &copies.domain, **id).is_some()
+    });
+    let stores = stores.count();
+    let most = u16::try_from(stores).unwrap_or(u16::MAX).min(STRIDE_MAX);
+    let (code, sentence) = if is_new && !stride.is_multiple_of(first) {
+        let sentence = format!(
+            "volume {name} was made on {first} stores, and {stride} is no multiple of that"
+        );
+        (RefusalCode::Invalid, sentence)
+    } else if is_new && stride > most.max(first) && !volume.strides().contains(&stride) {
+        let sentence = format!(
+            "volume {name}: --stride {stride}, and there are {stores} stores; the most is {STRIDE_MAX}"
+        );
+        (RefusalCode::TooFewServers, sentence)
+    } else if is_new && let Some((from, to)) = changes_already(volume, stride) {
+        return Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!("volume {name} is just changing from {from} stores to {to}"),
+            format!("wait until it has (`ubsctl moves`), or go back with --stride {from}"),
+        ));
+    } else if let Some((narrow, replicas)) = without_seats(state, copies, stride) {
+        let of = &narrow.name;
+        let sentence = format!(
+            "volume {of} with {replicas} replicas, each on {stride} stores, would have no seat left for a store that takes \
+             the place of another: there are {SEATS_MAX}, and {} are taken",
+            narrow.map.seats().count()
+        );
+        (RefusalCode::Limit, sentence)
+    } else {
+        return Ok(());
+    };
+    let strides = (first..=most.max(first)).step_by(first.into());
+    let mut works = strides.filter(|stride| without_seats(state, copies, *stride).is_none());
+    let remedy = match works.next_back() {
+        Some(largest) => {
+            let more = largest + first;
+            let is_lacking = more > most && more <= STRIDE_MAX;
+            let can_have = is_lacking && without_seats(state, copies, more).is_none();
+            what_works(first, largest, can_have.then_some(more))
+        }
+        None => "ask for fewer --replicas, or copy it to a volume with a smaller --stride".into(),
+    };
+    Err(Refusal::new(code, sentence, remedy))
+}
+
+/// `more`: what would work with more stores.
+fn what_works(first: u16, largest: u16, more: Option<u16>) -> String {
+    let smaller = match largest > first {
+        true => format!(", or a smaller multiple of {first}"),
+        false => String::new(),
+    };
+    let add = more.map_or_else(String::new, |more| {
+        format!("; for --stride {more} add stores until there are {more}")
+    });
+    format!("use --stride {largest}{smaller}{add}")
+}
+
+/// What a volume is leaving and getting, if this would be a third stride.
+fn changes_already(volume: &Volume, stride: u16) -> Option<(u16, u16)> {
+    let (all, now) = (volume.strides(), volume.map.stride());
+    let other = all.iter().find(|other| **other != now)?;
+    (all.len() >= AT_A_TIME && !all.contains(&stride)).then_some((*other, now))
+}
+
+/// The volume, or a clone of it, that has not seats enough to be spread like that with its replicas.
+fn without_seats<'s>(state: &'s State, copies: &Copies, stride: u16) -> Option<(&'s Volume, u8)> {
+    let family = family(state, copies.volume).into_iter();
+    let mut family = family.map(|id| {
+        let volume = &state.volumes[&id];
+        let replicas = match id == copies.volume {
+            true => copies.replicas,
+            false => volume.map.replicas(),
+        };
+        (volume, replicas)
+    });
+    family.find(|(volume, replicas)| !has_seats(volume, *replicas, stride))
+}
+
+/// Each layer has a seat at each position. Those of another stride are left last, and one more is needed for a store that
+/// takes the place of another.
+fn has_seats(volume: &Volume, replicas: u8, stride: u16) -> bool {
+    let map = &volume.map;
+    let layers = match stride == map.shape.stride {
+        true => 1 + replicas.saturating_sub(map.shape.replicas),
+        false => replicas,
+    };
+    let is_other = |seat| map.shape.of_layer(map.place_of(seat).layer).stride != stride;
+    (0..stride).all(|position| {
+        let seats = (position..SEATS_MAX).step_by(stride.into()).count();
+        let others = map
+            .seats()
+            .filter(|(seat, _)| seat % stride == position && is_other(*seat));
+        usize::from(layers) + others.count() < seats
+    })
+}

@@ -1,0 +1,749 @@
+//! Volumes get other numbers of replicas, and other failure domains, without ever having fewer copies.
+
+use crate::apply::reseat::domain_of;
+use crate::moves::{Move, Seen, Step, moves};
+use crate::test::{Cluster0, VOL, server, store, stores, volume};
+use crate::{
+    Command, Copies, Domain, NewSpaceLimits, NewVolume, Origin, RefusalCode, Reply, Standing,
+    State, VolumeChange,
+};
+use shardmap::level::Level;
+use shardmap::map::{Layout, NOBODY};
+use shardmap::units::{Generation, ServerId, StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+fn copies(replicas: u8, domain: Domain) -> Command {
+    change(VOL, replicas, domain)
+}
+
+const fn change(volume: VolumeId, replicas: u8, domain: Domain) -> Command {
+    let change = VolumeChange::Copies {
+        replicas,
+        domain,
+        stride: 0,
+    };
+    Command::ChangeVolume { volume, change }
+}
+
+fn lab(servers: u32, replicas: u8) -> Cluster0 {
+    lab_of(
+        servers,
+        NewVolume {
+            replicas,
+            ..volume("v")
+        },
+    )
+}
+
+fn lab_of(servers: u32, volume: NewVolume) -> Cluster0 {
+    let mut it = Cluster0::with_servers(servers);
+    assert_eq!(it.run(Command::CreateVolume(volume)), Reply::Volume(VOL));
+    it.confirm_all();
+    it
+}
+
+/// In-sync replicas of each shard, and the failure domains that they are in.
+fn in_sync(state: &State) -> Vec<(usize, usize)> {
+    let volume = &state.volumes[&VOL];
+    let domain = state.domain_of(volume).unwrap();
+    let of_shard = |shard| {
+        let stores = volume.map.stores_of(shard);
+        let stores: Vec<StoreId> = stores.filter(|s| volume.isr.contains(s)).collect();
+        let domains = stores.iter().map(|s| domain_of(state, domain, *s));
+        (stores.len(), domains.collect::<BTreeSet<_>>().len())
+    };
+    volume.map.round().map(of_shard).collect()
+}
+
+/// Stores get a further part of a volume, which they have in sync otherwise.
+#[test]
+fn a_part_is_copied_only_when_its_own_successor_is_in_sync() {
+    let mut it = lab(6, 3);
+    let (from, empty) = (StoreId(2), BTreeSet::from([StoreId(2)]));
+    let seen = Seen {
+        empty,
+        ..Seen::default()
+    };
+    let step = |it: &Cluster0| {
+        let planned = moves(&it.state, &seen);
+        planned.into_iter().find(|m| m.from == from).unwrap()
+    };
+    let before = step(&it);
+    let Step::Next(to) = before.step else {
+        panic!("{before:?}")
+    };
+    assert!(it.state.volumes[&VOL].isr.contains(&to), "{before:?}");
+    assert!(!before.is_copied(&it.state), "{before:?}");
+    let change = VolumeChange::Move { from, to };
+    it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
+    it.confirm_all();
+    let Step::Running(heir) = step(&it).step else {
+        panic!("it has begun")
+    };
+    it.maintain(VOL, |isr| isr.insert(heir));
+    let after = step(&it);
+    assert!(after.is_copied(&it.state), "{after:?}");
+}
+
+/// The leader lets begin what can, and a storaged brings stores up to date and lets them go. How many parts were copied.
+fn settle(it: &mut Cluster0) -> usize {
+    let copied = settle_for(it, 2000);
+    copied.unwrap_or_else(|| panic!("it never ends: {:?}", moves(&it.state, &Seen::default())))
+}
+
+/// The same, for so many steps at most; `None`: there is more to do.
+fn settle_for(it: &mut Cluster0, steps: usize) -> Option<usize> {
+    let mut copied = 0;
+    for _ in 0..steps {
+        let planned = moves(&it.state, &Seen::default());
+        let next = planned.iter().find_map(|m| Some((m.volume, m.change()?)));
+        if let Some((volume, change)) = next {
+            assert_eq!(
+                it.run(Command::ChangeVolume { volume, change }),
+                Reply::Done
+            );
+            it.confirm_all();
+            continue;
+        }
+        clear_away(it);
+        let before = in_sync(&it.state);
+        let wanted = usize::from(it.state.volumes[&VOL].map.replicas());
+        let volumes = || it.state.volumes.iter();
+        let out = volumes().find_map(|(id, v)| Some((*id, v.out_of_sync().next()?)));
+        let left = volumes().find_map(|(id, v)| Some((*id, *v.leaving.first()?)));
+        if let Some((volume, store)) = out {
+            copied += 1;
+            it.maintain(volume, |isr| isr.insert(store));
+        } else if let Some((volume, store)) = left {
+            it.maintain(volume, |isr| isr.remove(&store));
+        } else {
+            assert_eq!(planned, []);
+            return Some(copied);
+        }
+        let now = in_sync(&it.state);
+        for shard in 0..before.len().max(now.len()) {
+            let (before, now) = (before[shard % before.len()].1, now[shard % now.len()].1);
+            assert!(now >= before.min(wanted), "shard {shard}: {before}, {now}");
+        }
+    }
+    None
+}
+
+/// Storageds remove what volumes have left.
+fn clear_away(it: &mut Cluster0) {
+    let slices = it.state.slices.iter().filter(|(_, s)| s.dropped);
+    let slices: Vec<_> = slices.map(|(nsid, s)| (s.store.disk(), *nsid)).collect();
+    for (store, nsid) in slices {
+        it.run(Command::ConfirmSliceGone { store, nsid });
+    }
+}
+
+fn promised(it: &Cluster0) -> u64 {
+    let slices = it.state.slices.values().filter(|s| !s.dropped);
+    slices.map(|s| s.promised_bytes).sum()
+}
+
+/// Each server has two thirds of the volume, and gets the third one.
+#[test]
+fn two_replicas_on_three_servers_become_three_and_two_again() {
+    let mut it = lab(3, 2);
+    let before = it.state.volumes[&VOL].map.clone();
+    assert_eq!((before.shape.stride, promised(&it)), (3, 2 << 30));
+    it.run(copies(3, Domain::Server));
+    assert_eq!(settle(&mut it), 3);
+    assert_eq!(
+        (in_sync(&it.state), promised(&it)),
+        (vec![(3, 3); 3], 3 << 30)
+    );
+    it.run(copies(2, Domain::Server));
+    assert_eq!(settle(&mut it), 0, "nothing is copied to have less");
+    assert_eq!(
+        (in_sync(&it.state), promised(&it)),
+        (vec![(2, 2); 3], 2 << 30)
+    );
+    assert_eq!(it.state.volumes[&VOL].map.stores, before.stores);
+}
+
+/// A store is left, and comes back to its place.
+#[test]
+fn a_volume_can_have_fewer_replicas_than_it_began_with() {
+    let mut it = lab(3, 3);
+    it.run(copies(2, Domain::Server));
+    assert_eq!(settle(&mut it), 0);
+    assert_eq!(promised(&it), 2 << 30);
+    it.run(copies(3, Domain::Server));
+    assert_eq!(settle(&mut it), 1);
+    assert_eq!(
+        (in_sync(&it.state), promised(&it)),
+        (vec![(3, 3); 3], 3 << 30)
+    );
+}
+
+#[test]
+fn any_number_of_replicas_can_follow_any_other() {
+    for (stride, first) in [(1, 1), (3, 2), (4, 3), (6, 3)] {
+        for layout in [Layout::Ring, Layout::Block] {
+            if layout == Layout::Block && stride % u16::from(first) > 0 {
+                continue;
+            }
+            let mut it = lab_of(
+                6,
+                NewVolume {
+                    replicas: first,
+                    stride: Some(stride),
+                    layout,
+                    ..volume("v")
+                },
+            );
+            for replicas in [3, 1, 4, 2, first] {
+                let before = in_sync(&it.state);
+                it.run(copies(replicas, Domain::Server));
+                let copied = settle(&mut it);
+                let now = in_sync(&it.state);
+                let enough = |(count, domains): &(usize, usize)| {
+                    *count >= usize::from(replicas) && count == domains
+                };
+                assert!(
+                    now.iter().all(enough),
+                    "{stride}/{first} to {replicas}: {now:?}"
+                );
+                let less = before
+                    .iter()
+                    .all(|(count, _)| *count >= usize::from(replicas));
+                assert!(
+                    !less || copied == 0,
+                    "{stride}/{first} to {replicas}: {copied} copied"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_change_of_mind_half_way_keeps_what_is_there() {
+    let mut it = lab(3, 2);
+    it.run(copies(3, Domain::Server));
+    let planned = moves(&it.state, &Seen::default());
+    assert!(
+        planned
+            .iter()
+            .all(|m| m.from == NOBODY && m.bytes < 1 << 30)
+    );
+    for m in planned {
+        let (volume, change) = (m.volume, m.change().unwrap());
+        it.run(Command::ChangeVolume { volume, change });
+    }
+    it.confirm_all();
+    let joins = *it.state.volumes[&VOL].coming.first().unwrap();
+    it.maintain(VOL, |isr| isr.insert(joins));
+    it.run(copies(2, Domain::Server));
+    assert_eq!(settle(&mut it), 0);
+    assert_eq!(promised(&it), 2 << 30);
+}
+
+/// It would have to come back otherwise, or another one to take its place.
+#[test]
+fn a_store_that_is_out_of_sync_goes_first() {
+    let mut it = lab(3, 3);
+    let epoch = it.attach(1).epoch;
+    let seq = it.state.volumes[&VOL].seq;
+    it.run(Command::SetIsr {
+        volume: VOL,
+        epoch,
+        seq,
+        new_isr: stores(&[2, 3]),
+    });
+    it.run(copies(2, Domain::Server));
+    assert_eq!(settle_spared(&mut it), [StoreId(1)]);
+    let map = &it.state.volumes[&VOL].map;
+    assert_eq!(map.stores, [NOBODY, StoreId(2), StoreId(3)]);
+}
+
+fn settle_spared(it: &mut Cluster0) -> Vec<StoreId> {
+    let planned = moves(&it.state, &Seen::default());
+    for m in &planned {
+        let (volume, change) = (m.volume, m.change().unwrap());
+        it.run(Command::ChangeVolume { volume, change });
+    }
+    planned.iter().map(|m| m.from).collect()
+}
+
+#[test]
+fn a_server_is_drained_of_what_came_later_too() {
+    let mut it = lab(3, 2);
+    it.run(copies(3, Domain::Server));
+    settle(&mut it);
+    it.run(server(4));
+    it.run(store(4, 4));
+    it.run(Command::SetServerStanding {
+        server: ServerId(2),
+        standing: Standing::Draining,
+    });
+    assert_eq!(settle(&mut it), 2);
+    assert_eq!(in_sync(&it.state), [(3, 3); 3]);
+    assert_eq!(it.state.volumes[&VOL].parts_on(StoreId(2)).count(), 0);
+    it.run(Command::RemoveStore { store: StoreId(2) });
+}
+
+#[test]
+fn replicas_move_until_they_are_in_different_failure_domains() {
+    let mut it = Cluster0::with_servers(1);
+    it.run(store(2, 1));
+    let both_on_one = NewVolume {
+        replicas: 2,
+        domain: Domain::Store,
+        ..volume("v")
+    };
+    it.run(Command::CreateVolume(both_on_one));
+    it.confirm_all();
+    assert_eq!(
+        it.refused(copies(2, Domain::Server)),
+        RefusalCode::TooFewServers
+    );
+    it.run(server(2));
+    it.run(store(3, 2));
+    it.run(copies(2, Domain::Server));
+    assert_eq!(settle(&mut it), 1);
+    assert_eq!(in_sync(&it.state), [(2, 2); 2]);
+    let racks = Domain::Label("rack".into());
+    it.run(copies(2, racks));
+    assert_eq!(settle(&mut it), 0, "they are in different racks already");
+}
+
+mod pieces;
+mod room;
+mod stride;
+mod years;
+
+#[test]
+fn what_cannot_be_is_refused() {
+    let mut it = lab(3, 3);
+    assert_eq!(
+        it.refused(copies(4, Domain::Server)),
+        RefusalCode::TooFewServers
+    );
+    assert_eq!(it.refused(copies(0, Domain::Server)), RefusalCode::Invalid);
+    assert_eq!(it.refused(copies(6, Domain::Server)), RefusalCode::Invalid);
+    let min = |it: &mut Cluster0, replicas| {
+        let change = VolumeChange::MinInSync(replicas);
+        it.run(Command::ChangeVolume {
+            volume: VOL,
+            change,
+        })
+    };
+    min(&mut it, 3);
+    assert_eq!(it.refused(copies(2, Domain::Server)), RefusalCode::Invalid);
+    min(&mut it, 1);
+    it.run(copies(2, Domain::Server));
+    settle(&mut it);
+    it.run(copies(3, Domain::Server));
+    let Reply::Refused(early) = min(&mut it, 3) else {
+        panic!("IO would be held until the third replica is there")
+    };
+    assert_eq!(early.code, RefusalCode::NotReady);
+    let store = VolumeChange::Spare(StoreId(1));
+    let spare = Command::ChangeVolume {
+        volume: VOL,
+        change: store,
+    };
+    assert_eq!(it.refused(spare), RefusalCode::LastReplica);
+    let mut old = Cluster0::at_level(Level::FIRST, 3);
+    old.ready_volume();
+    assert_eq!(old.refused(copies(2, Domain::Server)), RefusalCode::Schema);
+}
+
+/// What stores lack is said beforehand.
+#[test]
+fn without_room_nothing_begins() {
+    let mut it = lab(3, 2);
+    let seen = Seen {
+        copies: Some(Copies {
+            replicas: 3,
+            volume: VOL,
+            domain: Domain::Server,
+            stride: 0,
+        }),
+        avoid: stores(&[2]),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    let stuck = |m: &&Move| matches!(&m.step, Step::Stuck(why) if why.code == RefusalCode::NoRoom);
+    assert_eq!(
+        (planned.len(), planned.iter().filter(stuck).count()),
+        (3, 1)
+    );
+    assert_eq!(moves(&it.state, &Seen::default()), []);
+    settle(&mut it);
+}
+
+/// A clone of the volume, which nobody has.
+fn cloned(it: &mut Cluster0) -> VolumeId {
+    let clone = VolumeId([9; 16]);
+    cloned_as(it, &[clone]);
+    clone
+}
+
+fn cloned_as(it: &mut Cluster0, clones: &[VolumeId]) {
+    let epoch = it.attach(1).epoch;
+    it.run(Command::CreateSnapshot {
+        volumes: [VOL].into(),
+        name: "mon".into(),
+    });
+    let generation = Generation(1);
+    it.run(Command::CompleteSnapshot {
+        volume: VOL,
+        epoch,
+        generation,
+        held: false,
+    });
+    it.run(Command::ForceDetach { volume: VOL });
+    for clone in clones {
+        it.run(Command::CreateClone {
+            id: *clone,
+            name: format!("c{}", clone.0[0]),
+            origin: Origin {
+                volume: VOL,
+                generation,
+            },
+            avoid: BTreeSet::new(),
+        });
+    }
+    it.confirm_all();
+}
+
+/// The others are out of sync, and would be all that the clone lies on.
+#[test]
+fn no_clone_is_made_while_the_last_store_in_sync_is_leaving() {
+    let mut it = lab(3, 3);
+    cloned_as(&mut it, &[]);
+    it.run(copies(1, Domain::Server));
+    let change = VolumeChange::Spare(StoreId(3));
+    it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
+    it.maintain(VOL, |isr| isr.remove(&StoreId(1)));
+    it.maintain(VOL, |isr| isr.remove(&StoreId(2)));
+    let clone = Command::CreateClone {
+        id: VolumeId([8; 16]),
+        name: "c".into(),
+        origin: Origin {
+            volume: VOL,
+            generation: Generation(1),
+        },
+        avoid: BTreeSet::new(),
+    };
+    assert_eq!(it.refused(clone), RefusalCode::NotReady);
+}
+
+/// Who is to have one more replica of the volume dies before it has it.
+#[test]
+fn a_clone_that_is_made_meanwhile_keeps_no_dead_store() {
+    let mut it = lab(3, 2);
+    it.run(copies(3, Domain::Server));
+    while let Some((volume, change)) = {
+        let planned = moves(&it.state, &Seen::default());
+        planned.iter().find_map(|m| Some((m.volume, m.change()?)))
+    } {
+        it.run(Command::ChangeVolume { volume, change });
+    }
+    let dead = *it.state.volumes[&VOL].coming.first().expect("they come");
+    let clone = cloned(&mut it);
+    let seen = Seen {
+        lost: [dead.disk()].into(),
+        avoid: [dead.disk()].into(),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    let goes = planned.iter().find(|m| (m.volume, m.from) == (VOL, dead));
+    assert_eq!(goes.map(|m| &m.step), Some(&Step::Next(NOBODY)));
+
+    // It is back after all, and the clone gets its replicas, too.
+    settle(&mut it);
+    let seats = |id| it.state.volumes[&id].map.seats().collect::<Vec<_>>().len();
+    assert_eq!((seats(VOL), seats(clone)), (6, 6));
+}
+
+/// A clone lies where what it looks through to does.
+#[test]
+fn clones_get_more_replicas_after_and_fewer_before_their_volume() {
+    let mut it = lab(3, 2);
+    let clone = cloned(&mut it);
+    let to = |volume, replicas| change(volume, replicas, Domain::Server);
+    assert_eq!(it.refused(to(clone, 3)), RefusalCode::StillUsed);
+    it.run(to(VOL, 3));
+    it.run(to(clone, 3));
+    assert_eq!(settle(&mut it), 6);
+    let stores = |it: &Cluster0, id| it.state.volumes[&id].map.stores.clone();
+    assert_eq!(stores(&it, clone).len(), 6);
+    assert_eq!(it.refused(to(VOL, 2)), RefusalCode::StillUsed);
+    it.run(to(clone, 2));
+    it.run(to(VOL, 2));
+    assert_eq!(settle(&mut it), 0);
+    assert_eq!((stores(&it, clone).len(), stores(&it, VOL).len()), (3, 3));
+    assert_eq!(it.refused(to(VOL, 1)), RefusalCode::StillUsed);
+    it.run(Command::DeleteVolume {
+        volume: clone,
+        with_snapshots: false,
+    });
+    assert_eq!(
+        it.run(to(VOL, 1)),
+        Reply::Done,
+        "its clone is on its way out"
+    );
+}
+
+/// A disk was moved to a server that has another replica. Nothing moves before somebody wants it.
+#[test]
+fn what_lies_on_one_server_by_chance_is_moved_apart_by_saying_once_more_what_is_wanted() {
+    let new = NewVolume {
+        replicas: 3,
+        stride: Some(3),
+        ..volume("v")
+    };
+    let mut it = lab_of(5, new);
+    let ours: Vec<StoreId> = it.state.volumes[&VOL].map.stores.clone();
+    let [one, other] = [ours[0], ours[1]].map(|store| store.0);
+    it.run(store(other, one));
+    assert_eq!(in_sync(&it.state)[0], (3, 2));
+    assert_eq!(moves(&it.state, &Seen::default()), []);
+    it.run(copies(3, Domain::Server));
+    settle(&mut it);
+    assert_eq!(in_sync(&it.state)[0], (3, 3));
+}
+
+/// Until then its holder may remove the store, and keeps no marks for it.
+#[test]
+fn a_store_that_is_needed_again_before_it_has_gone_stays_from_the_next_holder_on() {
+    let mut it = lab(3, 3);
+    it.attach(1);
+    it.run(copies(2, Domain::Server));
+    let leaver = StoreId(2);
+    it.run(Command::ChangeVolume {
+        volume: VOL,
+        change: VolumeChange::Spare(leaver),
+    });
+    it.run(copies(3, Domain::Server));
+    let leaving = |it: &Cluster0| it.state.volumes[&VOL].leaving.clone();
+    assert_eq!(leaving(&it), [leaver].into());
+    it.run(Command::ForceDetach { volume: VOL });
+    assert_eq!(leaving(&it), [leaver].into());
+    it.attach(1);
+    assert_eq!(leaving(&it), [].into());
+    assert_eq!(it.state.volumes[&VOL].map.seats().count(), 3);
+}
+
+/// Both are to have two of three replicas, and one clone has left another store than the other one.
+#[test]
+fn clones_leave_the_same_stores_as_their_volume_in_the_end() {
+    for out in 1..=3 {
+        let mut it = lab(3, 3);
+        let clones = [[8; 16], [9; 16]].map(VolumeId);
+        cloned_as(&mut it, &clones);
+        let to = |volume| change(volume, 2, Domain::Server);
+        it.run(to(clones[0]));
+        let change = VolumeChange::Spare(StoreId(out));
+        it.run(Command::ChangeVolume {
+            volume: clones[0],
+            change,
+        });
+        settle(&mut it);
+        assert_eq!(
+            it.state.volumes[&clones[0]].parts_on(StoreId(out)).count(),
+            0
+        );
+        it.run(to(clones[1]));
+        settle(&mut it);
+        it.run(to(VOL));
+        assert!(settle(&mut it) <= 1);
+        for volume in it.state.volumes.values() {
+            assert_eq!(volume.map.seats().count(), 2, "{}, {out}", volume.name);
+        }
+    }
+}
+
+/// What the volume calls store 2.
+fn names(it: &Cluster0, volume: VolumeId) -> BTreeSet<StoreId> {
+    let parts = it.state.volumes[&volume].parts_on(StoreId(2));
+    parts.collect()
+}
+
+/// All that is on one of the stores 2 and 4 moves to the other one.
+fn drain(it: &mut Cluster0, from: u32, to: u32) {
+    for (store, standing) in [(to, Standing::Active), (from, Standing::Draining)] {
+        let store = StoreId(store);
+        it.run(Command::SetStoreStanding { store, standing });
+    }
+    settle(it);
+}
+
+/// Whoever has the volume may still speak of what was there before.
+#[test]
+fn no_name_of_a_store_is_given_twice() {
+    let mut it = lab(3, 2);
+    it.run(copies(3, Domain::Server));
+    settle(&mut it);
+    let mut given = names(&it, VOL);
+    assert_eq!(given.len(), 2);
+    it.run(copies(2, Domain::Server));
+    settle(&mut it);
+    it.run(server(4));
+    it.run(store(4, 4));
+    for _ in 0..3 {
+        drain(&mut it, 2, 4);
+        assert!(names(&it, VOL).is_empty());
+        drain(&mut it, 4, 2);
+        let now = names(&it, VOL);
+        assert!(now.len() == 1 && now.is_disjoint(&given), "{now:?}");
+        given.extend(now);
+    }
+}
+
+#[test]
+fn a_clone_gives_none_of_the_names_that_it_began_with() {
+    let mut it = lab(3, 2);
+    it.run(copies(3, Domain::Server));
+    settle(&mut it);
+    let clone = cloned(&mut it);
+    let given = names(&it, clone);
+    assert_eq!(given.len(), 2);
+    it.run(server(4));
+    it.run(store(4, 4));
+    drain(&mut it, 2, 4);
+    drain(&mut it, 4, 2);
+    let now = names(&it, clone);
+    assert!(now.len() == 2 && now.is_disjoint(&given), "{now:?}");
+}
+
+/// Otherwise none of its stores could ever be replaced.
+#[test]
+fn a_wide_volume_keeps_a_seat_for_a_newcomer() {
+    for (stride, refused) in [(24, 3), (21, 4)] {
+        let mut it = lab_of(
+            u32::from(stride),
+            NewVolume {
+                replicas: 2,
+                stride: Some(stride),
+                ..volume("v")
+            },
+        );
+        for replicas in 3..refused {
+            it.run(copies(replicas, Domain::Server));
+        }
+        let more = copies(refused, Domain::Server);
+        assert_eq!(it.refused(more), RefusalCode::Limit, "{stride}");
+        assert_eq!(it.run(copies(1, Domain::Server)), Reply::Done);
+    }
+}
+
+/// Its volume found room there, and the clone does not.
+#[test]
+fn a_clone_that_cannot_follow_for_want_of_room_says_so() {
+    let mut it = lab_of(
+        3,
+        NewVolume {
+            size_bytes: 40 << 30,
+            ..volume("v")
+        },
+    );
+    let clone = cloned(&mut it);
+    it.run(server(4));
+    it.run(store(4, 4));
+    let other = NewVolume {
+        id: VolumeId([8; 16]),
+        size_bytes: 90 << 30,
+        replicas: 1,
+        stride: Some(1),
+        avoid: stores(&[1, 2, 3]),
+        ..volume("w")
+    };
+    assert!(matches!(
+        it.run(Command::CreateVolume(other)),
+        Reply::Volume(_)
+    ));
+    it.confirm_all();
+    it.run(Command::SetServerStanding {
+        server: ServerId(2),
+        standing: Standing::Draining,
+    });
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    it.run(Command::ChangeVolume {
+        volume: VOL,
+        change,
+    });
+    it.confirm_all();
+    it.maintain(VOL, |isr| isr.insert(to));
+    let planned = moves(&it.state, &Seen::default());
+    let ours = planned.into_iter().find(|m| m.volume == clone);
+    let Step::Stuck(why) = ours.expect("it is to leave").step else {
+        panic!("it would be refused at every look")
+    };
+    assert_eq!(why.code, RefusalCode::NoRoom);
+    assert!(why.sentence.contains("s4"), "{why:?}");
+}
+
+/// Stores are busy with other volumes, and would have no room for this one afterwards.
+#[test]
+fn what_will_have_no_room_is_said_before_its_turn_comes() {
+    let mut it = lab(3, 2);
+    let [second, large] = [8, 9].map(|n| VolumeId([n; 16]));
+    for (id, size_bytes) in [(second, 1 << 30), (large, 8 << 30)] {
+        it.run(Command::CreateVolume(NewVolume {
+            id,
+            size_bytes,
+            replicas: 2,
+            ..volume(&format!("v{}", id.0[0]))
+        }));
+    }
+    it.confirm_all();
+    for id in [VOL, second] {
+        it.run(change(id, 3, Domain::Server));
+    }
+    for m in moves(&it.state, &Seen::default()) {
+        if let Some(change) = m.change() {
+            let volume = m.volume;
+            it.run(Command::ChangeVolume { volume, change });
+        }
+    }
+    it.run(change(large, 3, Domain::Server));
+    it.run(Command::SetSpaceLimits(NewSpaceLimits {
+        overcommit_percent: Some(10),
+        ..NewSpaceLimits::default()
+    }));
+    let stuck = |thorough| {
+        let seen = Seen {
+            thorough,
+            ..Seen::default()
+        };
+        let planned = moves(&it.state, &seen).into_iter();
+        let stuck = planned.filter(|m| m.volume == large && matches!(m.step, Step::Stuck(_)));
+        stuck.count()
+    };
+    assert!(
+        stuck(false) < 3,
+        "nobody looks for places that are not needed yet"
+    );
+    assert_eq!(stuck(true), 3);
+}
+
+#[test]
+fn a_label_that_no_server_has_may_be_misspelt_and_those_there_are_are_named() {
+    let mut it = lab(3, 2);
+    let misspelt = || Domain::Label("rakc".into());
+    let created = NewVolume {
+        id: VolumeId([8; 16]),
+        domain: misspelt(),
+        ..volume("w")
+    };
+    for command in [copies(2, misspelt()), Command::CreateVolume(created)] {
+        let Reply::Refused(refusal) = it.run(command) else {
+            panic!("nobody has it")
+        };
+        assert!(refusal.sentence.contains("the label `rakc`"), "{refusal}");
+        assert!(refusal.remedy.contains("`server`, `rack`"), "{refusal}");
+    }
+}

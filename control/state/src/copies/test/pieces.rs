@@ -1,0 +1,163 @@
+//! In a small cluster, whose volumes lie on all servers, a server is left in pieces.
+
+use super::{cloned, copies, in_sync, lab, settle, settle_for};
+use crate::moves::{Fill, Move, Seen, Step, moves};
+use crate::test::{Cluster0, VOL, server, store, stores};
+use crate::{Command, Domain, Standing, VolumeChange};
+use shardmap::units::{ServerId, StoreId};
+
+fn stand(it: &mut Cluster0, server: u32, standing: Standing) {
+    let server = ServerId(server);
+    it.run(Command::SetServerStanding { server, standing });
+}
+
+/// Every shard of every volume has so many replicas, and nothing is on these stores.
+fn check(it: &Cluster0, replicas: usize, empty: &[u32]) {
+    let of_shards = in_sync(&it.state);
+    assert!(
+        of_shards.iter().all(|has| *has == (replicas, replicas)),
+        "{of_shards:?}"
+    );
+    for volume in it.state.volumes.values() {
+        let mut stores = volume.map.seats().map(|(_, store)| store.disk().0);
+        assert!(!stores.any(|store| empty.contains(&store)), "{volume:?}");
+        assert_eq!(volume.replicas_there(), replicas, "{volume:?}");
+    }
+}
+
+#[test]
+fn servers_are_emptied_one_after_the_other_until_there_is_one_for_each_replica() {
+    for (servers, replicas) in [(3, 2), (4, 2), (4, 3), (5, 3), (6, 3), (7, 4), (9, 5)] {
+        for has_clone in [false, true] {
+            let mut it = lab(servers, replicas);
+            assert_eq!(it.state.volumes[&VOL].map.seats().count(), servers as usize);
+            if has_clone {
+                cloned(&mut it);
+            }
+            let emptied: Vec<u32> = (1..=servers - u32::from(replicas)).collect();
+            for server in &emptied {
+                stand(&mut it, *server, Standing::Draining);
+                settle(&mut it);
+                check(&it, replicas.into(), &emptied[..*server as usize]);
+            }
+            stand(&mut it, servers, Standing::Draining);
+            let planned = moves(&it.state, &Seen::default());
+            let mut ours = planned.iter().filter(|m| m.volume == VOL);
+            assert!(
+                ours.all(|m| matches!(m.step, Step::Stuck(_))),
+                "{planned:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn no_more_is_copied_than_the_server_had() {
+    let mut it = lab(5, 3);
+    stand(&mut it, 2, Standing::Draining);
+    let had = it.state.promised_bytes()[&StoreId(2)];
+    let thorough = Seen {
+        thorough: true,
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &thorough);
+    assert!(planned.iter().all(|m| m.from == StoreId(2) && m.is_piece));
+    assert_eq!(planned.iter().map(|m| m.bytes).sum::<u64>(), had);
+    assert_eq!(settle(&mut it), 3);
+}
+
+#[test]
+fn two_servers_of_five_go_at_once_whether_they_are_in_sync_or_lost() {
+    for (other, are_lost) in [(2, false), (3, false), (2, true), (3, true)] {
+        let mut it = lab(5, 3);
+        cloned(&mut it);
+        for server in [1, other] {
+            if are_lost {
+                it.run(Command::GiveUpStore {
+                    store: StoreId(server),
+                });
+            }
+            stand(&mut it, server, Standing::Draining);
+        }
+        settle(&mut it);
+        check(&it, 3, &[1, other]);
+    }
+}
+
+/// The server is taken back, or another one comes that can have its place.
+#[test]
+fn whatever_changes_half_way_no_replica_is_left_over() {
+    for (steps, is_taken_back) in (0..16).flat_map(|steps| [(steps, false), (steps, true)]) {
+        let mut it = lab(4, 3);
+        cloned(&mut it);
+        stand(&mut it, 2, Standing::Draining);
+        settle_for(&mut it, steps);
+        if is_taken_back {
+            stand(&mut it, 2, Standing::Active);
+        } else {
+            it.run(server(5));
+            it.run(store(5, 5));
+        }
+        settle(&mut it);
+        check(&it, 3, if is_taken_back { &[] } else { &[2] });
+    }
+}
+
+#[test]
+fn a_piece_without_room_is_said_to_have_no_place() {
+    let mut it = lab(4, 3);
+    let fill = Fill {
+        used: 1 << 30,
+        ..Fill::default()
+    };
+    let full = Seen {
+        fill: [1, 3, 4].map(|id| (StoreId(id), fill.clone())).into(),
+        ..Seen::default()
+    };
+    stand(&mut it, 2, Standing::Draining);
+    let planned = moves(&it.state, &full);
+    let is_stuck = |m: &Move| m.from == StoreId(2) && matches!(m.step, Step::Stuck(_));
+    assert!(
+        planned.len() == 3 && planned.iter().all(is_stuck),
+        "{planned:?}"
+    );
+}
+
+#[test]
+fn replicas_that_are_wanted_later_come_in_pieces_too() {
+    let mut it = lab(5, 3);
+    stand(&mut it, 2, Standing::Draining);
+    for replicas in [3, 4, 3] {
+        it.run(copies(replicas, Domain::Server));
+        settle(&mut it);
+        check(&it, replicas.into(), &[2]);
+    }
+}
+
+/// Of six servers only the one across the ring could have the place.
+#[test]
+fn a_server_that_takes_nothing_new_keeps_no_pieces_from_going() {
+    let mut it = lab(6, 3);
+    stand(&mut it, 4, Standing::Cordoned);
+    stand(&mut it, 1, Standing::Draining);
+    settle(&mut it);
+    check(&it, 3, &[1]);
+}
+
+#[test]
+fn a_piece_leaves_a_store_that_it_has_filled() {
+    let mut it = lab(5, 3);
+    stand(&mut it, 2, Standing::Draining);
+    settle_for(&mut it, 1);
+    let to = *it.state.volumes[&VOL]
+        .coming
+        .first()
+        .expect("one has begun");
+    let full = Seen {
+        full: stores(&[to.disk().0]),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &full);
+    let given_back = planned.iter().find(|m| m.from == to).and_then(Move::change);
+    assert_eq!(given_back, Some(VolumeChange::Spare(to)), "{planned:?}");
+}

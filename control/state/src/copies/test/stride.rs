@@ -1,0 +1,297 @@
+//! Volumes are spread over more stores than they were made on, and fewer again.
+
+use super::*;
+use crate::Refusal;
+
+fn spread(volume: VolumeId, stride: u16) -> Command {
+    over(volume, 3, stride)
+}
+
+const fn over(volume: VolumeId, replicas: u8, stride: u16) -> Command {
+    let change = VolumeChange::Copies {
+        replicas,
+        domain: Domain::Server,
+        stride,
+    };
+    Command::ChangeVolume { volume, change }
+}
+
+/// A volume of three replicas on three servers, of which there are more since.
+fn grown(servers: u32) -> Cluster0 {
+    let mut it = lab(3, 3);
+    for id in 4..=servers {
+        it.run(server(id));
+        it.run(store(id, id));
+    }
+    it
+}
+
+/// Parts of the volume by store.
+fn parts(it: &Cluster0, volume: VolumeId) -> BTreeMap<StoreId, usize> {
+    let mut parts = BTreeMap::new();
+    for (_, store) in it.state.volumes[&volume].map.seats() {
+        *parts.entry(store.disk()).or_default() += 1;
+    }
+    parts
+}
+
+#[test]
+fn a_volume_spreads_over_the_servers_that_came_later() {
+    let mut it = grown(12);
+    assert_eq!(it.run(spread(VOL, 12)), Reply::Done);
+    assert_eq!(settle(&mut it), 36, "three replicas in twelve parts");
+    assert_eq!(in_sync(&it.state), [(3, 3); 12]);
+    assert_eq!(promised(&it), 3 << 30);
+    let parts = parts(&it, VOL);
+    assert_eq!(parts.len(), 12);
+    assert!(parts.values().all(|n| (2..=4).contains(n)), "{parts:?}");
+    // It is a volume like any other.
+    it.run(Command::SetServerStanding {
+        server: ServerId(2),
+        standing: Standing::Draining,
+    });
+    settle(&mut it);
+    assert_eq!(in_sync(&it.state), [(3, 3); 12]);
+    it.run(Command::RemoveStore { store: StoreId(2) });
+}
+
+/// There are as many failure domains as replicas: the new ones lie beside the old ones for a while.
+#[test]
+fn three_servers_with_more_disks_are_enough() {
+    let mut it = grown(3);
+    for id in 4..=6 {
+        it.run(store(id, id - 3));
+    }
+    it.run(spread(VOL, 6));
+    settle(&mut it);
+    assert_eq!(in_sync(&it.state), [(3, 3); 6]);
+    assert!(parts(&it, VOL).values().all(|n| *n == 3));
+}
+
+#[test]
+fn a_change_of_mind_takes_it_back() {
+    let mut it = grown(6);
+    let before = it.state.volumes[&VOL].map.stores.clone();
+    it.run(spread(VOL, 6));
+    for _ in 0..5 {
+        let planned = moves(&it.state, &Seen::default());
+        let next = planned.iter().find_map(|m| Some((m.volume, m.change()?)));
+        let (volume, change) = next.expect("it goes on");
+        it.run(Command::ChangeVolume { volume, change });
+        it.confirm_all();
+        let comes = *it.state.volumes[&VOL].coming.first().unwrap();
+        it.maintain(VOL, |isr| isr.insert(comes));
+    }
+    it.run(spread(VOL, 3));
+    assert_eq!(settle(&mut it), 0);
+    let map = &it.state.volumes[&VOL].map;
+    assert_eq!((&map.stores, map.widened), (&before, 0));
+}
+
+#[test]
+fn any_stride_can_follow_any_other() {
+    let mut it = grown(12);
+    for (replicas, stride) in [
+        (3, 6),
+        (2, 12),
+        (2, 9),
+        (3, 3),
+        (1, 9),
+        (3, 9),
+        (3, 6),
+        (3, 3),
+    ] {
+        assert_eq!(
+            it.run(over(VOL, replicas, stride)),
+            Reply::Done,
+            "{replicas} on {stride}"
+        );
+        settle(&mut it);
+        let (now, replicas) = (in_sync(&it.state), usize::from(replicas));
+        assert!(
+            now.iter().all(|now| *now == (replicas, replicas)),
+            "{stride}: {now:?}"
+        );
+        assert_eq!(now.len(), usize::from(stride));
+        assert_eq!(it.state.volumes[&VOL].map.stride(), stride);
+    }
+    assert_eq!(promised(&it), 3 << 30);
+}
+
+fn why(it: &mut Cluster0, command: Command) -> Refusal {
+    let Reply::Refused(why) = it.run(command) else {
+        panic!("it should be refused")
+    };
+    why
+}
+
+#[test]
+fn what_cannot_be_is_refused_with_what_can() {
+    let mut it = grown(18);
+    let refused = [
+        (10, RefusalCode::Invalid),
+        (2, RefusalCode::Invalid),
+        (21, RefusalCode::TooFewServers),
+        (18, RefusalCode::Limit),
+    ];
+    for (stride, code) in refused {
+        let why = why(&mut it, spread(VOL, stride));
+        assert_eq!(why.code, code, "{why:?}");
+        assert!(why.remedy.contains("--stride 15"), "{why:?}");
+    }
+    assert_eq!(it.run(over(VOL, 2, 18)), Reply::Done);
+    settle(&mut it);
+    let more = why(&mut it, over(VOL, 3, 0));
+    assert!(more.remedy.contains("--stride"), "{more:?}");
+}
+
+#[test]
+fn with_too_few_stores_for_another_stride_it_says_to_add_some() {
+    let mut it = grown(5);
+    for stride in [5, 6] {
+        let remedy = why(&mut it, spread(VOL, stride)).remedy;
+        let works = "use --stride 3; for --stride 6 add stores until there are 6";
+        assert_eq!(remedy, works, "{stride}");
+    }
+}
+
+#[test]
+fn a_third_stride_waits_until_the_second_one_is_there() {
+    let mut it = grown(12);
+    it.run(spread(VOL, 6));
+    let first = moves(&it.state, &Seen::default())[0].change().unwrap();
+    it.run(Command::ChangeVolume {
+        volume: VOL,
+        change: first,
+    });
+    it.confirm_all();
+    let early = why(&mut it, spread(VOL, 9));
+    assert_eq!(early.code, RefusalCode::NotReady);
+    assert!(early.remedy.contains("--stride 3"), "{early:?}");
+    settle(&mut it);
+    assert_eq!(it.run(spread(VOL, 9)), Reply::Done);
+}
+
+#[test]
+fn clones_are_spread_with_their_volume() {
+    let mut it = grown(6);
+    let clone = cloned(&mut it);
+    assert_eq!(it.refused(spread(clone, 6)), RefusalCode::StillUsed);
+    it.run(spread(VOL, 6));
+    assert_eq!(settle(&mut it), 36);
+    assert_eq!(parts(&it, clone), parts(&it, VOL));
+    let map = |id| it.state.volumes[&id].map.clone();
+    assert_eq!((map(clone).stride(), map(clone).round().count()), (6, 6));
+}
+
+/// What would be copied is said beforehand.
+#[test]
+fn a_full_copy_needs_room() {
+    let it = grown(6);
+    let seen = Seen {
+        copies: Some(Copies {
+            replicas: 3,
+            volume: VOL,
+            domain: Domain::Server,
+            stride: 6,
+        }),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    assert_eq!(planned.len(), 18);
+    assert_eq!(planned.iter().map(|m| m.bytes).sum::<u64>(), 3 << 30);
+    assert_eq!(moves(&it.state, &Seen::default()), []);
+}
+
+/// Who is to have a part next, if these are lost.
+fn next_newcomer(it: &mut Cluster0, lost: &BTreeSet<StoreId>) -> Result<Option<StoreId>, Refusal> {
+    let seen = Seen {
+        lost: lost.clone(),
+        avoid: lost.clone(),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    let stuck = planned.iter().find_map(|m| match &m.step {
+        Step::Stuck(why) => Some(why.clone()),
+        Step::Running(_) | Step::Next(_) | Step::Waits => None,
+    });
+    if let Some(why) = stuck {
+        return Err(why);
+    }
+    let mut changes = planned.iter().filter_map(Move::change);
+    let fill = changes.find(|change| matches!(change, VolumeChange::Fill { .. }));
+    let Some(change) = fill else { return Ok(None) };
+    let volume = VOL;
+    it.run(Command::ChangeVolume { volume, change });
+    it.confirm_all();
+    Ok(it.state.volumes[&VOL].coming.first().copied())
+}
+
+/// What it had stays on its disk, and its seat with it.
+fn lose(it: &mut Cluster0, newcomer: StoreId) -> BTreeSet<StoreId> {
+    let (volume, change) = (VOL, VolumeChange::Spare(newcomer));
+    assert_eq!(
+        it.run(Command::ChangeVolume { volume, change }),
+        Reply::Done
+    );
+    [newcomer.disk()].into()
+}
+
+#[test]
+fn every_store_that_a_volume_spreads_to_can_be_replaced_at_the_widest_stride() {
+    for (first, replicas, widest) in [(4, 3, 12), (3, 3, 15), (4, 2, 20)] {
+        let new = NewVolume {
+            replicas,
+            stride: Some(first),
+            ..volume("v")
+        };
+        let mut it = lab_of(24, new);
+        let remedy = why(&mut it, over(VOL, replicas, 24)).remedy;
+        assert!(remedy.contains(&format!("--stride {widest},")), "{remedy}");
+        it.run(over(VOL, replicas, widest));
+        let mut came = 0;
+        while let Some(newcomer) = next_newcomer(&mut it, &BTreeSet::new()).unwrap() {
+            let lost = lose(&mut it, newcomer);
+            let other = next_newcomer(&mut it, &lost).unwrap().unwrap();
+            assert_ne!(other.disk(), newcomer.disk());
+            it.maintain(VOL, |isr| isr.insert(other));
+            clear_away(&mut it);
+            came += 1;
+        }
+        assert_eq!(came, u16::from(replicas) * widest);
+    }
+}
+
+#[test]
+fn a_volume_without_a_seat_to_spread_further_names_the_way_back() {
+    let mut it = grown(15);
+    it.run(spread(VOL, 15));
+    let mut lost = BTreeSet::new();
+    let stuck = (0..9).find_map(|_| match next_newcomer(&mut it, &lost) {
+        Ok(newcomer) => {
+            lost.extend(lose(&mut it, newcomer.unwrap()));
+            None
+        }
+        Err(why) => Some(why),
+    });
+    let why = stuck.expect("there are 64 seats");
+    assert_eq!(why.code, RefusalCode::Limit);
+    assert!(why.remedy.contains("volume set v --stride 3"), "{why:?}");
+    assert_eq!(it.run(spread(VOL, 3)), Reply::Done);
+}
+
+/// Another stride was wanted, and a server is to be empty since.
+#[test]
+fn a_change_of_mind_takes_back_fewer_stores_although_one_takes_nothing_new() {
+    let mut it = grown(6);
+    it.run(spread(VOL, 6));
+    settle(&mut it);
+    it.run(spread(VOL, 3));
+    it.run(Command::SetServerStanding {
+        server: ServerId(6),
+        standing: Standing::Draining,
+    });
+    assert_eq!(it.run(spread(VOL, 6)), Reply::Done);
+    settle(&mut it);
+    assert_eq!(in_sync(&it.state), [(3, 3); 6]);
+}

@@ -1,0 +1,230 @@
+//! Small clusters for the tests of the control crates.
+//!
+//! This module is always compiled: a cargo feature would make `cargo test` build every dependent crate a second time.
+
+pub mod asks;
+
+use crate::*;
+use shardmap::level::Level;
+use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// A state with one client that numbers its commands.
+#[derive(Clone, Debug)]
+pub struct Cluster0 {
+    pub state: State,
+    /// That commands are proposed at.
+    pub level: Level,
+    /// Whom they have woken so far.
+    pub woken: Woken,
+    sequence: u64,
+}
+
+impl Default for Cluster0 {
+    fn default() -> Self {
+        Self {
+            state: State::default(),
+            level: Level::NEWEST,
+            woken: Woken::default(),
+            sequence: 0,
+        }
+    }
+}
+
+pub const CLUSTER: Uuid = Uuid::from_u128(0xc1);
+pub const VOL: VolumeId = VolumeId([7; 16]);
+
+impl Cluster0 {
+    /// `n` servers with one 64 GiB store each, and two hosts.
+    pub fn with_servers(n: u32) -> Self {
+        Self::at_level(Level::NEWEST, n)
+    }
+
+    pub fn at_level(level: Level, n: u32) -> Self {
+        let mut it = Self {
+            level,
+            ..Self::default()
+        };
+        it.run(Command::InitCluster {
+            uuid: CLUSTER,
+            name: "lab".into(),
+        });
+        for i in 1..=n {
+            it.run(server(i));
+            it.run(store(i, i));
+        }
+        it.run(host(1));
+        it.run(host(2));
+        it
+    }
+
+    pub fn run(&mut self, command: Command) -> Reply {
+        self.sequence += 1;
+        self.run_as(1, self.sequence, command)
+    }
+
+    pub fn run_as(&mut self, client: u128, sequence: u64, command: Command) -> Reply {
+        let envelope = Envelope {
+            level: self.level,
+            client: ClientId(Uuid::from_u128(client)),
+            sequence,
+            at_unix_ms: 1,
+            command,
+        };
+        let index = self.state.applied_index + 1;
+        let (reply, _) = apply_and_wake(&mut self.state, index, envelope, &mut self.woken);
+        assert_eq!(fsck(&self.state), []);
+        reply
+    }
+
+    pub fn refused(&mut self, command: Command) -> RefusalCode {
+        let before = self.state.clone();
+        let reply = self.run(command);
+        let Reply::Refused(refusal) = reply else {
+            panic!("not refused: {reply:?}")
+        };
+
+        let mut after = self.state.clone();
+        after.applied_index = before.applied_index;
+        after.clients = before.clients.clone();
+        assert_eq!(after, before, "a refusal changes nothing");
+        assert!(!refusal.sentence.is_empty() && !refusal.remedy.is_empty());
+        refusal.code
+    }
+
+    /// A ready volume beside [`VOL`].
+    pub fn second_volume(&mut self) -> VolumeId {
+        let mut second = volume("w");
+        second.id = VolumeId([8; 16]);
+        self.run(Command::CreateVolume(second));
+        self.confirm_all();
+        VolumeId([8; 16])
+    }
+
+    pub fn confirm_all(&mut self) {
+        let slices: Vec<_> = self.state.slices.keys().copied().collect();
+        for nsid in slices {
+            self.confirm(nsid);
+        }
+    }
+
+    /// A storaged has made a slice.
+    pub fn confirm(&mut self, nsid: Nsid) {
+        let slice = &self.state.slices[&nsid];
+        let size_blocks = self.state.volumes[&slice.volume].map.size_blocks;
+        let store = slice.store;
+        self.run(Command::ConfirmSlice {
+            store,
+            nsid,
+            size_blocks,
+        });
+    }
+
+    /// The volume is deleted, and the storageds let go of its slices.
+    pub fn delete(&mut self, volume: VolumeId) {
+        self.run(asks::delete(volume, false));
+        let slices = self.state.slices.iter();
+        let its = slices.filter(|(_, s)| s.volume == volume);
+        let its: Vec<_> = its.map(|(nsid, s)| (*nsid, s.store)).collect();
+        for (nsid, store) in its {
+            self.run(Command::ConfirmSliceGone { store, nsid });
+        }
+    }
+
+    /// A ready volume on three stores.
+    pub fn ready_volume(&mut self) {
+        assert_eq!(
+            self.run(Command::CreateVolume(volume("v"))),
+            Reply::Volume(VOL)
+        );
+        self.confirm_all();
+    }
+
+    /// A storaged takes the volume, which nobody has, and changes its in-sync set.
+    pub fn maintain<T>(
+        &mut self,
+        volume: VolumeId,
+        change: impl FnOnce(&mut BTreeSet<StoreId>) -> T,
+    ) {
+        let wanted = self.state.volumes[&volume].maintenance;
+        let server = wanted.expect("it is not whole").server;
+        let without = BTreeSet::new();
+        self.run(Command::Maintain {
+            volume,
+            server,
+            without,
+        });
+        let Volume {
+            epoch,
+            seq,
+            isr: mut new_isr,
+            ..
+        } = self.state.volumes[&volume].clone();
+        change(&mut new_isr);
+        self.run(asks::set_isr(volume, epoch, seq.0, new_isr));
+        self.run(Command::Detach { volume, epoch });
+    }
+
+    pub fn attach(&mut self, host: u32) -> AttachGrant {
+        self.attach_volume(VOL, host)
+    }
+
+    pub fn attach_volume(&mut self, volume: VolumeId, host: u32) -> AttachGrant {
+        self.run(asks::desire(volume, host));
+        self.granted(asks::attach(volume, host))
+    }
+
+    pub fn granted(&mut self, ask: Command) -> AttachGrant {
+        let reply = self.run(ask);
+        let Reply::Granted(grant) = reply else {
+            panic!("not granted: {reply:?}")
+        };
+        *grant
+    }
+}
+
+pub fn server(i: u32) -> Command {
+    Command::RegisterServer(NewServer {
+        cluster: None,
+        uuid: Uuid::from_u128(u128::from(i)),
+        name: format!("s{i}"),
+        address: ([127, 0, 0, 1], 4420 + u16::try_from(i).unwrap()).into(),
+        subsystem_nqn: format!("nqn.2026-01.io.ublkstor:storaged:{i}"),
+        labels: [("rack".to_owned(), format!("r{}", i % 2))].into(),
+    })
+}
+
+pub fn store(i: u32, server: u32) -> Command {
+    Command::RegisterStore(NewStore {
+        cluster: CLUSTER,
+        server: ServerId(server),
+        uuid: Uuid::from_u128(1000 + u128::from(i)),
+        size_bytes: 64 << 30,
+        address: None,
+    })
+}
+
+pub fn host(i: u32) -> Command {
+    Command::RegisterHost(NewHost {
+        uuid: Uuid::from_u128(2000 + u128::from(i)),
+        name: format!("h{i}"),
+        host_nqn: format!("nqn.2026-01.io.ublkstor:clientd:{i}"),
+    })
+}
+
+pub fn standard_host(i: u32) -> Command {
+    Command::AddHost(NewHost {
+        uuid: Uuid::from_u128(3000 + u128::from(i)),
+        name: format!("standard{i}"),
+        host_nqn: format!("nqn.2014-08.org.nvmexpress:uuid:{i}"),
+    })
+}
+
+pub fn volume(name: &str) -> NewVolume {
+    NewVolume::new(VOL, name, 1 << 30)
+}
+
+pub fn stores(ids: &[u32]) -> BTreeSet<StoreId> {
+    ids.iter().map(|i| StoreId(*i)).collect()
+}

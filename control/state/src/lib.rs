@@ -1,0 +1,47 @@
+//! The replicated state machine: what the cluster is, and how a command changes it.
+//!
+//! [`apply`](apply::apply) is total and deterministic: the same commands in the same order give the
+//! same [`State`], replies and [`Change`]s on every member. It has no clock, no IO and no
+//! randomness: identities and times arrive inside the [`Envelope`]. Referential checks happen here
+//! and nowhere else; a command that fails them changes nothing and is answered with a
+//! [`Refusal`] that names the thing, the value and the remedy.
+
+pub mod apply;
+pub mod command;
+pub mod copies;
+pub mod desire;
+#[doc(hidden)]
+pub mod fixtures;
+pub mod fsck;
+pub mod limits;
+mod marks;
+pub mod model;
+pub mod moves;
+pub mod refusal;
+mod sequence;
+pub mod table;
+mod wire;
+
+pub use apply::{Woken, apply, apply_and_wake, check_name};
+pub use command::{
+    AttachGrant, Change, ClientId, Command, Copies, Envelope, EventRecord, NewHost, NewServer,
+    NewSpaceLimits, NewStore, NewVolume, Reply, RollbackFate, SliceAddress, SnapshotFate, Subject,
+    VolumeChange, VolumeNews,
+};
+pub use desire::{DesiredAttachment, DesiredMaintenance, DesiredSlice, SliceParent};
+pub use fsck::{Finding, fsck};
+pub use marks::{SliceMark, VolumeMark};
+pub use model::{
+    Arriving, Attachment, Backups, CLIENTD_NQN_PREFIX, Cluster, Content, Domain, Host, HostId,
+    Maintenance, MemberWish, Origin, Phase, READER_HOST_NQN_PREFIX, Rollback,
+    STORAGED_HOST_NQN_PREFIX, Server, SetId, Slice, Snapshot, SpaceLimits, Standing, State, Store,
+    StrideSet, Trash, Volume, reader_host_nqn, storaged_host_nqn,
+};
+pub use refusal::{Refusal, RefusalCode};
+pub use sequence::Sequence;
+
+// `test/commands.rs` is shared with the tests of the other control crates, so it uses this name.
+#[cfg(test)]
+extern crate self as control_state;
+#[cfg(test)]
+mod test;

@@ -1,0 +1,103 @@
+//! Clones follow what they look through to: which ones, and where.
+
+use super::{Seen, is_unwanted, misplaced};
+use crate::apply::reseat::{clones_on, successor};
+use crate::copies::family;
+use crate::model::{State, Volume};
+use shardmap::map::Place;
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The stores that volumes leave when their clones have followed them elsewhere. They are found once for each volume: it
+/// may have thousands.
+pub(super) struct Awaited<'a> {
+    pub(super) state: &'a State,
+    pub(super) seen: &'a Seen,
+    pub(super) drained: &'a BTreeSet<StoreId>,
+    pub(super) found: BTreeMap<VolumeId, Vec<StoreId>>,
+}
+
+impl Awaited<'_> {
+    /// Such stores of a clone.
+    pub(super) fn stores_of(&mut self, clone: &Volume) -> Vec<StoreId> {
+        let (state, seen, drained) = (self.state, self.seen, self.drained);
+        let of = clone.clone_of.map(|of| of.volume);
+        let of = of.and_then(|id| Some((id, state.volumes.get(&id)?)));
+        let Some((id, of)) = of.filter(|(_, of)| !of.map.is_settled()) else {
+            return Vec::new();
+        };
+        if !self.found.contains_key(&id) {
+            let mut left = misplaced(state, seen, (id, of));
+            left.extend(self.stores_of(of)); // it may be a clone itself
+            let is_unwanted = |store| is_unwanted(seen, drained, &left, store);
+            let has_heir = |from: &StoreId| {
+                let to = heir_of_clones(state, (id, of), *from, is_unwanted);
+                to.is_some_and(|to| of.isr.contains(&to))
+            };
+            let found = of.isr.iter().copied().filter(has_heir).collect();
+            self.found.insert(id, found);
+        }
+        let left = &self.found[&id];
+        let is_awaited = |store: &StoreId| {
+            let below = clone.beside(*store, of);
+            below.is_some_and(|below| left.contains(&below))
+        };
+        let stores = clone.map.seats().map(|(_, store)| store);
+        stores.filter(is_awaited).collect()
+    }
+}
+
+/// Where the clones go that a volume has on a store: to the one that takes its place, or, if some of them are there
+/// already and nobody wants either of the two to be empty, to the one that came later.
+pub(super) fn heir_of_clones(
+    state: &State,
+    (id, volume): (VolumeId, &Volume),
+    from: StoreId,
+    is_unwanted: impl Fn(StoreId) -> bool,
+) -> Option<StoreId> {
+    let to = successor(volume, from).filter(|to| !is_unwanted(*to))?;
+    let came = |store| {
+        let ours = volume.parts().find(|(_, s, _)| *s == store);
+        ours.map(|(.., nsid)| nsid)
+    };
+    let stays = |clone: &Volume| {
+        let there = volume.beside(to, clone);
+        there.is_some_and(|there| !clone.leaving.contains(&there))
+    };
+    let are_split = || came(from) < came(to) && clones_on(state, id, to).any(stays);
+    (is_unwanted(from) || are_split()).then_some(to)
+}
+
+/// Clones that lie beside a part of a volume, and theirs: they follow it.
+pub(super) fn clones_at(
+    state: &State,
+    id: VolumeId,
+    (place, store): (Place, StoreId),
+) -> Vec<VolumeId> {
+    let mut clones = family(state, id).split_off(1);
+    clones.retain(|clone| {
+        let mut there = state.volumes[clone].map.stores_at(place);
+        there.any(|s| s.disk() == store.disk())
+    });
+    clones
+}
+
+/// Stores that a clone is leaving for one that it has lost since. It cannot stay, so all go to a third one.
+pub(super) fn deserted(
+    state: &State,
+    (id, volume): (VolumeId, &Volume),
+    drained: &BTreeSet<StoreId>,
+) -> Vec<StoreId> {
+    if volume.map.is_settled() || volume.clone_of.is_some() {
+        return Vec::new();
+    }
+    let mut deserted = Vec::new();
+    for clone in family(state, id).split_off(1) {
+        let clone = &state.volumes[&clone];
+        let is_lost = |to: StoreId| !clone.isr.contains(&to) && drained.contains(&to.disk());
+        let leaving = clone.leaving.iter().copied();
+        let in_vain = leaving.filter(|from| successor(clone, *from).is_some_and(is_lost));
+        deserted.extend(in_vain.filter_map(|from| clone.beside(from, volume)));
+    }
+    deserted
+}

@@ -1,0 +1,79 @@
+//! What no store can take whole goes in pieces (rule V12).
+//!
+//! Five servers have three replicas of a volume that lies on all of them: each has some of the shards of each other one, and
+//! yet every shard has two servers without it.
+
+use crate::apply::reseat::{beside, domain_of, successor};
+use crate::model::{Domain, Standing, State, Volume};
+use shardmap::layer::Layer;
+use shardmap::map::Place;
+use shardmap::units::StoreId;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) struct Pieces<'a> {
+    state: &'a State,
+    drained: &'a BTreeSet<StoreId>,
+    /// The failure domains that take something new, under each rule that was asked about.
+    domains: BTreeMap<&'a Domain, BTreeSet<String>>,
+}
+
+impl<'a> Pieces<'a> {
+    pub(super) const fn new(state: &'a State, drained: &'a BTreeSet<StoreId>) -> Self {
+        Self {
+            state,
+            drained,
+            domains: BTreeMap::new(),
+        }
+    }
+
+    /// Stores of a volume that are to be empty, and whose shards go to several others. Those of a clone that are in sync wait
+    /// until what it looks through to is about to leave them.
+    pub(super) fn going(&mut self, volume: &Volume) -> Vec<StoreId> {
+        let drained = self.drained;
+        let is_drained = |store: &StoreId| drained.contains(&store.disk());
+        let goes = |(seat, from): &(u16, StoreId)| {
+            is_drained(from)
+                && !volume.leaving.contains(from)
+                && !volume.coming.contains(from)
+                && (volume.clone_of.is_none() || !volume.isr.contains(from))
+                && successor(volume, *from).is_none_or(|heir| is_drained(&heir))
+                && !self.can_be_taken(volume, volume.map.place_of(*seat))
+        };
+        let going = volume.map.seats().filter(goes);
+        going.map(|(_, store)| store).collect()
+    }
+
+    /// Whether one store may have a place. A clone can have it only beside what it looks through to, and does not wait for
+    /// that if this has its shards at other places as well.
+    pub(super) fn can_be_taken(&mut self, volume: &Volume, place: Place) -> bool {
+        let Some(origin) = volume.clone_of else {
+            return !self.nobody_takes_whole(volume, place);
+        };
+        let of = self.state.volumes.get(&origin.volume);
+        of.is_none_or(|of| {
+            let mut there = of.map.stores_at(place);
+            there.any(|store| !self.drained.contains(&store.disk()))
+        })
+    }
+
+    /// Whether every failure domain has some of the shards of a place already, and there are enough of them for each shard.
+    fn nobody_takes_whole(&mut self, volume: &Volume, place: Place) -> bool {
+        let (state, drained) = (self.state, self.drained);
+        let has_pieces = place.layer == Layer::FIRST && volume.map.widening() == 1;
+        let rule = state.domain_of(volume);
+        let Some(rule) = rule.filter(|_| has_pieces) else {
+            return false;
+        };
+        let domain = |store: StoreId| {
+            let is_there = !drained.contains(&store.disk());
+            domain_of(state, rule, store).filter(|_| is_there)
+        };
+        let all = self.domains.entry(rule).or_insert_with(|| {
+            let stores = state.stores.iter();
+            let active = stores.filter(|(_, s)| state.standing_of(s) == Standing::Active);
+            active.filter_map(|(id, _)| domain(*id)).collect()
+        });
+        let taken: BTreeSet<String> = beside(volume, place, &[]).filter_map(domain).collect();
+        taken.len() >= usize::from(volume.map.replicas()) && all.is_subset(&taken)
+    }
+}

@@ -1,0 +1,460 @@
+//! Where each part goes that is to move, and whether it can begin now.
+
+use super::balance::Shift;
+use super::clones::{clones_at, heir_of_clones};
+use super::held::Held;
+use super::room::{Need, Room, no_place, no_room_beside};
+use super::{Move, Part, Seen, Step, is_moving, is_unwanted, misplaced};
+use crate::apply::reseat::{
+    beside, coming_for, domain_of, free_seat, has_clones_on, may_move, may_take, newcomers,
+    no_seat, part_bytes, successor,
+};
+use crate::model::{Domain, Standing, State, Store, Volume};
+use shardmap::map::{NOBODY, Place};
+use shardmap::units::{StoreId, VolumeId};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Volumes that a store receives at a time, and that it gives.
+pub(super) const AT_A_TIME: usize = 2;
+
+/// Finds a place for one part after the other, as if all before it had theirs.
+pub(super) struct Planner<'a> {
+    state: &'a State,
+    seen: &'a Seen,
+    drained: &'a BTreeSet<StoreId>,
+    held: Held<'a>,
+    places: Vec<Room>,
+    /// What of the room on these stores is for clones that follow their volume there.
+    kept: BTreeMap<(VolumeId, Place, StoreId), Need>,
+    /// Volumes that stores give.
+    gives: BTreeMap<StoreId, usize>,
+    /// Failure domains of all stores, as numbers.
+    domains: BTreeMap<Domain, BTreeMap<StoreId, usize>>,
+    /// Parts of volumes that have found a store.
+    placed: BTreeMap<VolumeId, Vec<(Place, StoreId)>>,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(state: &'a State, seen: &'a Seen, drained: &'a BTreeSet<StoreId>) -> Self {
+        let promised = state.promised_bytes();
+        let is_place = |id: &StoreId| !seen.avoid.contains(id) && !drained.contains(id);
+        let stores = state.stores.iter();
+        let active =
+            stores.filter(|(id, s)| is_place(id) && state.standing_of(s) == Standing::Active);
+        let place = |(id, store): (&StoreId, &Store)| {
+            let promised = promised.get(id).copied().unwrap_or(0);
+            Room::of(state, seen, (*id, store), promised)
+        };
+        let places = active.map(place).collect();
+        let mut planner = Self {
+            state,
+            seen,
+            drained,
+            held: Held::new(state, seen, promised),
+            places,
+            kept: BTreeMap::new(),
+            gives: BTreeMap::new(),
+            domains: BTreeMap::new(),
+            placed: BTreeMap::new(),
+        };
+        planner.count_what_comes();
+        planner
+    }
+
+    /// Stores that are being filled have work, and less room than they say.
+    fn count_what_comes(&mut self) {
+        let (state, seen) = (self.state, self.seen);
+        let busy = |(id, v): &(&VolumeId, &Volume)| is_moving(v) || seen.moved.contains(id);
+        for (id, volume) in state.volumes.iter().filter(busy) {
+            self.count_work(*id, volume);
+            for (seat, store, nsid) in volume.parts() {
+                let place = volume.map.place_of(seat);
+                let space = self.held.lacking(volume, (place, store, nsid));
+                let promises = 0; // they are made
+                self.take(store, Need { promises, space });
+            }
+            self.keep_for_clones(*id, volume);
+        }
+    }
+
+    fn count_work(&mut self, id: VolumeId, volume: &Volume) {
+        // Nobody works on one that waits for a store, so others need not wait for it.
+        let awaited = |s: &StoreId| {
+            self.seen.avoid.contains(&s.disk()) && !self.seen.empty.contains(&s.disk())
+        };
+        let waits = volume.attachment.is_none() && volume.isr.iter().any(awaited);
+        if waits || self.seen.stranded.contains(&id) {
+            return;
+        }
+        // Nor for a newcomer that is given up: they would keep each other from going elsewhere.
+        let (seen, drained) = (self.seen, self.drained);
+        for store in newcomers(volume).filter(|to| seen.may_come(*to, drained)) {
+            let at = volume.map.place_of_store(store).expect("it has a seat");
+            if let Some(from) = successor(volume, store).or_else(|| source(volume, at)) {
+                *self.gives.entry(from.disk()).or_default() += 1;
+            }
+            if let Some(place) = self.room_on(store) {
+                place.takes += 1;
+            }
+        }
+    }
+
+    /// Clones follow their volume when it is whole on its new store.
+    fn keep_for_clones(&mut self, id: VolumeId, volume: &Volume) {
+        let (state, seen, drained) = (self.state, self.seen, self.drained);
+        if volume.map.is_settled() || state.clones_of(id, None).next().is_none() {
+            return;
+        }
+        let misplaced = misplaced(state, seen, (id, volume));
+        let is_unwanted = |store| is_unwanted(seen, drained, &misplaced, store);
+        for (seat, from, _) in volume.parts() {
+            let Some(to) = heir_of_clones(state, (id, volume), from, is_unwanted) else {
+                continue;
+            };
+            let place = volume.map.place_of(seat);
+            for clone in clones_at(state, id, (place, from)) {
+                let of = &state.volumes[&clone];
+                let is_there = of.map.stores_at(place).any(|s| s.disk() == to.disk());
+                let key = (clone, place, to.disk());
+                if !is_there && !self.kept.contains_key(&key) {
+                    let need = self.need(of, place);
+                    if let Some(there) = self.room_on(to) {
+                        there.keep(need);
+                    }
+                    self.kept.insert(key, need);
+                }
+            }
+        }
+    }
+
+    fn room_on(&mut self, store: StoreId) -> Option<&mut Room> {
+        let places = &mut self.places;
+        let at = places.binary_search_by_key(&store.disk(), |place| place.store);
+        at.ok().map(|at| &mut places[at])
+    }
+
+    fn take(&mut self, store: StoreId, need: Need) {
+        if let Some(place) = self.room_on(store) {
+            place.take(need);
+        }
+    }
+
+    fn need(&self, volume: &Volume, place: Place) -> Need {
+        let promises = part_bytes(volume, place);
+        Need {
+            promises,
+            space: self.held.of(volume, place, promises),
+        }
+    }
+
+    pub(super) fn part(&mut self, id: VolumeId, part: Part) -> Move {
+        let volume = &self.state.volumes[&id];
+        let at = |store| volume.map.place_of_store(store).expect("it has a seat");
+        let from = part.from();
+        let place = match part {
+            Part::Leaves(_) | Part::Spared(_) | Part::Stays(_) => at(from),
+            Part::Comes { to, .. } => at(to),
+            Part::Lacks { place, .. } => place,
+        };
+        let bytes = part_bytes(volume, place);
+        let step = match part {
+            Part::Leaves(from) => self.leave(id, from),
+            Part::Spared(from) => match may_move(self.state, id) {
+                Err(refusal) => Step::Stuck(refusal),
+                Ok(()) if has_clones_on(self.state, id, from) => Step::Waits,
+                Ok(()) if coming_for(volume, from).is_some() => Step::Waits, // that one goes first
+                Ok(()) => Step::Next(NOBODY),
+            },
+            Part::Comes { to, .. } => Step::Running(to),
+            Part::Lacks { piece_of, .. } => self.fill(id, place, piece_of),
+            Part::Stays(_) => Step::Waits,
+        };
+        Move {
+            volume: id,
+            from,
+            place,
+            is_piece: from != NOBODY && place != at(from),
+            bytes,
+            step,
+        }
+    }
+
+    fn leave(&mut self, id: VolumeId, from: StoreId) -> Step {
+        let state = self.state;
+        let volume = &state.volumes[&id];
+        let place = volume.map.place_of_store(from).expect("it has a seat");
+        if volume.leaving.contains(&from) && volume.is_left(place) {
+            return Step::Running(NOBODY);
+        }
+        let heir = successor(volume, from);
+        match heir {
+            Some(to) if volume.leaving.contains(&from) => return Step::Running(to),
+            Some(to) if volume.isr.contains(&to) => {
+                if self.drained.contains(&to.disk()) && !volume.isr.contains(&from) {
+                    return Step::Waits; // the other one goes, and somebody else comes for both
+                }
+                // Its clones leave a store first.
+                return match has_clones_on(state, id, from) {
+                    true => Step::Waits,
+                    false => Step::Next(to),
+                };
+            }
+            Some(to) if self.seen.may_come(to, self.drained) => return Step::Running(to),
+            _ => {}
+        }
+        if let Err(refusal) = may_move(state, id) {
+            return Step::Stuck(refusal);
+        }
+        let may_begin = self.seen.thorough || self.can_give(from);
+        if heir.is_none() && (!may_begin || self.seen.stranded.contains(&id)) {
+            return Step::Waits;
+        }
+        let gone: Vec<StoreId> = heir.into_iter().chain([from]).collect();
+        let parent = volume.clone_of.and_then(|of| state.volumes.get(&of.volume));
+        if let Some(of) = parent {
+            let below = volume.beside(from, of);
+            let below = below.and_then(|s| successor(of, s));
+            let below = below.filter(|to| of.isr.contains(to));
+            let is_there = |heir: &StoreId| below.is_some_and(|to| to.disk() == heir.disk());
+            return match heir.filter(is_there) {
+                Some(heir) => Step::Running(heir), // what it looks through to moves on after it
+                None => self.follow((id, from), below, (place, &gone)),
+            };
+        }
+        self.settle(id, from, (place, &gone))
+    }
+
+    /// What has filled its new store, and has no other place, gives back what it has taken there.
+    pub(super) fn back(&self, of: &Move) -> Option<Move> {
+        let volume = &self.state.volumes[&of.volume];
+        let is_stuck = matches!(of.step, Step::Stuck(_)) && volume.isr.contains(&of.from);
+        let newcomer = successor(volume, of.from).filter(|_| is_stuck)?;
+        let is_full = self.seen.full.contains(&newcomer.disk());
+        (is_full && !volume.isr.contains(&newcomer)).then(|| Move {
+            from: newcomer,
+            step: Step::Next(of.from),
+            ..of.clone()
+        })
+    }
+
+    /// Somebody is to have a replica that is lacking.
+    fn fill(&mut self, id: VolumeId, place: Place, piece_of: StoreId) -> Step {
+        let state = self.state;
+        if let Err(refusal) = may_move(state, id) {
+            return Step::Stuck(refusal);
+        }
+        let volume = &state.volumes[&id];
+        let from = source(volume, place).unwrap_or(NOBODY);
+        let may_begin = self.seen.thorough || self.can_give(from);
+        if !may_begin || self.seen.stranded.contains(&id) {
+            return Step::Waits;
+        }
+        let Some(of) = volume.clone_of.and_then(|of| state.volumes.get(&of.volume)) else {
+            return self.settle(id, from, (place, &[]));
+        };
+        if piece_of == NOBODY && self.seen.copies.is_none() && !volume.can_fill(place) {
+            return Step::Waits; // it leaves another store first
+        }
+        let mut below = of.map.stores_at(place);
+        let stays = |to: &StoreId| !of.leaving.contains(to) && !self.drained.contains(&to.disk());
+        let below = below.find(|to| of.isr.contains(to) && stays(to));
+        self.follow((id, from), below, (place, &[]))
+    }
+
+    /// Whether this store has time for one more, and any other one to take it.
+    fn can_give(&self, from: StoreId) -> bool {
+        let gives = self.gives.get(&from.disk()).copied().unwrap_or_default();
+        gives < AT_A_TIME && self.places.iter().any(|place| place.takes < AT_A_TIME)
+    }
+
+    /// A clone goes where what it looks through to is, unless that is to leave again.
+    fn follow(
+        &mut self,
+        (id, from): (VolumeId, StoreId),
+        below: Option<StoreId>,
+        place: (Place, &[StoreId]),
+    ) -> Step {
+        let stays = |to: &StoreId| !self.drained.contains(&to.disk());
+        let Some(to) = below.filter(stays) else {
+            return Step::Waits;
+        };
+        let clone = &self.state.volumes[&id];
+        if clone.map.stores_at(place.0).any(|s| s.disk() == to.disk()) {
+            return Step::Waits; // it is just leaving that store
+        }
+        if let Err(refusal) = may_take(self.state, clone, place, to) {
+            return Step::Stuck(refusal);
+        }
+        let need = self.need(clone, place.0);
+        let kept = self.kept.remove(&(id, place.0, to.disk()));
+        if let Some(there) = self.room_on(to)
+            && let Err(lacks) = there.take_for_clone(need, kept.unwrap_or_default())
+        {
+            return Step::Stuck(no_room_beside(self.state, clone, &lacks));
+        }
+        self.begin(from, to, clone)
+    }
+
+    /// Finds a store for a part, as if those that are `gone` had nothing of the volume. Its clones follow it there.
+    fn settle(&mut self, id: VolumeId, from: StoreId, (place, gone): (Place, &[StoreId])) -> Step {
+        let state = self.state;
+        let volume = &state.volumes[&id];
+        let leaves = (!gone.is_empty()).then_some(from);
+        let clones = leaves.map_or_else(Vec::new, |from| clones_at(state, id, (place, from)));
+        let clones = clones.iter().map(|clone| &state.volumes[clone]);
+        let own = self.need(volume, place);
+        let all = own + clones.map(|clone| self.need(clone, place)).sum();
+        let (domain, taken) = self.domains_beside(id, place, gone);
+        let parts = self.parts_beside(id, place, gone);
+        let domains = &self.domains[&domain];
+        let is_free = |store: &StoreId| domains.get(store).is_some_and(|d| !taken.contains(d));
+        let stays = |(_, store): &(u16, StoreId)| !gone.contains(store);
+        let ours = volume.map.seats().filter(stays);
+        let ours: BTreeSet<_> = ours.filter_map(|(_, s)| domains.get(&s.disk())).collect();
+        let is_gone = |place: &Room| gone.iter().any(|s| s.disk() == place.store);
+        let usable = |place: &&mut Room| is_free(&place.store) && !is_gone(place);
+        let mut places: Vec<&mut Room> = self.places.iter_mut().filter(usable).collect();
+        let fits = |place: &Room, need| {
+            place.has(need) && !self.seen.too_small.contains(&(id, place.store))
+        };
+        // One with fewest parts of the volume, and none nearby, before others; an idle one; then the one with most room.
+        let best_for = |places: &[&mut Room], need| {
+            let fitting = places.iter().enumerate().filter(|(_, p)| fits(p, need));
+            let best = fitting.max_by_key(|(_, place)| {
+                let parts = Reverse(parts.get(&place.store).copied().unwrap_or_default());
+                let is_apart = !domains.get(&place.store).is_some_and(|d| ours.contains(d));
+                let is_idle = place.takes < AT_A_TIME;
+                (parts, is_apart, is_idle, place.share_left(), place.store)
+            });
+            best.map(|(at, _)| (at, need))
+        };
+        // A replica that is lost is made anew also where its clones have no room.
+        let is_lost = !volume.isr.contains(&from);
+        let alone = || is_lost.then(|| best_for(&places, own)).flatten();
+        let Some((at, need)) = best_for(&places, all).or_else(alone) else {
+            let full: Vec<_> = places.iter().map(|place| place.lacks(all)).collect();
+            return Step::Stuck(no_place(state, (id, leaves), (own, all), &full));
+        };
+        let best = &mut places[at];
+        best.take(need);
+        let (to, is_idle) = (best.store, best.takes < AT_A_TIME);
+        self.placed.entry(id).or_default().push((place, to));
+        if !is_idle {
+            return Step::Waits;
+        }
+        if free_seat(state, id, place).is_none() {
+            return Step::Stuck(no_seat(volume));
+        }
+        self.begin(from, to, volume)
+    }
+
+    /// The rule of a volume, and where others have, or get, replicas of the same shards.
+    fn domains_beside(
+        &mut self,
+        id: VolumeId,
+        place: Place,
+        gone: &[StoreId],
+    ) -> (Domain, BTreeSet<usize>) {
+        let volume = &self.state.volumes[&id];
+        let wanted = self.seen.domain_of(self.state, id, volume);
+        let domain = wanted.or_else(|| self.state.domain_of(volume).cloned());
+        let domain = domain.unwrap_or_default();
+        if !self.domains.contains_key(&domain) {
+            let numbers = numbered(self.state, &domain);
+            self.domains.insert(domain.clone(), numbers);
+        }
+        let domains = &self.domains[&domain];
+        let others = beside(volume, place, gone).filter_map(|s| domains.get(&s.disk()).copied());
+        let placed = self.placed.get(&id).into_iter().flatten();
+        let placed = placed.filter(|(at, _)| *at != place && volume.map.are_apart(place, *at));
+        let placed = placed.filter_map(|(_, store)| domains.get(store).copied());
+        let taken = others.chain(placed).collect();
+        (domain, taken)
+    }
+
+    /// How many other parts of a volume stores have, or get. Those of another stride do not stay.
+    fn parts_beside(
+        &self,
+        id: VolumeId,
+        place: Place,
+        gone: &[StoreId],
+    ) -> BTreeMap<StoreId, usize> {
+        let volume = &self.state.volumes[&id];
+        let stays = |s: &StoreId| !gone.contains(s) && !volume.leaving.contains(s);
+        let there = volume.map.seats().filter(|(_, store)| stays(store));
+        let there = there.map(|(seat, store)| (volume.map.place_of(seat), store.disk()));
+        let placed = self.placed.get(&id).into_iter().flatten().copied();
+        let mut parts = BTreeMap::new();
+        for (at, store) in there.chain(placed) {
+            if at.layer.widening() == place.layer.widening() {
+                *parts.entry(store).or_default() += 1;
+            }
+        }
+        parts
+    }
+
+    pub(super) fn shift(&mut self, shift: Shift) -> Move {
+        let Shift {
+            volume,
+            from,
+            to,
+            bytes,
+        } = shift;
+        let of = &self.state.volumes[&volume];
+        let place = of.map.place_of_store(from).expect("it has a seat");
+        let need = self.need(of, place);
+        let there = self.room_on(to);
+        let takes = there.is_some_and(|there| {
+            let takes = there.takes < AT_A_TIME && there.has(need);
+            there.take(need);
+            takes
+        });
+        let step = match takes && free_seat(self.state, volume, place).is_some() {
+            true => self.begin(from, to, of),
+            false => Step::Waits,
+        };
+        Move {
+            volume,
+            from,
+            place,
+            is_piece: false,
+            bytes,
+            step,
+        }
+    }
+
+    /// A store that is out of sync is not read: only who receives has work with it.
+    fn begin(&mut self, from: StoreId, to: StoreId, volume: &Volume) -> Step {
+        let gives = self.gives.entry(from.disk()).or_default();
+        if volume.isr.contains(&from) {
+            if *gives >= AT_A_TIME {
+                return Step::Waits;
+            }
+            *gives += 1;
+        }
+        if let Some(place) = self.room_on(to) {
+            place.takes += 1;
+        }
+        Step::Next(to)
+    }
+}
+
+/// An in-sync store from which a replica at a place can be copied, or a part of it.
+fn source(volume: &Volume, place: Place) -> Option<StoreId> {
+    let stays = |store: &StoreId| volume.isr.contains(store) && !volume.leaving.contains(store);
+    let mut seats = volume.map.seats().filter(|(_, store)| stays(store));
+    let found = seats.find(|(seat, _)| volume.map.overlap(place, volume.map.place_of(*seat)));
+    found.map(|(_, store)| store)
+}
+
+/// The failure domain of each store that has one; equal ones have the same number.
+fn numbered(state: &State, domain: &Domain) -> BTreeMap<StoreId, usize> {
+    let mut numbers = BTreeMap::new();
+    let mut number = |store: &StoreId| {
+        let next = numbers.len();
+        let name = domain_of(state, domain, *store)?;
+        Some((*store, *numbers.entry(name).or_insert(next)))
+    };
+    state.stores.keys().filter_map(&mut number).collect()
+}

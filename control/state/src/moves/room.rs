@@ -1,0 +1,189 @@
+//! Stores that take something new, and what they lack for it.
+
+use super::Seen;
+use crate::model::{State, Store, Volume};
+use crate::refusal::{Refusal, RefusalCode};
+use shardmap::units::{StoreId, VolumeId, in_units};
+use std::iter::Sum;
+use std::ops::Add;
+
+const REMEDY: &str = "add a server or a store, uncordon one, or allow more promises (`ubsctl cluster limits`) if it is not \
+                      space that lacks";
+/// No store could take it, however much room it had.
+const NO_DOMAIN: &str = "add a server or a store in another failure domain, bring back or uncordon one, or ask for \
+                         fewer replicas (`ubsctl volume set --replicas`)";
+
+/// What something takes of a store, in bytes: as much as it may grow to, and what it holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Need {
+    pub(super) promises: u64,
+    pub(super) space: u64,
+}
+
+impl Add for Need {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            promises: self.promises.saturating_add(other.promises),
+            space: self.space.saturating_add(other.space),
+        }
+    }
+}
+
+impl Sum for Need {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), Add::add)
+    }
+}
+
+/// A store that takes something new.
+#[derive(Debug)]
+pub(super) struct Room {
+    pub(super) store: StoreId,
+    size_bytes: u64,
+    /// What it may still promise, and hold.
+    left: Need,
+    /// What of that is for others, who are on their way.
+    taken: Need,
+    /// What is for clones that are to follow their volume; it may be more than there is.
+    kept: Need,
+    /// Volumes that it receives.
+    pub(super) takes: usize,
+}
+
+impl Room {
+    pub(super) fn of(
+        state: &State,
+        seen: &Seen,
+        (id, store): (StoreId, &Store),
+        promised: u64,
+    ) -> Self {
+        let promises = state.promisable_bytes(store.size_bytes);
+        Self {
+            store: id,
+            size_bytes: store.size_bytes,
+            left: Need {
+                promises: promises.saturating_sub(promised),
+                space: seen.fill.get(&id).map_or(u64::MAX, |fill| fill.free),
+            },
+            taken: Need::default(),
+            kept: Need::default(),
+            takes: 0,
+        }
+    }
+
+    pub(super) fn take(&mut self, need: Need) {
+        self.taken = self.taken + need;
+    }
+
+    pub(super) fn keep(&mut self, need: Need) {
+        self.kept = self.kept + need;
+    }
+
+    /// A clone comes, for which so much was kept. Those that fit do, whether all do or not.
+    pub(super) fn take_for_clone(&mut self, need: Need, kept: Need) -> Result<(), Lacks> {
+        let lacks = self.lacks_beside(self.taken, need);
+        if !lacks.is_nothing() {
+            return Err(lacks);
+        }
+        self.kept.promises -= kept.promises;
+        self.kept.space -= kept.space;
+        self.take(need);
+        Ok(())
+    }
+
+    pub(super) fn lacks(&self, need: Need) -> Lacks {
+        self.lacks_beside(self.taken + self.kept, need)
+    }
+
+    fn lacks_beside(&self, others: Need, need: Need) -> Lacks {
+        let all = others + need;
+        let Need { promises, space } = self.left;
+        Lacks {
+            store: self.store,
+            promises: all.promises.saturating_sub(promises).min(need.promises),
+            space: all.space.saturating_sub(space).min(need.space),
+        }
+    }
+
+    pub(super) fn has(&self, need: Need) -> bool {
+        self.lacks(need).is_nothing()
+    }
+
+    /// What it may still promise, in hundredths of a percent of its size.
+    pub(super) fn share_left(&self) -> u64 {
+        let others = self.taken + self.kept;
+        let left = self.left.promises.saturating_sub(others.promises);
+        let share = u128::from(left) * 10_000 / u128::from(self.size_bytes.max(1));
+        u64::try_from(share).unwrap_or(u64::MAX)
+    }
+}
+
+/// What a store would need more to take something, in bytes.
+#[derive(Debug)]
+pub(super) struct Lacks {
+    store: StoreId,
+    promises: u64,
+    space: u64,
+}
+
+impl Lacks {
+    const fn is_nothing(&self) -> bool {
+        self.promises == 0 && self.space == 0
+    }
+
+    fn told(&self, state: &State) -> String {
+        let store = state.store_name(self.store);
+        match (self.space, self.promises) {
+            (0, 0) => format!("; {store} had no room for it lately"),
+            (0, bytes) => format!("; {store} may not promise {} more", in_units(bytes)),
+            (bytes, _) => format!("; {store} lacks {} of space", in_units(bytes)),
+        }
+    }
+}
+
+/// A clone can lie nowhere else.
+pub(super) fn no_room_beside(state: &State, clone: &Volume, lacks: &Lacks) -> Refusal {
+    Refusal::new(
+        RefusalCode::NoRoom,
+        format!(
+            "volume {} follows what it is a clone of{}",
+            clone.name,
+            lacks.told(state)
+        ),
+        "delete volumes or snapshots there, or allow more promises (`ubsctl cluster limits`) if it is not space that lacks",
+    )
+}
+
+/// No store can take the place of another one, or be one more. `full` are those that lack nothing but room.
+pub(super) fn no_place(
+    state: &State,
+    (id, leaves): (VolumeId, Option<StoreId>),
+    (own, all): (Need, Need),
+    full: &[Lacks],
+) -> Refusal {
+    const NAMED_MAX: usize = 4;
+    let what = match leaves {
+        None => "have one more replica".to_owned(),
+        Some(from) => format!("take the place of {}", state.store_name(from)),
+    };
+    let named = full.iter().take(NAMED_MAX).map(|store| store.told(state));
+    let named: String = named.collect();
+    let others = match full.len().saturating_sub(NAMED_MAX) {
+        0 => String::new(),
+        others => format!(", and {others} others have no room"),
+    };
+    let clones = if own == all { "" } else { " with its clones" };
+    Refusal::new(
+        RefusalCode::NoRoom,
+        format!(
+            "volume {}: no store can {what}: that takes {} of space{clones}, and {} of promises, in a failure domain that \
+             has no other replica of it{named}{others}",
+            state.volume_name(id),
+            in_units(all.space),
+            in_units(all.promises),
+        ),
+        if full.is_empty() { NO_DOMAIN } else { REMEDY },
+    )
+}

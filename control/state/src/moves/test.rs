@@ -1,0 +1,382 @@
+//! What moves next: few at a time, where there is room, and not in circles.
+
+use super::planner::AT_A_TIME;
+use super::*;
+use crate::test::{Cluster0, VOL, server, store, volume};
+use crate::{Command, NewVolume, RefusalCode, VolumeChange};
+use shardmap::units::ServerId;
+
+fn drain(it: &mut Cluster0, server: u32) {
+    it.run(Command::SetServerStanding {
+        server: ServerId(server),
+        standing: Standing::Draining,
+    });
+}
+
+fn all(it: &Cluster0) -> Vec<Move> {
+    moves(&it.state, &Seen::default())
+}
+
+fn seen(lost: &BTreeSet<StoreId>) -> Seen {
+    Seen {
+        avoid: lost.clone(),
+        lost: lost.clone(),
+        ..Seen::default()
+    }
+}
+
+/// Eight volumes on three servers; a fourth one is empty.
+fn lab() -> Cluster0 {
+    lab_of(1 << 30)
+}
+
+fn lab_of(size_bytes: u64) -> Cluster0 {
+    let mut it = Cluster0::with_servers(3);
+    for i in 1..=8 {
+        it.run(Command::CreateVolume(NewVolume {
+            id: VolumeId([i; 16]),
+            size_bytes,
+            ..volume(&format!("v{i}"))
+        }));
+    }
+    it.confirm_all();
+    it.run(server(4));
+    it.run(store(4, 4));
+    it
+}
+
+/// Lets the first part move that can, until none is left; how many did.
+fn even_out(it: &mut Cluster0) -> usize {
+    let seen = Seen {
+        even: true,
+        ..Seen::default()
+    };
+    for moved in 0..100 {
+        let planned = moves(&it.state, &seen);
+        let next = planned.iter().find_map(|m| match m.step {
+            Step::Next(to) => Some((m.volume, m.from, to)),
+            Step::Running(_) | Step::Waits | Step::Stuck(_) => None,
+        });
+        let Some((volume, from, to)) = next else {
+            assert_eq!(planned, []);
+            return moved;
+        };
+        let change = VolumeChange::Move { from, to };
+        it.run(Command::ChangeVolume { volume, change });
+        it.confirm_all();
+        let running = moves(&it.state, &seen);
+        assert!(running.iter().any(|m| m.step == Step::Running(to)));
+        it.maintain(volume, |isr| isr.insert(to));
+        let over = moves(&it.state, &seen);
+        assert_eq!((over[0].from, &over[0].step), (from, &Step::Next(to)));
+        let change = VolumeChange::Move { from, to };
+        it.run(Command::ChangeVolume { volume, change });
+        it.maintain(volume, |isr| isr.remove(&from));
+    }
+    panic!("it never ends")
+}
+
+#[test]
+fn a_new_server_gets_its_part_and_then_nothing_moves_any_more() {
+    let mut it = lab_of(4 << 30);
+    assert_eq!(all(&it), [], "nobody has asked for it");
+    assert!(even_out(&mut it) < 9, "each part moves once at most");
+    let slices = it.state.slices.values().filter(|s| !s.dropped);
+    let mut promised = BTreeMap::<StoreId, u64>::new();
+    slices.for_each(|s| *promised.entry(s.store).or_default() += s.promised_bytes >> 30);
+    let (least, most) = (promised.values().min(), promised.values().max());
+    assert!(
+        promised.len() == 4 && most.unwrap() - least.unwrap() <= 4,
+        "{promised:?}"
+    );
+    assert_eq!(even_out(&mut it), 0);
+}
+
+/// It has promised nothing and is full of snapshots.
+#[test]
+fn a_store_without_space_gets_nothing() {
+    let it = lab_of(4 << 30);
+    let fill = |free| Fill {
+        used: 16 << 30,
+        free,
+        held: Vec::new(),
+    };
+    let seen = |free| Seen {
+        even: true,
+        fill: (1..=4).map(|n| (StoreId(n), fill(free))).collect(),
+        ..Seen::default()
+    };
+    assert_eq!(moves(&it.state, &seen(1 << 30)), []);
+    assert!(!moves(&it.state, &seen(1 << 40)).is_empty());
+}
+
+fn count(moves: &[Move], is: impl Fn(&Step) -> bool) -> usize {
+    moves.iter().filter(|m| is(&m.step)).count()
+}
+
+#[test]
+fn a_server_is_emptied_a_few_volumes_at_a_time() {
+    let mut it = lab();
+    assert_eq!(all(&it), []);
+    drain(&mut it, 2);
+    let planned = all(&it);
+    assert!(
+        planned
+            .iter()
+            .all(|m| m.from == StoreId(2) && m.bytes == 1 << 30)
+    );
+    assert_eq!(count(&planned, |s| *s == Step::Next(StoreId(4))), AT_A_TIME);
+    assert_eq!(count(&planned, |s| *s == Step::Waits), 8 - AT_A_TIME);
+    for m in planned {
+        if let Step::Next(to) = m.step {
+            let change = VolumeChange::Move { from: m.from, to };
+            let volume = m.volume;
+            it.run(Command::ChangeVolume { volume, change });
+        }
+    }
+    let planned = all(&it);
+    assert_eq!(
+        count(&planned, |s| *s == Step::Running(StoreId(4))),
+        AT_A_TIME
+    );
+    assert_eq!(count(&planned, |s| *s == Step::Waits), 8 - AT_A_TIME);
+}
+
+/// Nobody copies two of them: the others do not wait for that.
+#[test]
+fn volumes_of_a_host_that_is_silent_keep_no_others_waiting() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    let stranded = [1, 2, 3].map(|n| VolumeId([n; 16]));
+    for volume in stranded {
+        it.attach_volume(volume, 1);
+    }
+    for volume in &stranded[..2] {
+        let (from, to) = (StoreId(2), StoreId(4));
+        let change = VolumeChange::Move { from, to };
+        let volume = *volume;
+        it.run(Command::ChangeVolume { volume, change });
+    }
+    let seen = Seen {
+        stranded: stranded.into(),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    let begins = planned.iter().filter(|m| m.step == Step::Next(StoreId(4)));
+    let begins: Vec<VolumeId> = begins.map(|m| m.volume).collect();
+    assert_eq!(begins, [4, 5].map(|n| VolumeId([n; 16])));
+}
+
+#[test]
+fn a_newcomer_that_is_lost_is_replaced_and_what_has_no_place_is_said() {
+    let mut it = lab();
+    it.run(server(5));
+    it.run(store(5, 5));
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let volume = VolumeId([1; 16]);
+    it.run(Command::ChangeVolume { volume, change });
+    let lost = BTreeSet::from([to]);
+    let step = |it: &Cluster0, lost| {
+        let planned = moves(&it.state, &seen(lost));
+        let ours = planned.into_iter().find(|m| m.volume == volume);
+        ours.expect("it moves").step
+    };
+    assert_eq!(step(&it, &lost), Step::Next(from), "nobody wants it moved");
+    drain(&mut it, 2);
+    assert_eq!(step(&it, &lost), Step::Next(StoreId(5)));
+    let lost = BTreeSet::from([to, StoreId(5)]);
+    let Step::Stuck(why) = step(&it, &lost) else {
+        panic!("it has no place")
+    };
+    assert_eq!(why.code, RefusalCode::NoRoom);
+}
+
+/// All that a store gives at a time were on their way there.
+#[test]
+fn moves_to_a_newcomer_that_is_lost_do_not_keep_each_other_from_going_elsewhere() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    for planned in all(&it) {
+        if let Some(change) = planned.change() {
+            let volume = planned.volume;
+            it.run(Command::ChangeVolume { volume, change });
+        }
+    }
+    it.run(server(5));
+    it.run(store(5, 5));
+    let planned = moves(&it.state, &seen(&BTreeSet::from([StoreId(4)])));
+    let elsewhere = count(&planned, |step| *step == Step::Next(StoreId(5)));
+    assert_eq!(elsewhere, AT_A_TIME, "{planned:?}");
+}
+
+/// Stores are chosen by the average of what volumes hold, and this one holds more.
+#[test]
+fn what_fills_its_new_store_goes_to_another_one_and_not_back() {
+    let mut it = lab();
+    it.run(server(5));
+    it.run(store(5, 5));
+    drain(&mut it, 2);
+    let volume = VolumeId([1; 16]);
+    let first = StoreId(4);
+    let full = BTreeSet::from([first]);
+    let step = |it: &Cluster0, full: &BTreeSet<StoreId>, too_small: &[StoreId]| {
+        let seen = Seen {
+            full: full.clone(),
+            too_small: too_small.iter().map(|store| (volume, *store)).collect(),
+            ..Seen::default()
+        };
+        let planned = moves(&it.state, &seen);
+        let ours = planned.into_iter().filter(|m| m.volume == volume);
+        ours.map(|m| (m.from, m.step)).collect::<Vec<_>>()
+    };
+    let go = |it: &mut Cluster0, from, to| {
+        let change = VolumeChange::Move { from, to };
+        it.run(Command::ChangeVolume { volume, change });
+    };
+    let from = StoreId(2);
+    go(&mut it, from, first);
+    assert_eq!(newcomers_on(&it.state, &full), [(volume, first)]);
+    let second = StoreId(5);
+    assert_eq!(step(&it, &full, &[first]), [(from, Step::Next(second))]);
+    go(&mut it, from, second);
+    let full = BTreeSet::from([second]);
+    let back = (second, Step::Next(from));
+    let [(_, Step::Stuck(_)), goes_back] = &step(&it, &full, &[first, second])[..] else {
+        panic!("it has been everywhere")
+    };
+    assert_eq!(*goes_back, back);
+
+    // Nobody wants it to move any more.
+    it.run(Command::SetServerStanding {
+        server: ServerId(2),
+        standing: Standing::Active,
+    });
+    assert_eq!(step(&it, &full, &[first, second]), [back]);
+}
+
+#[test]
+fn what_has_begun_is_told_when_the_server_is_taken_back() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let volume = VolumeId([1; 16]);
+    it.run(Command::ChangeVolume { volume, change });
+    it.run(Command::SetServerStanding {
+        server: ServerId(2),
+        standing: Standing::Active,
+    });
+    let told: Vec<_> = all(&it).into_iter().map(|m| (m.volume, m.step)).collect();
+    assert_eq!(told, [(volume, Step::Running(to))]);
+}
+
+/// All eight would fit by what stores may promise.
+#[test]
+fn no_store_is_filled_by_what_others_hold() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    let fill = |used, free| Fill {
+        used,
+        free,
+        held: Vec::new(),
+    };
+    let seen = Seen {
+        fill: BTreeMap::from([
+            (StoreId(2), fill(8 << 30, 0)),
+            (StoreId(4), fill(0, 5 << 30)),
+        ]),
+        thorough: true,
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    assert_eq!(count(&planned, |s| matches!(s, Step::Stuck(_))), 3);
+}
+
+/// Seven are almost empty, and one has grown by its snapshots.
+#[test]
+fn what_a_volume_holds_decides_where_it_fits() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    let large = VolumeId([3; 16]);
+    let slices = it.state.slices.iter();
+    let slices = slices.filter(|(_, slice)| slice.store == StoreId(2));
+    let held = |volume| if volume == large { 4 << 30 } else { 5 << 20 };
+    let seen = Seen {
+        fill: BTreeMap::from([
+            (
+                StoreId(2),
+                Fill {
+                    used: 5 << 30,
+                    free: 0,
+                    held: slices.map(|(nsid, s)| (*nsid, held(s.volume))).collect(),
+                },
+            ),
+            (
+                StoreId(4),
+                Fill {
+                    free: 3 << 30,
+                    ..Fill::default()
+                },
+            ),
+        ]),
+        thorough: true,
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    let stuck = planned.iter().filter_map(|m| match &m.step {
+        Step::Stuck(why) => Some((m.volume, why.sentence.as_str())),
+        Step::Running(_) | Step::Next(_) | Step::Waits => None,
+    });
+    let [(volume, why)] = stuck.collect::<Vec<_>>()[..] else {
+        panic!("{planned:?}")
+    };
+    assert_eq!(volume, large);
+    assert!(
+        why.contains("takes 4.0 GiB of space, and 1.0 GiB of promises"),
+        "{why}"
+    );
+    assert!(why.contains("lacks 1.0 GiB of space"), "{why}");
+}
+
+/// It is emptied as well, and the first one is not.
+#[test]
+fn what_is_on_its_way_to_a_store_that_is_to_be_empty_needs_another_place() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    let (from, to) = (StoreId(2), StoreId(4));
+    let change = VolumeChange::Move { from, to };
+    let volume = VolumeId([1; 16]);
+    it.run(Command::ChangeVolume { volume, change });
+    let seen = Seen {
+        empty: BTreeSet::from([to]),
+        ..Seen::default()
+    };
+    let planned = moves(&it.state, &seen);
+    assert_eq!(count(&planned, |s| matches!(s, Step::Stuck(_))), 8);
+    it.run(server(5));
+    it.run(store(5, 5));
+    let planned = moves(&it.state, &seen);
+    let ours = planned.iter().filter(|m| m.volume == volume);
+    let ours: Vec<_> = ours.map(|m| (m.from, m.step.clone())).collect();
+    assert_eq!(ours, [(to, Step::Waits), (from, Step::Next(StoreId(5)))]);
+}
+
+#[test]
+fn what_would_move_can_be_asked_before_it_is_wanted() {
+    let mut it = Cluster0::with_servers(3);
+    it.ready_volume();
+    it.run(server(4));
+    it.run(store(4, 4));
+    let before = it.state.clone();
+    let stores = it.state.volumes[&VOL].map.stores.clone();
+    let seen = Seen {
+        empty: stores[..1].iter().copied().collect(),
+        ..Seen::default()
+    };
+    let asked = moves(&it.state, &seen);
+    assert_eq!(asked.len(), 1);
+    let next = matches!(asked[0].step, Step::Next(to) if !stores.contains(&to));
+    assert!(next, "{asked:?}");
+    assert_eq!(it.state, before);
+}

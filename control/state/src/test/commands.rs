@@ -1,0 +1,347 @@
+//! Generates arbitrary commands for a small cluster. The tests of the other control crates include this file.
+
+use control_state::fixtures::{host, server, standard_host, store, volume};
+use control_state::*;
+use proptest::prelude::*;
+use shardmap::device::{SectorSize, Via};
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::grant::Found;
+use shardmap::layer::Layer;
+use shardmap::map::Place;
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+fn any_epoch() -> impl Strategy<Value = Epoch> {
+    (1u16..3, 0u64..6).prop_map(|(lineage, counter)| Epoch::new(lineage, counter).unwrap())
+}
+
+fn any_isr() -> impl Strategy<Value = BTreeSet<StoreId>> {
+    proptest::collection::btree_set((0u32..7).prop_map(StoreId), 0..5)
+}
+
+fn any_generations() -> impl Strategy<Value = VolumeGenerations> {
+    let all = proptest::collection::btree_set((1u32..6).prop_map(Generation), 0..4);
+    (all, any::<bool>()).prop_map(|(snapshots, pending)| {
+        let newest = snapshots.last().copied().unwrap_or_default();
+        let state = |g| match pending && g == newest {
+            true => (g, SnapshotState::Pending),
+            false => (g, SnapshotState::Complete),
+        };
+        VolumeGenerations {
+            head: Generation(newest.0 + 1),
+            snapshots: snapshots.into_iter().map(state).collect(),
+            hold: false,
+        }
+    })
+}
+
+/// What follows a restore of metad.
+fn any_restore() -> impl Strategy<Value = Command> {
+    let vol = (0u8..4).prop_map(|i| VolumeId([i; 16]));
+    let found = (0u64..9, any_generations());
+    let found = found.prop_map(|(seq, generations)| Found {
+        seq: MembershipSeq(seq),
+        generations,
+    });
+    let verify = (vol, any_epoch(), 0u64..6, found, any_isr());
+    let verify = verify.prop_map(
+        |(volume, epoch, seq, found, isr)| Command::VerifyMembership {
+            volume,
+            epoch,
+            seq: MembershipSeq(seq),
+            found,
+            isr,
+        },
+    );
+    let begin = (0u16..4).prop_map(|lineage| Command::BeginLineage { lineage });
+    prop_oneof![verify, begin]
+}
+
+fn any_maintenance() -> impl Strategy<Value = Command> {
+    let vol = (0u8..4).prop_map(|i| VolumeId([i; 16]));
+    (vol, (0u32..6).prop_map(ServerId), any::<bool>()).prop_map(|(volume, server, begin)| {
+        if begin {
+            Command::Maintain {
+                volume,
+                server,
+                without: BTreeSet::new(),
+            }
+        } else {
+            Command::AssignMaintenance { volume, server }
+        }
+    })
+}
+
+fn any_rollback() -> impl Strategy<Value = Command> {
+    let vol = || (0u8..4).prop_map(|i| VolumeId([i; 16]));
+    let generation = || (0u32..6).prop_map(Generation);
+    let begin = (vol(), generation(), 0u8..6).prop_map(|(volume, to, name)| Command::RollBack {
+        volume,
+        to,
+        keep_as: format!("s{name}"),
+    });
+    let end = (vol(), any_epoch(), generation(), generation());
+    let end = end.prop_map(|(volume, epoch, to, before)| Command::CompleteRollback {
+        volume,
+        epoch,
+        rollback: Rollback { to, before },
+    });
+    prop_oneof![begin, end]
+}
+
+fn any_snapshot() -> impl Strategy<Value = Command> {
+    let vol = || (0u8..4).prop_map(|i| VolumeId([i; 16]));
+    let generation = || (0u32..6).prop_map(Generation);
+    let group = proptest::collection::btree_set(vol(), 0..3);
+    prop_oneof![
+        3 => (group, 0u8..6).prop_map(|(volumes, name)| Command::CreateSnapshot {
+            volumes,
+            name: format!("s{name}"),
+        }),
+        3 => (vol(), any_epoch(), generation(), any::<bool>()).prop_map(
+            |(volume, epoch, generation, held)| {
+                Command::CompleteSnapshot { volume, epoch, generation, held }
+            }
+        ),
+        2 => (vol(), any_epoch(), generation()).prop_map(|(volume, epoch, generation)| {
+            Command::HoldSnapshot { volume, epoch, generation }
+        }),
+        1 => (vol(), generation())
+            .prop_map(|(volume, generation)| Command::DeleteSnapshot { volume, generation }),
+        2 => (vol(), vol(), generation()).prop_map(|(id, volume, generation)| {
+            Command::CreateClone {
+                id,
+                name: format!("clone-{}", id.0[0]),
+                origin: Origin { volume, generation },
+                avoid: BTreeSet::new(),
+            }
+        }),
+        2 => (vol(), vol(), generation()).prop_map(|(id, volume, generation)| {
+            Command::CreateView {
+                id,
+                name: format!("view-{}", id.0[0]),
+                origin: Origin { volume, generation },
+            }
+        }),
+    ]
+}
+
+/// Slices that are made, and that grow with their volume, and how much may be promised.
+fn any_size() -> impl Strategy<Value = Command> {
+    let confirm = (1u32..7, 1u32..30, 0u64..5).prop_map(|(s, n, size)| Command::ConfirmSlice {
+        store: StoreId(s),
+        nsid: Nsid(n),
+        size_blocks: size << 14,
+    });
+    let grow = (0u8..4, 0u64..5).prop_map(|(i, size)| Command::GrowVolume {
+        volume: VolumeId([i; 16]),
+        size_bytes: size << 26,
+    });
+    let limits = (
+        proptest::option::of(1u32..400),
+        proptest::option::of(1u32..120),
+    );
+    let limits = limits.prop_map(|(overcommit_percent, high_water_percent)| {
+        Command::SetSpaceLimits(NewSpaceLimits {
+            overcommit_percent,
+            high_water_percent,
+            keep_deleted_s: None,
+            replace_after_s: None,
+            even_out: None,
+        })
+    });
+    prop_oneof![confirm, grow, limits]
+}
+
+/// What is asked by who deals out volumes, for a host that may have the volume or not.
+fn any_dealing() -> impl Strategy<Value = VolumeChange> {
+    let content = prop_oneof![
+        Just(Content::Unmade),
+        Just(Content::Ext4),
+        Just(Content::Xfs),
+        Just(Content::Raw),
+        Just(Content::LuksExt4),
+        Just(Content::Unknown),
+    ];
+    prop_oneof![
+        (0u32..4).prop_map(|host| VolumeChange::Publish(HostId(host))),
+        (proptest::option::of(1u32..4), any::<bool>()).prop_map(|(host, force)| {
+            VolumeChange::Release {
+                host: host.map(HostId),
+                force,
+            }
+        }),
+        (any_epoch(), content)
+            .prop_map(|(epoch, content)| VolumeChange::Content { epoch, content }),
+    ]
+}
+
+/// Names that are taken often, and volumes that come and go.
+fn any_change() -> impl Strategy<Value = Command> {
+    let name = || (0u8..6).prop_map(|name| format!("v{name}"));
+    let change = prop_oneof![
+        name().prop_map(VolumeChange::Rename),
+        (0u8..3, 0u8..3).prop_map(|(key, value)| {
+            let value = if value == 0 {
+                String::new()
+            } else {
+                format!("{value}")
+            };
+            VolumeChange::Label([(format!("k{key}"), value)].into())
+        }),
+        any::<bool>().prop_map(|with_snapshots| VolumeChange::Trash {
+            with_snapshots,
+            keep_s: 7,
+        }),
+        name().prop_map(VolumeChange::Restore),
+        Just(VolumeChange::Restore(String::new())),
+        Just(VolumeChange::Retire),
+        (0u8..4).prop_map(VolumeChange::MinInSync),
+        any_dealing(),
+    ];
+    let change = prop_oneof![
+        4 => change,
+        1 => (1u32..7, 1u32..7).prop_map(|(from, to)| VolumeChange::Move {
+            from: StoreId(from),
+            to: StoreId(to),
+        }),
+        2 => any_copies(),
+        2 => any_device(),
+    ];
+    (0u8..4, change).prop_map(|(i, change)| Command::ChangeVolume {
+        volume: VolumeId([i; 16]),
+        change,
+    })
+}
+
+fn any_sector_size() -> impl Strategy<Value = SectorSize> {
+    prop_oneof![Just(SectorSize::Bytes4096), Just(SectorSize::Bytes512)]
+}
+
+fn any_device() -> impl Strategy<Value = VolumeChange> {
+    let via = proptest::sample::select(vec![Via::Auto, Via::Ublk, Via::Nbd, Via::NbdTcp]);
+    prop_oneof![
+        ((0u32..4).prop_map(HostId), via)
+            .prop_map(|(host, via)| VolumeChange::AttachVia { host, via }),
+        any_sector_size().prop_map(VolumeChange::SectorSize),
+    ]
+}
+
+fn any_copies() -> impl Strategy<Value = VolumeChange> {
+    let domain = prop_oneof![Just(Domain::Server), Just(Domain::Store)];
+    prop_oneof![
+        (1u8..5, domain, 0u16..7).prop_map(|(replicas, domain, stride)| VolumeChange::Copies {
+            replicas,
+            domain,
+            stride,
+        }),
+        (1u32..7).prop_map(|store| VolumeChange::GiveUp(StoreId(store))),
+        (1u32..7, 0u8..3, 0u16..6, 1u32..7).prop_map(|(from, layer, position, to)| {
+            VolumeChange::Split {
+                from: StoreId(from),
+                place: Place {
+                    layer: Layer(layer),
+                    position,
+                },
+                to: StoreId(to),
+            }
+        }),
+        (1u32..4).prop_map(|snapshot| VolumeChange::DeleteLater(Generation(snapshot))),
+        (1u32..4).prop_map(|snapshot| VolumeChange::DropKept(Generation(snapshot))),
+        (0u8..14, 0u16..6, 1u32..7).prop_map(|(layer, position, to)| VolumeChange::Fill {
+            place: Place {
+                layer: Layer(layer),
+                position,
+            },
+            to: StoreId(to),
+        }),
+        (1u32..7, 0usize..2).prop_map(|(store, part)| {
+            let part = StoreId(store).parts().nth(part);
+            VolumeChange::Spare(part.expect("many"))
+        }),
+    ]
+}
+
+fn any_removal() -> impl Strategy<Value = Command> {
+    prop_oneof![
+        (0u32..6).prop_map(|h| Command::RemoveHost { host: HostId(h) }),
+        (0u32..7).prop_map(|s| Command::RemoveStore { store: StoreId(s) }),
+        (0u32..6).prop_map(|s| Command::RemoveServer {
+            server: ServerId(s)
+        }),
+    ]
+}
+
+/// Commands over a small world, so that they collide often.
+pub(crate) fn any_command() -> impl Strategy<Value = Command> {
+    let vol = || (0u8..4).prop_map(|i| VolumeId([i; 16]));
+    prop_oneof![
+        (1u32..6).prop_map(server),
+        ((1u32..7), (1u32..6)).prop_map(|(i, s)| store(i, s)),
+        (1u32..4).prop_map(host),
+        (
+            0u8..4,
+            0u8..6,
+            1u8..4,
+            proptest::option::of(1u16..6),
+            any::<bool>(),
+            any_sector_size()
+        )
+            .prop_map(|(id, name, replicas, stride, open_access, sector_size)| {
+                let mut v = volume(&format!("v{name}"));
+                v.id = VolumeId([id; 16]);
+                v.replicas = replicas;
+                v.stride = stride;
+                v.sector_size = sector_size;
+                v.open_access = open_access && replicas == 1;
+                Command::CreateVolume(v)
+            }),
+        (vol(), any::<bool>()).prop_map(|(volume, with_snapshots)| Command::DeleteVolume {
+            volume,
+            with_snapshots,
+        }),
+        (vol(), 0u32..4).prop_map(|(volume, h)| Command::SetDesiredAttachment {
+            volume,
+            host: HostId(h)
+        }),
+        vol().prop_map(|volume| Command::ClearDesiredAttachment { volume }),
+        (vol(), 0u32..4).prop_map(|(volume, h)| Command::Attach {
+            volume,
+            host: HostId(h)
+        }),
+        (vol(), any_epoch()).prop_map(|(volume, epoch)| Command::Detach { volume, epoch }),
+        vol().prop_map(|volume| Command::ForceDetach { volume }),
+        (vol(), any_epoch(), 0u64..6, any_isr()).prop_map(|(volume, epoch, seq, new_isr)| {
+            Command::SetIsr {
+                volume,
+                epoch,
+                seq: MembershipSeq(seq),
+                new_isr,
+            }
+        }),
+        any_restore(),
+        any_snapshot(),
+        any_rollback(),
+        any_maintenance(),
+        any_size(),
+        any_change(),
+        (1u32..7, 1u32..30).prop_map(|(s, n)| Command::ConfirmSliceGone {
+            store: StoreId(s),
+            nsid: Nsid(n)
+        }),
+        (1u32..7, 1u32..30).prop_map(|(s, n)| Command::ReportBlankSlice {
+            store: StoreId(s),
+            nsid: Nsid(n)
+        }),
+        (0u32..6, any::<bool>()).prop_map(|(s, cordon)| Command::SetServerStanding {
+            server: ServerId(s),
+            standing: if cordon {
+                Standing::Cordoned
+            } else {
+                Standing::Active
+            },
+        }),
+        (1u32..4).prop_map(standard_host),
+        any_removal(),
+    ]
+}

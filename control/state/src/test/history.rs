@@ -1,0 +1,410 @@
+//! Replays command histories that earlier releases recorded, and compares every reply and state.
+//!
+//! Members of different releases apply the same log. These tests fail if a change affects what a command does at
+//! a released level, including the text of an event or refusal, or how records are encoded there.
+//! Make such a change conditional on the newest level.
+
+use super::{CLUSTER, any_command, asks, host, server, store, volume};
+use crate::*;
+use proptest::strategy::{Strategy as _, ValueTree as _};
+use proptest::test_runner::TestRunner;
+use serde::Serialize;
+use shardmap::level::{self, Level};
+use shardmap::units::{Life, ServerId, StoreId, VolumeId};
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// A command as it stood in the log, and a checksum of the answer and the state after it.
+type Recorded = Vec<(Vec<u8>, u32)>;
+
+fn write(level: Level, value: &impl Serialize) -> Vec<u8> {
+    level::at(level, || postcard::to_stdvec(value)).unwrap()
+}
+
+/// Decodes a log entry at the level that it begins with.
+fn read(record: &[u8]) -> Envelope {
+    let (level, _) = postcard::take_from_bytes::<Level>(record).unwrap();
+    level::at(level, || postcard::from_bytes(record)).unwrap()
+}
+
+fn digest(state: &State, reply: &Reply) -> u32 {
+    let of_reply = crc32c::crc32c(&write(state.level(), reply));
+    crc32c::crc32c_append(of_reply, &write(state.level(), state))
+}
+
+fn replay(level: Level, histories: &[u8]) {
+    let histories: Vec<Recorded> = postcard::from_bytes(histories).unwrap();
+    assert!(histories.iter().map(Vec::len).sum::<usize>() > 1000);
+    for (number, history) in histories.iter().enumerate() {
+        let mut state = State::default();
+        for (index, (record, expected)) in (1..).zip(history) {
+            let envelope = read(record);
+            assert_eq!(&write(envelope.level, &envelope), record);
+            let command = envelope.command.clone();
+            assert!(command.is_known_at(envelope.level), "{command:?}");
+            let (reply, _) = apply(&mut state, index, envelope);
+            assert_eq!(
+                digest(&state, &reply),
+                *expected,
+                "history {number}, entry {index}: {command:?} gave {reply:?}"
+            );
+        }
+        assert_eq!(state.level(), level);
+        assert_eq!(fsck(&state), [], "history {number}");
+    }
+}
+
+/// Recorded by commit 1f686ed.
+#[test]
+fn level_11_does_and_writes_what_the_first_release_did() {
+    replay(Level(11), include_bytes!("level-11.histories"));
+}
+
+/// Recorded by the state machine of commit 6d34ba63. Some histories begin at level 11 and are raised.
+#[test]
+fn level_12_does_and_writes_what_release_0_2_did() {
+    replay(Level(12), include_bytes!("level-12.histories"));
+}
+
+/// Histories over a small world, with what follows from them often enough to get anywhere.
+#[derive(Default)]
+struct Recorder {
+    state: State,
+    recorded: Recorded,
+}
+
+impl Recorder {
+    /// Skips a command that the leader would refuse at the cluster's level.
+    fn run(&mut self, command: Command) {
+        self.run_at(self.state.level(), command);
+    }
+
+    fn run_at(&mut self, level: Level, command: Command) {
+        if !command.is_known_at(level) {
+            return;
+        }
+        let index = self.state.applied_index + 1;
+        let envelope = Envelope {
+            level,
+            client: ClientId(Uuid::from_u128(u128::from(index % 3))),
+            sequence: index,
+            at_unix_ms: 1_000 * index,
+            command,
+        };
+        let record = write(level, &envelope);
+        let (reply, _) = apply(&mut self.state, index, envelope);
+        let digest = digest(&self.state, &reply);
+        self.recorded.push((record, digest));
+    }
+
+    /// What daemons do: slices are made and removed, wishes granted, snapshots completed.
+    fn follow(&mut self) {
+        let state = self.state.clone();
+        for (nsid, slice) in state.slices.iter() {
+            let volume = &state.volumes[&slice.volume];
+            let (store, nsid) = (slice.store, *nsid);
+            let size_blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
+            if volume.phase == Phase::Deleting || slice.dropped {
+                self.run(Command::ConfirmSliceGone { store, nsid });
+            } else if !slice.confirmed || slice.size_blocks < size_blocks {
+                self.run(Command::ConfirmSlice {
+                    store,
+                    nsid,
+                    size_blocks,
+                });
+            } else if volume.arriving.is_some() {
+                self.run(Command::SliceArrived { store, nsid });
+            }
+        }
+        for (id, volume) in state.volumes.iter() {
+            let volume_id = *id;
+            if let Some(host) = volume.desired.filter(|_| volume.attachment.is_none()) {
+                self.run(asks::attach(volume_id, host.0));
+            } else if let Some(server) = volume
+                .maintenance
+                .filter(|m| m.epoch.is_none())
+                .map(|m| m.server)
+            {
+                self.run(asks::maintain(volume_id, server));
+            }
+            self.serve(volume_id);
+        }
+    }
+
+    /// What the holder of a volume does.
+    fn serve(&mut self, id: VolumeId) {
+        let Some(volume) = self.state.volumes.get(&id).cloned() else {
+            return;
+        };
+        let Some(epoch) = volume.holder_epoch() else {
+            return;
+        };
+        if let Some((generation, _)) = volume.pending_snapshot() {
+            self.run(Command::HoldSnapshot {
+                volume: id,
+                epoch,
+                generation,
+            });
+            self.run(Command::CompleteSnapshot {
+                volume: id,
+                epoch,
+                generation,
+                held: true,
+            });
+        }
+        if let Some(rollback) = volume.rollback {
+            self.run(Command::CompleteRollback {
+                volume: id,
+                epoch,
+                rollback,
+            });
+        }
+        if !volume.verified {
+            let found = shardmap::grant::Found {
+                seq: volume.seq,
+                generations: volume.generations(),
+            };
+            let isr = volume.isr.clone();
+            self.run(Command::VerifyMembership {
+                volume: id,
+                epoch,
+                seq: volume.seq,
+                found,
+                isr,
+            });
+        }
+        let stores = || volume.map.seats().map(|(_, store)| store);
+        let all: BTreeSet<StoreId> = stores().collect();
+        let new_isr = match (volume.isr == all, volume.leaving.is_empty()) {
+            (false, _) => all,
+            (true, true) => stores().skip(1).collect(),
+            (true, false) => &all - &volume.leaving,
+        };
+        self.run(asks::set_isr(id, epoch, volume.seq.0, new_isr));
+        if volume.attachment.is_some() && volume.desired.is_none() {
+            self.run(Command::Detach { volume: id, epoch });
+        }
+    }
+}
+
+impl Recorder {
+    /// What people do, in turn, with a volume and its newest snapshot.
+    fn wish(&mut self, turn: u32) {
+        let ready = self
+            .state
+            .volumes
+            .iter()
+            .filter(|(_, v)| v.phase == Phase::Ready);
+        let ready: Vec<_> = ready.map(|(id, v)| (*id, v.clone())).collect();
+        let Some((id, volume)) = ready.get(turn as usize / 10 % ready.len().max(1)) else {
+            return;
+        };
+        let volumes = ready.iter().map(|(id, _)| *id).collect();
+        let complete = |s: &Snapshot| s.state == shardmap::generations::SnapshotState::Complete;
+        let newest = volume.snapshots.iter().rfind(|(_, s)| complete(s));
+        let generation = newest.map(|(g, _)| *g).unwrap_or_default();
+        let origin = Origin {
+            volume: *id,
+            generation,
+        };
+        let (made, name) = (
+            VolumeId([u8::try_from(100 + turn).unwrap(); 16]),
+            format!("n{turn}"),
+        );
+        let volume_id = *id;
+        self.run(match turn % 10 {
+            0 => asks::desire(volume_id, 1 + turn / 10 % 2),
+            1 | 4 => Command::CreateSnapshot { volumes, name },
+            2 => Command::GrowVolume {
+                volume: volume_id,
+                size_bytes: (volume.map.size_blocks << 12) + (64 << 20),
+            },
+            3 => Command::CreateClone {
+                id: made,
+                name,
+                origin,
+                avoid: BTreeSet::new(),
+            },
+            5 if turn == 15 => Command::ForceDetach { volume: volume_id },
+            5 => Command::ClearDesiredAttachment { volume: volume_id },
+            6 => Command::RollBack {
+                volume: volume_id,
+                to: generation,
+                keep_as: name,
+            },
+            7 => Command::CreateView {
+                id: made,
+                name,
+                origin,
+            },
+            8 => asks::delete_snapshot(volume_id, generation.0),
+            _ => asks::delete(volume_id, turn > 20),
+        });
+    }
+}
+
+impl Recorder {
+    /// Runs one of the volume changes that level 12 added.
+    fn change_volume(&mut self, turn: u32) {
+        let volumes = &self.state.volumes;
+        let chosen = turn as usize / 3 % volumes.len().max(1);
+        let Some((id, volume)) = volumes.iter().nth(chosen) else {
+            return;
+        };
+        let (from, bucket) = (volume.map.stores[0], "site".to_owned());
+        let mut stores = self.state.stores.keys().copied();
+        let to = stores.find(|store| volume.map.seat_of(*store).is_none());
+        let change = match turn % 13 {
+            _ if volume.is_put_away() && turn.is_multiple_of(2) => {
+                VolumeChange::Restore(String::new())
+            }
+            0 => VolumeChange::Rename(format!("renamed{turn}")),
+            1 => VolumeChange::Label([("app".to_owned(), turn.to_string())].into()),
+            2 => VolumeChange::Publish(HostId(1)),
+            3 => VolumeChange::Content {
+                epoch: volume.epoch,
+                content: Content::Ext4,
+            },
+            4 => VolumeChange::Release {
+                host: None,
+                force: turn > 20,
+            },
+            5 => VolumeChange::Move {
+                from,
+                to: to.unwrap_or(from),
+            },
+            6 => VolumeChange::Copies {
+                replicas: if turn > 20 { 4 } else { 2 },
+                domain: Domain::Server,
+                stride: 0,
+            },
+            7 => VolumeChange::Schedule {
+                bucket,
+                every_s: 3_600,
+                keep: turn,
+            },
+            8 => VolumeChange::BackedUp {
+                bucket,
+                point: turn,
+                at_unix_ms: 5_000,
+            },
+            9 => VolumeChange::Trash {
+                with_snapshots: true,
+                keep_s: 60,
+            },
+            10 => VolumeChange::MinInSync(2),
+            11 => VolumeChange::Spare(from),
+            _ => VolumeChange::Retire,
+        };
+        let volume = *id;
+        self.run(Command::ChangeVolume { volume, change });
+    }
+
+    /// Runs one of the other commands that level 12 added.
+    fn change_cluster(&mut self, turn: u32) {
+        let (store, server) = (StoreId(1 + turn % 5), ServerId(1 + turn % 5));
+        let standing = [Standing::Draining, Standing::Active][turn as usize / 9 % 2];
+        self.run(match turn % 9 {
+            0 => Command::WitnessStore {
+                store,
+                life: Life(turn.into()),
+            },
+            1 => Command::SetStoreStanding { store, standing },
+            2 => Command::SetMember {
+                member: 4,
+                address: format!("127.0.0.1:{}", 7_700 + turn),
+                over: 0,
+            },
+            3 => Command::PauseServer {
+                server,
+                until_unix_ms: if turn > 20 { 900_000 } else { 0 },
+                silent: BTreeSet::new(),
+            },
+            4 => Command::RestoreVolume {
+                new: NewVolume {
+                    id: VolumeId([u8::try_from(200 + turn).unwrap(); 16]),
+                    ..volume(&format!("restored{turn}"))
+                },
+                backup: "site:first1@1".into(),
+            },
+            5 => Command::SetSpaceLimits(NewSpaceLimits {
+                keep_deleted_s: Some(turn.into()),
+                replace_after_s: Some(600),
+                even_out: Some(turn > 20),
+                ..NewSpaceLimits::default()
+            }),
+            6 => Command::ReportSetBack { store },
+            7 => Command::GiveUpStore { store },
+            _ => Command::SetServerStanding { server, standing },
+        });
+    }
+
+    /// A history that begins at `level`, and is raised to the newest level part of the way through.
+    fn history(level: Level, number: u32, runner: &mut TestRunner) -> Self {
+        let mut it = Self::default();
+        let (uuid, name) = (CLUSTER, "lab".into());
+        it.run_at(level, Command::InitCluster { uuid, name });
+        for i in 1..=5 {
+            it.run(server(i));
+            it.run(store(i, i));
+        }
+        it.run(host(1));
+        it.run(host(2));
+        for id in [1, 2] {
+            it.run(Command::CreateVolume(NewVolume {
+                id: VolumeId([id; 16]),
+                shard_bytes: 4 << 20,
+                stride: Some(2 + u16::from(id)),
+                ..volume(&format!("first{id}"))
+            }));
+        }
+        for turn in 0..36 {
+            if turn >= number && it.state.level() < Level::NEWEST {
+                let level = it.state.level().next();
+                let raise = Command::SetLevel {
+                    level,
+                    without: (number > 6).then_some(ServerId(5)).into_iter().collect(),
+                    without_members: BTreeSet::new(),
+                };
+                it.run_at(level, raise);
+            }
+            it.follow();
+            it.wish(turn);
+            it.change_volume(turn + number);
+            if turn % 4 == 3 {
+                it.change_cluster(turn + number);
+            }
+            if turn == 24 && number % 4 == 1 {
+                it.run(Command::BeginLineage { lineage: 2 });
+            }
+            it.run(any_command().new_tree(runner).unwrap().current());
+        }
+        it
+    }
+}
+
+#[test]
+#[ignore = "records the histories of the newest level; run it once, when that level is released"]
+fn record() {
+    let mut runner = TestRunner::deterministic();
+    let mut kinds = std::collections::BTreeMap::new();
+    let histories: Vec<Recorded> = (0..12)
+        .map(|number| {
+            let level = [Level::NEWEST, Level::NEWEST, Level::FIRST][number as usize % 3];
+            let it = Recorder::history(level, number, &mut runner);
+            for e in &it.state.events {
+                *kinds.entry(e.kind.clone()).or_insert(0) += 1;
+            }
+            it.recorded
+        })
+        .collect();
+    let bytes = postcard::to_stdvec(&histories).unwrap();
+    println!(
+        "{kinds:?}\n{} entries, {} bytes",
+        histories.iter().map(Vec::len).sum::<usize>(),
+        bytes.len()
+    );
+    let (root, level) = (env!("CARGO_MANIFEST_DIR"), Level::NEWEST.0);
+    let path = format!("{root}/src/test/level-{level}.histories");
+    std::fs::write(path, bytes).unwrap();
+}
