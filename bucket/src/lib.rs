@@ -1,13 +1,12 @@
 //! Objects in a bucket, for what has to survive the cluster.
 //!
 //! [`Bucket`] is all that the rest needs of an object store: [`memory::Memory`] is one for tests, with faults by seed.
-//! [`config`] reads who may use which bucket, [`backup`] keeps volumes there. [`frame`] is what every object begins and ends with.
+//! [`config`] reads who may use which bucket. [`frame`] is what every object begins and ends with.
 //!
 //! No name is ever used for two contents: a request whose answer was lost is sent again as it was, and nothing
 //! depends on which of two writers was the last.
 
 mod backoff;
-pub mod backup;
 pub mod config;
 mod fault;
 pub mod frame;
@@ -19,7 +18,7 @@ pub mod s3;
 pub use backoff::{Backoff, Patient};
 use bytes::Bytes;
 pub use fault::Fault;
-pub use listed::list_all;
+pub use listed::{list_all, uuids};
 use std::ops::Range;
 
 /// Largest object that is written or read whole.

@@ -18,7 +18,7 @@ pub async fn list_all(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Found>, 
 }
 
 /// The directories below `prefix` that are called by a UUID.
-pub(crate) async fn uuids(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Uuid>, Fault> {
+pub async fn uuids(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Uuid>, Fault> {
     let children = children(bucket, prefix).await?;
     Ok(children.iter().flat_map(|name| name.parse()).collect())
 }

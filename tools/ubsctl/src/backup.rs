@@ -16,7 +16,7 @@ use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::volume::parse_seconds;
-use bucket::backup::{BackupError, Vault};
+use backup::format::{BackupError, Vault};
 use bucket::config::BucketConfig;
 use clap::Subcommand;
 use find::Which;

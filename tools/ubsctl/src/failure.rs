@@ -93,11 +93,11 @@ impl From<MetadError> for Failure {
     }
 }
 
-impl From<reader::Fault> for Failure {
-    fn from(fault: reader::Fault) -> Self {
+impl From<backup::reader::Fault> for Failure {
+    fn from(fault: backup::reader::Fault) -> Self {
         match fault {
-            reader::Fault::Metad(error) => error.into(),
-            reader::Fault::Storageds(why) => Self::Error(why),
+            backup::reader::Fault::Metad(error) => error.into(),
+            backup::reader::Fault::Storageds(why) => Self::Error(why),
         }
     }
 }

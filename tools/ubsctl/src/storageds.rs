@@ -4,13 +4,13 @@
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
+use backup::reader::ring;
 use control_api::SliceView;
 use nvmf::initiator::{
     self, AssociationId, Config, ErrandFault, Initiator, InitiatorEvent, Reply, Request,
 };
 use nvmf::proto::host::LostReason;
 use reactor::{App, Completion, Driver, Mailbox, Token};
-use reader::ring;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba, Nsid};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;

@@ -62,6 +62,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "storaged",
         &[
+            "backup",
             "bucket",
             "input",
             "daemon",
@@ -97,8 +98,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "reader",
+        "backup",
         &[
+            "bucket",
             "shardmap",
             "reactor",
             "nvmf",
@@ -116,7 +118,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "control-api",
             "control-node",
             "control-state",
-            "reader",
+            "backup",
             "interface",
         ],
     ),
@@ -127,7 +129,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "input",
             "devcluster",
             "documents",
-            "reader",
+            "backup",
             "shardmap",
             "slice",
             "reactor",
@@ -144,6 +146,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "ubs-bench",
         &[
+            "backup",
             "bucket",
             "input",
             "shardmap",

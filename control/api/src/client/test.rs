@@ -27,7 +27,8 @@ impl metad::Server for Member {
         _: metad::AskParams,
         mut results: metad::AskResults,
     ) -> Result<(), capnp::Error> {
-        results.get().set_answer(Answer::Servers(Vec::new()).put())
+        let answer = Answer::Cluster(crate::ClusterView::default());
+        results.get().set_answer(answer.put())
     }
 }
 
@@ -52,7 +53,7 @@ async fn a_member_that_answers_is_no_longer_reported_as_excluded() {
         let client = MetadClient::new(ClientConfig::new(vec![address.clone()], "test"));
         for (excluded, remains) in [("127.0.0.1:1", true), (address.as_str(), false)] {
             client.on_left_out(excluded, Vec::new());
-            client.servers().await.unwrap();
+            client.cluster().await.unwrap();
             assert_eq!(client.left_out().is_some(), remains, "{excluded}");
         }
     };

@@ -9,10 +9,10 @@ use crate::proto::{
     BlockMetadata, BlockMetadataType, GetMetadataAllocatedRequest, GetMetadataAllocatedResponse,
     GetMetadataDeltaRequest, GetMetadataDeltaResponse,
 };
+use backup::reader::{Reader, runs};
 use control_api::client::MetadClient;
 use control_state::Origin;
 use futures::stream::StreamExt as _;
-use reader::{Reader, runs};
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};
 use std::pin::pin;
 use tokio::sync::mpsc;

@@ -10,7 +10,7 @@
 use super::board::Board;
 use super::heard::Heard;
 use crate::bridge::Reactors;
-use bucket::backup::{
+use backup::format::{
     Address, BackupError, Claim, Clock, Hold, Page, Reader, Vault, Waiting, at_work,
 };
 use bucket::config::BucketConfig;

@@ -10,11 +10,11 @@ use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{one, remark, size};
 use crate::snapshot::progress;
-use bucket::backup::{BackupError, Place, Point, Sizes, Snapshot, Turn, Volume, Writer};
+use backup::format::{BackupError, Place, Point, Sizes, Snapshot, Turn, Volume, Writer};
+use backup::reader::{READS_MAX, Reader, WINDOW_BLOCKS, runs};
 use control_api::{SnapshotView, VolumeView};
 use control_state::{RefusalCode, VolumeChange};
 use futures::stream::{StreamExt as _, TryStreamExt as _, iter};
-use reader::{READS_MAX, Reader, WINDOW_BLOCKS, runs};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba};
 use std::collections::BTreeMap;
@@ -358,7 +358,7 @@ async fn send(
     Ok(())
 }
 
-fn unreadable(range: BlockRange, why: &reader::Fault) -> Failure {
+fn unreadable(range: BlockRange, why: &backup::reader::Fault) -> Failure {
     let (from, bytes) = (range.offset_bytes(), range.blocks().0 * BLOCK_BYTES);
     Failure::error(format!(
         "no backup was made, because the {bytes} bytes at {from} of the volume cannot be read: {why}; run it again. A medium \

@@ -9,7 +9,7 @@ use crate::output::{Format, one, remark, size, time};
 use crate::snapshot::delta::Begin;
 use crate::snapshot::import::Target;
 use crate::snapshot::progress;
-use bucket::backup::{BackupError, Blocks, Place, Point, Reader, Stored};
+use backup::format::{BackupError, Blocks, Place, Point, Reader, Stored};
 use futures::stream::StreamExt as _;
 use serde_json::json;
 use shardmap::units::EXTENT_BLOCKS;

@@ -6,7 +6,7 @@
 use super::Safe;
 use crate::failure::Failure;
 use crate::output::time;
-use bucket::backup::{Job, Place, Point, Stored, newest, places, points};
+use backup::format::{Job, Place, Point, Stored, newest, places, points};
 use control_api::VolumeView;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::fmt;

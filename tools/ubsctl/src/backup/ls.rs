@@ -4,7 +4,7 @@ use super::Safe;
 use super::find::{Called, Kept, Which, full_name, point, volumes, volumes_called};
 use crate::failure::Failure;
 use crate::output::{Format, Row, one, print_list, size, time};
-use bucket::backup::{Point, Stored, points};
+use backup::format::{Point, Stored, points};
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 

@@ -7,7 +7,7 @@ use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, document, remark, say, size, time};
-use bucket::backup::{Address, Job, Place, Reading, Swept, Turn};
+use backup::format::{Address, Job, Place, Reading, Swept, Turn};
 use control_api::VolumeView;
 use serde_json::json;
 

@@ -10,7 +10,7 @@ use crate::find::named;
 use crate::output::{one, remark, size};
 use crate::snapshot::progress;
 use crate::volume::until_ready;
-use bucket::backup::{Address, Blocks, Point, Reader, Stored};
+use backup::format::{Address, Blocks, Point, Reader, Stored};
 use control_api::StoreView;
 use control_state::{NewVolume, VolumeChange};
 use futures::stream::{StreamExt as _, TryStreamExt as _, iter};

@@ -3,8 +3,8 @@
 use super::{Remote, Safe};
 use crate::failure::Failure;
 use crate::output::remark;
+use backup::format::{self, BackupError, Claim, Clock, Hold, Job, Place, Turn, Waiting};
 use bucket::Fault;
-use bucket::backup::{self, BackupError, Claim, Clock, Hold, Job, Place, Turn, Waiting};
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -73,7 +73,7 @@ pub(super) async fn at_work<T>(
     turn: &Turn<'_, Remote>,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    backup::at_work(&Terminal, async || turn.beat().await, work).await
+    format::at_work(&Terminal, async || turn.beat().await, work).await
 }
 
 /// Reads a point, of which nothing is deleted meanwhile.
@@ -102,7 +102,7 @@ pub(super) async fn reading<T>(
         }
         Ok(())
     };
-    let done = backup::at_work(&Terminal, beat, work).await;
+    let done = format::at_work(&Terminal, beat, work).await;
     if let Err(why) = hold.give_back().await {
         remark(&format!(
             "ubsctl: who deletes this point waits for a minute, to see whether it is still read: {why}"

@@ -116,7 +116,7 @@ impl App for Program {
 fn play(script: Script) -> (SocketAddr, std::thread::JoinHandle<()>) {
     let (tell, told) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || {
-        let mut driver = reader::ring::driver([64, 32, 48]).unwrap();
+        let mut driver = backup::reader::ring::driver([64, 32, 48]).unwrap();
         let identity = Identity {
             subnqn: NQN.into(),
             serial: "played".into(),

@@ -1,7 +1,7 @@
 //! What a slice is given, of a point in a bucket in memory.
 
 use super::*;
-use bucket::backup::{Place, Sizes, Snapshot, Turn, Volume, Writer};
+use backup::format::{Place, Sizes, Snapshot, Turn, Volume, Writer};
 use bucket::memory::Memory;
 use shardmap::device::SectorSize;
 use shardmap::map::{Layout, Shape};
@@ -27,7 +27,7 @@ fn content(lba: u64) -> Vec<u8> {
     vec![u8::try_from(lba % 251).expect("small") + 1; BLOCK_BYTES as usize]
 }
 
-async fn point(bucket: &Memory) -> bucket::backup::Job {
+async fn point(bucket: &Memory) -> backup::format::Job {
     let claim = Claim {
         what: "test".into(),
         machine: String::new(),

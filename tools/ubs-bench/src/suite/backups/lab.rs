@@ -1,7 +1,7 @@
 //! A volume in memory whose blocks do not compress, and its backups.
 
 use anyhow::{Context, Result};
-use bucket::backup::{
+use backup::format::{
     Claim, Clock, Place, Point, Reader, Sizes, Snapshot, Turn, Vault, Volume, Waiting, Writer,
 };
 use bucket::config::BucketConfig;

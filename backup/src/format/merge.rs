@@ -6,7 +6,7 @@ use super::point::Layer;
 use super::read::Reader;
 use super::send::{Maps, Sender};
 use super::{BackupError, Job, Object, Place};
-use crate::{Bucket, list_all};
+use bucket::{Bucket, list_all};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Lba};
 use std::collections::BTreeMap;

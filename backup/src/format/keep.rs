@@ -5,8 +5,8 @@ use super::point::{Needed, Point};
 use super::read::read_point;
 use super::turn::void;
 use super::{BackupError, Job, Object, Place, Reading, Turn, Vault, Waiting, hold};
-use crate::listed::uuids;
-use crate::{Bucket, Fault, list_all};
+use bucket::uuids;
+use bucket::{Bucket, Fault, list_all};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::collections::BTreeSet;
 

@@ -8,8 +8,8 @@
 use super::jobs::{Jobs, Standing};
 use super::point::{self, Claim};
 use super::{BackupError, Job, Object, Place, Vault};
-use crate::frame::{self, Header, Kind};
-use crate::{Bucket, Fault, Part, list_all};
+use bucket::frame::{self, Header, Kind};
+use bucket::{Bucket, Fault, Part, list_all};
 use futures::future::{Either, select};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};

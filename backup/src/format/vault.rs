@@ -2,7 +2,7 @@
 //! and the place in the object as the nonce. Names are never used twice, and neither is a place in an object.
 
 use super::BackupError;
-use crate::frame::Header;
+use bucket::frame::Header;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use std::fmt;
@@ -125,7 +125,7 @@ fn nonce(at: u64) -> Nonce {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::frame::Kind;
+    use bucket::frame::Kind;
     use uuid::Uuid;
 
     #[test]

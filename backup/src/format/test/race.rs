@@ -4,11 +4,11 @@
 
 use super::disk::Disk;
 use super::{Line, Now, PLACE, contents, generation};
-use crate::backup::{
+use crate::format::{
     BackupError, Claim, Clock, Hold, Job, Object, Reader, Turn, Vault, Waiting, at_work, points,
 };
-use crate::memory::{Faults, Memory};
-use crate::{Bucket, Fault, Page, Part};
+use bucket::memory::{Faults, Memory};
+use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use futures::executor::{LocalPool, block_on};
 use futures::future::{Either, select};

@@ -1,7 +1,7 @@
 //! Packs: frames of changed blocks, each compressed and sealed by itself, so that one can be read without the others.
 
 use super::vault::Seal;
-use crate::frame::END_BYTES;
+use bucket::frame::END_BYTES;
 use bytes::Bytes;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 use zerocopy::little_endian::{U16, U32, U64};
@@ -170,7 +170,7 @@ pub(super) fn choose(data: &Bytes, has: u16, chosen: u16) -> Bytes {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::backup::Vault;
+    use crate::format::Vault;
 
     fn blocks(fill: &[u8]) -> Vec<u8> {
         fill.iter().flat_map(|fill| vec![*fill; 4096]).collect()

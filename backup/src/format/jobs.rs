@@ -2,7 +2,7 @@
 
 use super::point::Needed;
 use super::{Job, Object, Place};
-use crate::{Bucket, Fault, Found};
+use bucket::{Bucket, Fault, Found};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is there of a job, besides maps and packs.

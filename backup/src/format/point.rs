@@ -4,7 +4,7 @@ use super::map::Map;
 use super::pack::{Codec, expand, squeeze};
 use super::vault::Vault;
 use super::{BackupError, Job, Packs};
-use crate::frame::{self, Header, Kind};
+use bucket::frame::{self, Header, Kind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -7,8 +7,8 @@ mod race;
 
 use super::keep::Stored;
 use super::*;
-use crate::memory::{Faults, Memory};
-use crate::{Bucket, Fault, Page, Part};
+use bucket::memory::{Faults, Memory};
+use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use disk::{Disk, SMALL, block, facts};
 use futures::StreamExt as _;

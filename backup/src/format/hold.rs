@@ -10,8 +10,8 @@
 use super::point::{self, Claim};
 use super::turn::{counts, delete_if_allowed, shows_life};
 use super::{BackupError, Job, Object, Place, Vault, Waiting};
-use crate::frame::{self, Kind};
-use crate::{Bucket, Fault, Found, Part, list_all};
+use bucket::frame::{self, Kind};
+use bucket::{Bucket, Fault, Found, Part, list_all};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Why a backup was not made, read or deleted.
 
 use super::Claim;
-use crate::Fault;
+use bucket::Fault;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {

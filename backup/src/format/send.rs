@@ -3,8 +3,8 @@
 use super::map::{Entry, Map, MapWriter};
 use super::point::Layer;
 use super::{BackupError, Job, Object, Place, Vault};
-use crate::frame::{self, END_BYTES, Header, Kind};
-use crate::{Bucket, Fault, Part};
+use bucket::frame::{self, END_BYTES, Header, Kind};
+use bucket::{Bucket, Fault, Part};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;

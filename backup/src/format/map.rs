@@ -4,7 +4,7 @@
 use super::Job;
 use super::pack::{Codec, Frame, expand, squeeze};
 use super::vault::Seal;
-use crate::frame::{self, Header};
+use bucket::frame::{self, Header};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -381,8 +381,8 @@ impl PageRecord {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::backup::Vault;
-    use crate::frame::Kind;
+    use crate::format::Vault;
+    use bucket::frame::Kind;
     use uuid::Uuid;
 
     const JOB: Job = Job {

@@ -1,8 +1,8 @@
 //! A volume with its snapshots, as a cluster would have it.
 
 use super::PLACE;
-use crate::backup::{BackupError, Snapshot, Turn, Vault, Volume, Writer};
-use crate::{Bucket, backup::Sizes};
+use crate::format::{BackupError, Snapshot, Turn, Vault, Volume, Writer};
+use bucket::{Bucket, backup::Sizes};
 use shardmap::device::SectorSize;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,8 @@
 //! Points that are read while others give them up.
 
 use super::{Line, Now, PLACE, World, claim, contents, generation};
-use crate::backup::{BackupError, Claim, Clock, Hold, Job, Reader, Turn, Waiting, points};
-use crate::{Bucket, Fault, Page, Part};
+use crate::format::{BackupError, Claim, Clock, Hold, Job, Reader, Turn, Waiting, points};
+use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use futures::executor::block_on;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -6,8 +6,8 @@ use super::point::{self, Layer, Point, Snapshot, Volume};
 use super::read::Reader;
 use super::send::{Maps, Sender, put};
 use super::{BackupError, Object, Turn, Vault, pack};
-use crate::frame::{self, HEADER_BYTES, Header, Kind};
-use crate::{Bucket, Fault};
+use bucket::frame::{self, HEADER_BYTES, Header, Kind};
+use bucket::{Bucket, Fault};
 use shardmap::dirty::BlockSet;
 use shardmap::units::BLOCK_BYTES;
 
