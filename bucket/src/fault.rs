@@ -16,6 +16,14 @@ pub enum Fault {
         what: String,
         remedy: String,
     },
+    /// A write exceeded the bucket's quota, or the server's disks are full. Reads and deletes still work.
+    #[error("{0}; the bucket is full: raise its quota, or delete objects from it")]
+    Full(String),
+    /// The named object is in an archive storage class and cannot be read.
+    #[error(
+        "{0} is in an archive storage class; restore it with the provider's tools, and exclude the prefix from lifecycle rules"
+    )]
+    Archived(String),
     /// An object ends before what was asked of it.
     #[error("{0}: it was cut off, or is another one than was meant")]
     TooShort(String),

@@ -71,6 +71,8 @@ pub struct Found {
     /// As it was put.
     pub name: String,
     pub bytes: u64,
+    /// The object is in an archive storage class, so reading it fails with [`Fault::Archived`].
+    pub archived: bool,
 }
 
 /// A part of an object that is here whole.

@@ -201,7 +201,11 @@ impl Bucket for Memory {
                 let mut names = listed
                     .into_iter()
                     .filter(|(name, _)| name.starts_with(prefix) && name.as_str() > after)
-                    .map(|(name, bytes)| Found { name, bytes });
+                    .map(|(name, bytes)| Found {
+                        name,
+                        bytes,
+                        archived: false,
+                    });
                 let found = names.by_ref().take(PAGE).collect();
                 let more = names.next().is_some();
                 Ok(Page { found, more })

@@ -172,6 +172,7 @@ mod test {
         let found = |number, object| Found {
             name: place.name(Job { number, random: 7 }, object),
             bytes: 1,
+            archived: false,
         };
         let mut jobs = Jobs::default();
         jobs.see(&place, &found(3, Object::Claim));

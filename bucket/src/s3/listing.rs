@@ -20,6 +20,7 @@ pub(super) fn read(document: &str, prefix: &str, after: &str) -> Result<Page, St
                 .ok_or_else(|| format!("{name} was not asked for"))?
                 .to_owned(),
             bytes: bytes.ok_or_else(|| format!("{name} has no size"))?,
+            archived: false,
         })
     });
     let found = found.collect::<Result<Vec<Found>, String>>()?;

@@ -250,6 +250,7 @@ fn a_listing_has_names_without_the_prefix() {
     let seen = with(&turns, |client| async move {
         let listed = client.list("m/", "m/0").await.unwrap();
         let found = vec![Found {
+            archived: false,
             name: "m/1".into(),
             bytes: 5,
         }];

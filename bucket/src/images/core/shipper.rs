@@ -135,6 +135,8 @@ impl Shipper {
             // Whoever asks has waited long already.
             Fault::Again(_) | Fault::Away(_) => now,
             Fault::Refused { .. }
+            | Fault::Full(_)
+            | Fault::Archived(_)
             | Fault::TooShort(_)
             | Fault::NotThere(_)
             | Fault::AlreadyThere(_) => now.plus_ms(MENDING_MS),
