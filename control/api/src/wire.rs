@@ -22,11 +22,11 @@ impl Default for VolumeView {
 pub(super) mod knows {
     use super::*;
 
-    pub(in crate::api) fn put(of: &MemberStatus, mut to: wire::member_status::Builder<'_>) {
+    pub(crate) fn put(of: &MemberStatus, mut to: wire::member_status::Builder<'_>) {
         to.set_knows(of.knows.0);
     }
 
-    pub(in crate::api) fn get(from: wire::member_status::Reader<'_>) -> Decoded<Level> {
+    pub(crate) fn get(from: wire::member_status::Reader<'_>) -> Decoded<Level> {
         Ok(Level(from.get_knows()).max(Level::FIRST))
     }
 }
@@ -35,7 +35,7 @@ pub(super) mod knows {
 pub(super) mod command {
     use super::*;
 
-    pub(in crate::api) fn put(
+    pub(crate) fn put(
         client: &ClientId,
         sequence: &u64,
         command: &Command,
@@ -47,7 +47,7 @@ pub(super) mod command {
         command.write(to);
     }
 
-    pub(in crate::api) fn get(from: capnp::Result<wire::command::Reader<'_>>) -> Decoded<Question> {
+    pub(crate) fn get(from: capnp::Result<wire::command::Reader<'_>>) -> Decoded<Question> {
         let from = from?;
         let client = ClientId::get(from.get_client())?;
         if client.0 == Uuid::nil() {

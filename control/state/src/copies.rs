@@ -19,7 +19,7 @@ mod stride;
 
 impl Volume {
     /// Its replicas are to lie on so many stores each.
-    pub(in crate::core) fn spread_over(&mut self, stride: u16) {
+    pub(crate) fn spread_over(&mut self, stride: u16) {
         if self.map.stride() != stride {
             self.map.wanted = self.map.replicas();
             let widening = u8::try_from(stride / self.map.shape.stride).expect("checked");
@@ -40,7 +40,7 @@ impl Volume {
 
     /// Whether its layers are whole, spread as they should be, and together have as many replicas as are wanted: then nothing
     /// is lacking, and nothing can be spared.
-    pub(in crate::core) fn is_as_wanted(&self) -> bool {
+    pub(crate) fn is_as_wanted(&self) -> bool {
         let map = &self.map;
         let places = map.seats().map(|(seat, _)| map.place_of(seat));
         let places: BTreeSet<Place> = places.collect();
@@ -55,7 +55,7 @@ impl Volume {
 
     /// Places where nobody is, and where shards would get the replicas that they lack. Those of a clone are where what it
     /// looks through to has some, and does not leave just now. Stores that are `going` do not count.
-    pub(in crate::core) fn lacking(
+    pub(crate) fn lacking(
         &self,
         beside: Option<(&Self, &BTreeSet<Place>)>,
         going: &[StoreId],
@@ -110,7 +110,7 @@ impl Volume {
 
     /// Whether somebody can come to a place: nobody is there, and its shards lack a replica, or would have one more than
     /// is wanted for a moment, as a clone has that follows what it looks through to.
-    pub(in crate::core) fn can_fill(&self, place: Place) -> bool {
+    pub(crate) fn can_fill(&self, place: Place) -> bool {
         let stays = |store: &StoreId| !self.leaving.contains(store);
         let most = usize::from(self.map.replicas()) + usize::from(self.clone_of.is_some());
         let has_room = |shard| {
@@ -123,20 +123,20 @@ impl Volume {
     }
 
     /// Whether the volume has such a place, and nobody is there.
-    pub(in crate::core) fn can_have(&self, place: Place) -> bool {
+    pub(crate) fn can_have(&self, place: Place) -> bool {
         Layer::widened(self.map.widening()).any(|layer| layer == place.layer)
             && place.position < self.map.stride()
             && self.is_free(place)
     }
 
     /// Whether a store has some of the shards of a place.
-    pub(in crate::core) fn is_piece_of(&self, store: StoreId, place: Place) -> bool {
+    pub(crate) fn is_piece_of(&self, store: StoreId, place: Place) -> bool {
         let whole = self.map.place_of_store(store);
         whole.is_some_and(|whole| self.map.overlap(whole, place))
     }
 
     /// Replicas of the shard that has fewest, in sync or not, without those that are still to come.
-    pub(in crate::core) fn replicas_there(&self) -> usize {
+    pub(crate) fn replicas_there(&self) -> usize {
         let stays = |s: &StoreId| !self.coming.contains(s) && !self.leaving.contains(s);
         let is_there = |place| self.map.stores_at(place).any(|store| stays(&store));
         let shards = self.map.round();
@@ -145,7 +145,7 @@ impl Volume {
     }
 
     /// Whether all that a store has would have as many in-sync replicas without it, and without those that are leaving.
-    pub(in crate::core) fn can_spare(&self, store: StoreId) -> bool {
+    pub(crate) fn can_spare(&self, store: StoreId) -> bool {
         self.spares_beside(&self.leaving, store)
     }
 
@@ -167,7 +167,7 @@ impl Volume {
     }
 
     /// Those that are not needed, if they go one after the other, and nobody counts on those that are `going`.
-    pub(in crate::core) fn spared(
+    pub(crate) fn spared(
         &self,
         in_order: impl Iterator<Item = StoreId>,
         going: &[StoreId],
@@ -184,7 +184,7 @@ impl Volume {
     }
 
     /// Stores that are in a failure domain with a replica of the same shards, or in none. Of two the one that came later.
-    pub(in crate::core) fn misplaced(&self, state: &State, domain: &Domain) -> Vec<StoreId> {
+    pub(crate) fn misplaced(&self, state: &State, domain: &Domain) -> Vec<StoreId> {
         let mut right: Vec<(Place, Option<String>)> = Vec::new();
         let mut misplaced = Vec::new();
         let staying = self.map.seats().filter(|(_, s)| !self.leaving.contains(s));
@@ -205,7 +205,7 @@ impl Volume {
 
 impl Copies {
     /// Stores that each layer of the volume is to be spread over.
-    pub(in crate::core) fn stride_of(&self, volume: &Volume) -> u16 {
+    pub(crate) fn stride_of(&self, volume: &Volume) -> u16 {
         match self.stride {
             0 => volume.map.stride(),
             wanted => wanted,
@@ -213,7 +213,7 @@ impl Copies {
     }
 
     /// The volume is to have them.
-    pub(in crate::core) fn put_into(&self, volume: &mut Volume) {
+    pub(crate) fn put_into(&self, volume: &mut Volume) {
         volume.spread_over(self.stride_of(volume));
         volume.map.wanted = self.replicas;
     }
@@ -261,7 +261,7 @@ pub fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
 }
 
 /// A volume, its clones, and theirs: they lie on the same stores.
-pub(in crate::core) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
+pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
     let (mut family, mut looked_at) = (vec![id], 0);
     while let Some(of) = family.get(looked_at).copied() {
         looked_at += 1;

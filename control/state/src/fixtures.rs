@@ -18,7 +18,8 @@ pub struct Cluster0 {
     pub level: Level,
     /// Whom they have woken so far.
     pub woken: Woken,
-    sequence: u64,
+    /// Of the last command.
+    pub sequence: u64,
 }
 
 impl Default for Cluster0 {

@@ -94,7 +94,7 @@ impl Id for ClientId {
 
 impl State {
     /// Brings what is derived from the records up to date.
-    pub(crate) fn reindex(&mut self) {
+    pub fn reindex(&mut self) {
         self.volumes.reindex();
         self.slices.reindex();
         self.clients.reindex();

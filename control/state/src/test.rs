@@ -13,7 +13,7 @@ use shardmap::device::SectorSize;
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use uuid::Uuid;
 
 #[test]

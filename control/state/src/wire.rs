@@ -12,7 +12,7 @@ use ubs_capnp::wire::{Decoded, Wire, Written as _, malformed};
 pub(super) mod delete_volume {
     use super::*;
 
-    pub(in crate::core) fn put(
+    pub(crate) fn put(
         volume: &VolumeId,
         with_snapshots: &bool,
         mut to: wire::command::Builder<'_>,
@@ -24,14 +24,14 @@ pub(super) mod delete_volume {
         }
     }
 
-    pub(in crate::core) fn get(from: capnp::Result<wire::uuid::Reader<'_>>) -> Decoded<Command> {
+    pub(crate) fn get(from: capnp::Result<wire::uuid::Reader<'_>>) -> Decoded<Command> {
         Ok(Command::DeleteVolume {
             volume: VolumeId::get(from)?,
             with_snapshots: false,
         })
     }
 
-    pub(in crate::core) fn get_with_snapshots(
+    pub(crate) fn get_with_snapshots(
         from: capnp::Result<wire::uuid::Reader<'_>>,
     ) -> Decoded<Command> {
         Ok(Command::DeleteVolume {
@@ -45,7 +45,7 @@ pub(super) mod delete_volume {
 pub(super) mod space_limits {
     use super::*;
 
-    pub(in crate::core) fn put(new: &NewSpaceLimits, to: wire::command::Builder<'_>) {
+    pub(crate) fn put(new: &NewSpaceLimits, to: wire::command::Builder<'_>) {
         let mut to = to.init_set_space_limits();
         to.set_overcommit_percent(new.overcommit_percent.put());
         to.set_high_water_percent(new.high_water_percent.put());
@@ -58,9 +58,7 @@ pub(super) mod space_limits {
         });
     }
 
-    pub(in crate::core) fn get(
-        from: wire::command::set_space_limits::Reader<'_>,
-    ) -> Decoded<Command> {
+    pub(crate) fn get(from: wire::command::set_space_limits::Reader<'_>) -> Decoded<Command> {
         Ok(Command::SetSpaceLimits(NewSpaceLimits {
             overcommit_percent: Wire::get(from.get_overcommit_percent())?,
             high_water_percent: Wire::get(from.get_high_water_percent())?,
@@ -79,15 +77,13 @@ pub(super) mod space_limits {
 pub(super) mod generations {
     use super::*;
 
-    pub(in crate::core) fn put(of: &DesiredSlice, mut to: wire::desired_slice::Builder<'_>) {
+    pub(crate) fn put(of: &DesiredSlice, mut to: wire::desired_slice::Builder<'_>) {
         if let Some(generations) = &of.generations {
             to.set_generations(generations.put()).done();
         }
     }
 
-    pub(in crate::core) fn get(
-        from: wire::desired_slice::Reader<'_>,
-    ) -> Decoded<Option<VolumeGenerations>> {
+    pub(crate) fn get(from: wire::desired_slice::Reader<'_>) -> Decoded<Option<VolumeGenerations>> {
         let generations = from.has_generations().then(|| from.get_generations());
         generations.map(Wire::get).transpose()
     }

@@ -45,7 +45,7 @@ use volume::VolumesConfig;
 const OTHER_OPS_MAX: u32 = 8 * 1024;
 
 pub(crate) fn host_nqn(host: Uuid) -> String {
-    format!("{}{host}", ::control::core::CLIENTD_NQN_PREFIX)
+    format!("{}{host}", control_state::CLIENTD_NQN_PREFIX)
 }
 
 /// Serves ublkstor volumes on this host, as block devices or as NBD exports

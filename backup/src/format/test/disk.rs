@@ -1,8 +1,9 @@
 //! A volume with its snapshots, as a cluster would have it.
 
 use super::PLACE;
+use crate::format::Sizes;
 use crate::format::{BackupError, Snapshot, Turn, Vault, Volume, Writer};
-use bucket::{Bucket, backup::Sizes};
+use bucket::Bucket;
 use shardmap::device::SectorSize;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
 use std::collections::{BTreeMap, BTreeSet};

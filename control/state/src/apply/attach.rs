@@ -270,10 +270,7 @@ pub(super) fn no_stranger(volume: &Volume, isr: &BTreeSet<StoreId>) -> Result<()
 }
 
 /// A shard of which none of these stores holds a replica.
-pub(in crate::core) fn shard_without(
-    map: &VolumeMap,
-    stores: &BTreeSet<StoreId>,
-) -> Option<ShardIndex> {
+pub(crate) fn shard_without(map: &VolumeMap, stores: &BTreeSet<StoreId>) -> Option<ShardIndex> {
     map.round_there()
         .find(|shard| !map.stores_of(*shard).any(|s| stores.contains(&s)))
 }

@@ -36,7 +36,7 @@ fn candidates(state: &State, volume: &Volume) -> BTreeSet<ServerId> {
 
 /// What is wanted of the storageds for a volume, given what was. One that is at work stays until it
 /// lets go.
-pub(in crate::core) fn maintenance_of(
+pub(crate) fn maintenance_of(
     state: &State,
     index: u64,
     (id, volume): (VolumeId, &Volume),

@@ -20,7 +20,7 @@ mod maintenance;
 mod member;
 mod pause;
 mod publish;
-pub(in crate::core) mod reseat;
+pub(crate) mod reseat;
 mod restore;
 mod rollback;
 mod set_back;
@@ -28,10 +28,10 @@ mod snapshot;
 mod view;
 mod volume;
 
-pub(in crate::core) use attach::shard_without;
-pub(in crate::core) use maintenance::maintenance_of;
-pub(crate) use reseat::newcomers;
-pub(in crate::core) use volume::no_such_label;
+pub(crate) use attach::shard_without;
+pub(crate) use maintenance::maintenance_of;
+pub use reseat::newcomers;
+pub(crate) use volume::no_such_label;
 pub use volume::{place_volume, plan_volume};
 
 use super::command::{Change, ClientId, Command, Envelope, Reply};

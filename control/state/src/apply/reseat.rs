@@ -356,7 +356,7 @@ impl Step<'_> {
 }
 
 /// What the store at a place may have to hold.
-pub(in crate::core) fn part_bytes(volume: &Volume, place: Place) -> u64 {
+pub(crate) fn part_bytes(volume: &Volume, place: Place) -> u64 {
     let blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
     let shape = volume.map.shape.of_layer(place.layer);
     slice_bytes(shape, blocks)[usize::from(place.position)]
@@ -370,14 +370,14 @@ pub(super) fn bytes_at(map: &VolumeMap, size_blocks: u64, seat: u16) -> u64 {
 }
 
 /// Whether one is the other, begun at another position.
-pub(in crate::core) fn is_turned(set: &[StoreId], stores: &[StoreId]) -> bool {
+pub(crate) fn is_turned(set: &[StoreId], stores: &[StoreId]) -> bool {
     let begin = set.iter().position(|s| Some(s) == stores.first());
     let turned = set.iter().cycle().skip(begin.unwrap_or(0));
     set.len() == stores.len() && turned.zip(stores).all(|(a, b)| a == b)
 }
 
 /// Who has the place of a store, or is to have it: one that is in sync, if there is such, and the one that came last.
-pub(in crate::core) fn successor(volume: &Volume, from: StoreId) -> Option<StoreId> {
+pub(crate) fn successor(volume: &Volume, from: StoreId) -> Option<StoreId> {
     let place = volume.map.place_of_store(from)?;
     let others = volume.parts().filter(|(seat, store, _)| {
         volume.map.place_of(*seat) == place && *store != from && !volume.leaving.contains(store)
@@ -387,7 +387,7 @@ pub(in crate::core) fn successor(volume: &Volume, from: StoreId) -> Option<Store
 }
 
 /// Who is to have the place of a store that is in sync, and is not in sync itself.
-pub(in crate::core) fn coming_for(volume: &Volume, store: StoreId) -> Option<StoreId> {
+pub(crate) fn coming_for(volume: &Volume, store: StoreId) -> Option<StoreId> {
     let heir = successor(volume, store).filter(|heir| !volume.isr.contains(heir));
     heir.filter(|_| volume.isr.contains(&store))
 }
@@ -406,7 +406,7 @@ fn is_replaced(volume: &Volume, store: StoreId) -> bool {
 }
 
 /// Stores that are to take the place of others, or to be one more, and have not joined yet.
-pub(crate) fn newcomers(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
+pub fn newcomers(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
     let map = &volume.map;
     let seats = map.seats().filter(|(_, store)| !volume.isr.contains(store));
     let comes = |(seat, store): &(u16, StoreId)| {
@@ -420,11 +420,11 @@ pub(crate) fn newcomers(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
 
 /// Whether clones of the volume lie beside it on the store: they leave first. Those that are being deleted are waited for
 /// by the store itself, which may be gone for good.
-pub(in crate::core) fn has_clones_on(state: &State, id: VolumeId, store: StoreId) -> bool {
+pub(crate) fn has_clones_on(state: &State, id: VolumeId, store: StoreId) -> bool {
     clones_on(state, id, store).next().is_some()
 }
 
-pub(in crate::core) fn clones_on(
+pub(crate) fn clones_on(
     state: &State,
     id: VolumeId,
     store: StoreId,
@@ -477,7 +477,7 @@ fn below_no_clone(state: &State, id: VolumeId, store: StoreId) -> Result<(), Ref
     ))
 }
 
-pub(in crate::core) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
+pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];
     let name = &volume.name;
     not_a_view(volume, "has no stores of its own")?;
@@ -499,7 +499,7 @@ pub(in crate::core) fn may_move(state: &State, id: VolumeId) -> Result<(), Refus
 }
 
 /// What must differ between the stores of a volume, for one of them; `None`: it has no such label.
-pub(in crate::core) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Option<String> {
+pub(crate) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Option<String> {
     let server = state.store(store)?.server;
     match domain {
         Domain::Store => Some(store.disk().to_string()),
@@ -509,7 +509,7 @@ pub(in crate::core) fn domain_of(state: &State, domain: &Domain, store: StoreId)
 }
 
 /// Whether a store can have a place, if these do not count any more.
-pub(in crate::core) fn may_take(
+pub(crate) fn may_take(
     state: &State,
     volume: &Volume,
     (place, gone): (Place, &[StoreId]),
@@ -564,7 +564,7 @@ fn movable(state: &State, id: VolumeId) -> Result<&Volume, Refusal> {
 
 /// Stores that stay and have replicas of the same shards, which must be in other failure domains. One that is spared counts
 /// until it has gone: it may be needed again.
-pub(in crate::core) fn beside<'a>(
+pub(crate) fn beside<'a>(
     volume: &'a Volume,
     place: Place,
     gone: &'a [StoreId],
@@ -585,7 +585,7 @@ fn is_whole_on(of: &Volume, place: Place, to: StoreId) -> bool {
 
 /// The next seat at the position that nothing is left of, on the medium of any store. Numbers go round, so that nobody
 /// meets what was on its way to the one before.
-pub(in crate::core) fn free_seat(state: &State, id: VolumeId, place: Place) -> Option<u16> {
+pub(crate) fn free_seat(state: &State, id: VolumeId, place: Place) -> Option<u16> {
     let volume = &state.volumes[&id];
     let stride = volume.map.shape.of_layer(place.layer).stride;
     let position = place.position;
@@ -601,7 +601,7 @@ pub(in crate::core) fn free_seat(state: &State, id: VolumeId, place: Place) -> O
     round.find(|seat| !taken.contains(seat))
 }
 
-pub(in crate::core) fn no_seat(volume: &Volume) -> Refusal {
+pub(crate) fn no_seat(volume: &Volume) -> Refusal {
     let now = volume.map.stride();
     let before = volume.strides().into_iter().find(|other| *other != now);
     let back = before.map(|stride| {

@@ -233,11 +233,7 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
 }
 
 /// If it is a label that no server has: it may be misspelt.
-pub(in crate::core) fn no_such_label(
-    state: &State,
-    domain: &Domain,
-    sentence: &str,
-) -> Option<Refusal> {
+pub(crate) fn no_such_label(state: &State, domain: &Domain, sentence: &str) -> Option<Refusal> {
     let Domain::Label(key) = domain else {
         return None;
     };

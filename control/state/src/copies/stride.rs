@@ -14,7 +14,7 @@ const AT_A_TIME: usize = 2;
 
 impl Volume {
     /// Over how many stores its layers are spread: two numbers while it changes.
-    pub(in crate::core) fn strides(&self) -> BTreeSet<u16> {
+    pub(crate) fn strides(&self) -> BTreeSet<u16> {
         let layers = self
             .map
             .seats()
