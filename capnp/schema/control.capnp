@@ -172,6 +172,67 @@ struct VolumeChange {
     split :group { from @30 :UInt32; layer @31 :UInt8; position @32 :UInt16; to @33 :UInt32; }
     attachVia :group { host @34 :UInt32; via @35 :Via; }  # level 13
     sectorSize @36 :SectorSize;                           # level 13
+    ownedSnapshot :group { name @37 :Text; owner @38 :SnapshotOwner; }              # level 13, like all that follow
+    snapshotOwner :group { generation @39 :UInt32; owner @40 :SnapshotOwner; }
+    beginRun :group { schedule @41 :Text; version @42 :UInt64; machine @43 :Text; }
+    renewRun :group { schedule @44 :Text; version @45 :UInt64; }
+    endRun :group { schedule @46 :Text; version @47 :UInt64; outcome @48 :RunOutcome; }
+  }
+}
+
+struct SnapshotOwner {
+  union {
+    user @0 :Void;
+    backup @1 :Text;         # the bucket
+    schedule @2 :Text;
+  }
+}
+
+struct Schedule {
+  name @0 :Text;
+  action @1 :ScheduleAction;
+  selector @2 :Selector;
+  timing @3 :Timing;
+  timeZone @4 :Text;         # an IANA name
+  retention @5 :Retention;
+  paused @6 :Bool;
+}
+
+struct ScheduleAction {
+  union {
+    snapshot @0 :Void;
+    backup @1 :Text;         # the bucket
+  }
+}
+
+struct Selector {
+  union {
+    volume @0 :Uuid;
+    labels @1 :List(Label);  # empty: all volumes
+  }
+}
+
+struct Timing {
+  union {
+    every @0 :UInt64;        # seconds
+    daily :group { minute @1 :UInt16; weekdays @2 :UInt8; }  # minutes after midnight; bit 0 is Monday
+  }
+}
+
+struct Retention {           # all 0: everything is kept
+  last @0 :UInt32;
+  hourly @1 :UInt32;
+  daily @2 :UInt32;
+  weekly @3 :UInt32;
+  monthly @4 :UInt32;
+  yearly @5 :UInt32;
+}
+
+struct RunOutcome {
+  union {
+    succeeded @0 :UInt32;    # the number of the backup; 0 for a snapshot
+    failed @1 :Text;
+    cancelled @2 :Void;
   }
 }
 
@@ -282,6 +343,8 @@ struct Command {
     }
     restoreVolume :group { new @100 :NewVolume; backup @101 :Text; }
     sliceArrived :group { store @102 :UInt32; nsid @103 :UInt32; }
+    setSchedule :group { schedule @104 :Schedule; update @105 :Bool; }  # level 13
+    deleteSchedule @106 :Text;                                          # level 13
   }
 }
 
@@ -601,6 +664,24 @@ struct VolumeView {
   doubt @36 :VolumeDoubt;
   via @37 :Via;
   sectorSize @38 :SectorSize;
+  runs @39 :List(RunRecord);
+}
+
+struct RunRecord {
+  schedule @0 :Text;
+  version @1 :UInt64;
+  sinceUnixMs @2 :UInt64;
+  succeededUnixMs @3 :UInt64; # 0: no run has succeeded
+  startedUnixMs @4 :UInt64;
+  renewedUnixMs @5 :UInt64;  # 0: the latest run has ended
+  machine @6 :Text;
+  failure @7 :Text;          # empty: the last completed run succeeded
+}
+
+struct SchedulesView {
+  level @0 :UInt16;
+  nowUnixMs @1 :UInt64;      # the leader's wall clock
+  list @2 :List(Schedule);
 }
 
 struct VolumeDoubt {
@@ -626,6 +707,7 @@ struct SnapshotView {
   pending @5 :Bool;
   content @6 :Content;
   sectorSize @7 :SectorSize;
+  owner @8 :SnapshotOwner;
 }
 
 struct ResilverView {
@@ -709,6 +791,7 @@ struct Question {
     handOver :group {        # leadership, if `from` has it
       from @23 :UInt64; to @24 :UInt64;  # 0: to whoever is fit
     }
+    schedules @31 :Void;     # level 13
   }
 }
 
@@ -749,5 +832,6 @@ struct Answer {
     moves @33 :List(Move);
     members @34 :List(MemberView);
     handedOver @35 :MemberAddress;  # who leads now
+    schedules @50 :SchedulesView;
   }
 }

@@ -18,7 +18,10 @@ pub use question::{
 };
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
-use control_state::{ClientId, Content, HostId, Origin, Phase, SpaceLimits, Standing, Trash};
+use control_state::{
+    ClientId, Content, HostId, Origin, Phase, RunRecord, Schedule, SnapshotOwner, SpaceLimits,
+    Standing, Trash,
+};
 use serde::Serialize;
 use shardmap::device::{SectorSize, Via};
 use shardmap::layer::Layer;
@@ -474,6 +477,18 @@ pub struct VolumeView {
     /// The front end requested for the current attachment.
     pub via: Via,
     pub sector_size: SectorSize,
+    /// The progress of each schedule that covers it.
+    pub runs: Vec<RunRecord>,
+}
+
+/// The named schedules of the cluster. Their progress is in [`VolumeView::runs`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
+pub struct SchedulesView {
+    /// The cluster's level.
+    pub level: Level,
+    /// The leader's wall clock, against which all schedulers decide what is due.
+    pub now_unix_ms: u64,
+    pub list: Vec<Schedule>,
 }
 
 /// What keeps the replicas of a volume from being verified; nothing: it is about to be done.
@@ -559,6 +574,8 @@ pub struct SnapshotView {
     pub content: Content,
     /// The volume's sector size when the snapshot was taken.
     pub sector_size: SectorSize,
+    /// Always [`SnapshotOwner::User`] below level 13.
+    pub owner: SnapshotOwner,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

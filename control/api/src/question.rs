@@ -2,7 +2,8 @@
 
 use super::{
     ClusterView, HostView, MemberAddress, MemberStatus, MemberView, MoveView, PlanView, Report,
-    ResilverView, ServerView, SnapshotView, StoreView, UpgradeView, VolumeView, wire,
+    ResilverView, SchedulesView, ServerView, SnapshotView, StoreView, UpgradeView, VolumeView,
+    wire,
 };
 use control_state::{
     ClientId, Command, Copies, DesiredAttachment, DesiredMaintenance, DesiredSlice, EventRecord,
@@ -231,6 +232,8 @@ questions! {
         /// The one that is to; 0: whoever is fit.
         to: u64,
     } -> HandedOver(MemberAddress);
+    /// The named schedules. Releases below level 13 do not understand the question.
+    Schedules -> Schedules(SchedulesView);
 }
 
 impl Question {

@@ -2,6 +2,7 @@
 
 use super::model::{Content, Domain, HostId, Origin, Rollback, SpaceLimits, Standing};
 use super::refusal::Refusal;
+use super::schedule::{RunOutcome, Schedule, SnapshotOwner};
 use super::wire;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
@@ -395,6 +396,16 @@ pub enum Command {
         /// Its slice.
         nsid: Nsid,
     },
+    /// Create or change a named schedule.
+    SetSchedule {
+        schedule: Schedule,
+        /// Replace the existing schedule of this name. Otherwise the name must be free.
+        update: bool,
+    },
+    /// Delete a named schedule. Its snapshots and backups are kept.
+    DeleteSchedule {
+        name: String,
+    },
 }
 
 /// What [`Command::ChangeVolume`] changes. New variants go to the end.
@@ -497,6 +508,28 @@ pub enum VolumeChange {
     AttachVia { host: HostId, via: Via },
     /// Change the logical sector size of a volume that is not in use.
     SectorSize(SectorSize),
+    /// Like [`Command::CreateSnapshot`] for one volume, with an owner.
+    OwnedSnapshot { name: String, owner: SnapshotOwner },
+    /// Change the owner of a snapshot.
+    SnapshotOwner {
+        generation: Generation,
+        owner: SnapshotOwner,
+    },
+    /// A scheduler asks for the lease on a run. If it is granted, the run has the next version.
+    BeginRun {
+        schedule: String,
+        /// The version of the run record on which the scheduler based its decision.
+        version: u64,
+        machine: String,
+    },
+    /// The scheduler is still working on the run of this version.
+    RenewRun { schedule: String, version: u64 },
+    /// The run of this version has ended.
+    EndRun {
+        schedule: String,
+        version: u64,
+        outcome: RunOutcome,
+    },
 }
 
 /// How many replicas of its shards a volume is to have, and where.
@@ -664,6 +697,15 @@ pub enum Change {
     VolumeChanged(VolumeId, VolumeNews),
     /// The operator wants something else of a store.
     StoreStanding(StoreId, Standing),
+    Schedule(String, ScheduleEvent),
+}
+
+/// What happened to a named schedule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScheduleEvent {
+    Created,
+    Changed,
+    Deleted,
 }
 
 /// What people say of a volume.
@@ -698,6 +740,10 @@ pub enum VolumeNews {
     BackedUp(String, u32),
     /// Its sector size was changed to this value.
     SectorSize(SectorSize),
+    /// The snapshot of this name has a new owner.
+    SnapshotOwner(String, SnapshotOwner),
+    /// A scheduled run failed: the schedule, the machine and the reason.
+    RunFailed(String, String, String),
 }
 
 /// A step in the life of a rollback.

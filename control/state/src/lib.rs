@@ -18,6 +18,7 @@ mod marks;
 pub mod model;
 pub mod moves;
 pub mod refusal;
+mod schedule;
 mod sequence;
 pub mod table;
 mod wire;
@@ -25,8 +26,8 @@ mod wire;
 pub use apply::{Woken, apply, apply_and_wake, check_name};
 pub use command::{
     AttachGrant, Change, ClientId, Command, Copies, Envelope, EventRecord, NewHost, NewServer,
-    NewSpaceLimits, NewStore, NewVolume, Reply, RollbackFate, SliceAddress, SnapshotFate, Subject,
-    VolumeChange, VolumeNews,
+    NewSpaceLimits, NewStore, NewVolume, Reply, RollbackFate, ScheduleEvent, SliceAddress,
+    SnapshotFate, Subject, VolumeChange, VolumeNews,
 };
 pub use desire::{DesiredAttachment, DesiredMaintenance, DesiredSlice, SliceParent};
 pub use fsck::{Finding, fsck};
@@ -38,6 +39,10 @@ pub use model::{
     StrideSet, Trash, Volume, reader_host_nqn, storaged_host_nqn,
 };
 pub use refusal::{Refusal, RefusalCode};
+pub use schedule::{
+    Retention, RunOutcome, RunRecord, Schedule, ScheduleAction, Selector, SnapshotOwner, Timing,
+    unnamed_schedule,
+};
 pub use sequence::Sequence;
 
 // `test/commands.rs` is shared with the tests of the other control crates, so it uses this name.

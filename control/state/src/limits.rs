@@ -45,6 +45,20 @@ pub const HELD_SLICES_MAX: usize = 256;
 pub const BACKUPS_MAX: usize = 8;
 /// Shortest time from one backup to the next that is made by itself, in seconds.
 pub const BACKUP_EVERY_S_MIN: u64 = 60;
+/// Named schedules of a cluster. They are listed in one answer.
+pub const SCHEDULES_MAX: usize = 1024;
+/// Schedules that select by label. Each can add a run record to every volume.
+pub const LABEL_SCHEDULES_MAX: usize = 32;
+/// Schedules that select one particular volume.
+pub const VOLUME_SCHEDULES_MAX: usize = 8;
+/// The longest schedule name, in bytes. The names of its snapshots add a timestamp to it.
+pub const SCHEDULE_NAME_BYTES_MAX: usize = 40;
+/// The sum of the retention tiers of a snapshot schedule: half of the snapshots that a volume can have.
+pub const RETAINED_SNAPSHOTS_MAX: u64 = 500;
+/// The sum of the retention tiers of a backup schedule. Pruning reads the description of every backup.
+pub const RETAINED_BACKUPS_MAX: u64 = 10_000;
+/// How long a scheduler keeps a run without renewing its lease, in milliseconds.
+pub const RUN_LEASE_MS: u64 = 120_000;
 /// Text that says where a backup is, in bytes.
 pub const BACKUP_BYTES_MAX: usize = 512;
 /// Smallest volume: one write-intent region, in bytes.

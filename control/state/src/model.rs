@@ -5,6 +5,7 @@
 use super::command::{ClientId, EventRecord, Reply};
 use super::limits;
 use super::marks::VolumeMark;
+use super::schedule::{RunRecord, Schedule, SnapshotOwner};
 use super::table::Table;
 use serde::{Deserialize, Serialize};
 use shardmap::device::{SectorSize, Via};
@@ -84,6 +85,9 @@ pub struct Cluster {
     /// configurations say so.
     #[serde(with = "Since::<12>")]
     pub members: BTreeMap<u64, MemberWish>,
+    /// The named schedules, by name.
+    #[serde(with = "Since::<13>")]
+    pub schedules: BTreeMap<String, Schedule>,
 }
 
 /// What is wanted of a member of metad.
@@ -357,6 +361,8 @@ pub struct Snapshot {
     /// The volume's sector size when the snapshot was taken. Clones, views, backups and rollbacks use it.
     #[serde(with = "Since::<13>")]
     pub sector_size: SectorSize,
+    #[serde(with = "Since::<13>")]
+    pub owner: SnapshotOwner,
 }
 
 /// What a snapshot is in the group that it is pending with.
@@ -483,6 +489,9 @@ pub struct Volume {
     pub via: Via,
     #[serde(with = "Since::<13>")]
     pub sector_size: SectorSize,
+    /// The progress of each schedule that covers the volume, by [`RunRecord::schedule`].
+    #[serde(with = "Since::<13>")]
+    pub runs: BTreeMap<String, RunRecord>,
 }
 
 /// Backups of a volume to one bucket.
@@ -707,6 +716,15 @@ impl State {
             first
         };
         Some((*best.0, best.1))
+    }
+
+    /// The named schedules, in the order of their names.
+    pub fn schedules(&self) -> impl Iterator<Item = &Schedule> {
+        self.cluster.iter().flat_map(|c| c.schedules.values())
+    }
+
+    pub fn schedule(&self, name: &str) -> Option<&Schedule> {
+        self.cluster.as_ref()?.schedules.get(name)
     }
 
     pub fn host_named(&self, name: &str) -> Option<(HostId, &Host)> {

@@ -661,6 +661,7 @@ fn put_snapshots(state: &mut State, head: u32, snapshots: &[(u32, SnapshotState,
             abandoned: false,
             content: Content::Unknown,
             sector_size: SectorSize::default(),
+            owner: SnapshotOwner::User,
         };
         volume.snapshots.insert(Generation(*generation), snapshot);
     }

@@ -7,6 +7,7 @@
 mod error;
 mod report;
 mod resilvers;
+mod schedules;
 mod typed;
 mod watch;
 

@@ -11,7 +11,8 @@ use super::{COMMAND_BYTES_MAX, LOG_FILL_PERCENT_MAX};
 use crate::raft::record;
 use control_api::wall_clock::unix_ms;
 use control_api::{
-    Answer, ClusterView, Filter, Listing, Question, Report, Reporter, Resilvers, Versioned,
+    Answer, ClusterView, Filter, Listing, Question, Report, Reporter, Resilvers, SchedulesView,
+    Versioned,
 };
 use control_state::{
     ClientId, Command, Envelope, HostId, NewVolume, Refusal, RefusalCode, VolumeChange, fsck,
@@ -31,6 +32,14 @@ fn resilvers(scene: &Scene<'_>, version: u64) -> Answer {
         version,
         running: scene.health.running().map(|r| scene.resilver(r)).collect(),
         history: scene.health.history().map(|r| scene.resilver(r)).collect(),
+    })
+}
+
+fn schedules(scene: &Scene<'_>) -> Answer {
+    Answer::Schedules(SchedulesView {
+        level: scene.state.level(),
+        now_unix_ms: unix_ms(),
+        list: scene.state.schedules().cloned().collect(),
     })
 }
 
@@ -73,6 +82,7 @@ impl Node {
                 self.watch_attachments(host, after, known).await
             }
             Question::Cluster => self.show(|scene| self.cluster_view(scene)).await,
+            Question::Schedules => self.show(schedules).await,
             Question::Fsck => self.answer_fsck().await,
             Question::Moves {
                 empty,

@@ -260,6 +260,7 @@ impl Scene<'_> {
             doubt: self.doubt(id, volume),
             via: volume.via,
             sector_size: volume.sector_size,
+            runs: volume.runs.values().cloned().collect(),
         }
     }
 
@@ -294,6 +295,7 @@ impl Scene<'_> {
             pending: s.state == SnapshotState::Pending,
             content: s.content,
             sector_size: s.sector_size,
+            owner: s.owner.clone(),
         });
         Some((views.collect(), next))
     }

@@ -10,6 +10,7 @@ use super::super::command::{Change, NewVolume, Reply, VolumeNews};
 use super::super::limits;
 use super::super::model::{Arriving, Content, Snapshot, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
+use super::super::schedule::SnapshotOwner;
 use super::Step;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
@@ -48,6 +49,7 @@ impl Step<'_> {
             abandoned: false,
             content: Content::Unknown,
             sector_size: volume.sector_size,
+            owner: SnapshotOwner::User,
         };
         volume.snapshots.insert(FIRST_GENERATION, snapshot);
         volume.head = Generation(FIRST_GENERATION.0 + 1);

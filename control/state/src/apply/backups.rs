@@ -3,6 +3,7 @@
 use super::super::command::{Change, Reply, VolumeNews};
 use super::super::limits;
 use super::super::refusal::{Refusal, RefusalCode};
+use super::super::schedule::unnamed_schedule;
 use super::Step;
 use super::change::check_time;
 use shardmap::units::VolumeId;
@@ -24,7 +25,11 @@ impl Step<'_> {
         }
         let now = self.at_unix_ms;
         self.may_have_backups(id, &bucket)?;
-        let backups = self.volume(id)?.backups.entry(bucket.clone()).or_default();
+        let volume = self.volume(id)?;
+        if every_s == 0 {
+            volume.runs.remove(&unnamed_schedule(&bucket));
+        }
+        let backups = volume.backups.entry(bucket.clone()).or_default();
         let before = (backups.every_s, backups.keep);
         if before.0 == 0 {
             backups.since_unix_ms = now;

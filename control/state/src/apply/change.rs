@@ -15,6 +15,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::cluster::check_labels_of;
 use super::snapshot::not_ready;
+use super::snapshot_owner::has_needed_snapshots;
 use super::volume::{check_free_name, check_min_in_sync};
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
@@ -67,6 +68,23 @@ impl Step<'_> {
                 point,
                 at_unix_ms,
             } => self.backed_up(id, bucket, (point, at_unix_ms)),
+            VolumeChange::OwnedSnapshot { name, owner } => {
+                self.create_owned_snapshot(id, &name, owner)
+            }
+            VolumeChange::SnapshotOwner { generation, owner } => {
+                self.set_snapshot_owner(id, generation, owner)
+            }
+            VolumeChange::BeginRun {
+                schedule,
+                version,
+                machine,
+            } => self.begin_run(id, schedule, version, machine),
+            VolumeChange::RenewRun { schedule, version } => self.renew_run(id, &schedule, version),
+            VolumeChange::EndRun {
+                schedule,
+                version,
+                outcome,
+            } => self.end_run(id, schedule, version, outcome),
         }
     }
 
@@ -93,6 +111,7 @@ impl Step<'_> {
         check_labels_of(&format!("volume {}", volume.name), &labels)?;
         if labels != volume.labels {
             volume.labels = labels;
+            self.apply_schedules(id, false);
             self.say(Change::VolumeChanged(id, VolumeNews::Labelled));
         }
         Ok(Reply::Done)
@@ -145,6 +164,7 @@ impl Step<'_> {
         check_free_name(self.state, &name)?;
         let volume = self.volume(id)?;
         (volume.name, volume.trash, volume.retired) = (name, None, false);
+        self.apply_schedules(id, true);
         self.say(Change::VolumeChanged(id, VolumeNews::Restored));
         Ok(Reply::Done)
     }
@@ -156,10 +176,10 @@ impl Step<'_> {
         if volume.is_deleted() {
             return Ok(Reply::Done);
         }
-        if volume.snapshots.is_empty() && volume.kept.is_empty() {
+        if !has_needed_snapshots(self.state, id) {
             return match keep_s {
-                0 => self.delete_volume(id, false),
-                _ => self.trash(id, false, keep_s),
+                0 => self.delete_volume(id, true),
+                _ => self.trash(id, true, keep_s),
             };
         }
         if volume.phase != Phase::Ready {
@@ -172,15 +192,16 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A retired volume goes with its last snapshot, or when its time in the trash is up.
+    /// A retired volume goes with its last needed snapshot, or when its time in the trash is up.
     pub(super) fn end_retired(&mut self, id: VolumeId) {
         let now = self.at_unix_ms;
-        let over = |v: &&mut Volume| {
-            v.retired && v.phase == Phase::Ready && v.snapshots.is_empty() && v.kept.is_empty()
-        };
-        let Some(volume) = self.state.volumes.get_mut(&id).filter(over) else {
+        let is_retired = |v: &Volume| v.retired && v.phase == Phase::Ready;
+        if !self.state.volumes.get(&id).is_some_and(is_retired)
+            || has_needed_snapshots(self.state, id)
+        {
             return;
-        };
+        }
+        let volume = self.state.volumes.get_mut(&id).expect("just read");
         if volume.trash.is_some_and(|trash| trash.until_unix_ms > now) {
             volume.retired = false;
         } else {
@@ -239,6 +260,7 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
             | VolumeChange::Copies { .. }
             | VolumeChange::AttachVia { .. }
             | VolumeChange::SectorSize(_)
+            | VolumeChange::OwnedSnapshot { .. }
             | VolumeChange::Publish(_),
     } = command
     {

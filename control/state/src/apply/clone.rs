@@ -89,11 +89,13 @@ impl Step<'_> {
             left: of.left.clone(), // it has its names from there
             arriving: None,
             backups: BTreeMap::new(),
+            runs: BTreeMap::new(),
             via: Via::Auto,
             sector_size: of.snapshots[&origin.generation].sector_size,
         };
         let slices = self.mint_slices(id, &volume.map);
         self.state.volumes.insert(id, Volume { slices, ..volume });
+        self.apply_schedules(id, false);
         self.wake_stores(id);
         self.settle(id);
         self.say(Change::CloneCreated(id));

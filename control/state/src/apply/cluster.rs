@@ -35,6 +35,7 @@ impl Step<'_> {
             level,
             space,
             members: BTreeMap::new(),
+            schedules: BTreeMap::new(),
         });
         self.say(Change::ClusterInitialised);
         Ok(Reply::Done)

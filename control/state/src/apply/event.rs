@@ -1,8 +1,11 @@
 //! Turns changes into the bounded event log, with the names of the moment.
 
-use super::super::command::{Change, EventRecord, RollbackFate, SnapshotFate, Subject, VolumeNews};
+use super::super::command::{
+    Change, EventRecord, RollbackFate, ScheduleEvent, SnapshotFate, Subject, VolumeNews,
+};
 use super::super::limits;
 use super::super::model::{HostId, Origin, SpaceLimits, Standing, State};
+use super::super::schedule::SnapshotOwner;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, MembershipSeq, ServerId, StoreId, VolumeId};
 
@@ -136,11 +139,40 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::SpaceLimits(space) => space_limits(*space),
         Change::LevelRaised(level) => level_raised(*level),
         Change::VolumeChanged(id, news) => changed(state, *id, news),
+        Change::Schedule(name, event) => schedule(name, *event),
         Change::Noted(subject, text) => (*subject, "Noted", text.clone()),
         Change::HostRemoved(id, was) => forgotten(Subject::Host(*id), "HostRemoved", was),
         Change::StoreRemoved(id, was) => forgotten(Subject::Store(*id), "StoreRemoved", was),
         Change::ServerRemoved(id, was) => forgotten(Subject::Server(*id), "ServerRemoved", was),
     }
+}
+
+fn schedule(name: &str, event: ScheduleEvent) -> Told {
+    let (kind, what) = match event {
+        ScheduleEvent::Created => ("ScheduleCreated", "created"),
+        ScheduleEvent::Changed => ("ScheduleChanged", "changed"),
+        ScheduleEvent::Deleted => ("ScheduleDeleted", "deleted"),
+    };
+    (
+        Subject::Cluster,
+        kind,
+        format!("schedule {name} was {what}"),
+    )
+}
+
+fn new_owner(snapshot: &str, owner: &SnapshotOwner) -> (&'static str, String) {
+    let owner = match owner {
+        SnapshotOwner::User => "the user".to_owned(),
+        SnapshotOwner::Backup(bucket) => format!("the backups to bucket {bucket}"),
+        SnapshotOwner::Schedule(name) => format!("schedule {name}"),
+    };
+    let what = format!("has handed its snapshot {snapshot} to {owner}");
+    ("SnapshotOwnerChanged", what)
+}
+
+fn run_failed(schedule: &str, machine: &str, why: &str) -> (&'static str, String) {
+    let what = format!("had a failed run of schedule {schedule} on {machine}: {why}");
+    ("ScheduleFailed", what)
 }
 
 fn gone(id: VolumeId, was: &str) -> Told {
@@ -169,6 +201,8 @@ fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
         VolumeNews::SectorSize(size) => {
             ("VolumeSectorSize", format!("now has {size}-byte sectors"))
         }
+        VolumeNews::SnapshotOwner(snapshot, owner) => new_owner(snapshot, owner),
+        VolumeNews::RunFailed(schedule, machine, why) => run_failed(schedule, machine, why),
         VolumeNews::Labelled => ("VolumeLabelled", "has other labels".into()),
         VolumeNews::Trashed(s) => ("VolumeTrashed", format!("is deleted, and kept for {s} s")),
         VolumeNews::Restored => ("VolumeRestored", "is there again".into()),

@@ -47,6 +47,9 @@ impl Step<'_> {
         cluster.level = level;
         cluster.space.reach(now, level);
         self.say(Change::LevelRaised(level));
+        if level == Level(13) {
+            self.adopt_backup_snapshots();
+        }
         // From level 12 on somebody asks the stores of those that were restored from a backup.
         let unsure = self.state.volumes.iter().filter(|(_, v)| !v.verified);
         let unsure: Vec<VolumeId> = unsure.map(|(id, _)| *id).collect();

@@ -23,8 +23,10 @@ mod publish;
 pub(crate) mod reseat;
 mod restore;
 mod rollback;
+mod schedule;
 mod set_back;
 mod snapshot;
+mod snapshot_owner;
 mod view;
 mod volume;
 
@@ -301,6 +303,8 @@ impl Step<'_> {
             } => self.pause_server(server, until_unix_ms, silent),
             Command::RestoreVolume { new, backup } => self.restore_volume(new, backup),
             Command::SliceArrived { store, nsid } => self.slice_arrived(store, nsid),
+            Command::SetSchedule { schedule, update } => self.set_schedule(schedule, update),
+            Command::DeleteSchedule { name } => self.delete_schedule(name),
         }
     }
 

@@ -9,6 +9,7 @@ use super::super::command::{Change, Reply, SnapshotFate};
 use super::super::limits::NSIDS_SKIPPED;
 use super::super::model::{Content, Origin, Snapshot};
 use super::super::refusal::{Refusal, RefusalCode};
+use super::super::schedule::SnapshotOwner;
 use super::super::table::Table;
 use super::Step;
 use super::attach::{no_stranger, shard_without};
@@ -184,6 +185,7 @@ impl Step<'_> {
                 abandoned: false,
                 content: Content::Unknown,
                 sector_size: volume.sector_size,
+                owner: SnapshotOwner::User,
             };
             volume.snapshots.insert(generation, snapshot);
             return self.say(Change::Snapshot(id, name, SnapshotFate::Found));

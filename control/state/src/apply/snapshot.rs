@@ -14,6 +14,7 @@ use super::super::command::{Change, Reply, SnapshotFate};
 use super::super::limits;
 use super::super::model::{Origin, Phase, Snapshot, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
+use super::super::schedule::SnapshotOwner;
 use super::arrival::not_arriving;
 use super::rollback::not_rolled_back_to;
 use super::view::{not_a_view, not_shown};
@@ -78,6 +79,7 @@ impl Step<'_> {
             abandoned: false,
             content: volume.content,
             sector_size: volume.sector_size,
+            owner: SnapshotOwner::User,
         };
         volume.snapshots.insert(generation, snapshot);
         volume.head = Generation(generation.0 + 1);

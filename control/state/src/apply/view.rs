@@ -59,6 +59,7 @@ impl Step<'_> {
             left: BTreeMap::new(),
             arriving: None,
             backups: BTreeMap::new(),
+            runs: BTreeMap::new(),
             via: Via::Auto,
             sector_size: of.snapshots[&origin.generation].sector_size,
         };

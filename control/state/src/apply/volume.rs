@@ -7,6 +7,7 @@ use super::super::model::{
     Content, Domain, Phase, SetId, Slice, Standing, State, StrideSet, Volume,
 };
 use super::super::refusal::{Refusal, RefusalCode};
+use super::super::schedule::SnapshotOwner;
 use super::clone::has_no_clones;
 use super::device::check_sector_size;
 use super::reseat::{bytes_at, domain_of};
@@ -332,10 +333,12 @@ impl Step<'_> {
             left: BTreeMap::new(),
             arriving: None,
             backups: BTreeMap::new(),
+            runs: BTreeMap::new(),
             via: Via::Auto,
             sector_size: new.sector_size,
         };
         self.state.volumes.insert(new.id, volume);
+        self.apply_schedules(new.id, false);
         self.wake_stores(new.id);
         self.say(Change::VolumeCreated(new.id));
         Ok(Reply::Volume(new.id))
@@ -397,9 +400,10 @@ impl Step<'_> {
         if volume.phase == Phase::Deleting {
             return Ok(Reply::Done);
         }
-        if volume.origin.is_some() {
+        if let Some(origin) = volume.origin {
             let name = volume.name.clone();
             self.state.volumes.remove(&id);
+            self.review_origin(origin.volume);
             self.say(Change::VolumeGone(id, name));
             return Ok(Reply::Done);
         }
@@ -414,6 +418,7 @@ impl Step<'_> {
         self.touch(id);
         self.wake_stores(id);
         self.say(Change::VolumeDeleting(id));
+        self.delete_schedules_of(id);
         let part = self.state.volumes[&id].pending_part();
         if let Some(part) = part {
             self.abandon(part.group);
@@ -445,7 +450,12 @@ impl Step<'_> {
         if volume.phase == Phase::Deleting {
             return Ok(());
         }
-        let count = volume.snapshots.len() - usize::from(volume.arriving.is_some());
+        // The base of an incremental backup is of no use without its volume.
+        let wanted = volume.snapshots.values();
+        let wanted = wanted.filter(|s| !matches!(s.owner, SnapshotOwner::Backup(_)));
+        let count = wanted
+            .count()
+            .saturating_sub(usize::from(volume.arriving.is_some()));
         if !with_snapshots && count > 0 {
             let name = &volume.name;
             return Err(Refusal::new(
@@ -541,6 +551,9 @@ impl Step<'_> {
             self.state.volumes.remove(&id);
             self.say(Change::VolumeGone(id, name));
             self.release_kept(clone_of);
+            if let Some(origin) = clone_of {
+                self.review_origin(origin.volume);
+            }
         }
     }
 }

@@ -207,11 +207,58 @@ fn any_change() -> impl Strategy<Value = Command> {
         }),
         2 => any_copies(),
         2 => any_device(),
+        3 => any_scheduled_work(),
     ];
     (0u8..4, change).prop_map(|(i, change)| Command::ChangeVolume {
         volume: VolumeId([i; 16]),
         change,
     })
+}
+
+fn any_scheduled_work() -> impl Strategy<Value = VolumeChange> {
+    let name = || (0u8..2).prop_map(|name| format!("s{name}"));
+    let owner = || {
+        prop_oneof![
+            Just(SnapshotOwner::User),
+            name().prop_map(SnapshotOwner::Backup),
+            name().prop_map(SnapshotOwner::Schedule),
+        ]
+    };
+    let outcome = prop_oneof![
+        (0u32..3).prop_map(RunOutcome::Succeeded),
+        name().prop_map(RunOutcome::Failed),
+        Just(RunOutcome::Cancelled),
+    ];
+    prop_oneof![
+        3 => (name(), owner()).prop_map(|(name, owner)| VolumeChange::OwnedSnapshot { name, owner }),
+        2 => ((1u32..4).prop_map(Generation), owner())
+            .prop_map(|(generation, owner)| VolumeChange::SnapshotOwner { generation, owner }),
+        1 => (name(), 0u64..3, name())
+            .prop_map(|(schedule, version, machine)| VolumeChange::BeginRun { schedule, version, machine }),
+        1 => (name(), 0u64..3, outcome)
+            .prop_map(|(schedule, version, outcome)| VolumeChange::EndRun { schedule, version, outcome }),
+    ]
+}
+
+fn any_schedule() -> impl Strategy<Value = Command> {
+    let name = || (0u8..2).prop_map(|name| format!("s{name}"));
+    let selector = prop_oneof![
+        (0u8..4).prop_map(|i| Selector::Volume(VolumeId([i; 16]))),
+        Just(Selector::Labels([("k0".to_owned(), "1".to_owned())].into())),
+    ];
+    let set = (name(), selector, any::<bool>()).prop_map(|(name, selector, update)| {
+        let schedule = Schedule {
+            name,
+            action: ScheduleAction::Backup("site".into()),
+            selector,
+            timing: Timing::Every(60),
+            time_zone: "UTC".into(),
+            retention: Retention::default(),
+            paused: false,
+        };
+        Command::SetSchedule { schedule, update }
+    });
+    prop_oneof![3 => set, 1 => name().prop_map(|name| Command::DeleteSchedule { name })]
 }
 
 fn any_sector_size() -> impl Strategy<Value = SectorSize> {
@@ -325,6 +372,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         any_maintenance(),
         any_size(),
         any_change(),
+        any_schedule(),
         (1u32..7, 1u32..30).prop_map(|(s, n)| Command::ConfirmSliceGone {
             store: StoreId(s),
             nsid: Nsid(n)

@@ -190,6 +190,7 @@ mod test {
             pending: false,
             content: Content::Unknown,
             sector_size: SectorSize::default(),
+            owner: control_state::SnapshotOwner::User,
         }
     }
 

@@ -158,6 +158,7 @@ impl World {
                 pending: s.state == SnapshotState::Pending,
                 content: s.content,
                 sector_size: s.sector_size,
+                owner: s.owner.clone(),
             })
             .collect()
     }
