@@ -43,6 +43,22 @@ groups:
           summary: the last backup of volume {{ $labels.volume }} to bucket {{ $labels.bucket }} is {{ $value | humanizeDuration }} old
           description: "`ubsctl events` says why, and `systemctl status ubs-backups` on the machines that make backups."
 
+      - alert: UblkstorScheduleLate
+        expr: ubs_metad_schedule_age_seconds > 2 * ubs_metad_schedule_period_seconds
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: schedule {{ $labels.schedule }} has not succeeded for volume {{ $labels.volume }} in {{ $value | humanizeDuration }}
+          description: "`ubsctl schedule show {{ $labels.schedule }}` gives the reason."
+
+      - alert: UblkstorScheduleFailing
+        expr: ubs_metad_schedule_failed == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: schedule {{ $labels.schedule }} keeps failing for volume {{ $labels.volume }}
+          description: "`ubsctl schedule show {{ $labels.schedule }}` gives the reason."
+
       - alert: UblkstorVolumeFailing
         expr: increase(ubs_volume_events_total{kind="faults"}[5m]) > 0
         labels: {severity: critical}

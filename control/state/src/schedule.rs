@@ -164,11 +164,11 @@ impl RunRecord {
             && self.renewed_unix_ms.abs_diff(now_unix_ms) < limits::RUN_LEASE_MS
     }
 
-    /// The time since the last successful run, or since `since_unix_ms` if that is later. Times in the future were
-    /// recorded while the clock was wrong, and are ignored.
-    pub fn age_ms(&self, now_unix_ms: u64) -> u64 {
+    /// The time since the last successful run, or since `since_unix_ms` if that is later. A time that is more than one
+    /// period in the future was recorded while the clock was wrong, and is ignored.
+    pub fn age_ms(&self, now_unix_ms: u64, timing: Timing) -> u64 {
+        let latest = now_unix_ms.saturating_add(timing.period_s() * 1000);
         let times = [self.succeeded_unix_ms, self.since_unix_ms].into_iter();
-        let plausible = times.filter(|at| *at <= now_unix_ms.saturating_add(limits::RUN_LEASE_MS));
-        now_unix_ms.saturating_sub(plausible.max().unwrap_or_default())
+        now_unix_ms.saturating_sub(times.filter(|at| *at <= latest).max().unwrap_or_default())
     }
 }

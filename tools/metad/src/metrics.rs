@@ -4,6 +4,7 @@ use crate::images::Images;
 use control_api::BackupView;
 use control_api::wall_clock::unix_ms;
 use control_node::Node;
+use control_state::{RunRecord, Timing};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
@@ -63,6 +64,7 @@ pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
     );
     if status.role == "leader" {
         add_backups(&mut registry, &node.scheduled_backups(), unix_ms());
+        add_schedules(&mut registry, &node.scheduled_runs(), unix_ms());
     }
     registry
 }
@@ -91,9 +93,71 @@ fn add_backups(registry: &mut Registry, all: &[(String, BackupView)], now_unix_m
     registry.register("backup_every_seconds", help, every);
 }
 
+/// The progress of the named schedules on each volume.
+fn add_schedules(registry: &mut Registry, all: &[(String, Timing, RunRecord)], now_unix_ms: u64) {
+    let families: [Family<Labels, Gauge>; 3] = Default::default();
+    for (volume, timing, record) in all {
+        let labels = [
+            ("volume", volume.clone()),
+            ("schedule", record.schedule.clone()),
+        ];
+        let age_s = record.age_ms(now_unix_ms, *timing) / 1000;
+        let values = [
+            age_s,
+            timing.period_s(),
+            u64::from(!record.failure.is_empty()),
+        ];
+        for (family, value) in families.iter().zip(values) {
+            family
+                .get_or_create(&labels)
+                .set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+    }
+    let [age, period, failed] = families;
+    let help = "Time since the last successful run of the schedule for the volume, or since it began to cover the volume";
+    registry.register("schedule_age_seconds", help, age);
+    let help = "Longest time between two runs of the schedule";
+    registry.register("schedule_period_seconds", help, period);
+    let help = "Whether the last completed run of the schedule for the volume failed";
+    registry.register("schedule_failed", help, failed);
+}
+
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn a_failed_run_does_not_reset_the_age_of_a_schedule() {
+        let record = RunRecord {
+            schedule: "nightly".into(),
+            succeeded_unix_ms: 1_000,
+            started_unix_ms: 200_000_000,
+            failure: "verification failed".into(),
+            ..RunRecord::default()
+        };
+        let timing = Timing::Daily {
+            minute: 150,
+            weekdays: Timing::EVERY_DAY,
+        };
+        let mut registry = Registry::with_prefix("ubs_metad");
+        add_schedules(
+            &mut registry,
+            &[("data".into(), timing, record)],
+            200_001_000,
+        );
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        for (name, value) in [
+            ("age_seconds", 200_000),
+            ("period_seconds", 86_400),
+            ("failed", 1),
+        ] {
+            let line =
+                format!(r#"ubs_metad_schedule_{name}{{volume="data",schedule="nightly"}} {value}"#);
+            assert!(text.contains(&line), "{text}");
+        }
+        interface::keep("metrics-schedules.txt", &interface::metrics("metad", &text));
+    }
 
     #[test]
     fn the_interface_keeps_metrics_of_backups() {

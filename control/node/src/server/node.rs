@@ -469,6 +469,18 @@ impl Node {
         all.filter(|(_, view)| view.every_s > 0).collect()
     }
 
+    /// The progress of each named schedule that is not paused, with the name of the volume.
+    pub fn scheduled_runs(&self) -> Vec<(String, control_state::Timing, control_state::RunRecord)> {
+        let state = self.machine.state();
+        let volumes = state.volumes.values().filter(|volume| !volume.is_deleted());
+        let records = volumes.flat_map(|v| v.runs.values().map(move |record| (v, record)));
+        let active = records.filter_map(|(volume, record)| {
+            let schedule = state.schedule(&record.schedule).filter(|s| !s.paused)?;
+            Some((volume.name.clone(), schedule.timing, record.clone()))
+        });
+        active.collect()
+    }
+
     /// How full the log's map is, in percent.
     pub fn log_fill_percent(&self) -> u8 {
         self.log.fill_gauge().load(Ordering::Relaxed)
