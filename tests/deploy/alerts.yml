@@ -69,3 +69,19 @@ tests:
             exp_annotations:
               summary: "volume v is degraded: 2 of its stores are in sync"
               description: "`ubsctl volume explain v` says why, and what may be stopped."
+
+  - name: schedules that are on time, late and failing
+    interval: 1m
+    input_series:
+      - {series: 'ubs_metad_schedule_age_seconds{schedule="s",volume="well"}', values: 7200x60}
+      - {series: 'ubs_metad_schedule_period_seconds{schedule="s",volume="well"}', values: 3600x60}
+      - {series: 'ubs_metad_schedule_failed{schedule="s",volume="well"}', values: 1x20 0x40}
+      - {series: 'ubs_metad_schedule_age_seconds{schedule="s",volume="v"}', values: 7201+60x60}
+      - {series: 'ubs_metad_schedule_period_seconds{schedule="s",volume="v"}', values: 3600x60}
+      - {series: 'ubs_metad_schedule_failed{schedule="s",volume="v"}', values: 1x60}
+    promql_expr_test:
+      - expr: 'count by (alertname, volume) (ALERTS{alertstate="firing", schedule="s"})'
+        eval_time: 31m
+        exp_samples:
+          - {labels: '{alertname="UblkstorScheduleLate",volume="v"}', value: 1}
+          - {labels: '{alertname="UblkstorScheduleFailing",volume="v"}', value: 1}
