@@ -77,10 +77,35 @@ pub async fn record_lineage(
     lineage: u16,
     how: &str,
 ) -> Result<(), Fault> {
+    let name = lineage_object(cluster, lineage);
+    bucket
+        .put_if_absent(&name, lineage_record(cluster, how))
+        .await
+}
+
+/// Makes the requests with which a restore records its lineage, on a name that is no lineage, and deletes that object.
+/// A drill therefore fails where a restore would.
+pub async fn rehearse_lineage(bucket: &impl Bucket, cluster: Uuid) -> Result<(), Fault> {
+    last_lineage(bucket, cluster).await?;
+    let name = format!("{cluster}/lineage/drill");
+    match bucket
+        .put_if_absent(&name, lineage_record(cluster, "drill"))
+        .await
+    {
+        Ok(()) | Err(Fault::AlreadyThere(_)) => {}
+        Err(fault) => return Err(fault),
+    }
+    // A restore deletes nothing, so the drill does not depend on this.
+    if let Err(fault) = bucket.delete(&name).await {
+        tracing::warn!("the drill leaves {name} in the bucket: {fault}");
+    }
+    Ok(())
+}
+
+fn lineage_record(cluster: Uuid, how: &str) -> Bytes {
     let mut object = frame::begin(&Header::plain(Kind::Lineage, cluster));
     object.extend_from_slice(how.as_bytes());
-    let name = lineage_object(cluster, lineage);
-    bucket.put_if_absent(&name, frame::finish(object)).await
+    frame::finish(object)
 }
 
 /// An image as it is sent.

@@ -6,7 +6,7 @@
 pub mod core;
 mod find;
 
-pub use find::{Known, images, known, last_lineage, read, record_lineage, seal};
+pub use find::{Known, images, known, last_lineage, read, record_lineage, rehearse_lineage, seal};
 
 #[cfg(test)]
 mod test;

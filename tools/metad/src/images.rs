@@ -1,4 +1,5 @@
-//! Images of the cluster's state in a bucket: sent by the leader, looked for by who would begin a cluster.
+//! Metadata backups (images) in a bucket. The leader uploads them, and a blank member checks for them before it creates a
+//! cluster.
 
 use bucket::config::{BucketConfig, ConfigError};
 use bucket::images::core::{Ask, Done, ImageId, Shipper};
@@ -10,50 +11,79 @@ use control_api::Stage;
 use control_api::wall_clock::unix_ms;
 use control_node::{Image, Node};
 use shardmap::units::Moment;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Without an answer for so long, people are told.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at a bucket that keeps a cluster from being begun.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+/// After retrying a request for this long, metad raises an event.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which a blank member polls a bucket that keeps it from creating a cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unusable {
     #[error("{0}")]
     File(#[from] ConfigError),
-    #[error("bucket {name}: {source}; install the system's certificates (ca-certificates)")]
+    #[error("bucket {name}: {source}")]
     Client { name: String, source: io::Error },
 }
 
 #[derive(Debug)]
 pub(crate) struct Images {
     pub(crate) name: String,
-    pub(crate) bucket: Patient<S3>,
+    /// The directory of the bucket file.
+    directory: PathBuf,
+    /// `None` until the bucket file is read, and after a failure, so that a corrected file takes effect without a restart.
+    client: RefCell<Option<Rc<Patient<S3>>>>,
     began: Instant,
-    /// Since when there is a change that no image has, if this member leads.
+    /// The time of the oldest change that no image has, if this member leads.
     behind_since: Cell<Option<Moment>>,
 }
 
 impl Images {
-    /// Reads the bucket's file, beside the configuration of the daemon.
-    pub(crate) fn open(config: &Path, name: &str) -> Result<Self, Unusable> {
-        let beside = config.parent().unwrap_or(Path::new("."));
-        let file = BucketConfig::load(&beside.join("buckets"), name)?;
-        let name = name.to_owned();
-        match S3::new(&file) {
-            Ok(client) => Ok(Self {
-                name,
-                bucket: Patient::new(client, PATIENCE),
-                began: Instant::now(),
-                behind_since: Cell::new(None),
-            }),
-            Err(source) => Err(Unusable::Client { name, source }),
+    /// The bucket file is in `buckets/` beside `config`, the configuration of the daemon. It is read on first use.
+    pub(crate) fn new(config: &Path, name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            directory: config.parent().unwrap_or(Path::new(".")).join("buckets"),
+            client: RefCell::new(None),
+            began: Instant::now(),
+            behind_since: Cell::new(None),
         }
+    }
+
+    /// Returns the client, and reads the bucket file if there is none.
+    pub(crate) fn open(&self) -> Result<Rc<Patient<S3>>, Unusable> {
+        if let Some(client) = &*self.client.borrow() {
+            return Ok(Rc::clone(client));
+        }
+        let file = BucketConfig::load(&self.directory, &self.name)?;
+        let client = S3::new(&file).map_err(|source| Unusable::Client {
+            name: self.name.clone(),
+            source,
+        })?;
+        let client = Rc::new(Patient::new(client, RETRY_TIMEOUT));
+        self.client.replace(Some(Rc::clone(&client)));
+        Ok(client)
+    }
+
+    /// Runs requests with the client. After a failure, the next call reads the bucket file again.
+    async fn with_bucket<T>(
+        &self,
+        requests: impl AsyncFnOnce(&Patient<S3>) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        let client = self.open().map_err(|error| {
+            Fault::refused(
+                error.to_string(),
+                "metad reads the bucket file again without a restart",
+            )
+        })?;
+        requests(&client)
+            .await
+            .inspect_err(|_| drop(self.client.take()))
     }
 
     fn now(&self) -> Moment {
@@ -70,7 +100,8 @@ impl Images {
     /// The clusters that have images here.
     pub(crate) async fn known(&self) -> Result<Vec<Known>, Fault> {
         let name_in = |content: &Bytes| Some(Image::open(content).ok()?.facts().name);
-        known(&self.bucket, name_in).await
+        self.with_bucket(async |bucket| known(bucket, name_in).await)
+            .await
     }
 
     /// Lets a blank member begin a cluster only if there has been none of its name. Ends when that is known, or when the
@@ -92,7 +123,7 @@ impl Images {
                 ),
             };
             node.allow_beginning(Err(why));
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         node.allow_beginning(Ok(()));
     }
@@ -163,19 +194,18 @@ impl Images {
             *last = Some(make(node, member).await?);
         }
         let (image, cluster, object) = last.as_ref().expect("just made, or before");
-        match ask {
+        self.with_bucket(async |bucket| match ask {
             Ask::Send | Ask::SendAgain => {
-                self.bucket
-                    .put(&image.object(*cluster), object.clone())
-                    .await?;
+                bucket.put(&image.object(*cluster), object.clone()).await?;
                 Ok(Done::Sent(*image))
             }
-            Ask::List => images(&self.bucket, *cluster).await.map(Done::Listed),
+            Ask::List => images(bucket, *cluster).await.map(Done::Listed),
             Ask::Delete(old) => {
-                self.bucket.delete(&old.object(*cluster)).await?;
+                bucket.delete(&old.object(*cluster)).await?;
                 Ok(Done::Deleted)
             }
-        }
+        })
+        .await
     }
 }
 

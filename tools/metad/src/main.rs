@@ -77,13 +77,16 @@ fn main() -> ExitCode {
         Err(code) => return code,
     };
     let bucket = config.bucket.as_deref();
-    let images = bucket.map(|name| Images::open(&cli.config, name));
-    let images = match images.transpose() {
-        Ok(images) => images,
-        Err(error) => return usage(&error),
-    };
+    let images = bucket.map(|name| Images::new(&cli.config, name));
     if let Err(error) = service::init_logging(&cli.log) {
         return usage(&error);
+    }
+    // Only a restore needs the bucket. The cluster must not depend on its backups.
+    if let Some(Err(error)) = images.as_ref().map(Images::open) {
+        if wanted.cluster().is_some() {
+            return usage(&error);
+        }
+        tracing::warn!("no metadata backups are made until this is corrected: {error}");
     }
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,9 +1,9 @@
 //! `metad --restore CLUSTER`: all members are lost, and the bucket has images.
 
-use crate::images::Images;
+use crate::images::{Images, Unusable};
 use bucket::Fault;
 use bucket::images::core::{Choice, ImageId, choose};
-use bucket::images::{Known, last_lineage, read, record_lineage};
+use bucket::images::{Known, last_lineage, read, record_lineage, rehearse_lineage};
 use control_api::MemberAddress;
 use control_api::wall_clock::unix_ms;
 use control_node::{Image, Node, NodeConfig, Restore, RestoreError, StartError};
@@ -32,6 +32,8 @@ pub(crate) struct Wanted {
 pub(crate) enum Failure {
     #[error("no bucket is configured; set `bucket` in the configuration to the name of its file")]
     NoBucket,
+    #[error("{0}")]
+    Unusable(#[from] Unusable),
     #[error("bucket {bucket}: {fault}")]
     Bucket { bucket: String, fault: Fault },
     #[error("bucket {bucket} has no images of cluster {asked}; it has those of {known}")]
@@ -75,33 +77,35 @@ pub(crate) async fn run(
     asked: &str,
 ) -> Result<(), Failure> {
     let images = images.ok_or(Failure::NoBucket)?;
-    let away = |fault| Failure::Bucket {
+    let failed = |fault| Failure::Bucket {
         bucket: images.name.clone(),
         fault,
     };
     let known = find(images, asked).await?;
     let id = choose(&known.images, wanted.image)?;
-    let content = read(&images.bucket, known.cluster, id)
-        .await
-        .map_err(away)?;
+    let bucket = images.open()?;
+    let content = read(&*bucket, known.cluster, id).await.map_err(failed)?;
     let content = content.map_err(|e| damaged(&known, id, &e))?;
     let image = Image::open(&content).map_err(|e| damaged(&known, id, &e))?;
     let volumes = image.facts().volumes;
     let what = format!("{volumes} volumes, as of {} ago ({id})", age(id));
     if let Some(at) = wanted.drill {
+        rehearse_lineage(&*bucket, known.cluster)
+            .await
+            .map_err(failed)?;
         return drill(config, image, at, &what).await;
     }
     let restore = Restore::prepare(config, image).await?;
-    let mut last = last_lineage(&images.bucket, known.cluster)
+    let mut last = last_lineage(&*bucket, known.cluster)
         .await
-        .map_err(away)?;
+        .map_err(failed)?;
     let lineage = loop {
         let lineage = restore.lineage(last)?;
         let how = format!("restored by member {} from {id}", config.id);
-        match record_lineage(&images.bucket, known.cluster, lineage, &how).await {
+        match record_lineage(&*bucket, known.cluster, lineage, &how).await {
             Ok(()) => break lineage,
             Err(Fault::AlreadyThere(_)) => last = lineage,
-            Err(fault) => return Err(away(fault)),
+            Err(fault) => return Err(failed(fault)),
         }
     };
     restore.begin(lineage).await?;

@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod test {
+    mod bucket_file;
     mod lab;
     mod lives;
     mod members;
