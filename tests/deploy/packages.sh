@@ -59,13 +59,15 @@ for daemon in $daemons; do
     inside $daemon --config /etc/ublkstor/$daemon.toml --check-config
     [ "$(inside systemctl is-enabled $daemon)" = disabled ] || fail "$daemon was enabled"
 done
+there usr/lib/systemd/system/{ubs-backups.service,ubs-backup@.service,ubs-backup@.timer} etc/ssl/certs/ca-certificates.crt
+[ "$(inside systemctl is-enabled ubs-backups)" = disabled ] || fail "ubs-backups was enabled"
 inside ubsctl version > /dev/null || fail "ubsctl does not run"
 inside getent passwd ublkstor > /dev/null || fail "metad has no user"
 asked daemon-reload || fail "systemd does not know the units"
 ! asked start || fail "something was started"
 
 echo "== upgraded"
-inside systemctl enable $daemons
+inside systemctl enable $daemons ubs-backups
 for daemon in $daemons; do
     mkdir -p "$root/var/lib/ublkstor/$daemon"
     echo kept > "$root/var/lib/ublkstor/$daemon/data"
@@ -73,7 +75,7 @@ for daemon in $daemons; do
 done
 forget
 said=$(inside sh -c 'dpkg -i /packages/*.deb')
-for daemon in $daemons; do
+for daemon in $daemons ubs-backups; do
     grep -q "systemctl restart $daemon" <<< "$said" || fail "nobody was told to restart $daemon: $said"
 done
 ! asked 'stop\|restart\|try-restart' || fail "an upgrade stopped a daemon: $(cat "$root/systemctl.log")"
@@ -92,6 +94,8 @@ for daemon in $daemons; do
     gone usr/bin/$daemon
     grep -qx '# mine' "$root/etc/ublkstor/$daemon.toml" || fail "the configuration of $daemon has not stayed"
 done
+asked "stop ubs-backups.service" || fail "ubs-backups still runs without its program"
+asked 'stop ubs-backup@\*.timer' || fail "the backup timers were not stopped"
 
 echo "== purged"
 inside sh -c 'dpkg --purge ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools'
@@ -99,4 +103,5 @@ for daemon in $daemons; do
     gone etc/ublkstor/$daemon.toml etc/systemd/system/multi-user.target.wants/$daemon.service
     grep -qx kept "$root/var/lib/ublkstor/$daemon/data" || fail "the data of $daemon has not stayed"
 done
+gone etc/systemd/system/multi-user.target.wants/ubs-backups.service
 echo "packages: they install, upgrade and go, and leave the data"
