@@ -1,4 +1,4 @@
-//! When a request is sent again, and after how long somebody is told.
+//! Retries with exponential backoff, and the timeout that ends them.
 
 use crate::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 const FIRST: Duration = Duration::from_millis(100);
 const LONGEST: Duration = Duration::from_secs(30);
+/// An attempt counts toward the timeout with at most this duration. A longer one was making progress, or was queued.
+const ATTEMPT_COUNTED_MAX: Duration = Duration::from_secs(10);
 
 /// The pauses between the tries of one request: each up to twice as long as the one before.
 #[derive(Debug)]
@@ -30,37 +32,59 @@ impl Backoff {
     }
 }
 
-/// A bucket whose requests are sent again as long as that may help. After `patience` without success they end with
-/// [`Fault::Away`]; then the caller tells somebody, and asks again.
+/// The retries of one request.
+#[derive(Debug)]
+struct Retries {
+    backoff: Backoff,
+    timeout: Duration,
+    /// `None` before the first failure.
+    spent: Option<Duration>,
+}
+
+impl Retries {
+    /// Returns the pause after an attempt that failed after `took`, or `None` at the timeout. The first failure is always
+    /// retried.
+    fn failed(&mut self, took: Duration) -> Option<Duration> {
+        let pause = self.backoff.pause();
+        let spent = self.spent.unwrap_or_default() + took.min(ATTEMPT_COUNTED_MAX) + pause;
+        let is_first = self.spent.replace(spent).is_none();
+        (is_first || spent <= self.timeout).then_some(pause)
+    }
+}
+
+/// A bucket that retries transient faults. After the timeout, a request fails with [`Fault::Away`].
 #[derive(Clone, Debug)]
 pub struct Patient<B> {
     inner: B,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl<B: Bucket> Patient<B> {
-    /// Asks `inner` again for so long.
-    pub const fn new(inner: B, patience: Duration) -> Self {
-        Self { inner, patience }
+    /// The timeout limits the retries of each request. It never interrupts an attempt.
+    pub const fn new(inner: B, timeout: Duration) -> Self {
+        Self { inner, timeout }
     }
 
-    async fn insist<T, F>(&self, request: impl Fn() -> F + Send + Sync) -> Result<T, Fault>
+    async fn retry<T, F>(&self, request: impl Fn() -> F + Send + Sync) -> Result<T, Fault>
     where
         T: Send,
         F: Future<Output = Result<T, Fault>> + Send,
     {
-        let began = Instant::now();
-        let mut backoff = Backoff::new(fastrand::u64(..));
+        let mut retries = Retries {
+            backoff: Backoff::new(fastrand::u64(..)),
+            timeout: self.timeout,
+            spent: None,
+        };
         loop {
+            let began = Instant::now();
             let why = match request().await {
                 Err(Fault::Again(why)) => why,
                 answered => return answered,
             };
-            let pause = backoff.pause();
-            if began.elapsed() + pause > self.patience {
+            let Some(pause) = retries.failed(began.elapsed()) else {
                 return Err(Fault::Away(why));
-            }
-            tracing::debug!("{why}; again in {} ms", pause.as_millis());
+            };
+            tracing::debug!("{why}; retrying in {} ms", pause.as_millis());
             tokio::time::sleep(pause).await;
         }
     }
@@ -68,24 +92,24 @@ impl<B: Bucket> Patient<B> {
 
 impl<B: Bucket> Bucket for Patient<B> {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.insist(|| self.inner.put(name, content.clone())).await
+        self.retry(|| self.inner.put(name, content.clone())).await
     }
 
     async fn put_if_absent(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.insist(|| self.inner.put_if_absent(name, content.clone()))
+        self.retry(|| self.inner.put_if_absent(name, content.clone()))
             .await
     }
 
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
-        self.insist(|| self.inner.get(name, part.clone())).await
+        self.retry(|| self.inner.get(name, part.clone())).await
     }
 
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
-        self.insist(|| self.inner.list(prefix, after)).await
+        self.retry(|| self.inner.list(prefix, after)).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), Fault> {
-        self.insist(|| self.inner.delete(name)).await
+        self.retry(|| self.inner.delete(name)).await
     }
 }
 
@@ -105,6 +129,20 @@ mod test {
         assert!(of_one[19] <= LONGEST && of_one[19] >= LONGEST / 2);
         assert_ne!(of_one, pauses(2));
         assert_eq!(of_one, pauses(1));
+    }
+
+    #[test]
+    fn a_long_upload_that_breaks_is_retried() {
+        let attempts = |timeout_s| {
+            let mut retries = Retries {
+                backoff: Backoff::new(1),
+                timeout: Duration::from_secs(timeout_s),
+                spent: None,
+            };
+            (1..100).find(|_| retries.failed(Duration::from_secs(600)).is_none())
+        };
+        assert_eq!(attempts(1), Some(2));
+        assert_eq!(attempts(60), Some(6));
     }
 
     fn run<T>(test: impl Future<Output = T>) -> T {
@@ -132,7 +170,7 @@ mod test {
     }
 
     #[test]
-    fn who_waits_longer_than_patience_is_told() {
+    fn retries_end_at_the_timeout() {
         let faults = Faults {
             busy: 100,
             ..Faults::default()

@@ -1,18 +1,18 @@
-//! What a request to a bucket can end with, by what is to be done about it.
+//! The ways in which a request to a bucket can fail, grouped by what the caller does next.
 
-/// Why a request was not carried out, or not as far as anybody knows.
+/// Why a request failed. After a transient fault, the server may have carried it out nevertheless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// Busy, cut off, too slow: the same request again, later. It may have been carried out.
+    /// The server is busy, or the connection broke or stalled. The caller retries.
     #[error("{0}")]
     Again(String),
-    /// No answer for so long that somebody should be told. Asking again is still right.
-    #[error("the bucket is away: {0}")]
+    /// Retries have failed for so long that the operator should know. A later retry may still succeed.
+    #[error("the bucket is unreachable: {0}")]
     Away(String),
-    /// The same request fails until somebody mends something.
+    /// The request fails until the operator changes something.
     #[error("{what}; {remedy}")]
     Refused {
-        /// What the server said, of which object.
+        /// The request, and the server's response.
         what: String,
         remedy: String,
     },

@@ -1,10 +1,10 @@
-//! Objects in a bucket, for what has to survive the cluster.
+//! Objects in an S3 bucket, for data that must survive the loss of the cluster.
 //!
-//! [`Bucket`] is all that the rest needs of an object store: [`memory::Memory`] is one for tests, with faults by seed.
-//! [`config`] reads who may use which bucket. [`frame`] is what every object begins and ends with.
+//! [`Bucket`] is the interface to an object store. [`s3::S3`] implements it for real servers, and [`memory::Memory`] for
+//! tests, with seeded faults. [`config`] reads the bucket file. [`frame`] is the header and trailer of every object.
 //!
-//! No name is ever used for two contents: a request whose answer was lost is sent again as it was, and nothing
-//! depends on which of two writers was the last.
+//! A name is never used for two different contents. A request whose response was lost can therefore be repeated, and
+//! nothing depends on which of two writers was the last.
 
 mod backoff;
 pub mod config;
@@ -13,6 +13,7 @@ pub mod frame;
 pub mod images;
 mod listed;
 pub mod memory;
+#[cfg_attr(not(feature = "s3"), path = "s3_disabled.rs")]
 pub mod s3;
 
 pub use backoff::{Backoff, Patient};
@@ -29,8 +30,8 @@ pub trait Bucket: Send + Sync {
     /// Writes an object. It is durable when this returns.
     fn put(&self, name: &str, content: Bytes) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Writes an object if there is none of that name, or says [`Fault::AlreadyThere`]. Some servers write it all the
-    /// same, and after a lost answer it may be one's own that is there: this avoids work, and decides nothing.
+    /// Writes an object, or returns [`Fault::AlreadyThere`] if it exists. Callers must not use this as a lock: some
+    /// servers have no conditional writes, and after a lost response the existing object may be the caller's own.
     fn put_if_absent(
         &self,
         name: &str,
@@ -40,7 +41,7 @@ pub trait Bucket: Send + Sync {
     fn get(&self, name: &str, part: Part) -> impl Future<Output = Result<Bytes, Fault>> + Send;
 
     /// One page of the names that begin with `prefix` and come after `after`, in the order of their bytes. What was
-    /// written or deleted a moment ago may be missing or still there.
+    /// written or deleted a moment ago may be missing or still there. Only [`Page::more`] tells whether the listing has ended.
     fn list(&self, prefix: &str, after: &str) -> impl Future<Output = Result<Page, Fault>> + Send;
 
     /// Deletes an object. It is no fault if there is none.

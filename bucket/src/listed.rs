@@ -1,33 +1,48 @@
-//! What a bucket has, page by page.
+//! Listings that take more than one page.
 
-use crate::{Bucket, Fault, Found};
+use crate::{Bucket, Fault, Found, Page};
 use uuid::Uuid;
 
-/// All names that begin with `prefix`, page by page.
+/// Attempts to get past a page that is empty and not the last.
+const EMPTY_PAGES_MAX: u32 = 32;
+
+/// All objects whose names begin with `prefix`. A listing that cannot be completed is an error.
 pub async fn list_all(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Found>, Fault> {
     let mut all: Vec<Found> = Vec::new();
     loop {
         let after = all.last().map_or("", |found| found.name.as_str());
-        let page = bucket.list(prefix, after).await?;
-        let more = page.more && !page.found.is_empty();
+        let page = next_page(bucket, prefix, after).await?;
         all.extend(page.found);
-        if !more {
+        if !page.more {
             return Ok(all);
         }
     }
 }
 
-/// The directories below `prefix` that are called by a UUID.
+/// A page that is empty only at the end of the listing.
+async fn next_page(bucket: &impl Bucket, prefix: &str, after: &str) -> Result<Page, Fault> {
+    for _ in 0..EMPTY_PAGES_MAX {
+        let page = bucket.list(prefix, after).await?;
+        if !page.more || !page.found.is_empty() {
+            return Ok(page);
+        }
+    }
+    Err(Fault::Away(format!(
+        "listing {prefix}: the listing does not continue after {after:?}"
+    )))
+}
+
+/// The directories below `prefix` whose names are UUIDs.
 pub async fn uuids(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Uuid>, Fault> {
     let children = children(bucket, prefix).await?;
     Ok(children.iter().flat_map(|name| name.parse()).collect())
 }
 
-/// The next parts of the names that begin so, with a request for each at most.
+/// The names of the directories below `prefix`. Takes at most one page for each directory.
 async fn children(bucket: &impl Bucket, prefix: &str) -> Result<Vec<String>, Fault> {
     let (mut children, mut after) = (Vec::new(), String::new());
     loop {
-        let page = bucket.list(prefix, &after).await?;
+        let page = next_page(bucket, prefix, &after).await?;
         let Some(last) = page.found.last() else {
             return Ok(children);
         };
@@ -38,12 +53,62 @@ async fn children(bucket: &impl Bucket, prefix: &str) -> Result<Vec<String>, Fau
                 && children.last().is_none_or(|last| last != child)
             {
                 children.push(child.to_owned());
-                // The character after the slash: behind all that this one has.
+                // '0' follows '/', so this skips the rest of the directory.
                 after = last.name.clone().max(format!("{prefix}{child}0"));
             }
         }
         if !page.more {
             return Ok(children);
         }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::Part;
+    use bytes::Bytes;
+    use futures::executor::block_on;
+
+    /// Lists one object, and then only empty pages that are not the last.
+    struct Endless;
+
+    impl Bucket for Endless {
+        async fn put(&self, _: &str, _: Bytes) -> Result<(), Fault> {
+            unreachable!()
+        }
+
+        async fn put_if_absent(&self, _: &str, _: Bytes) -> Result<(), Fault> {
+            unreachable!()
+        }
+
+        async fn get(&self, _: &str, _: Part) -> Result<Bytes, Fault> {
+            unreachable!()
+        }
+
+        async fn list(&self, _: &str, after: &str) -> Result<Page, Fault> {
+            let first = Found {
+                name: "a/b".into(),
+                bytes: 1,
+                archived: false,
+            };
+            Ok(Page {
+                found: after.is_empty().then_some(first).into_iter().collect(),
+                more: true,
+            })
+        }
+
+        async fn delete(&self, _: &str) -> Result<(), Fault> {
+            unreachable!()
+        }
+    }
+
+    #[test]
+    fn a_listing_that_does_not_end_is_an_error() {
+        assert!(matches!(
+            block_on(list_all(&Endless, "")),
+            Err(Fault::Away(_))
+        ));
+        assert!(matches!(block_on(uuids(&Endless, "")), Err(Fault::Away(_))));
     }
 }

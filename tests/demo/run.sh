@@ -18,8 +18,9 @@ esac
 
 echo "demo: building the programs, which takes several minutes the first time"
 # Other profiles share their files with the tests, which use the features of the whole workspace.
+# The quick profile leaves out the S3 client, which the demo does not use.
 packages=(--workspace)
-[ "$profile" != quick ] || packages=("${build[@]/#/--package=}")
+[ "$profile" != quick ] || packages=(--no-default-features "${build[@]/#/--package=}")
 "${CARGO:-cargo}" build --profile "$profile" "${packages[@]}" "${build[@]/#/--bin=}"
 target=$(cd "$target" && pwd)
 bin=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")

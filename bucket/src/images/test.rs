@@ -346,7 +346,10 @@ fn people_are_told_once_and_when_it_is_mended() {
     assert_eq!(shipper.next(at(5)), Ok(Ask::Send));
     let away = || Err(Fault::Away("x".into()));
     let said = shipper.done(at(65), Ask::Send, away()).unwrap();
-    assert!(said.contains("no image") && said.contains("away"), "{said}");
+    assert!(
+        said.contains("no image") && said.contains("unreachable"),
+        "{said}"
+    );
     assert_eq!(shipper.next(at(65)), Ok(Ask::SendAgain));
     assert_eq!(shipper.done(at(125), Ask::SendAgain, away()), None);
     let refused = Err(Fault::refused("403", "mend it"));
@@ -357,4 +360,22 @@ fn people_are_told_once_and_when_it_is_mended() {
     let said = shipper.done(at(187), Ask::SendAgain, sent).unwrap();
     assert!(said.contains("again"), "{said}");
     assert_eq!(shipper.next(at(187)), Ok(Ask::List));
+}
+
+#[test]
+fn a_drill_writes_like_a_restore_and_takes_no_lineage() {
+    let memory = Memory::default();
+    block_on(async {
+        rehearse_lineage(&memory, CLUSTER).await.unwrap();
+        assert_eq!((memory.requests().puts, memory.objects().len()), (1, 0));
+        memory.set_faults(Faults {
+            undeletable: true,
+            ..Faults::default()
+        });
+        for _ in 0..2 {
+            rehearse_lineage(&memory, CLUSTER).await.unwrap();
+        }
+        assert_eq!(memory.objects().len(), 1);
+        assert_eq!(last_lineage(&memory, CLUSTER).await.unwrap(), 0);
+    });
 }

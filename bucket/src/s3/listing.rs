@@ -1,54 +1,148 @@
-//! Listings as servers write them.
+//! Builds a [`Page`] from `ListObjectsV2` responses. A listing is complete or it is an error.
 
 use crate::{Found, Page};
+use aws_sdk_s3::config::interceptors::AfterDeserializationInterceptorContextRef;
+use aws_sdk_s3::config::{ConfigBag, Intercept, RuntimeComponents};
+use aws_sdk_s3::error::BoxError;
+use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
+use aws_sdk_s3::types::{EncodingType, Object};
+use percent_encoding::percent_decode_str;
+use std::collections::BTreeSet;
 
-/// Reads the page after a name. Names begin with `prefix`, which is taken off.
-pub(super) fn read(document: &str, prefix: &str, after: &str) -> Result<Page, String> {
-    let (_, result) = document
-        .split_once("<ListBucketResult")
-        .ok_or("an answer without ListBucketResult")?;
-    let objects = result.split("<Contents>").skip(1);
-    let found = objects.map(|object| {
-        let (object, _) = object
-            .split_once("</Contents>")
-            .ok_or("a listing that was cut off")?;
-        let name = unescaped(text(object, "Key").ok_or("an object without a name")?);
-        let bytes = text(object, "Size").and_then(|size| size.parse().ok());
-        let ours = name.strip_prefix(prefix);
-        Ok(Found {
-            name: ours
-                .ok_or_else(|| format!("{name} was not asked for"))?
-                .to_owned(),
-            bytes: bytes.ok_or_else(|| format!("{name} has no size"))?,
-            archived: false,
-        })
-    });
-    let found = found.collect::<Result<Vec<Found>, String>>()?;
-    let names = found.iter().map(|found| found.name.as_str());
-    // Who asks page by page would miss something, or never come to the end.
-    if !std::iter::once(after)
-        .chain(names)
-        .is_sorted_by(|a, b| a < b)
-    {
-        return Err(format!("names that are not in order after {after:?}"));
+/// Limits for one page. They end the listing of a server that never finishes.
+const RESPONSES_MAX: usize = 100_000;
+const OBJECTS_MAX: usize = 1_000_000;
+
+/// The responses for one page. More than one is needed if a response is empty or not sorted.
+#[derive(Debug)]
+pub(super) struct Listing<'a> {
+    /// The prefix of the bucket file, which is not part of the names.
+    root: &'a str,
+    prefix: &'a str,
+    after: &'a str,
+    found: Vec<Found>,
+    sorted: bool,
+    token: Option<String>,
+    tokens_seen: BTreeSet<String>,
+}
+
+impl<'a> Listing<'a> {
+    pub(super) fn new(root: &'a str, prefix: &'a str, after: &'a str) -> Self {
+        Self {
+            root,
+            prefix,
+            after,
+            found: Vec::new(),
+            sorted: true,
+            token: None,
+            tokens_seen: BTreeSet::new(),
+        }
     }
-    let more =
-        text(result, "IsTruncated").ok_or("a listing that does not say whether it is complete")?;
-    Ok(Page {
-        found,
-        more: more == "true",
-    })
+
+    /// The token for the next request; `None` for the first.
+    pub(super) fn continuation_token(&self) -> Option<String> {
+        self.token.clone()
+    }
+
+    /// Adds a response. Returns the page, or `None` if another request is needed.
+    pub(super) fn add(&mut self, output: &ListObjectsV2Output) -> Result<Option<Page>, String> {
+        let encoded = output.encoding_type() == Some(&EncodingType::Url);
+        for object in output.contents() {
+            if let Some(found) = self.entry(object, encoded)? {
+                self.sorted &= self.found.last().is_none_or(|last| last.name < found.name);
+                self.found.push(found);
+            }
+        }
+        let token = output
+            .next_continuation_token()
+            .filter(|token| !token.is_empty());
+        let more = output.is_truncated().or(token.map(|_| true));
+        let more = more.ok_or("the response does not say whether the listing is complete")?;
+        // The caller continues after the last name. That skips nothing only if the server sorts by bytes.
+        if !more || (self.sorted && !self.found.is_empty()) {
+            let mut found = std::mem::take(&mut self.found);
+            found.sort_by(|a, b| a.name.cmp(&b.name));
+            found.dedup_by(|a, b| a.name == b.name);
+            return Ok(Some(Page { found, more }));
+        }
+        let token = token.ok_or("the listing is truncated and has no continuation token")?;
+        if !self.tokens_seen.insert(token.to_owned()) {
+            return Err("the server repeats a continuation token".into());
+        }
+        if self.tokens_seen.len() > RESPONSES_MAX || self.found.len() > OBJECTS_MAX {
+            return Err(format!(
+                "the listing has not ended after {} responses",
+                self.tokens_seen.len()
+            ));
+        }
+        self.token = Some(token.to_owned());
+        Ok(None)
+    }
+
+    /// Returns `None` for entries that cannot be objects of ublkstor, such as the folder markers of web consoles.
+    fn entry(&self, object: &Object, encoded: bool) -> Result<Option<Found>, String> {
+        let mut key = object.key().ok_or("an object has no key")?.to_owned();
+        // Some servers encode keys and do not say so.
+        if encoded || !key.starts_with(self.root) {
+            match percent_decode_str(&key.replace('+', " ")).decode_utf8() {
+                Ok(decoded) => key = decoded.into_owned(),
+                Err(_) => return Ok(None),
+            }
+        }
+        if key.ends_with('/') {
+            return Ok(None);
+        }
+        let name = key
+            .strip_prefix(self.root)
+            .filter(|name| name.starts_with(self.prefix));
+        let name = name.ok_or_else(|| {
+            format!("the server returned {key:?}, which does not have the prefix")
+        })?;
+        if name == self.after {
+            return Ok(None);
+        }
+        if name < self.after {
+            return Err(format!(
+                "the server returned {name:?} when asked for names after {:?}",
+                self.after
+            ));
+        }
+        let bytes = object.size().and_then(|size| u64::try_from(size).ok());
+        Ok(Some(Found {
+            name: name.to_owned(),
+            bytes: bytes.ok_or_else(|| format!("{key:?} has no size"))?,
+            archived: object
+                .storage_class()
+                .is_some_and(|class| crate::config::ARCHIVE_CLASSES.contains(&class.as_str())),
+        }))
+    }
 }
 
-/// What stands in the first element of this name.
-pub(super) fn text<'a>(document: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = document.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once(&format!("</{name}>"))?.0)
-}
+/// Fails a listing whose XML is cut off or malformed. The SDK's parser returns the objects before the error as a success.
+#[derive(Debug)]
+pub(super) struct CompleteDocument;
 
-/// Our own names have none of these characters; others' need only stay apart.
-fn unescaped(text: &str) -> String {
-    let text = text.replace("&lt;", "<").replace("&gt;", ">");
-    let text = text.replace("&quot;", "\"").replace("&apos;", "'");
-    text.replace("&amp;", "&")
+impl Intercept for CompleteDocument {
+    fn name(&self) -> &'static str {
+        "CompleteDocument"
+    }
+
+    fn read_after_deserialization(
+        &self,
+        context: &AfterDeserializationInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        if context.output_or_error().is_err() {
+            return Ok(());
+        }
+        let body = context.response().body().bytes().unwrap_or_default();
+        for token in aws_smithy_xml::decode::Document::try_from(body)? {
+            token?;
+        }
+        if !body.trim_ascii_end().ends_with(b"ListBucketResult>") {
+            return Err("the listing is cut off".into());
+        }
+        Ok(())
+    }
 }

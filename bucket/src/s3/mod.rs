@@ -1,339 +1,296 @@
-//! A bucket on an S3 server, over HTTP/1.1.
+//! A bucket on an S3 server, through `aws-sdk-s3`.
 //!
-//! Requests are signed with the keys of the bucket's file (`sign.rs`): nothing here can look for others. Objects go in one
-//! request each, with their digest.
+//! Each method of [`Bucket`] makes one attempt; [`crate::Patient`] retries. `sdk.rs` configures the SDK,
+//! `transport.rs` applies the timeouts, and `errors.rs` turns failures into [`Fault`]s.
 
-mod answer;
+mod credentials;
+mod errors;
 mod listing;
-mod sign;
+mod range;
+mod sdk;
+mod stall;
 #[cfg(test)]
 mod test;
+mod tls;
+mod transport;
 
 use crate::config::BucketConfig;
-use crate::{Bucket, Fault, OBJECT_BYTES_MAX, Page, Part, part_of};
-use answer::Refusal;
+use crate::{Bucket, Fault, Page, Part};
+use aws_sdk_s3::error::SdkError;
+use aws_sdk_s3::types::{EncodingType, ServerSideEncryption, StorageClass};
 use bytes::Bytes;
-use http::Uri;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Body as _;
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HeaderMap};
-use hyper::{Method, StatusCode};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
-use jiff::Timestamp;
-use sign::{Request, Signer, date, encode, query, sha256};
+use credentials::Provider;
+use errors::{ErrorResponse, Failure};
+use futures::future::BoxFuture;
+use listing::{CompleteDocument, Listing};
+use md5::{Digest as _, Md5};
 use std::error::Error;
 use std::io;
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use transport::Transport;
 
-/// For a connection to be there.
-const CONNECT: Duration = Duration::from_secs(5);
-/// For an answer to begin, and to end, and so much more for each MiB on its way.
-const REQUEST: Duration = Duration::from_secs(10);
-const PER_MIB: Duration = Duration::from_secs(1);
-/// Tries of an object that arrives damaged.
-const DAMAGED_MAX: u32 = 3;
+/// Attempts to upload an object that the server receives corrupt.
+const CORRUPT_ATTEMPTS_MAX: u32 = 3;
+/// Larger uploads are hashed on another thread, and never occupy all connections.
+const SMALL_UPLOAD_BYTES_MAX: usize = 256 << 10;
 
+/// The client of one bucket.
 #[derive(Debug)]
 pub struct S3 {
-    signer: Signer,
-    scheme: String,
-    /// As it stands in `host`.
-    host: String,
-    /// Of all objects, ending with a slash.
-    directory: String,
-    /// Of all names, ending with a slash.
+    client: aws_sdk_s3::Client,
+    credentials: Provider,
+    bucket: String,
+    /// The prefix of all keys, with a trailing slash.
     prefix: String,
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    encryption: Option<ServerSideEncryption>,
+    kms_key_id: Option<String>,
+    storage_class: Option<StorageClass>,
     connections: Semaphore,
-    connections_max: usize,
-    answers_within: Duration,
-}
-
-#[derive(Default)]
-struct Order {
-    method: Method,
-    /// The object, with the prefix; empty: the bucket.
-    key: String,
-    query: Vec<(&'static str, String)>,
-    /// By name, in lower case; all before `x-amz-`.
-    headers: Vec<(&'static str, String)>,
-    body: Bytes,
-}
-
-struct Answer {
-    status: StatusCode,
-    headers: HeaderMap,
-    body: Bytes,
+    /// One fewer than `connections`. On a slow line an upload takes minutes, and a lease renewal cannot wait that long.
+    large_uploads: Semaphore,
 }
 
 impl S3 {
-    /// Makes the client; asks nobody.
+    /// Creates the client. It reads the certificates, and sends no request.
     pub fn new(config: &BucketConfig) -> io::Result<Self> {
-        let wrong = |e| io::Error::new(io::ErrorKind::InvalidInput, e);
-        let endpoint: Uri = config.endpoint.parse().map_err(wrong)?;
-        let (server, bucket) = (
-            endpoint.authority().map_or("", |a| a.as_str()),
-            &config.bucket,
-        );
-        let (host, directory) = if config.path_style {
-            (server.to_owned(), format!("/{}/", encode(bucket, "")))
-        } else {
-            (format!("{bucket}.{server}"), "/".to_owned())
-        };
-        let scheme = endpoint.scheme_str().unwrap_or("https").to_owned();
-        let mut http = HttpConnector::new();
-        http.enforce_http(false);
-        http.set_connect_timeout(Some(CONNECT));
-        http.set_nodelay(true);
-        let client = Client::builder(TokioExecutor::new()).build(connector(&scheme, http)?);
+        Self::with_tick(config, stall::TICK)
+    }
+
+    fn with_tick(config: &BucketConfig, tick: Duration) -> io::Result<Self> {
+        let transport = Transport::new(config, tick)?;
+        let credentials = Provider::new(config, &transport)?;
+        let connections = usize::from(config.connections);
         Ok(Self {
-            signer: Signer {
-                key_id: config.access_key_id.clone(),
-                secret: config.secret_access_key.clone(),
-                region: config.region.clone(),
-            },
-            scheme,
-            host,
-            directory,
+            client: sdk::client(config, transport, credentials.clone())?,
+            credentials,
+            bucket: config.bucket.clone(),
             prefix: format!("{}/", config.prefix),
-            client,
-            connections: Semaphore::new(config.connections.into()),
-            connections_max: config.connections.into(),
-            answers_within: REQUEST,
+            encryption: config.server_side_encryption.as_deref().map(Into::into),
+            kms_key_id: config.kms_key_id.clone(),
+            storage_class: config.storage_class.as_deref().map(Into::into),
+            connections: Semaphore::new(connections),
+            large_uploads: Semaphore::new(connections.saturating_sub(1).max(1)),
         })
     }
 
-    fn request(&self, order: Order) -> Result<hyper::Request<Full<Bytes>>, http::Error> {
-        let sha256 = sha256(&order.body);
-        let date = date(Timestamp::now());
-        let mut headers = vec![("host", self.host.clone())];
-        headers.extend(order.headers);
-        headers.push(("x-amz-content-sha256", sha256.clone()));
-        headers.push(("x-amz-date", date.clone()));
-        let path = format!("{}{}", self.directory, encode(&order.key, "/"));
-        let signed = Request {
-            method: order.method.as_str(),
-            path: &path,
-            query: &order.query,
-            headers: &headers,
-            sha256: &sha256,
-        };
-        let authorization = self.signer.authorize(&signed, &date);
-        let uri = format!(
-            "{}://{}{path}?{}",
-            self.scheme,
-            self.host,
-            query(&order.query)
-        );
-        let request = hyper::Request::builder().method(order.method);
-        let request = request.uri(uri.trim_end_matches('?'));
-        let request = request.header(CONTENT_LENGTH, order.body.len());
-        let request = request.header(AUTHORIZATION, authorization);
-        let request = headers
-            .into_iter()
-            .fold(request, |r, (name, value)| r.header(name, value));
-        request.body(Full::new(order.body))
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
     }
 
-    /// One request and all of its answer. What did not get through is to be tried again.
-    async fn ask(&self, what: &str, order: Order) -> Result<Answer, Fault> {
-        let turn = self.connections.acquire().await;
-        let _turn = turn.expect("it is never closed");
-        let sent = order.body.len() as u64;
-        let request = self
-            .request(order)
-            .map_err(|e| Fault::refused(format!("{what}: {e}"), "correct the bucket's file"))?;
-        let answer = self.in_time(what, sent, self.client.request(request));
-        let (head, body) = answer.await?.into_parts();
-        let expected = body.size_hint().upper().unwrap_or(0);
-        let body = Limited::new(body, OBJECT_BYTES_MAX).collect();
-        let body = self.in_time(what, expected, body).await?.to_bytes();
-        let (status, headers) = (head.status, head.headers);
-        Ok(Answer {
-            status,
-            headers,
-            body,
-        })
-    }
-
-    /// Waits for a step of a request that so many bytes are on their way for.
-    async fn in_time<T, E: Into<Box<dyn Error + Send + Sync>>>(
+    /// Sends a request when a connection is free. `what` describes the request in error messages.
+    async fn send<T, E: Error + 'static>(
         &self,
         what: &str,
-        bytes: u64,
-        step: impl Future<Output = Result<T, E>>,
-    ) -> Result<T, Fault> {
-        // All that are under way share the line.
-        let requests = self
-            .connections_max
-            .saturating_sub(self.connections.available_permits());
-        let mib = (bytes >> 20).saturating_mul(requests.max(1) as u64);
-        let time = self.answers_within + PER_MIB.saturating_mul(mib.try_into().unwrap_or(u32::MAX));
-        match tokio::time::timeout(time, step).await {
-            Ok(Ok(done)) => Ok(done),
-            Ok(Err(e)) => Err(Fault::Again(format!("{what}: {}", chain(&*e.into())))),
-            Err(_) => Err(Fault::Again(format!("{what}: no answer within {time:?}"))),
+        request: impl Future<Output = Result<T, SdkError<E>>>,
+    ) -> Result<T, Failure> {
+        let permit = self.connections.acquire().await;
+        let _permit = permit.expect("the semaphore is never closed");
+        let failure = match request.await {
+            Ok(output) => return Ok(output),
+            Err(error) => Failure::of(what, &error),
+        };
+        if let Failure::Response(response) = &failure
+            && response.is_expired_token()
+            && self.credentials.discard().await
+        {
+            return Err(Failure::Fault(Fault::Again(format!("{what}: {response}"))));
         }
+        Err(failure)
     }
 
-    async fn send(&self, name: &str, content: Bytes, only_if_absent: bool) -> Result<(), Fault> {
-        let what = format!("writing {name}");
-        let mut tries = 0;
+    async fn upload(
+        &self,
+        what: &str,
+        name: &str,
+        content: Bytes,
+        if_absent: bool,
+    ) -> Result<(), Failure> {
+        let (digest, _permit) = if content.len() > SMALL_UPLOAD_BYTES_MAX {
+            let content = content.clone();
+            let digest = tokio::task::spawn_blocking(move || content_md5(&content)).await;
+            let digest =
+                digest.map_err(|e| Failure::Fault(Fault::Again(format!("{what}: {e}"))))?;
+            let permit = self.large_uploads.acquire().await;
+            (digest, Some(permit.expect("the semaphore is never closed")))
+        } else {
+            (content_md5(&content), None)
+        };
+        let mut attempts = 0;
         loop {
-            let condition = only_if_absent.then(|| ("if-none-match", "*".to_owned()));
-            let order = Order {
-                method: Method::PUT,
-                key: format!("{}{name}", self.prefix),
-                headers: condition.into_iter().collect(),
-                body: content.clone(),
-                ..Order::default()
-            };
-            let answer = self.ask(&what, order).await?;
-            if answer.status.is_success() {
-                return Ok(());
+            let request = self
+                .client
+                .put_object()
+                .bucket(&self.bucket)
+                .key(self.key(name))
+                .body(content.clone().into())
+                .content_md5(&digest)
+                .set_if_none_match(if_absent.then(|| "*".to_owned()))
+                .set_server_side_encryption(self.encryption.clone())
+                .set_ssekms_key_id(self.kms_key_id.clone())
+                .set_storage_class(self.storage_class.clone())
+                // The signature covers Content-MD5, which covers the content. A second hash would add nothing.
+                .customize()
+                .disable_payload_signing();
+            attempts += 1;
+            match self.send(what, request.send()).await {
+                Err(Failure::Response(response))
+                    if response.is_corrupt_upload() && attempts < CORRUPT_ATTEMPTS_MAX => {}
+                result => return result.map(drop),
             }
-            let refusal = answer.refusal();
-            tries += 1;
-            if !refusal.is_damage() {
-                return Err(refusal.fault(&what, Some(name)));
-            }
-            if tries == DAMAGED_MAX {
-                let remedy =
-                    "it arrives damaged each time: test the memory and the network of this machine";
-                return Err(Fault::refused(format!("{what}: {refusal}"), remedy));
-            }
+        }
+    }
+
+    /// Asks by listing, which also works where a GET of a missing object is denied.
+    async fn exists(&self, name: &str) -> Result<bool, Fault> {
+        let page = self.list_page(name, "").await?;
+        Ok(page.found.iter().any(|found| found.name == name))
+    }
+
+    /// Some servers answer 403 instead of 404 if the key may list only below a prefix.
+    async fn missing_or_denied(&self, what: &str, name: &str, response: &ErrorResponse) -> Fault {
+        match self.exists(name).await {
+            Ok(false) => Fault::NotThere(name.to_owned()),
+            Err(fault @ Fault::Again(_)) => fault,
+            Ok(true) | Err(_) => response.fault(what, Some(name)),
         }
     }
 }
 
-fn connector(scheme: &str, http: HttpConnector) -> io::Result<HttpsConnector<HttpConnector>> {
-    #[expect(
-        deprecated,
-        reason = "the other one is a C library that takes minutes to build; what is sent is no secret in ten years"
-    )]
-    let provider = rustls::crypto::ring::default_provider();
-    let builder = HttpsConnectorBuilder::new();
-    if scheme == "https" {
-        let builder = builder.with_provider_and_native_roots(provider)?;
-        return Ok(builder.https_only().enable_http1().wrap_connector(http));
+/// The operations return boxed futures, so that the SDK's large futures are compiled only in this crate.
+impl S3 {
+    fn put_object<'a>(
+        &'a self,
+        name: &'a str,
+        content: Bytes,
+        if_absent: bool,
+    ) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            let what = format!("writing {name}");
+            let result = match self.upload(&what, name, content.clone(), if_absent).await {
+                // The server has no conditional writes. Check first; two writers may then both succeed.
+                Err(Failure::Response(response)) if if_absent && response.is_not_implemented() => {
+                    if self.exists(name).await? {
+                        return Err(Fault::AlreadyThere(name.to_owned()));
+                    }
+                    self.upload(&what, name, content, false).await
+                }
+                Err(Failure::Response(response))
+                    if if_absent && response.is_precondition_failed() =>
+                {
+                    return Err(Fault::AlreadyThere(name.to_owned()));
+                }
+                result => result,
+            };
+            result.map_err(|failure| failure.fault(&what, None))
+        })
     }
-    let tls = rustls::ClientConfig::builder_with_provider(provider.into())
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .with_root_certificates(rustls::RootCertStore::empty())
-        .with_no_client_auth();
-    let builder = builder.with_tls_config(tls).https_or_http();
-    Ok(builder.enable_http1().wrap_connector(http))
+
+    fn get_object<'a>(&'a self, name: &'a str, part: Part) -> BoxFuture<'a, Result<Bytes, Fault>> {
+        Box::pin(async move {
+            if range::is_empty(&part) {
+                return Ok(Bytes::new());
+            }
+            let what = format!("reading {name}");
+            let request = self
+                .client
+                .get_object()
+                .bucket(&self.bucket)
+                .key(self.key(name));
+            let request = request.set_range(range::header(&part));
+            let output = match self.send(&what, request.send()).await {
+                Ok(output) => output,
+                Err(Failure::Response(response)) if response.is_access_denied() => {
+                    return Err(self.missing_or_denied(&what, name, &response).await);
+                }
+                Err(failure) => return Err(failure.fault(&what, Some(name))),
+            };
+            // The transport has read the body into one buffer, so this neither waits nor copies.
+            let body = output.body.collect().await;
+            let body = body.map_err(|e| Fault::Again(format!("{what}: {e}")))?;
+            range::extract(
+                name,
+                part,
+                output.content_range.as_deref(),
+                body.into_bytes(),
+            )
+        })
+    }
+
+    fn list_page<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: &'a str,
+    ) -> BoxFuture<'a, Result<Page, Fault>> {
+        Box::pin(async move {
+            let what = format!("listing {}", self.key(prefix));
+            let mut listing = Listing::new(&self.prefix, prefix, after);
+            loop {
+                let token = listing.continuation_token();
+                let start_after = (token.is_none() && !after.is_empty()).then(|| self.key(after));
+                let request = self
+                    .client
+                    .list_objects_v2()
+                    .bucket(&self.bucket)
+                    .prefix(self.key(prefix))
+                    .encoding_type(EncodingType::Url)
+                    .set_start_after(start_after)
+                    .set_continuation_token(token)
+                    .customize()
+                    .interceptor(CompleteDocument);
+                let output = self.send(&what, request.send()).await;
+                let output = output.map_err(|failure| failure.fault(&what, None))?;
+                match listing.add(&output) {
+                    Ok(Some(page)) => return Ok(page),
+                    Ok(None) => {}
+                    Err(why) => {
+                        let remedy = "use a server that implements ListObjectsV2 as Amazon S3 does";
+                        return Err(Fault::refused(format!("{what}: {why}"), remedy));
+                    }
+                }
+            }
+        })
+    }
+
+    fn delete_object<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            let what = format!("deleting {name}");
+            let request = self
+                .client
+                .delete_object()
+                .bucket(&self.bucket)
+                .key(self.key(name));
+            let result = self.send(&what, request.send()).await;
+            match result.map_err(|failure| failure.fault(&what, Some(name))) {
+                Ok(_) | Err(Fault::NotThere(_)) => Ok(()),
+                Err(fault) => Err(fault),
+            }
+        })
+    }
 }
 
-/// An error with its causes, of which the last one is what helps.
-fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
-}
-
-impl Answer {
-    fn refusal(&self) -> Refusal {
-        let body = String::from_utf8_lossy(&self.body);
-        Refusal::read(self.status.as_u16(), &body, self.ahead_s())
-    }
-
-    /// Our clock less the server's.
-    fn ahead_s(&self) -> Option<i64> {
-        let theirs = self.headers.get(DATE)?.to_str().ok()?;
-        let theirs = jiff::fmt::rfc2822::parse(theirs).ok()?.timestamp();
-        Some(Timestamp::now().as_second() - theirs.as_second())
-    }
+fn content_md5(content: &[u8]) -> String {
+    aws_smithy_types::base64::encode(Md5::digest(content))
 }
 
 impl Bucket for S3 {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.send(name, content, false).await
+        self.put_object(name, content, false).await
     }
 
     async fn put_if_absent(&self, name: &str, content: Bytes) -> Result<(), Fault> {
-        self.send(name, content, true).await
+        self.put_object(name, content, true).await
     }
 
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
-        let what = format!("reading {name}");
-        let headers = match &part {
-            Part::All => vec![],
-            Part::Range(range) if range.is_empty() => return Ok(Bytes::new()),
-            Part::Range(range) => {
-                vec![("range", format!("bytes={}-{}", range.start, range.end - 1))]
-            }
-            Part::Last(0) => return Ok(Bytes::new()),
-            Part::Last(bytes) => vec![("range", format!("bytes=-{bytes}"))],
-        };
-        let order = Order {
-            key: format!("{}{name}", self.prefix),
-            headers,
-            ..Order::default()
-        };
-        let answer = self.ask(&what, order).await?;
-        match (answer.status, part) {
-            (StatusCode::PARTIAL_CONTENT, Part::Range(range)) => {
-                let got = answer.body.len() as u64;
-                if got != range.end - range.start {
-                    let what = format!("{what}: {got} of the bytes {range:?}");
-                    return Err(Fault::TooShort(what));
-                }
-                Ok(answer.body)
-            }
-            (StatusCode::PARTIAL_CONTENT, Part::All | Part::Last(_)) => Ok(answer.body),
-            // Some send all of a small object, whatever was asked for.
-            (StatusCode::OK, part) => part_of(name, &answer.body, part),
-            _ => Err(answer.refusal().fault(&what, Some(name))),
-        }
+        self.get_object(name, part).await
     }
 
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
-        let what = format!("listing {}{prefix}", self.prefix);
-        let mut query = vec![("list-type", "2".to_owned())];
-        query.push(("prefix", format!("{}{prefix}", self.prefix)));
-        if !after.is_empty() {
-            query.push(("start-after", format!("{}{after}", self.prefix)));
-        }
-        let order = Order {
-            query,
-            ..Order::default()
-        };
-        let answer = self.ask(&what, order).await?;
-        if answer.status != StatusCode::OK {
-            return Err(answer.refusal().fault(&what, None));
-        }
-        let document = String::from_utf8_lossy(&answer.body);
-        listing::read(&document, &self.prefix, after).map_err(|why| {
-            let remedy = "the server does not speak ListObjectsV2 as S3 does; use another one";
-            Fault::refused(format!("{what}: {why}"), remedy)
-        })
+        self.list_page(prefix, after).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), Fault> {
-        let what = format!("deleting {name}");
-        let order = Order {
-            method: Method::DELETE,
-            key: format!("{}{name}", self.prefix),
-            ..Order::default()
-        };
-        let answer = self.ask(&what, order).await?;
-        if answer.status.is_success() {
-            return Ok(());
-        }
-        let fault = answer.refusal().fault(&what, Some(name));
-        if matches!(fault, Fault::NotThere(_)) {
-            return Ok(());
-        }
-        Err(fault)
+        self.delete_object(name).await
     }
 }

@@ -123,7 +123,7 @@ fn wrong_keys_and_buckets_are_refused_with_what_helps() {
         ..good.clone()
     };
     let wrong_secret = BucketConfig {
-        secret_access_key: Secret::from("wrong"),
+        secret_access_key: Some(Secret::from("wrong")),
         ..good
     };
     let mut cases = vec![(no_bucket, "`bucket`")];

@@ -97,7 +97,9 @@ fn respond(root: &Path, request: &Request) -> (u16, Vec<u8>) {
     let file = root.join(&request.key);
     match request.method.as_str() {
         "GET" if request.key.is_empty() => (200, list(root, &request.query).into_bytes()),
-        "GET" | "DELETE" if !file.is_file() => (404, Vec::new()),
+        "GET" | "DELETE" if !file.is_file() => {
+            (404, b"<Error><Code>NoSuchKey</Code></Error>".to_vec())
+        }
         // HTTP allows a server to ignore `Range` and return the whole object.
         "GET" => (200, std::fs::read(file).unwrap()),
         "PUT" if request.headers.contains_key("if-none-match") && file.exists() => {

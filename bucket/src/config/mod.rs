@@ -1,0 +1,211 @@
+//! The bucket file, `/etc/ublkstor/buckets/NAME.toml`: the address of one bucket, and the credentials for it.
+
+mod check;
+#[cfg(test)]
+mod test;
+
+use serde::Deserialize;
+use std::fmt;
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+/// The default directory of bucket files. A program with another configuration file uses `buckets/` beside that file.
+pub const DIRECTORY: &str = "/etc/ublkstor/buckets";
+
+/// Storage classes whose objects cannot be read until the operator restores them.
+pub(crate) const ARCHIVE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
+
+const NAME_BYTES_MAX: usize = 63;
+const FILE_BYTES_MAX: u64 = 64 << 10;
+/// The group may read the file. It may not change it, and other users have no access.
+const FORBIDDEN_MODE: u32 = 0o037;
+
+/// The contents of a bucket file. `docs/buckets.md` describes each key.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BucketConfig {
+    /// `https://host[:port]` of the server.
+    pub endpoint: String,
+    /// The region for which requests are signed. Many servers accept any.
+    pub region: String,
+    /// The name of an existing bucket.
+    pub bucket: String,
+    /// All keys begin with this and a slash.
+    pub prefix: String,
+    pub access_key_id: Option<String>,
+    pub secret_access_key: Option<Secret>,
+    /// Accompanies temporary keys.
+    pub session_token: Option<Secret>,
+    /// An OpenID Connect token, which is exchanged for temporary keys. Needs `role_arn` and `sts_endpoint`.
+    pub web_identity_token_file: Option<PathBuf>,
+    pub role_arn: Option<String>,
+    pub sts_endpoint: Option<String>,
+    /// The largest number of concurrent requests.
+    #[serde(default = "default_connections")]
+    pub connections: u16,
+    /// Whether the bucket is named in the path, as most servers expect, or in the host name.
+    #[serde(default = "default_path_style")]
+    pub path_style: bool,
+    /// 32 bytes or more, from which the keys of encrypted objects are derived.
+    pub key_file: Option<PathBuf>,
+    /// Allows `http://` to other machines, which exposes all data to the network.
+    #[serde(default)]
+    pub allow_plaintext: bool,
+    /// PEM certificates that are trusted in addition to those of the system.
+    pub ca_file: Option<PathBuf>,
+    /// The URL of an HTTP proxy. It may contain a password.
+    pub proxy: Option<Secret>,
+    /// `AES256`, `aws:kms` or `aws:kms:dsse`.
+    pub server_side_encryption: Option<String>,
+    /// The KMS key for `server_side_encryption`, if it is not the default key.
+    pub kms_key_id: Option<String>,
+    /// The storage class of new objects.
+    pub storage_class: Option<String>,
+}
+
+const fn default_connections() -> u16 {
+    8
+}
+
+const fn default_path_style() -> bool {
+    true
+}
+
+/// The credentials that a bucket file names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Credentials<'a> {
+    Keys {
+        id: &'a str,
+        secret: &'a Secret,
+        session_token: Option<&'a Secret>,
+    },
+    WebIdentity {
+        token_file: &'a Path,
+        role_arn: &'a str,
+        sts_endpoint: &'a str,
+    },
+}
+
+/// A string that debug output does not show.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(transparent)]
+pub struct Secret(String);
+
+impl Secret {
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<&str> for Secret {
+    fn from(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
+/// Why a bucket file cannot be used. Every message names the file, and none contains a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    #[error(
+        "a bucket cannot be called {0:?}; use up to {NAME_BYTES_MAX} of a-z, 0-9, - and _, as its file in {DIRECTORY}"
+    )]
+    Name(String),
+    #[error("cannot read {path}: {source}")]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error(
+        "{path} has mode {mode:04o}, and holds a secret: chmod 0600 {path} (or 0640, if its group must read it)"
+    )]
+    Open { path: PathBuf, mode: u32 },
+    /// Invalid TOML, an unknown or missing key, or a value of the wrong type.
+    #[error("{path}, line {line}: {what}")]
+    Malformed {
+        path: PathBuf,
+        line: usize,
+        what: String,
+    },
+    /// A value of the right type that cannot be used.
+    #[error("{path}: {key}: {remedy}")]
+    Invalid {
+        path: PathBuf,
+        key: &'static str,
+        remedy: String,
+    },
+}
+
+impl BucketConfig {
+    /// Reads and checks the file of the bucket called `name` in a directory.
+    pub fn load(directory: &Path, name: &str) -> Result<Self, ConfigError> {
+        let is_valid = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_".contains(&b);
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_valid) {
+            return Err(ConfigError::Name(name.to_owned()));
+        }
+        let path = directory.join(format!("{name}.toml"));
+        let (text, mode) =
+            read_limited(&path, FILE_BYTES_MAX).map_err(|source| ConfigError::Unreadable {
+                path: path.clone(),
+                source,
+            })?;
+        if mode & FORBIDDEN_MODE != 0 {
+            return Err(ConfigError::Open { path, mode });
+        }
+        // The full text of the error quotes the line, which may hold a secret.
+        let mut config: Self = toml::from_str(&text).map_err(|error| {
+            let before = error.span().and_then(|span| text.get(..span.start));
+            ConfigError::Malformed {
+                path: path.clone(),
+                line: before.map_or(1, |before| before.matches('\n').count() + 1),
+                what: error.message().to_owned(),
+            }
+        })?;
+        config.normalize();
+        match config.check() {
+            Ok(()) => Ok(config),
+            Err((key, remedy)) => Err(ConfigError::Invalid { path, key, remedy }),
+        }
+    }
+
+    /// Accepts the spellings of other tools: `s3://` before the bucket, and trailing slashes.
+    fn normalize(&mut self) {
+        if let Some(bucket) = self.bucket.strip_prefix("s3://") {
+            self.bucket = bucket.to_owned();
+        }
+        let values = [&mut self.endpoint, &mut self.bucket, &mut self.prefix];
+        for value in values.into_iter().chain(&mut self.sts_endpoint) {
+            value.truncate(value.trim_end_matches('/').len());
+        }
+    }
+
+    /// Whether any connection of this bucket needs trusted certificates.
+    pub fn uses_tls(&self) -> bool {
+        let proxy = self.proxy.as_ref().map(Secret::reveal);
+        let urls = [
+            Some(self.endpoint.as_str()),
+            self.sts_endpoint.as_deref(),
+            proxy,
+        ];
+        urls.into_iter()
+            .flatten()
+            .any(|url| url.starts_with("https://"))
+    }
+}
+
+/// Returns the text and the mode of a file.
+pub(crate) fn read_limited(path: &Path, bytes_max: u64) -> io::Result<(String, u32)> {
+    let file = std::fs::File::open(path)?;
+    let mode = file.metadata()?.permissions().mode() & 0o7777;
+    let mut text = String::new();
+    if file.take(bytes_max + 1).read_to_string(&mut text)? as u64 > bytes_max {
+        return Err(io::Error::other(format!(
+            "it is larger than {} KiB",
+            bytes_max >> 10
+        )));
+    }
+    Ok((text, mode))
+}
