@@ -14,7 +14,8 @@ pub const HEADER_BYTES: usize = 64;
 pub const END_BYTES: usize = 12;
 
 const MAGIC: &[u8; 8] = b"UBSBUCKT";
-const VERSION: u16 = 1;
+/// The newest version that this release reads. Version 2 is that of encrypted backups with sealed frame headers.
+const VERSION: u16 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -34,6 +35,7 @@ pub enum Kind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
+    pub version: u16,
     pub kind: Kind,
     pub cluster: Uuid,
     /// From which its key is derived; zeroes if it is not encrypted.
@@ -60,6 +62,7 @@ impl Header {
     pub const fn plain(kind: Kind, cluster: Uuid) -> Self {
         let salt = [0; 32];
         Self {
+            version: 1,
             kind,
             cluster,
             salt,
@@ -70,7 +73,7 @@ impl Header {
     pub fn to_bytes(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(MAGIC);
-        bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
+        bytes[8..10].copy_from_slice(&self.version.to_le_bytes());
         bytes[10..12].copy_from_slice(&(self.kind as u16).to_le_bytes());
         bytes[16..32].copy_from_slice(self.cluster.as_bytes());
         bytes[32..].copy_from_slice(&self.salt);
@@ -88,7 +91,7 @@ impl Header {
             return Err(Damage::Foreign);
         }
         let version = u16::from_le_bytes([bytes[8], bytes[9]]);
-        if version != VERSION {
+        if !(1..=VERSION).contains(&version) {
             return Err(Damage::Version(version));
         }
         let number = u16::from_le_bytes([bytes[10], bytes[11]]);
@@ -105,6 +108,7 @@ impl Header {
             return Err(Damage::Other { found, expected });
         };
         Ok(Self {
+            version,
             kind,
             cluster: Uuid::from_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
             salt: bytes[32..].try_into().expect("32 bytes"),

@@ -1,8 +1,8 @@
-//! A bucket in memory, for tests: what servers do wrong, by seed.
+//! A bucket in memory, for tests: it injects the faults of real servers, chosen by a seed.
 
 use crate::{Bucket, Fault, Found, Page, Part, part_of};
 use bytes::Bytes;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Names in a page of a listing: few, so that short tests see several.
@@ -10,7 +10,7 @@ const PAGE: usize = 10;
 /// How many changes a stale listing may lack.
 const STALE: usize = 8;
 
-/// What goes wrong, each in so many of a hundred requests.
+/// The faults to inject. Each number is a percentage of the requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
     /// Not carried out: [`Fault::Again`].
@@ -23,6 +23,14 @@ pub struct Faults {
     pub unconditional: bool,
     /// Nothing may be deleted.
     pub undeletable: bool,
+    /// A listing returns an empty page that is not the last.
+    pub empty_pages: u8,
+    /// A GET reports [`Fault::NotThere`] for an object that exists.
+    pub false_not_found: u8,
+    /// A GET of a missing object is refused, as Ceph does for a key that is limited to a prefix.
+    pub forbids_missing: bool,
+    /// A PUT that would exceed this total size fails with [`Fault::Full`].
+    pub quota_bytes: Option<u64>,
 }
 
 /// How many requests there were, failed ones too.
@@ -45,6 +53,7 @@ pub struct Memory(Arc<Mutex<Inner>>);
 #[derive(Debug)]
 struct Inner {
     objects: BTreeMap<String, Bytes>,
+    archived: BTreeSet<String>,
     /// The newest changes: a name, and the size before, if it was there.
     changes: VecDeque<(String, Option<u64>)>,
     faults: Faults,
@@ -64,6 +73,7 @@ impl Memory {
     pub fn new(seed: u64, faults: Faults) -> Self {
         Self(Arc::new(Mutex::new(Inner {
             objects: BTreeMap::new(),
+            archived: BTreeSet::new(),
             changes: VecDeque::new(),
             faults,
             random: fastrand::Rng::with_seed(seed),
@@ -91,9 +101,22 @@ impl Memory {
         self.inner().objects.clone()
     }
 
-    /// Puts an object there, or takes one away, behind everybody's back.
+    /// Writes or deletes an object without a request.
     pub fn tamper(&self, name: &str, content: Option<Bytes>) {
         self.inner().change(name, content);
+    }
+
+    /// Moves an object to an archive storage class: it is listed, but cannot be read.
+    pub fn archive(&self, name: &str) {
+        self.inner().archived.insert(name.to_owned());
+    }
+
+    /// An independent copy of the bucket that injects no faults. Archived objects stay archived.
+    pub fn without_faults(&self) -> Self {
+        let copy = Self::default();
+        copy.inner().objects = self.objects();
+        copy.inner().archived = self.inner().archived.clone();
+        copy
     }
 
     /// What it was asked since it was made.
@@ -104,6 +127,7 @@ impl Memory {
 
 impl Inner {
     fn change(&mut self, name: &str, content: Option<Bytes>) {
+        self.archived.remove(name);
         let before = match content {
             Some(content) => self.objects.insert(name.to_owned(), content),
             None => self.objects.remove(name),
@@ -119,6 +143,38 @@ impl Inner {
         self.random.u8(..100) < percent
     }
 
+    /// Draws no random number for a fault that is off, so that it does not change the seeds of other tests.
+    fn happens_if_on(&mut self, percent: u8) -> bool {
+        percent > 0 && self.happens(percent)
+    }
+
+    fn write(&mut self, name: &str, content: Bytes) -> Result<(), Fault> {
+        if let Some(quota_bytes) = self.faults.quota_bytes {
+            let others = self.objects.iter().filter(|(other, _)| *other != name);
+            let used_bytes: usize = others.map(|(_, object)| object.len()).sum();
+            if (used_bytes + content.len()) as u64 > quota_bytes {
+                return Err(Fault::Full(format!("PUT {name}: 403 QuotaExceeded")));
+            }
+        }
+        self.change(name, Some(content));
+        Ok(())
+    }
+
+    fn read(&mut self, name: &str, part: Part) -> Result<Bytes, Fault> {
+        if self.happens_if_on(self.faults.false_not_found) {
+            return Err(Fault::NotThere(name.to_owned()));
+        }
+        match self.objects.get(name) {
+            Some(_) if self.archived.contains(name) => Err(Fault::Archived(name.to_owned())),
+            Some(object) => part_of(name, object, part),
+            None if self.faults.forbids_missing => {
+                let answer = format!("GET {name}: 403 AccessDenied");
+                Err(Fault::refused(answer, "allow this key to read"))
+            }
+            None => Err(Fault::NotThere(name.to_owned())),
+        }
+    }
+
     /// A request, with what may go wrong around it.
     fn carry_out<T>(
         &mut self,
@@ -127,7 +183,7 @@ impl Inner {
     ) -> Result<T, Fault> {
         *count(&mut self.requests) += 1;
         if self.away {
-            return Err(Fault::Away("nobody answers".into()));
+            return Err(Fault::Away("the server does not answer".into()));
         }
         if self.happens(self.faults.busy) {
             return Err(Fault::Again("503 SlowDown".into()));
@@ -140,8 +196,9 @@ impl Inner {
     }
 
     /// Sizes by name, as a listing has them.
-    fn listed(&mut self) -> BTreeMap<String, u64> {
-        let sizes = self.objects.iter();
+    fn listed(&mut self, prefix: &str) -> BTreeMap<String, u64> {
+        let sizes = self.objects.range(prefix.to_owned()..);
+        let sizes = sizes.take_while(|(name, _)| name.starts_with(prefix));
         let mut sizes: BTreeMap<_, _> = sizes
             .map(|(name, content)| (name.clone(), content.len() as u64))
             .collect();
@@ -162,10 +219,7 @@ impl Bucket for Memory {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
         self.inner().carry_out(
             |requests| &mut requests.puts,
-            |inner| {
-                inner.change(name, Some(content));
-                Ok(())
-            },
+            |inner| inner.write(name, content),
         )
     }
 
@@ -176,8 +230,7 @@ impl Bucket for Memory {
                 if inner.objects.contains_key(name) && !inner.faults.unconditional {
                     return Err(Fault::AlreadyThere(name.to_owned()));
                 }
-                inner.change(name, Some(content));
-                Ok(())
+                inner.write(name, content)
             },
         )
     }
@@ -185,11 +238,7 @@ impl Bucket for Memory {
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
         self.inner().carry_out(
             |requests| &mut requests.gets,
-            |inner| {
-                let object = inner.objects.get(name);
-                let object = object.ok_or_else(|| Fault::NotThere(name.to_owned()))?;
-                part_of(name, object, part)
-            },
+            |inner| inner.read(name, part),
         )
     }
 
@@ -197,14 +246,18 @@ impl Bucket for Memory {
         self.inner().carry_out(
             |requests| &mut requests.lists,
             |inner| {
-                let listed = inner.listed();
+                if inner.happens_if_on(inner.faults.empty_pages) {
+                    let (found, more) = (Vec::new(), true);
+                    return Ok(Page { found, more });
+                }
+                let listed = inner.listed(prefix);
                 let mut names = listed
                     .into_iter()
                     .filter(|(name, _)| name.starts_with(prefix) && name.as_str() > after)
                     .map(|(name, bytes)| Found {
+                        archived: inner.archived.contains(&name),
                         name,
                         bytes,
-                        archived: false,
                     });
                 let found = names.by_ref().take(PAGE).collect();
                 let more = names.next().is_some();
@@ -285,7 +338,7 @@ mod test {
             lost: 30,
             stale: 50,
             unconditional: true,
-            undeletable: false,
+            ..Faults::default()
         };
         let bucket = Memory::new(1, faults);
         let (mut busy, mut lost, mut stale) = (0, 0, 0);

@@ -63,7 +63,7 @@ metrics=$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' "$work/dev/metad1.toml")
 all_is_sent() { curl -fsS "http://$metrics/metrics" | grep -qx 'ubs_metad_bucket_lag_seconds 0\(\.0\)\?'; }
 ubsctl volume create data --size 128MiB --wait > /dev/null
 
-refused 5 'no point of a volume data' backup verify data --bucket b
+refused 5 'no backup of a volume data' backup verify data --bucket b
 load 1 96MiB
 ubsctl backup create data --bucket b -o json > "$work/first"
 one=$(shown data@backup-b-1)
@@ -94,7 +94,7 @@ ubsctl backup verify data --bucket b > /dev/null
     fail 'the newest point is not the last that was made'
 
 refused 3 'say --yes' backup delete data@1 --bucket b
-refused 2 'does not name a point' backup delete data@mon --bucket b
+refused 2 'does not name a backup' backup delete data@mon --bucket b
 refused 2 'keep' backup prune data --bucket b --keep 0
 refused 1 'volume data is there' backup restore data --bucket b
 refused 2 'elsewhere' backup ls --bucket elsewhere

@@ -7,24 +7,24 @@ use bucket::Fault;
 pub enum BackupError {
     #[error(transparent)]
     Bucket(#[from] Fault),
-    /// An object is not what was written, or makes no sense.
+    /// An object differs from what was written.
     #[error(
-        "{object} in the bucket is damaged: {what}; points that do not need it are as good as before"
+        "{object} in the bucket is damaged: {what}; backups that do not need it are not affected"
     )]
     Damaged { object: String, what: String },
     #[error("{object} in the bucket is encrypted, {why}")]
     Key {
         object: String,
-        /// What is missing, and what helps.
+        /// What is wrong with the key, and the remedy.
         why: &'static str,
     },
-    #[error("backups of this volume are being changed by {0}; wait until that has ended")]
+    #[error("the backups of this volume are being changed by {0}; wait until it has finished")]
     Busy(Box<Claim>),
-    #[error("this point was given up a moment ago; `ubsctl backup ls` shows those that are left")]
+    #[error("this backup has just been deleted; `ubsctl backup ls` shows the remaining ones")]
     GivenUp,
     #[error(
-        "somebody else has taken over the backups of this volume, because nothing was heard of this job for a minute; \
-         run it again"
+        "another job has taken over the lease on this volume's backups, because this job sent no heartbeat for a minute; \
+         run the command again"
     )]
     TakenOver,
 }

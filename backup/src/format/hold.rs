@@ -7,11 +7,12 @@
 //! A volume that is restored while it is used cannot do without the point, also if its servers do not reach the bucket for
 //! a while: what they put there says until when they need no sign of life.
 
+use super::lease::{counts, delete_if_allowed, shows_life, system_random};
+use super::listing::{exists, get_listed};
 use super::point::{self, Claim};
-use super::turn::{counts, delete_if_allowed, shows_life};
-use super::{BackupError, Job, Object, Place, Vault, Waiting};
-use bucket::frame::{self, Kind};
-use bucket::{Bucket, Fault, Found, Part, list_all};
+use super::{BackupError, Cipher, Job, Object, Place, Waiting};
+use bucket::frame::Kind;
+use bucket::{Bucket, Fault, Found, list_all};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -43,7 +44,7 @@ pub struct Reading {
 }
 
 impl Reading {
-    pub(super) const fn by_somebody(job: Job) -> Self {
+    pub(super) const fn by_unknown_reader(job: Job) -> Self {
         Self {
             job,
             reader: None,
@@ -82,7 +83,12 @@ impl<'a, B: Bucket> Hold<'a, B> {
             place,
             job,
             reader,
-            who: fastrand::u64(..),
+            // A test must repeat exactly with the same seed.
+            who: if cfg!(test) {
+                fastrand::u64(..)
+            } else {
+                system_random()
+            },
             insists: false,
             beats: AtomicU32::new(0),
         };
@@ -108,7 +114,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
         let number = |found: &Found| match place.parse(&found.name)? {
             (_, Object::Reader(_, number)) => Some(number),
             (_, Object::Beat(_) | Object::Claim | Object::Map(_) | Object::Pack(_))
-            | (_, Object::Point | Object::Void) => None,
+            | (_, Object::Checkpoint(_) | Object::Point | Object::Void) => None,
         };
         let last = before.iter().filter_map(number).max();
         let next = last.map_or(0, |last| last.saturating_add(1));
@@ -132,14 +138,9 @@ impl<'a, B: Bucket> Hold<'a, B> {
             hold.insists = true;
             hold.beat().await?;
         }
-        let point = place.name(job, Object::Point);
-        match bucket
-            .get(&point, Part::Last(frame::END_BYTES as u64))
-            .await
-        {
-            Ok(_) => Ok(hold),
-            Err(Fault::NotThere(_)) => Err(hold.end().await),
-            Err(fault) => Err(fault.into()),
+        match exists(bucket, &place.name(job, Object::Point)).await? {
+            true => Ok(hold),
+            false => Err(hold.end().await),
         }
     }
 
@@ -183,7 +184,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
     }
 
     fn object(&self, name: &str) -> Bytes {
-        let none = Vault::default();
+        let none = Cipher::default();
         let until = self.insists.then(|| unix_ms(SystemTime::now() + INSISTS));
         let held = Held {
             reader: self.reader.clone(),
@@ -216,11 +217,10 @@ async fn insisted_until(
 ) -> Result<u64, BackupError> {
     let mut until = 0;
     for found in readers {
-        let object = match bucket.get(&found.name, Part::All).await {
-            Err(Fault::NotThere(_)) => continue,
-            object => object?,
+        let Some(object) = get_listed(bucket, &found.name).await? else {
+            continue;
         };
-        let name = (&*found.name, &Vault::default());
+        let name = (&*found.name, &Cipher::default());
         if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, &object) {
             until = until.max(held.until_unix_ms);
         }
@@ -253,13 +253,12 @@ pub(super) async fn reading(
     let now = unix_ms(waiting.now().1);
     let mut may_live = None;
     for found in list_all(bucket, &prefix).await? {
-        let mut reading = Reading::by_somebody(job);
-        let object = match bucket.get(&found.name, Part::All).await {
-            // Who reads has just put another one there, or has ended, which is seen the next time.
-            Err(Fault::NotThere(_)) => return Ok(Some(reading)),
-            object => object?,
+        let mut reading = Reading::by_unknown_reader(job);
+        let Some(object) = get_listed(bucket, &found.name).await? else {
+            // The reader has just renewed its hold, or has finished. The next sweep finds out which.
+            return Ok(Some(reading));
         };
-        let name = (&*found.name, &Vault::default());
+        let name = (&*found.name, &Cipher::default());
         // A damaged one tells that there is somebody, too.
         if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, &object) {
             if held.until_unix_ms <= now && waiting.is_dead(&held.reader) {

@@ -2,8 +2,8 @@
 //! request for a page, and never all of it.
 
 use super::Job;
+use super::cipher::Seal;
 use super::pack::{Codec, Frame, expand, squeeze};
-use super::vault::Seal;
 use bucket::frame::{self, Header};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -381,7 +381,7 @@ impl PageRecord {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::format::Vault;
+    use crate::format::Cipher;
     use bucket::frame::Kind;
     use uuid::Uuid;
 
@@ -412,22 +412,22 @@ mod test {
         }
     }
 
-    fn written(entries: &[Entry], vault: &Vault) -> (Bytes, Map) {
+    fn written(entries: &[Entry], cipher: &Cipher) -> (Bytes, Map) {
         let header = Header {
-            salt: vault.mark(),
+            salt: cipher.mark(),
             ..Header::plain(Kind::Map, Uuid::nil())
         };
-        let mut map = MapWriter::new(&header, vault.seal("m"));
+        let mut map = MapWriter::new(&header, cipher.seal("m"));
         entries.iter().for_each(|entry| map.push(entry));
         map.finish(JOB, 0).unwrap()
     }
 
-    fn read(object: &Bytes, map: &Map, vault: &Vault) -> Result<Vec<Entry>, &'static str> {
+    fn read(object: &Bytes, map: &Map, cipher: &Cipher) -> Result<Vec<Entry>, &'static str> {
         let part = |range: std::ops::Range<u64>| {
             let range = usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap();
             object.get(range).ok_or("cut off")
         };
-        let seal = vault.seal("m");
+        let seal = cipher.seal("m");
         let directory = map.read_directory(part(map.directory()?)?, &seal)?;
         let mut all = Vec::new();
         for page in directory.pages() {
@@ -446,9 +446,9 @@ mod test {
             entry(1025, 5, 0, 0xffff),
             entry(5000, 1, 0xff, 0x100),
         ];
-        for vault in [Vault::default(), Vault::with_key(&[1; 32])] {
-            let (object, map) = written(&entries, &vault);
-            assert_eq!(read(&object, &map, &vault).unwrap(), entries);
+        for cipher in [Cipher::default(), Cipher::with_key(&[1; 32])] {
+            let (object, map) = written(&entries, &cipher);
+            assert_eq!(read(&object, &map, &cipher).unwrap(), entries);
             assert_eq!((map.first_page, map.last_page), (0, 4));
             let runs: Vec<_> = map
                 .packs
@@ -463,20 +463,20 @@ mod test {
 
     #[test]
     fn no_flipped_bit_is_read() {
-        let vault = Vault::default();
+        let cipher = Cipher::default();
         let entries = [entry(3, 5, 1, 2), entry(1024, 7, 0xff, 0)];
-        let (object, map) = written(&entries, &vault);
+        let (object, map) = written(&entries, &cipher);
         let end = object.len() - frame::END_BYTES;
         for bit in frame::HEADER_BYTES * 8..end * 8 {
             let mut harmed = object.to_vec();
             harmed[bit / 8] ^= 1 << (bit % 8);
-            assert!(read(&harmed.into(), &map, &vault).is_err(), "bit {bit}");
+            assert!(read(&harmed.into(), &map, &cipher).is_err(), "bit {bit}");
         }
     }
 
     #[test]
     fn entries_that_make_no_sense_are_refused() {
-        let vault = Vault::default();
+        let cipher = Cipher::default();
         let mut past = entry(5, 0, 1, 0);
         past.piece.as_mut().unwrap().frame.offset = u32::MAX;
         let mut more = entry(5, 0, 1, 0);
@@ -488,8 +488,8 @@ mod test {
             vec![past],
             vec![more],
         ] {
-            let (object, map) = written(&entries, &vault);
-            assert!(read(&object, &map, &vault).is_err(), "{entries:?}");
+            let (object, map) = written(&entries, &cipher);
+            assert!(read(&object, &map, &cipher).is_err(), "{entries:?}");
         }
     }
 }

@@ -1,43 +1,56 @@
-//! Backups of volumes: points in time that share what did not change between them.
+//! The objects of a backup, and the operations on them.
 //!
-//! Below `CLUSTER/vol/VOLUME/` each job has a folder of its own, with objects that are written once:
+//! Each job has a directory below `CLUSTER/vol/VOLUME/`. Every object is written once:
 //!
 //! ```text
-//! claim       who is at work                                 first, and as long as the point counts
+//! claim       the process that runs the job                  written first; stays as long as the backup
+//! b00000000…  heartbeats                                     while the job runs
 //! p00000000…  packs: frames of changed blocks
 //! m00000000…  maps: which block is in which frame
-//! point       the snapshot, and the maps that show it        last: now it counts
-//! r00000000…  somebody reads the point                       while it is read
-//! void        it does not count (any more)                   until all that nobody else needs is deleted
+//! s00000000…  checkpoints of a full backup                   until a backup is complete
+//! point       the volume, the snapshot, and the maps         written last; commits the backup
+//! r00000000…  holds: a process reads the backup              while it reads
+//! void        the job failed, or its backup was deleted      until a sweep has deleted the rest
 //! ```
 //!
-//! [`Turn`] lets one at a time change what is there. [`Writer`] makes a point, [`Reader`] reads one that a [`Hold`]
-//! keeps, and [`Turn::give_up`] with [`Turn::sweep`] deletes. Byte by byte in `docs/formats.md`.
+//! A [`Lease`] lets one job at a time change a volume's backups. [`upload`] creates a backup, and a [`Reader`] reads one
+//! while a [`Hold`] protects it. [`Lease::mark_deleted`] and [`Lease::sweep`] delete. `docs/formats.md` has the bytes.
 
+mod catalog;
+mod checkpoint;
+mod cipher;
+mod compact;
 mod error;
 mod hold;
-mod jobs;
-mod keep;
+mod inventory;
+mod job_states;
+mod lease;
+mod listing;
 mod map;
-mod merge;
 mod name;
 mod pack;
 mod point;
 mod read;
 mod send;
+mod source;
+mod sweep;
 #[cfg(test)]
 mod test;
-mod turn;
-mod vault;
+mod upload;
 mod write;
 
+pub use catalog::{Encryption, Stored, complete_jobs, newest, places, points, stored};
+pub use checkpoint::{Checkpoint, SavedCheckpoint};
+pub use cipher::{Cipher, Cipher as Vault};
 pub use error::BackupError;
 pub use hold::{Hold, Reading};
-pub use keep::{Stored, Swept, newest, places, points};
+pub use inventory::{Loss, LossKind};
+pub use lease::{Clock, Lease, Waiting, at_work};
 pub use map::{Map, Packs};
 pub use name::{Address, Job, Object, Place};
-pub use point::{Claim, Layer, Point, Snapshot, Volume};
+pub use point::{Claim, Layer, Point, Snapshot, Usage, Volume, VolumeOptions};
 pub use read::{Blocks, Page, Reader};
-pub use turn::{Clock, Turn, Waiting, at_work};
-pub use vault::Vault;
+pub use source::Source;
+pub use sweep::Swept;
+pub use upload::{Plan, Report, Start, Uploaded, upload};
 pub use write::{Sizes, Writer};

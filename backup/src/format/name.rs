@@ -73,6 +73,8 @@ pub enum Object {
     Point,
     /// Somebody reads the point: who, and how often that was shown.
     Reader(u64, u32),
+    /// The progress of a full backup.
+    Checkpoint(u32),
     /// The job does not count, whatever else is there.
     Void,
 }
@@ -86,6 +88,7 @@ impl fmt::Display for Object {
             Self::Pack(number) => write!(f, "p{number:08}"),
             Self::Point => write!(f, "point"),
             Self::Reader(who, number) => write!(f, "r{who:016x}-{number:08}"),
+            Self::Checkpoint(number) => write!(f, "s{number:08}"),
             Self::Void => write!(f, "void"),
         }
     }
@@ -109,6 +112,7 @@ impl FromStr for Object {
             (_, Some(b'm')) => number().map(Self::Map),
             (_, Some(b'p')) => number().map(Self::Pack),
             (_, Some(b'r')) => reader(),
+            (_, Some(b's')) => number().map(Self::Checkpoint),
             _ => None,
         };
         object.filter(|object| object.to_string() == text).ok_or(())
@@ -191,6 +195,11 @@ impl Place {
         format!("{}r", self.of_job(job))
     }
 
+    /// The prefix of a job's checkpoints.
+    pub(super) fn checkpoints(&self, job: Job) -> String {
+        format!("{}s", self.of_job(job))
+    }
+
     /// Comes after all maps and packs of a job, and before the rest.
     pub(super) fn after_packs(&self, job: Job) -> String {
         format!("{}p:", self.of_job(job))
@@ -217,6 +226,7 @@ mod test {
             Object::Reader(7, 9),
             Object::Reader(7, 10),
             Object::Reader(u64::MAX, 0),
+            Object::Checkpoint(2),
             Object::Void,
         ];
         let jobs = [(1, u64::MAX), (2, 0), (16, 7), (u32::MAX, 1)];

@@ -1,6 +1,6 @@
 //! Packs: frames of changed blocks, each compressed and sealed by itself, so that one can be read without the others.
 
-use super::vault::Seal;
+use super::cipher::Seal;
 use bucket::frame::END_BYTES;
 use bytes::Bytes;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
@@ -11,7 +11,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 const WORTH: usize = 16;
 const ZSTD_LEVEL: i32 = 1;
 
-/// Head of a frame, 24 bytes. The blocks follow, in ascending order: compressed if that saves enough, and then sealed.
+/// The header of a frame, 24 bytes. The blocks follow in ascending order, compressed if that saves enough.
+///
+/// With a key, pack version 2 seals header and blocks together. Version 1 sealed only the blocks.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct FrameHead {
@@ -28,6 +30,9 @@ const _: () = assert!(HEAD_BYTES == 24);
 
 /// Longest frame: an extent that cannot be compressed, sealed.
 pub(super) const FRAME_BYTES_MAX: usize = HEAD_BYTES + EXTENT_BYTES as usize + 16;
+
+/// The most that one block takes in a pack: alone in its frame, uncompressed and sealed.
+pub(super) const BLOCK_BYTES_MAX: u64 = (HEAD_BYTES + BLOCK_BYTES as usize + 16) as u64;
 
 /// How bytes are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,8 +104,7 @@ pub(super) fn append(
     );
     assert!(blocks != 0);
     let offset = pack.len();
-    let (codec, mut body) = squeeze(data);
-    seal.close(offset as u64, &mut body);
+    let (codec, body) = squeeze(data);
     let length = u32::try_from(body.len()).expect("at most an extent");
     let mut head = FrameHead {
         checksum: 0.into(),
@@ -114,11 +118,12 @@ pub(super) fn append(
     head.checksum = crc32c::crc32c_append(checksum, &body).into();
     pack.extend_from_slice(head.as_bytes());
     pack.extend_from_slice(&body);
+    seal.close_tail(pack, offset);
     Frame {
         extent,
         blocks,
         offset: u32::try_from(offset).expect("a pack is short"),
-        length: length + u32::try_from(HEAD_BYTES).expect("24"),
+        length: u32::try_from(pack.len() - offset).expect("a frame is short"),
         digest: digest(data),
     }
 }
@@ -127,21 +132,43 @@ const fn bytes_of(blocks: u16) -> usize {
     blocks.count_ones() as usize * BLOCK_BYTES as usize
 }
 
-/// The blocks of a frame that a map has told of, in ascending order.
-pub(super) fn read(bytes: &[u8], seal: &Seal, expected: &Frame) -> Result<Vec<u8>, &'static str> {
-    let (head, body) = FrameHead::ref_from_prefix(bytes).map_err(|_| "a frame is cut off")?;
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&head.as_bytes()[4..]), body);
-    if head.checksum.get() != checksum || head.length.get() as usize != body.len() {
+/// Splits a frame whose header is readable, and verifies its checksum.
+fn split(frame: &[u8]) -> Result<(&FrameHead, &[u8]), &'static str> {
+    let (head, body) = FrameHead::ref_from_prefix(frame).map_err(|_| "a frame is truncated")?;
+    let checksum = || crc32c::crc32c_append(crc32c::crc32c(&head.as_bytes()[4..]), body);
+    if head.length.get() as usize != body.len() || head.checksum.get() != checksum() {
         return Err("a frame has a wrong checksum");
     }
+    Ok((head, body))
+}
+
+/// Returns the blocks of the frame that a map entry describes, in ascending order.
+///
+/// A reader fetches frames without the header of their pack, so the frame itself shows the version: ciphertext does not
+/// pass for a header with the right length and checksum.
+pub(super) fn read(bytes: &[u8], seal: &Seal, expected: &Frame) -> Result<Vec<u8>, &'static str> {
+    let open = |sealed| {
+        let opened = seal.open(expected.offset.into(), sealed);
+        opened.ok_or("a frame fails authentication")
+    };
+    let opened;
+    let (head, body) = match split(bytes) {
+        plain if !seal.has_key() => plain?,
+        Ok((version_1_head, sealed_body)) => {
+            opened = open(sealed_body)?;
+            (version_1_head, &opened[..])
+        }
+        Err(_) => {
+            opened = open(bytes)?;
+            split(&opened)?
+        }
+    };
     if (head.extent.get(), head.blocks.get()) != (expected.extent, expected.blocks) {
         return Err("a frame holds other blocks than its map says");
     }
     let codec = Codec::read(head.codec.get()).ok_or("a frame is compressed in an unknown way")?;
-    let body = seal
-        .open(expected.offset.into(), body)
-        .ok_or("a frame was sealed as another one")?;
-    let data = expand(codec, &body, bytes_of(expected.blocks)).ok_or("a frame does not unpack")?;
+    let data =
+        expand(codec, body, bytes_of(expected.blocks)).ok_or("a frame does not decompress")?;
     if digest(&data) != expected.digest {
         return Err("a frame holds other data than its map says");
     }
@@ -170,7 +197,7 @@ pub(super) fn choose(data: &Bytes, has: u16, chosen: u16) -> Bytes {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::format::Vault;
+    use crate::format::Cipher;
 
     fn blocks(fill: &[u8]) -> Vec<u8> {
         fill.iter().flat_map(|fill| vec![*fill; 4096]).collect()
@@ -185,8 +212,8 @@ mod test {
 
     #[test]
     fn frames_read_back_and_are_compressed_where_it_pays() {
-        for vault in [Vault::default(), Vault::with_key(&[1; 32])] {
-            let seal = vault.seal("p");
+        for cipher in [Cipher::default(), Cipher::with_key(&[1; 32])] {
+            let seal = cipher.seal("p");
             let mut pack = vec![0; 64];
             let one = append(&mut pack, &seal, 7, 0b101, &blocks(&[1, 2]));
             let two = append(&mut pack, &seal, 8, 0xffff, &noise(16));
@@ -202,7 +229,7 @@ mod test {
 
     #[test]
     fn no_flipped_bit_and_no_other_frame_is_taken_for_it() {
-        let seal = Vault::default().seal("p");
+        let seal = Cipher::default().seal("p");
         let mut pack = Vec::new();
         let frame = append(&mut pack, &seal, 7, 1, &blocks(&[1]));
         for bit in 0..pack.len() * 8 {
@@ -227,6 +254,41 @@ mod test {
                 .unwrap_err()
                 .contains("other blocks")
         );
+    }
+
+    #[test]
+    fn an_encrypted_frame_hides_its_header() {
+        let seal = Cipher::with_key(&[1; 32]).seal("p");
+        let (mut pack, extent) = (Vec::new(), 0x0123_4567_89ab_u64);
+        let frame = append(&mut pack, &seal, extent, 1, &noise(1));
+        for field in [
+            &extent.to_le_bytes()[..],
+            &4096_u32.to_le_bytes(),
+            &4112_u32.to_le_bytes(),
+        ] {
+            assert!(!pack.windows(field.len()).any(|bytes| bytes == field));
+        }
+        for byte in 0..HEAD_BYTES + 1 {
+            let mut corrupt = pack.clone();
+            corrupt[byte] ^= 1;
+            assert!(read(&corrupt, &seal, &frame).is_err(), "byte {byte}");
+        }
+    }
+
+    #[test]
+    fn an_encrypted_frame_of_version_1_is_read() {
+        let (seal, data) = (Cipher::with_key(&[1; 32]).seal("p"), noise(1));
+        let mut body = data.clone();
+        seal.close(0, &mut body);
+        let mut frame = [0; 4].to_vec();
+        frame.extend(4112_u32.to_le_bytes());
+        frame.extend(7_u64.to_le_bytes());
+        frame.extend([1, 0, 0, 0, 0, 0, 0, 0]);
+        frame.extend(body);
+        let checksum = crc32c::crc32c(&frame[4..]);
+        frame[..4].copy_from_slice(&checksum.to_le_bytes());
+        let expected = append(&mut Vec::new(), &seal, 7, 1, &data);
+        assert_eq!(read(&frame, &seal, &expected).unwrap(), data);
     }
 
     #[test]

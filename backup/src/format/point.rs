@@ -1,14 +1,15 @@
 //! Points: what a complete snapshot shows, as maps that are looked through from the newest on.
 
+use super::cipher::Cipher;
 use super::map::Map;
 use super::pack::{Codec, expand, squeeze};
-use super::vault::Vault;
-use super::{BackupError, Job, Packs};
-use bucket::frame::{self, Header, Kind};
+use super::{BackupError, Job};
+use bucket::frame::{self, Kind};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shardmap::device::SectorSize;
+use shardmap::map::Layout;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use uuid::Uuid;
@@ -26,6 +27,19 @@ pub struct Point {
     pub sent_bytes: u64,
     /// The newest first: of each block the first that knows it counts. What none knows is zero.
     pub layers: Vec<Layer>,
+    /// Backups of release 0.2 do not have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Usage>,
+}
+
+/// Totals over the packs that a backup needs. With them, the next backup can tell from a listing whether a pack was
+/// truncated, and whether compaction may be due, without reading the maps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Usage {
+    pub pack_bytes: u64,
+    /// An upper bound on the part of that which newer blocks have replaced.
+    pub garbage_bytes_max: u64,
 }
 
 /// What has to be known to make such a volume again.
@@ -44,6 +58,26 @@ pub struct Volume {
         skip_serializing_if = "sector_size::is_default"
     )]
     pub sector_size: SectorSize,
+    #[serde(default, skip_serializing_if = "VolumeOptions::is_empty")]
+    pub options: VolumeOptions,
+}
+
+/// The other options of `volume create`. Backups of release 0.2 have none of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct VolumeOptions {
+    /// The failure domain: `store`, `server` or `label:KEY`.
+    pub domain: Option<String>,
+    pub stride: Option<u16>,
+    pub min_in_sync: Option<u8>,
+    pub layout: Option<Layout>,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl VolumeOptions {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// Stores a sector size as its number of bytes.
@@ -85,13 +119,6 @@ pub struct Layer {
     pub maps: Vec<Map>,
 }
 
-impl Point {
-    /// What it needs in the bucket.
-    fn maps(&self) -> impl Iterator<Item = &Map> {
-        self.layers.iter().flat_map(|layer| &layer.maps)
-    }
-}
-
 /// Who is at work on the backups of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -105,6 +132,19 @@ pub struct Claim {
     pub life: String,
     /// When it began, by its own clock; for people.
     pub began_unix_ms: u64,
+}
+
+impl Claim {
+    /// Stands in for a claim that is corrupt or archived.
+    pub(super) fn unreadable() -> Self {
+        Self {
+            what: "unknown command".into(),
+            machine: "an unknown machine".into(),
+            pid: 0,
+            life: String::new(),
+            began_unix_ms: 0,
+        }
+    }
 }
 
 impl fmt::Display for Claim {
@@ -121,17 +161,14 @@ impl fmt::Display for Claim {
 pub(super) fn write(
     kind: Kind,
     cluster: Uuid,
-    (name, vault): (&str, &Vault),
+    (name, cipher): (&str, &Cipher),
     value: &impl Serialize,
 ) -> Bytes {
-    let header = Header {
-        salt: vault.mark(),
-        ..Header::plain(kind, cluster)
-    };
+    let header = cipher.header(kind, cluster);
     let json = serde_json::to_vec(value).expect("strings, numbers and lists");
     let length = u32::try_from(json.len()).expect("shorter than 4 GiB");
     let (codec, mut body) = squeeze(&json);
-    vault
+    cipher
         .seal(name)
         .close(frame::HEADER_BYTES as u64, &mut body);
     let mut object = frame::begin(&header);
@@ -145,13 +182,13 @@ pub(super) fn write(
 pub(super) fn read<T: DeserializeOwned>(
     kind: Kind,
     cluster: Uuid,
-    (name, vault): (&str, &Vault),
+    (name, cipher): (&str, &Cipher),
     object: &Bytes,
-) -> Result<(T, Vault), BackupError> {
+) -> Result<(T, Cipher), BackupError> {
     let damaged = |what: &str| BackupError::damaged(name, what);
     let opened = frame::open(object, kind, cluster);
     let (header, content) = opened.map_err(|damage| BackupError::damaged(name, damage))?;
-    let vault = vault.of(name, &header)?;
+    let cipher = cipher.of(name, &header)?;
     let (length, rest) = content
         .split_first_chunk::<4>()
         .ok_or_else(|| damaged("it is too short"))?;
@@ -164,11 +201,11 @@ pub(super) fn read<T: DeserializeOwned>(
         .and_then(Codec::read);
     let codec = codec.filter(|_| length <= RECORD_BYTES_MAX);
     let codec = codec.ok_or_else(|| damaged("it is compressed in an unknown way, or too long"))?;
-    let body = vault.seal(name).open(frame::HEADER_BYTES as u64, body);
+    let body = cipher.seal(name).open(frame::HEADER_BYTES as u64, body);
     let body = body.ok_or_else(|| damaged("it was sealed as another object"))?;
     let json = expand(codec, &body, length).ok_or_else(|| damaged("it does not unpack"))?;
     let value = serde_json::from_slice(&json);
-    Ok((value.map_err(|e| BackupError::damaged(name, e))?, vault))
+    Ok((value.map_err(|e| BackupError::damaged(name, e))?, cipher))
 }
 
 /// Maps and packs that some points need.
@@ -179,20 +216,22 @@ pub(super) struct Needed {
 }
 
 impl Needed {
-    pub(super) fn by<'a>(points: impl Iterator<Item = &'a Point>) -> Self {
-        let mut needed = Self::default();
-        // Points of one volume have most of them in common.
-        let mut runs: BTreeSet<Packs> = BTreeSet::new();
-        for map in points.flat_map(Point::maps) {
-            if needed.maps.insert((map.job, map.number)) {
-                runs.extend(&map.packs);
+    pub(super) fn add(&mut self, layers: &[Layer]) {
+        for map in layers.iter().flat_map(|layer| &layer.maps) {
+            // The backups of a volume have most of their maps in common.
+            if !self.maps.insert((map.job, map.number)) {
+                continue;
+            }
+            for run in &map.packs {
+                let packs = self.packs.entry(run.job).or_default();
+                packs.extend(run.first..run.first.saturating_add(run.count));
             }
         }
-        for run in runs {
-            let packs = needed.packs.entry(run.job).or_default();
-            packs.extend(run.first..run.first.saturating_add(run.count));
-        }
-        needed
+    }
+
+    pub(super) fn packs(&self) -> impl Iterator<Item = (Job, u32)> {
+        let jobs = self.packs.iter();
+        jobs.flat_map(|(job, packs)| packs.iter().map(move |number| (*job, *number)))
     }
 
     pub(super) fn has_map(&self, job: Job, number: u32) -> bool {

@@ -1,14 +1,17 @@
 //! Objects on their way to the bucket.
 
+use super::listing::Confirming;
 use super::map::{Entry, Map, MapWriter};
-use super::point::Layer;
-use super::{BackupError, Job, Object, Place, Vault};
-use bucket::frame::{self, END_BYTES, Header, Kind};
+use super::{BackupError, Cipher, Job, Object, Place};
+use bucket::frame::{self, END_BYTES, Kind};
 use bucket::{Bucket, Fault, Part};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
 
 /// Sends some objects at a time. Each counts when its end has been read back.
 pub(super) struct Sender<'a, B> {
@@ -41,11 +44,27 @@ impl<'a, B: Bucket> Sender<'a, B> {
         Ok(())
     }
 
-    pub(super) fn look(&mut self) -> Result<(), BackupError> {
+    /// Advances the uploads without waiting.
+    pub(super) fn poll(&mut self) -> Result<(), BackupError> {
         while let Some(Some(done)) = self.under_way.next().now_or_never() {
             done?;
         }
         Ok(())
+    }
+
+    /// Advances the uploads while `work` runs. A request that is not polled would keep its connection from `work`.
+    pub(super) async fn during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, BackupError> {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            while let Poll::Ready(Some(done)) = self.under_way.poll_next_unpin(context) {
+                done?;
+            }
+            work.as_mut().poll(context).map(Ok)
+        })
+        .await
     }
 
     async fn next(&mut self) -> Result<(), BackupError> {
@@ -69,7 +88,11 @@ pub(super) async fn put(
 ) -> Result<(), BackupError> {
     let end = frame::end_of(&object);
     bucket.put(&name, object).await?;
-    if bucket.get(&name, Part::Last(END_BYTES as u64)).await? == end {
+    if Confirming(bucket)
+        .get(&name, Part::Last(END_BYTES as u64))
+        .await?
+        == end
+    {
         return Ok(());
     }
     let why = format!("{name} is not in the bucket as it was written");
@@ -81,28 +104,23 @@ pub(super) async fn put(
 pub(super) struct Maps {
     place: Place,
     job: Job,
-    vault: Vault,
+    cipher: Cipher,
     entries_max: usize,
     /// Of the next map.
     number: u32,
     current: Option<MapWriter>,
-    done: Vec<Map>,
+    /// The maps that have ended.
+    pub(super) done: Vec<Map>,
 }
 
 impl Maps {
-    /// Numbers begin with `number`.
-    pub(super) fn new(
-        (place, job): (Place, Job),
-        vault: Vault,
-        entries_max: usize,
-        number: u32,
-    ) -> Self {
+    pub(super) fn new(place: Place, job: Job, cipher: Cipher, entries_max: usize) -> Self {
         Self {
             place,
             job,
-            vault,
+            cipher,
             entries_max,
-            number,
+            number: 0,
             current: None,
             done: Vec::new(),
         }
@@ -113,15 +131,10 @@ impl Maps {
         let is_full = |map: &MapWriter| map.is_full(entry, self.entries_max);
         let full = self.current.as_ref().is_some_and(is_full);
         let complete = if full { self.end() } else { None };
-        let (place, vault) = (&self.place, &self.vault);
+        let (place, cipher) = (&self.place, &self.cipher);
         let name = place.name(self.job, Object::Map(self.number));
         let current = self.current.get_or_insert_with(|| {
-            let salt = vault.mark();
-            let header = Header {
-                salt,
-                ..Header::plain(Kind::Map, place.cluster)
-            };
-            MapWriter::new(&header, vault.seal(&name))
+            MapWriter::new(&cipher.header(Kind::Map, place.cluster), cipher.seal(&name))
         });
         current.push(entry);
         complete
@@ -133,11 +146,5 @@ impl Maps {
         self.number += 1;
         self.done.push(map);
         Some((name, object))
-    }
-
-    /// The number of the next map, and what was written.
-    pub(super) fn finish(self) -> (u32, Layer) {
-        assert!(self.current.is_none(), "the last one was ended");
-        (self.number, Layer { maps: self.done })
     }
 }

@@ -5,7 +5,6 @@ mod disk;
 mod hold;
 mod race;
 
-use super::keep::Stored;
 use super::*;
 use bucket::memory::{Faults, Memory};
 use bucket::{Bucket, Fault, Page, Part};
@@ -104,7 +103,7 @@ fn claim() -> Claim {
 /// A volume, and what the bucket should have of it.
 struct World {
     memory: Memory,
-    vault: Vault,
+    cipher: Cipher,
     random: fastrand::Rng,
     disk: Disk,
     merged: u32,
@@ -118,14 +117,14 @@ impl World {
             ..Faults::default()
         };
         let mut random = fastrand::Rng::with_seed(seed);
-        let vault = if random.bool() {
-            Vault::with_key(&[7; 32])
+        let cipher = if random.bool() {
+            Cipher::with_key(&[7; 32])
         } else {
-            Vault::default()
+            Cipher::default()
         };
         Self {
             memory: Memory::new(seed, faults),
-            vault,
+            cipher,
             disk: Disk::new(random.u64(..)),
             random,
             merged: 0,
@@ -135,32 +134,32 @@ impl World {
     /// A job that dies after so many requests, if it has not ended by then.
     async fn back_up(&mut self, requests: u64) -> Result<(), BackupError> {
         let line = Line::new(&self.memory, requests);
-        let turn = Turn::take(&line, PLACE, (&claim(), 0), &Now).await?;
+        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now).await?;
         if self.random.u8(..4) == 0 {
-            turn.beat().await?;
+            lease.heartbeat().await?;
         }
-        self.merged += u32::from(self.disk.back_up(&turn, &self.vault).await?);
-        if turn.has_leftovers() {
-            turn.sweep(&self.vault, &Now).await?;
+        self.merged += u32::from(self.disk.back_up(&lease, &self.cipher).await?);
+        if lease.has_leftovers() {
+            lease.sweep(&self.cipher, &Now).await?;
         }
         Ok(())
     }
 
     async fn prune(&mut self, requests: u64) -> Result<(), BackupError> {
         let line = Line::new(&self.memory, requests);
-        let turn = Turn::take(&line, PLACE, (&claim(), 0), &Now).await?;
-        let points = turn.points(&self.vault).await?;
+        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now).await?;
+        let points = lease.summaries(&self.cipher).await?;
         let chosen = points.iter().filter(|_| self.random.u8(..3) == 0);
-        turn.give_up(chosen.map(|stored| stored.job)).await?;
-        turn.sweep(&self.vault, &Now).await?;
-        turn.give_back().await
+        lease.mark_deleted(chosen.map(|stored| stored.job)).await?;
+        lease.sweep(&self.cipher, &Now).await?;
+        lease.release().await
     }
 
     async fn check(&self) -> Vec<Stored> {
         let line = Line::new(&self.memory, u64::MAX);
-        let all = points(&line, &PLACE, &self.vault).await.unwrap();
+        let all = points(&line, &PLACE, &self.cipher).await.unwrap();
         for stored in &all {
-            let reader = Reader::open(&line, PLACE, stored.job, &self.vault)
+            let reader = Reader::open(&line, PLACE, stored.job, &self.cipher)
                 .await
                 .unwrap();
             let read = contents(&reader).await.unwrap();
@@ -220,13 +219,16 @@ fn every_point_reads_back_whatever_dies_and_in_the_end_nothing_is_left() {
                 most = most.max(world.check().await.len());
             }
             let line = Line::new(&world.memory, u64::MAX);
-            let turn = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
-            let all = turn.points(&world.vault).await.unwrap();
-            turn.give_up(all.iter().map(|stored| stored.job))
+            let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
                 .await
                 .unwrap();
-            turn.sweep(&world.vault, &Now).await.unwrap();
-            turn.give_back().await.unwrap();
+            let all = lease.summaries(&world.cipher).await.unwrap();
+            lease
+                .mark_deleted(all.iter().map(|stored| stored.job))
+                .await
+                .unwrap();
+            lease.sweep(&world.cipher, &Now).await.unwrap();
+            lease.release().await.unwrap();
         });
         let left: Vec<_> = world.memory.objects().into_keys().collect();
         assert!(left.is_empty(), "seed {seed}: {left:?}");
@@ -264,11 +266,11 @@ fn damage_is_an_error_and_never_other_data() {
                 }
             };
             let line = Line::new(&world.memory, u64::MAX);
-            let all = points(&line, &PLACE, &world.vault).await.unwrap();
+            let all = points(&line, &PLACE, &world.cipher).await.unwrap();
             world.memory.tamper(name, harmed);
             for stored in all {
                 let read = async {
-                    let reader = Reader::open(&line, PLACE, stored.job, &world.vault).await?;
+                    let reader = Reader::open(&line, PLACE, stored.job, &world.cipher).await?;
                     contents(&reader).await
                 };
                 let Ok(read) = read.await else {
@@ -285,13 +287,13 @@ fn damage_is_an_error_and_never_other_data() {
 
 /// Somebody is at work, and shows it while it is watched.
 #[derive(Debug)]
-struct Watched<'a>(&'a Turn<'a, Line>);
+struct Watched<'a>(&'a Lease<'a, Line>);
 
 impl Clock for Watched<'_> {}
 
 impl Waiting for Watched<'_> {
     async fn pass(&self, _: Duration) {
-        self.0.beat().await.unwrap();
+        self.0.heartbeat().await.unwrap();
     }
 
     fn is_dead(&self, _: &Claim) -> bool {
@@ -308,23 +310,30 @@ fn who_is_at_work_is_left_alone_and_who_was_taken_for_dead_cannot_go_on() {
     block_on(async {
         let memory = Memory::default();
         let line = Line::new(&memory, u64::MAX);
-        let vault = Vault::default();
-        let first = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
+        let cipher = Cipher::default();
+        let first = Lease::take(&line, PLACE, (&claim(), 0), &Now)
+            .await
+            .unwrap();
         let watched = Watched(&first);
-        let busy = Turn::take(&line, PLACE, (&claim(), 0), &watched).await;
+        let busy = Lease::take(&line, PLACE, (&claim(), 0), &watched).await;
         let said = busy.unwrap_err().to_string();
         assert!(said.contains("`backup create` on m, process 7"), "{said}");
 
-        let mut writer = Writer::begin(&first, &vault, SMALL, None).await.unwrap();
+        let mut writer = Writer::begin(&first, &cipher, SMALL, None).await.unwrap();
         writer.add(0, 1, &block(1)).await.unwrap();
-        let second = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
+        let second = Lease::take(&line, PLACE, (&claim(), 0), &Now)
+            .await
+            .unwrap();
         let (volume, snapshot) = facts(1);
         let late = writer.finish(volume, snapshot).await;
         assert!(matches!(late, Err(BackupError::TakenOver)), "{late:?}");
-        assert!(matches!(first.beat().await, Err(BackupError::TakenOver)));
-        second.sweep(&vault, &Now).await.unwrap();
-        second.give_back().await.unwrap();
-        assert!(points(&line, &PLACE, &vault).await.unwrap().is_empty());
+        assert!(matches!(
+            first.heartbeat().await,
+            Err(BackupError::TakenOver)
+        ));
+        second.sweep(&cipher, &Now).await.unwrap();
+        second.release().await.unwrap();
+        assert!(points(&line, &PLACE, &cipher).await.unwrap().is_empty());
     });
 }
 
@@ -347,7 +356,7 @@ fn volumes_are_found_and_packs_are_not_listed_for_that() {
             }
         }
         memory.tamper("something/else", Some(Bytes::new()));
-        assert_eq!(keep::places(&memory).await.unwrap(), places);
+        assert_eq!(catalog::places(&memory).await.unwrap(), places);
         assert!(memory.requests().lists < 12, "{:?}", memory.requests());
     });
 }
@@ -361,25 +370,27 @@ fn a_damaged_point_is_in_nobodys_way_and_nothing_is_deleted_until_it_is_given_up
             world.back_up(u64::MAX).await.unwrap();
         }
         let line = Line::new(&world.memory, u64::MAX);
-        let all = points(&line, &PLACE, &world.vault).await.unwrap();
+        let all = points(&line, &PLACE, &world.cipher).await.unwrap();
         let name = PLACE.name(all[1].job, Object::Point);
         world.memory.tamper(&name, Some(Bytes::from_static(b"?")));
-        let harmed = points(&line, &PLACE, &world.vault).await.unwrap();
+        let harmed = points(&line, &PLACE, &world.cipher).await.unwrap();
         let good: Vec<_> = harmed.iter().map(|stored| stored.point.is_ok()).collect();
         assert_eq!(good, [true, false, true]);
 
-        let turn = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
+        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
+            .await
+            .unwrap();
         let before = world.memory.objects();
-        let said = turn
-            .sweep(&world.vault, &Now)
+        let said = lease
+            .sweep(&world.cipher, &Now)
             .await
             .unwrap_err()
             .to_string();
         assert!(said.contains(&name), "{said}");
         assert_eq!(world.memory.objects(), before);
-        turn.give_up([all[1].job]).await.unwrap();
-        turn.sweep(&world.vault, &Now).await.unwrap();
-        turn.give_back().await.unwrap();
+        lease.mark_deleted([all[1].job]).await.unwrap();
+        lease.sweep(&world.cipher, &Now).await.unwrap();
+        lease.release().await.unwrap();
         assert_eq!(world.check().await.len(), 2);
     });
 }
@@ -396,20 +407,26 @@ fn points_are_made_where_nothing_can_be_deleted() {
         });
         let line = Line::new(&world.memory, u64::MAX);
         // Killed when it had sent something, and without a point.
-        Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
+        Lease::take(&line, PLACE, (&claim(), 0), &Now)
+            .await
+            .unwrap();
         for points in [2, 3] {
             world.disk.write();
-            let turn = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
+            let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
+                .await
+                .unwrap();
             for _ in 0..3 {
-                turn.beat().await.unwrap();
+                lease.heartbeat().await.unwrap();
             }
-            world.disk.back_up(&turn, &world.vault).await.unwrap();
+            world.disk.back_up(&lease, &world.cipher).await.unwrap();
             assert_eq!(world.check().await.len(), points);
-            let said = turn.sweep(&world.vault, &Now).await.unwrap_err();
+            let said = lease.sweep(&world.cipher, &Now).await.unwrap_err();
             assert!(said.to_string().contains("allow this key"), "{said}");
             // `--keep`: who comes next does not wait for this one.
-            let prune = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
-            prune.give_back().await.unwrap_err();
+            let prune = Lease::take(&line, PLACE, (&claim(), 0), &Now)
+                .await
+                .unwrap();
+            prune.release().await.unwrap_err();
         }
     });
 }
@@ -459,8 +476,8 @@ fn two_points_never_have_the_same_number() {
             line: Line::new(&Memory::default(), u64::MAX),
             by: std::sync::Mutex::default(),
         };
-        let turn = Turn::take(&overtaken, PLACE, (&claim(), 13), &Now).await;
-        let number = turn.unwrap().number();
+        let lease = Lease::take(&overtaken, PLACE, (&claim(), 13), &Now).await;
+        let number = lease.unwrap().number();
         let other = overtaken.by.lock().unwrap().unwrap();
         assert_eq!((other.number, number), (14, 15));
     });

@@ -1,26 +1,24 @@
-//! Makes a point: sends what has changed, then maps of it, and the point last.
+//! Writes the objects of a backup: packs and maps first, and the `point` record last.
 
+use super::checkpoint::Checkpoint;
 use super::map::{Entry, Piece};
-use super::merge;
-use super::point::{self, Layer, Point, Snapshot, Volume};
-use super::read::Reader;
+use super::point::{self, Layer, Point, Snapshot, Usage, Volume};
 use super::send::{Maps, Sender, put};
-use super::{BackupError, Object, Turn, Vault, pack};
-use bucket::frame::{self, HEADER_BYTES, Header, Kind};
-use bucket::{Bucket, Fault};
-use shardmap::dirty::BlockSet;
-use shardmap::units::BLOCK_BYTES;
+use super::{BackupError, Cipher, Lease, Object, pack};
+use bucket::Bucket;
+use bucket::frame::{self, Kind};
+use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
 
-/// How large things become. Others than the default are for tests.
+/// Size limits. Only tests use other values than the default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// A pack, at most.
+    /// The largest pack.
     pub pack_bytes: usize,
-    /// Entries of a map, but for what its last page has more.
+    /// A map ends with the page in which it reaches this many entries.
     pub map_entries: usize,
-    /// Layers of a point before they are merged.
+    /// A backup with more layers is compacted.
     pub layers: usize,
-    /// Objects on their way at a time.
+    /// Concurrent uploads.
     pub sending: usize,
 }
 
@@ -35,15 +33,18 @@ impl Default for Sizes {
     }
 }
 
-/// A point that is being made.
+/// A backup that is being written. It adds a layer on top of existing ones.
 pub struct Writer<'a, B> {
-    turn: &'a Turn<'a, B>,
-    vault: Vault,
-    sizes: Sizes,
-    /// What it looks through to.
-    base: Vec<Layer>,
-    resent: Option<BlockSet>,
-    sender: Sender<'a, B>,
+    pub(super) lease: &'a Lease<'a, B>,
+    pub(super) cipher: Cipher,
+    pub(super) sizes: Sizes,
+    /// The layers below the one that is being written, newest first.
+    pub(super) layers: Vec<Layer>,
+    /// These layers have no data at or after this block.
+    pub(super) layers_end_block: u64,
+    /// Includes the layer that is being written.
+    pub(super) usage: Option<Usage>,
+    pub(super) sender: Sender<'a, B>,
     pack: Vec<u8>,
     packs: u32,
     maps: Maps,
@@ -56,70 +57,71 @@ impl<B> std::fmt::Debug for Writer<'_, B> {
 }
 
 impl<'a, B: Bucket> Writer<'a, B> {
-    /// Begins. `base`: a point that counts, has the same key, and is what changes are told against; without it, all that
-    /// is not zero is to be sent.
+    /// Begins an increment of `base`, which must have the same key, or a full backup.
     pub async fn begin(
-        turn: &'a Turn<'a, B>,
-        vault: &Vault,
+        lease: &'a Lease<'a, B>,
+        cipher: &Cipher,
         sizes: Sizes,
         base: Option<&Point>,
     ) -> Result<Self, BackupError> {
-        let base = base.cloned();
-        let resent = match &base {
-            Some(point) if point.layers.len() >= sizes.layers => {
-                let reader =
-                    Reader::of(turn.bucket, turn.place, point.clone(), vault.clone()).await?;
-                Some(merge::to_send_anew(turn.bucket, &turn.place, &reader).await?)
-            }
-            Some(_) | None => None,
-        };
-        let to = (turn.place, turn.job);
+        lease.confirm_if_stale().await?;
+        lease.state().has_written = true;
         Ok(Self {
-            turn,
-            vault: vault.clone(),
+            lease,
+            cipher: cipher.clone(),
             sizes,
-            base: base.map_or(Vec::new(), |point| point.layers),
-            resent,
-            sender: Sender::new(turn.bucket, sizes.sending),
+            layers: base.map_or(Vec::new(), |point| point.layers.clone()),
+            layers_end_block: base.map_or(0, |point| point.volume.size_blocks),
+            usage: base.map_or(Some(Usage::default()), |point| point.usage),
+            sender: Sender::new(lease.bucket, sizes.sending),
             pack: Vec::new(),
             packs: 0,
-            maps: Maps::new(to, vault.clone(), sizes.map_entries, 0),
+            maps: Maps::new(lease.place, lease.job, cipher.clone(), sizes.map_entries),
         })
     }
 
-    /// Blocks to add besides those that have changed: what the bucket has of them wastes space there.
-    pub fn resent(&self) -> Option<&BlockSet> {
-        self.resent.as_ref()
-    }
-
-    /// Adds blocks of an extent (bit i of `blocks` is block i) with what they hold, extents in ascending order.
+    /// Adds blocks of an extent. Bit i of `blocks` is block i. Extents must come in ascending order.
     pub async fn add(&mut self, extent: u64, blocks: u16, data: &[u8]) -> Result<(), BackupError> {
-        let block_bytes = BLOCK_BYTES as usize;
-        assert_eq!(data.len(), blocks.count_ones() as usize * block_bytes);
+        const ZERO: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
+        assert_eq!(data.len(), blocks.count_ones() as usize * ZERO.len());
         let each = (0..16).filter(|block| blocks >> block & 1 == 1);
-        let each = each.zip(data.chunks(block_bytes));
-        let zero = each.filter(|(_, bytes)| bytes.iter().all(|byte| *byte == 0));
+        let each = each.zip(data.chunks(ZERO.len()));
+        let zero = each.filter(|(_, bytes)| *bytes == ZERO);
         let zero = zero.fold(0, |all, (block, _)| all | 1_u16 << block);
-        let held = blocks & !zero;
-        let piece = if held == 0 {
-            None
-        } else {
-            let data = pack::choose(&data.to_vec().into(), blocks, held);
-            Some(self.pack(extent, held, &data).await?)
+        let piece = match blocks & !zero {
+            0 => None,
+            stored if zero == 0 => Some(self.pack(extent, stored, data).await?),
+            stored => {
+                let data = pack::choose(&data.to_vec().into(), blocks, stored);
+                Some(self.pack(extent, stored, &data).await?)
+            }
         };
-        // Without a base nothing is to be hidden.
-        let zero = if self.base.is_empty() { 0 } else { zero };
-        let entry = Entry {
+        let hides_data = extent * u64::from(EXTENT_BLOCKS) < self.layers_end_block;
+        if hides_data && let Some(usage) = &mut self.usage {
+            usage.garbage_bytes_max += u64::from(blocks.count_ones()) * pack::BLOCK_BYTES_MAX;
+        }
+        // A zero block needs an entry only to hide older data.
+        let zero = if hides_data { zero } else { 0 };
+        self.push(&Entry {
             extent,
             zero,
             piece,
-        };
+        })
+        .await
+    }
+
+    pub(super) async fn push(&mut self, entry: &Entry) -> Result<(), BackupError> {
         if entry.known() != 0
-            && let Some(map) = self.maps.push(&entry)
+            && let Some(map) = self.maps.push(entry)
         {
             self.sender.send(map).await?;
         }
-        self.sender.look()
+        self.sender.poll()
+    }
+
+    fn pack_name(&self) -> String {
+        let object = Object::Pack(self.packs);
+        self.lease.place.name(self.lease.job, object)
     }
 
     async fn pack(&mut self, extent: u64, blocks: u16, data: &[u8]) -> Result<Piece, BackupError> {
@@ -127,100 +129,108 @@ impl<'a, B: Bucket> Writer<'a, B> {
             self.end_pack().await?;
         }
         if self.pack.is_empty() {
-            let salt = self.vault.mark();
-            let header = Header {
-                salt,
-                ..Header::plain(Kind::Pack, self.turn.place.cluster)
-            };
+            let header = self.cipher.header(Kind::Pack, self.lease.place.cluster);
             self.pack = frame::begin(&header);
+            self.pack.reserve_exact(self.sizes.pack_bytes);
         }
-        let name = self
-            .turn
-            .place
-            .name(self.turn.job, Object::Pack(self.packs));
-        let frame = pack::append(
-            &mut self.pack,
-            &self.vault.seal(&name),
-            extent,
-            blocks,
-            data,
-        );
+        let seal = self.cipher.seal(&self.pack_name());
         Ok(Piece {
-            job: self.turn.job,
+            job: self.lease.job,
             pack: self.packs,
-            frame,
+            frame: pack::append(&mut self.pack, &seal, extent, blocks, data),
             blocks,
         })
     }
 
     async fn end_pack(&mut self) -> Result<(), BackupError> {
-        if self.pack.len() <= HEADER_BYTES {
+        if self.pack.is_empty() {
             return Ok(());
         }
-        let name = self
-            .turn
-            .place
-            .name(self.turn.job, Object::Pack(self.packs));
+        let name = self.pack_name();
         self.packs += 1;
         let object = frame::finish(std::mem::take(&mut self.pack));
+        if let Some(usage) = &mut self.usage {
+            usage.pack_bytes += object.len() as u64;
+        }
         self.sender.send((name, object)).await
     }
 
-    /// Bytes that were handed to the bucket.
     pub fn sent_bytes(&self) -> u64 {
         self.sender.sent_bytes
     }
 
-    /// Writes maps and point. When this returns, it counts; then [`Turn::rest`].
+    /// Uploads everything that has been added.
+    async fn flush(&mut self) -> Result<(), BackupError> {
+        self.end_pack().await?;
+        if let Some(map) = self.maps.end() {
+            self.sender.send(map).await?;
+        }
+        self.sender.finish().await
+    }
+
+    /// Completes the current layer, and puts it on top of the others.
+    pub(super) async fn end_layer(&mut self) -> Result<(), BackupError> {
+        self.flush().await?;
+        let maps = std::mem::take(&mut self.maps.done);
+        if !maps.is_empty() {
+            self.layers.insert(0, Layer { maps });
+        }
+        Ok(())
+    }
+
+    /// Drops all layers. The next one is the only one, and needs existing packs of this `usage`.
+    pub(super) fn replace_layers(&mut self, usage: Usage) {
+        assert!(self.maps.done.is_empty(), "the last layer has ended");
+        self.layers.clear();
+        self.layers_end_block = 0;
+        self.usage = Some(usage);
+    }
+
+    /// The record of the layers that have ended.
+    pub(super) fn point(&self, volume: &Volume, snapshot: &Snapshot) -> Point {
+        Point {
+            volume: volume.clone(),
+            snapshot: snapshot.clone(),
+            sent_bytes: self.sender.sent_bytes,
+            layers: self.layers.clone(),
+            usage: self.usage,
+        }
+    }
+
+    /// Saves the progress. All blocks below `end_block` have been added, and no others.
+    pub(super) async fn checkpoint(
+        &mut self,
+        volume: &Volume,
+        snapshot: &Snapshot,
+        end_block: u64,
+    ) -> Result<(), BackupError> {
+        self.flush().await?;
+        let mut point = self.point(volume, snapshot);
+        let maps = self.maps.done.clone();
+        point.layers.insert(0, Layer { maps });
+        point.layers.retain(|layer| !layer.maps.is_empty());
+        let checkpoint = Checkpoint { point, end_block };
+        self.lease.save_checkpoint(&checkpoint, &self.cipher).await
+    }
+
+    /// Commits the backup without checking the base. Jobs use [`super::upload`], which does check it.
+    /// When this returns, the backup exists; the caller then calls [`Lease::finish`].
     pub async fn finish(
         mut self,
         volume: Volume,
         snapshot: Snapshot,
     ) -> Result<Point, BackupError> {
-        self.end_pack().await?;
-        if let Some(map) = self.maps.end() {
-            self.sender.send(map).await?;
+        self.end_layer().await?;
+        let (lease, point) = (self.lease, self.point(&volume, &snapshot));
+        lease.confirm().await?;
+        let name = lease.place.name(lease.job, Object::Point);
+        let cluster = lease.place.cluster;
+        let object = point::write(Kind::Point, cluster, (&name, &self.cipher), &point);
+        // Once the record is written the lease has ended, and another job may delete the backup.
+        let written = put(lease.bucket, name, object).await;
+        match lease.confirm().await {
+            Err(BackupError::TakenOver) => Err(BackupError::GivenUp),
+            confirmed => written.and(confirmed).map(|()| point),
         }
-        self.sender.finish().await?;
-        let turn = self.turn;
-        let (next_map, new) = self.maps.finish();
-        let mut point = Point {
-            volume,
-            snapshot,
-            sent_bytes: 0,
-            layers: vec![new],
-        };
-        point.layers.append(&mut self.base);
-        if self.resent.is_some() {
-            let reader =
-                Reader::of(turn.bucket, turn.place, point.clone(), self.vault.clone()).await?;
-            let to = (turn.place, turn.job);
-            let maps = Maps::new(to, self.vault.clone(), self.sizes.map_entries, next_map);
-            let old = merge::below_newest(&reader, maps, &mut self.sender).await?;
-            point.layers.truncate(1);
-            point.layers.push(old);
-        }
-        point.layers.retain(|layer| !layer.maps.is_empty());
-        point.sent_bytes = self.sender.sent_bytes;
-        turn.confirm().await?;
-        let name = turn.place.name(turn.job, Object::Point);
-        let object = point::write(
-            Kind::Point,
-            turn.place.cluster,
-            (&name, &self.vault),
-            &point,
-        );
-        // From now on it counts, and others may give it up.
-        let counts = async {
-            put(turn.bucket, name, object).await?;
-            turn.confirm().await
-        };
-        match counts.await {
-            Err(BackupError::TakenOver | BackupError::Bucket(Fault::NotThere(_))) => {
-                return Err(BackupError::GivenUp);
-            }
-            done => done?,
-        }
-        Ok(point)
     }
 }

@@ -3,58 +3,53 @@
 mod create;
 mod export;
 pub(crate) mod fill;
-mod find;
 mod ls;
 pub(crate) mod overdue;
 mod prune;
 mod restore;
 mod schedule;
 mod scheduler;
-mod turn;
+mod terminal;
 
 use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::volume::parse_seconds;
-use backup::format::{BackupError, Vault};
-use bucket::config::BucketConfig;
+use backup::format::BackupError;
+use backup::jobs::find::BackupName;
+use backup::jobs::{JobError, MetadCluster, Repository};
 use clap::Subcommand;
-use find::Which;
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Send what a volume holds now to a bucket: only what has changed since the last time.
+    /// Back up a volume to a bucket. After the first backup, only changes are sent.
     #[command(
         after_help = "Examples:\n  ubsctl backup create data --bucket site\n  \
-        ubsctl backup create data --bucket site --keep 24      # and give up older ones\nIt \
-        makes a snapshot, sends it, and keeps it for the next time; the one before is given back. IO goes on. This \
-        machine must reach the storage servers. If it is interrupted, run it again.\n\
-        `systemctl enable --now ubs-backup@data.timer` does it each hour."
+        ubsctl backup create data --bucket site --keep 24      # and delete older backups\nThe \
+        command takes a snapshot, uploads it, and keeps it as the base of the next backup. The volume stays in use. This \
+        machine must be able to reach the storage servers. If the command is interrupted, run it again.\n\
+        `ubsctl backup schedule` makes backups at regular intervals."
     )]
     Create {
-        /// Name or uuid.
-        #[arg(add = complete::volumes())]
-        volume: String,
-        /// Then give up all points but the newest ones, so many [default: all stay]
-        #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
-        keep: Option<u32>,
+        #[command(flatten)]
+        args: create::Args,
         #[command(flatten)]
         bucket: Choice,
     },
-    /// The points that a bucket has. Asks only the bucket.
+    /// List the backups in a bucket. Needs no cluster.
     #[command(visible_alias = "list")]
     Ls {
-        /// Name or uuid of a volume, which need not exist any more [default: all]
+        /// Name or UUID of a volume, which need not exist any more [default: all]
         volume: Option<String>,
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Of which volume a point is, and of which time. Asks only the bucket.
+    /// Show the details of a backup. Needs no cluster.
     Show {
-        /// Which; without @POINT the newest.
+        /// The backup; without @POINT, the newest.
         #[arg(value_name = "VOLUME[@POINT]")]
-        point: Which,
+        point: BackupName,
         #[command(flatten)]
         bucket: Choice,
     },
@@ -62,7 +57,7 @@ pub(crate) enum Verb {
     Verify {
         /// Which; without @POINT the newest.
         #[arg(value_name = "VOLUME[@POINT]")]
-        point: Which,
+        point: BackupName,
         #[command(flatten)]
         bucket: Choice,
     },
@@ -74,7 +69,7 @@ pub(crate) enum Verb {
     Export {
         /// Which; without @POINT the newest.
         #[arg(value_name = "VOLUME[@POINT]")]
-        point: Which,
+        point: BackupName,
         /// A block device that nobody uses, at least as large as the volume was, or a file.
         #[arg(long, value_name = "PATH")]
         to: PathBuf,
@@ -95,7 +90,7 @@ pub(crate) enum Verb {
     Restore {
         /// Which; without @POINT the newest.
         #[arg(value_name = "VOLUME[@POINT]")]
-        point: Which,
+        point: BackupName,
         /// Name of the new volume [default: that of the old one]
         #[arg(long, value_name = "NAME")]
         to: Option<String>,
@@ -137,23 +132,23 @@ pub(crate) enum Verb {
         #[arg(long)]
         once: bool,
     },
-    /// Give up points. What others need stays.
+    /// Delete backups. Data shared with other backups is kept.
     #[command(visible_alias = "rm")]
     Delete {
-        /// Which.
+        /// The backups, as `backup ls` shows them.
         #[arg(required = true, value_name = "VOLUME@POINT")]
-        points: Vec<Which>,
-        /// Really delete them.
+        points: Vec<BackupName>,
+        /// Confirm the deletion.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Give up all points of a volume but the newest ones.
+    /// Delete all but the newest backups of a volume.
     Prune {
-        /// Name or uuid of the volume.
+        /// Name of a volume of this cluster, or UUID of any volume.
         volume: String,
-        /// How many stay.
+        /// How many backups to keep.
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
         keep: u32,
         #[command(flatten)]
@@ -169,32 +164,31 @@ pub(crate) struct Choice {
     bucket: String,
 }
 
-/// A bucket with its key.
-struct Safe {
-    /// Of its file.
-    name: String,
-    bucket: Remote,
-    vault: Vault,
+fn open_bucket(name: &str, globals: &Globals) -> Result<Repository, Failure> {
+    Ok(Repository::open(
+        &globals.buckets(),
+        name,
+        globals.patience(),
+    )?)
 }
 
-type Remote = bucket::Patient<bucket::s3::S3>;
+fn cluster(context: &Context) -> MetadCluster {
+    MetadCluster {
+        client: context.client.clone(),
+        timeout: context.timeout,
+    }
+}
 
-impl Safe {
-    fn open(choice: &Choice, globals: &Globals) -> Result<Self, Failure> {
-        let config = BucketConfig::load(&globals.buckets(), &choice.bucket);
-        let config = config.map_err(|e| Failure::usage(e.to_string()))?;
-        let vault = match &config.key_file {
-            Some(path) => Vault::read(path).map_err(|e| {
-                Failure::usage(format!("cannot use key_file {}: {e}", path.display()))
-            })?,
-            None => Vault::default(),
-        };
-        let client = bucket::s3::S3::new(&config).map_err(|e| Failure::error(e.to_string()))?;
-        Ok(Self {
-            name: choice.bucket.clone(),
-            bucket: Remote::new(client, globals.patience()),
-            vault,
-        })
+impl From<JobError> for Failure {
+    fn from(error: JobError) -> Self {
+        match error {
+            JobError::Backup(error) => error.into(),
+            JobError::Metad(error) => error.into(),
+            JobError::Failed(text) => Self::Error(text),
+            JobError::Usage(text) => Self::Usage(text),
+            JobError::Unsafe(text) => Self::Unsafe(text),
+            JobError::NotFound(text) => Self::NotFound(text),
+        }
     }
 }
 
@@ -211,14 +205,12 @@ impl From<bucket::Fault> for Failure {
 }
 
 pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
-    let open = |choice: &Choice| Safe::open(choice, globals);
+    let open = |choice: &Choice| open_bucket(&choice.bucket, globals);
     let format = globals.format();
     match verb {
-        Verb::Create {
-            volume,
-            keep,
-            bucket,
-        } => create::run(&Context::new(globals)?, &open(&bucket)?, (&volume, keep)).await,
+        Verb::Create { args, bucket } => {
+            create::run(&Context::new(globals)?, &open(&bucket)?, args).await
+        }
         Verb::Ls { volume, bucket } => ls::run(&open(&bucket)?, volume.as_deref(), format).await,
         Verb::Show { point, bucket } => ls::show(&open(&bucket)?, &point, format).await,
         Verb::Verify { point, bucket } => export::verify(&open(&bucket)?, &point, format).await,

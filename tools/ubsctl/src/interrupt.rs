@@ -19,17 +19,25 @@ struct Shared {
     rung: Notify,
 }
 
+/// Ends the wait, even if its future is dropped.
+struct Wait<'a>(&'a Shared);
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        self.0.is_waiting.set(false);
+    }
+}
+
 impl Interrupts {
     /// Waits for `work`; `None`: the user does not want to. Needs a `LocalSet`.
     pub(crate) async fn during<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         self.listen();
         self.0.is_waiting.set(true);
-        let ended = tokio::select! {
+        let _wait = Wait(&self.0);
+        tokio::select! {
             ended = work => Some(ended),
             () = self.0.rung.notified() => None,
-        };
-        self.0.is_waiting.set(false);
-        ended
+        }
     }
 
     fn listen(&self) {

@@ -1,11 +1,14 @@
 //! A volume with its snapshots, as a cluster would have it.
 
 use super::PLACE;
-use crate::format::Sizes;
-use crate::format::{BackupError, Snapshot, Turn, Vault, Volume, Writer};
+use crate::format::{
+    BackupError, Cipher, Lease, Plan, Sizes, Snapshot, Source, Start, Volume, VolumeOptions, upload,
+};
 use bucket::Bucket;
+use futures::stream::{self, Stream};
 use shardmap::device::SectorSize;
-use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Lba};
+use shardmap::dirty::BlockSet;
+use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -41,6 +44,7 @@ pub(super) fn facts(generation: u32) -> (Volume, Snapshot) {
         replicas: 3,
         shard_bytes: 64 << 20,
         sector_size: SectorSize::default(),
+        options: VolumeOptions::default(),
     };
     let (name, created_unix_ms) = (format!("s{generation}"), 5);
     (
@@ -95,38 +99,55 @@ impl Disk {
         shown.map(|(lba, fill)| (*lba, block(*fill))).collect()
     }
 
-    /// Makes a snapshot and a point of it, as `ubsctl backup create` does. Says whether blocks were sent anew that had
-    /// not changed.
+    /// Takes a snapshot and backs it up. Returns whether the backup was compacted.
     pub(super) async fn back_up<B: Bucket>(
         &self,
-        turn: &Turn<'_, B>,
-        vault: &Vault,
+        lease: &Lease<'_, B>,
+        cipher: &Cipher,
     ) -> Result<bool, BackupError> {
-        let points = turn.points(vault).await?;
-        let base = points.last().map(|stored| stored.point.as_ref().unwrap());
-        let after = base.map(|point| point.snapshot.generation);
-        let of = self.state().snap();
-        let mut writer = Writer::begin(turn, vault, SMALL, base).await?;
-        let mut changed = self.state().changes(after, of);
-        let merges = writer.resent().is_some();
-        if let Some(resent) = writer.resent() {
-            let all = (0..SIZE_BLOCKS).filter_map(|lba| BlockRange::new(Lba(lba), Blocks(1)));
-            changed.extend(
-                all.filter(|one| resent.intersects(*one))
-                    .map(|one| one.start().0),
-            );
+        let start = match lease.complete().pop() {
+            Some(job) => Start::Incremental(lease.read_point(job, cipher).await?),
+            None => Start::Full,
+        };
+        let generation = self.state().snap();
+        let (volume, snapshot) = facts(generation);
+        let plan = Plan {
+            volume,
+            snapshot,
+            start,
+            sizes: SMALL,
+        };
+        let source = DiskSnapshot(self, generation);
+        let (uploaded, report) = upload(lease, cipher, plan, &source, &|_, _| {}).await?;
+        uploaded.commit().await?;
+        Ok(report.compacted)
+    }
+}
+
+struct DiskSnapshot<'a>(&'a Disk, u32);
+
+impl Source for DiskSnapshot<'_> {
+    type Error = BackupError;
+
+    fn changes(
+        &self,
+        after: Generation,
+        _: Lba,
+    ) -> impl Stream<Item = Result<BlockSet, BackupError>> {
+        let mut set = BlockSet::new();
+        for lba in self
+            .0
+            .state()
+            .changes(Some(after.0).filter(|after| *after > 0), self.1)
+        {
+            set.insert(BlockRange::new(Lba(lba), Blocks(1)).unwrap());
         }
-        let changed: Vec<u64> = changed.into_iter().collect();
-        for blocks in changed.chunk_by(|a, b| a / 16 == b / 16) {
-            let mask = blocks
-                .iter()
-                .fold(0, |mask, lba| mask | 1_u16 << (lba % 16));
-            let data = self.state().read(of, blocks);
-            writer.add(blocks[0] / 16, mask, &data).await?;
-        }
-        let (volume, snapshot) = facts(of);
-        writer.finish(volume, snapshot).await?;
-        Ok(merges)
+        stream::iter([Ok(set)])
+    }
+
+    async fn read(&self, range: BlockRange) -> Result<Vec<u8>, BackupError> {
+        let blocks = Vec::from_iter(range.start().0..range.end().0);
+        Ok(self.0.state().read(self.1, &blocks))
     }
 }
 

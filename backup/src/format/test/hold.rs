@@ -1,7 +1,7 @@
 //! Points that are read while others give them up.
 
 use super::{Line, Now, PLACE, World, claim, contents, generation};
-use crate::format::{BackupError, Claim, Clock, Hold, Job, Reader, Turn, Waiting, points};
+use crate::format::{BackupError, Claim, Clock, Hold, Job, Lease, Reader, Waiting, points};
 use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 use futures::executor::block_on;
@@ -33,15 +33,16 @@ impl Waiting for Later {
 /// Keeps the newest point only, as a schedule does.
 async fn prune(world: &World, clock: &Later) -> usize {
     let line = Line::new(&world.memory, u64::MAX);
-    let turn = Turn::take(&line, PLACE, (&claim(), 0), clock)
+    let lease = Lease::take(&line, PLACE, (&claim(), 0), clock)
         .await
         .unwrap();
-    let all = turn.complete();
-    turn.give_up(all[..all.len() - 1].iter().copied())
+    let all = lease.complete();
+    lease
+        .mark_deleted(all[..all.len() - 1].iter().copied())
         .await
         .unwrap();
-    let swept = turn.sweep(&world.vault, clock).await.unwrap();
-    turn.give_back().await.unwrap();
+    let swept = lease.sweep(&world.cipher, clock).await.unwrap();
+    lease.release().await.unwrap();
     swept.read.len()
 }
 
@@ -54,7 +55,7 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
             world.back_up(u64::MAX).await.unwrap();
         }
         let line = Line::new(&world.memory, u64::MAX);
-        let all = points(&line, &PLACE, &world.vault).await.unwrap();
+        let all = points(&line, &PLACE, &world.cipher).await.unwrap();
         let first = &all[0];
         let take = || Hold::insist(&line, PLACE, first.job, (claim(), WHO));
         // It says no word any more.
@@ -64,7 +65,7 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
         assert_eq!(world.check().await.len(), 1, "given up");
 
         let hold = take().await.unwrap();
-        let reader = Reader::open(&line, PLACE, first.job, &world.vault);
+        let reader = Reader::open(&line, PLACE, first.job, &world.cipher);
         let read = contents(&reader.await.unwrap()).await.unwrap();
         assert!(read == world.disk.shown(generation(first)));
         let late = Hold::take(&line, PLACE, first.job, claim()).await;
@@ -75,16 +76,18 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
         assert!(matches!(gone, Err(BackupError::GivenUp)), "{gone:?}");
 
         // One that never comes back keeps nothing for ever.
-        let last = points(&line, &PLACE, &world.vault).await.unwrap();
+        let last = points(&line, &PLACE, &world.cipher).await.unwrap();
         drop(Hold::insist(&line, PLACE, last[0].job, (claim(), WHO)).await);
         world.disk.write();
         world.back_up(u64::MAX).await.unwrap();
         assert_eq!(prune(&world, &day).await, 1);
         assert_eq!(prune(&world, &days).await, 0);
         let line = Line::new(&world.memory, u64::MAX);
-        let turn = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
-        assert!(!turn.has_leftovers());
-        turn.give_back().await.unwrap();
+        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
+            .await
+            .unwrap();
+        assert!(!lease.has_leftovers());
+        lease.release().await.unwrap();
     });
 }
 
@@ -95,7 +98,7 @@ async fn two_points(seed: u64) -> (World, Job) {
         world.disk.write();
         world.back_up(u64::MAX).await.unwrap();
     }
-    let all = points(&Line::new(&world.memory, u64::MAX), &PLACE, &world.vault).await;
+    let all = points(&Line::new(&world.memory, u64::MAX), &PLACE, &world.cipher).await;
     let first = all.unwrap()[0].job;
     (world, first)
 }
@@ -108,8 +111,10 @@ fn a_restore_does_not_begin_with_a_point_that_is_being_deleted() {
         let line = Line::new(&world.memory, u64::MAX);
         let insist = async |who| Hold::insist(&line, PLACE, first, (claim(), who)).await;
         let others = insist(WHO).await.unwrap();
-        let turn = Turn::take(&line, PLACE, (&claim(), 0), &Now).await.unwrap();
-        turn.give_up([first]).await.unwrap();
+        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
+            .await
+            .unwrap();
+        lease.mark_deleted([first]).await.unwrap();
         let kept = insist(WHO + 1).await.expect("it stays for the other one");
         others.give_back().await.unwrap();
         kept.give_back().await.unwrap();
@@ -117,8 +122,8 @@ fn a_restore_does_not_begin_with_a_point_that_is_being_deleted() {
             let late = insist(WHO).await;
             assert!(matches!(late, Err(BackupError::GivenUp)));
         }
-        turn.sweep(&world.vault, &Now).await.unwrap();
-        turn.give_back().await.unwrap();
+        lease.sweep(&world.cipher, &Now).await.unwrap();
+        lease.release().await.unwrap();
     });
 }
 
@@ -174,17 +179,17 @@ fn a_restore_that_comes_back_while_its_point_is_about_to_be_deleted_finds_all_of
             listings: AtomicU32::new(0),
         };
         let late = Later(Duration::from_secs(4 * 86_400));
-        let turn = Turn::take(&bucket, PLACE, (&claim(), 0), &late).await;
-        let turn = turn.unwrap();
-        turn.give_up([first]).await.unwrap();
+        let lease = Lease::take(&bucket, PLACE, (&claim(), 0), &late).await;
+        let lease = lease.unwrap();
+        lease.mark_deleted([first]).await.unwrap();
         // The first one tells of the jobs.
         bucket.listings.store(2, Ordering::Relaxed);
-        let swept = turn.sweep(&world.vault, &late).await.unwrap();
+        let swept = lease.sweep(&world.cipher, &late).await.unwrap();
         assert_eq!((swept.objects, swept.read.len()), (0, 1));
-        turn.give_back().await.unwrap();
+        lease.release().await.unwrap();
 
         let hold = insist().await.unwrap();
-        let reader = Reader::open(&line, PLACE, first, &world.vault).await;
+        let reader = Reader::open(&line, PLACE, first, &world.cipher).await;
         contents(&reader.unwrap()).await.unwrap();
         hold.give_back().await.unwrap();
         assert_eq!(prune(&world, &late).await, 0);

@@ -5,19 +5,19 @@
 use super::disk::Disk;
 use super::{Line, Now, PLACE, contents, generation};
 use crate::format::{
-    BackupError, Claim, Clock, Hold, Job, Object, Reader, Turn, Vault, Waiting, at_work, points,
+    BackupError, Cipher, Claim, Clock, Hold, Job, Lease, Object, Reader, Waiting, at_work, points,
 };
+use crate::virtual_time::{Time, locked};
 use bucket::memory::{Faults, Memory};
-use bucket::{Bucket, Fault, Page, Part};
+use bucket::{Bucket, Fault, Found, Page, Part};
 use bytes::Bytes;
 use futures::executor::{LocalPool, block_on};
 use futures::future::{Either, select};
 use futures::task::LocalSpawnExt as _;
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 const MACHINES: u32 = 3;
@@ -31,84 +31,6 @@ const CHECK_MS: u64 = 20_000;
 const SEEDS: u64 = 12;
 /// Whoever sleeps for longer may lose what it reads.
 const SHORT_MS: u64 = 30_000;
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Time that passes when nobody has anything to do.
-#[derive(Clone, Debug)]
-struct Time(Arc<Mutex<Timers>>);
-
-#[derive(Debug)]
-struct Timers {
-    began: (Instant, SystemTime),
-    now_ms: u64,
-    count: u64,
-    due: BTreeMap<(u64, u64), Waker>,
-}
-
-/// Waits once, however often it is looked at.
-struct Sleep {
-    time: Time,
-    /// Until when, and what tells it from others.
-    key: (u64, u64),
-}
-
-impl Future for Sleep {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let mut timers = locked(&self.time.0);
-        if timers.now_ms >= self.key.0 {
-            return Poll::Ready(());
-        }
-        timers.due.insert(self.key, context.waker().clone());
-        Poll::Pending
-    }
-}
-
-impl Drop for Sleep {
-    fn drop(&mut self) {
-        locked(&self.time.0).due.remove(&self.key);
-    }
-}
-
-impl Time {
-    fn new() -> Self {
-        Self(Arc::new(Mutex::new(Timers {
-            began: (Instant::now(), SystemTime::now()),
-            now_ms: 0,
-            count: 0,
-            due: BTreeMap::new(),
-        })))
-    }
-
-    fn now_ms(&self) -> u64 {
-        locked(&self.0).now_ms
-    }
-
-    fn until(&self, until_ms: u64) -> Sleep {
-        let mut timers = locked(&self.0);
-        timers.count += 1;
-        Sleep {
-            time: self.clone(),
-            key: (until_ms, timers.count),
-        }
-    }
-
-    /// Wakes who has waited longest. False if nobody waits.
-    fn goes_on(&self) -> bool {
-        let mut timers = locked(&self.0);
-        let Some(((at, _), waker)) = timers.due.pop_first() else {
-            return false;
-        };
-        timers.now_ms = timers.now_ms.max(at);
-        drop(timers);
-        waker.wake();
-        true
-    }
-}
 
 /// A mechanism that is missing, as the bucket shows it to who relies on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +48,7 @@ enum Missing {
 struct World {
     time: Time,
     memory: Memory,
-    vault: Vault,
+    cipher: Cipher,
     disk: Disk,
     random: Mutex<fastrand::Rng>,
     missing: Option<Missing>,
@@ -185,7 +107,7 @@ impl World {
         Self {
             time: Time::new(),
             memory: Memory::new(seed, faults),
-            vault: Vault::default(),
+            cipher: Cipher::default(),
             disk: Disk::new(seed),
             random: Mutex::new(fastrand::Rng::with_seed(seed)),
             missing,
@@ -221,10 +143,10 @@ impl World {
     async fn give_all_up(&self) -> Result<Vec<String>, BackupError> {
         self.memory.set_faults(Faults::default());
         let line = Line::new(&self.memory, u64::MAX);
-        let turn = Turn::take(&line, PLACE, (&super::claim(), 0), &Now).await?;
-        turn.give_up(turn.complete()).await?;
-        turn.sweep(&self.vault, &Now).await?;
-        turn.give_back().await?;
+        let lease = Lease::take(&line, PLACE, (&super::claim(), 0), &Now).await?;
+        lease.mark_deleted(lease.complete()).await?;
+        lease.sweep(&self.cipher, &Now).await?;
+        lease.release().await?;
         Ok(self.memory.objects().into_keys().collect())
     }
 
@@ -235,10 +157,15 @@ impl World {
         for (name, object) in &objects {
             quiet.tamper(name, Some(object.clone()));
         }
-        let all = points(&quiet, &PLACE, &self.vault).await;
+        let all = points(&quiet, &PLACE, &self.cipher).await;
         for stored in all.map_err(|e| e.to_string())? {
             let job = stored.job;
-            let point = stored.point.as_ref().map_err(|e| format!("{job}: {e}"))?;
+            let record = crate::format::stored(&quiet, &PLACE, job, &self.cipher).await;
+            let point = record
+                .unwrap()
+                .unwrap()
+                .point
+                .map_err(|e| format!("{job}: {e}"))?;
             for map in point.layers.iter().flat_map(|layer| &layer.maps) {
                 let packs = map.packs.iter();
                 let packs = packs.flat_map(|run| {
@@ -254,7 +181,7 @@ impl World {
                 continue;
             }
             let read = async {
-                let reader = Reader::open(&quiet, PLACE, job, &self.vault).await?;
+                let reader = Reader::open(&quiet, PLACE, job, &self.cipher).await?;
                 contents(&reader).await
             };
             let read = read.await.map_err(|e| format!("{job}: {e}"))?;
@@ -392,48 +319,46 @@ impl Machine {
         }
     }
 
-    async fn turn(&self) -> Result<Turn<'_, Self>, BackupError> {
-        Turn::take(self, PLACE, (&self.claim(), 0), self).await
+    async fn lease(&self) -> Result<Lease<'_, Self>, BackupError> {
+        Lease::take(self, PLACE, (&self.claim(), 0), self).await
     }
 
     async fn back_up(&self) -> Result<(), BackupError> {
-        let turn = self.turn().await?;
-        let work = self.world.disk.back_up(&turn, &self.world.vault);
-        at_work(self, async || turn.beat().await, work).await?;
-        count(&self.world.seen.points);
-        if turn.has_leftovers() {
-            // Others may have given up this point already.
-            match turn.sweep(&self.world.vault, self).await {
-                Ok(_) | Err(BackupError::TakenOver) => {}
-                Err(error) => return Err(error),
+        let lease = self.lease().await?;
+        let work = async {
+            if lease.has_leftovers() {
+                lease.sweep(&self.world.cipher, self).await?;
             }
-        }
+            self.world.disk.back_up(&lease, &self.world.cipher).await
+        };
+        at_work(self, async || lease.heartbeat().await, work).await?;
+        count(&self.world.seen.points);
         Ok(())
     }
 
     async fn give_up(&self) -> Result<(), BackupError> {
-        let turn = self.turn().await?;
+        let lease = self.lease().await?;
         let work = async {
-            let all = turn.complete();
+            let all = lease.complete();
             let chosen = all.into_iter().filter(|_| self.world.happens(50));
-            turn.give_up(chosen).await?;
-            turn.sweep(&self.world.vault, self).await
+            lease.mark_deleted(chosen).await?;
+            lease.sweep(&self.world.cipher, self).await
         };
-        let swept = at_work(self, async || turn.beat().await, work).await?;
+        let swept = at_work(self, async || lease.heartbeat().await, work).await?;
         if !swept.read.is_empty() {
             count(&self.world.seen.read_and_given_up);
         }
-        turn.give_back().await
+        lease.release().await
     }
 
     async fn read(&self) -> Result<(), BackupError> {
-        let all = points(self, &PLACE, &self.world.vault).await?;
+        let all = points(self, &PLACE, &self.world.cipher).await?;
         let Some(stored) = all.first() else {
             return Ok(());
         };
         let hold = Hold::take(self, PLACE, stored.job, self.claim()).await?;
         let work = async {
-            let reader = Reader::open(self, PLACE, stored.job, &self.world.vault).await?;
+            let reader = Reader::open(self, PLACE, stored.job, &self.world.cipher).await?;
             self.sleep(self.world.draw(300_000)).await;
             contents(&reader).await
         };
@@ -450,9 +375,7 @@ impl Machine {
 
 impl Clock for Machine {
     fn now(&self) -> (Instant, SystemTime) {
-        let timers = locked(&self.world.time.0);
-        let passed = Duration::from_millis(timers.now_ms);
-        (timers.began.0 + passed, timers.began.1 + passed)
+        self.world.time.now()
     }
 }
 
@@ -467,6 +390,10 @@ impl Waiting for Machine {
     }
 
     fn watches(&self, _: &Claim) {}
+
+    fn random(&self) -> u64 {
+        self.world.draw(u64::MAX)
+    }
 }
 
 impl Bucket for Machine {
@@ -482,24 +409,29 @@ impl Bucket for Machine {
     }
 
     async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
-        let looks = matches!(part, Part::Last(_));
-        if self.world.missing == Some(Missing::Confirmation) && looks {
-            if name.ends_with("/claim") {
-                return Ok(Bytes::new());
-            } else if name.ends_with("/void") {
-                return Err(Fault::NotThere(name.to_owned()));
-            }
-        }
         self.request(|| self.world.memory.get(name, part.clone()))
             .await
     }
 
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
+        // A listing of one name asks whether the job still counts.
+        let (is_claim, is_void) = (prefix.ends_with("/claim"), prefix.ends_with("/void"));
+        if self.world.missing == Some(Missing::Confirmation) && (is_claim || is_void) {
+            let claim = is_claim.then(|| Found {
+                name: prefix.to_owned(),
+                bytes: 1,
+                archived: false,
+            });
+            return Ok(Page {
+                found: Vec::from_iter(claim),
+                more: false,
+            });
+        }
         let mut page = self
             .request(|| self.world.memory.list(prefix, after))
             .await?;
         for found in &mut page.found {
-            if self.is_hidden(&found.name) {
+            if !is_claim && self.is_hidden(&found.name) {
                 found.name.push('x'); // means nothing to anybody
             }
         }
@@ -540,7 +472,7 @@ fn run(seed: u64, missing: Option<Missing>) -> Result<Arc<World>, String> {
         if let Some(broken) = locked(&world.broken).take() {
             return Err(format!("seed {seed}, after {} s: {broken}", now_ms / 1_000));
         }
-        if !world.time.goes_on() {
+        if !world.time.advance() {
             break;
         }
     }

@@ -1,15 +1,15 @@
 //! `ubsctl backup verify` and `export`: what a point shows, without a cluster.
 
-use super::Safe;
-use super::find::{Kept, Which, full_name, point};
 use super::ls::to_json;
-use super::turn::reading;
+use super::terminal::reading;
 use crate::failure::Failure;
 use crate::output::{Format, one, remark, size, time};
 use crate::snapshot::delta::Begin;
 use crate::snapshot::import::Target;
 use crate::snapshot::progress;
 use backup::format::{BackupError, Blocks, Place, Point, Reader, Stored};
+use backup::jobs::Repository;
+use backup::jobs::find::{self, BackupName, StoredVolume, full_name};
 use futures::stream::StreamExt as _;
 use serde_json::json;
 use shardmap::units::EXTENT_BLOCKS;
@@ -19,8 +19,12 @@ use std::pin::pin;
 /// Damage that is told one by one.
 const TOLD_MAX: usize = 20;
 
-pub(super) async fn verify(safe: &Safe, which: &Which, format: Format) -> Result<(), Failure> {
-    let (kept, stored) = point(safe, which, &[]).await?;
+pub(super) async fn verify(
+    safe: &Repository,
+    which: &BackupName,
+    format: Format,
+) -> Result<(), Failure> {
+    let (kept, stored) = find::backup(safe, which, &[]).await?;
     let at = (kept.place, stored.job);
     reading(
         safe,
@@ -31,11 +35,16 @@ pub(super) async fn verify(safe: &Safe, which: &Which, format: Format) -> Result
     .await
 }
 
-async fn check(safe: &Safe, kept: &Kept, stored: Stored, format: Format) -> Result<(), Failure> {
+async fn check(
+    safe: &Repository,
+    kept: &StoredVolume,
+    stored: Stored,
+    format: Format,
+) -> Result<(), Failure> {
     let Stored { job, point, .. } = stored;
     let shown = point?;
     let name = full_name(&shown, job.number);
-    let reader = Reader::open(&safe.bucket, kept.place, job, &safe.vault).await?;
+    let reader = Reader::open(&safe.bucket, kept.place, job, &safe.cipher).await?;
     let bar = progress(name.clone(), shown.volume.size_blocks);
     let (mut read_bytes, mut damaged) = (0, 0);
     let mut steps = pin!(reader.blocks());
@@ -64,7 +73,7 @@ async fn check(safe: &Safe, kept: &Kept, stored: Stored, format: Format) -> Resu
     if damaged > 0 {
         return Err(Failure::error(format!(
             "{name} cannot be read whole: {damaged} parts of up to 8 MiB of the volume are damaged; see above which \
-             objects, and make a new point after `ubsctl backup delete {name} --yes`"
+             objects, and make a new backup with `ubsctl backup create --full`"
         )));
     }
     let mut json = to_json(kept, job.number, &shown);
@@ -81,19 +90,19 @@ async fn check(safe: &Safe, kept: &Kept, stored: Stored, format: Format) -> Resu
 }
 
 pub(super) async fn run(
-    safe: &Safe,
-    which: &Which,
+    safe: &Repository,
+    which: &BackupName,
     target: (&Path, bool),
     format: Format,
 ) -> Result<(), Failure> {
-    let (kept, stored) = point(safe, which, &[]).await?;
+    let (kept, stored) = find::backup(safe, which, &[]).await?;
     let at = (kept.place, stored.job);
     let work = export(safe, kept.place, stored, target, format);
     reading(safe, at, "backup export", work).await
 }
 
 async fn export(
-    safe: &Safe,
+    safe: &Repository,
     place: Place,
     stored: Stored,
     (to, overwrite): (&Path, bool),
@@ -102,7 +111,7 @@ async fn export(
     let Stored { job, point, .. } = stored;
     let shown = point?;
     let name = full_name(&shown, job.number);
-    let reader = Reader::open(&safe.bucket, place, job, &safe.vault).await?;
+    let reader = Reader::open(&safe.bucket, place, job, &safe.cipher).await?;
     let target = Target::open(to, &whole(&shown), overwrite)?;
     let bar = progress(name.clone(), shown.volume.size_blocks);
     let mut written_bytes = 0;

@@ -1,32 +1,46 @@
 //! `ubsctl backup ls` and `show`.
 
-use super::Safe;
-use super::find::{Called, Kept, Which, full_name, point, volumes, volumes_called};
 use crate::failure::Failure;
 use crate::output::{Format, Row, one, print_list, size, time};
-use backup::format::{Point, Stored, points};
+use backup::format::{Encryption, Point, Stored, points};
+use backup::jobs::Repository;
+use backup::jobs::find::{
+    self, BackupId, BackupName, StoredVolume, full_name, volumes, volumes_named,
+};
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 
-pub(super) async fn run(safe: &Safe, wanted: Option<&str>, format: Format) -> Result<(), Failure> {
+pub(super) async fn run(
+    repository: &Repository,
+    wanted: Option<&str>,
+    format: Format,
+) -> Result<(), Failure> {
     let of = match wanted {
-        Some(wanted) => volumes_called(safe, wanted).await?,
-        None => volumes(safe).await?,
+        Some(wanted) => volumes_named(repository, wanted).await?,
+        None => volumes(repository).await?,
     };
     let mut rows = Vec::new();
-    for kept in &of {
-        let name = kept.only_name(&of);
-        let all = points(&safe.bucket, &kept.place, &safe.vault).await?;
+    for volume in &of {
+        let name = volume.unique_name(&of);
+        let all = points(&repository.bucket, &volume.place, &repository.cipher).await?;
         for stored in &all {
-            let point = Called::only(stored.job, all.iter().map(|stored| stored.job));
-            rows.push(row(kept, (&name, point), stored));
+            let point = BackupId::unique(stored.job, all.iter().map(|stored| stored.job));
+            rows.push(row(volume, (&name, point), stored));
         }
     }
     rows.sort_by(|a: &Row, b: &Row| a.cells[0].cmp(&b.cells[0]));
-    let mut columns = vec!["VOLUME", "POINT", "CREATED", "SIZE", "SENT", "VOLUME ID"];
+    let mut columns = vec![
+        "VOLUME",
+        "POINT",
+        "CREATED",
+        "SIZE",
+        "SENT",
+        "VOLUME ID",
+        "ENCRYPTED",
+    ];
     if of
         .iter()
-        .any(|kept| kept.place.cluster != of[0].place.cluster)
+        .any(|volume| volume.place.cluster != of[0].place.cluster)
     {
         columns.push("CLUSTER");
     } else {
@@ -37,8 +51,20 @@ pub(super) async fn run(safe: &Safe, wanted: Option<&str>, format: Format) -> Re
     Ok(())
 }
 
-pub(super) async fn show(safe: &Safe, which: &Which, format: Format) -> Result<(), Failure> {
-    let (kept, Stored { job, point, .. }) = point(safe, which, &[]).await?;
+pub(super) async fn show(
+    repository: &Repository,
+    name: &BackupName,
+    format: Format,
+) -> Result<(), Failure> {
+    let (
+        volume,
+        Stored {
+            job,
+            point,
+            encryption,
+            ..
+        },
+    ) = find::backup(repository, name, &[]).await?;
     let shown = point?;
     let name = full_name(&shown, job.number);
     let pairs = [
@@ -48,52 +74,72 @@ pub(super) async fn show(safe: &Safe, which: &Which, format: Format) -> Result<(
         ("size", size(size_bytes(&shown))),
         ("sent", size(shown.sent_bytes)),
         ("replicas", shown.volume.replicas.to_string()),
-        ("volume id", kept.place.volume.to_string()),
-        ("cluster", kept.place.cluster.to_string()),
+        ("encrypted", yes_or_no(is_encrypted(encryption)).into()),
+        ("volume id", volume.place.volume.to_string()),
+        ("cluster", volume.place.cluster.to_string()),
     ];
-    let mut json = to_json(&kept, job.number, &shown);
+    let mut json = to_json(&volume, job.number, &shown);
     json["snapshot"] = shown.snapshot.name.into();
+    json["encrypted"] = is_encrypted(encryption).into();
     json["replicas"] = shown.volume.replicas.into();
     one(format, "Backup", &name, &pairs, json);
     Ok(())
 }
 
-fn row(kept: &Kept, (volume, called): (&str, Called), stored: &Stored) -> Row {
+fn row(volume: &StoredVolume, (volume_name, id): (&str, BackupId), stored: &Stored) -> Row {
     let number = stored.job.number;
-    let name = format!("{volume}@{called}");
-    match &stored.point {
+    let name = format!("{volume_name}@{id}");
+    let encrypted = is_encrypted(stored.encryption);
+    let mut row = match &stored.point {
         Ok(point) => Row {
             name,
             cells: vec![
                 point.volume.name.clone(),
-                called.to_string(),
+                id.to_string(),
                 time(point.snapshot.created_unix_ms),
                 size(size_bytes(point)),
                 size(point.sent_bytes),
-                kept.place.volume.to_string(),
-                kept.place.cluster.to_string(),
+                volume.place.volume.to_string(),
+                yes_or_no(encrypted).into(),
+                volume.place.cluster.to_string(),
             ],
-            json: to_json(kept, number, point),
+            json: to_json(volume, number, point),
         },
         Err(why) => Row {
             name,
             cells: vec![
-                kept.name.clone(),
-                called.to_string(),
+                volume.name.clone(),
+                id.to_string(),
                 "-".into(),
                 "-".into(),
                 why.to_string(),
-                kept.place.volume.to_string(),
-                kept.place.cluster.to_string(),
+                volume.place.volume.to_string(),
+                yes_or_no(encrypted).into(),
+                volume.place.cluster.to_string(),
             ],
             json: json!({
-                "volume": kept.name,
-                "volumeId": kept.place.volume.to_string(),
-                "cluster": kept.place.cluster.to_string(),
+                "volume": volume.name,
+                "volumeId": volume.place.volume.to_string(),
+                "cluster": volume.place.cluster.to_string(),
                 "point": number,
                 "damage": why.to_string(),
             }),
         },
+    };
+    row.json["encrypted"] = encrypted.into();
+    row
+}
+
+/// `None` if the backup's record is corrupt or archived.
+fn is_encrypted(encryption: Option<Encryption>) -> Option<bool> {
+    encryption.map(|encryption| encryption != Encryption::None)
+}
+
+const fn yes_or_no(value: Option<bool>) -> &'static str {
+    match value {
+        Some(true) => "yes",
+        Some(false) => "no",
+        None => "-",
     }
 }
 
@@ -101,12 +147,12 @@ fn size_bytes(point: &Point) -> u64 {
     point.volume.size_blocks * u64::from(BLOCK_BYTES)
 }
 
-/// A point, for scripts.
-pub(super) fn to_json(kept: &Kept, number: u32, point: &Point) -> Value {
+/// The JSON form of a backup.
+pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &Point) -> Value {
     json!({
         "volume": point.volume.name,
-        "volumeId": kept.place.volume.to_string(),
-        "cluster": kept.place.cluster.to_string(),
+        "volumeId": volume.place.volume.to_string(),
+        "cluster": volume.place.cluster.to_string(),
         "point": number,
         "createdUnixMs": point.snapshot.created_unix_ms,
         "sizeBytes": size_bytes(point),

@@ -1,9 +1,7 @@
 //! `ubsctl backup restore`: a new volume that holds what a point shows.
 
-use super::Safe;
 use super::fill::Filler;
-use super::find::{Which, full_name, point};
-use super::turn::reading;
+use super::terminal::reading;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
@@ -11,6 +9,8 @@ use crate::output::{one, remark, size};
 use crate::snapshot::progress;
 use crate::volume::until_ready;
 use backup::format::{Address, Blocks, Point, Reader, Stored};
+use backup::jobs::Repository;
+use backup::jobs::find::{self, BackupName, full_name};
 use control_api::StoreView;
 use control_state::{NewVolume, VolumeChange};
 use futures::stream::{StreamExt as _, TryStreamExt as _, iter};
@@ -28,12 +28,14 @@ const BEGIN_PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) async fn run(
     context: &Context,
-    safe: &Safe,
-    which: &Which,
+    safe: &Repository,
+    which: &BackupName,
     (to, replicas, instant): (Option<String>, Option<u8>, bool),
 ) -> Result<(), Failure> {
     let cluster = context.client.volumes(named("")).await?.list;
-    let (kept, stored) = point(safe, which, &cluster).await?;
+    let volumes = cluster.iter().map(backup::jobs::VolumeInfo::try_from);
+    let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
+    let (kept, stored) = find::backup(safe, which, &volumes).await?;
     let Stored { job, point, .. } = stored;
     let shown = point?;
     let from = full_name(&shown, job.number);
@@ -64,7 +66,7 @@ pub(super) async fn run(
     let meanwhile = format!("restoring-{name}");
     let new = volume(id, meanwhile.clone(), &shown, replicas);
     let work = async {
-        let reader = Reader::open(&safe.bucket, kept.place, job, &safe.vault).await?;
+        let reader = Reader::open(&safe.bucket, kept.place, job, &safe.cipher).await?;
         make(context, &reader, new, &from).await
     };
     let written_bytes = reading(safe, (kept.place, job), "backup restore", work).await?;
@@ -158,7 +160,7 @@ fn not_restored(store: &StoreView, volume: VolumeId) -> Option<(&StoreView, &str
 /// Makes a volume that holds all, or none.
 async fn make(
     context: &Context,
-    reader: &Reader<'_, super::Remote>,
+    reader: &Reader<'_, backup::jobs::Remote>,
     new: NewVolume,
     from: &str,
 ) -> Result<u64, Failure> {
@@ -190,7 +192,7 @@ fn volume(id: VolumeId, name: String, point: &Point, replicas: Option<u8>) -> Ne
 
 async fn fill(
     context: &Context,
-    reader: &Reader<'_, super::Remote>,
+    reader: &Reader<'_, backup::jobs::Remote>,
     (volume, from): (VolumeId, &str),
 ) -> Result<u64, Failure> {
     let filler = Filler::attach(context, volume).await?;

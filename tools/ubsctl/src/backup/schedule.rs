@@ -1,6 +1,6 @@
 //! `ubsctl backup schedule`: which volumes are backed up by themselves, and when that was done last.
 
-use super::{Choice, Safe, overdue};
+use super::{open_bucket, overdue};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::find::named;
@@ -29,10 +29,7 @@ pub(super) async fn run(
 
 /// Says if this machine could not make such backups. Others may, of which nothing is known here.
 pub(super) fn warn_of(bucket: &str, globals: &Globals) {
-    let choice = Choice {
-        bucket: bucket.to_owned(),
-    };
-    if let Err(why) = Safe::open(&choice, globals) {
+    if let Err(why) = open_bucket(bucket, globals) {
         remark(&format!(
             "ubsctl: this machine cannot make these backups: {why}; see that one does that has a good file of the bucket \
              and runs ubs-backups.service"

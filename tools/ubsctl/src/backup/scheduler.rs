@@ -2,15 +2,16 @@
 //! one, and the others see that it is made.
 
 use super::create::{End, back_up};
-use super::turn::machine;
-use super::{Choice, Safe, overdue};
+use super::{open_bucket, overdue};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::remark;
+use backup::jobs::{CreateOptions, JobError, keep_newest, machine};
 use control_api::wall_clock::unix_ms;
 use control_api::{BackupView, VolumeView};
 use control_state::{Command, Subject};
+use futures::FutureExt as _;
 use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -85,7 +86,7 @@ impl Scheduler<'_> {
         {
             return Ok(());
         }
-        let safe = match Safe::open(&Choice { bucket }, self.globals) {
+        let safe = match open_bucket(&bucket, self.globals) {
             Ok(safe) => safe,
             Err(why) => return self.cannot(volume, backups, why).await,
         };
@@ -97,12 +98,18 @@ impl Scheduler<'_> {
         let Some(wanted) = now.find(|b| b.is_due(unix_ms())) else {
             return Ok(());
         };
-        let keep = Some(wanted.keep).filter(|keep| *keep > 0);
-        let is_wanted = |volume: &VolumeView| {
-            let mut all = volume.backups.iter();
-            all.any(|b| b.bucket == safe.name && b.is_due(unix_ms()))
+        let newest = keep_newest(wanted.keep);
+        let mut options = CreateOptions::new(uuid::Uuid::from_bytes(volume.id.0));
+        if wanted.keep > 0 {
+            options.retention = Some(&newest);
+        }
+        let still_wanted = async {
+            let now = self.context.client.volumes(named(&id)).await?.list;
+            let mut all = now.iter().flat_map(|volume| &volume.backups);
+            Ok::<_, JobError>(all.any(|b| b.bucket == safe.name && b.is_due(unix_ms())))
         };
-        let ended = back_up(&self.context, &safe, (&id, keep), is_wanted).await;
+        options.still_wanted = still_wanted.boxed_local();
+        let ended = back_up(&self.context, &safe, &volume.name, options).await;
         let pause = match &ended {
             Ok(End::Made(_)) => Duration::from_secs(wanted.every_s) * 9 / 10,
             Ok(End::Busy(_) | End::NotWanted) => LOOK,

@@ -1,7 +1,7 @@
 //! What a slice is given, of a point in a bucket in memory.
 
 use super::*;
-use backup::format::{Place, Sizes, Snapshot, Turn, Volume, Writer};
+use backup::format::{Lease, Place, Sizes, Snapshot, Volume, Writer};
 use bucket::memory::Memory;
 use shardmap::device::SectorSize;
 use shardmap::map::{Layout, Shape};
@@ -35,10 +35,10 @@ async fn point(bucket: &Memory) -> backup::format::Job {
         life: String::new(),
         began_unix_ms: 0,
     };
-    let turn = Turn::take(bucket, PLACE, (&claim, 0), &Clocks)
+    let lease = Lease::take(bucket, PLACE, (&claim, 0), &Clocks)
         .await
         .unwrap();
-    let mut writer = Writer::begin(&turn, &Vault::default(), Sizes::default(), None)
+    let mut writer = Writer::begin(&lease, &Vault::default(), Sizes::default(), None)
         .await
         .unwrap();
     for extent in extents() {
@@ -53,6 +53,7 @@ async fn point(bucket: &Memory) -> backup::format::Job {
         replicas: 1,
         shard_bytes: u64::from(SHARD_BLOCKS) * u64::from(BLOCK_BYTES),
         sector_size: SectorSize::default(),
+        options: Default::default(),
     };
     let snapshot = Snapshot {
         name: "s".into(),
@@ -60,11 +61,11 @@ async fn point(bucket: &Memory) -> backup::format::Job {
         created_unix_ms: 0,
     };
     writer.finish(volume, snapshot).await.unwrap();
-    let next = Turn::take(bucket, PLACE, (&claim, 0), &Clocks)
+    let next = Lease::take(bucket, PLACE, (&claim, 0), &Clocks)
         .await
         .unwrap();
     let job = *next.complete().last().expect("just made");
-    next.give_back().await.unwrap();
+    next.release().await.unwrap();
     job
 }
 

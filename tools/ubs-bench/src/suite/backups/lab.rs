@@ -2,16 +2,17 @@
 
 use anyhow::{Context, Result};
 use backup::format::{
-    Claim, Clock, Place, Point, Reader, Sizes, Snapshot, Turn, Vault, Volume, Waiting, Writer,
+    BackupError, Cipher, Claim, Clock, Lease, Place, Plan, Point, Reader, Sizes, Snapshot, Source,
+    Start, Volume, VolumeOptions, Waiting, upload,
 };
 use bucket::config::BucketConfig;
 use bucket::s3::S3;
 use bucket::{Bucket, Fault, Page, Part, Patient, list_all};
 use bytes::Bytes;
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use shardmap::device::SectorSize;
-use shardmap::units::{BlockRange, Blocks, Lba};
-use std::collections::BTreeMap;
+use shardmap::dirty::BlockSet;
+use shardmap::units::{BlockRange, Blocks, Generation, Lba};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,6 @@ use uuid::Uuid;
 
 pub(super) const BLOCK: u64 = 4096;
 const BLOCK_LENGTH: usize = 4096;
-const EXTENT_BLOCKS: u64 = 16;
 /// Objects of the bare requests, and how many are under way: as of backups.
 const OBJECT_BYTES: usize = 8 << 20;
 const UNDER_WAY: usize = 4;
@@ -118,8 +118,35 @@ pub(super) struct Lab<'a> {
     image: Vec<u8>,
     random: u64,
     generation: u32,
-    /// Blocks of each extent that changed since the last backup.
-    changed: BTreeMap<u64, u16>,
+    /// Blocks that changed since the last backup.
+    changed: BlockSet,
+}
+
+impl Source for Lab<'_> {
+    type Error = BackupError;
+
+    fn changes(
+        &self,
+        after: Generation,
+        _: Lba,
+    ) -> impl Stream<Item = Result<BlockSet, BackupError>> {
+        let mut blocks = self.changed.clone();
+        if after == Generation(0) {
+            (0..self.size_blocks()).for_each(|lba| blocks.insert(one_block(lba)));
+        }
+        stream::iter([Ok(blocks)])
+    }
+
+    async fn read(&self, range: BlockRange) -> Result<Vec<u8>, BackupError> {
+        // A real read waits for the network, which lets the uploads run.
+        tokio::task::yield_now().await;
+        let blocks = (range.start().0..range.end().0).map(|lba| self.block(lba));
+        Ok(Vec::from_iter(blocks).concat())
+    }
+}
+
+fn one_block(lba: u64) -> BlockRange {
+    BlockRange::new(Lba(lba), Blocks(1)).expect("in the volume")
 }
 
 impl<'a> Lab<'a> {
@@ -132,7 +159,7 @@ impl<'a> Lab<'a> {
             image: vec![0; usize::try_from(bytes).expect("it fits into memory")],
             random: seed << 32 | 1,
             generation: 0,
-            changed: BTreeMap::new(),
+            changed: BlockSet::new(),
         };
         (0..lab.size_blocks()).for_each(|lba| lab.write(lba));
         lab
@@ -155,7 +182,7 @@ impl<'a> Lab<'a> {
             let bytes = self.next().to_le_bytes();
             self.image[word..word + 8].copy_from_slice(&bytes);
         }
-        *self.changed.entry(lba / EXTENT_BLOCKS).or_default() |= 1 << (lba % EXTENT_BLOCKS);
+        self.changed.insert(one_block(lba));
     }
 
     /// Writes blocks all over the volume; says how many different ones.
@@ -164,10 +191,7 @@ impl<'a> Lab<'a> {
             let lba = self.next() % self.size_blocks();
             self.write(lba);
         }
-        self.changed
-            .values()
-            .map(|blocks| u64::from(blocks.count_ones()))
-            .sum()
+        self.changed.len_blocks()
     }
 
     fn block(&self, lba: u64) -> &[u8] {
@@ -175,7 +199,7 @@ impl<'a> Lab<'a> {
         &self.image[at..at + BLOCK_LENGTH]
     }
 
-    async fn turn(&self) -> Result<Turn<'a, Counted>> {
+    async fn lease(&self) -> Result<Lease<'a, Counted>> {
         let claim = Claim {
             what: "ubs-bench".into(),
             machine: String::new(),
@@ -183,32 +207,13 @@ impl<'a> Lab<'a> {
             life: String::new(),
             began_unix_ms: 0,
         };
-        Ok(Turn::take(self.bucket, self.place, (&claim, 0), &Alone).await?)
+        Ok(Lease::take(self.bucket, self.place, (&claim, 0), &Alone).await?)
     }
 
     /// Makes a point of what has changed, as `ubsctl backup create` does.
     pub(super) async fn back_up(&mut self) -> Result<Point> {
-        let (turn, vault) = (self.turn().await?, Vault::default());
-        let points = turn.points(&vault).await?;
-        let base = points.last().and_then(|stored| stored.point.as_ref().ok());
-        let mut writer = Writer::begin(&turn, &vault, Sizes::default(), base).await?;
-        let mut changed = std::mem::take(&mut self.changed);
-        if let Some(anew) = writer.resent() {
-            let one = |lba| BlockRange::new(Lba(lba), Blocks(1)).expect("in the volume");
-            for lba in (0..self.size_blocks()).filter(|lba| anew.intersects(one(*lba))) {
-                *changed.entry(lba / EXTENT_BLOCKS).or_default() |= 1 << (lba % EXTENT_BLOCKS);
-            }
-        }
-        for (extent, blocks) in changed {
-            let mut data = Vec::with_capacity(16 * BLOCK_LENGTH);
-            for block in (0..EXTENT_BLOCKS).filter(|block| blocks >> block & 1 == 1) {
-                data.extend_from_slice(self.block(extent * EXTENT_BLOCKS + block));
-            }
-            writer.add(extent, blocks, &data).await?;
-            // Elsewhere reading gives way to what is being sent.
-            tokio::task::yield_now().await;
-        }
         self.generation += 1;
+        let (lease, cipher) = (self.lease().await?, Cipher::default());
         let volume = Volume {
             id: self.place.volume,
             name: "ubs-bench".into(),
@@ -216,14 +221,27 @@ impl<'a> Lab<'a> {
             replicas: 1,
             shard_bytes: 64 << 20,
             sector_size: SectorSize::default(),
+            options: VolumeOptions::default(),
         };
         let snapshot = Snapshot {
             name: self.generation.to_string(),
             generation: self.generation,
             created_unix_ms: 0,
         };
-        let point = writer.finish(volume, snapshot).await?;
-        turn.rest().await?;
+        let start = match lease.complete().pop() {
+            Some(job) => Start::Incremental(lease.read_point(job, &cipher).await?),
+            None => Start::Full,
+        };
+        let plan = Plan {
+            volume,
+            snapshot,
+            start,
+            sizes: Sizes::default(),
+        };
+        let (uploaded, _) = upload(&lease, &cipher, plan, &*self, &|_, _| {}).await?;
+        let point = uploaded.commit().await?;
+        self.changed.clear();
+        lease.finish().await?;
         Ok(point)
     }
 
@@ -232,12 +250,13 @@ impl<'a> Lab<'a> {
     }
 
     async fn give_up_but(&self, keep: usize) -> Result<()> {
-        let turn = self.turn().await?;
-        let all = turn.complete();
-        turn.give_up(all[..all.len().saturating_sub(keep)].iter().copied())
+        let lease = self.lease().await?;
+        let all = lease.complete();
+        lease
+            .mark_deleted(all[..all.len().saturating_sub(keep)].iter().copied())
             .await?;
-        turn.sweep(&Vault::default(), &Alone).await?;
-        Ok(turn.give_back().await?)
+        lease.sweep(&Cipher::default(), &Alone).await?;
+        Ok(lease.release().await?)
     }
 
     pub(super) async fn held_bytes(&self) -> Result<u64> {
@@ -288,11 +307,11 @@ impl<'a> Lab<'a> {
     }
 
     async fn read_back(&self) -> Result<()> {
-        let vault = Vault::default();
-        let turn = self.turn().await?;
-        let job = *turn.complete().last().context("no point")?;
-        turn.give_back().await?;
-        let reader = Reader::open(self.bucket, self.place, job, &vault).await?;
+        let cipher = Cipher::default();
+        let lease = self.lease().await?;
+        let job = *lease.complete().last().context("no point")?;
+        lease.release().await?;
+        let reader = Reader::open(self.bucket, self.place, job, &cipher).await?;
         let mut steps = pin!(reader.blocks());
         let mut bytes = 0;
         while let Some(step) = steps.next().await {

@@ -2,19 +2,20 @@
 //! and the place in the object as the nonce. Names are never used twice, and neither is a place in an object.
 
 use super::BackupError;
-use bucket::frame::Header;
+use bucket::frame::{Header, Kind};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use std::fmt;
 use std::io::{self, Read as _};
 use std::path::Path;
+use uuid::Uuid;
 
 /// Shortest and longest file of a key.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 32..=4096;
 
 /// What seals and opens: nothing, or the key of a bucket.
 #[derive(Clone, Default)]
-pub struct Vault(Option<Key>);
+pub struct Cipher(Option<Key>);
 
 #[derive(Clone)]
 struct Key {
@@ -23,17 +24,17 @@ struct Key {
     mark: [u8; 32],
 }
 
-impl fmt::Debug for Vault {
+impl fmt::Debug for Cipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() {
-            "Vault(key)"
+            "Cipher(key)"
         } else {
-            "Vault"
+            "Cipher"
         })
     }
 }
 
-impl Vault {
+impl Cipher {
     pub fn read(key_file: &Path) -> io::Result<Self> {
         let mut key = Vec::new();
         let most = *KEY_BYTES.end() as u64 + 1;
@@ -58,6 +59,19 @@ impl Vault {
     /// Stands in the header of what is sealed here; zeroes without a key.
     pub fn mark(&self) -> [u8; 32] {
         self.0.as_ref().map_or([0; 32], |key| key.mark)
+    }
+
+    pub const fn has_key(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// The header of a new object. Release 0.2 cannot read sealed frame headers, so encrypted objects have version 2.
+    pub(super) fn header(&self, kind: Kind, cluster: Uuid) -> Header {
+        Header {
+            version: if self.has_key() { 2 } else { 1 },
+            salt: self.mark(),
+            ..Header::plain(kind, cluster)
+        }
     }
 
     /// What an object was sealed with, and all that it names: this key, or none.
@@ -92,15 +106,28 @@ fn expand(prk: &Prk, what: &[u8], into: &mut [u8; 32]) {
     okm.fill(into).expect("as long as the digest");
 }
 
-/// See [`Vault::seal`].
+/// See [`Cipher::seal`].
 pub(super) struct Seal(Option<LessSafeKey>);
 
 impl Seal {
+    pub(super) const fn has_key(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Seals the piece that begins at this place of the object.
     pub(super) fn close(&self, at: u64, piece: &mut Vec<u8>) {
         if let Some(key) = &self.0 {
             let sealed = key.seal_in_place_append_tag(nonce(at), Aad::empty(), piece);
             sealed.expect("shorter than 64 GiB");
+        }
+    }
+
+    /// Seals the end of an object in place, from offset `at`.
+    pub(super) fn close_tail(&self, object: &mut Vec<u8>, at: usize) {
+        if let Some(key) = &self.0 {
+            let tag =
+                key.seal_in_place_separate_tag(nonce(at as u64), Aad::empty(), &mut object[at..]);
+            object.extend_from_slice(tag.expect("shorter than 64 GiB").as_ref());
         }
     }
 
@@ -125,47 +152,45 @@ fn nonce(at: u64) -> Nonce {
 #[cfg(test)]
 mod test {
     use super::*;
-    use bucket::frame::Kind;
-    use uuid::Uuid;
 
     #[test]
     fn only_the_same_key_name_and_place_open_a_piece() {
-        let vault = Vault::with_key(&[7; 32]);
+        let cipher = Cipher::with_key(&[7; 32]);
         let mut piece = b"hush".to_vec();
-        vault.seal("a").close(64, &mut piece);
+        cipher.seal("a").close(64, &mut piece);
         assert_eq!(piece.len(), 4 + 16);
         assert_ne!(&piece[..4], b"hush");
-        assert_eq!(vault.seal("a").open(64, &piece).unwrap(), b"hush");
-        assert_eq!(vault.seal("b").open(64, &piece), None);
-        assert_eq!(vault.seal("a").open(65, &piece), None);
-        assert_eq!(Vault::with_key(&[8; 32]).seal("a").open(64, &piece), None);
+        assert_eq!(cipher.seal("a").open(64, &piece).unwrap(), b"hush");
+        assert_eq!(cipher.seal("b").open(64, &piece), None);
+        assert_eq!(cipher.seal("a").open(65, &piece), None);
+        assert_eq!(Cipher::with_key(&[8; 32]).seal("a").open(64, &piece), None);
         piece[0] ^= 1;
-        assert_eq!(vault.seal("a").open(64, &piece), None);
+        assert_eq!(cipher.seal("a").open(64, &piece), None);
         let mut plain = b"hush".to_vec();
-        Vault::default().seal("a").close(64, &mut plain);
+        Cipher::default().seal("a").close(64, &mut plain);
         assert_eq!(plain, b"hush");
     }
 
     #[test]
     fn a_wrong_or_missing_key_is_said() {
-        let of = |vault: &Vault| Header {
-            salt: vault.mark(),
+        let of = |cipher: &Cipher| Header {
+            salt: cipher.mark(),
             ..Header::plain(Kind::Pack, Uuid::nil())
         };
         let (none, one, two) = (
-            Vault::default(),
-            Vault::with_key(&[1; 32]),
-            Vault::with_key(&[2; 32]),
+            Cipher::default(),
+            Cipher::with_key(&[1; 32]),
+            Cipher::with_key(&[2; 32]),
         );
-        for (vault, header, part) in [
+        for (cipher, header, part) in [
             (&none, of(&one), "names no key"),
             (&two, of(&one), "another key"),
         ] {
-            let said = vault.of("x", &header).unwrap_err().to_string();
+            let said = cipher.of("x", &header).unwrap_err().to_string();
             assert!(said.contains(part), "{said}");
         }
-        for (vault, written) in [(&none, &none), (&one, &one), (&one, &none)] {
-            let found = vault.of("x", &of(written)).unwrap();
+        for (cipher, written) in [(&none, &none), (&one, &one), (&one, &none)] {
+            let found = cipher.of("x", &of(written)).unwrap();
             assert_eq!(found.mark(), written.mark());
         }
     }
@@ -175,12 +200,12 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         std::fs::write(&path, [7; 31]).unwrap();
-        let said = Vault::read(&path).unwrap_err().to_string();
+        let said = Cipher::read(&path).unwrap_err().to_string();
         assert!(said.contains("32 to 4096"), "{said}");
         std::fs::write(&path, [7; 32]).unwrap();
         assert_eq!(
-            Vault::read(&path).unwrap().mark(),
-            Vault::with_key(&[7; 32]).mark()
+            Cipher::read(&path).unwrap().mark(),
+            Cipher::with_key(&[7; 32]).mark()
         );
     }
 }

@@ -1,0 +1,248 @@
+//! Compaction merges the layers of a backup into one. Blocks in lost or sparse packs are read from the snapshot and sent
+//! again, so that the backup no longer needs those packs.
+//!
+//! It makes two passes over the maps. The first measures how much of each pack is live, and the second writes the layer.
+
+use super::inventory::{Inventory, Loss};
+use super::map::{Entry, Piece};
+use super::point::Usage;
+use super::read::Reader;
+use super::source::{Source, read_blocks};
+use super::{BackupError, Job, Object, Writer};
+use crate::reader::READS_MAX;
+use bucket::Bucket;
+use bucket::frame::{END_BYTES, HEADER_BYTES};
+use futures::future::try_join_all;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use shardmap::units::EXTENT_BLOCKS;
+use std::collections::BTreeMap;
+use std::pin::pin;
+
+/// An extent that is spread over more frames is sent again as one.
+const PIECES_MAX: usize = 4;
+/// Map pages that are read at a time.
+const PAGES_MAX: usize = 8;
+/// A backup is compacted when its garbage may exceed this percentage of its live data.
+const GARBAGE_PERCENT_MAX: u64 = 40;
+/// Compaction reduces the garbage to this percentage.
+const GARBAGE_PERCENT_TARGET: u64 = 20;
+/// The resolution with which packs are ranked by their live fraction.
+const RANKS: u64 = 1000;
+
+impl Usage {
+    pub(super) fn needs_compaction(self) -> bool {
+        let live_bytes_min = self.pack_bytes.saturating_sub(self.garbage_bytes_max);
+        self.garbage_bytes_max.saturating_mul(100) > live_bytes_min * GARBAGE_PERCENT_MAX
+    }
+}
+
+/// A pack that has live data.
+#[derive(Clone, Copy, Debug)]
+struct PackUse {
+    bytes: u64,
+    live_bytes: u64,
+}
+
+impl PackUse {
+    fn garbage_bytes(self) -> u64 {
+        let used = self.live_bytes + (HEADER_BYTES + END_BYTES) as u64;
+        self.bytes.saturating_sub(used)
+    }
+
+    /// From 0 for an empty pack to `RANKS` for one without garbage.
+    fn rank(self) -> u64 {
+        (self.bytes - self.garbage_bytes()) * RANKS / self.bytes.max(1)
+    }
+}
+
+/// The lowest rank of the packs to keep. The sparsest packs are dropped until the garbage is within the target.
+fn lowest_rank(packs: impl Iterator<Item = PackUse>, resent_bytes: u64) -> u64 {
+    let mut garbage_by_rank: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut live_bytes = resent_bytes;
+    for pack in packs {
+        *garbage_by_rank.entry(pack.rank()).or_default() += pack.garbage_bytes();
+        live_bytes += pack.live_bytes;
+    }
+    let mut garbage_bytes = 0;
+    for (rank, bytes) in garbage_by_rank.into_iter().rev() {
+        garbage_bytes += bytes;
+        if garbage_bytes * 100 > live_bytes * GARBAGE_PERCENT_TARGET {
+            return rank + 1;
+        }
+    }
+    0
+}
+
+/// The result of the first pass.
+pub(super) struct Survey {
+    inventory: Inventory,
+    /// The live bytes of each object, in the order of the inventory.
+    live_bytes: BTreeMap<Job, Vec<u32>>,
+    /// The live bytes that are sent again however full their packs are.
+    resent_bytes: u64,
+    lowest_rank: u64,
+    /// The first lost pack that had live data.
+    pub(super) loss: Option<Loss>,
+}
+
+impl Survey {
+    /// Reads all maps of a backup.
+    pub(super) async fn of<B: Bucket>(
+        reader: &Reader<'_, B>,
+        inventory: Inventory,
+    ) -> Result<Self, BackupError> {
+        let jobs = inventory.objects.iter();
+        let mut survey = Self {
+            live_bytes: jobs.map(|(job, all)| (*job, vec![0; all.len()])).collect(),
+            inventory,
+            resent_bytes: 0,
+            lowest_rank: 0,
+            loss: None,
+        };
+        for pages in Vec::from_iter(reader.pages()).chunks(PAGES_MAX) {
+            for pieces in extents(&read_pages(reader, pages).await?) {
+                let is_scattered = pieces.len() > PIECES_MAX;
+                for piece in pieces {
+                    survey.count(piece, is_scattered);
+                }
+            }
+        }
+        survey.lowest_rank = lowest_rank(survey.packs(), survey.resent_bytes);
+        Ok(survey)
+    }
+
+    /// The index of a piece's pack in the inventory and the pack's size, or why the piece cannot be read.
+    fn locate(&self, piece: &Piece) -> Result<(usize, u32), super::LossKind> {
+        let end = u64::from(piece.frame.offset + piece.frame.length) + END_BYTES as u64;
+        self.inventory
+            .find(piece.job, Object::Pack(piece.pack), end)
+    }
+
+    fn count(&mut self, piece: &Piece, is_scattered: bool) {
+        let share = u64::from(piece.frame.length) * u64::from(piece.blocks.count_ones())
+            / u64::from(piece.frame.blocks.count_ones());
+        match self.locate(piece) {
+            Ok(_) if is_scattered => self.resent_bytes += share,
+            Ok((index, _)) => {
+                let all = self.live_bytes.get_mut(&piece.job).expect("it is listed");
+                all[index] = all[index].saturating_add(u32::try_from(share).unwrap_or(u32::MAX));
+            }
+            Err(kind) => {
+                self.resent_bytes += share;
+                let loss = || {
+                    self.inventory
+                        .loss(piece.job, Object::Pack(piece.pack), kind)
+                };
+                self.loss.get_or_insert_with(loss);
+            }
+        }
+    }
+
+    fn packs(&self) -> impl Iterator<Item = PackUse> {
+        let listed = self.inventory.objects.values().flatten();
+        let all = listed.zip(self.live_bytes.values().flatten());
+        let used = all.filter(|(_, live_bytes)| **live_bytes > 0);
+        used.map(|(listed, live_bytes)| PackUse {
+            bytes: listed.bytes.into(),
+            live_bytes: (*live_bytes).into(),
+        })
+    }
+
+    /// Whether the new layer refers to this piece instead of sending its blocks again.
+    fn keeps(&self, piece: &Piece) -> bool {
+        self.locate(piece).is_ok_and(|(index, bytes)| {
+            let pack = PackUse {
+                bytes: bytes.into(),
+                live_bytes: self.live_bytes[&piece.job][index].into(),
+            };
+            pack.rank() >= self.lowest_rank
+        })
+    }
+
+    /// The usage of the packs that are kept.
+    fn usage(&self) -> Usage {
+        let kept = self.packs().filter(|pack| pack.rank() >= self.lowest_rank);
+        kept.fold(Usage::default(), |sum, pack| Usage {
+            pack_bytes: sum.pack_bytes + pack.bytes,
+            garbage_bytes_max: sum.garbage_bytes_max + pack.garbage_bytes(),
+        })
+    }
+
+    /// The second pass. If it fails with damage, the writer has an incomplete layer and no others.
+    pub(super) async fn rewrite<B: Bucket, S: Source>(
+        &self,
+        reader: &Reader<'_, impl Bucket>,
+        writer: &mut Writer<'_, B>,
+        source: &S,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<Result<(), BackupError>, S::Error> {
+        writer.replace_layers(self.usage());
+        for pages in Vec::from_iter(reader.pages()).chunks(PAGES_MAX) {
+            let pieces = match writer.sender.during(read_pages(reader, pages)).await? {
+                Ok(pieces) => pieces,
+                Err(unreadable) => return Ok(Err(unreadable)),
+            };
+            let steps = stream::iter(extents(&pieces)).map(|pieces| async move {
+                let extent = pieces[0].frame.extent;
+                let is_kept = |piece: &&Piece| pieces.len() <= PIECES_MAX && self.keeps(piece);
+                let (kept, resent): (Vec<&Piece>, Vec<&Piece>) = pieces.iter().partition(is_kept);
+                let blocks = resent.iter().fold(0, |all, piece| all | piece.blocks);
+                let data = read_blocks(source, extent, blocks).await?;
+                Ok::<_, S::Error>((extent, kept, blocks, data))
+            });
+            let mut steps = pin!(steps.buffered(READS_MAX));
+            while let Some((extent, kept, blocks, data)) =
+                writer.sender.during(steps.try_next()).await??
+            {
+                for piece in kept {
+                    let (zero, piece) = (0, Some(*piece));
+                    writer
+                        .push(&Entry {
+                            extent,
+                            zero,
+                            piece,
+                        })
+                        .await?;
+                }
+                writer.add(extent, blocks, &data).await?;
+                progress(extent * u64::from(EXTENT_BLOCKS), writer.sent_bytes());
+            }
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// The live pieces of some pages, ordered by extent.
+async fn read_pages<B: Bucket>(
+    reader: &Reader<'_, B>,
+    pages: &[u32],
+) -> Result<Vec<Piece>, BackupError> {
+    let pages = try_join_all(pages.iter().map(|page| reader.page(*page))).await?;
+    let entries = pages.into_iter().flatten();
+    Ok(entries.filter_map(|(_, entry)| entry.piece).collect())
+}
+
+fn extents(pieces: &[Piece]) -> impl Iterator<Item = &[Piece]> {
+    pieces.chunk_by(|a, b| a.frame.extent == b.frame.extent)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn only_the_sparsest_packs_are_dropped() {
+        let pack = |percent: u64| PackUse {
+            bytes: 1_000_000,
+            live_bytes: percent * 10_000,
+        };
+        let kept = |percents: &[u64]| {
+            let lowest = lowest_rank(percents.iter().copied().map(pack), 0);
+            let kept = percents.iter().copied();
+            Vec::from_iter(kept.filter(|percent| pack(*percent).rank() >= lowest))
+        };
+        assert_eq!(kept(&[99, 99, 99, 60]), [99, 99, 99, 60]);
+        assert_eq!(kept(&[99, 10, 70, 40]), [99, 70]);
+        assert_eq!(kept(&[50, 50, 50]), [0_u64; 0]);
+    }
+}

@@ -1,0 +1,126 @@
+//! The state of each job of a volume, as a listing shows it.
+
+use super::listing::next_page;
+use super::{Job, Object, Place};
+use bucket::{Bucket, Fault};
+use std::collections::BTreeMap;
+
+/// The objects of a job, other than heartbeats, maps and packs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Seen {
+    claim: bool,
+    point: bool,
+    reader: bool,
+    checkpoint: bool,
+    void: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// The job has created a backup, which has not been deleted.
+    Complete,
+    /// The job is running, or has died.
+    Open,
+    /// The job has failed or its backup was deleted, and no sweep has finished since.
+    Void,
+    /// Only maps and packs remain, which later backups may need.
+    Gone,
+}
+
+/// A backup exists while its job has a `claim`, a `point` and no `void`. Each is a single object, so a backup appears and
+/// disappears atomically, and a job that has lost its lease cannot create one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Jobs(BTreeMap<Job, Seen>);
+
+impl Jobs {
+    /// Lists the jobs of a volume, skipping over their maps and packs.
+    pub(super) async fn list(bucket: &impl Bucket, place: &Place) -> Result<Self, Fault> {
+        let (mut jobs, prefix) = (Self::default(), place.prefix());
+        let mut after = String::new();
+        loop {
+            let page = next_page(bucket, &prefix, &after).await?;
+            let Some(last) = page.found.last() else {
+                return Ok(jobs);
+            };
+            after = match place.parse(&last.name) {
+                Some((job, Object::Claim | Object::Map(_) | Object::Pack(_))) => {
+                    place.after_packs(job)
+                }
+                Some(_) | None => last.name.clone(),
+            };
+            let ours = page.found.iter().filter_map(|f| place.parse(&f.name));
+            ours.for_each(|(job, object)| jobs.insert(job, object));
+            if !page.more {
+                return Ok(jobs);
+            }
+        }
+    }
+
+    pub(super) fn insert(&mut self, job: Job, object: Object) {
+        let seen = self.0.entry(job).or_default();
+        match object {
+            Object::Claim => seen.claim = true,
+            Object::Point => seen.point = true,
+            Object::Reader(..) => seen.reader = true,
+            Object::Checkpoint(_) => seen.checkpoint = true,
+            Object::Void => seen.void = true,
+            Object::Beat(_) | Object::Map(_) | Object::Pack(_) => {}
+        }
+    }
+
+    pub(super) fn state(&self, job: Job) -> State {
+        match self.0.get(&job).copied().unwrap_or_default() {
+            Seen { void: true, .. } => State::Void,
+            Seen {
+                claim: true,
+                point: true,
+                ..
+            } => State::Complete,
+            Seen { claim: true, .. } => State::Open,
+            Seen { point: true, .. } => State::Void,
+            Seen { .. } => State::Gone,
+        }
+    }
+
+    /// Adds the claims and points of another listing, so that one incomplete listing cannot cause a deletion.
+    pub(super) fn add_live(&mut self, other: &Self) {
+        for (job, other) in other.0.iter().filter(|(_, other)| !other.void) {
+            let seen = self.0.entry(*job).or_default();
+            seen.claim |= other.claim;
+            seen.point |= other.point;
+        }
+    }
+
+    /// The jobs in a state, oldest first.
+    pub(super) fn in_state(&self, state: State) -> impl DoubleEndedIterator<Item = Job> {
+        let jobs = self.0.keys().copied();
+        jobs.filter(move |job| self.state(*job) == state)
+    }
+
+    /// Deleted backups that may still have a reader.
+    pub(super) fn void_with_readers(&self) -> impl Iterator<Item = Job> {
+        self.in_state(State::Void).filter(|job| self.0[job].reader)
+    }
+
+    pub(super) fn with_checkpoints(&self) -> impl Iterator<Item = Job> {
+        let jobs = self.0.iter();
+        jobs.filter_map(|(job, seen)| seen.checkpoint.then_some(*job))
+    }
+
+    /// Whether some job has failed before it wrote its `point`.
+    pub(super) fn has_failed(&self) -> bool {
+        self.in_state(State::Void).any(|job| !self.0[&job].point)
+    }
+
+    /// Whether another job has the same number or a higher one.
+    pub(super) fn is_overtaken(&self, job: Job) -> bool {
+        let mut others = self.0.keys().rev();
+        others.any(|other| *other != job && other.number >= job.number)
+    }
+
+    pub(super) fn next_number(&self) -> u32 {
+        self.0
+            .last_key_value()
+            .map_or(1, |(job, _)| job.number.saturating_add(1))
+    }
+}

@@ -1,0 +1,428 @@
+//! A lease on a volume's backup prefix: at most one job writes or deletes there.
+//!
+//! A job writes a claim and then lists the claims of other jobs. Of two jobs that start together at least one sees the
+//! other, and a job that sees another withdraws its claim. The holder writes a new heartbeat object at intervals, and is
+//! considered dead after a minute without one. The protocol compares no clocks and needs no conditional writes.
+//!
+//! A full bucket accepts no claim. A job that only deletes then works without one: it removes backups by deleting their
+//! claims, and frees their data only if a later listing shows no running job. A job that starts after that listing
+//! cannot see the removed backups, so it does not build on them.
+
+use super::job_states::{Jobs, State};
+use super::listing::{exists, fingerprint, get_listed};
+use super::point::{self, Claim};
+use super::{BackupError, Cipher, Job, Object, Place};
+use crate::mechanism::{Mechanism, enabled};
+use bucket::frame::{self, Header, Kind};
+use bucket::{Bucket, Fault};
+use futures::future::{Either, select};
+use ring::rand::{self, SystemRandom};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// A job without a new heartbeat for this long is considered dead.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a waiting job looks for a new heartbeat.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a job trusts a confirmation of its lease. The rest of `LEASE_TIMEOUT` is the margin for a slow request.
+const CONFIRMATION_VALID: Duration = Duration::from_secs(25);
+/// Attempts to take the lease when several jobs start together.
+const ATTEMPTS_MAX: u32 = 20;
+
+pub trait Clock: std::fmt::Debug + Sync {
+    /// Reads two clocks, because the first stops while the machine is suspended and the second can be set.
+    fn now(&self) -> (Instant, SystemTime) {
+        (Instant::now(), SystemTime::now())
+    }
+}
+
+/// What a job needs from its program to wait for other jobs.
+pub trait Waiting: Clock {
+    /// Sleeps.
+    fn pass(&self, time: Duration) -> impl Future<Output = ()> + Send;
+
+    /// Whether the process that wrote a claim is known to have exited.
+    fn is_dead(&self, other: &Claim) -> bool;
+
+    /// Reports that the job will wait up to a minute for a heartbeat of another process.
+    fn watches(&self, other: &Claim);
+
+    /// The random part of a job's name. Encryption keys are derived from it, so only tests replace this.
+    fn random(&self) -> u64 {
+        system_random()
+    }
+}
+
+pub(super) fn system_random() -> u64 {
+    let random = rand::generate::<[u8; 8]>(&SystemRandom::new());
+    u64::from_le_bytes(random.expect("Linux provides getrandom").expose())
+}
+
+/// The right to change the backups of a volume.
+#[derive(Debug)]
+pub struct Lease<'a, B> {
+    pub(super) bucket: &'a B,
+    pub(super) place: Place,
+    pub(super) job: Job,
+    /// The jobs that existed when the lease was taken.
+    pub(super) jobs: Jobs,
+    /// `false` if the bucket was too full to accept the claim.
+    pub(super) has_claim: bool,
+    pub(super) clock: &'a dyn Clock,
+    state: Mutex<LeaseState>,
+}
+
+#[derive(Debug)]
+pub(super) struct LeaseState {
+    /// When the job last saw that it still has the lease.
+    confirmed: (Instant, SystemTime),
+    heartbeats: u32,
+    pub(super) checkpoints: u32,
+    pub(super) is_resumable: bool,
+    /// The job may have written objects other than its claim and its heartbeat.
+    pub(super) has_written: bool,
+    /// The backups that this job has deleted.
+    pub(super) deleted: BTreeSet<Job>,
+}
+
+impl<'a, B: Bucket> Lease<'a, B> {
+    /// Takes the lease, unless a live job holds it. The job's number is higher than `above`.
+    pub async fn take(
+        bucket: &'a B,
+        place: Place,
+        (claim, above): (&Claim, u32),
+        waiting: &'a impl Waiting,
+    ) -> Result<Self, BackupError> {
+        for _ in 0..ATTEMPTS_MAX {
+            let before = Jobs::list(bucket, &place).await?;
+            let job = Job {
+                number: before.next_number().max(above.saturating_add(1)),
+                random: waiting.random(),
+            };
+            let began = waiting.now();
+            let name = place.name(job, Object::Claim);
+            let plain = Cipher::default();
+            let object = point::write(Kind::Claim, place.cluster, (&name, &plain), claim);
+            bucket.put(&name, object).await?;
+            let jobs = Jobs::list(bucket, &place).await?;
+            if jobs.state(job) != State::Open {
+                withdraw(bucket, &place, job).await?;
+                let why = "the bucket does not list an object that was just written";
+                let remedy =
+                    "use a server with consistent listings, such as S3, MinIO, Ceph or Garage";
+                return Err(Fault::refused(why, remedy).into());
+            }
+            let other = jobs.in_state(State::Open).find(|other| *other != job);
+            // Another job may have used the number between the two listings, and finished.
+            if other.is_none() && !jobs.is_overtaken(job) {
+                return Ok(Self::new(bucket, place, job, jobs, waiting, began));
+            }
+            withdraw(bucket, &place, job).await?;
+            if let Some(other) = other {
+                take_over(bucket, &place, other, waiting).await?;
+                let pause = Duration::from_millis(waiting.random() % 500);
+                waiting.pass(pause).await;
+            }
+        }
+        let why =
+            format!("other jobs took the lease on this volume's backups {ATTEMPTS_MAX} times");
+        Err(Fault::refused(why, "run the command again when they have finished").into())
+    }
+
+    /// Takes the lease for a job that only deletes. This also works if the bucket is full.
+    pub async fn take_to_delete(
+        bucket: &'a B,
+        place: Place,
+        claim: &Claim,
+        waiting: &'a impl Waiting,
+    ) -> Result<Self, BackupError> {
+        match Self::take(bucket, place, (claim, 0), waiting).await {
+            Err(BackupError::Bucket(Fault::Full(_))) if enabled(Mechanism::DeleteWhenFull) => {}
+            taken => return taken,
+        }
+        let before = Jobs::list(bucket, &place).await?;
+        for other in before.in_state(State::Open) {
+            take_over(bucket, &place, other, waiting).await?;
+        }
+        let jobs = Jobs::list(bucket, &place).await?;
+        let job = Job {
+            number: jobs.next_number(),
+            random: waiting.random(),
+        };
+        Ok(Self {
+            has_claim: false,
+            ..Self::new(bucket, place, job, jobs, waiting, waiting.now())
+        })
+    }
+
+    fn new(
+        bucket: &'a B,
+        place: Place,
+        job: Job,
+        jobs: Jobs,
+        clock: &'a dyn Clock,
+        confirmed: (Instant, SystemTime),
+    ) -> Self {
+        let state = LeaseState {
+            confirmed,
+            heartbeats: 0,
+            checkpoints: 0,
+            is_resumable: false,
+            has_written: false,
+            deleted: BTreeSet::new(),
+        };
+        Self {
+            bucket,
+            place,
+            job,
+            jobs,
+            has_claim: true,
+            clock,
+            state: Mutex::new(state),
+        }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, LeaseState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub const fn job(&self) -> Job {
+        self.job
+    }
+
+    /// The number of the job, which is also the number of its backup.
+    pub const fn number(&self) -> u32 {
+        self.job.number
+    }
+
+    /// Renews the lease. See [`at_work`].
+    pub async fn heartbeat(&self) -> Result<(), BackupError> {
+        if !self.has_claim {
+            return Ok(());
+        }
+        let number = self.state().heartbeats;
+        let name = |number| self.place.name(self.job, Object::Beat(number));
+        match self.bucket.put(&name(number), marker(&self.place)).await {
+            // A deletion must continue in a full bucket. If another job takes over, the confirmation fails.
+            Err(Fault::Full(_)) => return self.confirm().await,
+            written => written?,
+        }
+        self.state().heartbeats += 1;
+        if let Some(previous) = number.checked_sub(1) {
+            delete_if_allowed(self.bucket, &name(previous)).await?;
+        }
+        self.confirm().await
+    }
+
+    /// Checks that no other job has taken over the lease.
+    pub async fn confirm(&self) -> Result<(), BackupError> {
+        let began = self.clock.now();
+        if self.has_claim && !counts(self.bucket, &self.place, self.job).await? {
+            return Err(BackupError::TakenOver);
+        }
+        self.state().confirmed = began;
+        Ok(())
+    }
+
+    /// Confirms the lease unless that was done recently. This precedes every deletion.
+    pub(super) async fn confirm_if_stale(&self) -> Result<(), BackupError> {
+        let (monotonic, wall) = self.state().confirmed;
+        let (now, now_wall) = self.clock.now();
+        let by_wall = now_wall.duration_since(wall).unwrap_or(CONFIRMATION_VALID);
+        if now.duration_since(monotonic).max(by_wall) < CONFIRMATION_VALID {
+            return Ok(());
+        }
+        self.confirm().await
+    }
+
+    /// When another job started, by its own clock. Returns `None` if its claim cannot be read.
+    pub async fn start_time(&self, job: Job) -> Result<Option<u64>, BackupError> {
+        let claim = read_claim(self.bucket, &self.place, job).await?;
+        Ok(claim.map(|claim| claim.began_unix_ms))
+    }
+
+    /// Deletes backups. Their data stays until [`Self::sweep`]. After an error, some of them may still exist.
+    pub async fn mark_deleted(
+        &self,
+        jobs: impl IntoIterator<Item = Job>,
+    ) -> Result<(), BackupError> {
+        for job in jobs {
+            self.confirm_if_stale().await?;
+            void(self.bucket, &self.place, job).await?;
+            self.state().deleted.insert(job);
+        }
+        Ok(())
+    }
+
+    /// Deletes the heartbeat and the checkpoint after the commit, which has ended the lease.
+    /// After an error, a later sweep deletes them.
+    pub async fn finish(&self) -> Result<(), BackupError> {
+        Ok(self.delete_temporary_objects().await?)
+    }
+
+    async fn delete_temporary_objects(&self) -> Result<(), Fault> {
+        let temporary = {
+            let state = self.state();
+            let checkpoint = state.checkpoints.checked_sub(1).map(Object::Checkpoint);
+            [
+                state.heartbeats.checked_sub(1).map(Object::Beat),
+                checkpoint,
+            ]
+        };
+        for object in temporary.into_iter().flatten() {
+            let name = self.place.name(self.job, object);
+            self.bucket.delete(&name).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends a job that has uploaded no data. After an error, the next job takes the lease over.
+    pub async fn release(self) -> Result<(), BackupError> {
+        if !self.has_claim {
+            return Ok(());
+        }
+        let cleaned = self.delete_temporary_objects().await;
+        let claim = self.place.name(self.job, Object::Claim);
+        let deleted = self.bucket.delete(&claim).await;
+        if let Err(Fault::Refused { .. }) = deleted {
+            void(self.bucket, &self.place, self.job).await?;
+        }
+        Ok(cleaned.and(deleted)?)
+    }
+
+    /// Ends a job that has failed. Its data stays until a later job resumes from it or sweeps it.
+    pub async fn abandon(self) -> Result<(), BackupError> {
+        let has_written = self.state().has_written;
+        if has_written {
+            Ok(void(self.bucket, &self.place, self.job).await?)
+        } else {
+            self.release().await
+        }
+    }
+}
+
+/// Withdraws a claim. If the key may not delete, the job is marked as void instead.
+async fn withdraw(bucket: &impl Bucket, place: &Place, job: Job) -> Result<(), Fault> {
+    match bucket.delete(&place.name(job, Object::Claim)).await {
+        Err(Fault::Refused { .. }) => void(bucket, place, job).await,
+        done => done,
+    }
+}
+
+/// Invalidates a job and its backup. In a full bucket, deleting the claim has the same effect.
+async fn void(bucket: &impl Bucket, place: &Place, job: Job) -> Result<(), Fault> {
+    let name = place.name(job, Object::Void);
+    match bucket.put(&name, marker(place)).await {
+        Err(Fault::Full(_)) => bucket.delete(&place.name(job, Object::Claim)).await,
+        done => done,
+    }
+}
+
+/// Deletes an obsolete object that does no harm if it stays. If the key may not delete, a later sweep reports that.
+pub(super) async fn delete_if_allowed(bucket: &impl Bucket, name: &str) -> Result<(), Fault> {
+    match bucket.delete(name).await {
+        Err(Fault::Refused { .. }) => Ok(()),
+        done => done,
+    }
+}
+
+/// Runs `work` and calls `heartbeat` at intervals. A failed heartbeat aborts the work.
+pub async fn at_work<T, E: From<BackupError>>(
+    waiting: &impl Waiting,
+    heartbeat: impl AsyncFn() -> Result<(), BackupError>,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let heartbeats = async {
+        loop {
+            waiting.pass(HEARTBEAT_INTERVAL).await;
+            if let Err(error) = heartbeat().await {
+                return error;
+            }
+        }
+    };
+    match select(pin!(work), pin!(heartbeats)).await {
+        Either::Left((done, _)) => done,
+        Either::Right((error, _)) => Err(error.into()),
+    }
+}
+
+/// Whether a job has a claim and is not void.
+pub(super) async fn counts(bucket: &impl Bucket, place: &Place, job: Job) -> Result<bool, Fault> {
+    // A sweep deletes the claim before the `void`, so this order cannot miss both changes.
+    Ok(!exists(bucket, &place.name(job, Object::Void)).await?
+        && exists(bucket, &place.name(job, Object::Claim)).await?)
+}
+
+/// The content of an object whose name says everything.
+fn marker(place: &Place) -> bytes::Bytes {
+    frame::finish(frame::begin(&Header::plain(Kind::Claim, place.cluster)))
+}
+
+/// Whether the objects below a prefix change within the lease timeout.
+pub(super) async fn shows_life(
+    bucket: &impl Bucket,
+    prefix: &str,
+    waiting: &impl Waiting,
+) -> Result<bool, Fault> {
+    let before = fingerprint(bucket, prefix).await?;
+    let mut waited = Duration::ZERO;
+    while waited < LEASE_TIMEOUT {
+        waiting.pass(POLL_INTERVAL).await;
+        waited += POLL_INTERVAL;
+        if fingerprint(bucket, prefix).await? != before {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns `None` if the claim is missing, corrupt or archived.
+async fn read_claim(
+    bucket: &impl Bucket,
+    place: &Place,
+    job: Job,
+) -> Result<Option<Claim>, BackupError> {
+    let name = place.name(job, Object::Claim);
+    let object = match get_listed(bucket, &name).await {
+        Err(BackupError::Damaged { .. } | BackupError::Bucket(Fault::Archived(_))) => None,
+        result => result?,
+    };
+    let plain = Cipher::default();
+    let read = |object| point::read(Kind::Claim, place.cluster, (&name, &plain), &object).ok();
+    Ok(object.and_then(read).map(|(claim, _)| claim))
+}
+
+/// Waits until another job has finished or is considered dead, and invalidates it in the second case.
+///
+/// # Errors
+/// [`BackupError::Busy`] if the job is alive.
+async fn take_over(
+    bucket: &impl Bucket,
+    place: &Place,
+    other: Job,
+    waiting: &impl Waiting,
+) -> Result<(), BackupError> {
+    let is_open = || async {
+        let jobs = Jobs::list(bucket, place).await;
+        jobs.map(|jobs| jobs.state(other) == State::Open)
+    };
+    let claim = match read_claim(bucket, place, other).await? {
+        Some(claim) => claim,
+        None if is_open().await? => Claim::unreadable(),
+        None => return Ok(()),
+    };
+    let is_alive = !waiting.is_dead(&claim) && {
+        waiting.watches(&claim);
+        shows_life(bucket, &place.of_job(other), waiting).await?
+    };
+    match (is_open().await?, is_alive) {
+        (false, _) => Ok(()),
+        (true, true) => Err(BackupError::Busy(Box::new(claim))),
+        // Listing all jobs takes time, in which the job may have committed.
+        (true, false) if exists(bucket, &place.name(other, Object::Point)).await? => Ok(()),
+        (true, false) => Ok(void(bucket, place, other).await?),
+    }
+}

@@ -1,0 +1,109 @@
+//! Questions about which objects exist.
+//!
+//! Only a complete listing proves that an object is absent. A GET cannot: a proxy may answer 404 for an object that
+//! exists, and a key that is limited to a prefix gets 403 for one that does not.
+
+use super::BackupError;
+use crate::mechanism::{Mechanism, enabled};
+use bucket::{Bucket, Fault, Page, Part};
+use bytes::Bytes;
+
+/// Attempts to get past a page that is empty and not the last.
+const EMPTY_PAGES_MAX: u32 = 32;
+/// Attempts to read an object that is listed and reported as not found.
+const GETS_MAX: u32 = 4;
+
+/// Returns a page that is empty only at the end of the listing.
+pub(super) async fn next_page(
+    bucket: &impl Bucket,
+    prefix: &str,
+    after: &str,
+) -> Result<Page, Fault> {
+    for _ in 0..EMPTY_PAGES_MAX {
+        let page = bucket.list(prefix, after).await?;
+        if !page.more || !page.found.is_empty() || !enabled(Mechanism::CompleteListing) {
+            return Ok(page);
+        }
+    }
+    Err(Fault::Away(format!(
+        "the listing of {prefix} does not continue after {after:?}"
+    )))
+}
+
+pub(super) async fn exists(bucket: &impl Bucket, name: &str) -> Result<bool, Fault> {
+    // A name sorts before all longer names that begin with it, so the first page decides.
+    let page = next_page(bucket, name, "").await?;
+    Ok(page.found.iter().any(|found| found.name == name))
+}
+
+/// A checksum of the names below a prefix.
+pub(super) async fn fingerprint(bucket: &impl Bucket, prefix: &str) -> Result<u32, Fault> {
+    let (mut checksum, mut after) = (0, String::new());
+    loop {
+        let page = next_page(bucket, prefix, &after).await?;
+        let is_last = !page.more || page.found.is_empty();
+        for found in page.found {
+            checksum = crc32c::crc32c_append(checksum, found.name.as_bytes());
+            after = found.name;
+        }
+        if is_last {
+            return Ok(checksum);
+        }
+    }
+}
+
+/// Reads an object that an earlier listing showed. Returns `None` if it has been deleted since.
+pub(super) async fn get_listed(
+    bucket: &impl Bucket,
+    name: &str,
+) -> Result<Option<Bytes>, BackupError> {
+    match Confirming(bucket).get(name, Part::All).await {
+        Err(Fault::NotThere(_))
+            if enabled(Mechanism::ConfirmNotFound) && exists(bucket, name).await? =>
+        {
+            let what = "it is listed, but the server does not find it";
+            Err(BackupError::damaged(name, what))
+        }
+        Err(Fault::NotThere(_)) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+/// A bucket that checks a failed GET against a listing. It repeats the request if the object is listed, and reports a
+/// refusal as [`Fault::NotThere`] if it is not.
+#[derive(Debug)]
+pub(super) struct Confirming<'a, B>(pub(super) &'a B);
+
+impl<B: Bucket> Bucket for Confirming<'_, B> {
+    async fn get(&self, name: &str, part: Part) -> Result<Bytes, Fault> {
+        for _ in 0..GETS_MAX {
+            let fault = match self.0.get(name, part.clone()).await {
+                Err(fault @ (Fault::NotThere(_) | Fault::Refused { .. })) => fault,
+                result => return result,
+            };
+            if !enabled(Mechanism::ConfirmNotFound) || !exists(self.0, name).await? {
+                break;
+            }
+            if !matches!(fault, Fault::NotThere(_)) {
+                return Err(fault);
+            }
+        }
+        Err(Fault::NotThere(name.to_owned()))
+    }
+
+    async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
+        self.0.put(name, content).await
+    }
+
+    async fn put_if_absent(&self, name: &str, content: Bytes) -> Result<(), Fault> {
+        self.0.put_if_absent(name, content).await
+    }
+
+    async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
+        self.0.list(prefix, after).await
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), Fault> {
+        self.0.delete(name).await
+    }
+}

@@ -1,0 +1,242 @@
+//! Uploads a snapshot, and makes sure that the bucket has every object that the new backup needs.
+
+use super::checkpoint::Checkpoint;
+use super::compact::Survey;
+use super::inventory::{Audit, Inventory, Loss, LossKind};
+use super::listing::Confirming;
+use super::map::PAGE_EXTENTS;
+use super::point::Usage;
+use super::source::{Source, extents, read_blocks};
+use super::{BackupError, Cipher, Lease, Point, Reader, Sizes, Snapshot, Volume, Writer};
+use crate::mechanism::{Mechanism, enabled};
+use crate::reader::READS_MAX;
+use bucket::{Bucket, Fault};
+use futures::future::ready;
+use futures::stream::{self, TryStreamExt as _};
+use shardmap::units::{EXTENT_BLOCKS, Generation, Lba};
+use std::ops::Range;
+use std::pin::pin;
+use std::time::Duration;
+
+/// How often a backup repairs itself before it gives the bucket the blame.
+const REPAIRS_MAX: u32 = 4;
+/// The shortest time between two checkpoints.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
+/// In a long backup the interval grows to this fraction of the elapsed time, because the checkpoints grow too.
+const CHECKPOINT_FRACTION: u32 = 32;
+
+/// What a backup builds on.
+#[derive(Debug)]
+pub enum Start {
+    Full,
+    /// An earlier backup with the same key, whose snapshot still exists.
+    Incremental(Point),
+    /// A checkpoint with the same key, whose snapshot still exists.
+    Resume(Checkpoint),
+}
+
+#[derive(Debug)]
+pub struct Plan {
+    pub volume: Volume,
+    pub snapshot: Snapshot,
+    pub start: Start,
+    pub sizes: Sizes,
+}
+
+/// What an upload had to do besides sending the changes.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// The first object that the bucket was found to have lost.
+    pub loss: Option<Loss>,
+    /// A map was lost, so all data was sent again.
+    pub restarted: bool,
+    pub compacted: bool,
+}
+
+/// A backup whose data is in the bucket. It does not exist until it is committed.
+#[derive(Debug)]
+pub struct Uploaded<'a, B> {
+    writer: Writer<'a, B>,
+    volume: Volume,
+    snapshot: Snapshot,
+}
+
+impl<B: Bucket> Uploaded<'_, B> {
+    /// Writes the `point` record. The caller then calls [`Lease::finish`].
+    pub async fn commit(self) -> Result<Point, BackupError> {
+        self.writer.finish(self.volume, self.snapshot).await
+    }
+}
+
+/// Uploads a snapshot. `progress` receives the current block and the number of bytes sent.
+pub async fn upload<'a, B: Bucket, S: Source>(
+    lease: &'a Lease<'a, B>,
+    cipher: &Cipher,
+    plan: Plan,
+    source: &S,
+    progress: &dyn Fn(u64, u64),
+) -> Result<(Uploaded<'a, B>, Report), S::Error> {
+    let size_blocks = plan.volume.size_blocks;
+    // Below `base_end` only the changes since the base are sent, and from there on all data.
+    let (base, base_end) = match plan.start {
+        Start::Full => (None, 0),
+        Start::Incremental(point) => (Some(point), size_blocks),
+        Start::Resume(checkpoint) => (Some(checkpoint.point), checkpoint.end_block),
+    };
+    let mut writer = Writer::begin(lease, cipher, plan.sizes, base.as_ref()).await?;
+    writer.layers_end_block = writer.layers_end_block.min(base_end);
+    let since = base.map(|point| Generation(point.snapshot.generation));
+    let mut upload = Upload {
+        backup: Uploaded {
+            writer,
+            volume: plan.volume,
+            snapshot: plan.snapshot,
+        },
+        source,
+        progress,
+        report: Report::default(),
+    };
+    if since.is_some() {
+        upload.send(since, 0..base_end).await?;
+    }
+    upload.send(None, base_end..size_blocks).await?;
+    upload.repair().await?;
+    Ok((upload.backup, upload.report))
+}
+
+struct Upload<'a, 'b, B, S> {
+    backup: Uploaded<'a, B>,
+    source: &'b S,
+    progress: &'b dyn Fn(u64, u64),
+    report: Report,
+}
+
+impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
+    /// Sends the changes since a generation. Without one, it sends all data and saves checkpoints.
+    async fn send(&mut self, since: Option<Generation>, range: Range<u64>) -> Result<(), S::Error> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let (source, unit) = (self.source, u64::from(EXTENT_BLOCKS));
+        let (start, end) = (range.start, range.end);
+        let reads = source
+            .changes(since.unwrap_or(Generation(0)), Lba(start))
+            .map_ok(|set| stream::iter(extents(set).map(Ok::<_, S::Error>)))
+            .try_flatten()
+            .try_skip_while(|(extent, _)| ready(Ok(extent * unit < start)))
+            .try_take_while(|(extent, _)| ready(Ok(extent * unit < end)))
+            .map_ok(|(extent, blocks)| async move {
+                let data = read_blocks(source, extent, blocks).await?;
+                Ok::<_, S::Error>((extent, blocks, data))
+            });
+        let mut reads = pin!(reads.try_buffered(READS_MAX));
+        let Uploaded {
+            writer,
+            volume,
+            snapshot,
+        } = &mut self.backup;
+        let clock = writer.lease.clock;
+        let began = clock.now().0;
+        let mut checkpoint_due = CHECKPOINT_INTERVAL;
+        let mut last_page = None;
+        while let Some((extent, blocks, data)) = writer.sender.during(reads.try_next()).await?? {
+            let page = extent / PAGE_EXTENTS;
+            let starts_page = last_page.replace(page).is_some_and(|last| last != page);
+            if since.is_none() && starts_page && clock.now().0 - began >= checkpoint_due {
+                let end_block = page * PAGE_EXTENTS * unit;
+                writer.checkpoint(volume, snapshot, end_block).await?;
+                let elapsed = clock.now().0 - began;
+                checkpoint_due = elapsed + CHECKPOINT_INTERVAL.max(elapsed / CHECKPOINT_FRACTION);
+            }
+            writer.add(extent, blocks, &data).await?;
+            (self.progress)(extent * unit, writer.sent_bytes());
+        }
+        Ok(())
+    }
+
+    /// Compares the backup with a listing, and sends data again until nothing is lost and the packs are dense enough.
+    async fn repair(&mut self) -> Result<(), S::Error> {
+        for repairs in 0..=REPAIRS_MAX {
+            let writer = &mut self.backup.writer;
+            writer.end_layer().await?;
+            let inventory = Inventory::list(writer.lease.bucket, &writer.lease.place).await;
+            let inventory = inventory.map_err(BackupError::from)?;
+            let audit = inventory.audit(&writer.layers);
+            let is_intact = is_intact(&audit, writer.usage);
+            let is_sparse = writer.usage.is_none_or(Usage::needs_compaction);
+            let is_wasteful = (is_sparse && enabled(Mechanism::Compaction))
+                || writer.layers.len() > writer.sizes.layers;
+            if is_intact && (self.report.compacted || !is_wasteful) {
+                return Ok(());
+            }
+            if repairs == REPAIRS_MAX {
+                break;
+            }
+            let lost_map = match audit.lost_map {
+                Some(loss) if !is_intact => Some(loss),
+                Some(_) | None => self.compact(inventory).await?,
+            };
+            self.report.loss = self.report.loss.take().or(audit.lost_pack);
+            if let Some(loss) = lost_map {
+                self.restart(loss).await?;
+            }
+        }
+        let loss = self.report.loss.as_ref();
+        let loss = loss.map_or("packs change their size".into(), ToString::to_string);
+        let why = format!("the bucket keeps losing objects while the backup runs: {loss}");
+        let remedy = "check its lifecycle rules and the server's disks, and run the backup again";
+        Err(BackupError::from(Fault::refused(why, remedy)).into())
+    }
+
+    /// Returns the map that could not be read, if there is one.
+    async fn compact(&mut self, inventory: Inventory) -> Result<Option<Loss>, S::Error> {
+        let Uploaded {
+            writer,
+            volume,
+            snapshot,
+        } = &mut self.backup;
+        let (lease, point) = (writer.lease, writer.point(volume, snapshot));
+        let cipher = writer.cipher.clone();
+        let bucket = Confirming(lease.bucket);
+        let surveyed = async {
+            let reader = Reader::of(&bucket, lease.place, point, cipher).await?;
+            let survey = Survey::of(&reader, inventory).await?;
+            Ok::<_, BackupError>((reader, survey))
+        };
+        let result = match surveyed.await {
+            Ok((reader, mut survey)) => {
+                self.report.loss = self.report.loss.take().or(survey.loss.take());
+                survey
+                    .rewrite(&reader, writer, self.source, self.progress)
+                    .await?
+            }
+            Err(error) => Err(error),
+        };
+        let (object, kind) = match result {
+            Ok(()) => {
+                self.report.compacted = true;
+                return Ok(None);
+            }
+            Err(BackupError::Damaged { object, .. }) => (object, LossKind::Corrupt),
+            Err(BackupError::Bucket(Fault::Archived(object))) => (object, LossKind::Archived),
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Some(Loss { object, kind }))
+    }
+
+    /// Sends all data. Without a map it is unknown which blocks its layer had.
+    async fn restart(&mut self, loss: Loss) -> Result<(), S::Error> {
+        self.report.loss.get_or_insert(loss);
+        self.report.restarted = true;
+        self.backup.writer.end_layer().await?;
+        self.backup.writer.replace_layers(Usage::default());
+        self.send(None, 0..self.backup.volume.size_blocks).await
+    }
+}
+
+/// Whether all objects are readable and the packs have the recorded size. A base of release 0.2 records none.
+fn is_intact(audit: &Audit, usage: Option<Usage>) -> bool {
+    let has_size = usage.is_some_and(|usage| usage.pack_bytes == audit.pack_bytes);
+    let is_listed = audit.lost_map.is_none() && audit.lost_pack.is_none();
+    is_listed && (has_size || !enabled(Mechanism::SizeCheck)) || !enabled(Mechanism::InventoryCheck)
+}

@@ -1,0 +1,85 @@
+//! What the jobs need from a cluster.
+
+use super::JobError;
+use crate::format::{Address, Snapshot, Source, Volume};
+use shardmap::device::SectorSize;
+use uuid::Uuid;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeInfo {
+    /// What a backup stores about the volume.
+    pub record: Volume,
+    /// The volume is in the trash or is being deleted.
+    pub deleted: bool,
+    /// Why the volume cannot be backed up, if it cannot.
+    pub unsupported: Option<String>,
+    /// The backup that an instant restore of this volume still reads.
+    pub restores_from: Option<Address>,
+}
+
+/// What metad records about the creator of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Owner {
+    /// A user created the snapshot, or a backup did while the cluster was below level 13.
+    Unrecorded,
+    /// A backup to the bucket of this name.
+    Backup(String),
+    /// Another feature, such as a snapshot schedule.
+    Other,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotInfo {
+    /// What a backup stores about the snapshot.
+    pub record: Snapshot,
+    pub pending: bool,
+    pub owner: Owner,
+    pub sector_size: SectorSize,
+}
+
+/// Volumes are identified by their UUIDs.
+pub trait Cluster {
+    type Source: Source<Error = JobError>;
+
+    fn uuid(&self) -> impl Future<Output = Result<Uuid, JobError>>;
+
+    /// All volumes, including those in the trash.
+    fn volumes(&self) -> impl Future<Output = Result<Vec<VolumeInfo>, JobError>>;
+
+    fn volume(&self, volume: Uuid) -> impl Future<Output = Result<VolumeInfo, JobError>>;
+
+    fn snapshots(&self, volume: Uuid) -> impl Future<Output = Result<Vec<SnapshotInfo>, JobError>>;
+
+    /// Starts a snapshot for a backup to `bucket`. The result may still be pending.
+    fn create_snapshot(
+        &self,
+        volume: Uuid,
+        name: &str,
+        bucket: &str,
+    ) -> impl Future<Output = Result<SnapshotInfo, JobError>>;
+
+    /// Waits until a snapshot is complete, and opens it. The returned record has the size that the source covers.
+    fn open_snapshot(
+        &self,
+        volume: Uuid,
+        snapshot: &Snapshot,
+    ) -> impl Future<Output = Result<(Volume, Self::Source), JobError>>;
+
+    fn delete_snapshot(
+        &self,
+        volume: Uuid,
+        snapshot: &Snapshot,
+    ) -> impl Future<Output = Result<(), JobError>>;
+
+    /// Records the number and the time of the volume's latest backup in `bucket`.
+    fn record_backup(
+        &self,
+        volume: Uuid,
+        bucket: &str,
+        number: u32,
+        created_unix_ms: u64,
+    ) -> impl Future<Output = Result<(), JobError>>;
+
+    /// Adds an entry to `ubsctl events`.
+    fn raise_event(&self, volume: Uuid, text: &str) -> impl Future<Output = Result<(), JobError>>;
+}

@@ -1,0 +1,374 @@
+//! The job that creates a backup.
+
+use super::find::StoredVolume;
+use super::prune::{Deleted, after_backup};
+use super::{
+    Cluster, JobError, Owner, Progress, Repository, Retention, Runtime, SnapshotInfo, encryption,
+    snapshots,
+};
+use crate::format::{
+    BackupError, Checkpoint, Claim, Lease, Loss, Place, Plan, Point, Sizes, Snapshot, Start,
+    Stored, Volume, at_work, upload,
+};
+use crate::mechanism::{Mechanism, enabled};
+use bucket::{Bucket, Fault};
+use futures::future::{Either, FutureExt as _, LocalBoxFuture, pending, ready, select};
+use std::cell::RefCell;
+use std::pin::pin;
+use uuid::Uuid;
+
+pub struct CreateOptions<'a> {
+    pub volume: Uuid,
+    /// Sends all data, so that the backup does not depend on earlier ones.
+    pub full: bool,
+    /// Allows a backup without encryption, or with another key, after encrypted ones.
+    pub allow_key_change: bool,
+    /// Is applied after the backup. `None` keeps all backups.
+    pub retention: Option<Retention<'a>>,
+    /// Is awaited once the job has the lease. A scheduler checks here that no other machine has just made the backup.
+    pub still_wanted: LocalBoxFuture<'a, Result<bool, JobError>>,
+    /// Aborts the upload when it completes.
+    pub interrupt: LocalBoxFuture<'a, ()>,
+    pub sizes: Sizes,
+}
+
+impl CreateOptions<'_> {
+    /// An incremental backup without retention.
+    pub fn new(volume: Uuid) -> Self {
+        Self {
+            volume,
+            full: false,
+            allow_key_change: false,
+            retention: None,
+            still_wanted: ready(Ok(true)).boxed_local(),
+            interrupt: pending().boxed_local(),
+            sizes: Sizes::default(),
+        }
+    }
+}
+
+impl std::fmt::Debug for CreateOptions<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "CreateOptions({})", self.volume)
+    }
+}
+
+#[derive(Debug)]
+pub enum Outcome {
+    Created(Box<Created>),
+    /// Another job holds the lease on the volume's backups.
+    Busy(Box<Claim>),
+    /// [`CreateOptions::still_wanted`] returned `false`.
+    NotWanted,
+}
+
+#[derive(Debug)]
+pub struct Created {
+    pub place: Place,
+    pub job: crate::format::Job,
+    pub point: Point,
+    /// The number of the backup that this one is an increment of.
+    pub since: Option<u32>,
+    /// The job continued an interrupted full backup.
+    pub resumed: bool,
+    /// The first object that the bucket was found to have lost. This backup does not need it.
+    pub repaired: Option<Loss>,
+    /// What retention deleted. The backup is complete even if this is an error.
+    pub pruned: Result<Deleted, JobError>,
+}
+
+/// Takes a snapshot of a volume and uploads it.
+pub async fn create<B: Bucket>(
+    repository: &Repository<B>,
+    cluster: &impl Cluster,
+    runtime: &impl Runtime,
+    options: CreateOptions<'_>,
+) -> Result<Outcome, JobError> {
+    let volume = cluster.volume(options.volume).await?;
+    if let Some(why) = volume.unsupported {
+        return Err(JobError::Unsafe(why));
+    }
+    let place = Place {
+        cluster: cluster.uuid().await?,
+        volume: options.volume,
+    };
+    let existing = cluster.snapshots(place.volume).await?;
+    let above = snapshots::highest_number(&repository.name, &existing);
+    let claim = runtime.claim("backup create");
+    let lease = match Lease::take(&repository.bucket, place, (&claim, above), runtime).await {
+        Err(BackupError::Busy(holder)) => return Ok(Outcome::Busy(holder)),
+        lease => lease.map_err(|why| with_remedy(why.into(), repository, &volume.record))?,
+    };
+    let job = CreateJob {
+        repository,
+        cluster,
+        runtime,
+        lease,
+        place,
+        volume: volume.record,
+        snapshot: RefCell::new(None),
+    };
+    job.run(options).await
+}
+
+/// Adds to the error of a full bucket how to free space.
+fn with_remedy<B>(error: JobError, repository: &Repository<B>, volume: &Volume) -> JobError {
+    let JobError::Backup(BackupError::Bucket(Fault::Full(what))) = &error else {
+        return error;
+    };
+    let bucket = &repository.name;
+    JobError::Failed(format!(
+        "bucket {bucket} is full ({what}); raise its quota, or free space with `ubsctl backup prune {} --bucket {bucket} \
+         --keep NUMBER`",
+        volume.name
+    ))
+}
+
+struct CreateJob<'a, B, C, R> {
+    repository: &'a Repository<B>,
+    cluster: &'a C,
+    runtime: &'a R,
+    lease: Lease<'a, B>,
+    place: Place,
+    volume: Volume,
+    /// The snapshot that this job has created.
+    snapshot: RefCell<Option<Snapshot>>,
+}
+
+/// What the bucket and the cluster have from earlier jobs.
+struct Previous {
+    start: Start,
+    /// The number of the backup in [`Start::Incremental`].
+    base: Option<u32>,
+    /// Snapshots that are needed until this backup is complete.
+    retained: Vec<Snapshot>,
+}
+
+/// A complete backup, before the cleanup.
+struct Committed {
+    created: Created,
+    obsolete_snapshots: Vec<Snapshot>,
+    left_garbage: bool,
+}
+
+impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
+    async fn run(self, mut options: CreateOptions<'_>) -> Result<Outcome, JobError> {
+        let interrupt = std::mem::replace(&mut options.interrupt, pending().boxed_local());
+        let retention = options.retention;
+        let result = {
+            let heartbeat = async || self.lease.heartbeat().await;
+            let work = pin!(at_work(self.runtime, heartbeat, self.back_up(options)));
+            match select(work, interrupt).await {
+                Either::Left((result, _)) => result,
+                Either::Right(_) => Err(JobError::Failed(format!(
+                    "interrupted: volume {} has no new backup; its earlier backups are unchanged",
+                    self.volume.name
+                ))),
+            }
+        };
+        match result {
+            Ok(Some(committed)) => {
+                let created = self.clean_up(committed, retention).await;
+                Ok(Outcome::Created(Box::new(created)))
+            }
+            Ok(None) => {
+                self.abort().await;
+                Ok(Outcome::NotWanted)
+            }
+            Err(error) => {
+                let error = with_remedy(error, self.repository, &self.volume);
+                self.abort().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns `None` if the backup is no longer wanted.
+    async fn back_up(&self, options: CreateOptions<'_>) -> Result<Option<Committed>, JobError> {
+        if !options.still_wanted.await? {
+            return Ok(None);
+        }
+        let cipher = &self.repository.cipher;
+        let backups = self.lease.summaries(cipher).await?;
+        if !options.allow_key_change && enabled(Mechanism::KeyCheck) {
+            encryption::check(self.repository, self.place, &backups).await?;
+        }
+        let previous = self.prepare(&backups, options.full).await?;
+        let resumed = matches!(previous.start, Start::Resume(_));
+        // The data of failed jobs must not use up the quota that this one needs.
+        if !resumed
+            && self.lease.has_failed_jobs()
+            && let Err(why) = self.lease.sweep(cipher, self.runtime).await
+        {
+            let text = format!("cannot delete the data of failed backups: {why}");
+            self.runtime.warning(&text);
+        }
+        let snapshot = self.take_snapshot().await?;
+        let opening = self
+            .cluster
+            .open_snapshot(self.place.volume, &snapshot.record);
+        let (mut volume, source) = opening.await?;
+        volume.sector_size = snapshot.sector_size;
+        let size_blocks = volume.size_blocks;
+        let progress = |block, sent_bytes| {
+            self.runtime.progress(Progress {
+                block,
+                size_blocks,
+                sent_bytes,
+            });
+        };
+        let plan = Plan {
+            volume,
+            snapshot: snapshot.record.clone(),
+            start: previous.start,
+            sizes: options.sizes,
+        };
+        let (uploaded, report) = upload(&self.lease, cipher, plan, &source, &progress).await?;
+        self.check_still_exists(&snapshot.record).await?;
+        let created = Created {
+            place: self.place,
+            job: self.lease.job(),
+            point: uploaded.commit().await?,
+            since: previous.base.filter(|_| !report.restarted),
+            resumed: resumed && !report.restarted,
+            repaired: report.loss,
+            pruned: Ok(Deleted::default()),
+        };
+        Ok(Some(Committed {
+            created,
+            obsolete_snapshots: previous.retained,
+            left_garbage: report.compacted || report.restarted,
+        }))
+    }
+
+    /// Chooses what the backup starts from, and deletes the snapshots that earlier jobs left behind.
+    async fn prepare(&self, backups: &[Stored], full: bool) -> Result<Previous, JobError> {
+        let Repository { name, cipher, .. } = self.repository;
+        let checkpoints = self.lease.checkpoints(cipher).await?;
+        let points = backups.iter().filter_map(|b| b.point.as_ref().ok());
+        let points = points.chain(checkpoints.iter().map(|saved| &saved.point));
+        let recorded: Vec<&Snapshot> = points.map(|point| &point.snapshot).collect();
+        let mut owned = self.cluster.snapshots(self.place.volume).await?;
+        owned.retain(|snapshot| snapshots::is_owned(name, snapshot, &recorded));
+        // If another job has taken over, its snapshot may be in the list.
+        self.lease.confirm().await?;
+
+        let exists = |wanted: &Snapshot| owned.iter().any(|s| !s.pending && s.record == *wanted);
+        let base = backups.iter().rev().find_map(|backup| {
+            let point = backup.point.as_ref().ok()?;
+            (backup.same_key && exists(&point.snapshot)).then_some((backup.job, &point.snapshot))
+        });
+        let newest = backups.last().map(|backup| backup.job);
+        let checkpoint = checkpoints.iter().rev().find(|saved| {
+            saved.resumable && Some(saved.job) > newest && exists(&saved.point.snapshot)
+        });
+        let checkpoint = checkpoint.filter(|_| enabled(Mechanism::Resume));
+        let retained = base.map(|(_, snapshot)| snapshot).into_iter();
+        let retained = retained.chain(checkpoint.map(|saved| &saved.point.snapshot));
+        let retained: Vec<Snapshot> = retained.cloned().collect();
+        let unused = owned.iter().map(|snapshot| &snapshot.record);
+        let unused = unused.filter(|snapshot| !retained.contains(snapshot));
+        snapshots::delete_all(self.cluster, self.runtime, self.place.volume, unused).await;
+
+        let (start, base) = match (checkpoint, base) {
+            (Some(saved), _) => {
+                let checkpoint = self.lease.read_checkpoint(saved, cipher).await?;
+                (Start::Resume(checkpoint), None)
+            }
+            (None, Some((job, _))) if !full => {
+                let point = self.lease.read_point(job, cipher).await?;
+                (Start::Incremental(point), Some(job.number))
+            }
+            (None, _) => (Start::Full, None),
+        };
+        Ok(Previous {
+            start,
+            base,
+            retained,
+        })
+    }
+
+    async fn take_snapshot(&self) -> Result<SnapshotInfo, JobError> {
+        let (volume, bucket) = (self.place.volume, &self.repository.name);
+        let existing = self.cluster.snapshots(volume).await?;
+        let name = snapshots::free_name(bucket, self.lease.number(), &existing);
+        let snapshot = self.cluster.create_snapshot(volume, &name, bucket).await?;
+        self.snapshot.replace(Some(snapshot.record.clone()));
+        if snapshot.owner == Owner::Unrecorded {
+            // If this job is killed, the checkpoint proves to the next one that it may delete the snapshot.
+            let checkpoint = Checkpoint::empty(self.volume.clone(), snapshot.record.clone());
+            let cipher = &self.repository.cipher;
+            self.lease.save_checkpoint(&checkpoint, cipher).await?;
+        }
+        Ok(snapshot)
+    }
+
+    /// The stores reclaim the blocks of a deleted snapshot, so what was read from one cannot be trusted.
+    async fn check_still_exists(&self, snapshot: &Snapshot) -> Result<(), JobError> {
+        let existing = self.cluster.snapshots(self.place.volume).await?;
+        if existing.iter().any(|other| other.record == *snapshot)
+            || !enabled(Mechanism::SnapshotCheck)
+        {
+            return Ok(());
+        }
+        self.snapshot.replace(None);
+        Err(JobError::Failed(format!(
+            "snapshot {}@{} was deleted while the backup read it; run the backup again",
+            self.volume.name, snapshot.name
+        )))
+    }
+
+    /// Ends a job that has not created a backup. Its snapshot stays if the next job can resume from it.
+    async fn abort(self) {
+        let snapshot = self.snapshot.into_inner();
+        let unused = snapshot.filter(|_| !self.lease.is_resumable());
+        snapshots::delete_all(self.cluster, self.runtime, self.place.volume, &unused).await;
+        if let Err(why) = self.lease.abandon().await {
+            let text = format!("cannot release the lease; the next job takes it over: {why}");
+            self.runtime.warning(&text);
+        }
+    }
+
+    /// Runs after the commit, so nothing here makes the backup fail.
+    async fn clean_up(&self, committed: Committed, retention: Option<Retention<'_>>) -> Created {
+        let mut created = committed.created;
+        let (volume, bucket) = (self.place.volume, &self.repository.name);
+        let warn = |what: &str, why: JobError| {
+            let text = format!("the backup is complete, but {what}: {why}");
+            self.runtime.warning(&text);
+        };
+        if let Err(why) = self.lease.finish().await {
+            warn("its temporary objects were not deleted", why.into());
+        }
+        let (number, time) = (created.job.number, created.point.snapshot.created_unix_ms);
+        if let Err(why) = self
+            .cluster
+            .record_backup(volume, bucket, number, time)
+            .await
+        {
+            warn("metad has not recorded it", why);
+        }
+        if let Some(loss) = &created.repaired {
+            let text = format!(
+                "backup {}@{number} sent data again because in bucket {bucket}, {loss}; earlier backups that need this \
+                 object cannot be restored. Check the bucket's lifecycle rules",
+                self.volume.name
+            );
+            self.runtime.warning(&text);
+            if let Err(why) = self.cluster.raise_event(volume, &text).await {
+                warn("no event reports the lost object", why);
+            }
+        }
+        let obsolete = &committed.obsolete_snapshots;
+        snapshots::delete_all(self.cluster, self.runtime, volume, obsolete).await;
+        if retention.is_some() || committed.left_garbage || self.lease.has_leftovers() {
+            let target = StoredVolume::new(self.place, self.volume.name.clone());
+            let (repository, cluster) = (self.repository, self.cluster);
+            match after_backup(repository, cluster, self.runtime, &target, retention).await {
+                Err(why) if retention.is_none() => warn("unused objects were not deleted", why),
+                pruned => created.pruned = pruned,
+            }
+        }
+        created
+    }
+}

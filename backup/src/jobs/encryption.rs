@@ -1,0 +1,64 @@
+//! Keeps a machine with a missing or wrong `key_file` from changing how a volume is encrypted.
+
+use super::{JobError, Repository};
+use crate::format::{Encryption, Place, Stored, newest};
+use bucket::{Bucket, uuids};
+
+/// How many other volumes are examined before the first backup of a volume.
+const OTHER_VOLUMES_MAX: usize = 8;
+
+/// Fails if a new backup would drop encryption or use another key. Turning encryption on is allowed.
+/// `backups` are those of the volume, oldest first.
+pub(super) async fn check(
+    repository: &Repository<impl Bucket>,
+    place: Place,
+    backups: &[Stored],
+) -> Result<(), JobError> {
+    let has_key = repository.cipher.has_key();
+    let latest = backups.iter().rev().find_map(|backup| backup.encryption);
+    let problem = match (latest, has_key) {
+        (Some(Encryption::None | Encryption::ThisKey), _) | (None, true) => return Ok(()),
+        (Some(Encryption::OtherKey), true) => {
+            "the backups of this volume are encrypted with another key than `key_file`"
+        }
+        (Some(Encryption::OtherKey), false) => {
+            "the backups of this volume are encrypted, but `key_file` is not set"
+        }
+        (None, false) if !backups.is_empty() => {
+            "the backups of this volume cannot be read and may be encrypted, but `key_file` is not set"
+        }
+        (None, false) if others_are_encrypted(repository, place).await? => {
+            "the backups of this cluster's other volumes are encrypted, but `key_file` is not set"
+        }
+        (None, false) => return Ok(()),
+    };
+    let result = match has_key {
+        true => "with the new key",
+        false => "without encryption",
+    };
+    Err(JobError::Unsafe(format!(
+        "{problem} in bucket file {}.toml; correct the file, or run `ubsctl backup create` once with --allow-key-change to \
+         make a full backup {result}",
+        repository.name
+    )))
+}
+
+/// Whether a sample of the cluster's other volumes has encrypted backups and no unencrypted ones.
+async fn others_are_encrypted(
+    repository: &Repository<impl Bucket>,
+    place: Place,
+) -> Result<bool, JobError> {
+    let Repository { bucket, cipher, .. } = repository;
+    let volumes = uuids(bucket, &format!("{}/vol/", place.cluster)).await?;
+    let others = volumes.into_iter().filter(|other| *other != place.volume);
+    let mut encrypted = false;
+    for volume in others.take(OTHER_VOLUMES_MAX) {
+        let latest = newest(bucket, &Place { volume, ..place }, cipher).await?;
+        match latest.and_then(|backup| backup.encryption) {
+            Some(Encryption::None) => return Ok(false),
+            Some(Encryption::ThisKey | Encryption::OtherKey) => encrypted = true,
+            None => {}
+        }
+    }
+    Ok(encrypted)
+}

@@ -1,0 +1,38 @@
+//! Why a job failed.
+
+use crate::format::BackupError;
+use control_api::client::MetadError;
+
+/// The variants with a text correspond to the exit codes of `ubsctl`. Each text includes the remedy.
+#[derive(Debug, thiserror::Error)]
+pub enum JobError {
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error(transparent)]
+    Metad(#[from] MetadError),
+    #[error("{0}")]
+    Failed(String),
+    /// An argument or the bucket file is invalid or ambiguous.
+    #[error("{0}")]
+    Usage(String),
+    /// The job was refused because it could lose or expose data.
+    #[error("{0}")]
+    Unsafe(String),
+    #[error("{0}")]
+    NotFound(String),
+}
+
+impl From<bucket::Fault> for JobError {
+    fn from(fault: bucket::Fault) -> Self {
+        Self::Backup(fault.into())
+    }
+}
+
+impl From<crate::reader::Fault> for JobError {
+    fn from(fault: crate::reader::Fault) -> Self {
+        match fault {
+            crate::reader::Fault::Metad(error) => Self::Metad(error),
+            crate::reader::Fault::Storageds(why) => Self::Failed(why),
+        }
+    }
+}

@@ -1,0 +1,448 @@
+//! Finds backups by the names that operators use.
+//!
+//! A name means the cluster's volume of that name, if there is one. Otherwise it means the one volume in the bucket that
+//! had the name at its latest backup. Jobs that delete never resolve a name to another cluster's volume.
+
+use super::{Cluster, JobError, Repository, VolumeInfo};
+use crate::format::{Job, Place, Point, Stored, complete_jobs, newest, places, stored};
+use crate::mechanism::{Mechanism, enabled};
+use bucket::Bucket;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use std::fmt;
+use uuid::Uuid;
+
+/// How many volumes are looked up concurrently.
+const LOOKUPS_MAX: usize = 8;
+
+/// `VOLUME[@NUMBER]`. The volume need not exist any more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupName {
+    pub volume: String,
+    /// `None` means the newest backup.
+    pub id: Option<BackupId>,
+}
+
+/// Identifies a backup among those of its volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupId {
+    Number(u32),
+    /// The full job name, which is needed if two machines have used the same number.
+    Job(Job),
+}
+
+impl std::str::FromStr for BackupId {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let number = text.parse().map(Self::Number);
+        number.or_else(|_| text.parse().map(Self::Job).map_err(drop))
+    }
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => write!(f, "{number}"),
+            Self::Job(job) => write!(f, "{job}"),
+        }
+    }
+}
+
+impl BackupId {
+    /// The shortest ID that distinguishes `job` from the others in `all`.
+    pub fn unique(job: Job, all: impl Iterator<Item = Job>) -> Self {
+        match all.filter(|other| other.number == job.number).count() {
+            0 | 1 => Self::Number(job.number),
+            _ => Self::Job(job),
+        }
+    }
+
+    fn matches(self, job: Job) -> bool {
+        match self {
+            Self::Number(number) => job.number == number,
+            Self::Job(wanted) => job == wanted,
+        }
+    }
+}
+
+impl std::str::FromStr for BackupName {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (volume, id) = match text.split_once('@') {
+            None => (text, Some(None)),
+            Some((volume, id)) => (volume, id.parse().ok().map(Some)),
+        };
+        match id {
+            Some(id) if !volume.is_empty() => Ok(Self {
+                volume: volume.to_owned(),
+                id,
+            }),
+            _ => Err(format!(
+                "{text:?} does not name a backup; use VOLUME@NUMBER, as `ubsctl backup ls` shows it"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for BackupName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.id {
+            Some(id) => write!(f, "{}@{id}", self.volume),
+            None => write!(f, "{}", self.volume),
+        }
+    }
+}
+
+impl BackupName {
+    /// Selects the named backup from `all`, which is ordered oldest first.
+    pub(super) fn select(&self, all: &[Job], bucket: &str) -> Result<Job, JobError> {
+        let matching = all.iter().copied();
+        let matching = matching.filter(|job| self.id.is_none_or(|id| id.matches(*job)));
+        let matching: Vec<Job> = matching.collect();
+        match matching[..] {
+            [.., newest] if self.id.is_none() || matching.len() == 1 => Ok(newest),
+            [] => Err(self.not_found(bucket)),
+            _ => {
+                let names = matching.iter().map(|job| format!("{}@{job}", self.volume));
+                Err(JobError::Usage(format!(
+                    "bucket {bucket} has several backups named {self}, because two machines made one at the same time; use \
+                     one of these names: {} (`ubsctl backup show` prints their times)",
+                    names.collect::<Vec<_>>().join(", ")
+                )))
+            }
+        }
+    }
+
+    fn not_found(&self, bucket: &str) -> JobError {
+        JobError::NotFound(format!(
+            "there is no backup {self} in bucket {bucket}; see `ubsctl backup ls {} --bucket {bucket}`",
+            self.volume
+        ))
+    }
+}
+
+/// A volume that has objects in the bucket.
+#[derive(Clone, Debug)]
+pub struct StoredVolume {
+    pub place: Place,
+    /// Its name at its latest backup, or its UUID if that backup cannot be read.
+    pub name: String,
+    /// The time of its latest backup, or zero if that is unknown.
+    newest_unix_ms: u64,
+    /// Why its latest backup cannot be read.
+    unreadable: Option<String>,
+    /// `false` if the bucket has only the data of failed or deleted backups.
+    has_backups: bool,
+}
+
+impl StoredVolume {
+    pub fn new(place: Place, name: String) -> Self {
+        Self {
+            place,
+            name,
+            newest_unix_ms: 0,
+            unreadable: None,
+            has_backups: true,
+        }
+    }
+
+    /// Its name, or its UUID if another volume in `all` has the same name.
+    pub fn unique_name(&self, all: &[Self]) -> String {
+        match all.iter().filter(|other| other.name == self.name).count() {
+            0 | 1 => self.name.clone(),
+            _ => self.place.volume.to_string(),
+        }
+    }
+}
+
+/// A cluster's UUID and volumes.
+pub(super) struct ClusterVolumes {
+    uuid: Uuid,
+    pub(super) volumes: Vec<VolumeInfo>,
+}
+
+impl ClusterVolumes {
+    pub(super) async fn of(cluster: &impl Cluster) -> Result<Self, JobError> {
+        Ok(Self {
+            uuid: cluster.uuid().await?,
+            volumes: cluster.volumes().await?,
+        })
+    }
+
+    pub(super) fn has(&self, place: Place) -> bool {
+        let is_it = |volume: &VolumeInfo| volume.record.id == place.volume && !volume.deleted;
+        place.cluster == self.uuid && self.volumes.iter().any(is_it)
+    }
+}
+
+async fn with_objects(repository: &Repository<impl Bucket>) -> Result<Vec<StoredVolume>, JobError> {
+    let look_up = |place: Place| async move {
+        let unnamed = StoredVolume::new(place, place.volume.to_string());
+        let newest = newest(&repository.bucket, &place, &repository.cipher).await?;
+        Ok::<_, JobError>(match newest.map(|backup| backup.point) {
+            Some(Ok(point)) => StoredVolume {
+                name: point.volume.name,
+                newest_unix_ms: point.snapshot.created_unix_ms,
+                ..unnamed
+            },
+            Some(Err(why)) => StoredVolume {
+                unreadable: Some(why.to_string()),
+                ..unnamed
+            },
+            None => StoredVolume {
+                has_backups: false,
+                ..unnamed
+            },
+        })
+    };
+    let places = places(&repository.bucket).await?;
+    let found = stream::iter(places).map(look_up).buffered(LOOKUPS_MAX);
+    found.try_collect().await
+}
+
+/// All volumes that have backups in the bucket.
+pub async fn volumes(repository: &Repository<impl Bucket>) -> Result<Vec<StoredVolume>, JobError> {
+    let mut all = with_objects(repository).await?;
+    all.retain(|volume| volume.has_backups);
+    Ok(all)
+}
+
+/// All volumes with this name or UUID. Fails if there is none.
+pub async fn volumes_named(
+    repository: &Repository<impl Bucket>,
+    wanted: &str,
+) -> Result<Vec<StoredVolume>, JobError> {
+    named(volumes(repository).await?, wanted, &repository.name)
+}
+
+/// Finds a backup to read. `cluster` has the cluster's volumes, and is empty if no cluster was asked.
+pub async fn backup(
+    repository: &Repository<impl Bucket>,
+    name: &BackupName,
+    cluster: &[VolumeInfo],
+) -> Result<(StoredVolume, Stored), JobError> {
+    let Repository { bucket, cipher, .. } = repository;
+    let all = volumes(repository).await?;
+    let volume = resolve(all, &name.volume, &repository.name, cluster)?;
+    let jobs = complete_jobs(bucket, &volume.place).await?;
+    let job = name.select(&jobs, &repository.name)?;
+    let found = stored(bucket, &volume.place, job, cipher).await?;
+    let found = found.ok_or_else(|| name.not_found(&repository.name))?;
+    Ok((volume, found))
+}
+
+/// Finds the volume whose backups a job deletes.
+pub(super) async fn volume_to_change(
+    repository: &Repository<impl Bucket>,
+    wanted: &str,
+    cluster: Option<&ClusterVolumes>,
+) -> Result<StoredVolume, JobError> {
+    let all = with_objects(repository).await?;
+    resolve_to_change(all, wanted, &repository.name, cluster)
+}
+
+fn resolve_to_change(
+    mut all: Vec<StoredVolume>,
+    wanted: &str,
+    bucket: &str,
+    cluster: Option<&ClusterVolumes>,
+) -> Result<StoredVolume, JobError> {
+    let is_ours = |volume: &StoredVolume| cluster.is_some_and(|c| c.uuid == volume.place.cluster);
+    // If two clusters have a volume with the same UUID, ours is found first.
+    all.sort_by_key(|volume| !is_ours(volume));
+    let one_cluster = all.iter().all(|v| v.place.cluster == all[0].place.cluster);
+    let volumes = cluster.map_or(&[][..], |cluster| &cluster.volumes);
+    let found = resolve(all, wanted, bucket, volumes)?;
+    let by_uuid = Uuid::try_parse(wanted) == Ok(found.place.volume);
+    let is_certain = by_uuid || is_ours(&found) || (cluster.is_none() && one_cluster);
+    if is_certain || !enabled(Mechanism::ClusterCheck) {
+        return Ok(found);
+    }
+    let doubt = match cluster {
+        Some(_) => "not to this one",
+        None => "and the bucket also has backups of other clusters",
+    };
+    Err(JobError::Unsafe(format!(
+        "the backups of {wanted} in bucket {bucket} belong to cluster {}, {doubt}; to delete them, name the volume by its \
+         UUID, {}",
+        found.place.cluster, found.place.volume
+    )))
+}
+
+fn resolve(
+    all: Vec<StoredVolume>,
+    wanted: &str,
+    bucket: &str,
+    cluster: &[VolumeInfo],
+) -> Result<StoredVolume, JobError> {
+    let mut cluster = cluster.iter();
+    let Some(live) = cluster.find(|v| v.record.name == wanted && !v.deleted) else {
+        let mut found = named(all, wanted, bucket)?;
+        return match found.len() {
+            1 => Ok(found.remove(0)),
+            _ => Err(JobError::Usage(format!(
+                "bucket {bucket} has backups of several volumes that were called {wanted}; name one by its UUID: {}",
+                list_uuids(found)
+            ))),
+        };
+    };
+    if let Some(found) = all.iter().find(|v| v.place.volume == live.record.id) {
+        return Ok(StoredVolume::new(found.place, live.record.name.clone()));
+    }
+    let others = named(all, wanted, bucket)?;
+    Err(JobError::NotFound(format!(
+        "bucket {bucket} has no backup of the current volume {wanted}, only of other volumes that had this name; name one of \
+         them by its UUID: {}",
+        list_uuids(others)
+    )))
+}
+
+fn named(
+    mut all: Vec<StoredVolume>,
+    wanted: &str,
+    bucket: &str,
+) -> Result<Vec<StoredVolume>, JobError> {
+    let unreadable = all.iter().find_map(|volume| volume.unreadable.clone());
+    let uuid = Uuid::try_parse(wanted).ok();
+    all.retain(|volume| volume.name == wanted || Some(volume.place.volume) == uuid);
+    if all.is_empty() {
+        let but = unreadable.map_or(String::new(), |why| {
+            format!(", but some names cannot be read ({why})")
+        });
+        return Err(JobError::NotFound(format!(
+            "bucket {bucket} has no backup of a volume {wanted}{but}; see `ubsctl backup ls --bucket {bucket}`"
+        )));
+    }
+    Ok(all)
+}
+
+/// Lists volumes for an error message, the one with the latest backup first.
+fn list_uuids(mut all: Vec<StoredVolume>) -> String {
+    all.sort_by_key(|volume| std::cmp::Reverse(volume.newest_unix_ms));
+    let each = all.iter().map(|volume| {
+        let newest = time(volume.newest_unix_ms);
+        format!("{} (newest backup: {newest})", volume.place.volume)
+    });
+    each.collect::<Vec<_>>().join(", ")
+}
+
+pub(super) fn time(unix_ms: u64) -> String {
+    let ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_millisecond(ms)
+        .map_or_else(|_| unix_ms.to_string(), |time| format!("{time:.3}"))
+}
+
+/// The name of a backup, such as `data@12`.
+pub fn full_name(point: &Point, number: u32) -> String {
+    format!("{}@{number}", point.volume.name)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::format::Volume;
+
+    fn stored(cluster: u128, volume: u128, name: &str) -> StoredVolume {
+        let (cluster, volume) = (Uuid::from_u128(cluster), Uuid::from_u128(volume));
+        StoredVolume::new(Place { cluster, volume }, name.into())
+    }
+
+    fn live(volume: u128, name: &str) -> VolumeInfo {
+        VolumeInfo {
+            record: Volume {
+                id: Uuid::from_u128(volume),
+                name: name.into(),
+                size_blocks: 1,
+                replicas: 1,
+                shard_bytes: 4096,
+                sector_size: Default::default(),
+                options: Default::default(),
+            },
+            deleted: false,
+            unsupported: None,
+            restores_from: None,
+        }
+    }
+
+    #[test]
+    fn a_name_means_the_live_volume_and_never_a_deleted_one_of_that_name() {
+        let find = |all: Vec<StoredVolume>, wanted: &str, cluster: &[VolumeInfo]| {
+            let found = resolve(all, wanted, "site", cluster);
+            found.map(|found| (found.place.volume.as_u128(), found.name))
+        };
+        let (old, new) = (|| vec![stored(0, 1, "data")], [live(2, "data")]);
+        let refused = find(old(), "data", &new).unwrap_err();
+        assert!(matches!(refused, JobError::NotFound(_)));
+        let uuid = Uuid::from_u128(1).to_string();
+        assert!(refused.to_string().contains(&uuid), "{refused}");
+        assert_eq!(find(old(), &uuid, &new).unwrap().0, 1);
+        let both = || vec![stored(0, 1, "data"), stored(0, 2, "data")];
+        assert_eq!(find(both(), "data", &new).unwrap().0, 2);
+        // A renamed volume has its old name in the bucket until its next backup.
+        let renamed = [live(1, "old"), live(2, "data")];
+        assert_eq!(find(both(), "old", &renamed).unwrap(), (1, "old".into()));
+    }
+
+    #[test]
+    fn a_name_without_a_live_volume_means_the_only_volume_that_had_it() {
+        let deleted = [VolumeInfo {
+            deleted: true,
+            ..live(3, "data")
+        }];
+        let find = |all| resolve(all, "data", "site", &deleted);
+        assert!(find(vec![stored(0, 1, "data"), stored(0, 2, "w")]).is_ok());
+        let several = find(vec![stored(0, 1, "data"), stored(0, 2, "data")]);
+        assert!(matches!(several, Err(JobError::Usage(_))));
+        let none = find(vec![stored(0, 2, "w")]);
+        assert!(matches!(none, Err(JobError::NotFound(_))));
+    }
+
+    #[test]
+    fn deleting_the_backups_of_another_cluster_needs_the_uuid() {
+        let ours = ClusterVolumes {
+            uuid: Uuid::from_u128(7),
+            volumes: Vec::new(),
+        };
+        let all = || vec![stored(8, 1, "theirs"), stored(7, 2, "ours")];
+        let find = |all, wanted: &str, cluster| resolve_to_change(all, wanted, "site", cluster);
+        let uuid = Uuid::from_u128(1).to_string();
+        for cluster in [Some(&ours), None] {
+            let refused = find(all(), "theirs", cluster).unwrap_err();
+            assert!(matches!(refused, JobError::Unsafe(_)));
+            assert!(refused.to_string().contains(&uuid), "{refused}");
+            assert!(find(all(), &uuid, cluster).is_ok());
+        }
+        assert!(find(all(), "ours", Some(&ours)).is_ok());
+        assert!(find(vec![stored(8, 1, "theirs")], "theirs", None).is_ok());
+    }
+
+    #[test]
+    fn backups_are_named_by_volume_and_number() {
+        for text in ["data", "data@12", "data@0000000c-00000000000000ff"] {
+            assert_eq!(text.parse::<BackupName>().unwrap().to_string(), text);
+        }
+        for text in ["", "@1", "data@", "data@mon", "data@-1"] {
+            assert!(text.parse::<BackupName>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_number_that_two_backups_have_is_refused() {
+        let job = |number, random| Job { number, random };
+        let all = [job(13, 5), job(14, 1), job(14, 2)];
+        let find = |text: &str| text.parse::<BackupName>().unwrap().select(&all, "site");
+        assert_eq!(find("w").unwrap(), all[2]);
+        assert_eq!(find("w@13").unwrap(), all[0]);
+        assert!(matches!(find("w@15"), Err(JobError::NotFound(_))));
+        let refused = find("w@14").unwrap_err();
+        assert!(matches!(refused, JobError::Usage(_)));
+        for job in &all[1..] {
+            let name = format!("w@{}", BackupId::unique(*job, all.iter().copied()));
+            assert!(refused.to_string().contains(&name), "{refused}");
+            assert_eq!(find(&name).unwrap(), *job);
+        }
+        let first = BackupId::unique(all[0], all.iter().copied());
+        assert_eq!(first, BackupId::Number(13));
+    }
+}

@@ -1,0 +1,247 @@
+//! [`Cluster`] for a real cluster: metad, and the snapshot reader for the data.
+
+use super::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};
+use crate::format::{Snapshot, Source, Volume, VolumeOptions};
+use crate::reader::Reader;
+use control_api::client::MetadClient;
+use control_api::{Filter, SnapshotView, VolumeView};
+use control_state::{Command, SnapshotOwner, Subject, VolumeChange};
+use futures::stream::{Stream, TryStreamExt as _};
+use shardmap::dirty::BlockSet;
+use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Lba, VolumeId};
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The longest text that metad accepts for an event.
+const EVENT_BYTES_MAX: usize = 512;
+
+#[derive(Clone)]
+pub struct MetadCluster {
+    pub client: MetadClient,
+    /// The longest wait for a snapshot to complete, and for the storage servers to answer.
+    pub timeout: Duration,
+}
+
+impl std::fmt::Debug for MetadCluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("MetadCluster")
+    }
+}
+
+fn id(volume: Uuid) -> VolumeId {
+    VolumeId(volume.into_bytes())
+}
+
+fn filter(volume: Uuid, version: u64) -> Filter {
+    let name = id(volume).to_string();
+    Filter { name, version }
+}
+
+fn snapshot_deleted(name: &str) -> JobError {
+    JobError::Failed(format!(
+        "snapshot {name} was deleted before the backup could read it; run the backup again"
+    ))
+}
+
+impl MetadCluster {
+    async fn volume_view(&self, volume: Uuid) -> Result<VolumeView, JobError> {
+        let found = self.client.volumes(filter(volume, 0)).await?.list;
+        found.into_iter().next().ok_or_else(|| {
+            JobError::NotFound(format!(
+                "there is no volume {volume}; see `ubsctl volume ls`"
+            ))
+        })
+    }
+
+    async fn until_complete(
+        &self,
+        volume: Uuid,
+        snapshot: &Snapshot,
+    ) -> Result<SnapshotView, JobError> {
+        let mut version = 0;
+        loop {
+            let seen = self.client.snapshots(filter(volume, version)).await?;
+            version = seen.version;
+            let mut all = seen.list.into_iter();
+            let found = all.find(|view| snapshot_info(view).record == *snapshot);
+            let found = found.ok_or_else(|| snapshot_deleted(&snapshot.name))?;
+            if !found.pending {
+                return Ok(found);
+            }
+        }
+    }
+}
+
+impl Cluster for MetadCluster {
+    type Source = SnapshotSource;
+
+    async fn uuid(&self) -> Result<Uuid, JobError> {
+        Ok(self.client.cluster().await?.uuid)
+    }
+
+    async fn volumes(&self) -> Result<Vec<VolumeInfo>, JobError> {
+        let all = self.client.volumes(Filter::default()).await?.list;
+        all.iter().map(VolumeInfo::try_from).collect()
+    }
+
+    async fn volume(&self, volume: Uuid) -> Result<VolumeInfo, JobError> {
+        VolumeInfo::try_from(&self.volume_view(volume).await?)
+    }
+
+    async fn snapshots(&self, volume: Uuid) -> Result<Vec<SnapshotInfo>, JobError> {
+        let all = self.client.snapshots(filter(volume, 0)).await?.list;
+        Ok(all.iter().map(snapshot_info).collect())
+    }
+
+    async fn create_snapshot(
+        &self,
+        volume: Uuid,
+        name: &str,
+        bucket: &str,
+    ) -> Result<SnapshotInfo, JobError> {
+        let owner = SnapshotOwner::Backup(bucket.to_owned());
+        self.client
+            .create_owned_snapshot(id(volume), name.to_owned(), owner)
+            .await?;
+        let mut all = self.snapshots(volume).await?.into_iter();
+        all.find(|snapshot| snapshot.record.name == name)
+            .ok_or_else(|| snapshot_deleted(name))
+    }
+
+    async fn open_snapshot(
+        &self,
+        volume: Uuid,
+        snapshot: &Snapshot,
+    ) -> Result<(Volume, SnapshotSource), JobError> {
+        let complete = tokio::time::timeout(self.timeout, self.until_complete(volume, snapshot));
+        let complete = complete.await;
+        // The volume may have grown during the wait.
+        let view = self.volume_view(volume).await?;
+        let Ok(complete) = complete else {
+            return Err(JobError::Failed(format!(
+                "snapshot {0}@{1} is still pending, so nothing was sent; see `ubsctl volume explain {0}`, and run the \
+                 backup again",
+                view.name, snapshot.name
+            )));
+        };
+        let reader = Reader::open(&self.client, self.timeout, &view, &complete?).await?;
+        Ok((volume_record(&view), SnapshotSource(reader)))
+    }
+
+    async fn delete_snapshot(&self, volume: Uuid, snapshot: &Snapshot) -> Result<(), JobError> {
+        let generation = Generation(snapshot.generation);
+        Ok(self.client.delete_snapshot(id(volume), generation).await?)
+    }
+
+    async fn record_backup(
+        &self,
+        volume: Uuid,
+        bucket: &str,
+        number: u32,
+        created_unix_ms: u64,
+    ) -> Result<(), JobError> {
+        let change = VolumeChange::BackedUp {
+            bucket: bucket.to_owned(),
+            point: number,
+            at_unix_ms: created_unix_ms,
+        };
+        Ok(self.client.change_volume(id(volume), change).await?)
+    }
+
+    async fn raise_event(&self, volume: Uuid, text: &str) -> Result<(), JobError> {
+        let text = text[..text.floor_char_boundary(EVENT_BYTES_MAX)].to_owned();
+        let subject = Subject::Volume(id(volume));
+        self.client.command(Command::Note { subject, text }).await?;
+        Ok(())
+    }
+}
+
+/// A snapshot that is read from the storage servers.
+#[derive(Debug)]
+pub struct SnapshotSource(Reader);
+
+impl Source for SnapshotSource {
+    type Error = JobError;
+
+    fn changes(
+        &self,
+        after: Generation,
+        from: Lba,
+    ) -> impl Stream<Item = Result<BlockSet, JobError>> {
+        self.0.changes(after, from).map_err(JobError::from)
+    }
+
+    async fn read(&self, range: BlockRange) -> Result<Vec<u8>, JobError> {
+        self.0.read(range).await.map_err(|why| {
+            let (offset, bytes) = (range.offset_bytes(), range.blocks().0 * BLOCK_BYTES);
+            JobError::Failed(format!(
+                "no backup was made, because {bytes} bytes at offset {offset} of the volume cannot be read: {why}; run the \
+                 backup again. A permanent medium error is cleared by overwriting the blocks, and earlier backups may \
+                 have their data"
+            ))
+        })
+    }
+}
+
+impl TryFrom<&VolumeView> for VolumeInfo {
+    type Error = JobError;
+
+    fn try_from(view: &VolumeView) -> Result<Self, JobError> {
+        let name = &view.name;
+        let unsupported = if !view.shows.is_empty() {
+            Some(format!(
+                "{name} is a view of {}; back up that volume",
+                view.shows
+            ))
+        } else if view.open_access {
+            Some(format!(
+                "{name} is open to standard NVMe hosts and has no snapshots; back it up where it is mounted"
+            ))
+        } else {
+            None
+        };
+        let restores_from = (!view.restores_from.is_empty()).then(|| view.restores_from.parse());
+        Ok(Self {
+            record: volume_record(view),
+            deleted: view.is_deleted(),
+            unsupported,
+            restores_from: restores_from.transpose().map_err(JobError::Failed)?,
+        })
+    }
+}
+
+fn volume_record(view: &VolumeView) -> Volume {
+    let shape = view.map.shape;
+    Volume {
+        id: Uuid::from_bytes(view.id.0),
+        name: view.name.clone(),
+        size_blocks: view.map.size_blocks,
+        replicas: view.map.replicas(),
+        shard_bytes: u64::from(shape.shard_blocks) * u64::from(BLOCK_BYTES),
+        sector_size: view.sector_size,
+        options: VolumeOptions {
+            domain: Some(view.domain.clone()),
+            stride: Some(shape.stride),
+            min_in_sync: Some(view.min_in_sync),
+            layout: Some(shape.layout),
+            labels: view.labels.clone(),
+        },
+    }
+}
+
+fn snapshot_info(view: &SnapshotView) -> SnapshotInfo {
+    SnapshotInfo {
+        record: Snapshot {
+            name: view.name.clone(),
+            generation: view.generation.0,
+            created_unix_ms: view.created_unix_ms,
+        },
+        pending: view.pending,
+        owner: match &view.owner {
+            SnapshotOwner::User => Owner::Unrecorded,
+            SnapshotOwner::Backup(bucket) => Owner::Backup(bucket.clone()),
+            SnapshotOwner::Schedule(_) => Owner::Other,
+        },
+        sector_size: view.sector_size,
+    }
+}

@@ -1,0 +1,26 @@
+//! The jobs that create, find and delete backups.
+//!
+//! A job works on a [`Repository`], talks to the cluster through [`Cluster`], and gets its clock and its identity from a
+//! [`Runtime`]. It prints nothing: progress and warnings go to an [`Observer`].
+//! Programs use [`Repository::open`], [`MetadCluster`] and [`Process`]; tests use models.
+
+mod cluster;
+mod create;
+mod encryption;
+mod error;
+pub mod find;
+mod metad_cluster;
+mod prune;
+mod repository;
+mod retention;
+mod runtime;
+mod snapshots;
+
+pub use cluster::{Cluster, Owner, SnapshotInfo, VolumeInfo};
+pub use create::{CreateOptions, Created, Outcome, create};
+pub use error::JobError;
+pub use metad_cluster::{MetadCluster, SnapshotSource};
+pub use prune::{Deleted, delete, prune};
+pub use repository::{Remote, Repository, with_hold};
+pub use retention::{BackupTime, Retention, keep_newest};
+pub use runtime::{Observer, Process, Progress, Runtime, machine};

@@ -1,0 +1,78 @@
+//! An opened bucket.
+
+use super::{JobError, Runtime};
+use crate::format::{BackupError, Cipher, Hold, Job, Place, at_work};
+use bucket::config::BucketConfig;
+use bucket::s3::S3;
+use bucket::{Bucket, Fault, Patient};
+use std::path::Path;
+use std::time::Duration;
+
+/// A bucket together with its name and its encryption key.
+#[derive(Debug)]
+pub struct Repository<B = Remote> {
+    /// The name of the bucket file, without `.toml`.
+    pub name: String,
+    pub bucket: B,
+    pub cipher: Cipher,
+}
+
+/// An S3 client that retries failed requests.
+pub type Remote = Patient<S3>;
+
+impl Repository {
+    /// Reads the bucket file `NAME.toml` in `directory`, and its key file. Requests are retried for `timeout`.
+    pub fn open(directory: &Path, name: &str, timeout: Duration) -> Result<Self, JobError> {
+        let config = BucketConfig::load(directory, name);
+        let config = config.map_err(|e| JobError::Usage(e.to_string()))?;
+        let cipher = match &config.key_file {
+            Some(path) => Cipher::read(path).map_err(|e| {
+                JobError::Usage(format!("cannot use key_file {}: {e}", path.display()))
+            })?,
+            None => Cipher::default(),
+        };
+        let client = S3::new(&config).map_err(|e| JobError::Failed(e.to_string()))?;
+        Ok(Self {
+            name: name.to_owned(),
+            bucket: Patient::new(client, timeout),
+            cipher,
+        })
+    }
+}
+
+/// Runs `work`, which reads a backup, and keeps other jobs from deleting the backup's data meanwhile.
+/// If the bucket is read-only or full, `work` runs without that protection.
+pub async fn with_hold<T, E: From<BackupError>>(
+    repository: &Repository<impl Bucket>,
+    runtime: &impl Runtime,
+    (place, job): (Place, Job),
+    what: &str,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let hold = match Hold::take(&repository.bucket, place, job, runtime.claim(what)).await {
+        Ok(hold) => hold,
+        Err(BackupError::Bucket(fault @ (Fault::Refused { .. } | Fault::Full(_)))) => {
+            runtime.warning(&format!(
+                "this backup is not protected against deletion while it is read: {fault}"
+            ));
+            return work.await;
+        }
+        Err(error) => return Err(error.into()),
+    };
+    // A failed heartbeat does not stop the work: if data is deleted, the read itself fails.
+    let heartbeat = async || {
+        if let Err(why) = hold.beat().await {
+            runtime.warning(&format!(
+                "cannot renew the protection of this backup against deletion: {why}"
+            ));
+        }
+        Ok(())
+    };
+    let result = at_work(runtime, heartbeat, work).await;
+    if let Err(why) = hold.give_back().await {
+        runtime.warning(&format!(
+            "cannot release this backup, so deleting it will take a minute longer: {why}"
+        ));
+    }
+    result
+}

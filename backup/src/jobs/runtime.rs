@@ -1,0 +1,144 @@
+//! What a job needs from the program that runs it: a clock, an identity, and a receiver for progress and warnings.
+
+use crate::format::{Claim, Clock, Waiting};
+use std::fmt::Debug;
+use std::fs;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The state of a running backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The position in the volume. It starts again at zero if the backup makes another pass.
+    pub block: u64,
+    pub size_blocks: u64,
+    pub sent_bytes: u64,
+}
+
+pub trait Observer: Debug + Sync {
+    /// Reports something that the operator should know and that does not make the job fail.
+    fn warning(&self, text: &str);
+
+    fn progress(&self, _progress: Progress) {}
+}
+
+pub trait Runtime: Waiting + Observer {
+    /// Describes this process to other jobs. `what` is the command, such as `backup create`.
+    fn claim(&self, what: &str) -> Claim;
+}
+
+/// The runtime of a real process, with its observer. It needs tokio's timer.
+#[derive(Debug)]
+pub struct Process<O>(pub O);
+
+impl<O: Observer> Observer for Process<O> {
+    fn warning(&self, text: &str) {
+        self.0.warning(text);
+    }
+
+    fn progress(&self, progress: Progress) {
+        self.0.progress(progress);
+    }
+}
+
+impl<O: Observer> Clock for Process<O> {}
+
+impl<O: Observer> Waiting for Process<O> {
+    async fn pass(&self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
+
+    fn is_dead(&self, other: &Claim) -> bool {
+        let Some((namespace, started)) = other.life.rsplit_once(' ') else {
+            return false;
+        };
+        pid_namespace().as_deref() == Some(namespace)
+            && start_time(other.pid).as_deref() != Some(started)
+    }
+
+    fn watches(&self, other: &Claim) {
+        self.warning(&format!(
+            "{other} was using the backups of this volume; waiting up to a minute to see whether it is still running"
+        ));
+    }
+}
+
+impl<O: Observer> Runtime for Process<O> {
+    fn claim(&self, what: &str) -> Claim {
+        let pid = std::process::id();
+        let life = pid_namespace().zip(start_time(pid));
+        let life = life.map(|(namespace, started)| format!("{namespace} {started}"));
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        Claim {
+            what: what.to_owned(),
+            machine: machine(),
+            pid,
+            life: life.unwrap_or_default(),
+            began_unix_ms: u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+/// The host name of this machine.
+pub fn machine() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into()
+}
+
+/// Identifies this boot and this container. Process IDs are comparable only within both.
+fn pid_namespace() -> Option<String> {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = fs::read_link("/proc/self/ns/pid").ok()?;
+    Some(format!("{} {}", boot.trim(), namespace.display()))
+}
+
+/// The start time of a process, in ticks since boot.
+fn start_time(pid: u32) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The program's name can contain any character, and ends at the last parenthesis.
+    let (_, fields) = stat.rsplit_once(')')?;
+    fields.split_whitespace().nth(19).map(str::to_owned)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[derive(Debug)]
+    struct Silent;
+
+    impl Observer for Silent {
+        fn warning(&self, _: &str) {}
+    }
+
+    #[test]
+    fn only_an_exited_process_of_this_machine_is_known_to_be_dead() {
+        let process = Process(Silent);
+        let me = process.claim("test");
+        assert!(!process.is_dead(&me));
+        let mut exited = std::process::Command::new("true").spawn().unwrap();
+        let pid = exited.id();
+        let started = start_time(pid).unwrap();
+        exited.wait().unwrap();
+        for (life, dead) in [
+            (format!("{} {started}", pid_namespace().unwrap()), true),
+            (format!("another-machine {started}"), false),
+            (String::new(), false),
+        ] {
+            let other = Claim {
+                pid,
+                life,
+                ..me.clone()
+            };
+            assert_eq!(process.is_dead(&other), dead, "{other:?}");
+        }
+    }
+
+    /// Encryption keys are derived from job names, so they must not depend on a seeded generator.
+    #[test]
+    fn job_names_use_system_randomness() {
+        let draw = || {
+            fastrand::seed(1);
+            Process(Silent).random()
+        };
+        assert_ne!(draw(), draw());
+    }
+}
