@@ -44,13 +44,19 @@ impl Errand {
 #[derive(Debug, Default)]
 pub(crate) struct Errands {
     waiting: VecDeque<Errand>,
+    /// Confirmations of removed slices. They come last, so that a new volume does not wait for a mass deletion.
+    removals: VecDeque<Errand>,
     asked: Option<Errand>,
 }
 
 impl Errands {
-    /// After all others.
+    /// After all others in its queue.
     pub(crate) fn add(&mut self, errand: Errand) {
-        self.waiting.push_back(errand);
+        if matches!(errand, Errand::Tell(Command::ConfirmSliceGone { .. })) {
+            self.removals.push_back(errand);
+        } else {
+            self.waiting.push_back(errand);
+        }
     }
 
     /// Before all others: it follows from an answer.
@@ -61,7 +67,10 @@ impl Errands {
     /// Asks the next one, if nothing is asked.
     pub(crate) fn go_on(&mut self, out: &mut Vec<Effect>) {
         if self.asked.is_none() {
-            self.asked = self.waiting.pop_front();
+            self.asked = self
+                .waiting
+                .pop_front()
+                .or_else(|| self.removals.pop_front());
             let asked = self.asked.iter().map(Errand::question);
             out.extend(asked.map(Effect::Ask));
         }

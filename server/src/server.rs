@@ -240,6 +240,7 @@ impl Server {
     ) {
         let before = std::mem::replace(&mut self.seen, index);
         if was_restored_between(before, index) {
+            self.wanted.forget_removals();
             self.register();
         }
         out.push(Effect::KeepHosts(host_nqns.clone()));
@@ -289,6 +290,9 @@ impl Server {
                 }),
                 Answer::Reply(Reply::Done),
             ) => self.wanted.is_known(nsid, size_blocks),
+            (Errand::Tell(Command::ConfirmSliceGone { nsid, .. }), Answer::Refused(_)) => {
+                self.wanted.forget_removal(nsid);
+            }
             // Not used, perhaps because the server that had it has not noticed yet that it is gone.
             (Errand::Store(..), _) => self.retry_by(now.plus_ms(UNKNOWN_PAUSE_MS)),
             // Who asks metad has said why not.

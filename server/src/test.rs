@@ -1,5 +1,7 @@
 //! A server between a metad, a reactor and disks that say what the test wants.
 
+mod deletion;
+
 use crate::fates::Fault;
 use crate::{
     Answer, Effect, Event, Memory, Parts, Question, Registered, Request, Server, SliceEnd,

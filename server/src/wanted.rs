@@ -23,6 +23,10 @@ pub(crate) struct Wanted {
     told: BTreeMap<Nsid, u64>,
     /// Of those, to be looked at: something may have to be ordered.
     due: BTreeSet<Nsid>,
+    /// Due slices that are to be removed. They come last, so that a new volume does not wait for a mass deletion.
+    due_removals: BTreeSet<Nsid>,
+    /// Removed slices that metad still lists because their confirmation is queued. They are not removed again.
+    removed: BTreeSet<Nsid>,
     /// Ordered with a slice, after it.
     next: Option<Request>,
     /// Size last ordered for a slice that is there, so that it is ordered again only to grow.
@@ -52,6 +56,7 @@ impl Wanted {
         for nsid in here.map(|s| s.nsid) {
             self.made.remove(&nsid);
             self.generations.remove(&nsid);
+            self.removed.remove(&nsid);
             self.due.insert(nsid);
         }
     }
@@ -69,6 +74,9 @@ impl Wanted {
         self.waiting.clear();
         self.desired = slices.into_iter().map(|s| (s.nsid, s)).collect();
         self.told.retain(|nsid, _| self.desired.contains_key(nsid));
+        let is_listed = |nsid: &Nsid| self.desired.get(nsid).is_some_and(|slice| slice.remove);
+        self.removed.retain(is_listed);
+        self.due_removals.clear();
         self.due = self.desired.keys().copied().collect();
         self.refused.retain(|nsid, _| self.due.contains(nsid));
     }
@@ -76,6 +84,16 @@ impl Wanted {
     /// metad knows that the slice is here, and how large it is.
     pub(crate) fn is_known(&mut self, nsid: Nsid, size_blocks: u64) {
         self.told.insert(nsid, size_blocks);
+    }
+
+    /// metad did not record the removal of this slice. It is repeated if the next list still has the slice.
+    pub(crate) fn forget_removal(&mut self, nsid: Nsid) {
+        self.removed.remove(&nsid);
+    }
+
+    /// metad was restored from a backup, and may have lost any confirmation of a removal.
+    pub(crate) fn forget_removals(&mut self) {
+        self.removed.clear();
     }
 
     /// What was refused may work by now: space has come back, say.
@@ -104,7 +122,7 @@ impl Wanted {
             return Some(order);
         }
         while self.ordered.len() < ORDERED_MAX {
-            let nsid = self.due.pop_first()?;
+            let nsid = self.next_due()?;
             let Some(mut slice) = self.desired.get(&nsid).cloned() else {
                 continue;
             };
@@ -119,6 +137,16 @@ impl Wanted {
             }
         }
         None
+    }
+
+    fn next_due(&mut self) -> Option<Nsid> {
+        while let Some(nsid) = self.due.pop_first() {
+            if !self.desired.get(&nsid).is_some_and(|slice| slice.remove) {
+                return Some(nsid);
+            }
+            self.due_removals.insert(nsid);
+        }
+        self.due_removals.pop_first()
     }
 
     /// Lets deleted generations go, if there may be some that the store has not been told of.
@@ -147,7 +175,9 @@ impl Wanted {
 
     fn order(&mut self, slice: DesiredSlice) -> Option<Request> {
         let store_index = self.index_of(&slice)?;
-        if self.ordered.contains_key(&slice.nsid) {
+        if self.ordered.contains_key(&slice.nsid)
+            || (slice.remove && self.removed.contains(&slice.nsid))
+        {
             return None;
         }
         let nsid = slice.nsid;
@@ -206,6 +236,7 @@ impl Wanted {
             }
             SliceEnd::Removed => {
                 self.made.remove(&nsid);
+                self.removed.insert(nsid);
                 return vec![gone(slice.store, nsid)];
             }
             SliceEnd::Made {
