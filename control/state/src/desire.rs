@@ -8,7 +8,8 @@ use super::apply::newcomers;
 use super::command::SliceAddress;
 use super::marks::{SliceMark, VolumeMark};
 use super::model::{
-    Content, HostId, Phase, Rollback, State, Volume, reader_host_nqn, storaged_host_nqn,
+    Content, HostId, Phase, Rollback, Slice, State, Store, Volume, reader_host_nqn,
+    storaged_host_nqn,
 };
 use super::wire;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,7 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;
 use shardmap::map::Shape;
 use shardmap::units::{Epoch, Generation, Nsid, ServerId, StoreId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ubs_capnp::Wire;
 use uuid::Uuid;
@@ -119,35 +120,73 @@ pub fn slices_of_server(state: &State, server: ServerId) -> Vec<DesiredSlice> {
         here.map(move |(nsid, slice)| (nsid, (store, slice)))
     });
     let slices: BTreeMap<_, _> = slices.collect();
-    slices
-        .into_iter()
-        .filter_map(|(nsid, (store, slice))| {
-            let volume = state.volumes.get(&slice.volume)?;
-            Some(DesiredSlice {
-                store: slice.store.disk(),
-                store_uuid: store.uuid,
-                nsid: *nsid,
-                volume: slice.volume,
-                size_blocks: volume.growing_to.unwrap_or(volume.map.size_blocks),
-                has_blocks: slice.size_blocks,
-                shape: {
-                    let place = volume.map.place_of(slice.position);
-                    volume.map.shape.of_layer(place.layer)
-                },
-                position: slice.position,
-                open_access: volume.open_access,
-                parent: parent_of(state, volume, slice.store),
-                // A restored state may not know that it was there: one made anew would look whole. Of a
-                // clone, a store that was behind gets its slice when others may have written to theirs.
-                confirmed: slice.confirmed
-                    || !volume.verified
-                    || !volume.isr.contains(&slice.store),
-                remove: slice.dropped || state.is_to_go(slice.volume),
-                generations: volume.verified.then(|| volume.generations()),
-                backup: backup_for(volume, slice.store),
-            })
-        })
-        .collect()
+    let desired = |(nsid, (store, slice)): (&Nsid, _)| desired_slice(state, *nsid, store, slice);
+    slices.into_iter().filter_map(desired).collect()
+}
+
+/// The entry for one slice in [`slices_of_server`], if that list has one.
+pub fn slice_of_server(state: &State, server: ServerId, nsid: Nsid) -> Option<DesiredSlice> {
+    let slice = state.slices.get(&nsid)?;
+    let store = state.store(slice.store).filter(|s| s.server == server)?;
+    desired_slice(state, nsid, store, slice)
+}
+
+/// The slices whose [`DesiredSlice`] may have changed after the entry at `log_index`, provided that no store has moved.
+/// `None` if that is not known, or if there were more than `changes_max` changes.
+pub fn slices_changed_after(
+    state: &State,
+    log_index: u64,
+    changes_max: usize,
+) -> Option<BTreeSet<Nsid>> {
+    let slices = state.slices.changed_after(log_index)?;
+    let volumes = state.volumes.changed_after(log_index)?;
+    if slices.len() + volumes.len() > changes_max {
+        return None;
+    }
+    let (mut slices, mut volumes): (BTreeSet<_>, BTreeSet<_>) =
+        (slices.collect(), volumes.collect());
+    let clones = volumes
+        .iter()
+        .flat_map(|id| state.volumes.with(VolumeMark::Origin(*id)));
+    let clones: Vec<VolumeId> = clones.map(|(id, _)| *id).collect();
+    volumes.extend(clones);
+    for id in volumes {
+        slices.extend(state.volumes.get(&id).into_iter().flat_map(|v| &v.slices));
+        slices.extend(
+            state
+                .slices
+                .with(SliceMark::LeftBy(id))
+                .map(|(nsid, _)| nsid),
+        );
+    }
+    Some(slices)
+}
+
+/// Reads the slice, its store, its volume, and that volume's origin and clones. If it ever reads more,
+/// [`slices_changed_after`] must follow.
+fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Option<DesiredSlice> {
+    let volume = state.volumes.get(&slice.volume)?;
+    Some(DesiredSlice {
+        store: slice.store.disk(),
+        store_uuid: store.uuid,
+        nsid,
+        volume: slice.volume,
+        size_blocks: volume.growing_to.unwrap_or(volume.map.size_blocks),
+        has_blocks: slice.size_blocks,
+        shape: {
+            let place = volume.map.place_of(slice.position);
+            volume.map.shape.of_layer(place.layer)
+        },
+        position: slice.position,
+        open_access: volume.open_access,
+        parent: parent_of(state, volume, slice.store),
+        // A restored state may not know that it was there: one made anew would look whole. Of a
+        // clone, a store that was behind gets its slice when others may have written to theirs.
+        confirmed: slice.confirmed || !volume.verified || !volume.isr.contains(&slice.store),
+        remove: slice.dropped || state.is_to_go(slice.volume),
+        generations: volume.verified.then(|| volume.generations()),
+        backup: backup_for(volume, slice.store),
+    })
 }
 
 /// What a store still needs of the backup that a volume is restored from.

@@ -7,7 +7,7 @@ pub mod asks;
 use crate::*;
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 /// A state with one client that numbers its commands.
@@ -30,6 +30,25 @@ impl Default for Cluster0 {
             woken: Woken::default(),
             sequence: 0,
         }
+    }
+}
+
+fn desired_slices(state: &State) -> BTreeMap<Nsid, DesiredSlice> {
+    let servers = state.servers.keys();
+    let slices = servers.flat_map(|server| desire::slices_of_server(state, *server));
+    slices.map(|slice| (slice.nsid, slice)).collect()
+}
+
+/// The leader sends only the slices that the journal names, so the journal must name every slice that a command changed.
+fn check_changed_slices(before: &BTreeMap<Nsid, DesiredSlice>, state: &State) {
+    let Some(named) = desire::slices_changed_after(state, state.applied_index - 1, usize::MAX)
+    else {
+        return;
+    };
+    let after = desired_slices(state);
+    for nsid in before.keys().chain(after.keys()) {
+        let is_same = before.get(nsid) == after.get(nsid);
+        assert!(is_same || named.contains(nsid), "the journal lacks {nsid}");
     }
 }
 
@@ -74,8 +93,10 @@ impl Cluster0 {
             command,
         };
         let index = self.state.applied_index + 1;
+        let before = desired_slices(&self.state);
         let (reply, _) = apply_and_wake(&mut self.state, index, envelope, &mut self.woken);
         assert_eq!(fsck(&self.state), []);
+        check_changed_slices(&before, &self.state);
         reply
     }
 

@@ -66,6 +66,10 @@ impl Record for Slice {
             .chain(left)
             .collect()
     }
+
+    fn amount(&self) -> Option<(SliceMark, u64)> {
+        Some((SliceMark::Store(self.store.disk()), self.promised_bytes))
+    }
 }
 
 impl Id for Nsid {
@@ -95,9 +99,15 @@ impl Id for ClientId {
 impl State {
     /// Brings what is derived from the records up to date.
     pub fn reindex(&mut self) {
-        self.volumes.reindex();
-        self.slices.reindex();
-        self.clients.reindex();
+        let index = self.applied_index;
+        for mark in self.volumes.reindex(index) {
+            // The slices of a deleted volume are removed when its last clone is gone.
+            if let VolumeMark::Origin(origin) = mark {
+                self.volumes.note_change(index, origin);
+            }
+        }
+        self.slices.reindex(index);
+        self.clients.reindex(index);
     }
 
     /// The same to be written: copied quickly, and slow to search.

@@ -4,7 +4,7 @@
 
 use super::command::{ClientId, EventRecord, Reply};
 use super::limits;
-use super::marks::VolumeMark;
+use super::marks::{SliceMark, VolumeMark};
 use super::schedule::{RunRecord, Schedule, SnapshotOwner};
 use super::table::Table;
 use serde::{Deserialize, Serialize};
@@ -808,11 +808,11 @@ impl State {
 
     /// Bytes promised to slices, by store; stores without slices are absent.
     pub fn promised_bytes(&self) -> BTreeMap<StoreId, u64> {
-        let mut promised = BTreeMap::new();
-        for slice in self.slices.values() {
-            *promised.entry(slice.store.disk()).or_insert(0) += slice.promised_bytes;
-        }
-        promised
+        let of_store = |(mark, bytes)| match mark {
+            SliceMark::Store(store) => Some((store, bytes)),
+            SliceMark::LeftBy(_) => None,
+        };
+        self.slices.totals().filter_map(of_store).collect()
     }
 
     /// How far stores may be filled.

@@ -6,10 +6,13 @@
 
 use serde::de::{Deserialize, Deserializer};
 use serde::ser::{Serialize, Serializer};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::ops::Index;
 use std::sync::Arc;
+
+/// How many changes a table remembers for [`Table::changed_after`].
+const JOURNAL_MAX: usize = 4096;
 
 /// An id of records.
 pub trait Id: Copy + Ord + fmt::Debug {
@@ -27,6 +30,45 @@ pub trait Record: Clone {
 
     /// All that it is looked for by now.
     fn marks(&self) -> Vec<Self::Mark>;
+
+    /// An amount that the table sums up under a mark ([`Table::totals`]).
+    fn amount(&self) -> Option<(Self::Mark, u64)> {
+        None
+    }
+}
+
+/// What the index knows about a record that may have changed since.
+#[derive(Clone)]
+struct Indexed<M> {
+    marks: Vec<M>,
+    amount: Option<(M, u64)>,
+}
+
+impl<M> Indexed<M> {
+    fn of<V: Record<Mark = M>>(record: Option<&V>) -> Self {
+        Self {
+            marks: record.map(V::marks).unwrap_or_default(),
+            amount: record.and_then(V::amount),
+        }
+    }
+}
+
+/// For each mark, the number of records that have an amount under it, and the sum of these amounts.
+type Totals<M> = BTreeMap<M, (usize, u64)>;
+
+fn add_to<M: Ord>(totals: &mut Totals<M>, (mark, amount): (M, u64)) {
+    let (count, sum) = totals.entry(mark).or_default();
+    *count += 1;
+    *sum += amount;
+}
+
+fn subtract_from<M: Ord>(totals: &mut Totals<M>, (mark, amount): (M, u64)) {
+    let (count, sum) = totals.get_mut(&mark).expect("the amount was added");
+    *count -= 1;
+    *sum -= amount;
+    if *count == 0 {
+        totals.remove(&mark);
+    }
 }
 
 /// Records by id, as a `BTreeMap` has them.
@@ -37,7 +79,13 @@ pub struct Table<K: Id, V: Record> {
     /// `None`: records are looked at one by one.
     index: Option<BTreeSet<(V::Mark, K)>>,
     /// Records that may have changed since the index was brought up to date, with their marks there.
-    changed: BTreeMap<K, Vec<V::Mark>>,
+    changed: BTreeMap<K, Indexed<V::Mark>>,
+    /// Part of the index, and valid only with it.
+    totals: Totals<V::Mark>,
+    /// The latest changes with their log indexes, oldest first. Valid only with the index.
+    journal: VecDeque<(u64, K)>,
+    /// The journal has every change after this log index.
+    journal_start: u64,
 }
 
 impl<K: Id, V: Record> Table<K, V> {
@@ -65,8 +113,8 @@ impl<K: Id, V: Record> Table<K, V> {
     pub fn get_mut(&mut self, id: &K) -> Option<&mut V> {
         let chunk = self.chunks.get_mut(&id.chunk())?;
         let record = Arc::make_mut(chunk).get_mut(id)?;
-        let marks = || record.marks();
-        self.changed.entry(*id).or_insert_with(marks);
+        let indexed = || Indexed::of(Some(&*record));
+        self.changed.entry(*id).or_insert_with(indexed);
         Some(record)
     }
 
@@ -79,8 +127,8 @@ impl<K: Id, V: Record> Table<K, V> {
             .values_mut()
             .flat_map(|c| Arc::make_mut(c).iter_mut());
         all.map(move |(id, record)| {
-            let marks = || record.marks();
-            changed.entry(*id).or_insert_with(marks);
+            let indexed = || Indexed::of(Some(&*record));
+            changed.entry(*id).or_insert_with(indexed);
             record
         })
     }
@@ -90,8 +138,8 @@ impl<K: Id, V: Record> Table<K, V> {
         let chunk = self.chunks.entry(id.chunk()).or_default();
         let before = Arc::make_mut(chunk).insert(id, record);
         self.len += usize::from(before.is_none());
-        let marks = || before.as_ref().map(V::marks).unwrap_or_default();
-        self.changed.entry(id).or_insert_with(marks);
+        let indexed = || Indexed::of(before.as_ref());
+        self.changed.entry(id).or_insert_with(indexed);
         before
     }
 
@@ -104,8 +152,8 @@ impl<K: Id, V: Record> Table<K, V> {
             self.chunks.remove(&id.chunk());
         }
         self.len -= 1;
-        let marks = || gone.marks();
-        self.changed.entry(*id).or_insert_with(marks);
+        let indexed = || Indexed::of(Some(&gone));
+        self.changed.entry(*id).or_insert_with(indexed);
         Some(gone)
     }
 
@@ -158,21 +206,73 @@ impl<K: Id, V: Record> Table<K, V> {
         records.filter(move |(id, record)| is_sure(id) || record.marks().contains(&mark))
     }
 
-    /// Brings the index up to date.
-    pub(super) fn reindex(&mut self) {
+    /// The sum of [`Record::amount`] for each mark. With an index, the cost does not depend on the number of records.
+    pub fn totals(&self) -> impl Iterator<Item = (V::Mark, u64)> {
+        let totals = if self.index.is_some() && self.changed.is_empty() {
+            self.totals.clone()
+        } else {
+            self.fresh_totals()
+        };
+        totals.into_iter().map(|(mark, (_, sum))| (mark, sum))
+    }
+
+    /// The ids of the records that entries after `log_index` may have added, changed or removed, possibly with repetitions.
+    /// `None` if the journal does not reach back that far.
+    pub fn changed_after(&self, log_index: u64) -> Option<impl ExactSizeIterator<Item = K>> {
+        let is_current = self.index.is_some() && self.changed.is_empty();
+        let first = self.journal.partition_point(|(at, _)| *at <= log_index);
+        let ids = self.journal.range(first..).map(|(_, id)| *id);
+        (is_current && self.journal_start <= log_index).then_some(ids)
+    }
+
+    /// Adds a change to the journal.
+    pub(super) fn note_change(&mut self, log_index: u64, id: K) {
+        if self.journal.len() == JOURNAL_MAX
+            && let Some((oldest, _)) = self.journal.pop_front()
+        {
+            self.journal_start = oldest;
+        }
+        self.journal.push_back((log_index, id));
+    }
+
+    /// Brings the index up to date with the entry at `log_index`. Returns the marks that records have gained or lost.
+    pub(super) fn reindex(&mut self, log_index: u64) -> Vec<V::Mark> {
         let changed = std::mem::take(&mut self.changed);
         let Some(mut index) = self.index.take() else {
             self.index = Some(self.fresh_index());
-            return;
+            self.totals = self.fresh_totals();
+            self.journal_start = log_index;
+            return Vec::new();
         };
+        let mut moved = Vec::new();
         for (id, before) in changed {
-            let now = self.get(&id).map(V::marks).unwrap_or_default();
-            for mark in before.into_iter().filter(|mark| !now.contains(mark)) {
-                index.remove(&(mark, id));
+            let now = Indexed::of(self.get(&id));
+            for mark in before.marks.iter().filter(|m| !now.marks.contains(m)) {
+                index.remove(&(mark.clone(), id));
+                moved.push(mark.clone());
             }
-            index.extend(now.into_iter().map(|mark| (mark, id)));
+            for mark in now.marks.into_iter().filter(|m| !before.marks.contains(m)) {
+                index.insert((mark.clone(), id));
+                moved.push(mark);
+            }
+            if let Some(amount) = before.amount {
+                subtract_from(&mut self.totals, amount);
+            }
+            if let Some(amount) = now.amount {
+                add_to(&mut self.totals, amount);
+            }
+            self.note_change(log_index, id);
         }
         self.index = Some(index);
+        moved
+    }
+
+    fn fresh_totals(&self) -> Totals<V::Mark> {
+        let mut totals = Totals::new();
+        for amount in self.values().filter_map(V::amount) {
+            add_to(&mut totals, amount);
+        }
+        totals
     }
 
     fn fresh_index(&self) -> BTreeSet<(V::Mark, K)> {
@@ -188,10 +288,12 @@ impl<K: Id, V: Record> Table<K, V> {
         };
         let is_up_to_date = |(_, id): &&(V::Mark, K)| !self.changed.contains_key(id);
         let fresh = self.fresh_index();
-        index
-            .iter()
-            .filter(is_up_to_date)
-            .eq(fresh.iter().filter(is_up_to_date))
+        let has_right_totals = !self.changed.is_empty() || self.totals == self.fresh_totals();
+        has_right_totals
+            && index
+                .iter()
+                .filter(is_up_to_date)
+                .eq(fresh.iter().filter(is_up_to_date))
     }
 
     /// The same records without an index: to be written.
@@ -199,8 +301,7 @@ impl<K: Id, V: Record> Table<K, V> {
         Self {
             chunks: self.chunks.clone(),
             len: self.len,
-            index: None,
-            changed: BTreeMap::new(),
+            ..Self::default()
         }
     }
 }
@@ -212,6 +313,9 @@ impl<K: Id, V: Record> Default for Table<K, V> {
             len: 0,
             index: None,
             changed: BTreeMap::new(),
+            totals: Totals::new(),
+            journal: VecDeque::new(),
+            journal_start: 0,
         }
     }
 }
@@ -288,6 +392,30 @@ mod test {
         fn marks(&self) -> Vec<u32> {
             vec![self % 10, self / 10 % 10]
         }
+
+        fn amount(&self) -> Option<(u32, u64)> {
+            Some((self % 10, u64::from(*self)))
+        }
+    }
+
+    #[test]
+    fn the_journal_has_all_changes_after_an_entry_or_says_that_it_does_not() {
+        let mut table: Table<u16, u32> = Table::default();
+        let after = |table: &Table<u16, u32>, at| table.changed_after(at).map(Vec::from_iter);
+        table.reindex(5);
+        assert_eq!((after(&table, 4), after(&table, 5)), (None, Some(vec![])));
+        table.insert(7, 1);
+        assert_eq!(after(&table, 5), None, "not indexed yet");
+        table.reindex(6);
+        table.remove(&7);
+        table.reindex(7);
+        assert_eq!(after(&table, 5), Some(vec![7, 7]));
+        for id in 1..u16::try_from(JOURNAL_MAX).unwrap() {
+            table.insert(id, 1);
+        }
+        table.reindex(8);
+        assert_eq!(after(&table, 5), None);
+        assert_eq!(after(&table, 6).map(|ids| ids.len()), Some(JOURNAL_MAX));
     }
 
     #[derive(Clone, Debug)]
@@ -330,7 +458,7 @@ mod test {
                         table.values_mut().for_each(|record| *record = 99 - *record);
                         map.values_mut().for_each(|record| *record = 99 - *record);
                     }
-                    Deed::Reindex => table.reindex(),
+                    Deed::Reindex => drop(table.reindex(0)),
                     Deed::Copy => copies.push((table.bare(), map.clone())),
                 }
                 prop_assert!(table.is_sound());
@@ -355,7 +483,7 @@ mod test {
     #[test]
     fn an_index_that_is_wrong_is_found() {
         let mut table: Table<u16, u32> = [(1, 12), (9, 34)].into_iter().collect();
-        table.reindex();
+        table.reindex(0);
         assert!(table.is_sound());
         table.index.as_mut().unwrap().remove(&(3, 9));
         assert!(!table.is_sound());

@@ -5,13 +5,18 @@
 
 use control_api::{AttachmentDesire, SliceDesire};
 use control_state::desire::{
-    attachments_of_host, known_hosts, maintenance_of_server, slices_of_server,
+    attachments_of_host, known_hosts, maintenance_of_server, slice_of_server, slices_changed_after,
+    slices_of_server,
 };
-use control_state::{HostId, State};
+use control_state::{DesiredSlice, HostId, State};
 use serde::Serialize;
-use shardmap::units::{Nsid, ServerId, VolumeId};
+use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use uuid::Uuid;
+
+/// So many changes are always followed one by one. More are followed only if the list is longer than they are.
+const FEW_CHANGES: usize = 64;
 
 /// FNV-1a: the same on every member, and another one if a single byte differs.
 fn checksum(item: &impl Serialize) -> u64 {
@@ -19,6 +24,19 @@ fn checksum(item: &impl Serialize) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
         (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     })
+}
+
+/// The share of one item in the checksum of a list. Shares are added, so that one item can be replaced cheaply. The
+/// mixing (from SplitMix64) keeps similar changes of two items from cancelling each other.
+const fn share(sum: u64) -> u64 {
+    let sum = (sum ^ (sum >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let sum = (sum ^ (sum >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    sum ^ (sum >> 31)
+}
+
+fn stores_of(state: &State, server: ServerId) -> Vec<(StoreId, Uuid)> {
+    let stores = state.stores.iter().filter(|(_, s)| s.server == server);
+    stores.map(|(id, store)| (*id, store.uuid)).collect()
 }
 
 /// Checksums of the items of a list.
@@ -57,8 +75,11 @@ type Admissions = (Vec<String>, Vec<String>);
 struct OfServer {
     slices: Sums<Nsid>,
     maintenance: Sums<VolumeId>,
-    /// Of both.
+    /// The sum of the shares of all slices.
     sum: u64,
+    /// The log index of the state that the slices were taken from, and the server's stores at that time.
+    log_index: u64,
+    stores: Vec<(StoreId, Uuid)>,
     admitted: Rc<Admitted>,
     /// What its bell had rung last.
     rung: u64,
@@ -66,7 +87,52 @@ struct OfServer {
 
 impl OfServer {
     fn token(&self) -> u64 {
-        token(&(self.sum, self.admitted.sum))
+        token(&(self.sum, &self.maintenance, self.admitted.sum))
+    }
+
+    /// Updates the list, and returns what has changed in it. The cost follows the changes, not the length of the list.
+    fn update(&mut self, state: &State, server: ServerId) -> SliceDesire {
+        let stores = stores_of(state, server);
+        let changed =
+            slices_changed_after(state, self.log_index, self.slices.len().max(FEW_CHANGES));
+        let mut answer = SliceDesire::default();
+        if let Some(changed) = changed.filter(|_| stores == self.stores) {
+            for nsid in changed {
+                self.set(nsid, slice_of_server(state, server, nsid), &mut answer);
+            }
+        } else {
+            let mut all: BTreeMap<_, _> = self.slices.keys().map(|nsid| (*nsid, None)).collect();
+            let current = slices_of_server(state, server).into_iter();
+            all.extend(current.map(|slice| (slice.nsid, Some(slice))));
+            for (nsid, slice) in all {
+                self.set(nsid, slice, &mut answer);
+            }
+        }
+        answer.maintenance = maintenance_of_server(state, server);
+        let maintenance = sums(&answer.maintenance, |m| m.volume);
+        let volumes = (&self.maintenance, &maintenance);
+        answer.gone_maintenance = keep_changes(&mut answer.maintenance, volumes, |m| m.volume);
+        (self.maintenance, self.stores, self.log_index) =
+            (maintenance, stores, state.applied_index);
+        answer
+    }
+
+    /// Sets or removes one slice, and adds it to `changes` if that makes a difference.
+    fn set(&mut self, nsid: Nsid, slice: Option<DesiredSlice>, changes: &mut SliceDesire) {
+        let now = slice.as_ref().map(checksum);
+        let before = match now {
+            Some(sum) => self.slices.insert(nsid, sum),
+            None => self.slices.remove(&nsid),
+        };
+        if before == now {
+            return;
+        }
+        let others = self.sum.wrapping_sub(before.map_or(0, share));
+        self.sum = others.wrapping_add(now.map_or(0, share));
+        match slice {
+            Some(slice) => changes.slices.push(slice),
+            None => changes.gone_slices.extend([nsid]),
+        }
     }
 }
 
@@ -133,7 +199,7 @@ impl Lists {
         let index = state.servers[&server].desired_index;
         let told = self.servers.remove(&server);
         let told = told.filter(|told| known != 0 && told.token() == known);
-        let Some(before) = told else {
+        let Some(mut list) = told else {
             let (list, answer) = self.whole(state, server, rung);
             let (token, nqns) = (list.token(), list.admitted.nqns.iter());
             let host_nqns = nqns.cloned().collect();
@@ -146,21 +212,16 @@ impl Lists {
             };
         };
         let admitted = self.admitted(state, rung.admissions);
-        let (came, went) = (*self.between(&before.admitted, &admitted)).clone();
-        let (now, mut answer) = if before.rung == rung.own {
-            let now = OfServer { admitted, ..before };
-            (now, SliceDesire::default())
+        let (came, went) = (*self.between(&list.admitted, &admitted)).clone();
+        let mut answer = if list.rung == rung.own {
+            SliceDesire::default()
         } else {
-            let (now, mut answer) = self.whole(state, server, rung);
-            let slices = (&before.slices, &now.slices);
-            answer.gone_slices = keep_changes(&mut answer.slices, slices, |s| s.nsid);
-            let volumes = (&before.maintenance, &now.maintenance);
-            answer.gone_maintenance = keep_changes(&mut answer.maintenance, volumes, |m| m.volume);
-            (now, answer)
+            list.update(state, server)
         };
+        (list.admitted, list.rung) = (admitted, rung.own);
         (answer.host_nqns, answer.gone_nqns) = (came, went);
-        (answer.index, answer.token, answer.changes) = (index, now.token(), true);
-        self.servers.insert(server, now);
+        (answer.index, answer.token, answer.changes) = (index, list.token(), true);
+        self.servers.insert(server, list);
         answer
     }
 
@@ -199,7 +260,12 @@ impl Lists {
         let slices = sums(&answer.slices, |s| s.nsid);
         let maintenance = sums(&answer.maintenance, |m| m.volume);
         let list = OfServer {
-            sum: checksum(&(&slices, &maintenance)),
+            sum: slices
+                .values()
+                .map(|sum| share(*sum))
+                .fold(0, u64::wrapping_add),
+            log_index: state.applied_index,
+            stores: stores_of(state, server),
             slices,
             maintenance,
             admitted,

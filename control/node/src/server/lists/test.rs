@@ -178,3 +178,19 @@ fn little_is_sent_for_a_little_change() {
     it.run(server(4));
     assert!(it.woken.admissions && it.woken.hosts.is_empty());
 }
+
+#[test]
+fn a_new_volume_makes_the_leader_look_at_its_own_slices_only() {
+    let mut it = Cluster0::with_servers(3);
+    let mut create = |i: u8| {
+        it.run(Command::CreateVolume(NewVolume {
+            id: VolumeId([i; 16]),
+            size_bytes: 64 << 20,
+            ..volume(&format!("v{i}"))
+        }))
+    };
+    (1..=20).for_each(|i| drop(create(i)));
+    let changed = slices_changed_after(&it.state, it.state.applied_index - 1, FEW_CHANGES);
+    let own = &it.state.volumes[&VolumeId([20; 16])].slices;
+    assert_eq!(changed, Some(own.iter().copied().collect()));
+}
