@@ -23,6 +23,7 @@ use control_state::{ClientId, Command, Refusal, Reply, Sequence, limits};
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify, Semaphore};
@@ -94,6 +95,8 @@ struct Shared {
     /// Leaders so far that nobody has named, the newest last.
     heard: RefCell<VecDeque<String>>,
     next_member: Cell<usize>,
+    /// Members that timed out. Each is skipped once in the search for the leader.
+    timed_out: RefCell<BTreeSet<String>>,
     has_reached: Cell<bool>,
     left_out: RefCell<Option<LeftOut>>,
     /// Rung when that is news.
@@ -104,6 +107,10 @@ struct Shared {
     lists: RefCell<watch::Lists>,
     /// Rung after each new connection, so that reports are repeated to a new leader at once.
     relinked: Notify,
+    /// The current connection has brought an answer.
+    link_has_answered: Cell<bool>,
+    /// Notified when a connection brings its first answer, so that watches leave the connections before it.
+    leader_found: Notify,
 }
 
 /// Somebody who takes part no more.
@@ -160,6 +167,8 @@ fn backoff(failures: u32, ms_max: u64) -> Duration {
 enum Attempt {
     /// Ask again; with the leader's address if it is known.
     Redirected(Option<String>),
+    /// The leader has answered on a newer connection. Ask again there.
+    Replaced,
     /// The link is of no more use.
     Broken(String),
 }
@@ -181,12 +190,15 @@ impl MetadClient {
             leader: RefCell::new(None),
             heard: RefCell::default(),
             next_member: Cell::new(0),
+            timed_out: RefCell::default(),
             has_reached: Cell::new(false),
             left_out: RefCell::default(),
             found_left_out: Notify::new(),
             is_retrying: Cell::new(false),
             lists: RefCell::default(),
             relinked: Notify::new(),
+            link_has_answered: Cell::new(false),
+            leader_found: Notify::new(),
         }))
     }
 
@@ -280,6 +292,7 @@ impl MetadClient {
                     *self.0.leader.borrow_mut() = Some(leader);
                     continue;
                 }
+                Err(Attempt::Replaced) => continue,
                 Err(Attempt::Redirected(_)) => "the members have no leader".to_owned(),
                 Err(Attempt::Broken(why)) => why,
             };
@@ -321,9 +334,14 @@ impl MetadClient {
             Some(within) => tokio::time::timeout(within, asked)
                 .await
                 .unwrap_or_else(|_| {
+                    self.on_timeout(&link.address);
                     Err(capnp::Error::overloaded(format!("no answer in {within:?}")))
                 }),
-            None => asked.await,
+            None => tokio::select! {
+                biased;
+                answer = asked => answer,
+                () = self.until_replaced(&link) => return Err(Attempt::Replaced),
+            },
         };
         match answer {
             Ok(Answer::NotLeader { leader, heirs }) => {
@@ -346,6 +364,9 @@ impl MetadClient {
             }
             Ok(answer) => {
                 self.0.is_retrying.set(false);
+                if self.is_current(&link) && !self.0.link_has_answered.replace(true) {
+                    self.0.leader_found.notify_waiters();
+                }
                 self.on_taking_part(&link.address);
                 Ok(answer)
             }
@@ -356,6 +377,30 @@ impl MetadClient {
         }
     }
 
+    /// Waits until the leader has answered on another connection. A watch has no timeout, so without this it would stay
+    /// with a member that hangs or is cut off, although the daemon's reports have found the new leader.
+    async fn until_replaced(&self, link: &Rc<Link>) {
+        loop {
+            self.0.leader_found.notified().await;
+            if !self.is_current(link) {
+                return;
+            }
+        }
+    }
+
+    fn is_current(&self, link: &Rc<Link>) -> bool {
+        let current = self.0.link.borrow();
+        current.as_ref().is_some_and(|c| Rc::ptr_eq(c, link))
+    }
+
+    fn on_timeout(&self, address: &str) {
+        let is_known = |known: &String| known == address;
+        let heard = self.0.heard.borrow();
+        if self.0.config.members.iter().chain(&*heard).any(is_known) {
+            self.0.timed_out.borrow_mut().insert(address.to_owned());
+        }
+    }
+
     /// The connection in use, or a new one: to the leader if it is known, else to the next member.
     async fn link(&self) -> Result<Rc<Link>, Attempt> {
         let _one_at_a_time = self.0.connecting.lock().await;
@@ -363,18 +408,48 @@ impl MetadClient {
             return Ok(Rc::clone(link));
         }
         let said = self.0.leader.borrow_mut().take();
+        let is_searching = said.is_none() && self.is_retrying() && self.0.config.members.len() > 1;
         let address = said.unwrap_or_else(|| self.next_member());
-        let within = Duration::from_millis(self.0.config.connect_timeout_ms);
-        match Link::connect(&address, within).await {
+        match self.connect(&address, is_searching).await {
             Ok(link) => {
                 self.0.has_reached.set(true);
                 let link = Rc::new(link);
                 *self.0.link.borrow_mut() = Some(Rc::clone(&link));
+                self.0.link_has_answered.set(false);
+                self.0.timed_out.borrow_mut().remove(&address);
                 self.0.relinked.notify_waiters();
                 Ok(link)
             }
-            Err(e) => Err(Attempt::Broken(format!("{address}: {e}"))),
+            Err(e) => {
+                if e.kind() == io::ErrorKind::TimedOut {
+                    self.on_timeout(&address);
+                }
+                Err(Attempt::Broken(format!("{address}: {e}")))
+            }
         }
+    }
+
+    /// During a search for the leader, a member must also answer within the connect timeout. The kernel accepts the
+    /// connections of a process that hangs, and each such member would otherwise cost a whole answer timeout.
+    async fn connect(&self, address: &str, is_searching: bool) -> io::Result<Link> {
+        let config = &self.0.config;
+        let within = Duration::from_millis(config.connect_timeout_ms);
+        let link = Link::connect(address, within).await?;
+        if is_searching {
+            self.0.has_reached.set(true);
+            let status = ask_over(
+                &link,
+                &Question::MemberStatus,
+                &config.program,
+                config.knows,
+            );
+            // Any other error is reported by the request that follows.
+            if tokio::time::timeout(within, status).await.is_err() {
+                let why = format!("no answer in {within:?}");
+                return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+            }
+        }
+        Ok(link)
     }
 
     /// Somebody who was asked takes part in the cluster no more. Others do, where it says.
@@ -418,8 +493,18 @@ impl MetadClient {
         }
     }
 
-    /// Whom to ask if nobody says who leads: those that were named, and those that led, in turn.
+    /// The member to try when the leader is unknown. The loop ends because each skip removes an entry from the set.
     fn next_member(&self) -> String {
+        loop {
+            let member = self.next_in_rotation();
+            if !self.0.timed_out.borrow_mut().remove(&member) {
+                return member;
+            }
+        }
+    }
+
+    /// Goes through the configured members, and then through earlier leaders.
+    fn next_in_rotation(&self) -> String {
         let (named, heard) = (&self.0.config.members, self.0.heard.borrow());
         let next = self.0.next_member.get();
         self.0.next_member.set(next.wrapping_add(1));
@@ -440,9 +525,8 @@ impl MetadClient {
     }
 
     fn discard(&self, link: &Rc<Link>) {
-        let mut current = self.0.link.borrow_mut();
-        if current.as_ref().is_some_and(|c| Rc::ptr_eq(c, link)) {
-            *current = None;
+        if self.is_current(link) {
+            *self.0.link.borrow_mut() = None;
         }
     }
 

@@ -59,3 +59,32 @@ async fn a_member_that_answers_is_no_longer_reported_as_excluded() {
     };
     tokio::task::LocalSet::new().run_until(test).await;
 }
+
+#[tokio::test]
+async fn a_watch_leaves_a_member_that_hangs_when_another_request_finds_the_leader() {
+    let test = async {
+        // The kernel accepts its connections, and nothing answers them.
+        let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let members = vec![hung.local_addr().unwrap().to_string(), start_member().await];
+        let client = MetadClient::new(ClientConfig {
+            answer_timeout_ms: 1_000,
+            ..ClientConfig::new(members, "test")
+        });
+        let both = async { tokio::join!(client.watch(&Question::Cluster), client.cluster()) };
+        let both = tokio::time::timeout(Duration::from_secs(60), both).await;
+        let (watched, asked) = both.expect("the watch stays with the member that hangs");
+        assert!(watched.is_ok() && asked.is_ok());
+    };
+    tokio::task::LocalSet::new().run_until(test).await;
+}
+
+#[test]
+fn a_member_that_timed_out_is_skipped_once() {
+    let members = ["a:1", "b:1"].map(String::from).to_vec();
+    let client = MetadClient::new(ClientConfig::new(members, "test"));
+    client.on_timeout("a:1");
+    assert_eq!(
+        [(); 3].map(|()| client.next_member()),
+        ["b:1", "a:1", "b:1"]
+    );
+}
