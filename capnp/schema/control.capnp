@@ -35,6 +35,7 @@ interface Member {
   lead @5 (cluster :Uuid, receiver :UInt64, lineage :UInt16) -> ();  # the leader goes, and asks this one to stand
   recall @6 (cluster :Uuid, member :UInt64, lineage :UInt16) -> (promised :Progress, committed :Progress);
   # What this one knows `member`, an id of consensus, to have promised, and what it knows to be committed.
+  probe @7 (cluster :Uuid, receiver :UInt64, lineage :UInt16) -> (state :PeerState);  # since release 0.3
 }
 
 struct MemberAddress {
@@ -61,6 +62,15 @@ struct MemberFacts {
     setBack @1;  # the data directory was an older copy, and was put aside
     parted @2;   # it has committed entries that the leader does not have
   }
+}
+
+struct PeerState {
+  # The answer to a probe, from which members decide about elections. Ids are ids of consensus.
+  lastEntry @0 :Progress;
+  serves @1 :Bool;                     # it is the leader, and a majority confirms it
+  hasLeader @2 :Bool;                  # it does not want an election
+  unreachable @3 :List(UInt64);        # the members that failed its latest probe
+  renumbered @4 :List(MemberAddress);  # the members that it reaches only at their configured address
 }
 
 struct Progress {

@@ -6,6 +6,7 @@ use capnp_rpc::{RpcSystem, twoparty};
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader, BufWriter};
 use std::cell::Cell;
 use std::io;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -61,6 +62,8 @@ pub fn halves(stream: TcpStream) -> (impl AsyncRead + Unpin, impl AsyncWrite + U
 pub struct Link {
     /// Where it goes, as it was asked for.
     pub address: String,
+    /// What the address resolved to.
+    pub socket: SocketAddr,
     entrance: Entrance,
     closed: Rc<Cell<bool>>,
     task: JoinHandle<()>,
@@ -82,6 +85,7 @@ impl Link {
             .await
             .map_err(|_| late())??;
         tune(&stream)?;
+        let socket = stream.peer_addr()?;
         let (reader, writer) = halves(stream);
         let network = twoparty::VatNetwork::new(
             reader,
@@ -104,6 +108,7 @@ impl Link {
         });
         Ok(Self {
             address: address.to_owned(),
+            socket,
             entrance,
             closed,
             task,

@@ -6,11 +6,12 @@
 #[cfg(test)]
 #[path = "../../state/src/test/commands.rs"]
 mod any_command;
+mod election;
 mod members;
 mod raft;
 mod server;
 
 pub use server::{
-    Image, ImageFacts, Node, NodeConfig, RecoverError, Restore, RestoreError, Sealed, StartError,
-    listen, plant, recover,
+    Image, ImageFacts, Node, NodeConfig, Quorum, RecoverError, Restore, RestoreError, Sealed,
+    StartError, listen, plant, recover,
 };

@@ -35,6 +35,9 @@ pub(crate) struct LogStore {
     snapshot: Option<watch::Receiver<Reach>>,
     /// Whose part in consensus it is for, by its id there.
     member: Option<u64>,
+    /// While this is true, appends wait as they do for a disk that hangs.
+    #[cfg(test)]
+    pub(crate) hangs: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -107,6 +110,8 @@ impl LogStore {
             disk: Rc::new(disk),
             snapshot: None,
             member: None,
+            #[cfg(test)]
+            hangs: watch::Sender::new(false),
         })
     }
 
@@ -312,6 +317,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        #[cfg(test)]
+        self.hangs
+            .subscribe()
+            .wait_for(|hangs| !hangs)
+            .await
+            .unwrap();
         let mut records = Vec::new();
         {
             let mut mem = self.mem.borrow_mut();

@@ -11,6 +11,9 @@
 //! * `progress`: what members have told one another, and must not forget.
 
 pub(crate) mod bells;
+pub(crate) mod clock;
+#[cfg(test)]
+pub(crate) mod cuts;
 pub(crate) mod disk;
 mod env;
 pub(crate) mod history;

@@ -1,10 +1,12 @@
 //! Raft messages to other members, over Cap'n Proto.
 
+use super::clock::Clock;
 use super::life::Place;
 use super::machine::Machine;
 use super::progress::{Progress, Promises};
 use super::record::{decode, encode};
 use super::{LogId, Raft, TypeConfig, level_of};
+use crate::election::Election;
 use control_api::link::Link;
 use openraft::error::{
     InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable,
@@ -18,6 +20,7 @@ use openraft::{AnyError, BasicNode, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shardmap::level::Level;
+use shardmap::units::Moment;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -40,9 +43,11 @@ pub(crate) struct Network {
     pub(crate) links: Links,
     /// What members have told us.
     pub(crate) promises: Promises,
-    /// Who gets no message of consensus, as if he were cut off.
+    /// Records acknowledgements, chooses addresses, and silences a leader that has lost its majority.
+    pub(crate) election: Rc<RefCell<Election>>,
+    pub(crate) clock: Clock,
     #[cfg(test)]
-    pub(crate) silent_to: Rc<std::cell::RefCell<std::collections::BTreeSet<u64>>>,
+    pub(crate) cuts: super::cuts::Cuts,
 }
 
 /// Connections to members. openraft makes a new [`Peer`] for each proof that we lead.
@@ -53,6 +58,7 @@ pub(crate) type Links = Rc<RefCell<BTreeMap<u64, Rc<Link>>>>;
 pub(crate) struct Peer {
     network: Network,
     id: u64,
+    /// The replicated address.
     address: String,
 }
 
@@ -97,9 +103,9 @@ impl Peer {
         A: DeserializeOwned,
         E: DeserializeOwned + std::error::Error,
     {
-        #[cfg(test)]
-        if self.network.silent_to.borrow().contains(&self.id) {
-            let why = io::Error::other("it is cut off");
+        let now = self.network.clock.now();
+        if !matches!(kind, Kind::Vote) && self.network.election.borrow().must_be_silent(now) {
+            let why = io::Error::other("this leader is not connected to a majority");
             return Err(RPCError::Unreachable(Unreachable::new(&why)));
         }
         let message = encode(level, ask).map_err(|e| network(&e))?;
@@ -121,14 +127,26 @@ impl Peer {
         answer.map_err(|e| RPCError::RemoteError(RemoteError::new(self.id, e)))
     }
 
+    fn record_acknowledgement(&self, sent_at: Moment) {
+        let mut election = self.network.election.borrow_mut();
+        election.on_acknowledged(self.id, sent_at);
+    }
+
     /// The connection in use, or a new one.
     async fn link(&self, within: Duration) -> io::Result<Rc<Link>> {
+        #[cfg(test)]
+        self.network.cuts.pass(self.id).await?;
+        let address = self
+            .network
+            .election
+            .borrow()
+            .address_of(self.id, &self.address);
         let links = &self.network.links;
         let there = links.borrow().get(&self.id).cloned();
-        if let Some(link) = there.filter(|l| l.is_open() && l.address == self.address) {
+        if let Some(link) = there.filter(|l| l.is_open() && l.address == address) {
             return Ok(link);
         }
-        let link = Rc::new(Link::connect(&self.address, within).await?);
+        let link = Rc::new(Link::connect(&address, within).await?);
         links.borrow_mut().insert(self.id, Rc::clone(&link));
         Ok(link)
     }
@@ -229,6 +247,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         // An entry may be of the next level before it is committed.
         let entries = rpc.entries.iter().filter_map(level_of);
         let level = entries.fold(self.level(), Level::max);
+        let sent_at = self.network.clock.now();
         let answer = self.call(Kind::Append, level, &rpc, option.hard_ttl());
         let answer: Answered<AppendEntriesResponse<u64>> = answer.await;
         let answer = answer?;
@@ -245,8 +264,9 @@ impl RaftNetwork<TypeConfig> for Peer {
                     return Err(RPCError::Unreachable(Unreachable::new(&why)));
                 }
             }
-            AppendEntriesResponse::HigherVote(_) => {}
+            AppendEntriesResponse::HigherVote(_) => return Ok(answer),
         }
+        self.record_acknowledgement(sent_at);
         Ok(answer)
     }
 
@@ -258,8 +278,15 @@ impl RaftNetwork<TypeConfig> for Peer {
         InstallSnapshotResponse<u64>,
         RPCError<u64, BasicNode, RaftError<u64, InstallSnapshotError>>,
     > {
-        self.call(Kind::InstallSnapshot, self.level(), &rpc, option.hard_ttl())
-            .await
+        let sent_at = self.network.clock.now();
+        let answer = self.call(Kind::InstallSnapshot, self.level(), &rpc, option.hard_ttl());
+        let answer: Result<InstallSnapshotResponse<u64>, Failed<InstallSnapshotError>> =
+            answer.await;
+        let answer = answer?;
+        if answer.vote <= rpc.vote {
+            self.record_acknowledgement(sent_at);
+        }
+        Ok(answer)
     }
 
     async fn vote(
@@ -267,12 +294,14 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: VoteRequest<u64>,
         option: RPCOption,
     ) -> Answered<VoteResponse<u64>> {
+        let sent_at = self.network.clock.now();
         let answer = self.call(Kind::Vote, self.level(), &rpc, option.hard_ttl());
         let answer: Answered<VoteResponse<u64>> = answer.await;
         let answer = answer?;
         if answer.vote_granted {
             let promises = &self.network.promises;
             promises.hear(self.id, Progress::new(&rpc.vote, 0));
+            self.record_acknowledgement(sent_at);
         }
         Ok(answer)
     }
@@ -311,13 +340,13 @@ pub(crate) fn read_vote(level: Level, message: &[u8]) -> Result<Ballot, postcard
     decode(level, message)
 }
 
-/// As consensus answers whoever lacks an entry: he lets others stand for election before he does so again.
+/// Refuses a vote as Raft does. `lacked` is a committed entry that the candidate lacks, if that is the reason.
 pub(crate) fn deny_vote(
     level: Level,
     vote: Vote<u64>,
-    lacked: Progress,
+    lacked: Option<Progress>,
 ) -> Result<Vec<u8>, postcard::Error> {
-    let denied = VoteResponse::new(vote, Some(LogId::from(lacked)), false);
+    let denied = VoteResponse::new(vote, lacked.map(LogId::from), false);
     encode(level, &Ok::<_, RaftError<u64>>(denied))
 }
 

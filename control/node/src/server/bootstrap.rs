@@ -125,7 +125,7 @@ pub(super) async fn connect(peer: &MemberAddress) -> Result<Link, String> {
 }
 
 /// In the oldest level that we speak: what is asked here is the same in all.
-fn greet(config: &NodeConfig, link: &Link) -> member::Client {
+pub(super) fn greet(config: &NodeConfig, link: &Link) -> member::Client {
     let levels = &config.levels;
     enter(link, *levels.start(), *levels.end())
 }

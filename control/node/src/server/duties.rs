@@ -8,7 +8,6 @@ use crate::raft::record;
 use control_api::wall_clock::unix_ms;
 use control_api::{Liveness, Reporter, ResilverOutcome, ResilverReport};
 use control_state::{Command, Envelope, Subject};
-use openraft::ServerState;
 use shardmap::level::Level;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -20,34 +19,17 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Runs as long as the member.
 pub(super) async fn run(node: Rc<Node>) {
-    let raft = node.raft_when_started().await;
-    let mut role = raft.server_metrics();
     loop {
-        let leads = role.borrow_and_update().state == ServerState::Leader;
-        if leads {
-            let now = node.now();
-            node.health.borrow_mut().begin(now);
-            node.lists.borrow_mut().clear();
-            node.members.borrow_mut().begin(now);
-            node.bump_reported();
-            tokio::select! {
-                () = lead(&node) => {}
-                () = until_not_leader(&mut role) => {}
-            }
-        } else if role.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-async fn until_not_leader(
-    role: &mut tokio::sync::watch::Receiver<
-        openraft::metrics::RaftServerMetrics<u64, openraft::BasicNode>,
-    >,
-) {
-    while role.borrow_and_update().state == ServerState::Leader {
-        if role.changed().await.is_err() {
-            return;
+        node.until_serving(true).await;
+        // Daemons could not report while this member did not serve, so their timeouts start now.
+        let now = node.now();
+        node.health.borrow_mut().begin(now);
+        node.lists.borrow_mut().clear();
+        node.members.borrow_mut().begin(now);
+        node.bump_reported();
+        tokio::select! {
+            () = lead(&node) => {}
+            () = node.until_serving(false) => {}
         }
     }
 }

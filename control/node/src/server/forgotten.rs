@@ -91,7 +91,10 @@ impl Node {
     pub(super) async fn lacked(&self, raft: &Raft, ask: &Ballot) -> Option<Progress> {
         let metrics = raft.server_metrics().borrow().clone();
         let members = metrics.membership_config.membership();
-        let nodes = members.nodes().map(|(id, node)| (*id, node.clone()));
+        let nodes = members.nodes().map(|(id, node)| {
+            let address = self.elections.core.borrow().address_of(*id, &node.addr);
+            (*id, BasicNode::new(address))
+        });
         let candidate = ask.vote.leader_id.node_id;
         let nodes: BTreeMap<u64, BasicNode> = nodes.filter(|(id, _)| *id != candidate).collect();
         // Who lives answers in a few milliseconds. Waiting longer for one that is dead would let the next member stand

@@ -69,6 +69,9 @@ async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
         return true;
     };
     let seen = node.see_members(raft).await;
+    if node.record_new_addresses(&seen).await {
+        return true;
+    }
     let look = node.members.borrow_mut().look(node.now(), &seen);
     let is_busy = look.is_busy();
     let Some(step) = look.step else {
@@ -158,16 +161,24 @@ pub(super) fn left_out(us: &MemberAddress, at: Place, other: &MemberStatus) -> O
 impl Node {
     /// Whether a leader is heard of, who counts on this member.
     fn is_led(&self, raft: &Raft) -> bool {
-        let metrics = raft.server_metrics();
-        let metrics = metrics.borrow();
+        let metrics = raft.server_metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let counts = membership.get_node(&self.raft_id()).is_some();
-        metrics.current_leader.is_some() && counts
+        self.current_leader().is_some() && counts
     }
 
     async fn until_leaderless(&self, raft: &Raft) {
         let mut metrics = raft.server_metrics();
-        while self.is_led(raft) && metrics.changed().await.is_ok() {}
+        let mut leadership = self.elections.leadership.subscribe();
+        while self.is_led(raft) {
+            let changed = tokio::select! {
+                changed = metrics.changed() => changed,
+                changed = leadership.changed() => changed,
+            };
+            if changed.is_err() {
+                return;
+            }
+        }
     }
 
     /// Finds out why there is no leader, if others have one: nobody speaks to a member that was removed.
@@ -253,7 +264,7 @@ impl Node {
     }
 
     /// What whoever is there says of himself; `None`: nobody answers.
-    async fn facts_at(&self, address: String) -> Option<MemberFacts> {
+    pub(super) async fn facts_at(&self, address: String) -> Option<MemberFacts> {
         let peer = MemberAddress { id: 0, address };
         let link = connect(&peer).await.ok()?;
         ask_facts(&self.config, &link, &peer).await.ok()

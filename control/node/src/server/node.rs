@@ -1,6 +1,7 @@
 //! One member: its stores, its part in consensus, its listener.
 
 use super::directory::{Directory, progress, put_aside};
+use super::election::{self, Elections};
 use super::forgotten::{forgotten, set_back};
 use super::health::Health;
 use super::lists::Lists;
@@ -11,6 +12,7 @@ use super::proposals::Proposals;
 use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, duties, members, rpc, upgrade, views};
 use crate::members::Members;
 use crate::raft::Raft;
+use crate::raft::clock::Clock;
 use crate::raft::life::{Place, id_of, member_of};
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
@@ -29,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Notify, RwLock, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -171,9 +173,9 @@ pub struct Node {
     pub(super) changing: Mutex<()>,
     /// Shared by those who write entries; whoever has it alone lets commands wait.
     pub(super) writing: RwLock<()>,
-    /// Members that get no message of consensus, as if they were cut off.
+    pub(super) elections: Elections,
     #[cfg(test)]
-    pub(super) silent_to: Rc<RefCell<BTreeSet<u64>>>,
+    pub(super) cuts: crate::raft::cuts::Cuts,
     /// What other members have told this one.
     pub(super) promises: Promises,
     pub(super) doubt: Cell<Doubt>,
@@ -183,7 +185,7 @@ pub struct Node {
     place: Rc<Cell<Place>>,
     raft: RefCell<Option<RaftHandle>>,
     raft_started: watch::Sender<bool>,
-    began: Instant,
+    pub(super) clock: Clock,
     tasks: RefCell<JoinSet<()>>,
 }
 
@@ -231,8 +233,9 @@ impl Node {
             member_wanted: Notify::new(),
             changing: Mutex::new(()),
             writing: RwLock::new(()),
+            elections: Elections::new(&config),
             #[cfg(test)]
-            silent_to: Rc::default(),
+            cuts: crate::raft::cuts::Cuts::default(),
             promises: Promises::default(),
             doubt: Cell::new(if was_set_back {
                 Doubt::SetBack
@@ -244,7 +247,7 @@ impl Node {
             place: Rc::new(Cell::new(place)),
             raft: RefCell::new(None),
             raft_started: watch::Sender::new(false),
-            began: Instant::now(),
+            clock: Clock::start(),
             tasks: RefCell::new(JoinSet::new()),
             config,
         });
@@ -253,6 +256,7 @@ impl Node {
         }
         node.spawn(rpc::serve(Rc::clone(&node), listener));
         node.spawn(bootstrap::run(Rc::clone(&node)));
+        node.spawn(election::run(Rc::clone(&node)));
         node.spawn(duties::run(Rc::clone(&node)));
         node.spawn(upgrade::run(Rc::clone(&node)));
         node.spawn(members::run(Rc::clone(&node)));
@@ -279,6 +283,8 @@ impl Node {
             heartbeat_interval: c.heartbeat_ms,
             election_timeout_min: c.election_min_ms,
             election_timeout_max: c.election_max_ms,
+            // `election` decides when to stand.
+            enable_elect: false,
             install_snapshot_timeout: SNAPSHOT_PART_MS.max(c.election_max_ms * 2),
             max_payload_entries: 64,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(c.snapshot_entries),
@@ -295,8 +301,10 @@ impl Node {
             levels: c.levels.clone(),
             links: Rc::default(),
             promises: self.promises.clone(),
+            election: Rc::clone(&self.elections.core),
+            clock: self.clock,
             #[cfg(test)]
-            silent_to: Rc::clone(&self.silent_to),
+            cuts: self.cuts.clone(),
         };
         let log = self.log.clone().of(self.raft_id());
         let machine = self.machine.clone();
@@ -332,12 +340,12 @@ impl Node {
     }
 
     pub(super) fn now(&self) -> Moment {
-        Moment(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
+        self.clock.now()
     }
 
     /// The instant of a moment on the member's own clock.
     pub(super) fn instant(&self, at: Moment) -> Instant {
-        self.began + Duration::from_nanos(at.0)
+        self.clock.instant(at)
     }
 
     /// Who it is for consensus.
@@ -430,9 +438,12 @@ impl Node {
             return status;
         };
         let metrics = raft.metrics().borrow().clone();
-        status.role = role(metrics.state).into();
+        status.role = role(metrics.state, self.is_leader()).into();
+        if status.note.is_empty() {
+            status.note = self.quorum_note().unwrap_or_default();
+        }
         status.term = metrics.current_term;
-        status.leader = metrics.current_leader.map_or(0, member_of);
+        status.leader = self.current_leader().map_or(0, member_of);
         status.committed_index = metrics.last_applied.map_or(0, |id| id.index);
         let membership = metrics.membership_config.membership();
         if membership.nodes().next().is_some() {
@@ -496,23 +507,6 @@ impl Node {
         }
     }
 
-    /// Whether this member leads, as far as it knows.
-    pub(super) fn is_leader(&self) -> bool {
-        self.raft()
-            .is_some_and(|r| r.server_metrics().borrow().state == ServerState::Leader)
-    }
-
-    pub(super) fn leader(&self) -> Option<MemberAddress> {
-        let raft = self.raft()?;
-        let metrics = raft.server_metrics().borrow().clone();
-        let id = metrics.current_leader?;
-        let node = metrics.membership_config.membership().get_node(&id)?;
-        Some(MemberAddress {
-            id: member_of(id),
-            address: node.addr.clone(),
-        })
-    }
-
     /// Waits until consensus has stopped for good, and says why. The process should then end:
     /// what the disk holds is not certain any more.
     pub async fn failed(&self) -> String {
@@ -538,8 +532,12 @@ impl Node {
         let raft = self.raft_when_started().await;
         let mut metrics = raft.server_metrics();
         metrics.mark_unchanged();
+        let mut leadership = self.elections.leadership.subscribe();
         // Ends also when consensus has ended: then there is something to tell, too.
-        drop(metrics.changed().await);
+        tokio::select! {
+            _ = metrics.changed() => {}
+            _ = leadership.changed() => {}
+        }
     }
 
     /// Ends connections and consensus, and gives the data directory free. What was acknowledged is durable with or without it.
@@ -575,12 +573,13 @@ async fn open_remembered(config: &NodeConfig) -> Result<Directory, StartError> {
     Directory::open(config)
 }
 
-const fn role(state: ServerState) -> &'static str {
+/// A leader that no majority confirms is reported as a candidate.
+const fn role(state: ServerState, serves: bool) -> &'static str {
     match state {
         ServerState::Learner => "learner",
         ServerState::Follower => "follower",
-        ServerState::Candidate => "candidate",
-        ServerState::Leader => "leader",
+        ServerState::Leader if serves => "leader",
+        ServerState::Leader | ServerState::Candidate => "candidate",
         ServerState::Shutdown => "stopped",
     }
 }

@@ -169,6 +169,7 @@ fn tell(callers: Vec<oneshot::Sender<Proposed>>, outcome: Result<(u64, Vec<Reply
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::raft::cuts::Cut;
     use crate::server::NodeConfig;
     use control_api::MemberAddress;
     use control_state::{ClientId, Command, Subject};
@@ -228,15 +229,15 @@ mod test {
         let is_old = |node: &Rc<Node>| Rc::ptr_eq(node, &old);
         let others: Vec<_> = nodes.iter().filter(|n| !is_old(n)).cloned().collect();
         for node in &others {
-            node.silent_to.borrow_mut().insert(old.raft_id());
-            old.silent_to.borrow_mut().insert(node.raft_id());
+            node.cuts.cut(old.raft_id(), Cut::Reject);
+            old.cuts.cut(node.raft_id(), Cut::Reject);
         }
         let raft = old.raft().unwrap();
         let written = old.write_entry(&raft, Batch(Vec::new()));
         let healed = async {
             go_on_without(&old, &others).await;
             for node in &nodes {
-                node.silent_to.borrow_mut().clear();
+                node.cuts.heal();
             }
         };
         let (written, ()) = tokio::join!(written, healed);

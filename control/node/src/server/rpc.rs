@@ -1,5 +1,6 @@
 //! The RPC listener. A connection that sends nonsense ends; the others do not notice.
 
+use super::election::RAFT_HANGS;
 use super::node::Node;
 use super::upgrade::Program;
 use super::{CONNECTIONS_MAX, QUESTIONS_PER_CONNECTION_MAX, TOOLS_MAX};
@@ -199,7 +200,16 @@ impl metad::Server for Asked {
             ..
         } = self.connection.as_ref();
         let answer = match questions.try_acquire() {
-            Ok(_open) => node.answer((*id, &self.program), question).await,
+            Ok(_open) => {
+                // A leadership transfer is answered after this member has stopped serving.
+                let is_transfer = matches!(question, Question::HandOver { .. });
+                let answer = node.answer((*id, &self.program), question);
+                if is_transfer {
+                    answer.await
+                } else {
+                    node.while_serving(answer).await
+                }
+            }
             Err(_) => Answer::Unavailable(format!(
                 "{QUESTIONS_PER_CONNECTION_MAX} questions are open on this connection"
             )),
@@ -357,13 +367,31 @@ impl member::Server for Peer {
         let rpc = read_vote(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
         let node = &self.node;
         node.heed(Progress::get(params.get_known())?)?;
-        let answer = match node.lacked(&raft, &rpc).await {
-            Some(committed) => deny_vote(self.level, node.log.vote(), committed),
-            None => take_vote(&raft, self.level, rpc).await,
+        let answer = if !node.can_connect_to(rpc.vote.leader_id.node_id).await {
+            deny_vote(self.level, node.log.vote(), None)
+        } else if let Some(committed) = node.lacked(&raft, &rpc).await {
+            deny_vote(self.level, node.log.vote(), Some(committed))
+        } else {
+            take_vote(&raft, self.level, rpc).await
         };
         let answer = answer.map_err(|e| malformed(&e))?;
         results.get().set_message(&answer);
         Ok(())
+    }
+
+    async fn probe(
+        self: CapRc<Self>,
+        params: member::ProbeParams,
+        mut results: member::ProbeResults,
+    ) -> Result<(), Error> {
+        let params = params.get()?;
+        self.raft_of(
+            Uuid::get(params.get_cluster())?,
+            (params.get_receiver(), params.get_lineage()),
+        )?;
+        let state = self.node.elections.core.borrow().state(self.node.now());
+        let hangs = || Error::failed(RAFT_HANGS.into());
+        results.get().set_state(state.ok_or_else(hangs)?.put())
     }
 
     async fn recall(

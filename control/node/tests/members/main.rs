@@ -5,6 +5,7 @@ mod test {
     mod lab;
     mod levels;
     mod members;
+    mod renumbering;
     mod restores;
     mod set_back;
 }

@@ -186,6 +186,18 @@ async fn old_daemons_are_refused(cluster: &Cluster, s2: ServerId) {
     assert_eq!(cluster.client().register_server(new).await.unwrap(), s2);
 }
 
+/// Makes a member start an election without a pre-vote, as the election timer of releases 0.1 and 0.2 does.
+async fn stand_for_election(address: &str, cluster: uuid::Uuid) {
+    use ubs_capnp::wire::{Wire as _, Written as _};
+    let link = control_api::link::Link::connect(address, std::time::Duration::from_secs(30));
+    let link = link.await.unwrap();
+    let mut enter = link.entrance().member_request();
+    enter.get().set_protocol(ubs_capnp::PROTOCOL);
+    let mut lead = enter.send().pipeline.get_member().lead_request();
+    lead.get().set_cluster(cluster.put()).done();
+    lead.send().promise.await.unwrap();
+}
+
 #[test]
 fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
     run(async {
@@ -210,9 +222,10 @@ fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
         raised.await.unwrap();
         cluster.members[2].config.levels = FIRST_RELEASE;
         cluster.restart(2).await;
-        // Nobody speaks to it, so it stands for election, again and again; the others go on meanwhile.
+        // It hears no leader, so a release without pre-vote stands for election again and again. The others go on.
         let before = client.member_statuses().await.swap_remove(2).1.unwrap();
         let old = loop {
+            stand_for_election(&cluster.addresses[2], before.facts.cluster).await;
             note(&client, "without it".into()).await;
             let old = client.member_statuses().await.swap_remove(2).1.unwrap();
             if old.leader == 0 && old.term > before.term + 1 {
