@@ -26,13 +26,23 @@ pub const COPY_SLOTS: usize = (1 + RETRIED_AT_A_TIME) * COPIES_MAX
     + (2 + SNAPSHOTS_AT_A_TIME) * RECONCILE_COPIES_MAX
     + roller::SLOTS;
 
-/// Knobs of a volume that no host uses: nobody waits for a member, and copies are slow on purpose. For one
-/// that is rolled back somebody waits: it goes on without members that are away.
-pub fn options(resilver_bytes_per_s_max: u64, rollback: Option<Rollback>) -> VolumeOptions {
+/// How long a storaged waits for the members of a volume when it opens it, in milliseconds.
+const ATTACH_WAIT_MS: u64 = 10_000;
+
+/// The options of a volume that no host uses: offline members are waited for, and copies are rate-limited. A rollback
+/// continues without offline members. So does a pending snapshot, after the same wait as on a host (rule H3).
+pub fn options(resilver_bytes_per_s_max: u64, grant: &control_state::AttachGrant) -> VolumeOptions {
+    let is_for_snapshot =
+        grant.verified && grant.rollback.is_none() && grant.generations.pending().is_some();
+    let attach_wait_ms = if is_for_snapshot {
+        VolumeOptions::default().attach_wait_ms
+    } else {
+        ATTACH_WAIT_MS
+    };
     VolumeOptions {
-        attach_wait_ms: 10_000,
+        attach_wait_ms,
         slow_ms: 0,
-        may_shrink: rollback.is_some(),
+        may_shrink: grant.rollback.is_some(),
         resilver_bytes_per_s_max,
         ..VolumeOptions::default()
     }

@@ -193,7 +193,7 @@ impl Upkeep {
         let rollback = grant.rollback;
         let name = self.machine.name(volume).unwrap_or_default();
         tracing::info!(%volume, name, epoch = grant.epoch.0, ?rollback, "resilvering a volume that nobody uses");
-        let options = hosting::options(self.bytes_per_s_max, rollback);
+        let options = hosting::options(self.bytes_per_s_max, &grant);
         let grant = volume::AttachGrant::new(*grant, options);
         self.reactors
             .order(Order::Maintain(Box::new(grant), rollback))

@@ -176,6 +176,8 @@ rare! {
     MaintenanceResilvered = "maintenance resilvered", true;
     /// It removed a member that said itself that its slice was incomplete.
     MaintenanceRemovedBlank = "maintenance removed a blank member", true;
+    /// A storaged proposed a smaller in-sync set while a snapshot was pending and a member was offline.
+    MaintenanceDegraded = "maintenance degraded for a snapshot", false;
     MaintenanceSnapshot = "maintenance completed a snapshot", true;
     MaintenanceLetGo = "maintenance let go", true;
     /// It found on the stores what a restored metad did not know.

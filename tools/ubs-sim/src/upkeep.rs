@@ -147,7 +147,7 @@ impl Sim {
         let (volume, epoch, rollback) = (grant.volume, grant.epoch, grant.rollback);
         upkeep.has.insert(volume, epoch);
         let limit = self.plan.options.resilver_bytes_per_s_max;
-        let options = hosting::options(limit, rollback);
+        let options = hosting::options(limit, &grant);
         let grant = volume::AttachGrant::new(*grant, options);
         self.order(index, Order::Maintain(Box::new(grant), rollback));
         self.pass_generations(index);
@@ -316,6 +316,12 @@ impl Sim {
         }
         if let TraceEvent::Propose { .. } = what {
             self.rare.note(Rare::MaintenanceRemovedBlank);
+            let volume = self.recorded();
+            let is_offline = |store: &StoreId| !self.is_there(*store);
+            let for_snapshot = volume.has_unfinished_snapshot() && volume.rollback.is_none();
+            if for_snapshot && volume.isr.iter().any(is_offline) {
+                self.rare.note(Rare::MaintenanceDegraded);
+            }
         }
         // Nobody writes: that a pass has cleaned marks is no special moment.
         if let Some(prey) = prey_of(what).filter(|prey| *prey != Prey::Clean) {
@@ -428,7 +434,8 @@ impl Sim {
             .isr
             .iter()
             .filter(|s| !gone.contains(s) && !gone.contains(&s.disk()));
-        let members = awaited.all(there);
+        // The real leader also checks the volume's minimum. Here the storaged's own check has to hold alone.
+        let members = awaited.all(there) || volume.verified && volume.has_unfinished_snapshot();
         let out: Vec<StoreId> = volume.out_of_sync().collect();
         let has_slice = |store: &StoreId| self.metad.state.has_slice(volume, *store);
         let nothing = !out.is_empty() && !out.iter().any(|s| there(s) && has_slice(s));

@@ -17,8 +17,8 @@ pub struct Config {
     pub slow_ms: u64,
     /// How long a member that was removed for being slow stays out: the first time, at most.
     pub slow_return_ms: (u64, u64),
-    /// Whether members that do not answer are removed. Without a host nobody waits for them: then
-    /// only those are removed that were given up, or have lost data and cannot come back by themselves.
+    /// Whether members that do not answer are always removed. If false, a member is removed only if it was declared
+    /// lost, has lost data, or blocks a pending snapshot (rule H3).
     pub may_shrink: bool,
     /// Resilver speed limit; zero is none.
     pub resilver_bytes_per_s_max: u64,

@@ -17,8 +17,8 @@ pub(super) const LOOK: Duration = Duration::from_secs(5);
 const ASSIGNED_PER_LOOK: usize = 64;
 
 impl Scene<'_> {
-    /// Refuses a storaged that could only wait: an in-sync store does not report that is not replaced yet, or nothing
-    /// that is out of sync does and no snapshot is pending. An epoch and two events per attempt would be for nothing.
+    /// Refuses a storaged that could only wait, because each attempt costs an epoch and two events. That is the case if
+    /// an in-sync store that is needed does not report, or if the only work is a resilver and no target reports.
     pub(super) fn may_maintain(&self, id: VolumeId) -> Result<(), Refusal> {
         let Some(volume) = self.state.volumes.get(&id) else {
             return Ok(()); // refused by the state machine
@@ -52,6 +52,9 @@ impl Scene<'_> {
         if let Some(away) =
             away.find(|store| all_away || !gone.contains(store) && !gone.contains(&store.disk()))
         {
+            if self.can_snapshot_degraded(volume) {
+                return Ok(());
+            }
             let name = self.state.store_name(*away);
             return not_now(format!("in-sync {name} does not report"));
         }
@@ -73,6 +76,18 @@ impl Scene<'_> {
             return Ok(());
         }
         Err(self.no_slice(volume, *first))
+    }
+
+    /// Whether a snapshot is pending and the in-sync stores that report meet the volume's minimum in every shard. The
+    /// storaged makes the actual decision, from the stores that answer it (rule H3).
+    fn can_snapshot_degraded(&self, volume: &Volume) -> bool {
+        let map = &volume.map;
+        let reports = |store: StoreId| volume.isr.contains(&store) && self.is_there(store);
+        let has_minimum = |shard| {
+            let replicas = map.replicas_apart(shard, |place| map.stores_at(place).any(reports));
+            replicas >= usize::from(volume.min_in_sync.max(1))
+        };
+        volume.verified && volume.has_unfinished_snapshot() && map.round_there().all(has_minimum)
     }
 
     /// Nothing can be copied to a store that has no slice.
@@ -143,11 +158,17 @@ impl Scene<'_> {
         })
     }
 
-    /// Volumes whose storaged is offline while another could do it, with that other.
+    /// Volumes whose storaged is offline, each with a server that can take over. A user waits for a pending snapshot, so
+    /// such a volume is reassigned as soon as its storaged is suspect.
     fn forsaken(&self) -> Vec<(VolumeId, ServerId)> {
         let given = self.state.volumes.iter().filter_map(|(id, volume)| {
             let server = volume.maintenance?.server;
-            if self.server_liveness(server) != Liveness::Offline {
+            let threshold = if volume.has_unfinished_snapshot() {
+                Liveness::Suspect
+            } else {
+                Liveness::Offline
+            };
+            if self.server_liveness(server) < threshold {
                 return None;
             }
             Some((*id, self.stand_in(volume)?))

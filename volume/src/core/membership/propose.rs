@@ -101,7 +101,16 @@ impl Replicator {
 
     /// Whether a member is removed if it does not answer.
     pub(in crate::core) fn need_not_wait_for(&self, at: Position) -> bool {
-        self.config.may_shrink || self.membership.is_given_up(at)
+        self.config.may_shrink || self.membership.is_given_up(at) || self.may_degrade_for_snapshot()
+    }
+
+    /// Rule H3: a user waits for a pending snapshot, so it is completed without the members that are offline if the
+    /// remaining ones meet the volume's minimum in every shard.
+    fn may_degrade_for_snapshot(&self) -> bool {
+        let remaining = self.replicas.usable(self.membership.isr);
+        let has_minimum =
+            |set: Members| self.membership.has_enough(set.and(remaining), &self.layout);
+        self.snapshots.known().pending().is_some() && self.layout.replica_sets().all(has_minimum)
     }
 
     /// Whether every shard that loses somebody by the smaller set keeps one of these.

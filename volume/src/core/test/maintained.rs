@@ -1,4 +1,4 @@
-//! Without a host (ADR 0006): nobody waits for a member, so members are waited for.
+//! A volume without a host (ADR 0006): offline members are waited for, unless a snapshot is pending.
 
 use super::script::{
     MS, Script, ask, at, config, failed, grant, is_write, members, range, sends, write,
@@ -7,7 +7,8 @@ use crate::core::{
     AttachFault, Command, Config, Effect, Event, Fault, Grant, HostFault, Members, StoreState,
     Timer, TraceEvent,
 };
-use shardmap::units::MembershipSeq;
+use shardmap::generations::{SnapshotState, SnapshotStep, VolumeGenerations};
+use shardmap::units::{Generation, MembershipSeq};
 
 fn patient() -> Config {
     Config {
@@ -150,6 +151,68 @@ fn a_member_that_was_given_up_is_removed_if_it_does_not_answer() {
     let (_, due) = without_one(&[0]);
     let away = AttachFault::MembersAway(members(&[1, 2]));
     assert!(due.contains(&Effect::AttachFailed(away)), "{due:?}");
+}
+
+const COMPLETE: Effect = Effect::Snapshot(Generation(1), SnapshotStep::Complete { held: false });
+
+fn pending_snapshot() -> VolumeGenerations {
+    VolumeGenerations::of(2, [(1, SnapshotState::Pending)])
+}
+
+/// Opens a volume with a pending snapshot and three in-sync stores, of which only `online` answer.
+fn open_for_snapshot(min_in_sync: u32, online: &[usize]) -> (Script, Vec<Effect>) {
+    let grant = Grant {
+        generations: pending_snapshot(),
+        ..grant(3, 1)
+    };
+    let config = Config {
+        min_in_sync,
+        ..patient()
+    };
+    let mut script = Script::with(config, grant);
+    script.step(Event::Start);
+    for store in online {
+        let opened = script.open(*store);
+        assert_eq!(script.serve(opened), []);
+    }
+    script.now += 3_000 * MS;
+    let due = script.timer(Timer::Attach);
+    let effects = script.serve(due);
+    (script, effects)
+}
+
+#[test]
+fn a_pending_snapshot_is_completed_without_an_offline_member() {
+    let (mut script, effects) = open_for_snapshot(2, &[0, 2]);
+    assert_eq!(effects, [ask(0, 0, &[0, 2])]);
+    let stamps = script.committed(0, 1, &[0, 2]);
+    assert_eq!(script.serve(stamps), [Effect::Attached, COMPLETE]);
+}
+
+#[test]
+fn a_pending_snapshot_does_not_take_the_volume_below_its_minimum() {
+    for (min_in_sync, online, offline) in [(3, &[0, 2][..], &[1][..]), (2, &[0], &[1, 2])] {
+        let (_, effects) = open_for_snapshot(min_in_sync, online);
+        let why = AttachFault::MembersAway(members(offline));
+        assert_eq!(effects, [Effect::AttachFailed(why)]);
+    }
+}
+
+#[test]
+fn a_member_that_went_offline_is_removed_when_a_snapshot_begins_and_not_after_it() {
+    let mut script = Script::with(patient(), grant(3, 1)).attach();
+    let go_offline = |script: &mut Script, store| {
+        script.step(Event::PathLost(Members::one(at(store))));
+        script.now += 60_000 * MS;
+        let due = script.timer(Timer::Grace(at(store)));
+        assert_eq!(script.serve(due), []);
+    };
+    go_offline(&mut script, 1);
+    let begun = script.step(Event::Generations(pending_snapshot()));
+    assert_eq!(script.serve(begun), [ask(0, 0, &[0, 2])]);
+    let stamps = script.committed(0, 1, &[0, 2]);
+    assert_eq!(script.serve(stamps), [COMPLETE]);
+    go_offline(&mut script, 2);
 }
 
 #[test]
