@@ -1,10 +1,9 @@
 //! What a program (clientd, ubs-bench) and this crate say to each other.
 
 use crate::core::{
-    AttachFault, FailReason, HostFault, Progress, Resilvered, StoreState, TraceEvent,
+    AttachFault, FailReason, HostFault, PresentBlocks, Progress, Resilvered, StoreState, TraceEvent,
 };
 use reactor::{Buf, BufMut};
-use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotNews, VolumeGenerations};
 use shardmap::grant::{AttachGrant as Granted, IsrAnswer, MembershipRequest, SliceAddress};
 use shardmap::map::VolumeMap;
@@ -135,8 +134,8 @@ pub struct VolumeOptions {
     /// How long a member may keep a write or flush waiting that others have done before it is
     /// removed, in milliseconds; zero is for ever.
     pub slow_ms: u64,
-    /// Whether members that do not answer are removed from the in-sync set. False for a volume that
-    /// no host uses: nobody waits for them.
+    /// Whether members that do not answer are always removed from the in-sync set. False for a volume that no host
+    /// uses: they are then removed only to complete a pending snapshot (rule H3).
     pub may_shrink: bool,
     /// Resilver speed limit in bytes per second; zero is none.
     pub resilver_bytes_per_s_max: u64,
@@ -226,7 +225,7 @@ pub enum HostBuffer {
     /// Of a write. Other windows of it may still be in flight to a replica that was removed.
     Write(Buf),
     /// The answer to a request for changes, if it ended well.
-    Changes(BlockSet),
+    Changes(PresentBlocks),
     None,
 }
 

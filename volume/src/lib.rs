@@ -14,7 +14,7 @@ pub use api::{
     explain_attach,
 };
 pub use core::{
-    AttachFault, CommandFacts, CommandKind, FailReason, HostFault, Progress, Resilvered,
-    StoreState, TraceEvent,
+    AttachFault, CommandFacts, CommandKind, FailReason, HostFault, PresentBlocks, Progress,
+    Resilvered, StoreState, TraceEvent,
 };
 pub use shell::{GrantFault, Volumes, VolumesConfig, is_zero};

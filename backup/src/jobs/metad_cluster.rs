@@ -168,7 +168,8 @@ impl Source for SnapshotSource {
         after: Generation,
         from: Lba,
     ) -> impl Stream<Item = Result<BlockSet, JobError>> {
-        self.0.changes(after, from).map_err(JobError::from)
+        let changes = self.0.changes(after, from);
+        changes.map_ok(|item| item.blocks).map_err(JobError::from)
     }
 
     async fn read(&self, range: BlockRange) -> Result<Vec<u8>, JobError> {

@@ -1,310 +1,228 @@
-//! Reads a snapshot from the storageds: a view, on a reactor in a thread of its own. Whoever has the volume is not
-//! disturbed, and need not live.
+//! Reads a snapshot, and lists its changes, directly from the storage servers.
+//!
+//! The reader does not attach the volume, so the host that uses it is not disturbed and may even be offline. When a
+//! request stalls, the reader asks metad where the volume is now and reconnects if it has moved. A request fails only
+//! if it gets no answer for the whole timeout, if no replica can read its data, or if the snapshot is deleted.
 
+mod changes;
 pub mod desk;
+mod location;
 pub mod ring;
+mod session;
+
+pub use changes::{Changes, runs};
 
 use control_api::client::{MetadClient, MetadError};
-use control_api::{Filter, SliceView, SnapshotView, VolumeView};
+use control_api::{SnapshotView, VolumeView};
 use control_state::reader_host_nqn;
-use desk::{Clerk, Desk, Started};
-use futures::stream::{Stream, StreamExt as _, iter};
-use reactor::{BufMut, Driver, Mailbox};
-use shardmap::dirty::BlockSet;
-use shardmap::units::{
-    BLOCK_BYTES, BlockRange, Generation, Lba, Life, REGION_BLOCKS, RegionIndex, StoreId, VolumeId,
-};
-use std::collections::{BTreeMap, VecDeque};
-use std::thread::JoinHandle;
+use futures::stream::Stream;
+use location::Location;
+use session::{OpenError, Reply, Request, Session};
+use shardmap::units::{BlockRange, Generation, Lba, VolumeId};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use uuid::Uuid;
-use volume::limits::PRESENCE_REGIONS;
-use volume::{HostBuffer, HostOp, HostRequest, SlicePath, ViewGrant, VolumeEvent};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use volume::HostFault;
+use volume::limits::VIEW_WAIT_MS;
 
-/// Requests under way, and how many of them are for changes and for data.
-const REQUESTS_MAX: usize = 32;
-const CHANGES_MAX: usize = 8;
-/// Reads that may be under way at a time; who asks keeps to it.
+/// The most reads that a caller may have outstanding.
 pub const READS_MAX: usize = 16;
-const _: () = assert!(CHANGES_MAX + READS_MAX <= REQUESTS_MAX);
-/// Blocks that one request for changes covers.
-pub const WINDOW_BLOCKS: u64 = PRESENCE_REGIONS as u64 * REGION_BLOCKS as u64;
-
-const ENDED: &str = "the thread that reads the snapshot ended; see above";
+/// How long a request waits before the reader asks metad, and the least time between two such lookups.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long one attempt to connect may take. The volume may have moved by then.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a lookup may take, including the attempt to connect.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
     #[error(transparent)]
     Metad(#[from] MetadError),
-    /// The storageds do not show it. One sentence.
+    /// The snapshot cannot be read from the storage servers.
     #[error("{0}")]
     Storageds(String),
-}
-
-/// A request's end: what was found, or one sentence.
-type Told<T> = oneshot::Sender<Result<T, String>>;
-
-#[derive(Debug)]
-enum Order {
-    Changes(RegionIndex, Generation, Told<BlockSet>),
-    Read(BlockRange, Told<Vec<u8>>),
-    End,
 }
 
 /// A snapshot that is open for reading.
 #[derive(Debug)]
 pub struct Reader {
-    orders: Mailbox<Order>,
-    thread: Option<JoinHandle<()>>,
+    client: MetadClient,
+    volume: VolumeId,
+    volume_name: String,
+    snapshot_name: String,
+    generation: Generation,
     size_blocks: u64,
+    host_nqn: String,
+    stall_timeout: Duration,
+    /// Replaced when the volume has moved. Outstanding requests are then sent again.
+    session: watch::Sender<Rc<Session>>,
+    /// Stalled requests share their lookups through this time, not through a lock: a request in a buffered stream may
+    /// not be polled for a long time, and must not block the others meanwhile.
+    next_lookup: Cell<Instant>,
+    /// The volume's snapshots at the last lookup.
+    snapshots: RefCell<Option<BTreeSet<Generation>>>,
 }
 
 impl Reader {
-    /// Opens a complete snapshot of a volume, if its stores answer in time.
+    /// Opens a complete snapshot. Waits up to `timeout` for a store of every shard. Later requests wait for the same
+    /// time, and for at least 30 seconds.
     pub async fn open(
         client: &MetadClient,
-        patience: Duration,
+        timeout: Duration,
         volume: &VolumeView,
         snapshot: &SnapshotView,
     ) -> Result<Self, Fault> {
-        let cluster = client.cluster().await?.uuid;
-        let grant = ViewGrant {
-            id: VolumeId(*Uuid::new_v4().as_bytes()),
-            map: volume.map.clone(),
+        let host_nqn = reader_host_nqn(client.cluster().await?.uuid);
+        let session = connect(client, timeout, volume, snapshot, &host_nqn).await?;
+        Ok(Self {
+            client: client.clone(),
+            volume: volume.id,
+            volume_name: volume.name.clone(),
+            snapshot_name: snapshot.name.clone(),
             generation: snapshot.generation,
-            slices: paths(client, volume).await?,
-            attach_wait_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
-        };
-        let (tell, opened) = oneshot::channel();
-        let (started, orders) = oneshot::channel();
-        let nqn = reader_host_nqn(cluster);
-        let thread = std::thread::spawn(move || run(&grant, nqn, tell, started));
-        let broken = |_| Fault::Storageds(ENDED.to_owned());
-        let mut reader = Self {
-            orders: orders.await.map_err(broken)?.map_err(Fault::Storageds)?,
-            thread: Some(thread),
             size_blocks: volume.map.size_blocks,
-        };
-        match opened.await.map_err(broken)? {
-            Ok(()) => Ok(reader),
-            Err(why) => {
-                reader.thread = None; // it has ended
-                Err(Fault::Storageds(format!(
-                    "cannot open {0}@{1}: {why}; see `ubsctl volume explain {0}`",
-                    volume.name, snapshot.name
-                )))
-            }
-        }
+            host_nqn,
+            stall_timeout: timeout.max(Duration::from_millis(VIEW_WAIT_MS)),
+            session: watch::Sender::new(Rc::new(session)),
+            next_lookup: Cell::new(Instant::now()),
+            snapshots: RefCell::new(None),
+        })
     }
 
-    /// Blocks that may read otherwise than in an earlier snapshot, window by window ([`WINDOW_BLOCKS`]) from the one
-    /// that has `from`.
+    /// The blocks that may differ from the earlier snapshot `after`, in ascending order. Generation zero stands for a
+    /// snapshot of zeroes. The list starts up to 64 MiB before `from`. Empty ranges cost no requests.
     pub fn changes(
         &self,
         after: Generation,
         from: Lba,
-    ) -> impl Stream<Item = Result<BlockSet, Fault>> {
-        let windows = self.size_blocks.div_ceil(WINDOW_BLOCKS);
-        let ask = move |window: u64| {
-            let region = u32::try_from(window * u64::from(PRESENCE_REGIONS));
-            let region = RegionIndex(region.expect("volume of at most 16 PiB"));
-            self.ask(move |tell| Order::Changes(region, after, tell))
-        };
-        iter(from.0 / WINDOW_BLOCKS..windows)
-            .map(ask)
-            .buffered(CHANGES_MAX)
+    ) -> impl Stream<Item = Result<Changes, Fault>> {
+        let ask =
+            move |from| self.request(after, move |reply| Request::Changes(from, after, reply));
+        changes::scan(from, Lba(self.size_blocks), ask)
     }
 
-    /// At most 32 blocks.
+    /// Reads at most 32 blocks.
     pub async fn read(&self, range: BlockRange) -> Result<Vec<u8>, Fault> {
-        self.ask(|tell| Order::Read(range, tell)).await
+        let request = |reply| Request::Read(range, reply);
+        self.request(Generation(0), request).await
     }
 
-    async fn ask<T>(&self, order: impl FnOnce(Told<T>) -> Order) -> Result<T, Fault> {
-        let (tell, told) = oneshot::channel();
-        if self.orders.send(order(tell)).is_err() {
-            unreachable!("at most {REQUESTS_MAX} requests are under way");
-        }
-        let told = told.await;
-        told.map_err(|_| Fault::Storageds(ENDED.to_owned()))?
-            .map_err(Fault::Storageds)
-    }
-}
-
-/// Contiguous runs of a set, with their first block and length.
-pub fn runs(blocks: &BlockSet) -> Vec<(Lba, u32)> {
-    let mut runs = Vec::new();
-    let mut from = Lba(0);
-    while let Some(run) = blocks.first_run(from, u32::MAX) {
-        runs.push((run.start(), run.blocks().0));
-        from = run.end();
-    }
-    runs
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        if let Some(thread) = self.thread.take() {
-            // It fails only if the thread is gone, which is as good.
-            drop(self.orders.send(Order::End));
-            drop(thread.join());
-        }
-    }
-}
-
-async fn paths(
-    client: &MetadClient,
-    volume: &VolumeView,
-) -> Result<BTreeMap<StoreId, SlicePath>, Fault> {
-    let servers = client.servers(Filter::default()).await?.list;
-    let path = |slice: &SliceView| {
-        let server = servers.iter().find(|s| s.id == slice.server);
-        let server = server.ok_or_else(|| {
-            let name = &slice.server_name;
-            Fault::Storageds(format!("server {name} was forgotten meanwhile; try again"))
-        })?;
-        let path = SlicePath {
-            nsid: slice.nsid,
-            address: slice.address,
-            subsystem_nqn: server.subsystem_nqn.clone(),
-            life: Life::default(),
-            leaving: false,
-        };
-        Ok((slice.store, path))
-    };
-    volume.slices.iter().map(path).collect()
-}
-
-/// The thread: from the first connection to the last answer.
-fn run(grant: &ViewGrant, host_nqn: String, opened: Told<()>, started: Started<Order>) {
-    let clerk = Reading {
-        view: grant.id,
-        opened: Some(opened),
-        starved: VecDeque::new(),
-        under_way: BTreeMap::new(),
-        next_id: 0,
-    };
-    desk::serve(
-        (host_nqn, *Uuid::new_v4().as_bytes()),
-        ([64, 32, 48], REQUESTS_MAX + 1),
-        |volumes, io| volumes.open_view(io, grant),
-        started,
-        clerk,
-    );
-}
-
-enum UnderWay {
-    Changes(Told<BlockSet>),
-    Read(Told<Vec<u8>>),
-}
-
-struct Reading {
-    view: VolumeId,
-    opened: Option<Told<()>>,
-    starved: VecDeque<(BlockRange, Told<Vec<u8>>)>,
-    under_way: BTreeMap<u64, UnderWay>,
-    next_id: u64,
-}
-
-impl Reading {
-    fn begin(&mut self, desk: &mut Desk, io: &mut dyn Driver, op: HostOp, what: UnderWay) {
-        self.next_id += 1;
-        let (volume, id) = (self.view, self.next_id);
-        self.under_way.insert(id, what);
-        let request = HostRequest { volume, id, op };
-        if let Err(refused) = desk.volumes.submit(io, request) {
-            self.end(id, Err(refused.why.to_string()), HostBuffer::None);
-        }
-    }
-
-    /// Tells who asked; one that does not listen any more has given up.
-    fn end(&mut self, id: u64, result: Result<(), String>, buffer: HostBuffer) {
-        let what = self.under_way.remove(&id).expect("it ends once");
-        match (what, buffer) {
-            (UnderWay::Changes(tell), HostBuffer::Changes(found)) => {
-                drop(tell.send(result.map(|()| found)));
-            }
-            (UnderWay::Changes(tell), _) => {
-                drop(tell.send(result.map(|()| unreachable!("an answer has blocks"))));
-            }
-            (UnderWay::Read(tell), HostBuffer::Read(data)) => {
-                drop(tell.send(result.map(|()| data.bytes().to_vec())));
-            }
-            (UnderWay::Read(tell), _) => {
-                drop(tell.send(result.map(|()| unreachable!("an answer has data"))));
-            }
-        }
-    }
-}
-
-impl Clerk for Reading {
-    type Order = Order;
-
-    fn on_order(&mut self, desk: &mut Desk, io: &mut dyn Driver, order: Order) {
-        match order {
-            Order::Changes(from, after, tell) => {
-                let op = HostOp::Changes { from, after };
-                self.begin(desk, io, op, UnderWay::Changes(tell));
-            }
-            Order::Read(range, tell) => self.starved.push_back((range, tell)),
-            Order::End => {
-                // Reads that still wait for a buffer could only fail.
-                self.starved.clear();
-                if !desk.volumes.detach(io, self.view) {
-                    desk.over = true;
-                }
+    /// Sends a request until it is answered. It needs the snapshot `base` as well, unless that is zero.
+    async fn request<T>(
+        &self,
+        base: Generation,
+        request: impl Fn(Reply<T>) -> Request,
+    ) -> Result<T, Fault> {
+        let mut sessions = self.session.subscribe();
+        let mut stalled = Duration::ZERO;
+        loop {
+            let session = Rc::clone(&sessions.borrow_and_update());
+            tokio::select! {
+                biased;
+                answer = session.send(&request) => match answer? {
+                    Ok(answer) => return Ok(answer),
+                    // The session's own wait for a store has ended.
+                    Err(HostFault::Failed) => {}
+                    Err(fault) => return Err(Fault::Storageds(fault.to_string())),
+                },
+                _ = sessions.changed() => {}
+                // Boxed, because the future of a lookup is large and that of a request is moved around.
+                fault = async { Box::pin(self.watch_stall(base, &mut stalled)).await } => return Err(fault),
             }
         }
     }
 
-    fn feed(&mut self, desk: &mut Desk, io: &mut dyn Driver) {
-        while let Some((range, _)) = self.starved.front() {
-            let range = *range;
-            let Some(into): Option<BufMut> = io.arena().take(range.blocks().0 * BLOCK_BYTES) else {
-                return;
-            };
-            let (_, tell) = self.starved.pop_front().expect("just seen");
-            let op = HostOp::Read { range, into };
-            self.begin(desk, io, op, UnderWay::Read(tell));
-        }
-    }
-
-    fn on_event(&mut self, desk: &mut Desk, event: VolumeEvent) {
-        match event {
-            VolumeEvent::Attached { .. } => {
-                if let Some(tell) = self.opened.take() {
-                    drop(tell.send(Ok(())));
-                }
-            }
-            VolumeEvent::AttachFailed {
-                why, stores_needed, ..
-            } => {
-                let stores: Vec<String> = stores_needed.iter().map(ToString::to_string).collect();
-                let needed = if stores.is_empty() {
-                    why.to_string()
-                } else {
-                    format!(
-                        "no store of some shard has it; one of these is needed: {}",
-                        stores.join(", ")
-                    )
+    /// Follows the volume while a request is unanswered. Returns when the request has to fail.
+    async fn watch_stall(&self, base: Generation, stalled: &mut Duration) -> Fault {
+        let mut lookup_error = String::new();
+        while *stalled < self.stall_timeout {
+            let started = Instant::now();
+            sleep(LOOKUP_INTERVAL).await;
+            if Instant::now() >= self.next_lookup.get() {
+                self.next_lookup.set(Instant::now() + LOOKUP_INTERVAL);
+                lookup_error = match timeout(LOOKUP_TIMEOUT, self.follow_volume()).await {
+                    Ok(Ok(())) => String::new(),
+                    Ok(Err(fault)) => format!(" ({fault})"),
+                    Err(_) => " (metad does not answer either)".to_owned(),
                 };
-                if let Some(tell) = self.opened.take() {
-                    drop(tell.send(Err(needed)));
-                }
-                desk.over = true;
             }
-            VolumeEvent::HostDone {
-                id, result, buffer, ..
-            } => self.end(id, result.map_err(|fault| fault.to_string()), buffer),
-            VolumeEvent::Detached { .. } => desk.over = true,
-            VolumeEvent::Transition { .. } => {} // which stores are read
-            VolumeEvent::AskMetad(_)
-            | VolumeEvent::Remember { .. }
-            | VolumeEvent::Snapshot(_)
-            | VolumeEvent::Failed { .. }
-            | VolumeEvent::Progress { .. }
-            | VolumeEvent::Resilvered { .. } => unreachable!("not of a view"),
+            if let Some(fault) = self.check_deleted(base) {
+                return fault;
+            }
+            // The caller may have stopped polling, for example on a full pipe. That time is not a stall of the stores.
+            *stalled += started.elapsed().min(LOOKUP_INTERVAL + LOOKUP_TIMEOUT);
+        }
+        Fault::Storageds(format!(
+            "no store of {0}@{1} has answered for {2} s{lookup_error}; see `ubsctl volume explain {0}`",
+            self.volume_name,
+            self.snapshot_name,
+            self.stall_timeout.as_secs()
+        ))
+    }
+
+    /// Asks metad where the volume is, and replaces the session if the volume has moved.
+    async fn follow_volume(&self) -> Result<(), Fault> {
+        let snapshots = location::snapshots(&self.client, self.volume).await?;
+        self.snapshots.replace(Some(snapshots));
+        let location = Location::look_up(&self.client, self.volume).await?;
+        let is_current = |location: &Location| self.session.borrow().location() == location;
+        if is_current(&location) {
+            return Ok(());
+        }
+        let session = Session::open(location, self.generation, &self.host_nqn, CONNECT_TIMEOUT);
+        let session = session
+            .await
+            .map_err(|why| Fault::Storageds(why.to_string()))?;
+        // Another request may have reconnected meanwhile.
+        if !is_current(session.location()) {
+            self.session.send_replace(Rc::new(session));
+        }
+        Ok(())
+    }
+
+    fn check_deleted(&self, base: Generation) -> Option<Fault> {
+        let snapshots = self.snapshots.borrow();
+        let snapshots = snapshots.as_ref()?;
+        let name = format!("{}@{}", self.volume_name, self.snapshot_name);
+        let deleted = if !snapshots.contains(&self.generation) {
+            format!("snapshot {name}")
+        } else if base != Generation(0) && !snapshots.contains(&base) {
+            format!("the earlier snapshot that {name} is compared with")
+        } else {
+            return None;
+        };
+        let why = format!("{deleted} was deleted while it was being read");
+        Some(Fault::Storageds(why))
+    }
+}
+
+/// Opens the first session. The volume may move between two attempts.
+async fn connect(
+    client: &MetadClient,
+    timeout: Duration,
+    volume: &VolumeView,
+    snapshot: &SnapshotView,
+    host_nqn: &str,
+) -> Result<Session, Fault> {
+    let mut location = Location::of(client, volume).await?;
+    let mut left = timeout;
+    loop {
+        let wait = left.min(CONNECT_TIMEOUT);
+        left -= wait;
+        match Session::open(location, snapshot.generation, host_nqn, wait).await {
+            Ok(session) => return Ok(session),
+            Err(OpenError::StoresOffline(_)) if !left.is_zero() => {
+                location = Location::look_up(client, volume.id).await?;
+            }
+            Err(why) => {
+                return Err(Fault::Storageds(format!(
+                    "cannot open {0}@{1}: {why}; see `ubsctl volume explain {0}`",
+                    volume.name, snapshot.name
+                )));
+            }
         }
     }
 }

@@ -281,7 +281,7 @@ impl Roller {
             return self.fail(io, volumes, format!("{what}: {fault}"));
         }
         match buffer {
-            HostBuffer::Changes(blocks) => rolling.on_blocks(blocks),
+            HostBuffer::Changes(found) => rolling.on_blocks(found.blocks),
             HostBuffer::Read(data) => {
                 let is_zero = volume::is_zero(data.bytes());
                 if !is_zero {

@@ -2,7 +2,7 @@
 //!
 //! Payload never passes through: a [`Payload`] names bytes that the shell holds.
 
-pub use slice::{Answer, Fault, SliceFacts, Stamp};
+pub use slice::{Fault, SliceFacts, Stamp};
 
 use super::members::{Members, Position};
 use shardmap::dirty::BlockSet;
@@ -98,6 +98,24 @@ pub enum HostWhat {
 }
 
 pub type Command = slice::Command<Payload, Payload>;
+pub type Answer = slice::Answer<PresentBlocks>;
+
+/// The blocks that were found in a window of regions.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PresentBlocks {
+    pub blocks: BlockSet,
+    /// The first region after the window that may have such blocks, or `None` if no region has any.
+    pub next: Option<RegionIndex>,
+}
+
+impl From<slice::Presence> for PresentBlocks {
+    fn from(presence: slice::Presence) -> Self {
+        Self {
+            next: presence.next,
+            blocks: presence.into(),
+        }
+    }
+}
 
 /// Asks which blocks of the regions of `range` were written after one generation and up to another, a clone's parents included.
 pub(super) fn presence_of(range: BlockRange, after: Generation, upto: Generation) -> Command {
@@ -217,7 +235,7 @@ pub enum Effect {
     /// What a request for changes has found; its completion follows.
     Found {
         op: OpId,
-        found: BlockSet,
+        found: PresentBlocks,
     },
     /// The copy buffer is not needed any more.
     DropCopy(CopyId),

@@ -7,12 +7,12 @@ use super::layout::Layout;
 use super::range_lock::Holder;
 use super::{
     Effect, FlushFor, HostFault, HostWhat, Members, OpId, Payload, Phase, PieceId, Position,
-    Replicator, Step,
+    PresentBlocks, Replicator, Step,
 };
 use crate::limits::{AWAITED_MS, IO_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
 use shardmap::canary::{Mechanism, stands};
 use shardmap::dirty::BlockSet;
-use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS};
+use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS, RegionIndex};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -365,8 +365,13 @@ impl Replicator {
         }
         let mut request = self.host.requests.remove(&id).expect("just seen");
         self.lock.release(Holder::Host(id));
-        if let (HostWhat::Changes { .. }, None) = (request.what, request.fault) {
-            let found = std::mem::take(&mut request.found);
+        if let (HostWhat::Changes { from, .. }, None) = (request.what, request.fault) {
+            // The volume is being written, so no later region is known to be empty.
+            let next = from.0.checked_add(PRESENCE_REGIONS).map(RegionIndex);
+            let found = PresentBlocks {
+                blocks: std::mem::take(&mut request.found),
+                next: next.filter(|next| self.layout.region_range(*next).is_some()),
+            };
             step.push(Effect::Found { op: id, found });
         }
         step.complete(id, request.fault.map_or(Ok(()), Err));

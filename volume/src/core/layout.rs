@@ -124,6 +124,17 @@ impl Layout {
         self.replica_sets().filter(move |set| set.has(at))
     }
 
+    /// The stores that a resilver compares: the sources of each replica set of the target, and the target itself.
+    pub(super) fn sets_to_compare(
+        &self,
+        target: Position,
+        sources: Members,
+    ) -> impl Iterator<Item = Members> {
+        let sets = self.replica_sets_with(target);
+        let sets = sets.map(move |set| set.and(sources));
+        sets.chain([Members::one(target)])
+    }
+
     /// Whether a shard has no seat but this one.
     pub(super) fn is_alone_somewhere(&self, at: Position) -> bool {
         self.replica_sets().any(|set| set == Members::one(at))

@@ -19,6 +19,7 @@ pub mod event;
 mod attach;
 mod config;
 mod detach;
+mod empty_ranges;
 mod flush;
 mod host_io;
 mod layout;
@@ -38,8 +39,8 @@ mod view;
 pub use config::Config;
 pub use event::{
     Answer, AttachFault, Command, CommandFacts, CommandId, CommandKind, CopyId, Effect, Event,
-    FailReason, Fault, Grant, HostFault, HostWhat, OpId, Payload, Progress, RequestId, Resilvered,
-    SliceFacts, Stamp, StoreState, Timer, TraceEvent, Verdict,
+    FailReason, Fault, Grant, HostFault, HostWhat, OpId, Payload, PresentBlocks, Progress,
+    RequestId, Resilvered, SliceFacts, Stamp, StoreState, Timer, TraceEvent, Verdict,
 };
 pub use slice::members::{self, Members, Position, STRIDE_MAX};
 pub use step::Outbox;

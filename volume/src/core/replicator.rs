@@ -222,8 +222,8 @@ impl Replicator {
                 self.replicas[at].note_read_time(step.now.since_ns(command.sent_at));
                 self.on_read_done(piece, at, step);
             }
-            (Purpose::HostRead(piece), Answer::Presence(blocks)) => {
-                self.on_allocation_read(piece, at, &blocks, step);
+            (Purpose::HostRead(piece), Answer::Presence(found)) => {
+                self.on_allocation_read(piece, at, &found.blocks, step);
             }
             (Purpose::HostWrite(piece), Answer::Done) => self.on_write_done(piece, at, step),
             (Purpose::Flush, Answer::Done) => self.on_flushed(at, step),
@@ -241,15 +241,15 @@ impl Replicator {
             (Purpose::Resilver(Target::Marks), Answer::Marks(marks, more)) => {
                 self.on_resilver_marks(at, &marks, more, step);
             }
-            (Purpose::Resilver(Target::Presence(from)), Answer::Presence(blocks)) => {
-                self.on_presence(at, from, &blocks, step);
+            (Purpose::Resilver(Target::Presence(from)), Answer::Presence(found)) => {
+                self.on_presence(at, from, &found, step);
             }
             (Purpose::Resilver(told), Answer::Done) => self.on_target_told(at, told, step),
             (Purpose::CatchUp(Given::Marks), Answer::Marks(marks, more)) => {
                 self.on_missed_marks(at, &marks, more, step);
             }
-            (Purpose::CatchUp(Given::Presence(from)), Answer::Presence(blocks)) => {
-                self.on_snapshot_presence(at, from, &blocks, step);
+            (Purpose::CatchUp(Given::Presence(from)), Answer::Presence(found)) => {
+                self.on_snapshot_presence(at, from, &found, step);
             }
             (Purpose::CatchUp(Given::Begin(head)), Answer::Done) => {
                 self.on_new_head(at, head, step);

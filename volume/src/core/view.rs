@@ -10,9 +10,10 @@
 //!                  └───────► Unfit ◄─────────┘      Unfit ──pause──► Asked
 //! ```
 
+use super::empty_ranges::EmptyRanges;
 use super::event::{
     Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostWhat, OpId,
-    Payload, StoreState, Timer, TraceEvent, presence_of,
+    Payload, PresentBlocks, StoreState, Timer, TraceEvent, presence_of,
 };
 use super::layout::Layout;
 use super::members::{Members, Position};
@@ -22,7 +23,7 @@ use crate::limits::{IO_BLOCKS_MAX, PRESENCE_REGIONS, VIEW_WAIT_MS};
 use shardmap::dirty::BlockSet;
 use shardmap::generations::SnapshotState;
 use shardmap::map::VolumeMap;
-use shardmap::units::{BlockRange, Generation, Moment};
+use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
@@ -95,6 +96,9 @@ pub struct View {
     /// In the order in which they came, which is that of their deadlines.
     ops: BTreeMap<OpId, Op>,
     armed: Option<Moment>,
+    /// Where the stores have reported no changes since `empty_since`. A snapshot never changes, so this stays true.
+    empty: EmptyRanges,
+    empty_since: Generation,
 }
 
 impl View {
@@ -111,6 +115,8 @@ impl View {
             next_command: 0,
             ops: BTreeMap::new(),
             armed: None,
+            empty: EmptyRanges::default(),
+            empty_since: Generation(0),
         }
     }
 
@@ -275,9 +281,8 @@ impl View {
         match result {
             Ok(answer) => {
                 piece.done = true;
-                if let Answer::Presence(blocks) = answer {
-                    let op = self.ops.get_mut(&id.op).expect("just seen");
-                    op.found.merge(&blocks);
+                if let Answer::Presence(found) = answer {
+                    self.on_presence(at, id, &found);
                 }
             }
             Err(Fault::Medium | Fault::Lost) => {
@@ -308,6 +313,20 @@ impl View {
             }
         }
         self.advance(id.op, step);
+    }
+
+    fn on_presence(&mut self, at: Position, id: PieceId, found: &PresentBlocks) {
+        let op = self.ops.get_mut(&id.op).expect("it waits for the answer");
+        op.found.merge(&found.blocks);
+        let HostWhat::Changes { after, .. } = op.what else {
+            unreachable!("only a request for changes asks for presence")
+        };
+        if after != self.empty_since {
+            (self.empty, self.empty_since) = (EmptyRanges::default(), after);
+        }
+        let end = op.pieces[id.index].range.end();
+        let from = end.0.div_ceil(REGION_BLOCKS.into());
+        self.empty.record(at, from, found.next);
     }
 
     fn on_alarm(&mut self, step: &mut Step) {
@@ -473,8 +492,14 @@ impl View {
 
     fn complete(&mut self, id: OpId, result: Result<(), HostFault>, step: &mut Step) {
         let op = self.ops.remove(&id).expect("it is not over");
-        if let (HostWhat::Changes { .. }, Ok(())) = (op.what, result) {
-            let found = op.found;
+        if let (HostWhat::Changes { from, after }, Ok(())) = (op.what, result) {
+            assert_eq!(after, self.empty_since, "its last answer was just recorded");
+            let end = u64::from(from.0) + u64::from(PRESENCE_REGIONS);
+            let next = self.empty.skip(end, self.layout.replica_sets());
+            let found = PresentBlocks {
+                blocks: op.found,
+                next: next.filter(|next| self.layout.region_range(*next).is_some()),
+            };
             step.push(Effect::Found { op: id, found });
         }
         step.complete(id, result);

@@ -5,10 +5,9 @@ use super::servers::Path;
 use crate::api::{AttachGrant, HostBuffer, ViewGrant, VolumeCounters, VolumeEvent};
 use crate::core::{
     AttachFault, CopyId, Effect, Event, HostFault, HostWhat, Members, OpId, Outbox, Payload,
-    Position, Replicator, RequestId, STRIDE_MAX, Timer, View,
+    Position, PresentBlocks, Replicator, RequestId, STRIDE_MAX, Timer, View,
 };
 use reactor::{Buf, BufMut, TimerId};
-use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotNews, SnapshotStep};
 use shardmap::grant::{Found, MembershipRequest};
 use shardmap::layer::Layer;
@@ -35,7 +34,7 @@ pub(super) struct Call {
     pub(super) what: HostWhat,
     pub(super) buffer: CallBuffer,
     /// What a request for changes has found.
-    pub(super) found: Option<BlockSet>,
+    pub(super) found: Option<PresentBlocks>,
     /// The core is done; parts of the buffer are still away.
     pub(super) result: Option<Result<(), HostFault>>,
 }
@@ -458,7 +457,7 @@ impl Hosted {
     }
 
     /// The answer to a request for changes; its completion follows.
-    pub(super) fn found(&mut self, op: OpId, found: BlockSet) {
+    pub(super) fn found(&mut self, op: OpId, found: PresentBlocks) {
         let call = self.calls.get_mut(&op).expect("not completed yet");
         call.found = Some(found);
     }

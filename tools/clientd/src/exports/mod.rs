@@ -113,8 +113,8 @@ impl Exports {
         match (result, buffer) {
             (Err(fault), _) => self.server.complete(id, Err(fault_of(fault))),
             (Ok(()), HostBuffer::Read(data)) => self.server.complete(id, Ok(Outcome::Read(data))),
-            (Ok(()), HostBuffer::Changes(blocks)) => {
-                let next_data = |offset_bytes| next_data(&blocks, offset_bytes);
+            (Ok(()), HostBuffer::Changes(found)) => {
+                let next_data = |offset_bytes| next_data(&found.blocks, offset_bytes);
                 self.server
                     .complete(id, Ok(Outcome::Allocation(&next_data)));
             }

@@ -150,11 +150,7 @@ async fn read(
     };
     let opened = Reader::open(client, patience.left(), &volume, &target).await;
     let reader = opened.map_err(|fault| Status::unavailable(fault.to_string()))?;
-    let read = tell(&reader, (after, from), (asked.most, size_bytes), parts).await;
-    // It waits for its thread.
-    let closed = tokio::task::spawn_blocking(|| drop(reader)).await;
-    closed.map_err(|error| Status::internal(error.to_string()))?;
-    read
+    tell(&reader, (after, from), (asked.most, size_bytes), parts).await
 }
 
 /// Tells the ranges that end behind `from`.
@@ -175,9 +171,9 @@ async fn tell(
     };
     let mut changes = pin!(reader.changes(after, Lba(from / unit)));
     let mut told = false;
-    while let Some(blocks) = changes.next().await {
-        let blocks = blocks.map_err(|fault| Status::unavailable(fault.to_string()))?;
-        let ranges = runs(&blocks)
+    while let Some(item) = changes.next().await {
+        let item = item.map_err(|fault| Status::unavailable(fault.to_string()))?;
+        let ranges = runs(&item.blocks)
             .into_iter()
             .map(|(start, count)| BlockMetadata {
                 byte_offset: signed(start.0 * unit),

@@ -23,6 +23,7 @@ mod test {
     mod rollback;
     mod s3_server;
     mod sector_size;
+    mod snapshot_reader;
     mod snapshots;
     mod stored;
 }

@@ -93,6 +93,7 @@ pub(super) fn check_read(
             HostBuffer::Changes(allocated) => {
                 let block = Lba(sector / SECTORS);
                 if allocated
+                    .blocks
                     .first_run(block, 1)
                     .is_some_and(|run| run.start() == block)
                 {

@@ -5,12 +5,11 @@ use super::{Which, full_name, progress, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, one, remark, say, size};
-use backup::reader::{READS_MAX, Reader, WINDOW_BLOCKS, runs};
+use backup::reader::{Changes, READS_MAX, Reader, runs};
 use control_api::{SnapshotView, VolumeView};
 use futures::stream::{TryStreamExt as _, iter};
 use indicatif::ProgressDrawTarget;
 use serde_json::json;
-use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};
 use std::fs::File;
 use std::io::{BufWriter, IsTerminal as _, Write};
@@ -63,8 +62,8 @@ impl Pair {
         self.since.as_ref().map_or(Generation(0), |s| s.generation)
     }
 
-    /// Changed blocks, window by window in order.
-    fn changes(&self) -> impl futures::Stream<Item = Result<BlockSet, Failure>> {
+    /// The changed blocks, in ascending order.
+    fn changes(&self) -> impl futures::Stream<Item = Result<Changes, Failure>> {
         let changes = self.reader.changes(self.after(), Lba(0));
         changes.map_err(Failure::from)
     }
@@ -92,8 +91,8 @@ pub(super) async fn diff(
         bar.set_draw_target(ProgressDrawTarget::hidden()); // the ranges go there
     }
     let mut changes = std::pin::pin!(pair.changes());
-    while let Some(blocks) = changes.try_next().await? {
-        bar.inc(WINDOW_BLOCKS);
+    while let Some(Changes { blocks, end }) = changes.try_next().await? {
+        bar.set_position(end.0);
         for (start, count) in runs(&blocks) {
             let unit = u64::from(BLOCK_BYTES);
             told.add(start.0 * unit, u64::from(count) * unit);
@@ -275,8 +274,8 @@ async fn export_to(
     let broken = |e: std::io::Error| cannot("write", to, &e);
     let mut sink = Sink::new(BufWriter::new(out), &begin).map_err(broken)?;
     let bar = progress(full_name(&pair.of), pair.volume.map.size_blocks);
-    let pieces_of = |blocks: BlockSet| {
-        let all = runs(&blocks).into_iter();
+    let pieces_of = |changes: Changes| {
+        let all = runs(&changes.blocks).into_iter();
         iter(
             all.flat_map(|(start, count)| pieces(start, count))
                 .map(Ok::<_, Failure>),

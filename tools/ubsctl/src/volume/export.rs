@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, one, remark, size};
 use crate::snapshot::progress;
-use backup::reader::{READS_MAX, Reader, WINDOW_BLOCKS, runs};
+use backup::reader::{READS_MAX, Reader, runs};
 use control_api::{SnapshotView, VolumeView};
 use destination::{Destination, Opened, Piece};
 use futures::stream::{StreamExt as _, TryStreamExt as _, iter};
@@ -226,9 +226,9 @@ async fn read(
 ) -> Result<u64, Failure> {
     const WHAT: &str = "a read from the storage servers";
     let mut windows = pin!(reader.changes(Generation(0), Lba(0)));
-    let (mut window_end, mut data_bytes) = (0, 0);
+    let mut data_bytes = 0;
     while let Some(allocated) = with_timeout(context, WHAT, windows.try_next()).await? {
-        let ranges = runs(&allocated)
+        let ranges = runs(&allocated.blocks)
             .into_iter()
             .filter_map(|(start, blocks)| BlockRange::new(start, Blocks(blocks)))
             .flat_map(|range| range.split_at_multiples(REQUEST_BLOCKS_MAX));
@@ -244,7 +244,7 @@ async fn read(
             bar.set_message(size(data_bytes));
         }
         // An empty piece makes the destination write the zeroes up to here, in step with the bar.
-        window_end += WINDOW_BLOCKS * u64::from(BLOCK_BYTES);
+        let window_end = allocated.end.0 * u64::from(BLOCK_BYTES);
         if window_end < size_bytes {
             send(queue, window_end, Vec::new()).await;
             bar.set_position(window_end);

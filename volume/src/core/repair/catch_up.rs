@@ -16,9 +16,10 @@
 use super::kept::Todo;
 use super::pace::Throttle;
 use super::progress::Meter;
+use crate::core::empty_ranges::EmptyRanges;
 use crate::core::{
-    CatchUpStep, Command, CopyFor, FlushFor, Members, Position, Purpose, Replicator, Step,
-    TraceEvent,
+    CatchUpStep, Command, CopyFor, FlushFor, Members, Position, PresentBlocks, Purpose, Replicator,
+    Step, TraceEvent,
 };
 use shardmap::canary::{Mechanism, stands};
 use shardmap::dirty::{BlockSet, RegionSet};
@@ -63,6 +64,8 @@ pub(in crate::core) struct CatchUp {
     awaiting: Members,
     /// The first region that was not asked about.
     next: RegionIndex,
+    /// Where the stores have reported no blocks of the snapshot.
+    empty: EmptyRanges,
     /// What the window's answers say.
     present: BlockSet,
     /// Regions of the window of which the target has something.
@@ -190,6 +193,7 @@ impl Replicator {
             lack,
             awaiting: Members::EMPTY,
             next: RegionIndex(0),
+            empty: EmptyRanges::default(),
             present: BlockSet::new(),
             held: Vec::new(),
             todo: Todo::default(),
@@ -294,6 +298,7 @@ impl Replicator {
         }
         catch_up.phase = CatchUpPhase::Presence;
         catch_up.next = RegionIndex(0);
+        catch_up.empty = EmptyRanges::default();
         catch_up.awaiting = Members::EMPTY;
         catch_up.todo.clear();
         catch_up.throttle.start_over();
@@ -340,7 +345,16 @@ impl Replicator {
                 catch_up.next = window.next();
                 continue;
             }
-            let readable = replicas.and(self.membership.read_set());
+            let sources = self.membership.read_set();
+            let sets = self.layout.sets_to_compare(target, sources);
+            let Some(next) = catch_up.empty.skip(window.from.0.into(), sets) else {
+                break;
+            };
+            if next > window.from {
+                catch_up.next = next;
+                continue;
+            }
+            let readable = replicas.and(sources);
             let turn = u64::from(given.snapshot.0);
             let source = self.replicas.choose_reader(readable, Members::EMPTY, turn);
             let Some(source) = source else {
@@ -362,9 +376,10 @@ impl Replicator {
         &mut self,
         at: Position,
         from: RegionIndex,
-        blocks: &BlockSet,
+        found: &PresentBlocks,
         step: &mut Step,
     ) {
+        let blocks = &found.blocks;
         let asked = |c: &&mut CatchUp| c.awaits_presence(from, at);
         let Some(catch_up) = self.catch_up.as_mut().filter(asked) else {
             return;
@@ -372,6 +387,9 @@ impl Replicator {
         catch_up.awaiting.remove(at);
         catch_up.present.merge(blocks);
         let window = self.layout.window(from).expect("was asked about");
+        catch_up
+            .empty
+            .record(at, window.next().0.into(), found.next);
         if at == catch_up.target {
             catch_up.held = window.parts_with(blocks).collect();
         }

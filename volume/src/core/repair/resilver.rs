@@ -8,10 +8,11 @@
 use super::Copy;
 use super::pace::Throttle;
 use super::progress::Meter;
+use crate::core::empty_ranges::EmptyRanges;
 use crate::core::replicas::Eviction;
 use crate::core::{
-    Command, CopyFor, FlushFor, Members, Phase, Position, Purpose, Replicator, ResilverStep,
-    Resilvered, Step, TraceEvent,
+    Command, CopyFor, FlushFor, Members, Phase, Position, PresentBlocks, Purpose, Replicator,
+    ResilverStep, Resilvered, Step, TraceEvent,
 };
 use crate::limits::MARKS_PER_COMMAND_MAX;
 use shardmap::canary::{Mechanism, stands};
@@ -48,6 +49,8 @@ pub(in crate::core) struct Resilver {
     /// Marks of the target itself: it may hold what nobody else has.
     own: RegionSet,
     presence_next: RegionIndex,
+    /// Where the stores have reported no blocks. The target receives all later writes, so these ranges need no copy.
+    empty: EmptyRanges,
     /// What the window's answers say.
     present: BlockSet,
     /// Regions of the window of which the target has something.
@@ -193,6 +196,7 @@ impl Replicator {
             adding_marks: false,
             own: RegionSet::new(),
             presence_next: RegionIndex(0),
+            empty: EmptyRanges::default(),
             present: BlockSet::new(),
             held: Vec::new(),
             undecided: BlockSet::new(),
@@ -290,7 +294,19 @@ impl Replicator {
                 rs.presence_next = window.next();
                 continue;
             }
-            let readable = replicas.and(self.membership.read_set());
+            let sources = self.membership.read_set();
+            // Only for a blank target: for any other, an empty answer removes blocks from those that it has missed.
+            if blank {
+                let sets = self.layout.sets_to_compare(rs.target, sources);
+                let Some(next) = rs.empty.skip(window.from.0.into(), sets) else {
+                    break;
+                };
+                if next > window.from {
+                    rs.presence_next = next;
+                    continue;
+                }
+            }
+            let readable = replicas.and(sources);
             let turn = rs.meter.started.0;
             let source = self.replicas.choose_reader(readable, Members::EMPTY, turn);
             let Some(source) = source else {
@@ -320,9 +336,10 @@ impl Replicator {
         &mut self,
         at: Position,
         from: RegionIndex,
-        blocks: &BlockSet,
+        found: &PresentBlocks,
         step: &mut Step,
     ) {
+        let blocks = &found.blocks;
         let asked = |r: &&mut Resilver| r.awaits_presence(from, at);
         let Some(rs) = self.resilver.as_mut().filter(asked) else {
             return;
@@ -332,6 +349,7 @@ impl Replicator {
             rs.present.merge(blocks);
         }
         let window = self.layout.window(from).expect("was asked about");
+        rs.empty.record(at, window.next().0.into(), found.next);
         if at == rs.target && rs.snapshot.is_none() {
             rs.held = window.parts_with(blocks).collect();
         }

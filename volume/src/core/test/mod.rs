@@ -5,6 +5,7 @@
 )]
 
 mod degraded;
+mod empty_ranges;
 mod filling;
 mod groups;
 mod hearing;

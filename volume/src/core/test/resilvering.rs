@@ -214,7 +214,7 @@ fn a_blank_target_gets_everything_present_and_nothing_else() {
 /// The client before had copied most of it: one chunk is lacking, which comes first, and one of those that are there differs.
 #[test]
 fn what_an_earlier_attempt_has_copied_is_not_copied_again() {
-    let mut script = Script::attached(2);
+    let mut script = Script::sized(2, 3).attach();
     script.lose(1, (0, 1), &[0]);
     let present = [range(0, 16), range(16, 16), range(32, 16), range(2048, 16)];
     script.told[0].present = present.to_vec();

@@ -2,7 +2,8 @@
 
 use crate::core::{
     Answer, Command, CommandId, Config, Effect, Event, Fault, Grant, HostFault, HostWhat, Members,
-    OpId, Outbox, Position, Replicator, RequestId, SliceFacts, Timer, TraceEvent, Verdict,
+    OpId, Outbox, Position, PresentBlocks, Replicator, RequestId, SliceFacts, Timer, TraceEvent,
+    Verdict,
 };
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::VolumeGenerations;
@@ -51,6 +52,18 @@ pub(super) fn members(of: &[usize]) -> Members {
 
 pub(super) fn range(start: u64, blocks: u32) -> BlockRange {
     BlockRange::new(Lba(start), Blocks(blocks)).unwrap()
+}
+
+/// What a store with these blocks answers about a window of regions.
+pub(super) fn presence(present: &[BlockRange], from: RegionIndex, regions: u32) -> PresentBlocks {
+    let mut all = BlockSet::new();
+    present.iter().for_each(|range| all.insert(*range));
+    let window = range(u64::from(from.0) * 1024, regions * 1024);
+    let later = all.first_run(window.end(), 1);
+    PresentBlocks {
+        blocks: all.take(window),
+        next: later.and_then(|run| run.regions().next()),
+    }
 }
 
 pub(super) fn write(start: u64, fua: bool) -> HostWhat {
@@ -403,10 +416,8 @@ impl Told {
             Command::Tick => Answer::Tick(WriteTick(1)),
             Command::Stable { .. } => Answer::MarksLeft(0),
             Command::ReadMarks { .. } => Answer::Marks(self.mark_set(), None),
-            Command::ReadPresence { .. } => {
-                let mut blocks = BlockSet::new();
-                self.present.iter().for_each(|range| blocks.insert(*range));
-                Answer::Presence(blocks)
+            Command::ReadPresence { from, regions, .. } => {
+                Answer::Presence(presence(&self.present, *from, *regions))
             }
             Command::Hash(range, _) => {
                 let chunks = range.split_at_multiples(EXTENT_BLOCKS);

@@ -1,6 +1,6 @@
 //! A store as the protocol sees it: volatile and durable values, sessions, marks, incarnation.
 
-use crate::core::{Answer, Command, Fault, Members, SliceFacts};
+use crate::core::{Answer, Command, Fault, Members, PresentBlocks, SliceFacts};
 use shardmap::dirty::{BlockSet, RegionSet};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{
@@ -392,7 +392,12 @@ impl FakeStore {
                 set.insert(BlockRange::new(Lba(block), Blocks(1)).unwrap());
             }
         }
-        Ok(Answer::Presence(set))
+        let later = self.durable.range((end, 0)..).map(|(b, _)| *b);
+        let later = later.chain(self.volatile.range((end, 0)..).map(|(b, _)| *b));
+        let later = later.filter(|(_, generation)| *generation > after.0 && *generation <= upto.0);
+        let region = |block| RegionIndex(u32::try_from(block / u64::from(REGION_BLOCKS)).unwrap());
+        let next = later.map(|(block, _)| region(block)).min();
+        Ok(Answer::Presence(PresentBlocks { blocks: set, next }))
     }
 
     /// At most two regions at a time, so that the paging is exercised.

@@ -1,15 +1,15 @@
 //! Views, step by step.
 
-use super::script::{MS, at, members, range};
+use super::script::{MS, at, members, presence, range};
 use crate::core::{
     Answer, AttachFault, Command, CommandId, Effect, Event, Fault, HostFault, HostWhat, Members,
-    OpId, Outbox, Position, SliceFacts, Timer, TraceEvent, View,
+    OpId, Outbox, Position, PresentBlocks, SliceFacts, Timer, TraceEvent, View,
 };
 use crate::limits::VIEW_WAIT_MS;
 use shardmap::dirty::BlockSet;
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::map::{Layout, Shape, VolumeMap};
-use shardmap::units::{Generation, Moment, RegionIndex, StoreId};
+use shardmap::units::{BlockRange, Generation, Moment, RegionIndex, StoreId};
 
 const SNAPSHOT: Generation = Generation(2);
 const ATTACH_WAIT_MS: u64 = 3_000;
@@ -25,8 +25,12 @@ struct Script {
 impl Script {
     /// Two replicas on three stores, a shard of one region, four shards.
     fn started() -> Self {
+        Self::sized(4)
+    }
+
+    fn sized(shards: u64) -> Self {
         let map = VolumeMap {
-            size_blocks: 4096,
+            size_blocks: shards * 1024,
             shape: Shape {
                 shard_blocks: 1024,
                 stride: 3,
@@ -271,9 +275,14 @@ fn changes_are_asked_of_one_store_per_shard_and_come_together() {
         let mut blocks = BlockSet::new();
         blocks.insert(range(u64::from(shard) * 1024 + 7, 2));
         found.merge(&blocks);
-        last = script.done(effect, Ok(Answer::Presence(blocks)));
+        let answer = PresentBlocks { blocks, next: None };
+        last = script.done(effect, Ok(Answer::Presence(answer)));
     }
     let op = OpId(1);
+    let found = PresentBlocks {
+        blocks: found,
+        next: None,
+    };
     let expected = [Effect::Found { op, found }, ends(1, Ok(())).remove(0)];
     assert_eq!(last, expected);
     let past = HostWhat::Changes {
@@ -281,6 +290,49 @@ fn changes_are_asked_of_one_store_per_shard_and_come_together() {
         after: Generation(1),
     };
     assert_eq!(script.host(2, past), ends(2, Err(HostFault::Range)));
+}
+
+/// Scans the view from its start. Store `n` holds the blocks `present[n]`. Returns the blocks and the number of requests.
+fn scan(script: &mut Script, after: u32, present: &[Vec<BlockRange>; 3]) -> (BlockSet, u64) {
+    let (mut all, mut requests) = (BlockSet::new(), 0);
+    let mut next = Some(RegionIndex(0));
+    while let Some(from) = next.take() {
+        requests += 1;
+        assert!(requests < 100, "the scan does not skip");
+        let after = Generation(after);
+        for send in script.host(requests, HostWhat::Changes { from, after }) {
+            let (_, to, &Command::ReadPresence { from, regions, .. }) = sent(&send) else {
+                panic!("unexpected {send:?}")
+            };
+            let answer = Answer::Presence(presence(&present[to.index()], from, regions));
+            if let Some(Effect::Found { found, .. }) = script.done(&send, Ok(answer)).first() {
+                all.merge(&found.blocks);
+                next = found.next;
+            }
+        }
+    }
+    (all, requests)
+}
+
+#[test]
+fn a_scan_for_changes_skips_only_what_a_store_of_every_shard_reports_empty() {
+    const SHARDS: u64 = 3 << 20; // 12 TiB
+    for shard in [16, 17, 18, 1_000_000, 1_000_001, SHARDS - 1] {
+        let mut script = Script::sized(SHARDS);
+        (0..3).for_each(|store| drop(script.says(store, SnapshotState::Complete)));
+        assert_eq!(
+            scan(&mut script, 1, &Default::default()),
+            (BlockSet::new(), 1)
+        );
+
+        // In a ring of three stores, shard n is on the stores n and n + 1.
+        let written = range(shard * 1024 + 5, 2);
+        let holds = |store: u64| store == shard % 3 || store == (shard + 1) % 3;
+        let present = [0, 1, 2].map(|store| Vec::from_iter(holds(store).then_some(written)));
+        let mut expected = BlockSet::new();
+        expected.insert(written);
+        assert_eq!(scan(&mut script, 0, &present), (expected, 2), "{shard}");
+    }
 }
 
 #[test]

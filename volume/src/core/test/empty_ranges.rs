@@ -1,0 +1,75 @@
+//! The number of requests of a resilver follows the data of a volume, not its size.
+
+use super::resilvering::copied;
+use super::script::{Script, ask, config, grant, members, range};
+use crate::core::{Command, Event, Grant};
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::units::MembershipSeq;
+
+/// 12 TiB.
+const SHARDS: u64 = 3 << 20;
+
+/// Resilvers the blank store 2 of a ring of three stores with two replicas, in which shard n is on the stores n and
+/// n + 1. The sources have a block in each of `shards`, and the target has a stale block in each of `stale`.
+/// Returns the shards that were copied and the number of presence requests.
+fn resilver(snapshots: u32, shards: &[u64], stale: &[u64]) -> (Vec<u64>, usize) {
+    let complete = (1..=snapshots).map(|number| (number, SnapshotState::Complete));
+    let generations = VolumeGenerations::of(snapshots + 1, complete);
+    let mut grant = Grant {
+        seq: MembershipSeq(5),
+        isr: members(&[0, 1]),
+        generations: generations.clone(),
+        ..grant(3, SHARDS)
+    };
+    grant.map.shape.replicas = 2;
+    let mut script = Script::with(config(1), grant);
+    let block = |shard: &u64| range(shard * 1024, 1);
+    for (store, told) in (0..2).zip(&mut script.told) {
+        let holds = |shard: &&u64| store == *shard % 3 || store == (*shard + 1) % 3;
+        told.present = shards.iter().filter(holds).map(block).collect();
+        told.stamp = (5, members(&[0, 1]));
+        told.generations = generations.clone();
+    }
+    script.told[2].incomplete = true;
+    script.told[2].present = stale.iter().map(block).collect();
+    script.told[2].differs = stale.iter().map(|shard| shard * 64).collect();
+    script.step(Event::Start);
+    for store in 0..2 {
+        let opened = script.open(store);
+        script.serve(opened);
+    }
+    let opened = script.open(2);
+    assert_eq!(script.serve(opened), [ask(0, 5, &[0, 1, 2])]);
+
+    let copies = copied(&script, 2).into_iter();
+    let mut copies: Vec<u64> = copies.map(|(block, _)| block / 1024).collect();
+    copies.sort_unstable();
+    let is_presence = |(_, what): &&(usize, Command)| matches!(what, Command::ReadPresence { .. });
+    (copies, script.sent.iter().filter(is_presence).count())
+}
+
+#[test]
+fn an_empty_volume_takes_one_request_per_source_and_generation() {
+    // The target is in two replica sets, and is asked together with the source of each.
+    assert_eq!(resilver(0, &[], &[]), (Vec::new(), 4));
+    assert_eq!(resilver(4, &[], &[]), (Vec::new(), 5 * 4));
+}
+
+#[test]
+fn distant_blocks_are_copied_although_each_source_holds_only_some_of_them() {
+    let shards = [1, 1_000_000, 2_000_000, SHARDS - 1];
+    let (copies, requests) = resilver(0, &shards, &[]);
+    assert_eq!(copies, shards);
+    assert!(requests <= 4 * (shards.len() + 1), "{requests} requests");
+
+    // The scripted stores report the same blocks in every generation.
+    let (copies, requests) = resilver(1, &shards, &[]);
+    assert_eq!(copies, shards.map(|shard| [shard; 2]).concat());
+    assert!(requests <= 8 * (shards.len() + 1), "{requests} requests");
+}
+
+#[test]
+fn a_block_that_only_the_target_has_is_not_skipped() {
+    assert_eq!(resilver(0, &[], &[2_000_000]).0, [2_000_000]);
+    assert_eq!(resilver(1, &[], &[2_000_000]).0, [2_000_000; 2]);
+}
