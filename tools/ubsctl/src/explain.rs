@@ -196,7 +196,7 @@ fn pending_snapshot(v: &VolumeView) -> String {
         ("", by) if v.phase == Phase::RollingBack => {
             format!("storaged on {by} does it before it rolls back")
         }
-        ("", by) => format!("storaged on {by} does it, with every in-sync store there"),
+        ("", by) => format!("storaged on {by} does it, once enough in-sync stores are online"),
         (host, _) => format!("clientd on {host} does it"),
     };
     let name = &v.pending_snapshot;
