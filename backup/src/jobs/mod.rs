@@ -15,6 +15,8 @@ mod repository;
 mod retention;
 mod runtime;
 mod snapshots;
+#[cfg(test)]
+mod test;
 
 pub use cluster::{Cluster, Owner, SnapshotInfo, VolumeInfo};
 pub use create::{CreateOptions, Created, Outcome, create};

@@ -1,0 +1,124 @@
+//! What must be true of the bucket after every job.
+//!
+//! Every backup that was committed and not deleted on request reads back exactly, unless the bucket lost one of its objects
+//! afterwards. No job deletes an object that an existing backup needs, a foreign object, or a user's snapshot.
+
+use super::world::{Damage, World};
+use crate::format::{Job, Object, stored};
+use std::collections::{BTreeMap, BTreeSet};
+
+struct Backup {
+    /// The names of its objects, including those that it shares.
+    needs: BTreeSet<String>,
+    /// The bucket has damaged one of them since the commit.
+    damaged: bool,
+}
+
+/// Which backups a job was asked to delete.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Request {
+    Nothing,
+    AllButNewest(u32),
+    One(Job),
+}
+
+#[derive(Default)]
+pub(super) struct Oracle {
+    backups: BTreeMap<Job, Backup>,
+    /// Objects that the bucket has lost by itself.
+    lost: BTreeSet<String>,
+    pub(super) foreign_objects: BTreeSet<String>,
+    pub(super) user_snapshots: BTreeSet<String>,
+}
+
+impl Oracle {
+    pub(super) fn note_damage(&mut self, name: &str, damage: Damage) {
+        if damage == Damage::Delete {
+            self.lost.insert(name.to_owned());
+        } else if name.ends_with("/claim") {
+            // Only the existence of a claim matters.
+            return;
+        }
+        for backup in self.backups.values_mut() {
+            backup.damaged |= backup.needs.contains(name);
+        }
+    }
+
+    pub(super) fn has_damaged_backup(&self) -> bool {
+        self.backups.values().any(|backup| backup.damaged)
+    }
+
+    pub(super) fn check(&mut self, world: &World, request: Request) -> Result<(), String> {
+        let existing = world.backups();
+        for job in &existing {
+            if !self.backups.contains_key(job) {
+                world.verify(*job)?;
+                let (needs, damaged) = (needs(world, *job), false);
+                self.backups.insert(*job, Backup { needs, damaged });
+            }
+        }
+        self.check_deletions(&existing, request)?;
+        self.backups.retain(|job, _| existing.contains(job));
+        let objects = world.memory.objects();
+        let is_gone = |name: &&String| !objects.contains_key(*name) && !self.lost.contains(*name);
+        for (job, backup) in &self.backups {
+            if let Some(name) = backup.needs.iter().find(is_gone) {
+                return Err(format!("a job deleted {name}, which backup {job} needs"));
+            }
+        }
+        if let Some(name) = self.foreign_objects.iter().find(is_gone) {
+            return Err(format!("a job deleted the foreign object {name}"));
+        }
+        let snapshots = world.cluster.state().snapshot_names();
+        if let Some(name) = self
+            .user_snapshots
+            .iter()
+            .find(|name| !snapshots.contains(name))
+        {
+            return Err(format!("a job deleted the user's snapshot {name}"));
+        }
+        let is_plain = |(name, object): &(&String, &bytes::Bytes)| {
+            let is_pack = matches!(world.place().parse(name), Some((_, Object::Pack(_))));
+            is_pack && object.get(32..64) == Some(&[0; 32])
+        };
+        match objects.iter().find(is_plain) {
+            Some((name, _)) if world.repository.cipher.has_key() => {
+                Err(format!("{name} is not encrypted"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn check_deletions(&self, existing: &[Job], request: Request) -> Result<(), String> {
+        let deleted = self.backups.iter();
+        for (job, _) in deleted.filter(|(job, backup)| !backup.damaged && !existing.contains(job)) {
+            let newer: Vec<&Job> = existing.iter().filter(|other| *other > job).collect();
+            let was_requested = match request {
+                Request::Nothing => false,
+                Request::One(wanted) => wanted == *job,
+                Request::AllButNewest(keep) => {
+                    newer.len() >= keep as usize && !self.backups[newer[newer.len() - 1]].damaged
+                }
+            };
+            if !was_requested {
+                return Err(format!("the good backup {job} was deleted for {request:?}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn needs(world: &World, job: Job) -> BTreeSet<String> {
+    let (place, cipher) = (world.place(), &world.repository.cipher);
+    let found = world.inspect(async |bucket| stored(bucket, &place, job, cipher).await);
+    let point = found.unwrap().unwrap().point.unwrap();
+    let mut needs = BTreeSet::from([Object::Claim, Object::Point].map(|own| place.name(job, own)));
+    for map in point.layers.iter().flat_map(|layer| &layer.maps) {
+        needs.insert(place.name(map.job, Object::Map(map.number)));
+        for run in &map.packs {
+            let packs = run.first..run.first + run.count;
+            needs.extend(packs.map(|number| place.name(run.job, Object::Pack(number))));
+        }
+    }
+    needs
+}
