@@ -1,5 +1,5 @@
-//! Maps: which blocks of a volume are in which frame. Cut into pages of 64 MiB of volume, so that a reader needs one
-//! request for a page, and never all of it.
+//! A map records which blocks of a volume are in which frame. It is divided into pages that cover 64 MiB of the volume, so
+//! that a reader can fetch one page with one request.
 
 use super::Job;
 use super::cipher::Seal;
@@ -7,35 +7,35 @@ use super::pack::{Codec, Frame, expand, squeeze};
 use bucket::frame::{self, Header};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 pub(super) const PAGE_EXTENTS: u64 = 1024;
-/// Most entries of a page: each block in a frame of its own.
+/// The most entries in a page: each block in its own frame.
 const PAGE_ENTRIES_MAX: usize = 1024 * 16;
 const _: () = assert!(PAGE_ENTRIES_MAX as u64 == PAGE_EXTENTS * 16);
-/// Most packs that one map may name: 128 TiB of data.
+/// The most packs that one map may refer to: 128 TiB of data.
 const PACKS_MAX: usize = 1 << 24;
-/// Longest directory of a map: a page for each of as many entries as are written into one, and more.
+/// The longest directory. It is enough for a map in which every entry has its own page.
 const DIRECTORY_BYTES_MAX: u32 = 16 << 20;
 
-/// What a map says of some blocks of an extent, 32 bytes.
+/// The stored form of an entry, 32 bytes.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct EntryRecord {
     extent: U64,
-    blocks: U16, // that are in the frame, and count
-    zero: U16,   // that are zero
-    lost: U16,   // that no store could read; none yet
-    frame: U16,  // that the frame has
+    blocks: U16, // live blocks in the frame
+    zero: U16,   // blocks that are zero
+    lost: U16,   // reserved for blocks that no store could read
+    frame: U16,  // all blocks in the frame
     pack: U32,   // number in the map's list
     offset: U32,
     length: U32,
     digest: U32, // CRC32C over the CRC32Cs of the frame's blocks
 }
 
-/// Where a page is in its map, 24 bytes.
+/// The position of a page in its map, 24 bytes.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct PageRecord {
@@ -61,7 +61,7 @@ pub struct Packs {
     pub count: u32,
 }
 
-/// A map, as a point names it.
+/// The description of a map in a backup's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Map {
@@ -71,13 +71,13 @@ pub struct Map {
     pub last_page: u32,
     pub directory_offset: u32,
     pub directory_bytes: u32,
-    /// CRC32C of that.
+    /// CRC32C of the directory.
     pub directory_crc: u32,
-    /// Packs that it names. Entries count through them.
+    /// The packs that it refers to. An entry has an index into this sequence.
     pub packs: Vec<Packs>,
 }
 
-/// What is known of some blocks of an extent.
+/// Some blocks of an extent, which are zero or in one frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) extent: u64,
@@ -99,12 +99,30 @@ impl Entry {
         self.piece.map_or(0, |piece| piece.blocks)
     }
 
-    /// Blocks of which it says something.
+    /// The blocks that the entry covers.
     pub(super) fn known(&self) -> u16 {
         self.blocks() | self.zero
     }
 
-    /// What is left of it if something newer knows these blocks.
+    /// The stored form. `packs` are the sorted packs of the map.
+    fn record(&self, packs: &[(Job, u32)]) -> EntryRecord {
+        let frame = self.piece.map(|piece| piece.frame);
+        let of = |field: fn(Frame) -> u32| frame.map_or(0, field).into();
+        let index = |piece: Piece| packs.partition_point(|pack| *pack < (piece.job, piece.pack));
+        EntryRecord {
+            extent: self.extent.into(),
+            blocks: self.blocks().into(),
+            zero: self.zero.into(),
+            lost: 0.into(),
+            frame: frame.map_or(0, |frame| frame.blocks).into(),
+            pack: short(self.piece.map_or(0, index)).into(),
+            offset: of(|frame| frame.offset),
+            length: of(|frame| frame.length),
+            digest: of(|frame| frame.digest),
+        }
+    }
+
+    /// Removes the blocks that a newer layer covers.
     pub(super) fn without(mut self, blocks: u16) -> Self {
         self.zero &= !blocks;
         if let Some(piece) = &mut self.piece {
@@ -121,114 +139,87 @@ pub(super) fn page_of(extent: u64) -> u32 {
 
 /// Writes a map; entries come in the order of their extents.
 pub(super) struct MapWriter {
-    object: Vec<u8>,
+    header: Header,
     seal: Seal,
-    directory: Vec<PageRecord>,
-    page: u32,
-    entries: Vec<EntryRecord>,
-    entries_before: usize,
-    packs: Vec<Packs>,
-    numbers: BTreeMap<(Job, u32), u32>,
+    entries: Vec<Entry>,
 }
 
 impl MapWriter {
     pub(super) fn new(header: &Header, seal: Seal) -> Self {
         Self {
-            object: frame::begin(header),
+            header: *header,
             seal,
-            directory: Vec::new(),
-            page: 0,
             entries: Vec::new(),
-            entries_before: 0,
-            packs: Vec::new(),
-            numbers: BTreeMap::new(),
         }
     }
 
-    /// Whether the next entry is better in another map.
+    /// Whether the next entry should begin a new map.
     pub(super) fn is_full(&self, next: &Entry, entries_max: usize) -> bool {
-        let entries = self.entries_before + self.entries.len();
-        entries >= entries_max && page_of(next.extent) != self.page
+        let ends_page = |last: &Entry| page_of(last.extent) != page_of(next.extent);
+        self.entries.len() >= entries_max && self.entries.last().is_some_and(ends_page)
     }
 
     pub(super) fn push(&mut self, entry: &Entry) {
-        let page = page_of(entry.extent);
-        if page != self.page {
-            self.end_page();
-            self.page = page;
-        }
-        let frame = entry.piece.map(|piece| piece.frame);
-        let of = |field: fn(Frame) -> u32| frame.map_or(0, field).into();
-        let pack = entry.piece.map(|piece| self.number(piece.job, piece.pack));
-        self.entries.push(EntryRecord {
-            extent: entry.extent.into(),
-            blocks: entry.blocks().into(),
-            zero: entry.zero.into(),
-            lost: 0.into(),
-            frame: frame.map_or(0, |frame| frame.blocks).into(),
-            pack: pack.unwrap_or(0).into(),
-            offset: of(|frame| frame.offset),
-            length: of(|frame| frame.length),
-            digest: of(|frame| frame.digest),
-        });
+        self.entries.push(*entry);
     }
 
-    fn number(&mut self, job: Job, pack: u32) -> u32 {
-        let next = u32::try_from(self.numbers.len()).expect("fewer packs than entries");
-        let number = *self.numbers.entry((job, pack)).or_insert(next);
-        if number == next {
-            match self.packs.last_mut() {
-                Some(last) if last.job == job && last.first + last.count == pack => last.count += 1,
-                _ => self.packs.push(Packs {
-                    job,
-                    first: pack,
-                    count: 1,
-                }),
-            }
-        }
-        number
-    }
-
-    fn end_page(&mut self) {
-        if self.entries.is_empty() {
-            return;
-        }
-        let (codec, mut bytes) = squeeze(self.entries.as_bytes());
-        let offset = self.object.len();
-        self.seal.close(offset as u64, &mut bytes);
-        self.directory.push(PageRecord {
-            page: self.page.into(),
-            offset: short(offset).into(),
-            length: short(bytes.len()).into(),
-            entries: short(self.entries.len()).into(),
-            checksum: crc32c::crc32c(&bytes).into(),
-            codec: (codec as u16).into(),
-            reserved: 0.into(),
-        });
-        self.object.extend_from_slice(&bytes);
-        self.entries_before += self.entries.len();
-        self.entries.clear();
-    }
-
-    /// The object and how points name it; nothing if there was no entry.
-    pub(super) fn finish(mut self, job: Job, number: u32) -> Option<(Bytes, Map)> {
-        self.end_page();
-        let first_page = self.directory.first()?.page.get();
-        let offset = self.object.len();
-        let mut directory = self.directory.as_bytes().to_vec();
+    /// Returns the object and its description, or `None` if there was no entry.
+    pub(super) fn finish(self, job: Job, number: u32) -> Option<(Bytes, Map)> {
+        let first_page = page_of(self.entries.first()?.extent);
+        let last_page = page_of(self.entries.last()?.extent);
+        // Sorted packs form few runs even if the entries alternate between jobs, which keeps the record short.
+        let pieces = self.entries.iter().filter_map(|entry| entry.piece);
+        let packs: BTreeSet<(Job, u32)> = pieces.map(|piece| (piece.job, piece.pack)).collect();
+        let packs = Vec::from_iter(packs);
+        let mut object = frame::begin(&self.header);
+        let pages = self
+            .entries
+            .chunk_by(|a, b| page_of(a.extent) == page_of(b.extent));
+        let directory = pages.map(|page| self.append_page(&mut object, page, &packs));
+        let mut directory = Vec::from_iter(directory).as_bytes().to_vec();
+        let offset = object.len();
         self.seal.close(offset as u64, &mut directory);
-        self.object.extend_from_slice(&directory);
+        object.extend_from_slice(&directory);
+        let runs = packs
+            .chunk_by(|a, b| (a.0, a.1 + 1) == *b)
+            .map(|run| Packs {
+                job: run[0].0,
+                first: run[0].1,
+                count: short(run.len()),
+            });
         let map = Map {
             job,
             number,
             first_page,
-            last_page: self.page,
+            last_page,
             directory_offset: short(offset),
             directory_bytes: short(directory.len()),
             directory_crc: crc32c::crc32c(&directory),
-            packs: self.packs,
+            packs: runs.collect(),
         };
-        Some((frame::finish(self.object), map))
+        Some((frame::finish(object), map))
+    }
+
+    fn append_page(
+        &self,
+        object: &mut Vec<u8>,
+        entries: &[Entry],
+        packs: &[(Job, u32)],
+    ) -> PageRecord {
+        let records = Vec::from_iter(entries.iter().map(|entry| entry.record(packs)));
+        let (codec, mut bytes) = squeeze(records.as_bytes());
+        let offset = object.len();
+        self.seal.close(offset as u64, &mut bytes);
+        object.extend_from_slice(&bytes);
+        PageRecord {
+            page: page_of(entries[0].extent).into(),
+            offset: short(offset).into(),
+            length: short(bytes.len()).into(),
+            entries: short(entries.len()).into(),
+            checksum: crc32c::crc32c(&bytes).into(),
+            codec: (codec as u16).into(),
+            reserved: 0.into(),
+        }
     }
 }
 
@@ -261,9 +252,9 @@ impl Map {
             return Err("its directory has a wrong checksum");
         }
         let bytes = seal.open(self.directory_offset.into(), bytes);
-        let bytes = bytes.ok_or("its directory was sealed as another one")?;
+        let bytes = bytes.ok_or("its directory fails authentication")?;
         let pages =
-            <[PageRecord]>::ref_from_bytes(&bytes).map_err(|_| "its directory is cut off")?;
+            <[PageRecord]>::ref_from_bytes(&bytes).map_err(|_| "its directory is truncated")?;
         let pages = pages.to_vec();
         let ascending = pages
             .windows(2)
@@ -312,16 +303,17 @@ impl Directory {
         let codec = Codec::read(record.codec.get()).filter(|_| count <= PAGE_ENTRIES_MAX);
         let codec = codec.ok_or("a page is compressed in an unknown way, or too long")?;
         let bytes = seal.open(record.offset.get().into(), bytes);
-        let bytes = bytes.ok_or("a page was sealed as another one")?;
-        let bytes = expand(codec, &bytes, count * ENTRY_BYTES).ok_or("a page does not unpack")?;
-        let records = <[EntryRecord]>::ref_from_bytes(&bytes).map_err(|_| "a page is cut off")?;
+        let bytes = bytes.ok_or("a page fails authentication")?;
+        let bytes =
+            expand(codec, &bytes, count * ENTRY_BYTES).ok_or("a page does not decompress")?;
+        let records = <[EntryRecord]>::ref_from_bytes(&bytes).map_err(|_| "a page is truncated")?;
         let mut entries: Vec<Entry> = Vec::with_capacity(count);
-        // Of the extent of the last entry.
+        // The blocks that earlier entries of the same extent cover.
         let mut known = 0;
         for one in records {
             let entry = self
                 .entry(one)
-                .ok_or("an entry makes no sense, or a later release wrote it")?;
+                .ok_or("an entry is invalid, or a later release wrote it")?;
             match entries.last() {
                 Some(last) if last.extent == entry.extent => {}
                 Some(last) if last.extent > entry.extent => return Err("a page is not in order"),
@@ -371,7 +363,7 @@ impl Directory {
 }
 
 impl PageRecord {
-    /// Where it is in its map.
+    /// The page's bytes in its map.
     pub(super) fn range(&self) -> std::ops::Range<u64> {
         let from = u64::from(self.offset.get());
         from..from + u64::from(self.length.get())
@@ -438,7 +430,7 @@ mod test {
     }
 
     #[test]
-    fn entries_read_back_and_packs_are_told_in_runs() {
+    fn entries_read_back_and_packs_are_listed_in_runs() {
         let entries = [
             entry(3, 5, 1, 2),
             entry(3, 6, 4, 0),
@@ -455,7 +447,7 @@ mod test {
                 .iter()
                 .map(|packs| (packs.first, packs.count))
                 .collect();
-            assert_eq!(runs, [(5, 3), (1, 1)]);
+            assert_eq!(runs, [(1, 1), (5, 3)]);
             let json = serde_json::to_string(&map).unwrap();
             assert_eq!(serde_json::from_str::<Map>(&json).unwrap(), map);
         }
