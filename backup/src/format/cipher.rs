@@ -1,5 +1,5 @@
-//! Encryption of what objects hold: AES-256-GCM, a key for each object derived from the file's and the object's name,
-//! and the place in the object as the nonce. Names are never used twice, and neither is a place in an object.
+//! Encryption with AES-256-GCM. Each object has its own key, derived from the key file and the object's name, and the nonce
+//! is the offset in the object. No name is used twice, so no key and nonce are either.
 
 use super::BackupError;
 use bucket::frame::{Header, Kind};
@@ -10,17 +10,17 @@ use std::io::{self, Read as _};
 use std::path::Path;
 use uuid::Uuid;
 
-/// Shortest and longest file of a key.
+/// The valid sizes of a key file.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 32..=4096;
 
-/// What seals and opens: nothing, or the key of a bucket.
+/// The encryption key of a bucket, or no encryption.
 #[derive(Clone, Default)]
 pub struct Cipher(Option<Key>);
 
 #[derive(Clone)]
 struct Key {
     prk: Prk,
-    /// Says in each object which key it was.
+    /// Identifies the key in the header of each object.
     mark: [u8; 32],
 }
 
@@ -56,7 +56,7 @@ impl Cipher {
         Self(Some(Key { prk, mark }))
     }
 
-    /// Stands in the header of what is sealed here; zeroes without a key.
+    /// The identifier of the key, or zeroes without a key.
     pub fn mark(&self) -> [u8; 32] {
         self.0.as_ref().map_or([0; 32], |key| key.mark)
     }
@@ -74,21 +74,19 @@ impl Cipher {
         }
     }
 
-    /// What an object was sealed with, and all that it names: this key, or none.
+    /// The cipher of an existing object and of all objects that it refers to: this one, or no encryption.
     pub(super) fn of(&self, name: &str, header: &Header) -> Result<Self, BackupError> {
         let why = match &self.0 {
             _ if header.salt == [0; 32] => return Ok(Self(None)),
             Some(key) if header.salt == key.mark => return Ok(self.clone()),
-            None => "and the bucket's file names no key; set `key_file`",
-            Some(_) => {
-                "with another key than that of `key_file` in the bucket's file; name the right one"
-            }
+            None => "and the bucket file names no key; set `key_file`",
+            Some(_) => "but not with the key in `key_file`; set the right key in the bucket file",
         };
         let object = name.to_owned();
         Err(BackupError::Key { object, why })
     }
 
-    /// What seals and opens the pieces of one object.
+    /// The key for one object.
     pub(super) fn seal(&self, name: &str) -> Seal {
         Seal(self.0.as_ref().map(|key| {
             let mut bytes = [0; 32];
@@ -114,7 +112,7 @@ impl Seal {
         self.0.is_some()
     }
 
-    /// Seals the piece that begins at this place of the object.
+    /// Encrypts the piece that begins at offset `at`, and appends its tag.
     pub(super) fn close(&self, at: u64, piece: &mut Vec<u8>) {
         if let Some(key) = &self.0 {
             let sealed = key.seal_in_place_append_tag(nonce(at), Aad::empty(), piece);
@@ -131,7 +129,7 @@ impl Seal {
         }
     }
 
-    /// Opens it again; nothing if it is not that piece.
+    /// Decrypts a piece. Returns `None` if it fails authentication.
     pub(super) fn open(&self, at: u64, piece: &[u8]) -> Option<Vec<u8>> {
         let mut piece = piece.to_vec();
         if let Some(key) = &self.0 {
@@ -172,7 +170,7 @@ mod test {
     }
 
     #[test]
-    fn a_wrong_or_missing_key_is_said() {
+    fn a_wrong_or_missing_key_is_reported() {
         let of = |cipher: &Cipher| Header {
             salt: cipher.mark(),
             ..Header::plain(Kind::Pack, Uuid::nil())
@@ -184,7 +182,7 @@ mod test {
         );
         for (cipher, header, part) in [
             (&none, of(&one), "names no key"),
-            (&two, of(&one), "another key"),
+            (&two, of(&one), "not with the key"),
         ] {
             let said = cipher.of("x", &header).unwrap_err().to_string();
             assert!(said.contains(part), "{said}");

@@ -1,11 +1,11 @@
-//! Keeps a point readable while somebody reads it, whatever is given up meanwhile.
+//! A hold keeps the data of a backup while a process reads it, even if the backup is deleted meanwhile.
 //!
-//! Who reads puts an object beside the point, and then looks whether the point still counts. Who deletes first says that
-//! it does not, and then looks for such objects. So one of them sees the other, and what a point needs that is being read
-//! is deleted the next time. Who reads shows that it lives as who writes does, by a new object now and then.
+//! A reader writes a hold object and then checks that the backup still exists. A deleting job marks the backup as void and
+//! then looks for holds. At least one of them sees the other, and a later sweep deletes the data. A reader renews its hold
+//! with heartbeats, as a job renews its lease.
 //!
-//! A volume that is restored while it is used cannot do without the point, also if its servers do not reach the bucket for
-//! a while: what they put there says until when they need no sign of life.
+//! An instant restore needs its backup even while its servers cannot reach the bucket. Its hold is durable: it names a time
+//! until which it is valid without heartbeats.
 
 use super::lease::{counts, delete_if_allowed, shows_life, system_random};
 use super::listing::{exists, get_listed};
@@ -19,27 +19,27 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long who insists is waited for: a weekend without the bucket.
-const INSISTS: Duration = Duration::from_secs(72 * 3600);
+/// How long a durable hold is valid: a weekend without the bucket.
+const DURABLE_HOLD: Duration = Duration::from_secs(72 * 3600);
 
-/// What says that somebody reads a point.
+/// The record in a hold object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Held {
     #[serde(flatten)]
     reader: Claim,
-    /// Until then it is waited for, by its own clock, though nobody hears of it; zero: it shows that it lives.
+    /// The end of a durable hold, by the reader's clock. Zero for a hold that depends on heartbeats.
     #[serde(default)]
     until_unix_ms: u64,
 }
 
-/// A point that does not count any more, and is read.
+/// A deleted backup that is still being read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading {
     pub job: Job,
-    /// As far as that is known.
+    /// `None` if the hold object cannot be read.
     pub reader: Option<Claim>,
-    /// How long it is waited for if nobody hears of it; zero: for a minute.
+    /// The end of a durable hold. Zero for a hold that expires after a minute without a heartbeat.
     pub until_unix_ms: u64,
 }
 
@@ -58,7 +58,7 @@ fn unix_ms(time: SystemTime) -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The right to read a point to its end.
+/// Protects a backup's data against deletion.
 #[derive(Debug)]
 pub struct Hold<'a, B> {
     bucket: &'a B,
@@ -66,12 +66,12 @@ pub struct Hold<'a, B> {
     job: Job,
     reader: Claim,
     who: u64,
-    insists: bool,
+    is_durable: bool,
     beats: AtomicU32,
 }
 
 impl<'a, B: Bucket> Hold<'a, B> {
-    /// Takes it, for `reader`.
+    /// Takes a hold that depends on heartbeats.
     pub async fn take(
         bucket: &'a B,
         place: Place,
@@ -89,7 +89,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
             } else {
                 system_random()
             },
-            insists: false,
+            is_durable: false,
             beats: AtomicU32::new(0),
         };
         hold.beat().await?;
@@ -99,11 +99,11 @@ impl<'a, B: Bucket> Hold<'a, B> {
         Err(hold.end().await)
     }
 
-    /// Takes it for a volume that needs the point until it has all, and takes it again after an error. Meanwhile the point
-    /// may have been given up: it is there as long as this was not given back, and that is to be done when the volume has all,
-    /// or is gone ([`Self::release`]). `who`: the same each time, and nobody else.
+    /// Takes or renews a durable hold for an instant restore. The backup may have been deleted since the first call; its data
+    /// stays until [`Self::release`], which the caller calls when the volume is complete or deleted.
+    /// `who` identifies the reader, and must be the same in each call.
     ///
-    /// The first time the point has to count, or somebody else has to insist on it: it may just be being deleted.
+    /// At the first call the backup must exist or have another durable hold. Otherwise a sweep may be deleting it.
     pub async fn insist(
         bucket: &'a B,
         place: Place,
@@ -124,18 +124,18 @@ impl<'a, B: Bucket> Hold<'a, B> {
             job,
             reader,
             who,
-            insists: insisted_until(bucket, &place, &before).await? > 0,
+            is_durable: durable_until(bucket, &place, &before).await? > 0,
             beats: AtomicU32::new(next),
         };
         hold.beat().await?;
         for found in before {
             delete_if_allowed(bucket, &found.name).await?;
         }
-        if !hold.insists {
+        if !hold.is_durable {
             if !hold.is_kept().await? {
                 return Err(hold.end().await);
             }
-            hold.insists = true;
+            hold.is_durable = true;
             hold.beat().await?;
         }
         match exists(bucket, &place.name(job, Object::Point)).await? {
@@ -144,7 +144,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
         }
     }
 
-    /// The point is not to be read. That is what counts, also if a key may not delete what was put there.
+    /// Withdraws the hold on a deleted backup. The deletion is the error to report, even if the key may not delete.
     async fn end(self) -> BackupError {
         match self.give_back().await {
             Ok(()) | Err(BackupError::Bucket(Fault::Refused { .. })) => BackupError::GivenUp,
@@ -152,13 +152,13 @@ impl<'a, B: Bucket> Hold<'a, B> {
         }
     }
 
-    /// Whether the point counts, or is there for somebody who insists on it. Who deletes sees them, or us after them.
+    /// Whether the backup exists or has a durable hold. A sweep sees that hold, or else ours.
     async fn is_kept(&self) -> Result<bool, BackupError> {
         if counts(self.bucket, &self.place, self.job).await? {
             return Ok(true);
         }
         let readers = list_all(self.bucket, &self.place.readers(self.job)).await?;
-        let until = insisted_until(self.bucket, &self.place, &readers).await?;
+        let until = durable_until(self.bucket, &self.place, &readers).await?;
         Ok(until > unix_ms(SystemTime::now()))
     }
 
@@ -167,12 +167,12 @@ impl<'a, B: Bucket> Hold<'a, B> {
         self.place.name(self.job, object)
     }
 
-    /// What all that somebody puts there begins with.
+    /// The prefix of one reader's hold objects.
     fn prefix((place, job): (&Place, Job), who: u64) -> String {
         format!("{}{who:016x}-", place.readers(job))
     }
 
-    /// Shows that the point is still read: see [`super::at_work`].
+    /// Renews the hold. See [`super::at_work`].
     pub async fn beat(&self) -> Result<(), BackupError> {
         let number = self.beats.fetch_add(1, Ordering::Relaxed);
         let name = self.name(number);
@@ -185,7 +185,9 @@ impl<'a, B: Bucket> Hold<'a, B> {
 
     fn object(&self, name: &str) -> Bytes {
         let none = Cipher::default();
-        let until = self.insists.then(|| unix_ms(SystemTime::now() + INSISTS));
+        let until = self
+            .is_durable
+            .then(|| unix_ms(SystemTime::now() + DURABLE_HOLD));
         let held = Held {
             reader: self.reader.clone(),
             until_unix_ms: until.unwrap_or(0),
@@ -193,15 +195,15 @@ impl<'a, B: Bucket> Hold<'a, B> {
         point::write(Kind::Claim, self.place.cluster, (name, &none), &held)
     }
 
-    /// The point was read, or is not to be read any more.
-    /// If this fails, who deletes it waits for a minute, or as long as this insists.
+    /// Releases the hold.
+    /// If this fails, a sweep waits until the hold has expired.
     pub async fn give_back(self) -> Result<(), BackupError> {
         Self::release(self.bucket, self.place, self.job, self.who).await
     }
 
-    /// Ends what somebody took by [`Self::insist`] before.
+    /// Releases a hold that was taken with [`Self::insist`].
     pub async fn release(bucket: &B, place: Place, job: Job, who: u64) -> Result<(), BackupError> {
-        // Also what was put there although nobody has said so.
+        // The listing also finds objects whose PUT was not acknowledged.
         for found in list_all(bucket, &Self::prefix((&place, job), who)).await? {
             bucket.delete(&found.name).await?;
         }
@@ -209,8 +211,8 @@ impl<'a, B: Bucket> Hold<'a, B> {
     }
 }
 
-/// Until when the last one of these readers is waited for; zero: none insists.
-async fn insisted_until(
+/// The end of the longest durable hold among these, or zero if none is durable.
+async fn durable_until(
     bucket: &impl Bucket,
     place: &Place,
     readers: &[Found],
@@ -228,21 +230,21 @@ async fn insisted_until(
     Ok(until)
 }
 
-/// What readers have put beside these points.
-pub(super) async fn signs(
+/// The hold objects of these backups.
+pub(super) async fn hold_objects(
     bucket: &impl Bucket,
     place: &Place,
     jobs: impl Iterator<Item = Job>,
 ) -> Result<BTreeMap<String, Job>, Fault> {
-    let mut signs = BTreeMap::new();
+    let mut objects = BTreeMap::new();
     for job in jobs {
         let found = list_all(bucket, &place.readers(job)).await?;
-        signs.extend(found.into_iter().map(|found| (found.name, job)));
+        objects.extend(found.into_iter().map(|found| (found.name, job)));
     }
-    Ok(signs)
+    Ok(objects)
 }
 
-/// Who reads the point of a job that does not count any more, if somebody does.
+/// The reader of a deleted backup, if it has one.
 pub(super) async fn reading(
     bucket: &impl Bucket,
     place: &Place,
@@ -254,12 +256,15 @@ pub(super) async fn reading(
     let mut may_live = None;
     for found in list_all(bucket, &prefix).await? {
         let mut reading = Reading::by_unknown_reader(job);
-        let Some(object) = get_listed(bucket, &found.name).await? else {
+        let object = match get_listed(bucket, &found.name).await {
+            Ok(Some(object)) => object,
             // The reader has just renewed its hold, or has finished. The next sweep finds out which.
-            return Ok(Some(reading));
+            Ok(None) => return Ok(Some(reading)),
+            Err(BackupError::Bucket(Fault::Archived(_))) => Bytes::new(),
+            Err(error) => return Err(error),
         };
         let name = (&*found.name, &Cipher::default());
-        // A damaged one tells that there is somebody, too.
+        // An unreadable hold object still shows that there is a reader.
         if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, &object) {
             if held.until_unix_ms <= now && waiting.is_dead(&held.reader) {
                 continue;

@@ -1,4 +1,4 @@
-//! What the objects of backups are called. No name is ever used twice: each job has a number that is new to its volume,
+//! The names of the objects of a backup. No name is used twice: each job has a number that is new to its volume,
 //! and 64 random bits.
 
 use serde::{Deserialize, Serialize};
@@ -6,13 +6,13 @@ use std::fmt;
 use std::str::FromStr;
 use uuid::Uuid;
 
-/// One run of something that writes or deletes below a volume's prefix. In the order of their numbers.
+/// One run of a command that writes or deletes below a volume's prefix. Jobs are ordered by their numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Job {
-    /// People call a point so.
+    /// The number of the backup, as in `data@12`.
     pub number: u32,
-    /// Tells apart who has taken the same number.
+    /// Distinguishes jobs that have chosen the same number.
     pub random: u64,
 }
 
@@ -54,28 +54,28 @@ impl FromStr for Job {
             };
             (job.to_string() == text).then_some(job)
         };
-        parse().ok_or_else(|| format!("{text:?} is no name of a job"))
+        parse().ok_or_else(|| format!("{text:?} is not the name of a job"))
     }
 }
 
-/// An object of a job. In the order of their names.
+/// An object of a job. The variants are in the order of their names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Object {
-    /// Shows that the job is at work.
+    /// A heartbeat.
     Beat(u32),
-    /// Who the job is.
+    /// The process that runs the job.
     Claim,
-    /// Where blocks are.
+    /// Maps blocks to frames.
     Map(u32),
-    /// Blocks.
+    /// Frames of blocks.
     Pack(u32),
-    /// The complete snapshot.
+    /// The record that commits the backup.
     Point,
-    /// Somebody reads the point: who, and how often that was shown.
+    /// A hold: the reader's ID, and the number of its heartbeat.
     Reader(u64, u32),
     /// The progress of a full backup.
     Checkpoint(u32),
-    /// The job does not count, whatever else is there.
+    /// The job has failed, or its backup was deleted.
     Void,
 }
 
@@ -119,15 +119,15 @@ impl FromStr for Object {
     }
 }
 
-/// A point, as clusters keep in mind which one they need: `BUCKET:CLUSTER/vol/VOLUME/JOB`, with the name of the bucket's
+/// Identifies a backup in metad: `BUCKET:CLUSTER/vol/VOLUME/JOB`, where `BUCKET` is the name of the bucket
 /// file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// Name of the bucket's file.
     pub bucket: String,
-    /// Whose backup it is.
+    /// The volume that was backed up.
     pub place: Place,
-    /// Who has made it.
+    /// The job that created the backup.
     pub job: Job,
 }
 
@@ -157,25 +157,25 @@ impl FromStr for Address {
                 job: job.parse().ok()?,
             })
         };
-        parse().ok_or_else(|| format!("{text:?} does not say where a backup is"))
+        parse().ok_or_else(|| format!("{text:?} is not the address of a backup"))
     }
 }
 
-/// Where the backups of one volume are.
+/// The prefix of one volume's backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// That had the volume.
+    /// The cluster that had the volume.
     pub cluster: Uuid,
     pub volume: Uuid,
 }
 
 impl Place {
-    /// What all names of the volume begin with.
+    /// The prefix of the volume's objects.
     pub fn prefix(&self) -> String {
         format!("{}/vol/{}/", self.cluster, self.volume)
     }
 
-    /// What all names of a job begin with.
+    /// The prefix of a job's objects.
     pub fn of_job(&self, job: Job) -> String {
         format!("{}{job}/", self.prefix())
     }
@@ -184,13 +184,13 @@ impl Place {
         format!("{}{object}", self.of_job(job))
     }
 
-    /// The reverse of [`Self::name`]; nothing for what others have put there.
+    /// The inverse of [`Self::name`]. Returns `None` for a foreign object.
     pub fn parse(&self, name: &str) -> Option<(Job, Object)> {
         let (job, object) = name.strip_prefix(&self.prefix())?.split_once('/')?;
         Some((job.parse().ok()?, object.parse().ok()?))
     }
 
-    /// What the names of all [`Object::Reader`] of a job begin with.
+    /// The prefix of a job's [`Object::Reader`] objects.
     pub(super) fn readers(&self, job: Job) -> String {
         format!("{}r", self.of_job(job))
     }
@@ -200,7 +200,7 @@ impl Place {
         format!("{}s", self.of_job(job))
     }
 
-    /// Comes after all maps and packs of a job, and before the rest.
+    /// A name that sorts after all maps and packs of a job, and before its `point`.
     pub(super) fn after_packs(&self, job: Job) -> String {
         format!("{}p:", self.of_job(job))
     }
@@ -250,7 +250,7 @@ mod test {
     }
 
     #[test]
-    fn what_others_put_there_has_no_meaning() {
+    fn foreign_names_are_not_parsed() {
         let place = Place {
             cluster: Uuid::nil(),
             volume: Uuid::nil(),

@@ -7,7 +7,7 @@ use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// What compressing has to save: one part in so many.
+/// Compression must save at least 1/`WORTH` of the size.
 const WORTH: usize = 16;
 const ZSTD_LEVEL: i32 = 1;
 
@@ -49,7 +49,7 @@ impl Codec {
     }
 }
 
-/// Compresses, if that saves enough and gives the same back.
+/// Compresses, if that saves enough and the result decompresses to the input.
 pub(super) fn squeeze(bytes: &[u8]) -> (Codec, Vec<u8>) {
     let worth = |small: &Vec<u8>| {
         small.len() + bytes.len() / WORTH <= bytes.len()
@@ -61,7 +61,7 @@ pub(super) fn squeeze(bytes: &[u8]) -> (Codec, Vec<u8>) {
     }
 }
 
-/// The reverse; nothing if that is not so many bytes.
+/// Decompresses. Returns `None` unless the result has this length.
 pub(super) fn expand(codec: Codec, bytes: &[u8], length: usize) -> Option<Vec<u8>> {
     let bytes = match codec {
         Codec::Raw => bytes.to_vec(),
@@ -74,7 +74,7 @@ pub(super) fn expand(codec: Codec, bytes: &[u8], length: usize) -> Option<Vec<u8
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) extent: u64,
-    /// That it holds, not that count.
+    /// All blocks in the frame, including those that newer layers have replaced.
     pub(super) blocks: u16,
     pub(super) offset: u32,
     pub(super) length: u32,
@@ -175,12 +175,12 @@ pub(super) fn read(bytes: &[u8], seal: &Seal, expected: &Frame) -> Result<Vec<u8
     Ok(data)
 }
 
-/// Whether another frame fits into a pack of that size.
+/// Whether the largest frame would make the pack too large.
 pub(super) fn is_full(pack: &[u8], pack_bytes: usize) -> bool {
     pack.len() + FRAME_BYTES_MAX + END_BYTES > pack_bytes
 }
 
-/// The chosen blocks of those that `data` has.
+/// Extracts the `chosen` blocks from `data`, which holds the blocks `has`.
 pub(super) fn choose(data: &Bytes, has: u16, chosen: u16) -> Bytes {
     if has == chosen {
         return data.clone();

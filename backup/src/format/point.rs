@@ -1,4 +1,4 @@
-//! Points: what a complete snapshot shows, as maps that are looked through from the newest on.
+//! The JSON records of a job. The `point` record describes a backup: its volume, its snapshot, and its layers of maps.
 
 use super::cipher::Cipher;
 use super::map::Map;
@@ -14,18 +14,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use uuid::Uuid;
 
-/// Longest record, unpacked.
+/// The longest record, decompressed.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
-/// A complete snapshot in a bucket. Later releases add fields, and all read those of earlier ones.
+/// The record of a backup. Later releases only add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Point {
     pub volume: Volume,
-    /// The snapshot that it shows.
+    /// The snapshot that was backed up.
     pub snapshot: Snapshot,
     pub sent_bytes: u64,
-    /// The newest first: of each block the first that knows it counts. What none knows is zero.
+    /// Newest first. A block comes from the first layer that covers it, and is zero if none does.
     pub layers: Vec<Layer>,
     /// Backups of release 0.2 do not have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -42,7 +42,7 @@ pub struct Usage {
     pub garbage_bytes_max: u64,
 }
 
-/// What has to be known to make such a volume again.
+/// What a restore needs to create the volume again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Volume {
@@ -107,30 +107,30 @@ mod sector_size {
 pub struct Snapshot {
     pub name: String,
     pub generation: u32,
-    /// When it was asked for, by metad's clock.
+    /// When it was requested, by metad's clock.
     pub created_unix_ms: u64,
 }
 
-/// What one job has sent: maps with nothing in common.
+/// Maps that cover disjoint pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Layer {
-    /// By the pages that they have.
+    /// Ordered by their pages.
     pub maps: Vec<Map>,
 }
 
-/// Who is at work on the backups of a volume.
+/// The process that holds a lease or reads a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Claim {
-    /// What it does: `backup create`.
+    /// The command, such as `backup create`.
     pub what: String,
     pub machine: String,
-    /// Process there.
+    /// The process ID on that machine.
     pub pid: u32,
-    /// Tells whether that is still the same process.
+    /// The boot, the PID namespace and the start time, which distinguish processes with the same ID.
     pub life: String,
-    /// When it began, by its own clock; for people.
+    /// When the job began, by its own clock.
     pub began_unix_ms: u64,
 }
 
@@ -157,7 +157,7 @@ impl fmt::Display for Claim {
     }
 }
 
-/// An object that holds one value, as JSON.
+/// Encodes a record as an object.
 pub(super) fn write(
     kind: Kind,
     cluster: Uuid,
@@ -178,7 +178,7 @@ pub(super) fn write(
     frame::finish(object)
 }
 
-/// The value, and with what it and all that it names is sealed.
+/// Decodes a record. Also returns the cipher of the record and of all objects that it refers to.
 pub(super) fn read<T: DeserializeOwned>(
     kind: Kind,
     cluster: Uuid,
@@ -202,13 +202,13 @@ pub(super) fn read<T: DeserializeOwned>(
     let codec = codec.filter(|_| length <= RECORD_BYTES_MAX);
     let codec = codec.ok_or_else(|| damaged("it is compressed in an unknown way, or too long"))?;
     let body = cipher.seal(name).open(frame::HEADER_BYTES as u64, body);
-    let body = body.ok_or_else(|| damaged("it was sealed as another object"))?;
-    let json = expand(codec, &body, length).ok_or_else(|| damaged("it does not unpack"))?;
+    let body = body.ok_or_else(|| damaged("it fails authentication"))?;
+    let json = expand(codec, &body, length).ok_or_else(|| damaged("it does not decompress"))?;
     let value = serde_json::from_slice(&json);
     Ok((value.map_err(|e| BackupError::damaged(name, e))?, cipher))
 }
 
-/// Maps and packs that some points need.
+/// The maps and packs that some backups need.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Needed {
     maps: BTreeSet<(Job, u32)>,

@@ -1,4 +1,4 @@
-//! Objects on their way to the bucket.
+//! Concurrent uploads, and the division of a layer into maps.
 
 use super::listing::Confirming;
 use super::map::{Entry, Map, MapWriter};
@@ -13,7 +13,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-/// Sends some objects at a time. Each counts when its end has been read back.
+/// Uploads several objects at a time. An upload is complete when its trailer has been read back.
 pub(super) struct Sender<'a, B> {
     bucket: &'a B,
     under_way: FuturesUnordered<BoxFuture<'a, Result<(), BackupError>>>,
@@ -31,7 +31,7 @@ impl<'a, B: Bucket> Sender<'a, B> {
         }
     }
 
-    /// Waits only if there are too many.
+    /// Starts an upload, and waits while there are too many.
     pub(super) async fn send(
         &mut self,
         (name, object): (String, Bytes),
@@ -71,7 +71,7 @@ impl<'a, B: Bucket> Sender<'a, B> {
         self.under_way.next().await.unwrap_or(Ok(()))
     }
 
-    /// Waits for all.
+    /// Waits for all uploads.
     pub(super) async fn finish(&mut self) -> Result<(), BackupError> {
         while !self.under_way.is_empty() {
             self.next().await?;
@@ -80,7 +80,7 @@ impl<'a, B: Bucket> Sender<'a, B> {
     }
 }
 
-/// Writes an object, and reads its end back.
+/// Writes an object, and reads its trailer back.
 pub(super) async fn put(
     bucket: &impl Bucket,
     name: String,
@@ -100,13 +100,13 @@ pub(super) async fn put(
     Err(Fault::refused(why, remedy).into())
 }
 
-/// The maps of one layer, cut where they become long.
+/// Writes the maps of a layer.
 pub(super) struct Maps {
     place: Place,
     job: Job,
     cipher: Cipher,
     entries_max: usize,
-    /// Of the next map.
+    /// The number of the next map.
     number: u32,
     current: Option<MapWriter>,
     /// The maps that have ended.
@@ -126,7 +126,7 @@ impl Maps {
         }
     }
 
-    /// Entries come in order. Now and then a map is complete, and to be sent.
+    /// Adds an entry, in the order of extents. Returns a map to upload if one is complete.
     pub(super) fn push(&mut self, entry: &Entry) -> Option<(String, Bytes)> {
         let is_full = |map: &MapWriter| map.is_full(entry, self.entries_max);
         let full = self.current.as_ref().is_some_and(is_full);

@@ -97,7 +97,7 @@ impl<B: Bucket> Lease<'_, B> {
         for job in &self.state().deleted {
             jobs.insert(*job, Object::Void);
         }
-        let holds = hold::signs(bucket, place, jobs.void_with_readers()).await?;
+        let holds = hold::hold_objects(bucket, place, jobs.void_with_readers()).await?;
         let mut swept = Swept::default();
         for job in jobs.void_with_readers() {
             let reading = hold::reading(bucket, place, job, waiting).await?;
@@ -109,7 +109,7 @@ impl<B: Bucket> Lease<'_, B> {
         swept.other_key = keep.other_key;
         // A reader that was silent for a long time may have returned meanwhile.
         let now = Jobs::list(bucket, place).await?;
-        let now = hold::signs(bucket, place, now.void_with_readers()).await?;
+        let now = hold::hold_objects(bucket, place, now.void_with_readers()).await?;
         let mut new = now
             .into_iter()
             .filter(|(name, _)| !holds.contains_key(name));

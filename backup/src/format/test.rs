@@ -1,5 +1,5 @@
-//! Random volumes, points and deletions against a bucket that is busy, loses answers and lets jobs die between any two
-//! requests: every point that counts reads back block by block, and in the end nothing is left.
+//! Random backups and deletions against a bucket that is busy and loses responses, with jobs that die between any two
+//! requests. Every backup reads back exactly, and deleting all of them leaves nothing.
 
 mod disk;
 mod hold;
@@ -21,7 +21,7 @@ const PLACE: Place = Place {
     cluster: Uuid::from_u128(1),
     volume: Uuid::from_u128(2),
 };
-/// A job's way to the bucket: it asks again, until it dies after so many requests.
+/// A job's connection to the bucket. It retries requests, and the job dies after a given number of them.
 #[derive(Debug)]
 struct Line {
     memory: Memory,
@@ -74,7 +74,7 @@ impl Bucket for Line {
     }
 }
 
-/// Time passes at once, and nobody is known to be dead.
+/// Time passes at once, and no process is known to be dead.
 #[derive(Debug)]
 struct Now;
 
@@ -100,7 +100,7 @@ fn claim() -> Claim {
     }
 }
 
-/// A volume, and what the bucket should have of it.
+/// A volume and its bucket.
 struct World {
     memory: Memory,
     cipher: Cipher,
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// A job that dies after so many requests, if it has not ended by then.
+    /// Runs a backup that dies after this many requests.
     async fn back_up(&mut self, requests: u64) -> Result<(), BackupError> {
         let line = Line::new(&self.memory, requests);
         let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now).await?;
@@ -196,7 +196,7 @@ async fn contents<B: Bucket>(
 }
 
 #[test]
-fn every_point_reads_back_whatever_dies_and_in_the_end_nothing_is_left() {
+fn every_backup_reads_back_whatever_dies_and_in_the_end_nothing_is_left() {
     let (mut died, mut merged, mut most) = (0, 0, 0);
     for seed in 0..24 {
         let mut world = World::new(seed);
@@ -285,7 +285,7 @@ fn damage_is_an_error_and_never_other_data() {
     assert!(errors > 25, "{errors}");
 }
 
-/// Somebody is at work, and shows it while it is watched.
+/// Sends a heartbeat for a running job whenever another job waits.
 #[derive(Debug)]
 struct Watched<'a>(&'a Lease<'a, Line>);
 
@@ -306,7 +306,7 @@ impl Waiting for Watched<'_> {
 }
 
 #[test]
-fn who_is_at_work_is_left_alone_and_who_was_taken_for_dead_cannot_go_on() {
+fn a_live_job_keeps_its_lease_and_a_job_that_lost_it_cannot_commit() {
     block_on(async {
         let memory = Memory::default();
         let line = Line::new(&memory, u64::MAX);
@@ -362,7 +362,7 @@ fn volumes_are_found_and_packs_are_not_listed_for_that() {
 }
 
 #[test]
-fn a_damaged_point_is_in_nobodys_way_and_nothing_is_deleted_until_it_is_given_up() {
+fn a_damaged_record_stops_the_sweep_until_its_backup_is_deleted() {
     let mut world = World::new(3);
     block_on(async {
         for _ in 0..3 {
@@ -396,7 +396,7 @@ fn a_damaged_point_is_in_nobodys_way_and_nothing_is_deleted_until_it_is_given_up
 }
 
 #[test]
-fn points_are_made_where_nothing_can_be_deleted() {
+fn backups_are_made_where_nothing_can_be_deleted() {
     let mut world = World::new(5);
     block_on(async {
         world.disk.write();
@@ -406,7 +406,7 @@ fn points_are_made_where_nothing_can_be_deleted() {
             ..Faults::default()
         });
         let line = Line::new(&world.memory, u64::MAX);
-        // Killed when it had sent something, and without a point.
+        // This job is killed before its commit.
         Lease::take(&line, PLACE, (&claim(), 0), &Now)
             .await
             .unwrap();
@@ -422,7 +422,7 @@ fn points_are_made_where_nothing_can_be_deleted() {
             assert_eq!(world.check().await.len(), points);
             let said = lease.sweep(&world.cipher, &Now).await.unwrap_err();
             assert!(said.to_string().contains("allow this key"), "{said}");
-            // `--keep`: who comes next does not wait for this one.
+            // The next job must not have to wait for this one.
             let prune = Lease::take(&line, PLACE, (&claim(), 0), &Now)
                 .await
                 .unwrap();
@@ -431,7 +431,7 @@ fn points_are_made_where_nothing_can_be_deleted() {
     });
 }
 
-/// Somebody else makes a point between our look at the numbers and our claim.
+/// Another job creates a backup between our first listing and our claim.
 struct Overtaken {
     line: Line,
     by: std::sync::Mutex<Option<Job>>,
@@ -470,7 +470,7 @@ impl Bucket for Overtaken {
 }
 
 #[test]
-fn two_points_never_have_the_same_number() {
+fn two_backups_never_have_the_same_number() {
     block_on(async {
         let overtaken = Overtaken {
             line: Line::new(&Memory::default(), u64::MAX),

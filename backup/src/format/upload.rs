@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
-/// How often a backup repairs itself before it gives the bucket the blame.
+/// How often a backup repairs itself before it fails.
 const REPAIRS_MAX: u32 = 4;
 /// The shortest time between two checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);

@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Over three pages.
 const SIZE_BLOCKS: u64 = 3 * 16 * 1024 - 5;
-/// Small enough that short tests see several of each.
+/// Small enough that short tests have several packs, maps and layers.
 pub(super) const SMALL: Sizes = Sizes {
     pack_bytes: 160 << 10,
     map_entries: 4,
@@ -179,7 +179,7 @@ impl State {
         of
     }
 
-    /// The blocks that a snapshot shows otherwise than an earlier one, and some more.
+    /// A superset of the blocks that differ between two snapshots.
     fn changes(&self, after: Option<u32>, of: u32) -> BTreeSet<u64> {
         match after {
             None => self.snapshots[&of].keys().copied().collect(),

@@ -1,4 +1,4 @@
-//! Points that are read while others give them up.
+//! Backups that are deleted while they are read.
 
 use super::{Line, Now, PLACE, World, claim, contents, generation};
 use crate::format::{BackupError, Claim, Clock, Hold, Job, Lease, Reader, Waiting, points};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 const WHO: u64 = 7;
 
-/// So much later; time passes at once.
+/// A clock that is ahead by this much. Time passes at once.
 #[derive(Debug)]
 struct Later(Duration);
 
@@ -30,7 +30,7 @@ impl Waiting for Later {
     fn watches(&self, _: &Claim) {}
 }
 
-/// Keeps the newest point only, as a schedule does.
+/// Keeps only the newest backup, as a schedule does.
 async fn prune(world: &World, clock: &Later) -> usize {
     let line = Line::new(&world.memory, u64::MAX);
     let lease = Lease::take(&line, PLACE, (&claim(), 0), clock)
@@ -58,11 +58,11 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
         let all = points(&line, &PLACE, &world.cipher).await.unwrap();
         let first = &all[0];
         let take = || Hold::insist(&line, PLACE, first.job, (claim(), WHO));
-        // It says no word any more.
+        // The reader sends no more heartbeats.
         drop(take().await.unwrap());
         let [day, days] = [1, 4].map(|days| Later(Duration::from_secs(days * 86_400)));
         assert_eq!(prune(&world, &day).await, 1);
-        assert_eq!(world.check().await.len(), 1, "given up");
+        assert_eq!(world.check().await.len(), 1, "deleted");
 
         let hold = take().await.unwrap();
         let reader = Reader::open(&line, PLACE, first.job, &world.cipher);
@@ -75,7 +75,7 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
         let gone = take().await;
         assert!(matches!(gone, Err(BackupError::GivenUp)), "{gone:?}");
 
-        // One that never comes back keeps nothing for ever.
+        // The hold of a reader that never returns expires.
         let last = points(&line, &PLACE, &world.cipher).await.unwrap();
         drop(Hold::insist(&line, PLACE, last[0].job, (claim(), WHO)).await);
         world.disk.write();
@@ -91,7 +91,7 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
     });
 }
 
-/// A volume with two points, and the job of the first one.
+/// A volume with two backups, and the job of the first.
 async fn two_points(seed: u64) -> (World, Job) {
     let mut world = World::new(seed);
     for _ in 0..2 {
@@ -103,7 +103,7 @@ async fn two_points(seed: u64) -> (World, Job) {
     (world, first)
 }
 
-/// Its maps and packs may be going while the point is still there.
+/// A sweep may be deleting its maps and packs while its record still exists.
 #[test]
 fn a_restore_does_not_begin_with_a_point_that_is_being_deleted() {
     block_on(async {
@@ -127,7 +127,7 @@ fn a_restore_does_not_begin_with_a_point_that_is_being_deleted() {
     });
 }
 
-/// Somebody insists on a point again while all is listed that is to be deleted.
+/// A reader renews its durable hold while a sweep lists the objects.
 #[derive(Debug)]
 struct ComesBack {
     line: Line,
@@ -182,7 +182,7 @@ fn a_restore_that_comes_back_while_its_point_is_about_to_be_deleted_finds_all_of
         let lease = Lease::take(&bucket, PLACE, (&claim(), 0), &late).await;
         let lease = lease.unwrap();
         lease.mark_deleted([first]).await.unwrap();
-        // The first one tells of the jobs.
+        // The first listing is that of the jobs.
         bucket.listings.store(2, Ordering::Relaxed);
         let swept = lease.sweep(&world.cipher, &late).await.unwrap();
         assert_eq!((swept.objects, swept.read.len()), (0, 1));

@@ -1,6 +1,6 @@
-//! Several machines back up, give up and read the points of one volume at the same time. The bucket is busy, loses answers,
-//! and carries out late what nobody waits for any more. Machines sleep for minutes, and what runs there is killed anywhere.
-//! Time is virtual: a seed is a run.
+//! Several machines create, delete and read the backups of one volume at the same time. The bucket is busy, loses responses,
+//! and executes some requests late. Machines are suspended for minutes, and their processes are killed at any point.
+//! Time is virtual, so a seed repeats exactly.
 
 use super::disk::Disk;
 use super::{Line, Now, PLACE, contents, generation};
@@ -23,23 +23,23 @@ use std::time::{Duration, Instant, SystemTime};
 const MACHINES: u32 = 3;
 /// How long a run goes on.
 const RUN_MS: u64 = 20 * 60_000;
-/// A request that nobody waits for any more is carried out within so long.
+/// A request that has timed out is executed within this time.
 const LATE_MS: u64 = 20_000;
-/// How often all points are read.
+/// How often all backups are checked.
 const CHECK_MS: u64 = 20_000;
-/// `UBS_SEEDS` is another number.
+/// `UBS_SEEDS` overrides this.
 const SEEDS: u64 = 12;
-/// Whoever sleeps for longer may lose what it reads.
+/// A machine that is suspended for longer may lose its lease or its hold.
 const SHORT_MS: u64 = 30_000;
 
-/// A mechanism that is missing, as the bucket shows it to who relies on it.
+/// A mechanism that is disabled by hiding objects from the jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Missing {
-    /// Nobody sees the claims of others.
+    /// Jobs do not see the claims of other jobs.
     OtherClaims,
-    /// Who was taken for dead does not find out.
+    /// A job does not notice that its lease was taken over.
     Confirmation,
-    /// Nobody sees who reads.
+    /// A sweep does not see holds.
     Readers,
 }
 
@@ -52,12 +52,12 @@ struct World {
     disk: Disk,
     random: Mutex<fastrand::Rng>,
     missing: Option<Missing>,
-    /// Requests that are carried out although their answer is not waited for: when, the name, what is put there.
+    /// Late requests: the time, the object's name, and its content, or `None` for a deletion.
     late: Mutex<Vec<(u64, String, Option<Bytes>)>>,
     seen: Seen,
-    /// Points that were seen to show what they should.
+    /// Backups that have been read and found correct.
     read: Mutex<BTreeSet<Job>>,
-    /// The first broken promise.
+    /// The first violation.
     broken: Mutex<Option<String>>,
 }
 
@@ -67,7 +67,7 @@ struct Seen {
     killed: AtomicU32,
     taken_over: AtomicU32,
     read: AtomicU32,
-    read_and_given_up: AtomicU32,
+    read_and_deleted: AtomicU32,
     late: AtomicU32,
 }
 
@@ -78,7 +78,7 @@ impl Seen {
             killed,
             taken_over,
             read,
-            read_and_given_up,
+            read_and_deleted,
             late,
         } = self;
         [
@@ -86,7 +86,7 @@ impl Seen {
             ("killed", killed),
             ("taken over", taken_over),
             ("read", read),
-            ("read and given up", read_and_given_up),
+            ("read and deleted", read_and_deleted),
             ("late", late),
         ]
         .map(|(what, often)| (what, often.load(Ordering::Relaxed)))
@@ -130,7 +130,7 @@ impl World {
         locked(&self.broken).get_or_insert(what);
     }
 
-    /// What is due of the requests that nobody waits for.
+    /// Executes the late requests that are due.
     fn carry_out_late(&self, now_ms: u64) {
         let due = |late: &mut (u64, String, Option<Bytes>)| late.0 <= now_ms;
         for (_, name, content) in locked(&self.late).extract_if(.., due) {
@@ -139,8 +139,8 @@ impl World {
         }
     }
 
-    /// Deletes everything, with nobody else there. Gives what is left.
-    async fn give_all_up(&self) -> Result<Vec<String>, BackupError> {
+    /// Deletes all backups after the machines have stopped, and returns the remaining objects.
+    async fn delete_all(&self) -> Result<Vec<String>, BackupError> {
         self.memory.set_faults(Faults::default());
         let line = Line::new(&self.memory, u64::MAX);
         let lease = Lease::take(&line, PLACE, (&super::claim(), 0), &Now).await?;
@@ -150,7 +150,7 @@ impl World {
         Ok(self.memory.objects().into_keys().collect())
     }
 
-    /// Every point that counts reads back, at this moment. Objects never change, so that each is read once only.
+    /// Checks that every backup has all its objects. Objects never change, so each backup is read only once.
     async fn check(&self) -> Result<(), String> {
         let objects = self.memory.objects();
         let quiet = Memory::default();
@@ -216,7 +216,7 @@ impl Machine {
         }
     }
 
-    /// Falls asleep now and then, for minutes, with all that runs there.
+    /// Sometimes suspends the machine for minutes.
     fn nap(&self) {
         if self.world.draw(250) == 0 {
             let ms = self.world.draw(200_000);
@@ -243,7 +243,7 @@ impl Machine {
         }
     }
 
-    /// A change; one in fifty is carried out when its sender has long asked again.
+    /// A PUT or DELETE. One in fifty is executed again long after its retry.
     async fn change(&self, name: &str, content: Option<Bytes>) -> Result<(), Fault> {
         if self.world.happens(2) {
             let at_ms = self.world.time.now_ms() + self.world.draw(LATE_MS);
@@ -259,7 +259,7 @@ impl Machine {
         .await
     }
 
-    /// What it does until the run is over.
+    /// Runs random jobs until the end of the run.
     async fn live(self) {
         while self.world.time.now_ms() < RUN_MS {
             self.sleep(self.world.draw(60_000)).await;
@@ -273,7 +273,7 @@ impl Machine {
             let work = async {
                 match self.world.draw(5) {
                     0 | 1 => self.back_up().await,
-                    2 | 3 => self.give_up().await,
+                    2 | 3 => self.delete_some().await,
                     _ => self.read().await,
                 }
             };
@@ -287,7 +287,7 @@ impl Machine {
             let slept_ms = self.slept_ms.load(Ordering::Relaxed) - slept_ms;
             match ended {
                 Ok(()) | Err(BackupError::Busy(_) | BackupError::GivenUp) => {}
-                // Others have taken it for dead, and have deleted what it needs.
+                // Another job has taken over and deleted objects that this one needed.
                 Err(_) if slept_ms > SHORT_MS => count(&self.world.seen.taken_over),
                 Err(error) => self.world.find(format!("machine {}: {error}", self.number)),
             }
@@ -336,7 +336,7 @@ impl Machine {
         Ok(())
     }
 
-    async fn give_up(&self) -> Result<(), BackupError> {
+    async fn delete_some(&self) -> Result<(), BackupError> {
         let lease = self.lease().await?;
         let work = async {
             let all = lease.complete();
@@ -346,7 +346,7 @@ impl Machine {
         };
         let swept = at_work(self, async || lease.heartbeat().await, work).await?;
         if !swept.read.is_empty() {
-            count(&self.world.seen.read_and_given_up);
+            count(&self.world.seen.read_and_deleted);
         }
         lease.release().await
     }
@@ -432,7 +432,7 @@ impl Bucket for Machine {
             .await?;
         for found in &mut page.found {
             if !is_claim && self.is_hidden(&found.name) {
-                found.name.push('x'); // means nothing to anybody
+                found.name.push('x'); // makes it a foreign object
             }
         }
         Ok(page)
@@ -443,7 +443,7 @@ impl Bucket for Machine {
     }
 }
 
-/// Gives what was seen, or the first broken promise.
+/// Returns the world with its counters, or the first violation.
 fn run(seed: u64, missing: Option<Missing>) -> Result<Arc<World>, String> {
     fastrand::seed(seed);
     let world = Arc::new(World::new(seed, missing));
@@ -477,7 +477,7 @@ fn run(seed: u64, missing: Option<Missing>) -> Result<Arc<World>, String> {
         }
     }
     world.carry_out_late(u64::MAX);
-    let left = block_on(world.give_all_up());
+    let left = block_on(world.delete_all());
     match left.map_err(|e| format!("seed {seed}, in the end: {e}"))?[..] {
         [] => Ok(world),
         ref left => Err(format!("seed {seed}: {left:?} are left")),
@@ -485,7 +485,7 @@ fn run(seed: u64, missing: Option<Missing>) -> Result<Arc<World>, String> {
 }
 
 #[test]
-fn whoever_works_at_the_same_time_every_point_reads_back() {
+fn concurrent_jobs_leave_every_backup_readable() {
     let seeds = std::env::var("UBS_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
     let mut all = BTreeMap::new();
     for seed in 0..seeds {
@@ -498,7 +498,7 @@ fn whoever_works_at_the_same_time_every_point_reads_back() {
 }
 
 #[test]
-fn each_mechanism_is_missed() {
+fn the_canaries_of_the_lease_fail() {
     for missing in [
         Missing::OtherClaims,
         Missing::Confirmation,
