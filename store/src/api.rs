@@ -50,12 +50,12 @@ pub enum LocalOp {
         /// One block.
         data: Buf,
     },
-    /// Of a slice that is [arriving](SliceSpec::arriving): which blocks its first snapshot has, from where that was not
-    /// known up to this one. Answer: [`LocalAnswer::Awaited`](crate::LocalAnswer::Awaited).
+    /// Of a slice that is [arriving](SliceSpec::arriving): which blocks its first snapshot has in a range. Ranges may
+    /// come in any order, and repeatedly. Answer: [`LocalAnswer::Awaited`](crate::LocalAnswer::Awaited).
     Expect {
-        /// `Lba(u64::MAX)`: that is all.
-        upto: Lba,
-        /// Those before that one.
+        /// The range. It may reach beyond the end of the slice.
+        range: std::ops::Range<Lba>,
+        /// The blocks of the snapshot in that range.
         blocks: BlockSet,
     },
     /// Blocks of that snapshot, at most 32. Those that are there already stay as they are.

@@ -850,7 +850,7 @@ fn split(op: StoreOp, device_bytes: impl FnOnce() -> Result<u64, i32>) -> (Comma
                 sum,
             }
         }
-        LocalOp::Expect { upto, blocks } => Local::Expect { upto, blocks },
+        LocalOp::Expect { range, blocks } => Local::Expect { range, blocks },
         LocalOp::Arrive { range, data } => {
             body.set(Body::Write(data));
             Local::Arrive(range)

@@ -96,7 +96,7 @@ ubsctl backup verify data --bucket b > /dev/null
 refused 3 'say --yes' backup delete data@1 --bucket b
 refused 2 'does not name a backup' backup delete data@mon --bucket b
 refused 2 'keep' backup prune data --bucket b --keep 0
-refused 1 'volume data is there' backup restore data --bucket b
+refused 1 'volume data already exists' backup restore data --bucket b
 refused 2 'elsewhere' backup ls --bucket elsewhere
 refused 3 'holds something' backup export data --bucket b --to "$work/third"
 ubsctl snapshot view "$(ubsctl snapshot ls data -o name)" shown > /dev/null
@@ -108,7 +108,7 @@ ubsctl volume delete plain --yes --now --wait > /dev/null
 ubsctl backup prune data --bucket b --keep 2 > /dev/null
 [ "$(ubsctl backup ls data --bucket b -o name | wc -l)" = 2 ] || fail 'not two points are left'
 
-# One that is killed leaves a volume and a host, which go by what docs/buckets.md says.
+# One that is killed leaves a volume and a host, which docs/restore.md says how to remove.
 "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore data --bucket b --to killed > /dev/null 2>&1 &
 begun() { ubsctl volume show restoring-killed -o json | grep -q '"attachedOn": "restore-'; }
 waits_for 'the restore to write' begun

@@ -12,7 +12,6 @@ use super::{BackupError, Job, Object, Writer};
 use crate::reader::READS_MAX;
 use bucket::Bucket;
 use bucket::frame::{END_BYTES, HEADER_BYTES};
-use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use shardmap::units::EXTENT_BLOCKS;
 use std::collections::BTreeMap;
@@ -20,8 +19,6 @@ use std::pin::pin;
 
 /// An extent that is spread over more frames is sent again as one.
 const PIECES_MAX: usize = 4;
-/// Map pages that are read at a time.
-const PAGES_MAX: usize = 8;
 /// A backup is compacted when its garbage may exceed this percentage of its live data.
 const GARBAGE_PERCENT_MAX: u64 = 40;
 /// Compaction reduces the garbage to this percentage.
@@ -99,8 +96,9 @@ impl Survey {
             lowest_rank: 0,
             loss: None,
         };
-        for pages in Vec::from_iter(reader.pages()).chunks(PAGES_MAX) {
-            for pieces in extents(&read_pages(reader, pages).await?) {
+        let mut groups = pin!(reader.live_pieces());
+        while let Some(group) = groups.try_next().await? {
+            for pieces in extents(&group) {
                 let is_scattered = pieces.len() > PIECES_MAX;
                 for piece in pieces {
                     survey.count(piece, is_scattered);
@@ -177,8 +175,9 @@ impl Survey {
         progress: &dyn Fn(u64, u64),
     ) -> Result<Result<(), BackupError>, S::Error> {
         writer.replace_layers(self.usage());
-        for pages in Vec::from_iter(reader.pages()).chunks(PAGES_MAX) {
-            let pieces = match writer.sender.during(read_pages(reader, pages)).await? {
+        let mut groups = pin!(reader.live_pieces());
+        while let Some(group) = writer.sender.during(groups.next()).await? {
+            let pieces = match group {
                 Ok(pieces) => pieces,
                 Err(unreadable) => return Ok(Err(unreadable)),
             };
@@ -210,16 +209,6 @@ impl Survey {
         }
         Ok(Ok(()))
     }
-}
-
-/// The live pieces of some pages, ordered by extent.
-async fn read_pages<B: Bucket>(
-    reader: &Reader<'_, B>,
-    pages: &[u32],
-) -> Result<Vec<Piece>, BackupError> {
-    let pages = try_join_all(pages.iter().map(|page| reader.page(*page))).await?;
-    let entries = pages.into_iter().flatten();
-    Ok(entries.filter_map(|(_, entry)| entry.piece).collect())
 }
 
 fn extents(pieces: &[Piece]) -> impl Iterator<Item = &[Piece]> {

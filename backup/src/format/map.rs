@@ -282,6 +282,13 @@ impl Directory {
         self.pages.iter().map(|page| page.page.get())
     }
 
+    /// The pages at or after `from`, each with its number of entries.
+    pub(super) fn entry_counts(&self, from: u32) -> impl Iterator<Item = (u32, u32)> {
+        let first = self.pages.partition_point(|page| page.page.get() < from);
+        let pages = self.pages[first..].iter();
+        pages.map(|page| (page.page.get(), page.entries.get()))
+    }
+
     /// Where a page is, if the map has it.
     pub(super) fn find(&self, page: u32) -> Option<&PageRecord> {
         let at = self

@@ -41,7 +41,7 @@ mod write;
 
 pub use catalog::{Encryption, Stored, complete_jobs, newest, places, points, stored};
 pub use checkpoint::{Checkpoint, SavedCheckpoint};
-pub use cipher::{Cipher, Cipher as Vault};
+pub use cipher::Cipher;
 pub use error::BackupError;
 pub use hold::{Hold, Reading};
 pub use inventory::{Loss, LossKind};
@@ -49,7 +49,7 @@ pub use lease::{Clock, Lease, Waiting, at_work};
 pub use map::{Map, Packs};
 pub use name::{Address, Job, Object, Place};
 pub use point::{Claim, Layer, Point, Snapshot, Usage, Volume, VolumeOptions};
-pub use read::{Blocks, Page, Reader};
+pub use read::{Batch, Blocks, Fetched, Page, Reader};
 pub use source::Source;
 pub use sweep::Swept;
 pub use upload::{Plan, Report, Start, Uploaded, upload};

@@ -4,6 +4,7 @@ use super::cipher::Seal;
 use bucket::frame::END_BYTES;
 use bytes::Bytes;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
+use std::borrow::Cow;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -83,7 +84,9 @@ pub(super) struct Frame {
 }
 
 pub(super) fn digest(blocks: &[u8]) -> u32 {
-    let sums = blocks.chunks(BLOCK_BYTES as usize).map(crc32c::crc32c);
+    let sums = blocks
+        .chunks(BLOCK_BYTES as usize)
+        .map(crc_fast::crc32_iscsi);
     sums.fold(0, |digest, sum| {
         crc32c::crc32c_append(digest, &sum.to_le_bytes())
     })
@@ -135,7 +138,7 @@ const fn bytes_of(blocks: u16) -> usize {
 /// Splits a frame whose header is readable, and verifies its checksum.
 fn split(frame: &[u8]) -> Result<(&FrameHead, &[u8]), &'static str> {
     let (head, body) = FrameHead::ref_from_prefix(frame).map_err(|_| "a frame is truncated")?;
-    let checksum = || crc32c::crc32c_append(crc32c::crc32c(&head.as_bytes()[4..]), body);
+    let checksum = || crc_fast::crc32_iscsi(&frame[4..]);
     if head.length.get() as usize != body.len() || head.checksum.get() != checksum() {
         return Err("a frame has a wrong checksum");
     }
@@ -143,10 +146,15 @@ fn split(frame: &[u8]) -> Result<(&FrameHead, &[u8]), &'static str> {
 }
 
 /// Returns the blocks of the frame that a map entry describes, in ascending order.
+/// A frame that is neither compressed nor encrypted is not copied.
 ///
 /// A reader fetches frames without the header of their pack, so the frame itself shows the version: ciphertext does not
 /// pass for a header with the right length and checksum.
-pub(super) fn read(bytes: &[u8], seal: &Seal, expected: &Frame) -> Result<Vec<u8>, &'static str> {
+pub(super) fn read<'a>(
+    bytes: &'a [u8],
+    seal: &Seal,
+    expected: &Frame,
+) -> Result<Cow<'a, [u8]>, &'static str> {
     let open = |sealed| {
         let opened = seal.open(expected.offset.into(), sealed);
         opened.ok_or("a frame fails authentication")
@@ -167,8 +175,12 @@ pub(super) fn read(bytes: &[u8], seal: &Seal, expected: &Frame) -> Result<Vec<u8
         return Err("a frame holds other blocks than its map says");
     }
     let codec = Codec::read(head.codec.get()).ok_or("a frame is compressed in an unknown way")?;
-    let data =
-        expand(codec, body, bytes_of(expected.blocks)).ok_or("a frame does not decompress")?;
+    let length = bytes_of(expected.blocks);
+    let data = if codec == Codec::Raw && !seal.has_key() && body.len() == length {
+        Cow::Borrowed(&bytes[HEAD_BYTES..])
+    } else {
+        Cow::Owned(expand(codec, body, length).ok_or("a frame does not decompress")?)
+    };
     if digest(&data) != expected.digest {
         return Err("a frame holds other data than its map says");
     }

@@ -1,324 +1,216 @@
-//! Reads a point: which blocks it has, and what is in them.
+//! Reads a backup.
+//!
+//! A backup is read in three stages: the directory of a map lists its pages, a [`Page`] tells which frames hold the
+//! blocks of 64 MiB of the volume, and a [`Batch`] of frames is fetched and decoded. Each stage reads only what the
+//! next one needs, so neither memory nor the time to the first block depends on the size of the volume.
 
-use super::map::{Directory, Entry, Map, PAGE_EXTENTS, Piece};
-use super::pack;
+mod batch;
+mod directories;
+mod page;
+
+use super::map::{Map, Piece};
 use super::point::{self, Point};
-use super::{BackupError, Job, Object, Place, Vault};
+use super::{BackupError, Cipher, Job, Object, Place};
+pub use batch::{Batch, Blocks, Fetched};
 use bucket::frame::Kind;
 use bucket::{Bucket, Fault, Part};
 use bytes::Bytes;
+use directories::Directories;
+use futures::channel::mpsc;
+use futures::future::{self, Either};
 use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
-use shardmap::dirty::BlockSet;
-use shardmap::units::{self, BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
-use std::collections::{BTreeMap, BTreeSet};
+pub use page::Page;
 use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
 
-/// Extents that are read at a time: 8 MiB of the volume.
-const STEP_EXTENTS: u64 = 128;
-/// Steps under way: with what they unpack, at most 100 MiB.
-const STEPS_MAX: usize = 6;
-/// Bytes between two frames that are read and thrown away rather than asked for around.
-const GAP_BYTES_MAX: u32 = 128 << 10;
-/// Maps that are asked for at a time.
-const MAPS_MAX: usize = 8;
+/// Data in one batch of a sequential read: about one pack.
+const BATCH_BYTES: u64 = 8 << 20;
+/// Batches in flight. With the bytes fetched and the bytes decoded, each takes at most 20 MiB.
+const BATCHES_MAX: usize = 6;
+/// Concurrent requests for the maps of a page, or for the packs of a batch. The client may allow fewer.
+const REQUESTS_MAX: usize = 32;
 
-/// Blocks of one extent.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blocks {
-    pub extent: u64,
-    /// Which blocks of it: bit i is block i.
-    pub blocks: u16,
-    /// What they hold, in ascending order.
-    pub data: Bytes,
-}
+/// The blocks of a batch, or the reason why they cannot be read.
+type BatchResult = Result<Vec<Blocks>, BackupError>;
 
-impl Blocks {
-    /// Neighbouring blocks, and what they hold.
-    pub fn runs(&self) -> Vec<(BlockRange, &[u8])> {
-        let first = self.extent * u64::from(EXTENT_BLOCKS);
-        let each = (0..16).filter(|block| self.blocks >> block & 1 == 1);
-        let each: Vec<u64> = each.collect();
-        let mut rest = &self.data[..];
-        let runs = each.chunk_by(|a, b| a + 1 == *b).map(|run| {
-            let count = u32::try_from(run.len()).expect("at most 16");
-            let (bytes, after) = rest.split_at(run.len() * BLOCK_BYTES as usize);
-            rest = after;
-            let range = BlockRange::new(Lba(first + run[0]), units::Blocks(count));
-            (range.expect("in a volume"), bytes)
-        });
-        runs.collect()
-    }
-}
-
-/// What a point has of 64 MiB of its volume.
-#[derive(Debug)]
-pub struct Page {
-    entries: Vec<(usize, Entry)>,
-}
-
-impl Page {
-    /// Blocks of a page.
-    pub const BLOCKS: u64 = PAGE_EXTENTS * EXTENT_BLOCKS as u64;
-
-    /// Blocks that are not zero.
-    pub fn blocks(&self) -> BlockSet {
-        let mut all = BlockSet::new();
-        for (_, entry) in &self.entries {
-            let first = entry.extent * u64::from(EXTENT_BLOCKS);
-            let blocks = (0..16).filter(|block| entry.blocks() >> block & 1 == 1);
-            let one = |block| BlockRange::new(Lba(first + block), units::Blocks(1));
-            blocks.for_each(|block| all.insert(one(block).expect("in a volume")));
-        }
-        all
-    }
-}
-
-/// A point that is open for reading.
+/// A backup that is open for reading.
 #[derive(Debug)]
 pub struct Reader<'a, B> {
     bucket: &'a B,
     place: Place,
-    vault: Vault,
-    point: Point,
-    layers: Vec<Vec<(Map, Directory)>>,
+    cipher: Cipher,
+    point: Arc<Point>,
+    directories: Directories,
 }
 
 pub(super) async fn read_point(
     bucket: &impl Bucket,
     place: &Place,
     job: Job,
-    vault: &Vault,
-) -> Result<(Point, Vault), BackupError> {
+    cipher: &Cipher,
+) -> Result<(Point, Cipher), BackupError> {
     let name = place.name(job, Object::Point);
     let object = bucket.get(&name, Part::All).await?;
-    point::read(Kind::Point, place.cluster, (&name, vault), &object)
+    point::read(Kind::Point, place.cluster, (&name, cipher), &object)
 }
 
 impl<'a, B: Bucket> Reader<'a, B> {
-    /// Opens the point of a job.
+    /// Opens the backup that `job` made, with one request.
     pub async fn open(
         bucket: &'a B,
         place: Place,
         job: Job,
-        vault: &Vault,
+        cipher: &Cipher,
     ) -> Result<Self, BackupError> {
-        let (point, vault) = read_point(bucket, &place, job, vault).await?;
-        Self::of(bucket, place, point, vault).await
+        let (point, cipher) = read_point(bucket, &place, job, cipher).await?;
+        Self::of(bucket, place, point, cipher).await
     }
 
     pub(super) async fn of(
         bucket: &'a B,
         place: Place,
         point: Point,
-        vault: Vault,
+        cipher: Cipher,
     ) -> Result<Self, BackupError> {
-        let mut reader = Self {
+        Ok(Self {
             bucket,
             place,
-            vault,
-            point,
-            layers: Vec::new(),
-        };
-        for layer in &reader.point.layers {
-            let maps = stream::iter(layer.maps.clone()).map(|map| reader.directory(map));
-            let maps = maps.buffered(MAPS_MAX).try_collect().await?;
-            reader.layers.push(maps);
-        }
-        Ok(reader)
+            cipher,
+            point: Arc::new(point),
+            directories: Directories::default(),
+        })
     }
 
-    pub const fn point(&self) -> &Point {
+    /// A reader of the same backup that sends its requests through `bucket`. The two never wait for each other.
+    pub fn through<'b, C>(&self, bucket: &'b C) -> Reader<'b, C> {
+        Reader {
+            bucket,
+            place: self.place,
+            cipher: self.cipher.clone(),
+            point: Arc::clone(&self.point),
+            directories: Directories::default(),
+        }
+    }
+
+    pub fn point(&self) -> &Point {
         &self.point
     }
 
-    async fn directory(&self, map: Map) -> Result<(Map, Directory), BackupError> {
-        let name = self.place.name(map.job, Object::Map(map.number));
-        let damaged = |what| BackupError::damaged(&name, what);
-        let range = map.directory().map_err(damaged)?;
-        let bytes = self.part(&name, range).await?;
-        let directory = map.read_directory(&bytes, &self.vault.seal(&name));
-        Ok((map, directory.map_err(damaged)?))
+    /// All maps. Those of the newest layer come first.
+    fn maps(&self) -> impl Iterator<Item = &Map> {
+        self.point.layers.iter().flat_map(|layer| &layer.maps)
     }
 
-    /// An object that ends too early is damaged, and the server is not to blame.
-    async fn part(&self, name: &str, range: Range<u64>) -> Result<Bytes, BackupError> {
+    fn map_name(&self, map: &Map) -> String {
+        self.place.name(map.job, Object::Map(map.number))
+    }
+
+    /// Reads part of an object that the backup depends on. If it is short or missing, the backup is damaged.
+    async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, BackupError> {
         match self.bucket.get(name, Part::Range(range)).await {
             Err(Fault::TooShort(what)) => Err(BackupError::damaged(name, what)),
             Err(Fault::NotThere(_)) => Err(BackupError::damaged(name, "it is not there")),
-            answered => Ok(answered?),
+            result => Ok(result?),
         }
     }
 
-    /// All maps with the number of their layer, the newest first.
-    fn maps(&self) -> impl Iterator<Item = (usize, &(Map, Directory))> {
-        let layers = self.layers.iter().enumerate();
-        layers.flat_map(|(number, maps)| maps.iter().map(move |map| (number, map)))
+    /// Fetches and decodes a batch. Damage to some frames does not keep the others from being returned.
+    ///
+    /// # Errors
+    /// A failure of the bucket.
+    pub async fn read(&self, batch: Batch) -> Result<Fetched, BackupError> {
+        let runs = stream::iter(batch.into_runs()).map(|run| self.read_run(run));
+        let decoded = runs.buffer_unordered(REQUESTS_MAX).try_collect().await?;
+        Ok(Fetched::merge(decoded))
     }
 
-    /// Pages of which something is known, ascending.
-    pub fn pages(&self) -> BTreeSet<u32> {
-        let pages = self
-            .maps()
-            .flat_map(|(_, (_, directory))| directory.pages());
-        pages.collect()
+    /// Fetches neighbouring frames of one pack with one request.
+    async fn read_run(&self, run: Vec<Piece>) -> Result<batch::Decoded, BackupError> {
+        let name = self.place.name(run[0].job, Object::Pack(run[0].pack));
+        let bytes = match self.get_range(&name, batch::byte_range(&run)).await {
+            Err(error) if error.is_damage() => return Ok(batch::Decoded::damaged(error)),
+            bytes => bytes?,
+        };
+        let seal = self.cipher.seal(&name);
+        let is_large = batch::is_worth_a_thread(&run);
+        let decode = move || batch::decode(&name, &seal, &run, &bytes);
+        // While the runtime's thread decodes, it does not receive, and all connections stand still.
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) if is_large => {
+                let decoded = runtime.spawn_blocking(decode).await;
+                Ok(decoded.expect("decoding does not panic, and is not cancelled"))
+            }
+            Ok(_) | Err(_) => Ok(decode()),
+        }
     }
 
-    /// What counts of a page, by extent, with the layer that says it.
-    pub(super) async fn page(&self, page: u32) -> Result<Vec<(usize, Entry)>, BackupError> {
-        let mut known = vec![0_u16; usize::try_from(PAGE_EXTENTS).expect("1024")];
-        let mut all = Vec::new();
-        for (layer, (map, directory)) in self.maps() {
-            let Some(record) = directory.find(page) else {
-                continue;
-            };
-            let name = self.place.name(map.job, Object::Map(map.number));
-            let bytes = self.part(&name, record.range()).await?;
-            let entries = directory.read_page(record, &bytes, &self.vault.seal(&name));
-            for entry in entries.map_err(|what| BackupError::damaged(&name, what))? {
-                if entry.extent * u64::from(EXTENT_BLOCKS) >= self.point.volume.size_blocks {
-                    let what = "it has blocks behind the end of the volume";
-                    return Err(BackupError::damaged(&name, what));
-                }
-                let at = usize::try_from(entry.extent % PAGE_EXTENTS).expect("below 1024");
-                let entry = entry.without(known[at]);
-                known[at] |= entry.known();
-                if entry.known() != 0 {
-                    all.push((layer, entry));
+    /// All batches, in ascending order. A damaged page yields an error, and the stream continues.
+    fn batches(&self) -> impl Stream<Item = Result<Batch, BackupError>> {
+        // No `buffered` here: a request that is started and then not polled would keep its connection.
+        let groups = self.page_groups();
+        let groups = groups.and_then(move |numbers| async move { self.open_pages(&numbers).await });
+        groups.flat_map(|pages| {
+            let (mut readable, mut results) = (Vec::new(), Vec::new());
+            for page in pages.unwrap_or_else(|error| vec![Err(error)]) {
+                match page {
+                    Ok(page) => readable.push(page),
+                    Err(error) => results.push(Err(error)),
                 }
             }
-        }
-        all.sort_by_key(|(layer, entry)| (entry.extent, *layer));
-        Ok(all)
+            let all = Batch::concat(readable.iter().map(|page| page.batch(|_, _| true)));
+            results.extend(all.split(BATCH_BYTES).into_iter().map(Ok));
+            stream::iter(results)
+        })
     }
 
-    /// All blocks that are not zero, in ascending order. After an error it goes on behind what could not be read.
-    pub fn blocks(&self) -> impl Stream<Item = Result<Vec<Blocks>, BackupError>> {
-        let pages = stream::iter(self.pages())
-            .map(|page| self.page(page))
-            .buffered(2);
-        let steps = pages.flat_map(|page| match page {
-            Ok(entries) => stream::iter(steps(&entries).into_iter().map(Ok).collect::<Vec<_>>()),
-            Err(error) => stream::iter(vec![Err(error)]),
+    /// All blocks that are not zero, in ascending order. After damage the stream continues with the next batch.
+    ///
+    /// Requests make progress only while the stream is polled. A consumer that waits uses [`Self::read_all`].
+    pub fn blocks(&self) -> impl Stream<Item = BatchResult> {
+        let read =
+            move |batch: Result<Batch, _>| async move { self.read(batch?).await?.complete() };
+        self.batches().map(read).buffered(BATCHES_MAX)
+    }
+
+    /// Passes the items of [`Self::blocks`] to `consume`, until it fails. The next batches are fetched meanwhile, so a
+    /// slow consumer does not make requests time out.
+    pub async fn read_all<E>(
+        &self,
+        mut consume: impl AsyncFnMut(BatchResult) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let slots = &Semaphore::new(BATCHES_MAX);
+        let admitted = self.batches().then(|batch| async move {
+            let slot = slots.acquire().await.expect("it is never closed");
+            (slot, batch)
         });
-        let steps = steps.map(|step| async { self.step(step?).await });
-        steps.buffered(STEPS_MAX)
-    }
-
-    /// What is known of a page.
-    ///
-    /// # Errors
-    /// A map cannot be read.
-    pub async fn open_page(&self, page: u32) -> Result<Page, BackupError> {
-        let entries = self.page(page).await?;
-        Ok(Page { entries })
-    }
-
-    /// The blocks of a page that some of its extents have, in ascending order.
-    ///
-    /// # Errors
-    /// Some of it cannot be read.
-    pub async fn read(&self, page: &Page, extents: Range<u64>) -> Result<Vec<Blocks>, BackupError> {
-        let wanted = page.entries.iter();
-        let wanted = wanted.filter(|(_, entry)| extents.contains(&entry.extent));
-        let pieces: Vec<Piece> = wanted.filter_map(|(_, entry)| entry.piece).collect();
-        if pieces.is_empty() {
-            return Ok(Vec::new());
-        }
-        self.step(pieces).await
-    }
-
-    async fn step(&self, pieces: Vec<Piece>) -> Result<Vec<Blocks>, BackupError> {
-        let mut found: BTreeMap<u64, Vec<(u16, Bytes)>> = BTreeMap::new();
-        for run in runs(pieces) {
-            let name = self.place.name(run[0].job, Object::Pack(run[0].pack));
-            let (from, seal) = (run[0].frame.offset, self.vault.seal(&name));
-            let end = run
-                .iter()
-                .map(|piece| piece.frame.offset + piece.frame.length)
-                .max();
-            let range = u64::from(from)..end.expect("not empty").into();
-            let bytes = self.part(&name, range).await?;
-            for piece in run {
-                let at = (piece.frame.offset - from) as usize;
-                let frame = &bytes[at..at + piece.frame.length as usize];
-                let data = pack::read(frame, &seal, &piece.frame);
-                let data = data.map_err(|what| BackupError::damaged(&name, what))?;
-                let data = pack::choose(&data.into(), piece.frame.blocks, piece.blocks);
-                found
-                    .entry(piece.frame.extent)
-                    .or_default()
-                    .push((piece.blocks, data));
+        let fetched = admitted.map(|(slot, batch)| async move {
+            let result = async { self.read(batch?).await?.complete() };
+            Ok((slot, result.await))
+        });
+        // The slots bound the queue.
+        let (sender, mut receiver) = mpsc::unbounded();
+        let produce = pin!(fetched.buffered(BATCHES_MAX).forward(sender));
+        let drain = pin!(async {
+            while let Some((_slot, result)) = receiver.next().await {
+                consume(result).await?;
             }
+            Ok(())
+        });
+        match future::select(produce, drain).await {
+            Either::Left((_, drain)) => drain.await,
+            Either::Right((result, _)) => result,
         }
-        Ok(found
-            .into_iter()
-            .map(|(extent, parts)| joined(extent, parts))
-            .collect())
     }
 }
 
-/// Blocks of one extent that are in several frames.
-fn joined(extent: u64, mut parts: Vec<(u16, Bytes)>) -> Blocks {
-    if let [_] = parts[..] {
-        let (blocks, data) = parts.remove(0);
-        return Blocks {
-            extent,
-            blocks,
-            data,
-        };
-    }
-    let blocks = parts.iter().fold(0, |all, (blocks, _)| all | blocks);
-    let each = (0..16).filter(|block| blocks >> block & 1 == 1);
-    let of = |block: i32| {
-        let part = parts.iter().find(|(blocks, _)| blocks >> block & 1 == 1);
-        let (blocks, data) = part.expect("it is in one of them");
-        pack::choose(data, *blocks, 1 << block)
-    };
-    let data: Vec<u8> = each.flat_map(of).collect();
-    Blocks {
-        extent,
-        blocks,
-        data: data.into(),
-    }
-}
-
-fn steps(entries: &[(usize, Entry)]) -> Vec<Vec<Piece>> {
-    let of = |entry: &Entry| entry.extent / STEP_EXTENTS;
-    let steps = entries.chunk_by(|(_, a), (_, b)| of(a) == of(b));
-    let pieces = steps.map(|step| step.iter().filter_map(|(_, entry)| entry.piece).collect());
-    pieces
-        .filter(|pieces: &Vec<Piece>| !pieces.is_empty())
-        .collect()
-}
-
-/// Pieces that one request fetches: of one pack, and close to each other.
-fn runs(mut pieces: Vec<Piece>) -> Vec<Vec<Piece>> {
-    pieces.sort_by_key(|piece| (piece.job, piece.pack, piece.frame.offset));
-    let close = |a: &Piece, b: &Piece| {
-        let end = a.frame.offset + a.frame.length;
-        (a.job, a.pack) == (b.job, b.pack) && b.frame.offset <= end.saturating_add(GAP_BYTES_MAX)
-    };
-    pieces.chunk_by(close).map(<[Piece]>::to_vec).collect()
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn neighbouring_blocks_are_written_at_once() {
-        let data: Vec<u8> = (1..=4).flat_map(|fill| [fill; 4096]).collect();
-        let blocks = Blocks {
-            extent: 2,
-            blocks: 0b1000_0000_0000_0111,
-            data: data.into(),
-        };
-        let found = blocks.runs();
-        let places = found.iter();
-        let places = places.map(|(r, b)| (r.start().0, r.blocks().0, b[0], b.len()));
-        assert_eq!(
-            places.collect::<Vec<_>>(),
-            [(32, 3, 1, 12288), (47, 1, 4, 4096)]
-        );
+impl BackupError {
+    /// Whether the error concerns one object, so that the rest of the backup may still be readable.
+    pub const fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Damaged { .. } | Self::Key { .. } | Self::Bucket(Fault::Archived(_))
+        )
     }
 }

@@ -140,7 +140,7 @@ impl Core {
                 generation,
                 sum,
             } => self.heal(id, nsid, (lba, generation, sum), out),
-            Local::Expect { upto, blocks } => self.expect(id, nsid, upto, &blocks, out),
+            Local::Expect { range, blocks } => self.expect(id, nsid, range, &blocks, out),
             Local::Arrive(range) => self.arrive(id, nsid, range, out),
             Local::Arrived => self.end_arrival(id, nsid, out),
             Local::Scrub => {

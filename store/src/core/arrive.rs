@@ -6,7 +6,7 @@
 //! cannot be read until it has come, or until it is known that the snapshot has nothing there.
 //!
 //! ```text
-//! Create ──► Expect: what the snapshot has, in order ──► Arrive: its blocks, in any order ──► Arrived: a slice like any other
+//! Create ──► Expect: what the snapshot has ──► Arrive: its blocks, both in any order ──► Arrived: a slice like any other
 //! ```
 
 use super::cell::{known_lanes, lanes};
@@ -25,6 +25,7 @@ use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Lba, Nsid, REGION_BLOCK
 use slice::Presence;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The snapshot that is on its way.
 const SNAPSHOT: u32 = 1;
@@ -34,11 +35,37 @@ pub(super) fn begun() -> Generations {
     Generations::load(SNAPSHOT + 1, BTreeMap::from([(SNAPSHOT, false)]))
 }
 
+/// Ranges of blocks that neither overlap nor touch: the end of each, by its start.
+#[derive(Debug, Default)]
+struct Ranges(BTreeMap<u64, u64>);
+
+impl Ranges {
+    /// The first block at or after `from` that is in no range.
+    fn next_gap(&self, from: u64) -> u64 {
+        let before = self.0.range(..=from).next_back();
+        before.map_or(from, |(_, end)| from.max(*end))
+    }
+
+    fn covers(&self, range: BlockRange) -> bool {
+        self.next_gap(range.start().0) >= range.end().0
+    }
+
+    fn insert(&mut self, mut start: u64, mut end: u64) {
+        while let Some((&first, &last)) = self.0.range(..=end).next_back()
+            && last >= start
+        {
+            self.0.remove(&first);
+            (start, end) = (start.min(first), end.max(last));
+        }
+        self.0.insert(start, end);
+    }
+}
+
 /// What is known of the snapshot in this life of the store.
 #[derive(Debug, Default)]
 pub(super) struct Arrival {
-    /// Of blocks before this one it is known whether the snapshot has them.
-    known_upto: u64,
+    /// For these blocks it is known whether the snapshot has them.
+    known: Ranges,
     /// Those that it has, and that are not here.
     awaited: BlockSet,
     /// Being written, or waiting for room.
@@ -47,7 +74,7 @@ pub(super) struct Arrival {
 
 impl Arrival {
     fn awaits(&self, range: BlockRange) -> bool {
-        self.known_upto < range.end().0
+        !self.known.covers(range)
             || self.awaited.intersects(range)
             || self.landing.intersects(range)
     }
@@ -107,7 +134,7 @@ impl Slice {
 
     /// The first block of which it is not known whether the snapshot has it.
     fn unknown(&self) -> Option<BlockRange> {
-        let upto = self.arrival.known_upto;
+        let upto = self.arrival.known.next_gap(0);
         (self.spec.arriving && upto < self.spec.size_blocks).then(|| one(upto))
     }
 
@@ -180,18 +207,18 @@ impl Core {
         first.map(|_| range)
     }
 
-    /// The snapshot has these blocks, of those up to a block that come next.
+    /// Records that the snapshot has exactly these blocks in a range.
     pub(super) fn expect(
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        upto: Lba,
+        range: Range<Lba>,
         blocks: &BlockSet,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = self.slices.get_mut(&nsid.0);
         let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
-        let mut at = Lba(slice.arrival.known_upto);
+        let mut at = range.start;
         while slice.spec.arriving
             && let Some(run) = blocks.first_run(at, EXTENT_BLOCKS)
         {
@@ -200,23 +227,28 @@ impl Core {
                 .next()
                 .expect("not empty");
             at = piece.end();
-            if piece.end().0 > upto.0.min(slice.spec.size_blocks) {
+            if piece.end().0 > range.end.0.min(slice.spec.size_blocks) {
                 break;
             }
             let shape = slice.spec.shape;
-            if !shape.holds(slice.spec.position, shape.shard_of(piece.start())) {
+            let is_ours = shape.holds(slice.spec.position, shape.shard_of(piece.start()));
+            if !is_ours || slice.arrival.known.covers(piece) {
                 continue;
             }
             let (leaf, index) = slice.locate(piece.start());
             let leaf = slice.leaves.get(&leaf);
             let here = leaf.map_or(0, |l| known_lanes(l.states(index, &(SNAPSHOT..=SNAPSHOT))));
+            if here == 0 {
+                slice.arrival.awaited.insert(piece);
+                continue;
+            }
             for lba in piece.start().0..piece.end().0 {
                 if here >> (2 * (lba % u64::from(EXTENT_BLOCKS))) & 1 == 0 {
                     slice.arrival.awaited.insert(one(lba));
                 }
             }
         }
-        slice.arrival.known_upto = slice.arrival.known_upto.max(upto.0);
+        slice.arrival.known.insert(range.start.0, range.end.0);
         let mut missing = blocks.clone();
         missing.intersect(&slice.arrival.awaited);
         out.push(Effect::Answer {

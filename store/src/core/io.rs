@@ -40,7 +40,7 @@ pub enum Local {
         sum: u32,
     },
     Expect {
-        upto: Lba,
+        range: std::ops::Range<Lba>,
         blocks: BlockSet,
     },
     /// The bytes are a write's.

@@ -13,7 +13,7 @@ use super::pages::PageOf;
 use super::slice::Slice;
 use super::space::Allocated;
 use super::{Core, FirstWrite, Kind, Phase};
-use crate::limits::SPACE_WAIT_MS;
+use crate::limits::{KEPT_FOR_WHOLE_SHARE, SPACE_WAIT_MS};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
 use smallvec::SmallVec;
 
@@ -107,6 +107,18 @@ impl Core {
         needs
     }
 
+    /// Whether a resilver or a restore would take space that is reserved for the writes of hosts.
+    fn takes_the_reserve(&self, id: CommandId, needs: &Needs) -> bool {
+        let active = self.active[id.0 as usize].as_ref().expect("it is active");
+        let takes_extents = needs.extents > self.space.free_while_filled();
+        if matches!(active.kind, Kind::Write { arrives: true, .. }) {
+            let reserved = (self.pages.count() / KEPT_FOR_WHOLE_SHARE) as usize;
+            let free_pages = self.pages.free_for_leaves().saturating_sub(reserved);
+            return takes_extents || needs.pages > free_pages;
+        }
+        takes_extents && needs.extents <= self.space.free() && self.slices[&active.nsid].incomplete
+    }
+
     fn begin_write(
         &mut self,
         id: CommandId,
@@ -126,10 +138,7 @@ impl Core {
         }
         let needs = self.needs(nsid, range, generation);
         let (free, needed) = (self.space.free(), needs.extents);
-        if needed > self.space.free_while_filled()
-            && needed <= free
-            && self.slices[&nsid].incomplete
-        {
+        if self.takes_the_reserve(id, &needs) {
             return self.finish(id, Err(StoreFault::KeptForWhole { free }), out);
         }
         let no_pages = needs.pages > self.pages.free_for_leaves();

@@ -1,9 +1,9 @@
 //! The control thread: runs the [`Server`], which decides, between metad, the reactor and the devices.
 
 use crate::bridge::{MaintenanceReceiver, NewsReceiver, Reactors};
-use crate::bring::Bringer;
 use crate::config::{StoragedConfig, address_of};
 use crate::holdings::Holdings;
+use crate::instant_restore::InstantRestores;
 use crate::report::Reports;
 use crate::upkeep::Upkeep;
 use crate::{clerk, memory, probe};
@@ -36,8 +36,7 @@ struct Control {
     /// What looks at devices and questions to metad end with: there are a few of them for each store.
     ends: (UnboundedSender<Event>, UnboundedReceiver<Event>),
     reports: Reports,
-    /// Brings slices the backups that their volumes are restored from.
-    bringer: Bringer,
+    instant_restores: InstantRestores,
     /// Where the first target listens.
     address: Option<SocketAddr>,
     /// As the service manager knows it.
@@ -70,7 +69,7 @@ pub(crate) async fn run(
     let every = Duration::from_millis(config.report_interval_ms);
     let counting = (holdings.clone()).count(reactors.clone(), Arc::clone(&fills), every);
     tokio::task::spawn_local(counting);
-    let bringer = Bringer::new(buckets, config.name.clone(), reactors.clone());
+    let instant_restores = InstantRestores::new(buckets, config.name.clone(), reactors.clone());
     let mut control = Control {
         config,
         identity,
@@ -82,7 +81,7 @@ pub(crate) async fn run(
         began: Instant::now(),
         ends: unbounded_channel(),
         reports: Reports::new(fills, holdings),
-        bringer,
+        instant_restores,
         address: None,
         status: String::new(),
     };
@@ -161,7 +160,7 @@ impl Control {
                 None
             }
             News::Awaited(nsid, range) => {
-                self.bringer.want(nsid, range);
+                self.instant_restores.prioritize(nsid, range);
                 None
             }
             News::Performed(_) | News::Maintenance(_) => None,
@@ -226,7 +225,7 @@ impl Control {
                 Effect::SliceRefused(nsid, why) => {
                     tracing::error!(%nsid, why, "the slice could not be made or removed; it will be tried again");
                 }
-                Effect::Bring(bringing) => self.bringer.bring(*bringing)?,
+                Effect::Bring(bringing) => self.instant_restores.start(bringing)?,
                 Effect::End(why) => bail!(why),
             }
         }
@@ -285,13 +284,13 @@ impl Control {
 
     fn report(&mut self, reporter: &ReportHandle, upkeep: &Upkeep) {
         let (volumes, mut resilvers) = upkeep.report();
-        resilvers.extend(self.bringer.reports());
-        for (volume, why) in self.bringer.take_troubles() {
+        resilvers.extend(self.instant_restores.reports());
+        for (volume, why) in self.instant_restores.take_events() {
             self.note(volume, why);
         }
         let mut stores = self.reports.of(&self.server);
         for store in &mut stores {
-            store.not_restored = self.bringer.troubles_of(store.store);
+            store.not_restored = self.instant_restores.problems(store.store);
         }
         reporter.update(ReportContents {
             stores,

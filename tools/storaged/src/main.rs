@@ -2,11 +2,11 @@
 //! dealt over.
 
 mod bridge;
-mod bring;
 mod clerk;
 mod config;
 mod control;
 mod holdings;
+mod instant_restore;
 mod memory;
 mod metrics;
 mod probe;
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     };
     match service::init_logging(&cli.log)
         .map_err(anyhow::Error::msg)
-        .and_then(|()| serve(config, bring::buckets_beside(&cli.config)))
+        .and_then(|()| serve(config, instant_restore::buckets_beside(&cli.config)))
     {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

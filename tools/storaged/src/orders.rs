@@ -87,10 +87,11 @@ pub struct Brought {
 /// One step of what is brought.
 #[derive(Clone, Debug)]
 pub enum Part {
-    /// [`store::LocalOp::Expect`]: told are the blocks that are still to come.
+    /// [`store::LocalOp::Expect`]: the answer lists the blocks that are still missing. The empty range at block 0
+    /// begins an attempt, and makes the slice announce the reads that are waiting again.
     Expect {
-        /// Up to which block it is known from now on.
-        upto: Lba,
+        /// The range that is known from now on.
+        range: std::ops::Range<Lba>,
         /// What the backup has there.
         blocks: BlockSet,
     },

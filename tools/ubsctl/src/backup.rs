@@ -2,7 +2,6 @@
 
 mod create;
 mod export;
-pub(crate) mod fill;
 mod ls;
 pub(crate) mod overdue;
 mod prune;
@@ -53,7 +52,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Read a point, block by block, and say whether all is as it was written. Asks only the bucket.
+    /// Read all blocks of a backup and check their checksums. Needs only the bucket.
     Verify {
         /// Which; without @POINT the newest.
         #[arg(value_name = "VOLUME[@POINT]")]
@@ -61,48 +60,33 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Write a point to a block device or a file. Asks only the bucket.
+    /// Write a backup as a raw disk image: to a file, a block device or a pipe. Needs only the bucket.
     #[command(
         after_help = "Examples:\n  ubsctl backup export data --bucket site --to data.img\n  \
-        ubsctl backup export data@12 --bucket site --to /dev/sdx"
+        ubsctl backup export data@12 --bucket site --to /dev/sdx\n  ubsctl backup export data --bucket site --to - | zstd > data.img.zst"
     )]
     Export {
         /// Which; without @POINT the newest.
         #[arg(value_name = "VOLUME[@POINT]")]
         point: BackupName,
-        /// A block device that nobody uses, at least as large as the volume was, or a file.
+        /// A file, an unused block device that is large enough, a pipe, or `-` for standard output.
         #[arg(long, value_name = "PATH")]
         to: PathBuf,
-        /// Give up what the target holds.
+        /// Overwrite a file or device that is not blank.
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Make a new volume that holds what a point shows.
+    /// Create a volume from a backup, with the options and labels of the original.
     #[command(
         after_help = "Examples:\n  ubsctl backup restore data --bucket site\n  \
         ubsctl backup restore data@12 --bucket site --to data-of-monday\n  ubsctl backup restore data --bucket site \
-        --instant     # each storage server has /etc/ublkstor/buckets/site.toml\nThe volume is called restoring-NAME until \
-        all is there, unless it is --instant. This machine must reach the storage servers; the point may be of another \
-        cluster."
+        --instant     # every storage server needs /etc/ublkstor/buckets/site.toml\nWithout --instant, the volume is named \
+        restoring-NAME until it is complete, and this machine must be able to reach the storage servers. The backup may \
+        come from another cluster."
     )]
-    Restore {
-        /// Which; without @POINT the newest.
-        #[arg(value_name = "VOLUME[@POINT]")]
-        point: BackupName,
-        /// Name of the new volume [default: that of the old one]
-        #[arg(long, value_name = "NAME")]
-        to: Option<String>,
-        /// Replicas of each shard [default: as the old one had]
-        #[arg(long)]
-        replicas: Option<u8>,
-        /// Let it be used at once: the storage servers fetch what is read, and then the rest.
-        #[arg(long)]
-        instant: bool,
-        #[command(flatten)]
-        bucket: Choice,
-    },
+    Restore(restore::Restore),
     /// Let backups of a volume be made by themselves, or see which are.
     #[command(
         after_help = "Examples:\n  ubsctl backup schedule data --bucket site --every 1h --keep 24\n  ubsctl backup schedule \
@@ -220,15 +204,8 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             overwrite,
             bucket,
         } => export::run(&open(&bucket)?, &point, (&to, overwrite), format).await,
-        Verb::Restore {
-            point,
-            to,
-            replicas,
-            instant,
-            bucket,
-        } => {
-            let context = Context::new(globals)?;
-            restore::run(&context, &open(&bucket)?, &point, (to, replicas, instant)).await
+        Verb::Restore(args) => {
+            restore::run(&Context::new(globals)?, &open(&args.bucket)?, &args).await
         }
         Verb::Schedule {
             volume,

@@ -8,7 +8,7 @@ use crate::recovery::doubts;
 use crate::room::lacks_room;
 use crate::survey::Around;
 use crate::together::on_one_server;
-use crate::volume::is_import_host;
+use crate::volume::{is_import_host, is_restore_host};
 use control_api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
 use control_state::Phase;
 use documents::volume::{replicas, state};
@@ -295,15 +295,19 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     }
 }
 
-/// Describes the import whose temporary host has the volume or is about to attach it.
+/// Describes the import or restore whose temporary host has the volume or is about to attach it.
 fn import(v: &VolumeView) -> Option<Matter> {
     let host = [&v.held_by, &v.desired_on]
         .into_iter()
-        .find(|host| is_import_host(host))?;
+        .find(|host| is_import_host(host) || is_restore_host(host))?;
+    let (noun, verb) = match is_import_host(host) {
+        true => ("import", "volume import"),
+        false => ("restore", "backup restore"),
+    };
     Some(Matter::new(
-        format!("it belongs to a running or unfinished import ({host})"),
+        format!("it belongs to a running or unfinished {noun} ({host})"),
         format!(
-            "if `ubsctl volume import` is no longer running, run it again, or delete the incomplete \
+            "if `ubsctl {verb}` is no longer running, run it again, or delete the incomplete \
              volume with `ubsctl volume force-detach {0} --yes` and `ubsctl volume delete {0} --now --yes`",
             v.name
         ),

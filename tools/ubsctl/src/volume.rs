@@ -3,18 +3,19 @@
 mod attach;
 mod create;
 mod delete;
-mod export;
+pub(crate) mod export;
 mod import;
 mod list;
 mod set;
 mod show;
+pub(crate) mod staging;
 mod temporary_host;
-mod transfer;
+pub(crate) mod transfer;
 
-pub(crate) use create::until_ready;
+pub(crate) use create::{Options, print_plan, until_ready};
 pub(crate) use delete::{parse_seconds, seconds};
 pub(crate) use show::to_json;
-pub(crate) use temporary_host::{TemporaryHost, is_import_host};
+pub(crate) use temporary_host::{is_import_host, is_restore_host};
 
 use crate::complete;
 use crate::context::Context;

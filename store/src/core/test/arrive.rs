@@ -68,7 +68,8 @@ fn expect(nth: u64) -> Command {
         .into_iter()
         .for_each(|run| blocks.insert(run));
     let upto = if upto < BLOCKS { Lba(upto) } else { ALL };
-    Command::Local(Local::Expect { upto, blocks })
+    let range = Lba(from)..upto;
+    Command::Local(Local::Expect { range, blocks })
 }
 
 fn arrive(run: BlockRange) -> Command {
@@ -169,6 +170,47 @@ fn what_has_not_come_is_asked_for_and_never_zeroes() {
 }
 
 #[test]
+fn a_range_is_readable_before_the_ranges_in_front_of_it_are_known() {
+    let mut world = arriving();
+    world.ok(SLICE, expect(2));
+    for run in runs(2 * WINDOW, 2 * WINDOW + 32) {
+        world.ok(SLICE, arrive(run));
+    }
+    world.ok(SLICE, read(2 * WINDOW, 32));
+    assert_awaited(&world.run(SLICE, read(2 * WINDOW - 1, 2)), 2 * WINDOW - 1);
+    world.ok(SLICE, expect(0));
+    assert_awaited(&world.run(SLICE, Command::Local(Local::Arrived)), WINDOW);
+    end(&mut world);
+}
+
+#[test]
+fn a_restore_stops_at_the_reserve_and_hosts_can_still_write() {
+    const LARGE: u64 = 1 << 14; // twice the size of the store
+    let mut world = World::new(32 << 20, BLOCKS);
+    assert_eq!(world.new_nsid(), SLICE);
+    let spec = SliceSpec {
+        arriving: true,
+        ..spec(SLICE, LARGE)
+    };
+    world.ok(SLICE, create(spec));
+    world.open_session(SLICE);
+    let firsts = || (0..LARGE).step_by(16);
+    let mut blocks = BlockSet::new();
+    for lba in firsts() {
+        blocks.insert(range(lba, 1));
+        world.model.seed(SLICE, lba);
+    }
+    let all = Lba(0)..ALL;
+    world.ok(SLICE, Command::Local(Local::Expect { range: all, blocks }));
+    let refused = firsts().find_map(|lba| world.run(SLICE, arrive(range(lba, 1))).err());
+    assert!(
+        matches!(refused, Some(StoreFault::KeptForWhole { free: 1.. })),
+        "{refused:?}"
+    );
+    world.ok(SLICE, write(LARGE - 1, 1, false));
+}
+
+#[test]
 fn who_copies_the_slice_hears_of_what_is_on_its_way() {
     let mut world = arriving();
     let presence = |after| Command::ReadPresence {
@@ -199,7 +241,10 @@ fn what_crosses_the_end_of_a_window_is_asked_for_next() {
     let mut world = arriving();
     let mut blocks = BlockSet::new();
     blocks.insert(range(1020, 8));
-    let expect = Local::Expect { upto: ALL, blocks };
+    let expect = Local::Expect {
+        range: Lba(0)..ALL,
+        blocks,
+    };
     world.ok(SLICE, Command::Local(expect));
     let ask = Command::ReadPresence {
         from: RegionIndex(0),
@@ -232,7 +277,7 @@ enum Op {
     Zero(u64, u32),
     Read(u64, u32),
     Flush,
-    Expect,
+    Expect(u64),
     Arrive(u64),
     Arrived,
     Snapshot,
@@ -247,7 +292,7 @@ fn op() -> impl Strategy<Value = Op> {
         3 => at().prop_map(|(start, blocks)| Op::Zero(start, blocks)),
         6 => at().prop_map(|(start, blocks)| Op::Read(start, blocks)),
         2 => Just(Op::Flush),
-        3 => Just(Op::Expect),
+        4 => (0..BLOCKS / WINDOW).prop_map(Op::Expect),
         12 => (0..BLOCKS).prop_map(Op::Arrive),
         1 => Just(Op::Arrived),
         1 => Just(Op::Snapshot),
@@ -256,7 +301,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-fn apply(world: &mut World, op: &Op, expected: &mut u64) {
+fn apply(world: &mut World, op: &Op) {
     let free = |world: &World, start, blocks| !world.is_locked(SLICE, range(start, blocks));
     match *op {
         Op::Write(start, blocks) if free(world, start, blocks) => {
@@ -272,11 +317,8 @@ fn apply(world: &mut World, op: &Op, expected: &mut u64) {
         Op::Flush => {
             world.submit(SLICE, Command::Flush);
         }
-        Op::Expect => {
-            if *expected < BLOCKS / WINDOW {
-                world.submit(SLICE, expect(*expected));
-                *expected += 1;
-            }
+        Op::Expect(nth) => {
+            world.submit(SLICE, expect(nth));
         }
         Op::Arrive(from) => {
             for run in runs(from, BLOCKS).into_iter().take(3) {
@@ -299,7 +341,6 @@ fn apply(world: &mut World, op: &Op, expected: &mut u64) {
         }
         Op::Crash(kill, seed) => {
             world.crash(kill, seed);
-            *expected = 0;
         }
     }
 }
@@ -309,9 +350,8 @@ proptest! {
     #[test]
     fn whatever_comes_in_between_each_block_is_as_it_should_be(ops in prop::collection::vec(op(), 10..150)) {
         let mut world = arriving();
-        let mut expected = 0;
         for op in &ops {
-            apply(&mut world, op, &mut expected);
+            apply(&mut world, op);
         }
         end(&mut world);
     }

@@ -32,8 +32,8 @@ struct Given {
     nsid: Nsid,
     /// That was all.
     ends: bool,
-    /// From now on it is known what is to come: what was asked for before may have been forgotten.
-    knows_all: bool,
+    /// The first step of an attempt. An earlier attempt may have dropped the reads that are waiting.
+    begins: bool,
     told: Told,
 }
 
@@ -154,16 +154,16 @@ impl Slices {
             part,
             told,
         } = brought;
-        let (mut ends, mut knows_all) = (false, false);
+        let (mut ends, mut begins) = (false, false);
         let op = match part {
             Part::Nothing => {
                 let gone = self.is_gone(store_index, nsid);
                 let gone = gone.then_some(StoreFault::UnknownSlice { nsid });
                 return (told.0)(gone.map_or(Ok(BlockSet::new()), Err));
             }
-            Part::Expect { upto, blocks } => {
-                knows_all = upto == Lba(u64::MAX);
-                LocalOp::Expect { upto, blocks }
+            Part::Expect { range, blocks } => {
+                begins = range == (Lba(0)..Lba(0));
+                LocalOp::Expect { range, blocks }
             }
             Part::End => {
                 ends = true;
@@ -184,7 +184,7 @@ impl Slices {
         let given = Given {
             nsid,
             ends,
-            knows_all,
+            begins,
             told,
         };
         self.arriving.given.insert(id, given);
@@ -200,12 +200,12 @@ impl Slices {
         let Given {
             nsid,
             ends,
-            knows_all,
+            begins,
             told,
         } = given.expect("a store answers each request once");
         self.arriving.changed = true;
         let well = result.is_ok();
-        if knows_all && well {
+        if begins && well {
             let stores = &self.stores;
             let waiting = self.arriving.waiting.iter();
             let ours = waiting.filter(|w| w.request.slice == nsid);

@@ -20,6 +20,7 @@ mod test {
     mod programs;
     mod reactors;
     mod restarts;
+    mod restore;
     mod rollback;
     mod s3_server;
     mod sector_size;

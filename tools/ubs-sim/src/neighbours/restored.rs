@@ -115,8 +115,8 @@ impl Sim {
         let runs = runs_of(&ours);
         runs.iter()
             .for_each(|(start, end)| blocks.insert(range(*start, *end)));
-        let upto = Lba(u64::MAX);
-        let mut parts = vec![Part::Expect { upto, blocks }];
+        let all = Lba(0)..Lba(u64::MAX);
+        let mut parts = vec![Part::Expect { range: all, blocks }];
         if !ours.is_empty() {
             let block = ours[index_of(&mut restored.prng, &ours)];
             let mut data = vec![0; BLOCK_BYTES as usize];

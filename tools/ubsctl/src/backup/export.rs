@@ -1,4 +1,4 @@
-//! `ubsctl backup verify` and `export`: what a point shows, without a cluster.
+//! `ubsctl backup verify` and `backup export`. Neither needs a cluster.
 
 use super::ls::to_json;
 use super::terminal::reading;
@@ -7,82 +7,68 @@ use crate::output::{Format, one, remark, size, time};
 use crate::snapshot::delta::Begin;
 use crate::snapshot::import::Target;
 use crate::snapshot::progress;
-use backup::format::{BackupError, Blocks, Place, Point, Reader, Stored};
-use backup::jobs::Repository;
-use backup::jobs::find::{self, BackupName, StoredVolume, full_name};
-use futures::stream::StreamExt as _;
+use crate::volume::export::destination::{self, Opened, Piece};
+use crate::volume::export::{receive, send};
+use crate::volume::transfer::{QUEUE_LENGTH, Signals, in_thread};
+use backup::format::{BackupError, Point, Reader};
+use backup::jobs::find::{self, BackupName, full_name};
+use backup::jobs::{Remote, Repository};
+use backup::restore::{self, Progress};
+use bytes::Bytes;
+use indicatif::ProgressBar;
 use serde_json::json;
-use shardmap::units::EXTENT_BLOCKS;
+use shardmap::units::BLOCK_BYTES;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
-use std::pin::pin;
+use tokio::sync::mpsc;
 
-/// Damage that is told one by one.
-const TOLD_MAX: usize = 20;
+/// Damaged parts that `verify` prints.
+const PRINTED_MAX: u32 = 20;
 
-pub(super) async fn verify(
-    safe: &Repository,
-    which: &BackupName,
-    format: Format,
-) -> Result<(), Failure> {
-    let (kept, stored) = find::backup(safe, which, &[]).await?;
-    let at = (kept.place, stored.job);
-    reading(
-        safe,
-        at,
-        "backup verify",
-        check(safe, &kept, stored, format),
-    )
-    .await
+pub(super) fn show_progress(bar: &ProgressBar) -> impl FnMut(Progress) {
+    move |progress| {
+        bar.set_position(progress.block);
+        bar.set_message(size(progress.data_bytes));
+    }
 }
 
-async fn check(
-    safe: &Repository,
-    kept: &StoredVolume,
-    stored: Stored,
+pub(super) async fn verify(
+    repository: &Repository,
+    wanted: &BackupName,
     format: Format,
 ) -> Result<(), Failure> {
-    let Stored { job, point, .. } = stored;
-    let shown = point?;
-    let name = full_name(&shown, job.number);
-    let reader = Reader::open(&safe.bucket, kept.place, job, &safe.cipher).await?;
-    let bar = progress(name.clone(), shown.volume.size_blocks);
-    let (mut read_bytes, mut damaged) = (0, 0);
-    let mut steps = pin!(reader.blocks());
-    while let Some(step) = steps.next().await {
-        match step {
-            Ok(all) => {
-                read_bytes += all
-                    .iter()
-                    .map(|blocks| blocks.data.len() as u64)
-                    .sum::<u64>();
-                if let Some(last) = all.last() {
-                    bar.set_position(last.extent * u64::from(EXTENT_BLOCKS));
-                }
-                bar.set_message(size(read_bytes));
+    let (volume, stored) = find::backup(repository, wanted, &[]).await?;
+    let (place, job, point) = (volume.place, stored.job, stored.point?);
+    let name = full_name(&point, job.number);
+    let work = async {
+        let reader = Reader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        let bar = progress(name.clone(), point.volume.size_blocks);
+        let mut printed = 0;
+        let print_damage = |error: &BackupError| {
+            if printed < PRINTED_MAX {
+                printed += 1;
+                bar.suspend(|| remark(&format!("ubsctl: {error}")));
             }
-            Err(error @ (BackupError::Damaged { .. } | BackupError::Key { .. })) => {
-                damaged += 1;
-                if damaged <= TOLD_MAX {
-                    bar.suspend(|| remark(&format!("ubsctl: {error}")));
-                }
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    bar.finish_and_clear();
-    if damaged > 0 {
+        };
+        let verified = restore::verify_all(&reader, show_progress(&bar), print_damage).await;
+        bar.finish_and_clear();
+        Ok(verified?)
+    };
+    let verified = reading(repository, (place, job), "backup verify", work).await?;
+    if verified.damaged_parts > 0 {
         return Err(Failure::error(format!(
-            "{name} cannot be read whole: {damaged} parts of up to 8 MiB of the volume are damaged; see above which \
-             objects, and make a new backup with `ubsctl backup create --full`"
+            "{name} cannot be restored completely: {} parts of it are damaged, see the objects above; make a new \
+             backup with `ubsctl backup create --full`",
+            verified.damaged_parts
         )));
     }
-    let mut json = to_json(kept, job.number, &shown);
-    json["readBytes"] = read_bytes.into();
+    let mut json = to_json(&volume, job.number, &point);
+    json["readBytes"] = verified.read_bytes.into();
     let pairs = [
         ("point", name.clone()),
-        ("created", time(shown.snapshot.created_unix_ms)),
-        ("volume id", kept.place.volume.to_string()),
-        ("read", size(read_bytes)),
+        ("created", time(point.snapshot.created_unix_ms)),
+        ("volume id", place.volume.to_string()),
+        ("read", size(verified.read_bytes)),
         ("state", "good".into()),
     ];
     one(format, "BackupVerification", &name, &pairs, json);
@@ -90,55 +76,109 @@ async fn check(
 }
 
 pub(super) async fn run(
-    safe: &Repository,
-    which: &BackupName,
-    target: (&Path, bool),
-    format: Format,
-) -> Result<(), Failure> {
-    let (kept, stored) = find::backup(safe, which, &[]).await?;
-    let at = (kept.place, stored.job);
-    let work = export(safe, kept.place, stored, target, format);
-    reading(safe, at, "backup export", work).await
-}
-
-async fn export(
-    safe: &Repository,
-    place: Place,
-    stored: Stored,
+    repository: &Repository,
+    wanted: &BackupName,
     (to, overwrite): (&Path, bool),
     format: Format,
 ) -> Result<(), Failure> {
-    let Stored { job, point, .. } = stored;
-    let shown = point?;
-    let name = full_name(&shown, job.number);
-    let reader = Reader::open(&safe.bucket, place, job, &safe.cipher).await?;
-    let target = Target::open(to, &whole(&shown), overwrite)?;
-    let bar = progress(name.clone(), shown.volume.size_blocks);
-    let mut written_bytes = 0;
-    let mut steps = pin!(reader.blocks());
-    while let Some(step) = steps.next().await {
-        for (range, bytes) in step?.iter().flat_map(Blocks::runs) {
-            target.write(bytes, range.offset_bytes())?;
-            written_bytes += bytes.len() as u64;
-            bar.set_position(range.end().0);
+    let (volume, stored) = find::backup(repository, wanted, &[]).await?;
+    let (place, job) = (volume.place, stored.job);
+    let name = full_name(&stored.point?, job.number);
+    let work = async {
+        let reader = Reader::open(&repository.bucket, place, job, &repository.cipher).await?;
+        if is_written_in_place(to) {
+            let (to, header) = (to.to_owned(), header(reader.point()));
+            let write = move |pieces: Pieces| write_in_place(&to, &header, overwrite, pieces);
+            return Ok((copy(&reader, &name, write).await?, false));
         }
-        bar.set_message(size(written_bytes));
+        let size_bytes = size_bytes(reader.point());
+        let Opened {
+            destination,
+            partial,
+            is_stdout,
+        } = destination::open(to, size_bytes, overwrite)?;
+        let write = move |pieces: Pieces| destination.write(size_bytes, pieces);
+        let data_bytes = copy(&reader, &name, write).await?;
+        if let Some(partial) = partial {
+            partial.commit()?;
+        }
+        Ok::<_, Failure>((data_bytes, is_stdout))
+    };
+    let exported = reading(repository, (place, job), "backup export", work);
+    let (data_bytes, is_stdout) = exported.await?;
+    if is_stdout {
+        if format == Format::Table {
+            let data = size(data_bytes);
+            remark(&format!("exported {name}, with {data} of data"));
+        }
+        return Ok(());
     }
-    bar.finish_and_clear();
-    target.sync()?;
     let to = to.display().to_string();
     let pairs = [
         ("point", name.clone()),
-        ("data", size(written_bytes)),
+        ("data", size(data_bytes)),
         ("target", to.clone()),
     ];
-    let json = json!({ "backup": name, "dataBytes": written_bytes, "target": to });
+    let json = json!({ "backup": name, "dataBytes": data_bytes, "target": to });
     one(format, "BackupExport", &name, &pairs, json);
     Ok(())
 }
 
-/// All of the volume, as a stream of a snapshot would begin.
-fn whole(point: &Point) -> Begin {
+/// An existing file or block device is overwritten. A new file gets its name only when it is complete.
+fn is_written_in_place(to: &Path) -> bool {
+    let is_stdout = to == Path::new("-") || to == Path::new("/dev/stdout");
+    let kind = std::fs::metadata(to).map(|found| found.file_type());
+    !is_stdout && kind.is_ok_and(|kind| kind.is_file() || kind.is_block_device())
+}
+
+type Pieces = Box<dyn Iterator<Item = Result<Piece, Failure>>>;
+
+/// Runs `write` on a thread of its own, and feeds it the backup. Returns the number of bytes of data.
+async fn copy(
+    reader: &Reader<'_, Remote>,
+    name: &str,
+    write: impl FnOnce(Pieces) -> Result<(), Failure> + Send + 'static,
+) -> Result<u64, Failure> {
+    let mut signals = Signals::catch()?;
+    let size_bytes = size_bytes(reader.point());
+    let bar = progress(name.to_owned(), reader.point().volume.size_blocks);
+    let (queue, pieces) = mpsc::channel(QUEUE_LENGTH);
+    let enqueue = async |offset: u64, data: Bytes| {
+        send(&queue, offset, data.into()).await;
+        Ok::<_, Failure>(())
+    };
+    let read = async {
+        let data_bytes = restore::export(reader, enqueue, show_progress(&bar)).await?;
+        send(&queue, size_bytes, Vec::new()).await;
+        Ok(data_bytes)
+    };
+    let write = in_thread(move || write(Box::new(receive(pieces, size_bytes))));
+    let both = async { Ok(tokio::try_join!(read, write)?.0) };
+    let copied = signals.interruptible(both).await;
+    bar.finish_and_clear();
+    copied
+}
+
+fn write_in_place(
+    to: &Path,
+    header: &Begin,
+    overwrite: bool,
+    pieces: Pieces,
+) -> Result<(), Failure> {
+    let target = Target::open(to, header, overwrite)?;
+    for piece in pieces {
+        let Piece { offset, bytes } = piece?;
+        target.write(&bytes, offset)?;
+    }
+    target.sync()
+}
+
+fn size_bytes(point: &Point) -> u64 {
+    point.volume.size_blocks * u64::from(BLOCK_BYTES)
+}
+
+/// Describes the backup like the header of a full snapshot stream.
+fn header(point: &Point) -> Begin {
     Begin {
         volume: point.volume.id,
         size_blocks: point.volume.size_blocks,

@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, document, say, size, table, whole_blocks};
+use backup::restore::Overrides;
 use clap::ValueEnum;
 use control_api::{PlanView, VolumeView};
 use control_state::{Command, Domain, NewVolume, Phase, RefusalCode, VolumeChange};
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 use shardmap::device::SectorSize;
 use shardmap::map::Layout;
 use shardmap::units::VolumeId;
-use std::collections::BTreeSet;
 use uuid::Uuid;
 
 /// `volume create`.
@@ -24,33 +24,11 @@ pub(crate) struct Create {
     /// Its size, as 10GiB.
     #[arg(long, value_parser = parse, allow_hyphen_values = true)]
     pub(super) size: u64,
-    /// Replicas of each shard.
-    #[arg(long, default_value_t = 3)]
-    replicas: u8,
-    /// In-sync replicas below which IO is held.
-    #[arg(long, default_value_t = 1)]
-    min_in_sync: u8,
-    /// Shard size.
-    #[arg(long, value_parser = parse, default_value = "64MiB")]
-    shard: u64,
-    /// How shards are dealt over the stores.
-    #[arg(long, value_enum, default_value_t = LayoutArg::Ring)]
-    layout: LayoutArg,
-    /// Stores in its set [default: up to twice the replicas]
-    #[arg(long)]
-    stride: Option<u16>,
-    /// What must differ between its stores: store, server, or the key of a server label.
-    #[arg(long, default_value = "server")]
-    domain: String,
+    #[command(flatten)]
+    pub(super) options: Options,
     /// Open its single slice to standard NVMe/TCP hosts instead of attaching it.
     #[arg(long)]
     pub(super) open_access: bool,
-    /// Logical sector size in bytes: 512 or 4096 [default: 4096]
-    #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size)]
-    pub(super) sector_size: Option<SectorSize>,
-    /// A label, as app=web; may be repeated.
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_label)]
-    pub(super) labels: Vec<(String, String)>,
     /// Be content with a volume of this name and size that is there already.
     #[arg(long)]
     pub(super) if_not_exists: bool,
@@ -60,6 +38,55 @@ pub(crate) struct Create {
     /// Wait until it is ready.
     #[arg(long)]
     wait: bool,
+}
+
+/// The options that `volume create`, `volume import` and `backup restore` share.
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Replicas of each shard [default: 3]
+    #[arg(long)]
+    replicas: Option<u8>,
+    /// In-sync replicas below which IO is held [default: 1]
+    #[arg(long)]
+    min_in_sync: Option<u8>,
+    /// Shard size [default: 64MiB]
+    #[arg(long, value_parser = parse)]
+    shard: Option<u64>,
+    /// How shards are distributed over the stores [default: ring]
+    #[arg(long, value_enum)]
+    layout: Option<LayoutArg>,
+    /// Stores in its set [default: up to twice the replicas]
+    #[arg(long)]
+    stride: Option<u16>,
+    /// What must differ between its stores: store, server, or the key of a server label [default: server]
+    #[arg(long)]
+    domain: Option<String>,
+    /// Logical sector size in bytes: 512 or 4096 [default: 4096]
+    #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size)]
+    pub(super) sector_size: Option<SectorSize>,
+    /// A label, as app=web; may be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_label)]
+    pub(super) labels: Vec<(String, String)>,
+}
+
+impl Options {
+    /// The options that the operator has given.
+    pub(crate) fn overrides(&self, size_bytes: Option<u64>) -> Overrides {
+        Overrides {
+            size_bytes,
+            replicas: self.replicas,
+            min_in_sync: self.min_in_sync,
+            shard_bytes: self.shard,
+            layout: self.layout.map(|layout| match layout {
+                LayoutArg::Ring => Layout::Ring,
+                LayoutArg::Block => Layout::Block,
+            }),
+            stride: self.stride,
+            domain: self.domain.as_deref().map(domain),
+            sector_size: self.sector_size,
+            labels: self.labels.clone(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -72,22 +99,18 @@ enum LayoutArg {
 
 impl Create {
     pub(super) fn volume(&self, id: VolumeId, size_bytes: u64) -> NewVolume {
+        let given = self.options.overrides(None);
+        let default = NewVolume::new(id, self.name.clone(), size_bytes);
         NewVolume {
-            id,
-            name: self.name.clone(),
-            size_bytes,
-            replicas: self.replicas,
-            shard_bytes: self.shard,
-            layout: match self.layout {
-                LayoutArg::Ring => Layout::Ring,
-                LayoutArg::Block => Layout::Block,
-            },
-            stride: self.stride,
-            min_in_sync: self.min_in_sync,
-            domain: domain(&self.domain),
+            replicas: given.replicas.unwrap_or(default.replicas),
+            shard_bytes: given.shard_bytes.unwrap_or(default.shard_bytes),
+            layout: given.layout.unwrap_or(default.layout),
+            stride: given.stride,
+            min_in_sync: given.min_in_sync.unwrap_or(default.min_in_sync),
+            domain: given.domain.unwrap_or_else(|| default.domain.clone()),
             open_access: self.open_access,
-            avoid: BTreeSet::new(),
-            sector_size: self.sector_size.unwrap_or_default(),
+            sector_size: given.sector_size.unwrap_or_default(),
+            ..default
         }
     }
 }
@@ -117,13 +140,13 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     let size_bytes = new.size_bytes;
     let there = match context.client.create_volume(new).await {
         Err(e) if create.if_not_exists && e.refusal() == Some(RefusalCode::NameTaken) => {
-            Some(the_same(context, name, size_bytes, create.sector_size).await?)
+            Some(the_same(context, name, size_bytes, create.options.sector_size).await?)
         }
         made => made.map(|_| None)?,
     };
     let id = there.unwrap_or(new_id);
-    if !create.labels.is_empty() && there.is_none() {
-        let labels = VolumeChange::Label(create.labels.into_iter().collect());
+    if !create.options.labels.is_empty() && there.is_none() {
+        let labels = VolumeChange::Label(create.options.labels.into_iter().collect());
         context.client.change_volume(id, labels).await?;
     }
     if create.wait {
@@ -182,7 +205,7 @@ pub(crate) async fn until_ready(context: &Context, name: &str) -> Result<(), Fai
     })
 }
 
-fn print_plan(context: &Context, name: &str, plan: &PlanView) {
+pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView) {
     let places = || {
         plan.stores
             .iter()

@@ -1,6 +1,6 @@
 //! `ubsctl volume export`: writes a volume or a snapshot as a raw disk image.
 
-mod destination;
+pub(crate) mod destination;
 mod partial_file;
 mod snapshot;
 
@@ -253,7 +253,7 @@ async fn read(
     Ok(data_bytes)
 }
 
-async fn send(queue: &mpsc::Sender<Piece>, offset: u64, bytes: Vec<u8>) {
+pub(crate) async fn send(queue: &mpsc::Sender<Piece>, offset: u64, bytes: Vec<u8>) {
     if queue.send(Piece { offset, bytes }).await.is_err() {
         // The writer has failed. Its error ends the export, and must not be masked by one from here.
         std::future::pending::<()>().await;
@@ -261,7 +261,7 @@ async fn send(queue: &mpsc::Sender<Piece>, offset: u64, bytes: Vec<u8>) {
 }
 
 /// Yields pieces up to the empty one at `size_bytes`, or an error if the reader stops before it.
-fn receive(
+pub(crate) fn receive(
     mut queue: mpsc::Receiver<Piece>,
     size_bytes: u64,
 ) -> impl Iterator<Item = Result<Piece, Failure>> {

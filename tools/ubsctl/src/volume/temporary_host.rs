@@ -78,8 +78,17 @@ pub(super) struct RunNames {
 
 /// Whether this is the name of the temporary host of an import.
 pub(crate) fn is_import_host(name: &str) -> bool {
+    is_host_of("import-", name)
+}
+
+/// Whether this is the name of the temporary host of a restore.
+pub(crate) fn is_restore_host(name: &str) -> bool {
+    is_host_of("restore-", name)
+}
+
+fn is_host_of(prefix: &str, name: &str) -> bool {
     let parts = name
-        .strip_prefix("import-")
+        .strip_prefix(prefix)
         .and_then(|rest| rest.split_once('-'));
     parts.is_some_and(|(checksum, run)| checksum.len() == 8 && Uuid::try_parse(run).is_ok())
 }

@@ -1,4 +1,4 @@
-//! Signals, timeouts and worker threads for `volume import` and `volume export`.
+//! Signals, timeouts and worker threads for the commands that copy whole volumes.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 /// The largest read or write that a volume accepts, in blocks.
 pub(super) const REQUEST_BLOCKS_MAX: u32 = 32;
 /// Pieces of data that may wait between the worker thread and the cluster.
-pub(super) const QUEUE_LENGTH: usize = 32;
+pub(crate) const QUEUE_LENGTH: usize = 32;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A metad command that is sent between them is therefore never cancelled with an unknown outcome.
 /// Do not combine this with `Context::follow_volume` and its relatives, which install a handler
 /// that exits at once.
-pub(super) struct Signals {
+pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
     /// `None` if SIGHUP is ignored, as under nohup.
@@ -28,7 +28,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    pub(super) fn catch() -> Result<Self, Failure> {
+    pub(crate) fn catch() -> Result<Self, Failure> {
         let catch =
             |kind| signal(kind).map_err(|e| Failure::error(format!("cannot handle signals: {e}")));
         Ok(Self {
@@ -41,7 +41,7 @@ impl Signals {
     }
 
     /// Runs `work`, or cancels it and fails when a signal arrives.
-    pub(super) async fn interruptible<T>(
+    pub(crate) async fn interruptible<T>(
         &mut self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
@@ -115,7 +115,7 @@ pub(super) async fn poll<T>(
 
 /// Runs blocking IO on a thread of its own, so that a stalled pipe delays neither heartbeats nor
 /// signals. Unlike a task of `spawn_blocking`, the thread does not keep the process from exiting.
-pub(super) async fn in_thread<T: Send + 'static>(
+pub(crate) async fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let (sender, receiver) = oneshot::channel();

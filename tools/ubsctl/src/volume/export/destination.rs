@@ -20,9 +20,9 @@ const DEVICE_HEAD_BYTES: u64 = 1 << 20;
 static ZEROES: [u8; 128 << 10] = [0; 128 << 10];
 
 /// A part of the image. Everything between the previous piece and this one is zero.
-pub(super) struct Piece {
-    pub(super) offset: u64,
-    pub(super) bytes: Vec<u8>,
+pub(crate) struct Piece {
+    pub(crate) offset: u64,
+    pub(crate) bytes: Vec<u8>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ enum Kind {
     Stream,
 }
 
-pub(super) struct Destination {
+pub(crate) struct Destination {
     file: File,
     /// For messages.
     path: PathBuf,
@@ -40,15 +40,15 @@ pub(super) struct Destination {
 }
 
 /// What [`open`] returns.
-pub(super) struct Opened {
-    pub(super) destination: Destination,
+pub(crate) struct Opened {
+    pub(crate) destination: Destination,
     /// Set if the destination is a file.
-    pub(super) partial: Option<PartialFile>,
-    pub(super) is_stdout: bool,
+    pub(crate) partial: Option<PartialFile>,
+    pub(crate) is_stdout: bool,
 }
 
 /// Checks and opens `--to`. A device is not modified yet.
-pub(super) fn open(to: &Path, size_bytes: u64, confirmed: bool) -> Result<Opened, Failure> {
+pub(crate) fn open(to: &Path, size_bytes: u64, confirmed: bool) -> Result<Opened, Failure> {
     let name = Path::new("standard output");
     let stdout = std::io::stdout().as_fd().try_clone_to_owned();
     let stdout = File::from(stdout.map_err(|e| cannot("open", name, e))?);
@@ -146,7 +146,7 @@ impl Destination {
     }
 
     /// Writes the pieces, which are in ascending order and end at `size_bytes`, and syncs them.
-    pub(super) fn write(
+    pub(crate) fn write(
         self,
         size_bytes: u64,
         pieces: impl Iterator<Item = Result<Piece, Failure>>,

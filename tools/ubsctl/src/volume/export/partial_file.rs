@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 /// Deletes the partial file when it is dropped without [`Self::commit`].
-pub(super) struct PartialFile {
+pub(crate) struct PartialFile {
     file: File,
     path: PathBuf,
     target: PathBuf,
@@ -62,7 +62,7 @@ impl PartialFile {
     }
 
     /// Gives the file its final name, durably. Its data must have been synced.
-    pub(super) fn commit(self) -> Result<(), Failure> {
+    pub(crate) fn commit(self) -> Result<(), Failure> {
         if !is_at(&self.file, &self.path) {
             return Err(Failure::error(format!(
                 "{} was deleted or replaced during the export; run the export again",

@@ -1,0 +1,106 @@
+//! One client per bucket, shared by all restores of a server.
+
+use super::budget::{Budget, Share};
+use crate::format::Cipher;
+use bucket::Bucket;
+use bucket::config::BucketConfig;
+use bucket::s3::S3;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+
+/// What is configured for a bucket.
+#[derive(Debug)]
+pub struct Settings<C> {
+    /// A client is reused as long as this does not change.
+    pub config: C,
+    pub connections: usize,
+    pub cipher: Cipher,
+}
+
+/// Creates the clients of buckets. Errors are complete sentences for the operator.
+pub trait Connector {
+    type Config: PartialEq;
+    type Client: Bucket;
+
+    /// Reads the settings. This happens for every attempt, so a correction takes effect without a restart.
+    fn settings(&self, bucket: &str) -> Result<Settings<Self::Config>, String>;
+
+    fn connect(&self, config: &Self::Config) -> Result<Self::Client, String>;
+}
+
+/// The directory of the bucket files.
+#[derive(Debug)]
+pub struct BucketFiles(pub PathBuf);
+
+impl Connector for BucketFiles {
+    type Config = BucketConfig;
+    type Client = S3;
+
+    fn settings(&self, bucket: &str) -> Result<Settings<BucketConfig>, String> {
+        let config = BucketConfig::load(&self.0, bucket).map_err(|e| e.to_string())?;
+        let cipher = match &config.key_file {
+            None => Cipher::default(),
+            Some(path) => Cipher::read(path)
+                .map_err(|e| format!("cannot use key_file {}: {e}", path.display()))?,
+        };
+        Ok(Settings {
+            connections: config.connections.into(),
+            config,
+            cipher,
+        })
+    }
+
+    fn connect(&self, config: &BucketConfig) -> Result<S3, String> {
+        S3::new(config).map_err(|e| e.to_string())
+    }
+}
+
+/// The client of a bucket, with its part of the budget.
+pub(super) struct Client<B> {
+    pub(super) name: String,
+    pub(super) bucket: B,
+    pub(super) share: Share,
+}
+
+type Cached<C> = (
+    <C as Connector>::Config,
+    Weak<Client<<C as Connector>::Client>>,
+);
+
+/// The clients that are in use. A client closes its connections when its last restore ends.
+pub(super) struct Clients<C: Connector> {
+    connector: C,
+    budget: Arc<Budget>,
+    by_name: RefCell<BTreeMap<String, Cached<C>>>,
+}
+
+impl<C: Connector> Clients<C> {
+    pub(super) fn new(connector: C) -> Self {
+        Self {
+            connector,
+            budget: Arc::default(),
+            by_name: RefCell::default(),
+        }
+    }
+
+    pub(super) fn open(&self, name: &str) -> Result<(Arc<Client<C::Client>>, Cipher), String> {
+        let settings = self.connector.settings(name)?;
+        let mut by_name = self.by_name.borrow_mut();
+        by_name.retain(|_, (_, client)| client.strong_count() > 0);
+        let cached = by_name.get(name);
+        let cached = cached.filter(|(config, _)| *config == settings.config);
+        if let Some(client) = cached.and_then(|(_, client)| client.upgrade()) {
+            return Ok((client, settings.cipher));
+        }
+        let bucket = self.connector.connect(&settings.config);
+        let client = Arc::new(Client {
+            name: name.to_owned(),
+            bucket: bucket.map_err(|why| format!("bucket {name}: {why}"))?,
+            share: Share::new(Arc::clone(&self.budget), settings.connections),
+        });
+        by_name.insert(name.to_owned(), (settings.config, Arc::downgrade(&client)));
+        Ok((client, settings.cipher))
+    }
+}

@@ -1,0 +1,44 @@
+//! Reads a backup into a new volume, into an image, or only to verify it. Nothing here prints.
+//!
+//! A restore begins with [`plan`], which chooses the options of the volume and checks that its data fits. Then either
+//! [`fill`] writes the data from this process, or [`start_instant`] leaves that to the storage servers
+//! ([`crate::instant_restore`]).
+
+mod export;
+mod fill;
+mod instant;
+mod options;
+mod plan;
+mod space;
+#[cfg(test)]
+mod test;
+mod verify;
+mod volume_writer;
+
+use crate::format::Blocks;
+pub use export::export;
+pub use fill::fill;
+pub use instant::{start_instant, wait_for_servers};
+pub use options::{Overrides, check_labels};
+pub use plan::{Mode, Plan, plan};
+use shardmap::units::EXTENT_BLOCKS;
+pub use verify::{SAMPLE_EXTENTS, Verified, verify_all, verify_sample};
+pub use volume_writer::{HostIdentity, VolumeWriter};
+
+/// How far a backup has been read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The position in the volume.
+    pub block: u64,
+    /// The data so far. Blocks of zeroes are not stored in a backup, and do not count.
+    pub data_bytes: u64,
+}
+
+impl Progress {
+    fn advance(&mut self, batch: &[Blocks]) {
+        for blocks in batch {
+            self.block = (blocks.extent + 1) * u64::from(EXTENT_BLOCKS);
+            self.data_bytes += blocks.data.len() as u64;
+        }
+    }
+}

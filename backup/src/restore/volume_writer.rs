@@ -1,0 +1,323 @@
+//! Writes to a volume without a block device. This process acts as the volume's host, with a reactor on its own thread.
+
+use crate::jobs::JobError;
+use crate::reader::desk::{self, Clerk, Desk, Started};
+use bytes::Bytes;
+use control_api::client::{MetadClient, MetadError};
+use control_state::HostId;
+use reactor::{Driver, Mailbox};
+use shardmap::grant::MembershipRequest;
+use shardmap::units::{BlockRange, Epoch, VolumeId};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::AbortHandle;
+use uuid::Uuid;
+use volume::{
+    AttachGrant, HostFault, HostOp, HostRequest, MetadAnswer, VolumeEvent, VolumeOptions, Volumes,
+};
+
+/// Orders that may wait for the reactor.
+const ORDERS_MAX: usize = 64;
+/// Attempts to attach, until the storage servers know this host.
+const ATTEMPTS_MAX: u32 = 50;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
+
+const ENDED: &str = "the thread that writes to the volume ended; see above";
+
+type Reply = oneshot::Sender<Result<(), String>>;
+
+enum Order {
+    Write(BlockRange, Bytes, Reply),
+    Flush(Reply),
+    Metad(MetadAnswer),
+    Detach(Reply),
+}
+
+/// The attachment of the volume to this program's temporary host.
+struct Attachment {
+    client: MetadClient,
+    host: HostId,
+    volume: VolumeId,
+    epoch: Option<Epoch>,
+}
+
+impl Attachment {
+    async fn grant(&mut self) -> Result<shardmap::grant::AttachGrant, MetadError> {
+        self.client.want_attached(self.volume, self.host).await?;
+        let granted = attach(&self.client, self.volume, self.host).await?;
+        self.epoch = Some(granted.epoch);
+        Ok(granted)
+    }
+
+    async fn release(self) -> Result<(), JobError> {
+        self.client.want_detached(self.volume).await?;
+        if let Some(epoch) = self.epoch {
+            self.client.detach(self.volume, epoch).await?;
+        }
+        Ok(())
+    }
+}
+
+/// A host that the caller has registered with metad, and will remove.
+#[derive(Clone, Debug)]
+pub struct HostIdentity {
+    pub id: HostId,
+    pub uuid: Uuid,
+    pub nqn: String,
+}
+
+/// A volume that is attached to this process. It needs a `LocalSet`.
+pub struct VolumeWriter {
+    attachment: Attachment,
+    thread: Thread,
+}
+
+impl std::fmt::Debug for VolumeWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "VolumeWriter({})", self.attachment.volume)
+    }
+}
+
+impl VolumeWriter {
+    /// Attaches the volume to `host`, and waits up to `timeout` for its storage servers.
+    pub async fn attach(
+        client: &MetadClient,
+        volume: VolumeId,
+        host: &HostIdentity,
+        timeout: Duration,
+    ) -> Result<Self, JobError> {
+        let mut attachment = Attachment {
+            client: client.clone(),
+            host: host.id,
+            volume,
+            epoch: None,
+        };
+        let identity = (host.nqn.clone(), host.uuid.into_bytes());
+        match Thread::start(&mut attachment, identity, timeout).await {
+            Ok(thread) => Ok(Self { attachment, thread }),
+            Err(why) => match attachment.release().await {
+                Ok(()) => Err(why),
+                Err(also) => Err(JobError::Failed(format!(
+                    "{why}; the new volume stays attached: {also}"
+                ))),
+            },
+        }
+    }
+
+    /// Writes at most 32 blocks. Fewer than 64 operations may be in flight.
+    pub async fn write(&self, range: BlockRange, bytes: Bytes) -> Result<(), JobError> {
+        let order = |reply| Order::Write(range, bytes, reply);
+        self.thread.call(order).await
+    }
+
+    pub async fn flush(&self) -> Result<(), JobError> {
+        self.thread.call(Order::Flush).await
+    }
+
+    pub async fn detach(self) -> Result<(), JobError> {
+        let detached = self.thread.call(Order::Detach).await;
+        let released = self.attachment.release().await;
+        detached.and(released)
+    }
+}
+
+struct Thread {
+    orders: Mailbox<Order>,
+    asking: AbortHandle,
+}
+
+impl Thread {
+    async fn start(
+        attachment: &mut Attachment,
+        host: (String, [u8; 16]),
+        timeout: Duration,
+    ) -> Result<Self, JobError> {
+        let options = VolumeOptions {
+            attach_wait_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            ..VolumeOptions::default()
+        };
+        let grant = AttachGrant::new(attachment.grant().await?, options);
+        let (ask, asked) = mpsc::unbounded_channel();
+        let (started, orders) = oneshot::channel();
+        let (reply, attached) = oneshot::channel();
+        std::thread::spawn(move || run(&grant, host, (ask, reply), started));
+        let broken = |_| JobError::Failed(ENDED.into());
+        let orders = orders.await.map_err(broken)?.map_err(JobError::Failed)?;
+        let answers = answer(attachment.client.clone(), asked, orders.clone());
+        let writer = Self {
+            orders,
+            asking: tokio::task::spawn_local(answers).abort_handle(),
+        };
+        attached.await.map_err(broken)?.map_err(write_failed)?;
+        Ok(writer)
+    }
+
+    async fn call(&self, order: impl FnOnce(Reply) -> Order) -> Result<(), JobError> {
+        let (reply, result) = oneshot::channel();
+        if self.orders.send(order(reply)).is_err() {
+            unreachable!("fewer than {ORDERS_MAX} requests are in flight");
+        }
+        let result = result.await.map_err(|_| JobError::Failed(ENDED.into()))?;
+        result.map_err(write_failed)
+    }
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        self.asking.abort();
+    }
+}
+
+fn write_failed(why: String) -> JobError {
+    JobError::Failed(format!("cannot write to the new volume: {why}"))
+}
+
+fn describe(fault: HostFault) -> String {
+    if fault == HostFault::NoSpace {
+        let remedy =
+            "a store needs free space and free metadata pages; delete data, or add or grow stores";
+        return format!("{fault} ({remedy})");
+    }
+    fault.to_string()
+}
+
+/// The storage servers learn of a new host shortly after metad.
+async fn attach(
+    client: &MetadClient,
+    volume: VolumeId,
+    host: HostId,
+) -> Result<shardmap::grant::AttachGrant, MetadError> {
+    let mut attempts = 0;
+    loop {
+        match client.attach(volume, host).await {
+            Err(_) if attempts < ATTEMPTS_MAX => attempts += 1,
+            ended => return ended,
+        }
+        tokio::time::sleep(ATTEMPT_PAUSE).await;
+    }
+}
+
+async fn answer(
+    client: MetadClient,
+    mut asked: mpsc::UnboundedReceiver<MembershipRequest>,
+    orders: Mailbox<Order>,
+) {
+    while let Some(ask) = asked.recv().await {
+        let answer = client.change_membership(&ask).await;
+        let answer = MetadAnswer::of(ask, answer.ok());
+        if orders.send(Order::Metad(answer)).is_err() {
+            return; // the core asks again
+        }
+    }
+}
+
+type Asks = mpsc::UnboundedSender<MembershipRequest>;
+
+/// The thread: runs until the volume is detached.
+fn run(
+    grant: &AttachGrant,
+    host: (String, [u8; 16]),
+    (ask, attached): (Asks, Reply),
+    started: Started<Order>,
+) {
+    let clerk = Writing {
+        volume: grant.volume,
+        ask,
+        attached: Some(attached),
+        detached: None,
+        waiting_for_buffer: VecDeque::new(),
+        in_flight: BTreeMap::new(),
+        next_id: 0,
+    };
+    let open = |volumes: &mut Volumes, io: &mut dyn Driver| volumes.attach(io, grant);
+    desk::serve(host, ([64, 48, 32], ORDERS_MAX), open, started, clerk);
+}
+
+struct Writing {
+    volume: VolumeId,
+    ask: Asks,
+    attached: Option<Reply>,
+    detached: Option<Reply>,
+    waiting_for_buffer: VecDeque<(BlockRange, Bytes, Reply)>,
+    in_flight: BTreeMap<u64, Reply>,
+    next_id: u64,
+}
+
+impl Writing {
+    fn begin(&mut self, desk: &mut Desk, io: &mut dyn Driver, op: HostOp, reply: Reply) {
+        self.next_id += 1;
+        let (volume, id) = (self.volume, self.next_id);
+        match desk.volumes.submit(io, HostRequest { volume, id, op }) {
+            Ok(()) => drop(self.in_flight.insert(id, reply)),
+            Err(refused) => drop(reply.send(Err(refused.why.to_string()))),
+        }
+    }
+
+    /// The volume is no longer attached.
+    fn end(&mut self, desk: &mut Desk, how: Result<(), String>) {
+        let reply = self.attached.take().or_else(|| self.detached.take());
+        if let Some(reply) = reply {
+            drop(reply.send(how)); // the caller may have been cancelled
+        }
+        desk.over = true;
+    }
+}
+
+impl Clerk for Writing {
+    type Order = Order;
+
+    fn on_order(&mut self, desk: &mut Desk, io: &mut dyn Driver, order: Order) {
+        match order {
+            Order::Write(range, bytes, reply) => {
+                self.waiting_for_buffer.push_back((range, bytes, reply))
+            }
+            Order::Flush(reply) => self.begin(desk, io, HostOp::Flush, reply),
+            Order::Metad(answer) => desk.volumes.on_metad(io, answer),
+            Order::Detach(reply) => {
+                self.detached = Some(reply);
+                if !desk.volumes.detach(io, self.volume) {
+                    self.end(desk, Err("the attachment was lost earlier".into()));
+                }
+            }
+        }
+    }
+
+    fn feed(&mut self, desk: &mut Desk, io: &mut dyn Driver) {
+        while let Some((_, bytes, _)) = self.waiting_for_buffer.front() {
+            let length = u32::try_from(bytes.len()).expect("at most 32 blocks");
+            let Some(mut data) = io.arena().take(length) else {
+                return;
+            };
+            let (range, bytes, reply) = self.waiting_for_buffer.pop_front().expect("just seen");
+            data.bytes_mut().copy_from_slice(&bytes);
+            let (data, fua) = (data.freeze(), false);
+            self.begin(desk, io, HostOp::Write { range, data, fua }, reply);
+        }
+    }
+
+    fn on_event(&mut self, desk: &mut Desk, event: VolumeEvent) {
+        match event {
+            VolumeEvent::Attached { .. } => {
+                if let Some(reply) = self.attached.take() {
+                    drop(reply.send(Ok(())));
+                }
+            }
+            VolumeEvent::HostDone { id, result, .. } => {
+                let reply = self.in_flight.remove(&id).expect("it ends once");
+                drop(reply.send(result.map_err(describe)));
+            }
+            VolumeEvent::AttachFailed { why, .. } => self.end(desk, Err(why.to_string())),
+            // Writes end with errors now, and then it is detached.
+            VolumeEvent::Failed { .. } => {}
+            VolumeEvent::Detached { .. } => self.end(desk, Ok(())),
+            VolumeEvent::AskMetad(ask) => drop(self.ask.send(ask)),
+            // A snapshot that is requested meanwhile is completed by the next holder of the volume.
+            VolumeEvent::Snapshot(_)
+            | VolumeEvent::Remember { .. }
+            | VolumeEvent::Progress { .. }
+            | VolumeEvent::Resilvered { .. }
+            | VolumeEvent::Transition { .. } => {}
+        }
+    }
+}

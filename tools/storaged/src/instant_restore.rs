@@ -1,0 +1,209 @@
+//! Connects [`backup::instant_restore`] to the stores of this server. The restores run on a thread of their own, which
+//! starts when the first one does.
+
+use crate::bridge::Reactors;
+use crate::report::note;
+use anyhow::{Context as _, Result};
+use backup::instant_restore::{BucketFiles, Restorer, Statuses, StoreError, SystemClock, Target};
+use bytes::Bytes;
+use control_api::wall_clock::unix_ms;
+use control_api::{NotRestored, ResilverReport};
+use server::Bringing;
+use shardmap::dirty::BlockSet;
+use shardmap::units::{BlockRange, Lba, Nsid, StoreId, VolumeId};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::thread;
+use std::time::Duration;
+use storaged::{Brought, Order, Part, Told};
+use store::StoreFault;
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::oneshot;
+use tokio::task::{AbortHandle, LocalSet};
+
+/// Reads of hosts that may wait for the restore of one slice. Further ones are dropped, and the hosts repeat them.
+const READS_MAX: usize = 1024;
+/// The pause before an operation is repeated that a busy store has refused.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The directory of the bucket files, which is beside the daemon's configuration file.
+pub(crate) fn buckets_beside(config: &Path) -> PathBuf {
+    config.parent().unwrap_or(Path::new(".")).join("buckets")
+}
+
+#[derive(Debug)]
+enum Message {
+    Start(Box<Bringing>),
+    Read(Nsid, BlockRange),
+}
+
+/// The control thread's handle to the restores.
+#[derive(Debug)]
+pub(crate) struct InstantRestores {
+    buckets: PathBuf,
+    server_name: String,
+    reactors: Reactors,
+    thread: Option<UnboundedSender<Message>>,
+    statuses: Statuses,
+}
+
+impl InstantRestores {
+    pub(crate) fn new(buckets: PathBuf, server_name: String, reactors: Reactors) -> Self {
+        Self {
+            buckets,
+            server_name,
+            reactors,
+            thread: None,
+            statuses: Statuses::default(),
+        }
+    }
+
+    /// Starts the restore of a slice, or restarts it if it is running.
+    pub(crate) fn start(&mut self, slice: Box<Bringing>) -> Result<()> {
+        if self.thread.is_none() {
+            self.thread = Some(self.spawn()?);
+        }
+        self.send(Message::Start(slice));
+        Ok(())
+    }
+
+    /// A host is waiting for these blocks.
+    pub(crate) fn prioritize(&self, nsid: Nsid, range: BlockRange) {
+        self.send(Message::Read(nsid, range));
+    }
+
+    fn send(&self, message: Message) {
+        if let Some(thread) = &self.thread
+            && thread.send(message).is_err()
+        {
+            tracing::error!("the thread that restores volumes has ended; restart storaged");
+        }
+    }
+
+    fn spawn(&self) -> Result<UnboundedSender<Message>> {
+        let (sender, messages) = mpsc::unbounded_channel();
+        let (name, files) = (self.server_name.clone(), BucketFiles(self.buckets.clone()));
+        let (reactors, statuses) = (self.reactors.clone(), self.statuses.clone());
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().build()?;
+        let main = move || {
+            let restorer = Rc::new(Restorer::new(name, files, SystemClock, statuses));
+            LocalSet::new().block_on(&runtime, serve(restorer, reactors, messages));
+        };
+        let spawned = thread::Builder::new().name("restore".into()).spawn(main);
+        spawned.context("cannot start the thread that restores volumes")?;
+        Ok(sender)
+    }
+
+    pub(crate) fn reports(&self) -> Vec<ResilverReport> {
+        self.statuses.reports(unix_ms())
+    }
+
+    /// The texts of the events that have not been raised yet.
+    pub(crate) fn take_events(&self) -> Vec<(VolumeId, String)> {
+        let server = &self.server_name;
+        let events = self.statuses.take_events().into_iter();
+        events
+            .map(|(volume, why)| (volume, note(&format!("not restored on {server}: {why}"))))
+            .collect()
+    }
+
+    /// The problems that keep volumes on a store from being restored.
+    pub(crate) fn problems(&self, store: StoreId) -> Vec<NotRestored> {
+        let mut problems = self.statuses.problems(store, unix_ms());
+        for problem in &mut problems {
+            problem.why = note(&problem.why);
+        }
+        problems
+    }
+}
+
+async fn serve(
+    restorer: Rc<Restorer<BucketFiles, SystemClock>>,
+    reactors: Reactors,
+    mut messages: UnboundedReceiver<Message>,
+) {
+    let mut running: BTreeMap<Nsid, (mpsc::Sender<BlockRange>, AbortHandle)> = BTreeMap::new();
+    while let Some(message) = messages.recv().await {
+        match message {
+            Message::Start(slice) => {
+                let (sender, reads) = mpsc::channel(READS_MAX);
+                let (nsid, restorer) = (slice.slice.nsid, Rc::clone(&restorer));
+                let target = StoreSlice {
+                    reactors: reactors.clone(),
+                    store_index: slice.store_index,
+                    nsid,
+                };
+                let restore = async move { restorer.restore(&slice.slice, &target, reads).await };
+                let task = tokio::task::spawn_local(restore).abort_handle();
+                running.retain(|_, (_, task)| !task.is_finished());
+                if let Some((_, previous)) = running.insert(nsid, (sender, task)) {
+                    previous.abort();
+                }
+            }
+            Message::Read(nsid, range) => {
+                let sent = running.get(&nsid).map(|(reads, _)| reads.try_send(range));
+                if !matches!(sent, Some(Ok(()))) {
+                    tracing::debug!(%nsid, "the restore cannot take a read now; the host will repeat it");
+                }
+            }
+        }
+    }
+}
+
+/// A slice in a store of this server.
+struct StoreSlice {
+    reactors: Reactors,
+    store_index: usize,
+    nsid: Nsid,
+}
+
+impl StoreSlice {
+    async fn submit(&self, part: Part) -> Result<BlockSet, StoreError> {
+        loop {
+            let (sender, answer) = oneshot::channel();
+            let order = Order::Bring(Brought {
+                store_index: self.store_index,
+                nsid: self.nsid,
+                part: part.clone(),
+                // The receiver is gone if the attempt was cancelled.
+                told: Told(Box::new(move |answer| drop(sender.send(answer)))),
+            });
+            self.reactors.order(order).await;
+            match answer.await {
+                Ok(Ok(missing)) => return Ok(missing),
+                Ok(Err(StoreFault::Busy { .. } | StoreFault::NoBuffer)) => {
+                    tokio::time::sleep(BUSY_PAUSE).await;
+                }
+                Ok(Err(StoreFault::KeptForWhole { .. })) => return Err(StoreError::Full),
+                Ok(Err(fault)) => return Err(StoreError::Other(fault.to_string())),
+                Err(_) => return Err(StoreError::Other("the reactor has ended".into())),
+            }
+        }
+    }
+}
+
+impl Target for StoreSlice {
+    async fn begin(&self) -> Result<(), StoreError> {
+        let declared = self.declare(Lba(0)..Lba(0), BlockSet::new()).await;
+        declared.map(drop)
+    }
+
+    async fn declare(&self, range: Range<Lba>, blocks: BlockSet) -> Result<BlockSet, StoreError> {
+        self.submit(Part::Expect { range, blocks }).await
+    }
+
+    async fn write(&self, range: BlockRange, data: Bytes) -> Result<(), StoreError> {
+        self.submit(Part::Blocks { range, data }).await.map(drop)
+    }
+
+    async fn finish(&self) -> Result<(), StoreError> {
+        self.submit(Part::End).await.map(drop)
+    }
+
+    async fn is_deleted(&self) -> bool {
+        self.submit(Part::Nothing).await.is_err()
+    }
+}

@@ -1,0 +1,261 @@
+//! The volume that an import or a restore fills, `importing-NAME` or `restoring-NAME`, and the cleanup after a run that
+//! failed or died.
+//!
+//! A run registers a temporary host first, and then creates the volume. The name of the host is
+//! derived from the name and the ID of the volume. A volume therefore belongs to a run exactly
+//! if that host exists, and there is no moment at which it exists without this proof.
+
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::find::named;
+use crate::output::remark;
+use crate::volume::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
+use crate::volume::transfer::{Signals, poll, with_timeout};
+use backup::restore::{HostIdentity, VolumeWriter, check_labels};
+use control_api::VolumeView;
+use control_state::limits::NAME_BYTES_MAX;
+use control_state::{NewVolume, Phase, RefusalCode, VolumeChange};
+use shardmap::units::VolumeId;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// How long to wait for a deleted staging volume to release its capacity.
+const RELEASE_WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose {
+    Import,
+    Restore,
+}
+
+pub(crate) struct Staging {
+    name: String,
+    /// `import` or `restore`.
+    command: &'static str,
+    runs: RunNames,
+}
+
+impl Staging {
+    /// `volume` is a valid volume name.
+    pub(crate) fn new(purpose: Purpose, volume: &str) -> Self {
+        let (command, mut name) = match purpose {
+            Purpose::Import => ("import", format!("importing-{volume}")),
+            Purpose::Restore => ("restore", format!("restoring-{volume}")),
+        };
+        if name.len() > NAME_BYTES_MAX {
+            let suffix = format!("-{:08x}", crc32c::crc32c(volume.as_bytes()));
+            name.truncate(NAME_BYTES_MAX - suffix.len());
+            name.push_str(&suffix);
+        }
+        let runs = RunNames::new(command, &name);
+        Self {
+            name,
+            command,
+            runs,
+        }
+    }
+
+    /// Creates the staging volume and lets `fill` write and flush it. Then the volume gets its labels and the name in
+    /// `new`. After an error or a signal it is deleted.
+    pub(crate) async fn run<T>(
+        &self,
+        context: &Context,
+        new: &NewVolume,
+        mut labels: BTreeMap<String, String>,
+        fill: impl AsyncFnOnce(&VolumeWriter) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        labels.retain(|_, value| !value.is_empty());
+        check_labels(&labels)?;
+        let mut signals = Signals::catch()?;
+        let uuid = Uuid::from_bytes(new.id.0);
+        let host = TemporaryHost::register(context, uuid, self.host_name(new.id)).await?;
+        let result = match self.stage(context, &mut signals, &host, new, fill).await {
+            Ok(filled) => self.publish(context, new, labels).await.map(|()| filled),
+            Err(failure) => {
+                if let Err(why) = signals.clean_up(self.delete(context, new.id)).await {
+                    // The host stays, because it marks the volume as unfinished.
+                    remark(&format!(
+                        "ubsctl: cannot delete the incomplete volume {}: {why}; the next {} of {} deletes it",
+                        self.name, self.command, new.name
+                    ));
+                    return Err(failure);
+                }
+                Err(failure)
+            }
+        };
+        let host_name = host.name.clone();
+        if let Err(why) = signals.clean_up(host.remove()).await {
+            remark(&format!(
+                "ubsctl: cannot remove the temporary host: {why}; run `ubsctl host rm {host_name}`"
+            ));
+        }
+        result
+    }
+
+    async fn stage<T>(
+        &self,
+        context: &Context,
+        signals: &mut Signals,
+        host: &TemporaryHost,
+        new: &NewVolume,
+        fill: impl AsyncFnOnce(&VolumeWriter) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        signals.interruptible(host.until_online(context)).await?;
+        let staged = NewVolume {
+            name: self.name.clone(),
+            ..new.clone()
+        };
+        match context.client.create_volume(staged).await {
+            Err(e) if e.refusal() == Some(RefusalCode::NameTaken) => return Err(self.busy()),
+            created => created?,
+        };
+        let ready = async || {
+            let volume = context.volume(&new.id.to_string()).await?;
+            Ok((volume.phase == Phase::Ready).then_some(()))
+        };
+        let identity = HostIdentity {
+            id: host.id,
+            uuid: host.uuid,
+            nqn: host.nqn.clone(),
+        };
+        let work = async {
+            poll(context, "the storage servers to create the volume", ready).await?;
+            let (client, timeout) = (&context.client, context.timeout);
+            let writer = VolumeWriter::attach(client, new.id, &identity, timeout).await?;
+            let filled = fill(&writer).await?;
+            with_timeout(context, "the volume to detach", writer.detach()).await?;
+            Ok(filled)
+        };
+        signals.interruptible(work).await
+    }
+
+    /// Labels come last, so that a schedule that selects by label never backs up an incomplete volume.
+    /// If this fails the volume is kept, because it is complete and a pipe cannot be read again.
+    async fn publish(
+        &self,
+        context: &Context,
+        new: &NewVolume,
+        labels: BTreeMap<String, String>,
+    ) -> Result<(), Failure> {
+        let (client, name, staged) = (&context.client, &new.name, &self.name);
+        let rename = VolumeChange::Rename(name.clone());
+        if let Err(why) = client.change_volume(new.id, rename).await {
+            let message = format!(
+                "the data was copied to volume {staged}, but renaming it to {name} failed: {why}; to \
+                 keep the copy, run `ubsctl volume rename {staged} NAME`"
+            );
+            return Err(match why.refusal() {
+                Some(RefusalCode::NameTaken) => Failure::Unsafe(message),
+                _ => Failure::Error(message),
+            });
+        }
+        if !labels.is_empty()
+            && let Err(why) = client
+                .change_volume(new.id, VolumeChange::Label(labels))
+                .await
+        {
+            return Err(Failure::error(format!(
+                "volume {name} is complete, but its labels were not set: {why}; set them with `ubsctl volume label`"
+            )));
+        }
+        let volume = context.volume(&new.id.to_string()).await?;
+        if volume.slices.iter().any(|slice| !slice.in_sync) {
+            remark(&format!(
+                "ubsctl: warning: volume {name} is degraded, because a store is full or offline; see \
+                 `ubsctl volume explain {name}`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The name of the host that proves that a run created the volume with this ID.
+    fn host_name(&self, id: VolumeId) -> String {
+        self.runs.name(Uuid::from_bytes(id.0))
+    }
+
+    /// Deletes what a dead run of this name left behind. Fails if the name is in use otherwise.
+    pub(crate) async fn remove_leftovers(&self, context: &Context) -> Result<(), Failure> {
+        let (name, command) = (&self.name, self.command);
+        if let Some(volume) = find_live(context, name).await? {
+            match run_state(context, &self.host_name(volume.id)).await? {
+                RunState::Running => return Err(self.busy()),
+                RunState::Unregistered => {
+                    return Err(Failure::Unsafe(format!(
+                        "the {command} needs the name {name}, which belongs to a volume that is not \
+                         an unfinished {command}; rename or delete that volume, or choose another name"
+                    )));
+                }
+                RunState::Dead => {
+                    remark(&format!(
+                        "ubsctl: deleting {name}, left by an earlier {command} that did not finish"
+                    ));
+                    self.delete(context, volume.id).await?;
+                }
+            }
+        }
+        self.runs.remove_dead_hosts(context).await?;
+        self.wait_for_capacity(context).await
+    }
+
+    fn busy(&self) -> Failure {
+        Failure::Unsafe(format!(
+            "another {} is writing to {}; wait for it to finish, or stop it",
+            self.command, self.name
+        ))
+    }
+
+    /// Deletes the staging volume with this ID, bypassing the trash. A volume that the operator has
+    /// renamed, attached elsewhere or taken a snapshot of is kept.
+    async fn delete(&self, context: &Context, id: VolumeId) -> Result<(), Failure> {
+        let volume = find_live(context, &self.name).await?;
+        let Some(volume) = volume.filter(|volume| volume.id == id) else {
+            return Ok(());
+        };
+        let host = self.host_name(id);
+        if volume.held_by == host || volume.desired_on == host {
+            context.client.force_detach(id).await?;
+        }
+        Ok(context.client.delete_volume(id, false).await?)
+    }
+
+    /// A volume that is being deleted still counts against the capacity of its stores.
+    async fn wait_for_capacity(&self, context: &Context) -> Result<(), Failure> {
+        let deadline = tokio::time::Instant::now() + RELEASE_WAIT.min(context.timeout / 2);
+        let released = async || {
+            let volumes = context.client.volumes(named(&self.name)).await?.list;
+            let gone = volumes.iter().all(|volume| volume.phase != Phase::Deleting);
+            // An offline server delays the deletion indefinitely, and the new volume may fit anyway.
+            Ok((gone || tokio::time::Instant::now() >= deadline).then_some(()))
+        };
+        poll(context, "the deletion of an incomplete volume", released).await
+    }
+}
+
+/// The volume that has this name now. Volumes in the trash do not reserve their names.
+pub(super) async fn find_live(
+    context: &Context,
+    name: &str,
+) -> Result<Option<VolumeView>, Failure> {
+    let volumes = context.client.volumes(named(name)).await?.list;
+    Ok(volumes.into_iter().find(|volume| !volume.is_deleted()))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use control_state::check_name;
+
+    #[test]
+    fn long_names_get_valid_and_distinct_staging_names() {
+        let fits = "n".repeat(53);
+        assert_eq!(
+            Staging::new(Purpose::Import, &fits).name,
+            format!("importing-{fits}")
+        );
+        let [a, b] = ["a", "b"].map(|last| Staging::new(Purpose::Import, &("n".repeat(62) + last)));
+        assert_ne!(a.name, b.name);
+        check_name("volume", &a.name).unwrap();
+        check_name("host", &a.host_name(VolumeId([1; 16]))).unwrap();
+    }
+}
