@@ -10,6 +10,7 @@ pub mod jobs;
 mod mechanism;
 pub mod reader;
 pub mod restore;
+pub mod schedule;
 #[cfg(test)]
 mod test_backups;
 #[cfg(test)]

@@ -28,6 +28,7 @@ impl Checkpoint {
             sent_bytes: 0,
             layers: Vec::new(),
             usage: None,
+            schedule: None,
         };
         Self {
             point,

@@ -30,6 +30,9 @@ pub struct Point {
     /// Backups of release 0.2 do not have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
+    /// The named schedule that made the backup. Only that schedule's retention deletes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
 }
 
 /// Totals over the packs that a backup needs. With them, the next backup can tell from a listing whether a pack was

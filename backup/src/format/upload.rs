@@ -62,6 +62,13 @@ pub struct Uploaded<'a, B> {
 }
 
 impl<B: Bucket> Uploaded<'_, B> {
+    /// Sets [`Point::schedule`].
+    #[must_use]
+    pub fn made_by(mut self, schedule: Option<String>) -> Self {
+        self.writer.schedule = schedule;
+        self
+    }
+
     /// Writes the `point` record. The caller then calls [`Lease::finish`].
     pub async fn commit(self) -> Result<Point, BackupError> {
         self.writer.finish(self.volume, self.snapshot).await

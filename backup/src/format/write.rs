@@ -44,6 +44,7 @@ pub struct Writer<'a, B> {
     pub(super) layers_end_block: u64,
     /// Includes the layer that is being written.
     pub(super) usage: Option<Usage>,
+    pub(super) schedule: Option<String>,
     pub(super) sender: Sender<'a, B>,
     pack: Vec<u8>,
     packs: u32,
@@ -73,6 +74,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
             layers: base.map_or(Vec::new(), |point| point.layers.clone()),
             layers_end_block: base.map_or(0, |point| point.volume.size_blocks),
             usage: base.map_or(Some(Usage::default()), |point| point.usage),
+            schedule: None,
             sender: Sender::new(lease.bucket, sizes.sending),
             pack: Vec::new(),
             packs: 0,
@@ -194,6 +196,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
             sent_bytes: self.sender.sent_bytes,
             layers: self.layers.clone(),
             usage: self.usage,
+            schedule: self.schedule.clone(),
         }
     }
 

@@ -30,6 +30,10 @@ pub struct CreateOptions<'a> {
     /// Aborts the upload when it completes.
     pub interrupt: LocalBoxFuture<'a, ()>,
     pub sizes: Sizes,
+    /// The named schedule that makes the backup.
+    pub schedule: Option<String>,
+    /// Records the backup in metad. The scheduler does that itself, after it has verified the backup.
+    pub record: bool,
 }
 
 impl CreateOptions<'_> {
@@ -43,6 +47,8 @@ impl CreateOptions<'_> {
             still_wanted: ready(Ok(true)).boxed_local(),
             interrupt: pending().boxed_local(),
             sizes: Sizes::default(),
+            schedule: None,
+            record: true,
         }
     }
 }
@@ -149,6 +155,7 @@ struct Committed {
     created: Created,
     obsolete_snapshots: Vec<Snapshot>,
     left_garbage: bool,
+    record: bool,
 }
 
 impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
@@ -228,7 +235,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let created = Created {
             place: self.place,
             job: self.lease.job(),
-            point: uploaded.commit().await?,
+            point: uploaded.made_by(options.schedule).commit().await?,
             since: previous.base.filter(|_| !report.restarted),
             resumed: resumed && !report.restarted,
             repaired: report.loss,
@@ -238,6 +245,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             created,
             obsolete_snapshots: previous.retained,
             left_garbage: report.compacted || report.restarted,
+            record: options.record,
         }))
     }
 
@@ -341,10 +349,11 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             warn("its temporary objects were not deleted", why.into());
         }
         let (number, time) = (created.job.number, created.point.snapshot.created_unix_ms);
-        if let Err(why) = self
-            .cluster
-            .record_backup(volume, bucket, number, time)
-            .await
+        if committed.record
+            && let Err(why) = self
+                .cluster
+                .record_backup(volume, bucket, number, time)
+                .await
         {
             warn("metad has not recorded it", why);
         }

@@ -22,6 +22,7 @@ pub use cluster::{Cluster, Owner, SnapshotInfo, VolumeInfo};
 pub use create::{CreateOptions, Created, Outcome, create};
 pub use error::JobError;
 pub use metad_cluster::{MetadCluster, SnapshotSource};
+pub(crate) use prune::after_backup;
 pub use prune::{Deleted, delete, prune};
 pub use repository::{Remote, Repository, with_hold};
 pub use retention::{BackupTime, Retention, keep_newest};

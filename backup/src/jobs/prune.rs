@@ -77,7 +77,7 @@ pub async fn prune(
 }
 
 /// Applies retention, if there is any, and deletes the objects that no backup needs.
-pub(super) async fn after_backup(
+pub(crate) async fn after_backup(
     repository: &Repository<impl Bucket>,
     cluster: &impl Cluster,
     runtime: &impl Runtime,
@@ -194,6 +194,11 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
             times.push(BackupTime {
                 number: backup.job.number,
                 created_unix_ms,
+                schedule: backup
+                    .point
+                    .as_ref()
+                    .ok()
+                    .and_then(|point| point.schedule.clone()),
             });
         }
         let keep = retention(&times);

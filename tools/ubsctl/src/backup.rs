@@ -6,8 +6,8 @@ mod ls;
 pub(crate) mod overdue;
 mod prune;
 mod restore;
-mod schedule;
-mod scheduler;
+pub(crate) mod schedule;
+pub(crate) mod scheduler;
 mod terminal;
 
 use crate::complete;
@@ -87,11 +87,12 @@ pub(crate) enum Verb {
         come from another cluster."
     )]
     Restore(restore::Restore),
-    /// Let backups of a volume be made by themselves, or see which are.
+    /// Back up one volume at an interval, or list such schedules. `ubsctl schedule` has more options.
     #[command(
         after_help = "Examples:\n  ubsctl backup schedule data --bucket site --every 1h --keep 24\n  ubsctl backup schedule \
-        data --bucket site --off\n  ubsctl backup schedule                 # all, with the last one and the next\nThey are \
-        made where ubs-backups.service runs: on one machine, or on several of which any may fail."
+        data --bucket site --off\n  ubsctl backup schedule                 # all, with the last one and the next\nThe \
+        backups are made where ubs-backups.service runs. `ubsctl schedule create` adds label selectors, times of day and \
+        tiered retention."
     )]
     Schedule {
         /// Name or uuid [default: show all]
@@ -100,19 +101,19 @@ pub(crate) enum Verb {
         /// The bucket, by the name of its file in /etc/ublkstor/buckets
         #[arg(long, value_name = "BUCKET", requires = "volume")]
         bucket: Option<String>,
-        /// From one to the next, as 1h or 1d
+        /// The interval between backups, such as 1h or 1d.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         every: Option<u64>,
-        /// How many points stay; older ones are given up [default: all stay]
+        /// Keep this many backups and delete the older ones [default: keep all]
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
         keep: Option<u32>,
-        /// Make none any more. Points stay.
+        /// Remove the schedule. Its backups are kept.
         #[arg(long, conflicts_with_all = ["every", "keep"])]
         off: bool,
     },
-    /// Make the backups that are scheduled, from now on: ubs-backups.service does so.
+    /// Run the scheduler for all scheduled backups and snapshots, as ubs-backups.service does.
     Run {
-        /// Make those that are due, and end.
+        /// Perform the runs that are due, and exit.
         #[arg(long)]
         once: bool,
     },
@@ -128,13 +129,15 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Delete all but the newest backups of a volume.
+    /// Delete the backups of a volume that no --keep option keeps.
+    #[command(
+        after_help = "Examples:\n  ubsctl backup prune data --bucket site --keep-last 3\n  \
+        ubsctl backup prune data --bucket site --schedule nightly --keep-daily 7 --keep-monthly 6\n\
+        The newest backup is always kept."
+    )]
     Prune {
-        /// Name of a volume of this cluster, or UUID of any volume.
-        volume: String,
-        /// How many backups to keep.
-        #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
-        keep: u32,
+        #[command(flatten)]
+        args: prune::Args,
         #[command(flatten)]
         bucket: Choice,
     },
@@ -227,10 +230,8 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             yes,
             bucket,
         } => prune::delete(globals, &open(&bucket)?, &points, yes).await,
-        Verb::Prune {
-            volume,
-            keep,
-            bucket,
-        } => prune::run(&Context::new(globals)?, &open(&bucket)?, &volume, keep).await,
+        Verb::Prune { args, bucket } => {
+            prune::run(&Context::new(globals)?, &open(&bucket)?, args).await
+        }
     }
 }

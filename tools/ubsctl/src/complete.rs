@@ -21,6 +21,7 @@ struct Bare {
 enum Kind {
     Volumes,
     Snapshots,
+    Schedules,
     Servers,
     Stores,
     Hosts,
@@ -32,6 +33,10 @@ pub(crate) fn volumes() -> ArgValueCandidates {
 
 pub(crate) fn snapshots() -> ArgValueCandidates {
     of(Kind::Snapshots)
+}
+
+pub(crate) fn schedules() -> ArgValueCandidates {
+    of(Kind::Schedules)
 }
 
 pub(crate) fn servers() -> ArgValueCandidates {
@@ -78,6 +83,10 @@ async fn ask(context: &Context, kind: Kind) -> Result<Vec<String>, Failure> {
             let list = client.snapshots(all).await?.list.into_iter();
             list.map(|s| format!("{}@{}", s.volume_name, s.name))
                 .collect()
+        }
+        Kind::Schedules => {
+            let list = client.schedules().await?.list.into_iter();
+            list.map(|s| s.name).collect()
         }
         Kind::Servers => {
             let list = client.servers(all).await?.list.into_iter();

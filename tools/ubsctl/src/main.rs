@@ -28,6 +28,7 @@ mod recovery;
 mod replace;
 mod resilver;
 mod room;
+mod schedule;
 mod server;
 mod snapshot;
 mod space;
@@ -79,6 +80,9 @@ enum Noun {
     /// Volumes in a bucket: made, checked, brought back.
     #[command(subcommand)]
     Backup(backup::Verb),
+    /// Schedules for backups and snapshots, with retention.
+    #[command(subcommand)]
+    Schedule(schedule::Verb),
     /// Client hosts.
     #[command(subcommand)]
     Host(host::Verb),
@@ -197,6 +201,7 @@ async fn dispatch(globals: &Globals, noun: Noun) -> Result<(), Failure> {
         Noun::Volume(verb) => volume::run(verb, &context()?).await,
         Noun::Snapshot(verb) => snapshot::run(verb, &context()?).await,
         Noun::Backup(verb) => backup::run(verb, globals).await,
+        Noun::Schedule(verb) => schedule::run(verb, globals).await,
         Noun::Resilver(verb) => resilver::run(verb, &context()?).await,
         Noun::Moves(how) => moves::ls(&context()?, &how).await,
         Noun::Rebalance(how) => moves::rebalance(&context()?, &how).await,

@@ -157,7 +157,6 @@ mod test {
             note: "is to take part: start it".into(),
         };
         let mut seen = Survey {
-            at_unix_ms: 0,
             cluster: ClusterView {
                 lineage: 8,
                 ..ClusterView::default()
@@ -172,6 +171,7 @@ mod test {
                 named("c", &[], &[]),
             ],
             resilvers: Resilvers::default(),
+            schedules: backup::schedule::Observation::default(),
             events: Vec::new(),
         };
         let found = finding(&seen).unwrap();

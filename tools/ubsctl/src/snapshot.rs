@@ -5,6 +5,7 @@ pub(crate) mod delta;
 mod export;
 mod findings;
 pub(crate) mod import;
+pub(crate) mod owner;
 mod replicas;
 mod rollback;
 
@@ -178,6 +179,11 @@ pub(crate) enum Verb {
         #[arg(long)]
         overwrite: bool,
     },
+    /// Keep a snapshot that a schedule made, so that its retention no longer deletes it.
+    Keep {
+        #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
+        snapshot: Which,
+    },
     /// Give up snapshots. What only they have comes back in the background; the others stay.
     #[command(visible_alias = "delete")]
     Rm {
@@ -226,6 +232,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         }
         Verb::Ls { volume } => ls(context, volume.as_deref()).await,
         Verb::Show { snapshots } => show(context, &snapshots).await,
+        Verb::Keep { snapshot } => owner::keep(context, &snapshot).await,
         Verb::View { snapshot, name } => view(context, &snapshot, name).await,
         Verb::Clone {
             snapshot,
@@ -386,10 +393,11 @@ fn print(context: &Context, all: &[SnapshotView]) {
             state(s).into(),
             s.generation.0.to_string(),
             time(s.created_unix_ms),
+            owner::describe(&s.owner),
         ],
         json: to_json(s),
     });
-    let columns = &["VOLUME", "NAME", "STATE", "GENERATION", "CREATED"];
+    let columns = &["VOLUME", "NAME", "STATE", "GENERATION", "CREATED", "OWNER"];
     print_list(context.format, "SnapshotList", columns, rows);
 }
 
@@ -409,6 +417,7 @@ fn detail(s: &SnapshotView) -> Detail {
         ("state", state(s).into()),
         ("generation", s.generation.0.to_string()),
         ("created", time(s.created_unix_ms)),
+        ("owner", owner::describe(&s.owner)),
     ];
     Detail {
         name: full_name(s),
@@ -490,5 +499,6 @@ fn to_json(s: &SnapshotView) -> Value {
         "state": state(s),
         "generation": s.generation.0,
         "createdUnixMs": s.created_unix_ms,
+        "owner": owner::describe(&s.owner),
     })
 }

@@ -1,11 +1,11 @@
 //! Everything that metad knows, asked once: what `status` and `doctor` judge by.
 
-use crate::backup::overdue;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
+use backup::schedule::core::{Task, tasks};
+use backup::schedule::{Observation, find_zone};
 use control_api::client::MetadError;
-use control_api::wall_clock::unix_ms;
 use control_api::{
     ClusterView, Filter, HostView, MemberStatus, MemberView, ResilverView, Resilvers, ServerView,
     StoreView, VolumeView,
@@ -27,8 +27,6 @@ pub(crate) struct Around<'a> {
 /// The listings, as one leader gave them.
 #[derive(Debug)]
 pub(crate) struct Survey {
-    /// When it was asked, milliseconds since 1970.
-    pub(crate) at_unix_ms: u64,
     pub(crate) cluster: ClusterView,
     /// As their leader sees them; none before the upgrade that lets it say so.
     pub(crate) members: Vec<MemberView>,
@@ -37,17 +35,22 @@ pub(crate) struct Survey {
     pub(crate) hosts: Vec<HostView>,
     pub(crate) volumes: Vec<VolumeView>,
     pub(crate) resilvers: Resilvers,
-    /// Those that say why backups are late; none if none is.
+    pub(crate) schedules: Observation,
+    /// Below level 13 they explain late backups. Empty if they are not needed.
     pub(crate) events: Vec<EventRecord>,
 }
 
 impl Survey {
     pub(crate) async fn take(context: &Context) -> Result<Self, Failure> {
         let client = &context.client;
-        let at_unix_ms = unix_ms();
         let volumes = client.volumes(named("")).await?.list;
-        let mut backups = volumes.iter().flat_map(|v| &v.backups);
-        let events = match backups.any(|b| overdue::is_overdue(b, at_unix_ms)) {
+        let named_schedules = client.schedules().await?;
+        let schedules = Observation {
+            tasks: tasks(&named_schedules, &volumes, find_zone),
+            leader_unix_ms: named_schedules.now_unix_ms,
+        };
+        let needs_events = |task: &Task| !task.is_leased && task.is_due(schedules.leader_unix_ms);
+        let events = match schedules.tasks.iter().any(needs_events) {
             true => client.events(0, false).await?,
             false => Vec::new(),
         };
@@ -57,7 +60,6 @@ impl Survey {
             false => Vec::new(),
         };
         Ok(Self {
-            at_unix_ms,
             cluster,
             members,
             servers: client.servers(named("")).await?.list,
@@ -65,6 +67,7 @@ impl Survey {
             hosts: client.hosts(named("")).await?.list,
             volumes,
             resilvers: client.resilvers(named("")).await?,
+            schedules,
             events,
         })
     }

@@ -13,6 +13,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("tools/ubs-verify/src/core", Some(&["core", "limits"])),
     ("tools/csi/src/core", Some(&["core"])),
     ("bucket/src/images/core", None),
+    ("backup/src/schedule/core", None),
     ("host/src/core", None),
     ("server/src", None),
     ("shardmap/src", None),

@@ -23,6 +23,7 @@ mod test {
     mod restore;
     mod rollback;
     mod s3_server;
+    mod schedules;
     mod sector_size;
     mod snapshot_reader;
     mod snapshots;

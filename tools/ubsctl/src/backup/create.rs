@@ -20,7 +20,7 @@ pub(crate) struct Args {
     /// Name or UUID.
     #[arg(add = complete::volumes())]
     volume: String,
-    /// Afterwards, keep this many backups and delete the older ones [default: keep all]
+    /// Afterwards, keep this many backups and delete the older ones, except those of named schedules [default: keep all]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Send all data, so that the backup does not depend on earlier ones.
@@ -44,47 +44,27 @@ pub(super) async fn run(
     if let Some(newest) = &newest {
         options.retention = Some(newest);
     }
-    match back_up(context, repository, &volume.name, options).await? {
-        End::Made(pruned) => pruned,
-        End::NotWanted => Ok(()),
-        End::Busy(busy) => Err(busy.into()),
-    }
-}
-
-pub(super) enum End {
-    /// The backup is complete. This is the result of retention.
-    Made(Result<(), Failure>),
-    Busy(BackupError),
-    NotWanted,
-}
-
-/// Creates a backup and prints it.
-pub(super) async fn back_up<'a>(
-    context: &'a Context,
-    repository: &Repository,
-    name: &str,
-    mut options: CreateOptions<'a>,
-) -> Result<End, Failure> {
     let interrupt = context.interrupts.during(std::future::pending::<()>());
     options.interrupt = interrupt.map(drop).boxed_local();
-    let process = Process(Terminal::with_label(name));
+    let process = Process(Terminal::with_label(&volume.name));
     let outcome = create(repository, &cluster(context), &process, options).await;
     process.0.clear();
-    Ok(match outcome? {
+    match outcome? {
         Outcome::Created(created) => {
             print(context, &created);
-            End::Made(created.pruned.map(drop).map_err(|why| {
+            let failed = |why| {
                 Failure::error(format!(
                     "the backup is complete, but retention failed: {why}"
                 ))
-            }))
+            };
+            created.pruned.map(drop).map_err(failed)
         }
-        Outcome::Busy(holder) => End::Busy(BackupError::Busy(holder)),
-        Outcome::NotWanted => End::NotWanted,
-    })
+        Outcome::Busy(holder) => Err(BackupError::Busy(holder).into()),
+        Outcome::NotWanted => Ok(()),
+    }
 }
 
-fn print(context: &Context, created: &Created) {
+pub(super) fn print(context: &Context, created: &Created) {
     let Created { point, job, .. } = created;
     let name = full_name(point, job.number);
     let since = created.since.map(|since| full_name(point, since));

@@ -37,6 +37,7 @@ pub(super) async fn run(
         "SENT",
         "VOLUME ID",
         "ENCRYPTED",
+        "SCHEDULE",
     ];
     if of
         .iter()
@@ -75,6 +76,7 @@ pub(super) async fn show(
         ("sent", size(shown.sent_bytes)),
         ("replicas", shown.volume.replicas.to_string()),
         ("encrypted", yes_or_no(is_encrypted(encryption)).into()),
+        ("schedule", shown.schedule.as_deref().unwrap_or("-").into()),
         ("volume id", volume.place.volume.to_string()),
         ("cluster", volume.place.cluster.to_string()),
     ];
@@ -101,6 +103,7 @@ fn row(volume: &StoredVolume, (volume_name, id): (&str, BackupId), stored: &Stor
                 size(point.sent_bytes),
                 volume.place.volume.to_string(),
                 yes_or_no(encrypted).into(),
+                point.schedule.as_deref().unwrap_or("-").into(),
                 volume.place.cluster.to_string(),
             ],
             json: to_json(volume, number, point),
@@ -115,6 +118,7 @@ fn row(volume: &StoredVolume, (volume_name, id): (&str, BackupId), stored: &Stor
                 why.to_string(),
                 volume.place.volume.to_string(),
                 yes_or_no(encrypted).into(),
+                "-".into(),
                 volume.place.cluster.to_string(),
             ],
             json: json!({
@@ -158,5 +162,6 @@ pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &Point) -> Valu
         "sizeBytes": size_bytes(point),
         "sectorSize": point.volume.sector_size.bytes(),
         "sentBytes": point.sent_bytes,
+        "schedule": point.schedule,
     })
 }

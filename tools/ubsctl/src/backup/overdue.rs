@@ -1,72 +1,101 @@
-//! Why a scheduled backup is not there, as the events of its volume tell.
+//! Explains why a scheduled backup or snapshot is late.
 
 use crate::output::time;
-use control_api::{BackupView, VolumeView};
-use control_state::{EventRecord, Subject};
+use backup::schedule::core::{Status, Task};
+use backup::schedule::failure_note_prefix;
+use control_state::{EventRecord, RunRecord, Subject};
 
-/// Whoever makes backups looks more often than this, and goes on where another one has failed.
-pub(super) const GRACE_MS: u64 = 60_000;
-
-/// Whether a backup should have been begun by now.
-pub(crate) fn is_overdue(of: &BackupView, now_unix_ms: u64) -> bool {
-    of.is_due(now_unix_ms.saturating_sub(GRACE_MS))
+/// What the operator should know about a task. `None` if it is on time or paused.
+pub(crate) fn reason(task: &Task, status: Status<'_>) -> Option<String> {
+    let failed = |record: &RunRecord| {
+        format!(
+            "{} on {}: {}",
+            time(record.started_unix_ms),
+            record.machine,
+            record.failure
+        )
+    };
+    let record = &task.record;
+    Some(match status {
+        Status::OnTime | Status::Paused => return None,
+        Status::Running => {
+            let running = format!(
+                "running on {} since {}",
+                record.machine,
+                time(record.started_unix_ms)
+            );
+            match record.failure.as_str() {
+                "" => running,
+                why => format!("{running}; the previous attempt failed: {why}"),
+            }
+        }
+        Status::Failed => format!("the last attempt failed {}", failed(record)),
+        Status::Queued => "waiting for the runs of other volumes".into(),
+        Status::Blocked(other) => format!(
+            "waiting after the run of another volume failed {}",
+            failed(other)
+        ),
+        Status::Overdue => {
+            let machine = task
+                .bucket()
+                .map(|bucket| format!(" that has the file of bucket {bucket}"));
+            format!(
+                "no scheduler has started it: run `systemctl enable --now ubs-backups` on a machine{}",
+                machine.unwrap_or_default()
+            )
+        }
+    })
 }
 
-/// The event of a backup that failed on a machine.
-pub(super) fn failure(bucket: &str, machine: &str, why: &impl std::fmt::Display) -> String {
-    format!("{}{machine}: {why}", failed(bucket))
-}
-
-fn failed(bucket: &str) -> String {
-    format!("no backup to bucket {bucket} from ")
-}
-
-/// Why it is late; `None`: it is not.
-pub(crate) fn why(
-    volume: &VolumeView,
-    of: &BackupView,
+/// Like [`reason`]. Below level 13 metad records no runs, so the events of the volume are searched instead.
+pub(crate) fn reason_with_events(
+    task: &Task,
+    status: Status<'_>,
     events: &[EventRecord],
     now_unix_ms: u64,
 ) -> Option<String> {
-    if !is_overdue(of, now_unix_ms) {
-        return None;
-    }
-    let (failed, snapshot) = (failed(&of.bucket), format!("@backup-{}-", of.bucket));
-    let due = of.next_unix_ms()?;
-    let since = events.iter().rev().take_while(|e| e.at_unix_ms >= due);
-    let mut ours = since.filter(|e| e.subject == Subject::Volume(volume.id));
-    let said = ours.find_map(|e| {
-        let at = time(e.at_unix_ms);
-        if let Some(why) = e.text.strip_prefix(&failed) {
-            return Some(format!("the last attempt failed {at} on {why}"));
-        }
-        let begins = e.kind == "SnapshotCompleted" && e.text.contains(&snapshot);
-        begins.then(|| format!("one is being made since {at}, or was interrupted"))
-    });
-    Some(said.unwrap_or_else(|| {
-        format!(
-            "nobody makes it: `systemctl enable --now ubs-backups` on a machine that has the file of bucket {}",
-            of.bucket
-        )
-    }))
+    let recorded = reason(task, status)?;
+    let Some(bucket) = task.bucket().filter(|_| !task.is_leased) else {
+        return Some(recorded);
+    };
+    let (failed, snapshot) = (failure_note_prefix(bucket), format!("@backup-{bucket}-"));
+    let due = task.due_unix_ms(now_unix_ms);
+    let recent = events
+        .iter()
+        .rev()
+        .take_while(|event| event.at_unix_ms >= due);
+    let from_event = recent
+        .filter(|event| event.subject == Subject::Volume(task.volume))
+        .find_map(|event| {
+            let at = time(event.at_unix_ms);
+            if let Some(why) = event.text.strip_prefix(&failed) {
+                return Some(format!("the last attempt failed {at} on {why}"));
+            }
+            let started = event.kind == "SnapshotCompleted" && event.text.contains(&snapshot);
+            started.then(|| format!("a backup has been running since {at}, or was interrupted"))
+        });
+    Some(from_event.unwrap_or(recorded))
 }
 
 #[cfg(test)]
 mod test {
     use super::*;
     use crate::explain::test::volume;
+    use backup::schedule::core::{Activity, tasks};
+    use control_api::{BackupView, SchedulesView};
+    use shardmap::level::Level;
 
     #[test]
-    fn a_late_backup_says_what_was_tried_last_or_that_nobody_has() {
-        let v = volume([true; 3]);
-        let due = BackupView {
+    fn below_level_13_the_events_explain_a_late_backup() {
+        let mut v = volume([true; 3]);
+        v.backups = vec![BackupView {
             bucket: "site".into(),
             every_s: 3600,
             keep: 0,
             since_unix_ms: 1_000,
             last_point: 1,
             last_unix_ms: 10_000_000,
-        };
+        }];
         let event = |at_unix_ms, kind: &str, text: &str| EventRecord {
             index: 1,
             at_unix_ms,
@@ -74,30 +103,42 @@ mod test {
             kind: kind.into(),
             text: text.into(),
         };
-        let next = due.next_unix_ms().unwrap();
-        let said = |events: &[EventRecord], now| why(&v, &due, events, now);
-        assert_eq!(
-            said(&[], next + GRACE_MS - 1),
-            None,
-            "it may be about to begin"
-        );
-        let now = next + GRACE_MS;
-        assert!(said(&[], now).unwrap().contains("enable --now ubs-backups"));
-        let text = failure("site", "alpha", &"403");
-        let older = event(next - 1, "Noted", &text);
-        assert!(said(&[older], now).unwrap().starts_with("nobody makes it"));
-        let mut events = vec![event(next, "Noted", &text)];
-        events.push(event(next, "Noted", &failure("other", "alpha", &"404")));
-        let failed = said(&events, now).unwrap();
+        let schedules = SchedulesView {
+            level: Level(12),
+            ..SchedulesView::default()
+        };
+        let all = tasks(&schedules, std::slice::from_ref(&v), |_| None);
+        let said = |events: &[EventRecord], now| {
+            reason_with_events(
+                &all[0],
+                Activity::new(&all, now).status(&all[0]),
+                events,
+                now,
+            )
+        };
+        let (due, late) = (13_600_000, 13_660_000);
+        assert_eq!(said(&[], late - 1), None, "it may be about to begin");
+        let text = "no backup to bucket site from alpha: 403";
+        let older = event(due - 1, "Noted", text);
         assert!(
-            failed.contains("failed") && failed.ends_with("on alpha: 403"),
-            "{failed}"
+            said(&[older], late)
+                .unwrap()
+                .contains("enable --now ubs-backups")
         );
+        let mut events = vec![
+            event(due, "Noted", text),
+            event(due, "Noted", "no backup to bucket other from alpha: 404"),
+        ];
+        assert!(said(&events, late).unwrap().ends_with("on alpha: 403"));
         events.push(event(
-            next,
+            due,
             "SnapshotCompleted",
             "snapshot v@backup-site-2 is complete",
         ));
-        assert!(said(&events, now).unwrap().starts_with("one is being made"));
+        assert!(
+            said(&events, late)
+                .unwrap()
+                .starts_with("a backup has been running")
+        );
     }
 }

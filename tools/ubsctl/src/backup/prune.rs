@@ -2,12 +2,20 @@
 
 use super::cluster;
 use super::terminal::Terminal;
+use crate::complete;
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::output::{Format, document, remark, say, size};
+use crate::schedule::options::{Keep, local_zone, parse_zone};
 use backup::jobs::find::BackupName;
-use backup::jobs::{self, Cluster as _, Deleted, Process, Repository, keep_newest};
+use backup::jobs::{self, BackupTime, Cluster as _, Deleted, Process, Repository};
+use backup::schedule::core::Policy;
+use backup::schedule::{find_zone, kept_backups};
+use control_api::wall_clock::unix_ms;
+use control_state::Retention;
 use serde_json::json;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 
 pub(super) async fn delete(
     globals: &Globals,
@@ -45,16 +53,88 @@ pub(super) async fn delete(
     Ok(())
 }
 
+#[derive(clap::Args)]
+#[group(id = "prune")]
+pub(crate) struct Args {
+    /// Name of a volume of this cluster, or UUID of any volume.
+    volume: String,
+    #[command(flatten)]
+    keep: Keep,
+    /// Prune the backups of this named schedule [default: the backups that no named schedule made]
+    #[arg(long, value_name = "NAME", add = complete::schedules())]
+    schedule: Option<String>,
+    /// Time zone in which days begin [default: the schedule's, or else this machine's]
+    #[arg(long, value_name = "ZONE", value_parser = parse_zone)]
+    time_zone: Option<String>,
+}
+
 pub(super) async fn run(
     context: &Context,
     repository: &Repository,
-    volume: &str,
-    keep: u32,
+    args: Args,
 ) -> Result<(), Failure> {
-    let (process, newest) = (Process(Terminal::default()), keep_newest(keep));
-    let deleted = jobs::prune(repository, &cluster(context), &process, volume, &newest).await?;
+    let policy = policy(context, &args).await?;
+    let schedule = args.schedule.as_deref();
+    let makers = RefCell::new(BTreeSet::new());
+    let retention = |all: &[BackupTime]| {
+        makers.replace(
+            all.iter()
+                .filter_map(|backup| backup.schedule.clone())
+                .collect(),
+        );
+        kept_backups(&policy, schedule, all)
+    };
+    let process = Process(Terminal::default());
+    let deleted = jobs::prune(
+        repository,
+        &cluster(context),
+        &process,
+        &args.volume,
+        &retention,
+    )
+    .await?;
+    let makers: Vec<String> = makers.into_inner().into_iter().collect();
+    match schedule {
+        Some(name) if makers.iter().all(|maker| maker != name) => {
+            return Err(Failure::NotFound(format!(
+                "schedule {name} has no backup of {} in this bucket; see `ubsctl backup ls`",
+                deleted.volume
+            )));
+        }
+        None if !makers.is_empty() => remark(&format!(
+            "ubsctl: the backups of named schedules ({}) were left alone; prune them with --schedule NAME",
+            makers.join(", ")
+        )),
+        Some(_) | None => {}
+    }
     print(&deleted, context.format);
     Ok(())
+}
+
+async fn policy(context: &Context, args: &Args) -> Result<Policy, Failure> {
+    let retention = args.keep.over(Retention::default());
+    if retention.keeps_all() {
+        return Err(Failure::usage(
+            "say what to keep, with a count of at least 1, such as --keep 3 or --keep-daily 7",
+        ));
+    }
+    let schedules = context.client.schedules().await?;
+    let schedule = schedules
+        .list
+        .iter()
+        .find(|s| Some(&s.name) == args.schedule.as_ref());
+    let zone = args.time_zone.as_ref().or(schedule.map(|s| &s.time_zone));
+    let zone = zone.cloned().unwrap_or_else(local_zone);
+    let unknown = || {
+        Failure::error(format!(
+            "time zone {zone} is unknown; install tzdata, or use --time-zone UTC"
+        ))
+    };
+    Ok(Policy {
+        retention,
+        zone: find_zone(&zone).ok_or_else(unknown)?,
+        now_unix_ms: schedules.now_unix_ms.min(unix_ms()),
+    })
 }
 
 fn print(deleted: &Deleted, format: Format) {

@@ -1,15 +1,17 @@
-//! `ubsctl backup schedule`: which volumes are backed up by themselves, and when that was done last.
+//! `ubsctl backup schedule`: the schedules without a name, each for one volume and one bucket.
 
 use super::{open_bucket, overdue};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::{Row, one, or_dash, print_list, remark, time};
+use crate::output::{Format, Row, one, or_dash, print_list, remark, time};
 use crate::volume::seconds;
-use control_api::wall_clock::unix_ms;
+use backup::schedule::core::{Activity, tasks};
+use backup::schedule::find_zone;
 use control_api::{BackupView, VolumeView};
-use control_state::{EventRecord, VolumeChange};
+use control_state::{VolumeChange, unnamed_schedule};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// `wish`: seconds from one to the next, 0 for no more, and how many stay.
 pub(super) async fn run(
@@ -27,12 +29,12 @@ pub(super) async fn run(
     }
 }
 
-/// Says if this machine could not make such backups. Others may, of which nothing is known here.
-pub(super) fn warn_of(bucket: &str, globals: &Globals) {
+/// Warns if this machine could not make backups to the bucket. Another machine may be able to.
+pub(crate) fn warn_of(bucket: &str, globals: &Globals) {
     if let Err(why) = open_bucket(bucket, globals) {
         remark(&format!(
-            "ubsctl: this machine cannot make these backups: {why}; see that one does that has a good file of the bucket \
-             and runs ubs-backups.service"
+            "ubsctl: this machine cannot make these backups: {why}; make sure that a machine with a valid bucket file \
+             runs ubs-backups.service"
         ));
     }
 }
@@ -52,7 +54,8 @@ async fn set(
     context.client.change_volume(id, change).await?;
     let volume = context.volume(&id.to_string()).await?;
     let backups = volume.backups.iter().find(|b| b.bucket == bucket);
-    let backups = backups.ok_or_else(|| Failure::error("somebody else has changed that"))?;
+    let backups = backups
+        .ok_or_else(|| Failure::error("another command has changed the schedule meanwhile"))?;
     let pairs = [
         ("volume", volume.name.clone()),
         ("bucket", bucket.to_owned()),
@@ -69,19 +72,34 @@ async fn set(
 async fn list(context: &Context) -> Result<(), Failure> {
     let volumes = context.client.volumes(named("")).await?.list;
     let events = context.client.events(0, false).await?;
-    let now = unix_ms();
+    let schedules = context.client.schedules().await?;
+    let (now, tasks) = (
+        schedules.now_unix_ms,
+        tasks(&schedules, &volumes, find_zone),
+    );
+    let activity = Activity::new(&tasks, now);
+    let notes = tasks.iter().filter_map(|task| {
+        let note = overdue::reason_with_events(task, activity.status(task), &events, now)?;
+        Some((task.key(), note))
+    });
+    let mut notes: BTreeMap<_, _> = notes.collect();
     let all = volumes.iter().filter(|volume| !volume.is_deleted());
     let all = all.flat_map(|volume| volume.backups.iter().map(move |b| (volume, b)));
-    let rows = all.map(|(volume, backups)| row(volume, backups, &events, now));
+    let rows = all.map(|(volume, backups)| {
+        let note = notes.remove(&(volume.id, unnamed_schedule(&backups.bucket)));
+        row(volume, backups, &note.unwrap_or_default())
+    });
     let columns = &["VOLUME", "BUCKET", "EVERY", "KEEPS", "LAST", "NEXT", "NOTE"];
     print_list(context.format, "BackupScheduleList", columns, rows);
+    if context.format == Format::Table && !schedules.list.is_empty() {
+        remark("ubsctl: there are also named schedules; `ubsctl schedule ls` lists them");
+    }
     Ok(())
 }
 
-fn row(volume: &VolumeView, backups: &BackupView, events: &[EventRecord], now: u64) -> Row {
-    let late = overdue::why(volume, backups, events, now).unwrap_or_default();
+fn row(volume: &VolumeView, backups: &BackupView, note: &str) -> Row {
     let mut json = to_json(volume, backups);
-    json["note"] = late.as_str().into();
+    json["note"] = note.into();
     Row {
         name: format!("{} {}", volume.name, backups.bucket),
         cells: vec![
@@ -91,7 +109,7 @@ fn row(volume: &VolumeView, backups: &BackupView, events: &[EventRecord], now: u
             keeps(backups),
             last(backups),
             next(backups),
-            or_dash(&late),
+            or_dash(note),
         ],
         json,
     }

@@ -1,163 +1,131 @@
-//! `ubsctl backup run`: makes the backups that the cluster wants. It may run on several machines: who comes first makes
-//! one, and the others see that it is made.
+//! `ubsctl backup run` and `ubsctl schedule run`: calls the scheduler and prints its results.
 
-use super::create::{End, back_up};
-use super::{open_bucket, overdue};
+use super::{cluster, create};
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
-use crate::find::named;
-use crate::output::remark;
-use backup::jobs::{CreateOptions, JobError, keep_newest, machine};
-use control_api::wall_clock::unix_ms;
-use control_api::{BackupView, VolumeView};
-use control_state::{Command, Subject};
-use futures::FutureExt as _;
-use shardmap::units::VolumeId;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use crate::output::{Format, one, remark};
+use backup::jobs::{Created, Observer, Process};
+use backup::schedule::core::Task;
+use backup::schedule::{Event, Listener, Live, Runner};
+use serde_json::json;
+use std::time::Instant;
+use tokio::signal::unix::{SignalKind, signal};
 
-/// Between two looks at what is due.
-const LOOK: Duration = Duration::from_secs(20);
-/// Before one is tried again that has failed here.
-const AGAIN: Duration = Duration::from_secs(300);
+/// Several backups run at once, so none of them gets a progress bar.
+#[derive(Debug)]
+struct Warnings;
 
-/// A volume and a bucket.
-type Key = (VolumeId, String);
+impl Observer for Warnings {
+    fn warning(&self, text: &str) {
+        remark(&format!("ubsctl: {text}"));
+    }
+}
 
-struct Scheduler<'a> {
-    globals: &'a Globals,
-    context: Context,
-    /// By the clock of this machine, which nobody sets: a wrong time must not make backups without end, for which older
-    /// ones are given up.
-    not_before: BTreeMap<Key, Instant>,
-    /// Buckets that this machine has no file of.
-    unknown: BTreeSet<String>,
+struct Printer<'a>(&'a Context);
+
+impl Listener for Printer<'_> {
+    fn event(&self, event: Event<'_>) {
+        match event {
+            Event::Warning(text) => Warnings.warning(text),
+            Event::Snapshot {
+                task,
+                name,
+                deleted,
+            } => print_snapshot(self.0.format, task, name, deleted),
+        }
+    }
+
+    fn backup(&self, created: &Created) {
+        create::print(self.0, created);
+    }
+}
+
+fn print_snapshot(format: Format, task: &Task, name: &str, deleted: &[String]) {
+    let full_name = format!("{}@{name}", task.volume_name);
+    let mut pairs = vec![("snapshot", full_name.clone())];
+    if !deleted.is_empty() {
+        pairs.push(("deleted", deleted.join(", ")));
+    }
+    let json = json!({
+        "volume": task.volume_name,
+        "volumeId": task.volume.to_string(),
+        "name": name,
+        "schedule": task.name,
+        "deleted": deleted,
+    });
+    one(format, "ScheduledSnapshot", &full_name, &pairs, json);
+}
+
+fn environment<'a>(
+    context: &'a Context,
+    globals: &Globals,
+) -> Live<Process<Warnings>, Printer<'a>> {
+    Live {
+        cluster: cluster(context),
+        buckets: globals.buckets(),
+        runtime: Process(Warnings),
+        listener: Printer(context),
+        started: Instant::now(),
+    }
+}
+
+/// Completes at the first SIGINT or SIGTERM.
+fn stop_signal() -> Result<impl Future<Output = ()>, Failure> {
+    let listen =
+        |kind| signal(kind).map_err(|why| Failure::error(format!("cannot handle signals: {why}")));
+    let (mut interrupt, mut terminate) = (
+        listen(SignalKind::interrupt())?,
+        listen(SignalKind::terminate())?,
+    );
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
 }
 
 pub(super) async fn run(globals: &Globals, once: bool) -> Result<(), Failure> {
-    let mut scheduler = Scheduler {
-        globals,
-        context: Context::new(globals)?,
-        not_before: BTreeMap::new(),
-        unknown: BTreeSet::new(),
-    };
-    loop {
-        let done = scheduler.round().await;
-        if once {
-            return done.map(|wanted| {
-                if wanted == 0 {
-                    remark("ubsctl: no volume is to be backed up by itself; see `ubsctl backup schedule --help`");
-                }
-            });
-        }
-        if let Err(why) = done {
-            remark(&format!("ubsctl: {why}"));
-        }
-        tokio::time::sleep(LOOK).await;
+    let context = Context::new(globals)?;
+    if once {
+        return run_once(&context, globals, None).await;
     }
+    Runner::new(&environment(&context, globals))
+        .run(stop_signal()?)
+        .await;
+    Ok(())
 }
 
-impl Scheduler<'_> {
-    /// Makes what is due, the latest first; the last thing that has failed is told. Gives how many schedules there are.
-    async fn round(&mut self) -> Result<usize, Failure> {
-        let volumes = self.context.client.volumes(named("")).await?.list;
-        let wanted = volumes.iter().filter(|volume| !volume.is_deleted());
-        let wanted = wanted.flat_map(|volume| volume.backups.iter().map(move |b| (volume, b)));
-        let wanted: Vec<_> = wanted.filter(|(_, b)| b.every_s > 0).collect();
-        let due = wanted.iter().filter(|(_, b)| b.is_due(unix_ms()));
-        let mut due: Vec<_> = due.collect();
-        due.sort_by_key(|(_, backups)| backups.next_unix_ms());
-        let mut last = Ok(wanted.len());
-        for (volume, backups) in due {
-            if let Err(why) = self.make(volume, backups).await {
-                last = Err(why);
-            }
+/// Performs the runs that are due, or all runs of the schedule `forced`.
+pub(crate) async fn run_once(
+    context: &Context,
+    globals: &Globals,
+    forced: Option<&str>,
+) -> Result<(), Failure> {
+    let environment = environment(context, globals);
+    let summary = Runner::new(&environment)
+        .run_once(forced, stop_signal()?)
+        .await;
+    let mut summary =
+        summary.ok_or_else(|| Failure::error("interrupted before all runs were complete"))??;
+    if let Some(name) = forced {
+        if summary.tasks == 0 {
+            return Err(Failure::error(format!(
+                "schedule {name} covers no volume; see `ubsctl schedule show {name}`"
+            )));
         }
-        last
+        summary.failures.append(&mut summary.busy);
+    } else if summary.tasks == 0 {
+        remark("ubsctl: no schedule covers any volume; see `ubsctl schedule create --help`");
     }
-
-    async fn make(&mut self, volume: &VolumeView, backups: &BackupView) -> Result<(), Failure> {
-        let bucket = backups.bucket.clone();
-        let key = (volume.id, bucket.clone());
-        if self
-            .not_before
-            .get(&key)
-            .is_some_and(|at| Instant::now() < *at)
-        {
-            return Ok(());
-        }
-        let safe = match open_bucket(&bucket, self.globals) {
-            Ok(safe) => safe,
-            Err(why) => return self.cannot(volume, backups, why).await,
-        };
-        self.unknown.remove(&backups.bucket);
-        // While others were made, somebody else may have made this one.
-        let id = volume.id.to_string();
-        let now = self.context.volume(&id).await?;
-        let mut now = now.backups.iter().filter(|b| b.bucket == backups.bucket);
-        let Some(wanted) = now.find(|b| b.is_due(unix_ms())) else {
-            return Ok(());
-        };
-        let newest = keep_newest(wanted.keep);
-        let mut options = CreateOptions::new(uuid::Uuid::from_bytes(volume.id.0));
-        if wanted.keep > 0 {
-            options.retention = Some(&newest);
-        }
-        let still_wanted = async {
-            let now = self.context.client.volumes(named(&id)).await?.list;
-            let mut all = now.iter().flat_map(|volume| &volume.backups);
-            Ok::<_, JobError>(all.any(|b| b.bucket == safe.name && b.is_due(unix_ms())))
-        };
-        options.still_wanted = still_wanted.boxed_local();
-        let ended = back_up(&self.context, &safe, &volume.name, options).await;
-        let pause = match &ended {
-            Ok(End::Made(_)) => Duration::from_secs(wanted.every_s) * 9 / 10,
-            Ok(End::Busy(_) | End::NotWanted) => LOOK,
-            Err(_) => AGAIN,
-        };
-        self.not_before.insert(key, Instant::now() + pause);
-        let (text, why) = match ended {
-            Ok(End::Made(Ok(())) | End::Busy(_) | End::NotWanted) => return Ok(()),
-            Ok(End::Made(Err(why))) => {
-                let text = format!("to bucket {} from {}: {why}", safe.name, machine());
-                (text, why)
-            }
-            Err(why) => (overdue::failure(&safe.name, &machine(), &why), why),
-        };
-        self.note(volume.id, &text).await;
-        Err(why)
+    let Some(last) = summary.failures.pop() else {
+        return summary
+            .obstacles
+            .pop()
+            .map_or(Ok(()), |why| Err(Failure::usage(why)));
+    };
+    for failure in &summary.failures {
+        remark(&format!("ubsctl: {failure}"));
     }
-
-    /// This machine has no good file of the bucket. Another one may have it, and makes the backup in time.
-    async fn cannot(
-        &mut self,
-        volume: &VolumeView,
-        backups: &BackupView,
-        why: Failure,
-    ) -> Result<(), Failure> {
-        if overdue::is_overdue(backups, unix_ms()) {
-            let key = (volume.id, backups.bucket.clone());
-            self.not_before.insert(key, Instant::now() + AGAIN);
-            let text = overdue::failure(&backups.bucket, &machine(), &why);
-            self.note(volume.id, &text).await;
-        }
-        match self.unknown.insert(backups.bucket.clone()) {
-            true => Err(why),
-            false => Ok(()),
-        }
-    }
-
-    /// Lets people read it among the events.
-    async fn note(&self, volume: VolumeId, text: &str) {
-        let text = text[..text.floor_char_boundary(512)].to_owned();
-        let subject = Subject::Volume(volume);
-        if let Err(why) = self
-            .context
-            .client
-            .command(Command::Note { subject, text })
-            .await
-        {
-            remark(&format!("ubsctl: no event is made of that: {why}"));
-        }
-    }
+    Err(Failure::error(last))
 }

@@ -2,19 +2,17 @@
 
 use super::finding::{Finding, Level};
 use super::replicas::out_of_reach;
-use crate::backup::overdue;
 use crate::cluster::{Standing, taking_part};
 use crate::explain;
-use crate::output::{count_of, size, time};
+use crate::output::{count_of, size};
 use crate::recovery::{self, waits};
 use crate::survey::{Around, Asked, Survey};
 use crate::together::on_one_server;
-use crate::volume::seconds;
 use control_api::{
     Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
     VolumeView,
 };
-use control_state::{EventRecord, Phase, Standing as Wanted};
+use control_state::{Phase, Standing as Wanted};
 use documents::volume;
 use shardmap::level::Level as ClusterLevel;
 
@@ -197,37 +195,8 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
     }
     found.extend(out_of_reach);
     found.extend(volumes);
-    let there = seen.volumes.iter().filter(|v| !v.is_deleted());
-    found.extend(there.flat_map(|v| late_backups(v, &seen.events, seen.at_unix_ms)));
+    found.extend(super::schedules::late(&seen.schedules, &seen.events));
     found
-}
-
-/// Scheduled ones of which the last is older than two intervals, as the alert `UblkstorBackupLate` has it.
-fn late_backups<'a>(
-    v: &'a VolumeView,
-    events: &'a [EventRecord],
-    now_unix_ms: u64,
-) -> impl Iterator<Item = Finding> + 'a {
-    let late = v
-        .backups
-        .iter()
-        .filter(move |b| b.every_s > 0 && b.age_ms(now_unix_ms) > 2 * 1000 * b.every_s);
-    late.map(move |b| {
-        let last = match b.last_unix_ms {
-            0 => "there is none yet".to_owned(),
-            last => format!("the last one is of {}", time(last)),
-        };
-        let (name, bucket, every) = (&v.name, &b.bucket, seconds(b.every_s));
-        let why = overdue::why(v, b, events, now_unix_ms);
-        let why = why.map_or_else(String::new, |why| format!("; {why}"));
-        Finding::new(
-            Level::Warning,
-            "backup",
-            format!("the backup of volume {name} to bucket {bucket} is late: {last}{why}"),
-            "`systemctl status ubs-backups` on the machines that make backups says more",
-        )
-        .needs(format!("one every {every}"))
-    })
 }
 
 fn unfinished_upgrade(level: ClusterLevel) -> Option<Finding> {
@@ -452,7 +421,7 @@ mod test {
     use super::*;
     use crate::explain::test::{AROUND, rolling_back, volume as volume_with};
     use control_api::client::MetadError;
-    use control_api::{BackupView, MemberAddress, NotRestored};
+    use control_api::{MemberAddress, NotRestored};
 
     fn status(id: u64, term: u64, leader: u64) -> Asked {
         let mut status = MemberStatus {
@@ -609,38 +578,6 @@ mod test {
             "{found:?}"
         );
         assert!(found.remedy.starts_with("start it"), "{found:?}");
-    }
-
-    #[test]
-    fn a_scheduled_backup_is_late_after_two_intervals() {
-        let mut v = volume_with([true; 3]);
-        v.backups = vec![BackupView {
-            bucket: "site".into(),
-            every_s: 60,
-            keep: 0,
-            since_unix_ms: 1_000_000,
-            last_point: 0,
-            last_unix_ms: 0,
-        }];
-        let late = |v: &VolumeView, now| late_backups(v, &[], now).collect::<Vec<_>>();
-        assert_eq!(late(&v, 1_120_000), []);
-        let found = late(&v, 1_120_001);
-        assert_eq!(found[0].level, Level::Warning);
-        assert!(
-            found[0]
-                .found
-                .contains("volume v to bucket site is late: there is none yet; nobody makes it")
-        );
-        assert!(found[0].remedy.contains("systemctl status ubs-backups"));
-        (v.backups[0].last_point, v.backups[0].last_unix_ms) = (1, 1_100_000);
-        assert_eq!(late(&v, 1_220_000), []);
-        assert!(
-            late(&v, 1_220_001)[0]
-                .found
-                .contains("the last one is of 1970-")
-        );
-        v.backups[0].every_s = 0;
-        assert_eq!(late(&v, u64::MAX), [], "made by hand");
     }
 
     #[test]

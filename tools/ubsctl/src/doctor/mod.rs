@@ -10,6 +10,7 @@ mod finding;
 mod host;
 mod reach;
 mod replicas;
+mod schedules;
 mod stores;
 mod ublk_driver;
 

@@ -89,6 +89,7 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
                 &format!("volume {name} is deleted already, and kept; {rest}"),
             );
         } else if args.keep_snapshots {
+            crate::snapshot::owner::keep_scheduled(context, *id).await?;
             let change = VolumeChange::Retire;
             context.client.change_volume(*id, change).await?;
             let sentence = format!("volume {name} is deleted; its snapshots are kept");

@@ -14,6 +14,7 @@ mod test {
     mod moves;
     mod names;
     mod rollbacks;
+    mod schedules;
     mod snapshots;
     mod upgrades;
     mod volumes;

@@ -1,0 +1,280 @@
+//! Decides which due tasks one scheduler starts, how many at once, and when it retries after a failure.
+
+use super::clock::TrustedClock;
+use super::retention::CLOCK_TOLERANCE_MS;
+use super::status::{Activity, Status};
+use super::task::{Task, TaskKey};
+use control_state::{ScheduleAction, Timing};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Snapshots are cheap, and have their own limit so that no backup delays them.
+const SNAPSHOTS_AT_ONCE: usize = 8;
+const BACKUPS_PER_BUCKET: usize = 2;
+/// A bucket gets a second job only below this total. Its first job is never limited, so that dead buckets cannot use
+/// up the slots of a healthy one.
+const BACKUPS_AT_ONCE: usize = 4;
+
+/// The first delay after a failure. It doubles with each further failure, up to the limit for the kind of failure.
+const RETRY_FIRST: Duration = Duration::from_secs(30);
+const RETRY_BUCKET_MAX: Duration = Duration::from_mins(5);
+const RETRY_TASK_MAX: Duration = Duration::from_mins(15);
+/// Each retry after a failed verification is a full backup.
+const RETRY_CORRUPT_MAX: Duration = Duration::from_hours(6);
+
+/// One reading of the three clocks that a scheduler has.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// Decides what is due.
+    pub leader_unix_ms: u64,
+    pub local_unix_ms: u64,
+    /// This machine's monotonic clock.
+    pub elapsed: Duration,
+}
+
+/// A run to perform.
+#[derive(Clone, Debug)]
+pub struct Job {
+    pub task: Task,
+    /// The last verification failed, so the backup must not depend on earlier ones.
+    pub full: bool,
+    /// Why this machine cannot perform the run. No other machine has, so the job is to record this as the failure.
+    pub obstacle: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    Succeeded,
+    /// Another scheduler or a manual command is doing the work.
+    Skipped,
+    /// The bucket is unreachable or refuses requests, which affects all of its tasks.
+    BucketFailed,
+    /// The backup was made, and failed verification.
+    Corrupt,
+    Failed,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Backoff {
+    failures: u32,
+    retry_at: Duration,
+}
+
+impl Backoff {
+    fn fail(&mut self, elapsed: Duration, longest: Duration) {
+        let delay = RETRY_FIRST.saturating_mul(2_u32.saturating_pow(self.failures));
+        self.failures = self.failures.saturating_add(1);
+        self.retry_at = elapsed + delay.min(longest);
+    }
+}
+
+/// What this scheduler remembers about a task.
+#[derive(Debug)]
+struct History {
+    timing: Timing,
+    since_unix_ms: u64,
+    started_unix_ms: u64,
+    succeeded_unix_ms: u64,
+    /// A monotonic time just before the latest run started.
+    before_start: Duration,
+    /// The monotonic time before which the next run cannot really be due, whatever the leader's clock says.
+    not_before: Duration,
+    backoff: Backoff,
+    needs_full: bool,
+}
+
+impl History {
+    fn new(task: &Task) -> Self {
+        Self {
+            timing: task.timing,
+            since_unix_ms: task.record.since_unix_ms,
+            started_unix_ms: task.record.started_unix_ms,
+            succeeded_unix_ms: task.record.succeeded_unix_ms,
+            before_start: Duration::ZERO,
+            not_before: Duration::ZERO,
+            backoff: Backoff::default(),
+            needs_full: false,
+        }
+    }
+
+    /// `previous`: the monotonic time of the previous observation.
+    fn update(&mut self, task: &Task, previous: Duration) {
+        let record = &task.record;
+        if record.started_unix_ms != self.started_unix_ms {
+            (self.started_unix_ms, self.before_start) = (record.started_unix_ms, previous);
+        }
+        let was_edited = (task.timing, record.since_unix_ms) != (self.timing, self.since_unix_ms);
+        if record.succeeded_unix_ms != self.succeeded_unix_ms {
+            self.succeeded_unix_ms = record.succeeded_unix_ms;
+            let gap_ms = task.due_after(self.succeeded_unix_ms) - self.succeeded_unix_ms;
+            let gap_ms = gap_ms.min(task.timing.period_s() * 1000);
+            self.not_before = self.before_start + Duration::from_millis(gap_ms - gap_ms / 100);
+            (self.backoff, self.needs_full) = (Backoff::default(), false);
+        } else if was_edited {
+            self.not_before = Duration::ZERO;
+        }
+        (self.timing, self.since_unix_ms) = (task.timing, record.since_unix_ms);
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Planner {
+    histories: BTreeMap<TaskKey, History>,
+    buckets: BTreeMap<String, Backoff>,
+    /// The jobs that were due at the last observation and have not started, most urgent first.
+    queue: Vec<Job>,
+    running: Vec<(TaskKey, ScheduleAction)>,
+    observed_at: Duration,
+    clock: TrustedClock,
+    /// The time that retention may take as the present, and whether that is well before the leader's.
+    trusted: (u64, bool),
+}
+
+impl Planner {
+    /// Takes the current tasks of the cluster. `obstacle` says why this machine cannot perform a due task.
+    pub fn observe(
+        &mut self,
+        tasks: &[Task],
+        now: Now,
+        mut obstacle: impl FnMut(&Task) -> Option<String>,
+    ) {
+        self.remember(tasks, now);
+        let activity = Activity::new(tasks, now.leader_unix_ms);
+        for task in tasks.iter().filter(|task| task.is_due(now.leader_unix_ms)) {
+            let history = &self.histories[&task.key()];
+            let status = activity.status(task);
+            if status == Status::Running
+                || now.elapsed < history.not_before.max(history.backoff.retry_at)
+            {
+                continue;
+            }
+            // Another machine may have what this one lacks, so it gets time to begin the run.
+            let obstacle = obstacle(task);
+            if obstacle.is_none() || status == Status::Overdue {
+                self.enqueue(task, obstacle);
+            }
+        }
+        let histories = &self.histories;
+        self.queue.sort_by_cached_key(|job| {
+            let failures = histories[&job.task.key()].backoff.failures;
+            (failures, job.task.due_unix_ms(now.leader_unix_ms))
+        });
+    }
+
+    /// Like [`Self::observe`], but queues all of the tasks, whether they are due or not.
+    pub fn force(&mut self, tasks: &[Task], now: Now) {
+        self.remember(tasks, now);
+        tasks.iter().for_each(|task| self.enqueue(task, None));
+    }
+
+    fn remember(&mut self, tasks: &[Task], now: Now) {
+        let mut known = std::mem::take(&mut self.histories);
+        for task in tasks {
+            let mut history = known
+                .remove(&task.key())
+                .unwrap_or_else(|| History::new(task));
+            history.update(task, self.observed_at);
+            self.histories.insert(task.key(), history);
+        }
+        self.buckets
+            .retain(|name, _| tasks.iter().any(|task| task.bucket() == Some(name)));
+        self.queue.clear();
+        self.observed_at = now.elapsed;
+        let trusted = self.clock.read(now);
+        self.trusted = (trusted, now.leader_unix_ms - trusted > CLOCK_TOLERANCE_MS);
+    }
+
+    fn enqueue(&mut self, task: &Task, obstacle: Option<String>) {
+        let key = task.key();
+        if self.running.iter().all(|(other, _)| *other != key) {
+            let (task, full) = (task.clone(), self.histories[&key].needs_full);
+            self.queue.push(Job {
+                task,
+                full,
+                obstacle,
+            });
+        }
+    }
+
+    /// The time that retention may take as the present.
+    pub const fn trusted_unix_ms(&self) -> u64 {
+        self.trusted.0
+    }
+
+    /// Whether the leader's clock is far ahead of what this machine expects. Retention then keeps all new items.
+    pub const fn distrusts_leader_clock(&self) -> bool {
+        self.trusted.1
+    }
+
+    /// The next job that may start now. The caller reports its end to [`Self::finish`].
+    pub fn start(&mut self, elapsed: Duration) -> Option<Job> {
+        let index = self
+            .queue
+            .iter()
+            .position(|job| self.has_slot(&job.task, elapsed))?;
+        let job = self.queue.remove(index);
+        self.running.push((job.task.key(), job.task.action.clone()));
+        Some(job)
+    }
+
+    /// The jobs that wait for a slot or for a bucket's back-off.
+    pub fn waiting(&self) -> &[Job] {
+        &self.queue
+    }
+
+    fn has_slot(&self, task: &Task, elapsed: Duration) -> bool {
+        let same = || {
+            self.running
+                .iter()
+                .filter(|(_, action)| *action == task.action)
+        };
+        if same().any(|((volume, _), _)| *volume == task.volume) {
+            return false;
+        }
+        let Some(bucket) = task.bucket() else {
+            return same().count() < SNAPSHOTS_AT_ONCE;
+        };
+        let backoff = self.buckets.get(bucket).copied().unwrap_or_default();
+        let backups = self
+            .running
+            .iter()
+            .filter(|(_, action)| *action != ScheduleAction::Snapshot);
+        match same().count() {
+            0 => elapsed >= backoff.retry_at,
+            // A failing bucket is probed with one job at a time.
+            count => {
+                backoff.failures == 0
+                    && count < BACKUPS_PER_BUCKET
+                    && backups.count() < BACKUPS_AT_ONCE
+            }
+        }
+    }
+
+    pub fn finish(&mut self, task: &Task, ending: Ending, elapsed: Duration) {
+        let key = task.key();
+        self.running.retain(|(other, _)| *other != key);
+        if let Some(bucket) = task.bucket() {
+            if ending == Ending::BucketFailed {
+                let backoff = self.buckets.entry(bucket.to_owned()).or_default();
+                backoff.fail(elapsed, RETRY_BUCKET_MAX);
+            } else if ending == Ending::Succeeded {
+                self.buckets.remove(bucket);
+            }
+        }
+        let Some(history) = self.histories.get_mut(&key) else {
+            return;
+        };
+        match ending {
+            Ending::Succeeded => {
+                (history.backoff, history.needs_full) = (Backoff::default(), false)
+            }
+            Ending::Skipped => {}
+            Ending::BucketFailed => history.backoff.fail(elapsed, RETRY_BUCKET_MAX),
+            Ending::Failed => history.backoff.fail(elapsed, RETRY_TASK_MAX),
+            Ending::Corrupt => {
+                history.needs_full = true;
+                history.backoff.fail(elapsed, RETRY_CORRUPT_MAX);
+            }
+        }
+    }
+}

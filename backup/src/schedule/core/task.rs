@@ -1,0 +1,184 @@
+//! A task is one schedule applied to one volume. Named schedules and those of `ubsctl backup schedule` become the same
+//! kind of task.
+
+use super::calendar::{next_after, zoned};
+use control_api::{BackupView, SchedulesView, VolumeView};
+use control_state::{Retention, RunRecord, Schedule, ScheduleAction, Timing, unnamed_schedule};
+use jiff::tz::TimeZone;
+use shardmap::level::Level;
+use shardmap::units::VolumeId;
+use std::collections::BTreeMap;
+
+/// The volume and [`RunRecord::schedule`].
+pub type TaskKey = (VolumeId, String);
+
+#[derive(Clone, Debug)]
+pub struct Task {
+    pub volume: VolumeId,
+    pub volume_name: String,
+    /// `None` for a schedule of `ubsctl backup schedule`.
+    pub name: Option<String>,
+    pub action: ScheduleAction,
+    pub timing: Timing,
+    /// UTC if the zone is unknown.
+    pub zone: TimeZone,
+    /// The name of the schedule's time zone, if this machine does not know it.
+    pub unknown_zone: Option<String>,
+    pub retention: Retention,
+    pub paused: bool,
+    pub record: RunRecord,
+    /// Whether metad grants leases on runs and records their outcome, as it does from level 13 on.
+    pub is_leased: bool,
+}
+
+/// The tasks of all volumes that are not deleted. `find_zone` looks up a time zone by name.
+pub fn tasks(
+    schedules: &SchedulesView,
+    volumes: &[VolumeView],
+    find_zone: impl Fn(&str) -> Option<TimeZone>,
+) -> Vec<Task> {
+    let by_name = schedules.list.iter();
+    let by_name = by_name.map(|s| (s.name.as_str(), (s, find_zone(&s.time_zone))));
+    let by_name: BTreeMap<_, _> = by_name.collect();
+    let mut all = Vec::new();
+    for volume in volumes.iter().filter(|volume| !volume.is_deleted()) {
+        for record in &volume.runs {
+            if let Some((schedule, zone)) = by_name.get(record.schedule.as_str()) {
+                all.push(Task::named(volume, schedule, zone.as_ref(), record));
+            }
+        }
+        let unnamed = volume.backups.iter().filter(|backups| backups.every_s > 0);
+        all.extend(unnamed.map(|backups| Task::unnamed(volume, backups, schedules)));
+    }
+    all
+}
+
+impl Task {
+    fn named(
+        volume: &VolumeView,
+        schedule: &Schedule,
+        zone: Option<&TimeZone>,
+        record: &RunRecord,
+    ) -> Self {
+        Self {
+            volume: volume.id,
+            volume_name: volume.name.clone(),
+            name: Some(schedule.name.clone()),
+            action: schedule.action.clone(),
+            timing: schedule.timing,
+            zone: zone.cloned().unwrap_or(TimeZone::UTC),
+            unknown_zone: zone.is_none().then(|| schedule.time_zone.clone()),
+            retention: schedule.retention,
+            paused: schedule.paused,
+            record: record.clone(),
+            is_leased: true,
+        }
+    }
+
+    /// A manual backup to the bucket counts as a successful run of this kind of schedule.
+    fn unnamed(volume: &VolumeView, backups: &BackupView, schedules: &SchedulesView) -> Self {
+        let schedule = unnamed_schedule(&backups.bucket);
+        let stored = volume.runs.iter().find(|run| run.schedule == schedule);
+        let mut record = RunRecord {
+            schedule,
+            since_unix_ms: backups.since_unix_ms,
+            succeeded_unix_ms: backups.last_unix_ms,
+            ..stored.cloned().unwrap_or_default()
+        };
+        let is_leased = schedules.level >= Level(13);
+        let has_failed = !record.failure.is_empty() && !record.is_running(schedules.now_unix_ms);
+        if !is_leased || (has_failed && backups.last_unix_ms > record.started_unix_ms) {
+            record.started_unix_ms = backups.last_unix_ms;
+            record.failure.clear();
+        }
+        Self {
+            volume: volume.id,
+            volume_name: volume.name.clone(),
+            name: None,
+            action: ScheduleAction::Backup(backups.bucket.clone()),
+            timing: Timing::Every(backups.every_s),
+            zone: TimeZone::UTC,
+            unknown_zone: None,
+            retention: Retention {
+                last: backups.keep,
+                ..Retention::default()
+            },
+            paused: false,
+            record,
+            is_leased,
+        }
+    }
+
+    pub fn key(&self) -> TaskKey {
+        (self.volume, self.record.schedule.clone())
+    }
+
+    /// `None` for a snapshot schedule.
+    pub fn bucket(&self) -> Option<&str> {
+        match &self.action {
+            ScheduleAction::Snapshot => None,
+            ScheduleAction::Backup(bucket) => Some(bucket),
+        }
+    }
+
+    /// Why this machine cannot compute the task's times, if it cannot.
+    pub fn zone_error(&self) -> Option<String> {
+        let zone = self.unknown_zone.as_ref()?;
+        Some(format!(
+            "time zone {zone} is unknown; install the tzdata package"
+        ))
+    }
+
+    /// Returns a name such as `hourly-20260301-140000`, with the time in UTC. A name that is taken gets a suffix.
+    pub fn snapshot_name(&self, unix_ms: u64, taken: &[&str]) -> String {
+        let time = zoned(unix_ms, &TimeZone::UTC)
+            .strftime("%Y%m%d-%H%M%S")
+            .to_string();
+        let plain = format!("{}-{time}", self.record.schedule);
+        let with_suffix = (1..=taken.len()).map(|suffix| format!("{plain}-{suffix}"));
+        let mut names = std::iter::once(plain.clone()).chain(with_suffix);
+        names
+            .find(|name| !taken.contains(&name.as_str()))
+            .expect("there are more candidates than names")
+    }
+
+    /// When the run is due that follows a run at `unix_ms`.
+    pub(super) fn due_after(&self, unix_ms: u64) -> u64 {
+        match self.name {
+            Some(_) => next_after(self.timing, &self.zone, unix_ms),
+            None => unix_ms.saturating_add(self.timing.period_s() * 1000),
+        }
+    }
+
+    /// When the next run is due, which may be in the past. However many runs were missed, one run makes up for them.
+    pub fn due_unix_ms(&self, now_unix_ms: u64) -> u64 {
+        let latest = now_unix_ms.saturating_add(self.timing.period_s() * 1000);
+        let (succeeded, since) = (self.record.succeeded_unix_ms, self.record.since_unix_ms);
+        // A time so far ahead was recorded while the leader's clock was wrong.
+        if succeeded > latest || (succeeded == 0 && since > latest) {
+            return now_unix_ms;
+        }
+        match self.timing {
+            Timing::Every(_) if succeeded == 0 => since.min(now_unix_ms),
+            Timing::Daily { .. } if since <= latest => self.due_after(succeeded.max(since)),
+            Timing::Every(_) | Timing::Daily { .. } => self.due_after(succeeded),
+        }
+    }
+
+    pub fn is_due(&self, now_unix_ms: u64) -> bool {
+        !self.paused && self.due_unix_ms(now_unix_ms) <= now_unix_ms
+    }
+}
+
+impl std::fmt::Display for Task {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let volume = &self.volume_name;
+        match self.bucket() {
+            Some(bucket) => write!(f, "the backup of volume {volume} to bucket {bucket}")?,
+            None => write!(f, "the snapshot of volume {volume}")?,
+        }
+        self.name
+            .iter()
+            .try_for_each(|name| write!(f, " (schedule {name})"))
+    }
+}

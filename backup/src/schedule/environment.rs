@@ -1,0 +1,105 @@
+//! What the scheduler needs from the cluster, the buckets and the machine that it runs on.
+
+use super::core::{Ending, Job, Policy, Task};
+use control_api::SnapshotView;
+use control_api::client::MetadError;
+use control_state::Command;
+use shardmap::units::VolumeId;
+use std::time::Duration;
+
+/// The tasks of a cluster or of one volume, at a time of the leader's clock.
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    pub tasks: Vec<Task>,
+    pub leader_unix_ms: u64,
+}
+
+/// Why a step of a run did not succeed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct RunError {
+    pub ending: Ending,
+    pub message: String,
+}
+
+impl RunError {
+    pub fn new(ending: Ending, message: impl ToString) -> Self {
+        let message = message.to_string();
+        Self { ending, message }
+    }
+}
+
+impl From<MetadError> for RunError {
+    fn from(error: MetadError) -> Self {
+        Self::new(Ending::Failed, error)
+    }
+}
+
+/// What the scheduler tells the program that runs it.
+#[derive(Clone, Copy, Debug)]
+pub enum Event<'a> {
+    Snapshot {
+        task: &'a Task,
+        name: &'a str,
+        deleted: &'a [String],
+    },
+    Warning(&'a str),
+}
+
+pub trait Environment {
+    /// A backup that [`Self::create_backup`] has made.
+    type Backup;
+
+    fn machine(&self) -> String;
+
+    /// The monotonic clock.
+    fn elapsed(&self) -> Duration;
+
+    /// The wall clock of this machine.
+    fn local_unix_ms(&self) -> u64;
+
+    fn sleep(&self, time: Duration) -> impl Future<Output = ()>;
+
+    fn report(&self, event: Event<'_>);
+
+    /// The tasks of one volume, or of all.
+    fn observe(
+        &self,
+        volume: Option<VolumeId>,
+    ) -> impl Future<Output = Result<Observation, MetadError>>;
+
+    fn command(&self, command: Command) -> impl Future<Output = Result<(), MetadError>>;
+
+    /// The snapshots of a volume, oldest first.
+    fn snapshots(
+        &self,
+        volume: VolumeId,
+    ) -> impl Future<Output = Result<Vec<SnapshotView>, MetadError>>;
+
+    /// Creates a snapshot that the task's schedule owns, and waits until it is complete.
+    fn create_snapshot(
+        &self,
+        task: &Task,
+        name: &str,
+    ) -> impl Future<Output = Result<(), RunError>>;
+
+    /// Checks that this machine has a valid file for the bucket. It sends no request.
+    fn check_bucket(&self, bucket: &str) -> Result<(), String>;
+
+    /// Makes a backup without recording it in metad. Also returns its number and the time of its snapshot.
+    fn create_backup(
+        &self,
+        job: &Job,
+    ) -> impl Future<Output = Result<(Self::Backup, u32, u64), RunError>>;
+
+    /// Reads a sample of the data that the backup depends on. Damage is an error with [`Ending::Corrupt`].
+    fn verify(&self, backup: &Self::Backup) -> impl Future<Output = Result<(), RunError>>;
+
+    /// Deletes the task's expired backups if there is a policy, and reports the verified backup to the program.
+    fn finish_backup(
+        &self,
+        task: &Task,
+        backup: Self::Backup,
+        policy: Option<&Policy>,
+    ) -> impl Future<Output = Result<(), RunError>>;
+}

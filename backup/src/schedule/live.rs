@@ -1,0 +1,236 @@
+//! The scheduler's [`Environment`] for a real cluster and real buckets.
+
+use super::core::{Ending, Job, Policy, Task, tasks};
+use super::{Environment, Event, Observation, RunError, kept_backups};
+use crate::format::BackupError;
+use crate::jobs::find::StoredVolume;
+use crate::jobs::{
+    self, BackupTime, CreateOptions, Created, JobError, MetadCluster, Outcome, Repository, Runtime,
+};
+use crate::restore::{SAMPLE_EXTENTS, verify_sample};
+use control_api::client::{MetadClient, MetadError};
+use control_api::wall_clock::unix_ms;
+use control_api::{Filter, SnapshotView};
+use control_state::{Command, SnapshotOwner};
+use futures::future::FutureExt as _;
+use jiff::tz::TimeZone;
+use shardmap::units::VolumeId;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// While another job uses the volume's backups, retention waits and tries again this many times.
+const PRUNE_RETRIES: u32 = 20;
+const PRUNE_PAUSE: Duration = Duration::from_secs(15);
+
+/// Receives the results of the scheduler.
+pub trait Listener {
+    fn event(&self, event: Event<'_>);
+
+    /// A backup was made and verified.
+    fn backup(&self, created: &Created);
+}
+
+#[derive(Debug)]
+pub struct Live<R, L> {
+    pub cluster: MetadCluster,
+    /// The directory of the bucket files. They are read for each run, so new credentials need no restart.
+    pub buckets: PathBuf,
+    pub runtime: R,
+    pub listener: L,
+    pub started: Instant,
+}
+
+/// Looks up a time zone in this machine's database.
+pub fn find_zone(name: &str) -> Option<TimeZone> {
+    TimeZone::get(name).ok()
+}
+
+fn filter(volume: Option<VolumeId>) -> Filter {
+    let name = volume.map(|id| id.to_string()).unwrap_or_default();
+    Filter { name, version: 0 }
+}
+
+/// Reads the tasks of one volume, or of all.
+pub async fn observe(
+    client: &MetadClient,
+    volume: Option<VolumeId>,
+) -> Result<Observation, MetadError> {
+    let volumes = client.volumes(filter(volume)).await?.list;
+    let schedules = client.schedules().await?;
+    Ok(Observation {
+        tasks: tasks(&schedules, &volumes, find_zone),
+        leader_unix_ms: schedules.now_unix_ms,
+    })
+}
+
+impl From<JobError> for RunError {
+    fn from(error: JobError) -> Self {
+        let of_bucket = matches!(error, JobError::Backup(BackupError::Bucket(_)));
+        Self::new(
+            if of_bucket {
+                Ending::BucketFailed
+            } else {
+                Ending::Failed
+            },
+            error,
+        )
+    }
+}
+
+impl<R, L> Live<R, L> {
+    fn open(&self, bucket: &str) -> Result<Repository, JobError> {
+        Repository::open(&self.buckets, bucket, self.cluster.timeout)
+    }
+
+    /// Returns `false` if the snapshot was deleted instead.
+    async fn until_complete(&self, volume: VolumeId, name: &str) -> Result<bool, MetadError> {
+        let mut filter = Filter {
+            name: format!("{volume}@{name}"),
+            version: 0,
+        };
+        loop {
+            let seen = self.cluster.client.snapshots(filter.clone()).await?;
+            if seen.list.iter().all(|snapshot| !snapshot.pending) {
+                return Ok(!seen.list.is_empty());
+            }
+            filter.version = seen.version;
+        }
+    }
+}
+
+impl<R: Runtime, L: Listener> Environment for Live<R, L> {
+    type Backup = (Repository, Box<Created>);
+
+    fn machine(&self) -> String {
+        jobs::machine()
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn local_unix_ms(&self) -> u64 {
+        unix_ms()
+    }
+
+    async fn sleep(&self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
+
+    fn report(&self, event: Event<'_>) {
+        self.listener.event(event);
+    }
+
+    async fn observe(&self, volume: Option<VolumeId>) -> Result<Observation, MetadError> {
+        observe(&self.cluster.client, volume).await
+    }
+
+    async fn command(&self, command: Command) -> Result<(), MetadError> {
+        self.cluster.client.run(command).await
+    }
+
+    async fn snapshots(&self, volume: VolumeId) -> Result<Vec<SnapshotView>, MetadError> {
+        Ok(self
+            .cluster
+            .client
+            .snapshots(filter(Some(volume)))
+            .await?
+            .list)
+    }
+
+    async fn create_snapshot(&self, task: &Task, name: &str) -> Result<(), RunError> {
+        let owner = SnapshotOwner::Schedule(task.record.schedule.clone());
+        self.cluster
+            .client
+            .create_owned_snapshot(task.volume, name.to_owned(), owner)
+            .await?;
+        let (volume, complete) = (&task.volume_name, self.until_complete(task.volume, name));
+        let problem = match tokio::time::timeout(self.cluster.timeout, complete).await {
+            Ok(Ok(true)) => return Ok(()),
+            Ok(Ok(false)) => "was deleted before it was complete".to_owned(),
+            Ok(Err(why)) => return Err(why.into()),
+            Err(_) => format!("is still pending; see `ubsctl volume explain {volume}`"),
+        };
+        Err(RunError::new(
+            Ending::Failed,
+            format!("snapshot {volume}@{name} {problem}"),
+        ))
+    }
+
+    fn check_bucket(&self, bucket: &str) -> Result<(), String> {
+        self.open(bucket).map(drop).map_err(|why| why.to_string())
+    }
+
+    async fn create_backup(&self, job: &Job) -> Result<(Self::Backup, u32, u64), RunError> {
+        let task = &job.task;
+        let repository = self.open(task.bucket().expect("the task is a backup"))?;
+        let mut options = CreateOptions::new(Uuid::from_bytes(task.volume.0));
+        (options.full, options.record) = (job.full, false);
+        options.schedule.clone_from(&task.name);
+        if task.name.is_none() {
+            // Manual backups and release 0.2 take no lease in metad, and may have just made the backup.
+            let still_due = async {
+                let now = self.observe(Some(task.volume)).await?;
+                let same = now.tasks.iter().find(|current| current.key() == task.key());
+                Ok(same.is_some_and(|current| current.is_due(now.leader_unix_ms)))
+            };
+            options.still_wanted = still_due.boxed_local();
+        }
+        match jobs::create(&repository, &self.cluster, &self.runtime, options).await? {
+            Outcome::Created(created) => {
+                let (number, time) = (created.job.number, created.point.snapshot.created_unix_ms);
+                Ok(((repository, created), number, time))
+            }
+            Outcome::Busy(holder) => Err(RunError::new(Ending::Skipped, BackupError::Busy(holder))),
+            Outcome::NotWanted => Err(RunError::new(Ending::Skipped, "it is no longer due")),
+        }
+    }
+
+    async fn verify(&self, (repository, created): &Self::Backup) -> Result<(), RunError> {
+        let (backup, seed) = ((created.place, created.job), fastrand::u64(..));
+        match verify_sample(
+            &repository.bucket,
+            backup,
+            &repository.cipher,
+            SAMPLE_EXTENTS,
+            seed,
+        )
+        .await
+        {
+            Ok(_) => Ok(()),
+            Err(why) if why.is_damage() => Err(RunError::new(Ending::Corrupt, why)),
+            Err(why) => Err(JobError::from(why).into()),
+        }
+    }
+
+    async fn finish_backup(
+        &self,
+        task: &Task,
+        (repository, mut created): Self::Backup,
+        policy: Option<&Policy>,
+    ) -> Result<(), RunError> {
+        if let Some(policy) = policy {
+            let retention = |all: &[BackupTime]| kept_backups(policy, task.name.as_deref(), all);
+            let volume = StoredVolume::new(created.place, task.volume_name.clone());
+            for retries_left in (0..=PRUNE_RETRIES).rev() {
+                let pruning = jobs::after_backup(
+                    &repository,
+                    &self.cluster,
+                    &self.runtime,
+                    &volume,
+                    Some(&retention),
+                );
+                created.pruned = pruning.await;
+                if retries_left == 0
+                    || !matches!(created.pruned, Err(JobError::Backup(BackupError::Busy(_))))
+                {
+                    break;
+                }
+                self.sleep(PRUNE_PAUSE).await;
+            }
+        }
+        self.listener.backup(&created);
+        Ok(created.pruned.map(drop)?)
+    }
+}

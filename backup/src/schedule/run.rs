@@ -1,0 +1,320 @@
+//! One run of one task: take the lease, make the backup or snapshot, apply retention, and record the outcome.
+
+use super::core::{Ending, Job, Policy, Task, TaskKey};
+use super::{Environment, Event, RunError};
+use control_api::client::MetadError;
+use control_state::{
+    Command, RefusalCode, RunOutcome, SnapshotOwner, Subject, VolumeChange, limits,
+};
+use futures::future::{Either, select};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+const RENEW_EVERY: Duration = Duration::from_millis(limits::RUN_LEASE_MS / 4);
+
+/// Below level 13, a failed backup is recorded as an event that begins with this text, the machine and a colon.
+/// Release 0.2 reads and writes the same text.
+pub fn failure_note_prefix(bucket: &str) -> String {
+    format!("no backup to bucket {bucket} from ")
+}
+
+/// The versions of the runs that this scheduler holds.
+#[derive(Debug, Default)]
+pub(super) struct Leases(RefCell<BTreeMap<TaskKey, u64>>);
+
+impl Leases {
+    pub(super) async fn release_all(&self, env: &impl Environment) {
+        let held: Vec<TaskKey> = self.0.borrow().keys().cloned().collect();
+        for key in held {
+            if let Err(why) = self.end(env, key, RunOutcome::Cancelled).await {
+                let text = format!("cannot release a run, so its lease has to expire: {why}");
+                return env.report(Event::Warning(&text));
+            }
+        }
+    }
+
+    async fn end(
+        &self,
+        env: &impl Environment,
+        key: TaskKey,
+        outcome: RunOutcome,
+    ) -> Result<(), MetadError> {
+        let Some(version) = self.0.borrow_mut().remove(&key) else {
+            return Ok(());
+        };
+        let (volume, schedule) = key;
+        let change = VolumeChange::EndRun {
+            schedule,
+            version,
+            outcome,
+        };
+        match env.command(Command::ChangeVolume { volume, change }).await {
+            // The schedule or the volume was deleted during the run.
+            Err(why) if why.refusal() == Some(RefusalCode::NotFound) => Ok(()),
+            ended => ended,
+        }
+    }
+}
+
+pub(super) struct Run<'a, E> {
+    pub(super) env: &'a E,
+    pub(super) leases: &'a Leases,
+    pub(super) job: Job,
+    pub(super) leader_unix_ms: u64,
+    /// The time that retention takes as the present.
+    pub(super) trusted_unix_ms: u64,
+}
+
+/// A backup or snapshot that was made.
+struct Made {
+    /// The number of the backup; 0 for a snapshot.
+    number: u32,
+    retention: Result<(), RunError>,
+}
+
+impl<E: Environment> Run<'_, E> {
+    /// A successful run returns why its retention failed, if it did.
+    pub(super) async fn perform(&self) -> Result<Option<String>, RunError> {
+        let task = &self.job.task;
+        self.begin().await?;
+        let made = match select(pin!(self.work()), pin!(self.renew())).await {
+            Either::Left((made, _)) => made,
+            Either::Right(((), work)) => work.await,
+        };
+        let outcome = match &made {
+            Ok(made) => RunOutcome::Succeeded(made.number),
+            Err(error) if error.ending == Ending::Skipped => RunOutcome::Cancelled,
+            Err(error) => RunOutcome::Failed(shortened(&error.message)),
+        };
+        if let (RunOutcome::Failed(why), Some(bucket), false) =
+            (&outcome, task.bucket(), task.is_leased)
+        {
+            let (prefix, machine) = (failure_note_prefix(bucket), self.env.machine());
+            self.note(&format!("{prefix}{machine}: {why}")).await;
+        }
+        let ended = self.leases.end(self.env, task.key(), outcome).await;
+        let made = made?;
+        ended.map_err(|why| {
+            RunError::new(
+                Ending::Failed,
+                format!("metad has not recorded the run: {why}"),
+            )
+        })?;
+        let Err(why) = made.retention else {
+            return Ok(None);
+        };
+        let text = format!("{task} succeeded, but its retention failed: {why}");
+        self.note(&text).await;
+        Ok(Some(text))
+    }
+
+    async fn change(&self, change: VolumeChange) -> Result<(), MetadError> {
+        let volume = self.job.task.volume;
+        self.env
+            .command(Command::ChangeVolume { volume, change })
+            .await
+    }
+
+    async fn begin(&self) -> Result<(), RunError> {
+        let task = &self.job.task;
+        if !task.is_leased {
+            return Ok(());
+        }
+        let (schedule, version) = (task.record.schedule.clone(), task.record.version);
+        let machine = self.env.machine();
+        match self
+            .change(VolumeChange::BeginRun {
+                schedule,
+                version,
+                machine,
+            })
+            .await
+        {
+            Ok(()) => {
+                self.leases.0.borrow_mut().insert(task.key(), version + 1);
+                Ok(())
+            }
+            Err(why)
+                if matches!(
+                    why.refusal(),
+                    Some(RefusalCode::StillUsed | RefusalCode::NotFound)
+                ) =>
+            {
+                Err(RunError::new(Ending::Skipped, why))
+            }
+            Err(why) => Err(why.into()),
+        }
+    }
+
+    /// Ends when the lease is lost. The work goes on, because the lease in the bucket protects a backup as well.
+    async fn renew(&self) {
+        let task = &self.job.task;
+        if !task.is_leased {
+            return;
+        }
+        loop {
+            self.env.sleep(RENEW_EVERY).await;
+            let (schedule, version) = (task.record.schedule.clone(), task.record.version + 1);
+            if let Err(why) = self
+                .change(VolumeChange::RenewRun { schedule, version })
+                .await
+            {
+                self.env.report(Event::Warning(&format!(
+                    "cannot renew the lease on {task}: {why}"
+                )));
+                if why.refusal().is_some() {
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn work(&self) -> Result<Made, RunError> {
+        let task = &self.job.task;
+        if let Some(why) = self.job.obstacle.clone().or_else(|| task.zone_error()) {
+            return Err(RunError::new(Ending::BucketFailed, why));
+        }
+        match task.bucket() {
+            Some(bucket) => self.back_up(bucket).await,
+            None => self.snapshot().await,
+        }
+    }
+
+    async fn back_up(&self, bucket: &str) -> Result<Made, RunError> {
+        let task = &self.job.task;
+        let (backup, number, at_unix_ms) = self.env.create_backup(&self.job).await?;
+        if let Err(error) = self.env.verify(&backup).await {
+            let name = format!("{}@{number}", task.volume_name);
+            let message = if error.ending == Ending::Corrupt {
+                self.discard_base(bucket).await;
+                format!(
+                    "backup {name} failed verification, and the next backup will be full: {error}"
+                )
+            } else {
+                format!("backup {name} could not be verified: {error}")
+            };
+            return Err(RunError::new(error.ending, message));
+        }
+        if task.name.is_none() {
+            let (bucket, point) = (bucket.to_owned(), number);
+            self.change(VolumeChange::BackedUp {
+                bucket,
+                point,
+                at_unix_ms,
+            })
+            .await?;
+        }
+        let policy = self.current_policy().await;
+        let usable = policy.as_ref().ok().and_then(Option::as_ref);
+        let pruned = self.env.finish_backup(task, backup, usable).await;
+        let retention = policy.and(pruned);
+        Ok(Made { number, retention })
+    }
+
+    /// Without its base snapshot, the next backup is full whichever machine or command makes it.
+    async fn discard_base(&self, bucket: &str) {
+        let (volume, owner) = (
+            self.job.task.volume,
+            SnapshotOwner::Backup(bucket.to_owned()),
+        );
+        let discard = async {
+            let snapshots = self.env.snapshots(volume).await?;
+            for base in snapshots.iter().filter(|s| s.owner == owner && !s.pending) {
+                let generation = base.generation;
+                self.env
+                    .command(Command::DeleteSnapshot { volume, generation })
+                    .await?;
+            }
+            Ok::<(), MetadError>(())
+        };
+        if let Err(why) = discard.await {
+            let text = format!("cannot delete the base snapshot of a corrupt backup: {why}");
+            self.env.report(Event::Warning(&text));
+        }
+    }
+
+    async fn snapshot(&self) -> Result<Made, RunError> {
+        let task = &self.job.task;
+        let existing = self.env.snapshots(task.volume).await?;
+        let taken: Vec<&str> = existing.iter().map(|s| s.name.as_str()).collect();
+        let name = task.snapshot_name(self.leader_unix_ms, &taken);
+        self.env.create_snapshot(task, &name).await?;
+        let mut deleted = Vec::new();
+        let retention = self.prune_snapshots(&mut deleted).await;
+        let (name, deleted) = (&name, &deleted);
+        self.env.report(Event::Snapshot {
+            task,
+            name,
+            deleted,
+        });
+        Ok(Made {
+            number: 0,
+            retention,
+        })
+    }
+
+    async fn prune_snapshots(&self, deleted: &mut Vec<String>) -> Result<(), RunError> {
+        let Some(policy) = self.current_policy().await? else {
+            return Ok(());
+        };
+        let (volume, schedule) = self.job.task.key();
+        let owner = SnapshotOwner::Schedule(schedule);
+        let mut own = self.env.snapshots(volume).await?;
+        own.retain(|snapshot| snapshot.owner == owner && !snapshot.pending);
+        let times: Vec<u64> = own.iter().map(|s| s.created_unix_ms).collect();
+        let expired = own
+            .into_iter()
+            .zip(policy.keeps(&times))
+            .filter(|(_, keep)| !keep);
+        let mut result = Ok(());
+        for (snapshot, _) in expired {
+            let generation = snapshot.generation;
+            match self
+                .env
+                .command(Command::DeleteSnapshot { volume, generation })
+                .await
+            {
+                Ok(()) => deleted.push(snapshot.name),
+                Err(why) if why.refusal().is_none() => return Err(why.into()),
+                // A view or a rollback uses it, or it is already deleted. A later run tries again.
+                Err(why)
+                    if matches!(
+                        why.refusal(),
+                        Some(RefusalCode::StillUsed | RefusalCode::NotFound)
+                    ) => {}
+                Err(why) => result = Err(why.into()),
+            }
+        }
+        result
+    }
+
+    /// A run can take hours, so retention uses the schedule as it is now. `None`: nothing is to be deleted.
+    async fn current_policy(&self) -> Result<Option<Policy>, RunError> {
+        let key = self.job.task.key();
+        let tasks = self.env.observe(Some(key.0)).await?.tasks;
+        let prunes = |task: &Task| !task.retention.keeps_all() && task.unknown_zone.is_none();
+        let current = tasks
+            .into_iter()
+            .find(|task| task.key() == key)
+            .filter(prunes);
+        Ok(current.map(|task| Policy {
+            retention: task.retention,
+            zone: task.zone,
+            now_unix_ms: self.trusted_unix_ms,
+        }))
+    }
+
+    async fn note(&self, text: &str) {
+        let (subject, text) = (Subject::Volume(self.job.task.volume), shortened(text));
+        if let Err(why) = self.env.command(Command::Note { subject, text }).await {
+            self.env
+                .report(Event::Warning(&format!("cannot record an event: {why}")));
+        }
+    }
+}
+
+fn shortened(text: &str) -> String {
+    text[..text.floor_char_boundary(limits::NOTE_BYTES_MAX)].to_owned()
+}

@@ -1,0 +1,183 @@
+//! `ubsctl schedule …`: named schedules for backups and snapshots.
+
+pub(crate) mod options;
+mod show;
+
+use crate::backup::{schedule::warn_of, scheduler};
+use crate::complete;
+use crate::context::{Context, Globals};
+use crate::failure::Failure;
+use crate::output::{done, remark};
+use clap::{ArgGroup, Subcommand};
+use control_state::{Command, Retention, Schedule, ScheduleAction, Selector, Timing};
+use options::{Settings, local_zone};
+use std::collections::BTreeMap;
+
+#[derive(Subcommand)]
+pub(crate) enum Verb {
+    /// Create a schedule for backups or snapshots.
+    #[command(
+        group = ArgGroup::new("destination").required(true).args(["bucket", "snapshots"]),
+        group = ArgGroup::new("which-volumes").required(true).multiple(true).args(["volume", "selector", "all_volumes"]),
+        group = ArgGroup::new("when").required(true).multiple(true).args(["every", "at"]),
+        after_help = "Examples:\n  \
+        ubsctl schedule create nightly --selector tier=gold --bucket site --at 02:30 --keep-daily 7 --keep-weekly 4\n  \
+        ubsctl schedule create hourly --volume data --snapshots --every 1h --keep-hourly 24\n  \
+        ubsctl schedule create weekend --all-volumes --bucket site --at 01:00 --days sat,sun --time-zone Europe/Berlin\n\
+        Schedules run where ubs-backups.service runs. A backup or snapshot is kept if any --keep option keeps it. \
+        A schedule deletes only what it has made itself."
+    )]
+    Create {
+        /// Name of the schedule. The names of its snapshots begin with it.
+        name: String,
+        /// Back up to this bucket, named after its file in /etc/ublkstor/buckets.
+        #[arg(long, value_name = "BUCKET")]
+        bucket: Option<String>,
+        /// Take snapshots, which stay in the cluster. Needs a --keep option.
+        #[arg(long)]
+        snapshots: bool,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// Change a schedule. Options that are not given keep their values.
+    #[command(after_help = "Examples:\n  ubsctl schedule set nightly --at 03:00\n  \
+        ubsctl schedule set nightly --keep-monthly 12 --keep-weekly 0    # 0 turns a tier off\n\
+        A new retention takes effect after the next successful run.")]
+    Set {
+        #[arg(add = complete::schedules())]
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// List the schedules, with their next run and their state.
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show a schedule, and its last and next run for each volume that it covers.
+    #[command(visible_alias = "info")]
+    Show {
+        #[arg(add = complete::schedules())]
+        name: String,
+    },
+    /// Run a schedule now, on this machine, for all of its volumes, and apply its retention.
+    Run {
+        #[arg(add = complete::schedules())]
+        name: String,
+    },
+    /// Stop running a schedule until it is resumed.
+    Pause {
+        #[arg(add = complete::schedules())]
+        name: String,
+    },
+    /// Resume a paused schedule.
+    Resume {
+        #[arg(add = complete::schedules())]
+        name: String,
+    },
+    /// Delete a schedule. Its backups and snapshots are kept.
+    #[command(visible_alias = "rm")]
+    Delete {
+        #[arg(add = complete::schedules())]
+        name: String,
+    },
+}
+
+pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
+    let context = &Context::new(globals)?;
+    match verb {
+        Verb::Create {
+            name,
+            bucket,
+            snapshots: _,
+            settings,
+        } => {
+            create(context, name, bucket.clone(), settings).await?;
+            bucket.iter().for_each(|bucket| warn_of(bucket, globals));
+            Ok(())
+        }
+        Verb::Set { name, settings } => set(context, &name, settings).await,
+        Verb::Ls => show::list(context).await,
+        Verb::Show { name } => show::show(context, &name).await,
+        Verb::Run { name } => {
+            find(context, &name).await?;
+            scheduler::run_once(context, globals, Some(&name)).await
+        }
+        Verb::Pause { name } => set_paused(context, &name, true).await,
+        Verb::Resume { name } => set_paused(context, &name, false).await,
+        Verb::Delete { name } => {
+            let sentence =
+                format!("schedule {name} is deleted; its backups and snapshots are kept");
+            context
+                .client
+                .command(Command::DeleteSchedule { name })
+                .await?;
+            done(context.format, &sentence);
+            Ok(())
+        }
+    }
+}
+
+async fn find(context: &Context, name: &str) -> Result<Schedule, Failure> {
+    let mut all = context.client.schedules().await?.list.into_iter();
+    all.find(|schedule| schedule.name == name)
+        .ok_or_else(|| Failure::not_found("schedule", name))
+}
+
+async fn create(
+    context: &Context,
+    name: String,
+    bucket: Option<String>,
+    settings: Settings,
+) -> Result<(), Failure> {
+    // The command line requires the options that replace this selector and this timing.
+    let mut schedule = Schedule {
+        name,
+        action: bucket.map_or(ScheduleAction::Snapshot, ScheduleAction::Backup),
+        selector: Selector::Labels(BTreeMap::new()),
+        timing: Timing::Every(0),
+        time_zone: local_zone(),
+        retention: Retention::default(),
+        paused: false,
+    };
+    settings.apply(context, &mut schedule).await?;
+    let (name, keeps_all) = (schedule.name.clone(), schedule.retention.keeps_all());
+    let update = false;
+    context
+        .client
+        .command(Command::SetSchedule { schedule, update })
+        .await?;
+    if keeps_all {
+        remark("ubsctl: the schedule has no --keep option, so it keeps all of its backups");
+    }
+    show::show(context, &name).await
+}
+
+async fn set(context: &Context, name: &str, settings: Settings) -> Result<(), Failure> {
+    if settings == Settings::default() {
+        return Err(Failure::usage(
+            "no setting was given; see `ubsctl schedule set --help`",
+        ));
+    }
+    let mut schedule = find(context, name).await?;
+    settings.apply(context, &mut schedule).await?;
+    let update = true;
+    context
+        .client
+        .command(Command::SetSchedule { schedule, update })
+        .await?;
+    show::show(context, name).await
+}
+
+async fn set_paused(context: &Context, name: &str, paused: bool) -> Result<(), Failure> {
+    let schedule = Schedule {
+        paused,
+        ..find(context, name).await?
+    };
+    let update = true;
+    context
+        .client
+        .command(Command::SetSchedule { schedule, update })
+        .await?;
+    let state = if paused { "paused" } else { "active" };
+    done(context.format, &format!("schedule {name} is {state}"));
+    Ok(())
+}

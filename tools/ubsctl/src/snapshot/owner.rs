@@ -1,0 +1,64 @@
+//! The owners of snapshots, and `ubsctl snapshot keep`.
+
+use super::{Which, full_name, snapshot};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::find::named;
+use crate::output::done;
+use control_api::SnapshotView;
+use control_state::{SnapshotOwner, VolumeChange};
+use shardmap::units::VolumeId;
+
+/// `user`, `backup:BUCKET` or `schedule:NAME`.
+pub(super) fn describe(owner: &SnapshotOwner) -> String {
+    match owner {
+        SnapshotOwner::User => "user".into(),
+        SnapshotOwner::Backup(bucket) => format!("backup:{bucket}"),
+        SnapshotOwner::Schedule(name) => format!("schedule:{name}"),
+    }
+}
+
+pub(super) async fn keep(context: &Context, which: &Which) -> Result<(), Failure> {
+    let found = snapshot(context, which).await?;
+    let name = full_name(&found);
+    match &found.owner {
+        // The bucket records the snapshot too, so the next backup would delete it whatever metad says.
+        SnapshotOwner::Backup(bucket) => {
+            return Err(Failure::usage(format!(
+                "{name} is the base of the next backup to bucket {bucket}, which replaces it; take your own snapshot with `ubsctl snapshot create`"
+            )));
+        }
+        SnapshotOwner::Schedule(_) => hand_to_user(context, &found).await?,
+        SnapshotOwner::User => {}
+    }
+    done(
+        context.format,
+        &format!("no schedule will delete snapshot {name}"),
+    );
+    Ok(())
+}
+
+/// Hands all scheduled snapshots of a volume to the user, so that they keep the volume when it is deleted.
+pub(crate) async fn keep_scheduled(context: &Context, volume: VolumeId) -> Result<(), Failure> {
+    let all = context
+        .client
+        .snapshots(named(&volume.to_string()))
+        .await?
+        .list;
+    for scheduled in all
+        .iter()
+        .filter(|s| matches!(s.owner, SnapshotOwner::Schedule(_)))
+    {
+        hand_to_user(context, scheduled).await?;
+    }
+    Ok(())
+}
+
+async fn hand_to_user(context: &Context, snapshot: &SnapshotView) -> Result<(), Failure> {
+    let (generation, owner) = (snapshot.generation, SnapshotOwner::User);
+    let change = VolumeChange::SnapshotOwner { generation, owner };
+    Ok(context
+        .client
+        .change_volume(snapshot.volume, change)
+        .await?)
+}
