@@ -18,7 +18,7 @@ end() {
 }
 trap 'end; rm -rf "$work"' EXIT
 
-# Nothing of this may find keys, or ask for any, elsewhere.
+# The servers and tools must not find other credentials, or ask a metadata service for any.
 for name in $(compgen -e | grep '^AWS_' || true); do unset "$name"; done
 export AWS_EC2_METADATA_DISABLED=true
 
@@ -69,7 +69,8 @@ begin_tls() {
     moto -c "$work/cert.pem" -k "$work/key.pem"
     curl -fsS --cacert "$work/cert.pem" -X PUT "https://127.0.0.1:$port/ublkstor" > /dev/null
     bucket_file "https://127.0.0.1:$port" testing testing
-    export SSL_CERT_FILE=$work/cert.pem
+    echo "ca_file = \"$work/cert.pem\"" >> "$UBS_TEST_BUCKET"
+    export CURL_CA_BUNDLE=$work/cert.pem
 }
 
 begin_s3s() {
@@ -126,36 +127,38 @@ from_conda() { # from_conda PACKAGE PROGRAM
 make_bucket() { # make_bucket KEY SECRET: as soon as the server, which answers already, can do it, and take an object
     local put=(curl -fsS -m 60 --aws-sigv4 aws:amz:garage:s3 --user "$1:$2" -o /dev/null)
     head -c 9M /dev/zero > "$work/first"
-    sooner_or_later "${put[@]}" -X PUT "http://127.0.0.1:$port/ublkstor"
-    sooner_or_later "${put[@]}" -T "$work/first" "http://127.0.0.1:$port/ublkstor/first"
+    retry "${put[@]}" -X PUT "http://127.0.0.1:$port/ublkstor"
+    retry "${put[@]}" -T "$work/first" "http://127.0.0.1:$port/ublkstor/first"
 }
-sooner_or_later() {
+retry() {
     for _ in $(seq 100); do
         "$@" 2>> "$work/log" && return
         sleep 0.2
     done
     cat "$work/log" >&2
-    say "in vain: $*"
+    say "timeout: $*"
     exit 1
 }
 
 begin_minio() {
     from_conda minio-server minio
     port=$(free_port)
-    MINIO_ROOT_USER=testing MINIO_ROOT_PASSWORD=testtest MINIO_SITE_REGION=garage MINIO_UPDATE=off MINIO_CI_CD=1 \
+    MINIO_ROOT_USER=testing MINIO_ROOT_PASSWORD=testtest MINIO_SITE_REGION=garage MINIO_CI_CD=1 \
+        MINIO_UPDATE=off MINIO_CALLHOME_ENABLE=off MINIO_BROWSER=off \
         "$servers/conda/bin/minio" server --quiet --address "127.0.0.1:$port" \
         --console-address "127.0.0.1:$(free_port)" "$work/minio" > "$work/log" 2>&1 &
     server=$!
     answers "$port"
     make_bucket testing testtest
     bucket_file "http://127.0.0.1:$port" testing testtest
+    export UBS_TEST_KEYS_COUNT=1
 }
 
 begin_seaweedfs() {
     from_conda seaweedfs weed
     port=$(free_port)
     mkdir -p "$work/weed"
-    # Whoever administrates it gets buckets that are not there made by the way.
+    # SeaweedFS creates missing buckets for an administrator, so the tests use an ordinary identity.
     printf '{"identities": [%s, %s]}' \
         '{"name": "admin", "credentials": [{"accessKey": "admin", "secretKey": "adminadmin"}], "actions": ["Admin"]}' \
         '{"name": "test", "credentials": [{"accessKey": "testing", "secretKey": "testtest"}], "actions": ["Read", "List", "Write"]}' \
@@ -165,7 +168,8 @@ begin_seaweedfs() {
         ports+=("-$part=$(free_port)")
     done
     "$servers/conda/bin/weed" server -dir="$work/weed" -ip=127.0.0.1 -ip.bind=127.0.0.1 "${ports[@]}" -volume.max=100 \
-        -master.volumeSizeLimitMB=64 -s3 -s3.port="$port" -s3.config="$work/weed.json" > "$work/log" 2>&1 &
+        -master.volumeSizeLimitMB=64 -master.telemetry=false -s3 -s3.port="$port" -s3.port.iceberg=0 \
+        -s3.config="$work/weed.json" > "$work/log" 2>&1 &
     server=$!
     answers "$port"
     make_bucket admin adminadmin
@@ -195,7 +199,7 @@ for name in "$@"; do
             s3s) but=(--skip in_parts_until_it_is_deleted --skip wrong_keys_and_buckets) ;;
         esac
         "$cargo" test -q --workspace --test servers --test restores -- --ignored "${but[@]}"
-        "$cargo" build -q --workspace --bins
+        "$cargo" build -q --workspace --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-bench
         tests/conform/backups.sh
     )
 done

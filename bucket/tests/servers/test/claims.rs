@@ -92,6 +92,22 @@ fn listings_go_on_after_any_name() {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
+fn foreign_names_are_listed_exactly_and_folder_markers_are_not() {
+    let client = S3::new(&config("foreign")).unwrap();
+    run(async {
+        // In byte order, which is not the order of servers that keep directories.
+        let names = ["m/a b+c", "m/a%20&<", "m/d-1", "m/d.1", "m/d/1", "m/é"];
+        for name in ["m/", "m/folder/"].iter().chain(&names) {
+            client.put(name, Bytes::new()).await.unwrap();
+        }
+        let found = list_all(&client, "").await.unwrap();
+        let found: Vec<_> = found.iter().map(|found| &found.name).collect();
+        assert_eq!(found, names);
+    });
+}
+
+#[test]
+#[ignore = "needs an S3 server: tests/conform/s3.sh"]
 fn what_is_there_already_is_told_or_written_again() {
     let client = S3::new(&config("absent")).unwrap();
     run(async {
