@@ -110,6 +110,10 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Starts daemons in a directory; they end with this value.
     pub(super) fn up(dir: &Path, shape: &[&str]) -> Result<Self> {
+        Self::with_stores_of(STORE_BYTES, dir, shape)
+    }
+
+    pub(super) fn with_stores_of(store_bytes: u64, dir: &Path, shape: &[&str]) -> Result<Self> {
         super::progress(&format!("a cluster: {}", shape.join(" ")));
         let ubsctl = std::env::current_exe()?.with_file_name("ubsctl");
         if !ubsctl.exists() {
@@ -121,7 +125,7 @@ impl Cluster {
             metad: String::new(),
             storageds: Vec::new(),
         };
-        let size = STORE_BYTES.to_string();
+        let size = store_bytes.to_string();
         let wishes = ["--store-bytes", &size, "--timeout", "60"];
         let up = [&["dev", "up"], shape, &wishes[..]].concat();
         // Children stay where their parent was when it started them.

@@ -1,6 +1,7 @@
 //! `ubs-bench scale`: metad with as many servers, hosts and volumes as a cluster may have, whose daemons are played; and
 //! what it costs to empty a real one.
 
+mod churn;
 mod crowd;
 mod lab;
 mod moving;
@@ -49,6 +50,9 @@ pub(crate) struct ScaleOptions {
     /// Only the smaller size, and shorter
     #[arg(long)]
     quick: bool,
+    /// Only measure the creation and deletion of many volumes
+    #[arg(long)]
+    churn_only: bool,
     /// Where the report goes; beside it, members keep their data
     #[arg(long, default_value = "target/bench/metad.json")]
     output: PathBuf,
@@ -78,7 +82,9 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let sizes = if options.quick {
+    let sizes = if options.churn_only {
+        &[]
+    } else if options.quick {
         &SIZES[..1]
     } else {
         &SIZES[..]
@@ -88,7 +94,10 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
         std::fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
         anyhow::Ok(Scratch(dir))
     };
-    let moved = moving::measure(&new_scratch()?.0)?;
+    let mut results = Vec::new();
+    if !options.churn_only {
+        results = moving::measure(&new_scratch()?.0)?.budgets();
+    }
     let mut all = Vec::new();
     for size in sizes {
         let scratch = new_scratch()?;
@@ -99,17 +108,22 @@ pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
                 .with_context(|| size.name)?,
         );
     }
-    let budgets = [moved.budgets(), budgets(&all)].concat();
+    if !all.is_empty() {
+        results.extend(budgets(&all));
+    }
+    let scratch = new_scratch()?;
+    let churn = churn::measure(&scratch.0, options.quick);
+    results.extend(tokio::task::LocalSet::new().block_on(&runtime, churn)?);
     let about = serde_json::json!({
         "quick": options.quick,
         "seconds": began.elapsed().as_secs_f64(),
         "processors": crate::cpu::processors()?,
         "loadavg": std::fs::read_to_string("/proc/loadavg")?.trim(),
     });
-    let text = serde_json::to_string_pretty(&report::document(&budgets, about))?;
+    let text = serde_json::to_string_pretty(&report::document(&results, about))?;
     std::fs::write(&options.output, text + "\n")
         .with_context(|| options.output.display().to_string())?;
-    println!("{}", report::markdown(&budgets));
+    println!("{}", report::markdown(&results));
     println!("{}", options.output.display());
     Ok(())
 }

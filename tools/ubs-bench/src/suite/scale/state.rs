@@ -68,7 +68,7 @@ pub(super) fn make(size: Size) -> Result<State> {
     Ok(maker.state)
 }
 
-fn new_server(number: u32) -> NewServer {
+pub(super) fn new_server(number: u32) -> NewServer {
     let uuid = Uuid::from_u128(0x1_0000 + u128::from(number));
     let [.., high, low] = number.to_be_bytes();
     NewServer {
@@ -92,7 +92,7 @@ pub(super) fn new_host(number: u32) -> NewHost {
 }
 
 /// As ids are: in no order.
-fn volume_id(number: u32) -> VolumeId {
+pub(super) fn volume_id(number: u32) -> VolumeId {
     let spread = (u128::from(number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
     VolumeId(Uuid::from_u128(spread).into_bytes())
 }
