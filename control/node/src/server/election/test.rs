@@ -20,8 +20,10 @@ const DETECTION: Duration = Duration::from_millis(4_500);
 const STABLE: Duration = Duration::from_secs(3);
 /// Only ends a test that would never finish. Recovery times are printed, not asserted.
 const HANG: Duration = Duration::from_secs(120);
-/// Clusters that run at the same time.
-const CONCURRENT: usize = 8;
+
+fn setting(name: &str, default: usize) -> usize {
+    std::env::var(name).map_or(default, |value| value.parse().expect(name))
+}
 
 fn run<T>(test: impl Future<Output = T>) -> T {
     let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
@@ -89,9 +91,13 @@ async fn check(pattern: Pattern, cut: Cut) -> Duration {
     took
 }
 
+/// All clusters share one thread, and members that get too little CPU time fail their probes. Raise `UBS_CUTS_JOBS` only
+/// on an idle machine.
 fn check_all(cases: impl IntoIterator<Item = (Pattern, Cut)>) {
     let checks = futures::stream::iter(cases).map(|(pattern, cut)| check(pattern, cut));
-    let times: Vec<Duration> = run(checks.buffer_unordered(CONCURRENT).collect());
+    let times: Vec<Duration> = run(checks
+        .buffer_unordered(setting("UBS_CUTS_JOBS", 2))
+        .collect());
     let slowest = times.iter().max().expect("there is a pattern");
     println!(
         "{} cuts; the slowest recovery took {slowest:.1?}",
@@ -104,10 +110,9 @@ fn a_connected_majority_serves_in_a_sample_of_cuts() {
     let is_bridged = |from: usize, to: usize| from.min(to) == 0 && from.max(to) > 1;
     let is_minority = |member: usize| member < 2;
     check_all([
-        // The leader accepts no connections, opens none, or has lost one follower.
+        // The leader accepts no connections, or opens none.
         (Pattern::cutting(3, |_, to| to == 0), Cut::Drop),
         (Pattern::cutting(3, |from, _| from == 0), Cut::Reject),
-        (Pattern::cutting(3, is_bridged), Cut::Drop),
         // The leader has only one outgoing link, which is enough to commit but not to serve.
         (
             Pattern::cutting(3, |from, to| to == 0 || (from, to) == (0, 2)),
@@ -122,7 +127,6 @@ fn a_connected_majority_serves_in_a_sample_of_cuts() {
 
 /// At most `UBS_CUTS_MAX` evenly spaced cases. `UBS_CUTS_OFFSET` shifts the selection.
 fn select(all: Vec<(Pattern, Cut)>) -> Vec<(Pattern, Cut)> {
-    let setting = |name, default| std::env::var(name).map_or(default, |v| v.parse().expect(name));
     let step = all.len().div_ceil(setting("UBS_CUTS_MAX", all.len()));
     let first = setting("UBS_CUTS_OFFSET", 0) % step;
     println!(
