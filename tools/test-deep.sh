@@ -46,6 +46,8 @@ run_part() {
         sim-canary) program ubs-sim canary --all --known tools/ubs-sim/canaries.txt ;;
         histories) PROPTEST_CASES=2000 UBS_SEEDS=3000 unit_tests histor crash survive seed possible ;;
         fuzz-nbd) UBS_FUZZ_SECONDS=${UBS_FUZZ_SECONDS:-120} unit_tests fuzz ;;
+        metad-cuts) UBS_CUTS_MAX=${UBS_CUTS_MAX:-200} UBS_CUTS_OFFSET=${UBS_CUTS_OFFSET:-$((16#$(git rev-parse --short=7 HEAD)))} \
+            unit_tests --ignored --nocapture in_every_cut ;;
         upgrade-*) tests/upgrade/run.sh "${1#upgrade-}" ;;
         drills) tests/drills/run.sh ;;
         s3) tests/conform/s3.sh moto ;;

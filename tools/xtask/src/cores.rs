@@ -17,6 +17,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("host/src/core", None),
     ("server/src", None),
     ("shardmap/src", None),
+    ("control/node/src/election", None),
     ("slice/src", None),
 ];
 
