@@ -3,7 +3,9 @@
 
 use super::calendar::{next_after, zoned};
 use control_api::{BackupView, SchedulesView, VolumeView};
-use control_state::{Retention, RunRecord, Schedule, ScheduleAction, Timing, unnamed_schedule};
+use control_state::{
+    Retention, RunRecord, Schedule, ScheduleAction, Selector, Timing, unnamed_schedule,
+};
 use jiff::tz::TimeZone;
 use shardmap::level::Level;
 use shardmap::units::VolumeId;
@@ -43,7 +45,9 @@ pub fn tasks(
     let mut all = Vec::new();
     for volume in volumes.iter().filter(|volume| !volume.is_deleted()) {
         for record in &volume.runs {
-            if let Some((schedule, zone)) = by_name.get(record.schedule.as_str()) {
+            if let Some((schedule, zone)) = by_name.get(record.schedule.as_str())
+                && !skips_incomplete(schedule, volume)
+            {
                 all.push(Task::named(volume, schedule, zone.as_ref(), record));
             }
         }
@@ -51,6 +55,16 @@ pub fn tasks(
         all.extend(unnamed.map(|backups| Task::unnamed(volume, backups, schedules)));
     }
     all
+}
+
+/// An import or a restore fills a volume under a temporary name, and labels it only at the end. A schedule for all volumes
+/// must not take it meanwhile: the backup would be incomplete, and a snapshot would block the cleanup after a failure.
+fn skips_incomplete(schedule: &Schedule, volume: &VolumeView) -> bool {
+    let selects_all = matches!(&schedule.selector, Selector::Labels(labels) if labels.is_empty());
+    selects_all
+        && ["importing-", "restoring-"]
+            .iter()
+            .any(|prefix| volume.name.starts_with(prefix))
 }
 
 impl Task {

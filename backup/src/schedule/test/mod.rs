@@ -160,6 +160,21 @@ fn missed_runs_are_made_up_once_and_reported_meanwhile() {
 }
 
 #[test]
+fn a_schedule_for_all_volumes_waits_until_a_restore_is_complete() {
+    let world = World::new(1, Level::NEWEST, 1);
+    world
+        .change(id(1), VolumeChange::Rename("restoring-data".into()))
+        .unwrap();
+    world.create(hourly("hourly", Some("site"), 9));
+    world.run_for(10 * MINUTE);
+    world
+        .change(id(1), VolumeChange::Rename("data".into()))
+        .unwrap();
+    world.run_for(10 * MINUTE);
+    assert_eq!(world.minutes("site"), [10]);
+}
+
+#[test]
 fn several_machines_make_each_backup_and_snapshot_once() {
     for seed in 0..8 {
         let world = World::new(seed, Level::NEWEST, 3);
