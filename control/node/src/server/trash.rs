@@ -15,6 +15,13 @@ pub(super) async fn empty(node: &Rc<Node>) {
         let volumes = scene.state.volumes.iter();
         let due = volumes.filter(|(_, v)| v.trash.is_some_and(|t| t.until_unix_ms <= now));
         let due = due.filter(|(_, v)| !v.retired && v.phase != control_state::Phase::Deleting);
+        // A volume stays in the trash until its clones have left it.
+        let due = due.filter(|(id, _)| {
+            scene
+                .state
+                .clones_of(**id, None)
+                .all(|clone| clone.phase == control_state::Phase::Deleting)
+        });
         due.map(|(id, _)| *id).take(REMOVED_PER_LOOK).collect()
     });
     for volume in due {

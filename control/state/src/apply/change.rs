@@ -13,6 +13,7 @@ use super::super::limits;
 use super::super::model::{Phase, State, Trash, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use super::clone::{Deletion, origin_is_not_in_trash};
 use super::cluster::check_labels_of;
 use super::snapshot::not_ready;
 use super::snapshot_owner::has_needed_snapshots;
@@ -119,7 +120,7 @@ impl Step<'_> {
 
     fn trash(&mut self, id: VolumeId, with_snapshots: bool, keep_s: u64) -> Result<Reply, Refusal> {
         check_keep(keep_s)?;
-        self.may_delete(id, with_snapshots)?;
+        self.may_delete(id, with_snapshots, Deletion::ToTrash)?;
         let trash = self.kept_for(keep_s);
         let volume = self.volume(id)?;
         if volume.is_deleted() {
@@ -162,6 +163,7 @@ impl Step<'_> {
         let name = Some(name).filter(|name| !name.is_empty());
         let name = name.unwrap_or_else(|| volume.name.clone());
         check_free_name(self.state, &name)?;
+        origin_is_not_in_trash(self.state, &self.state.volumes[&id])?;
         let volume = self.volume(id)?;
         (volume.name, volume.trash, volume.retired) = (name, None, false);
         self.apply_schedules(id, true);

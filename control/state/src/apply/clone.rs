@@ -201,16 +201,62 @@ fn check_depth(state: &State, of: &Volume, origin: Origin) -> Result<(), Refusal
     ))
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Deletion {
+    ToTrash,
+    Final,
+}
+
+/// A volume that is kept for its snapshots is not in the trash, because its snapshots are still in use.
+fn is_in_trash(volume: &Volume) -> bool {
+    volume.trash.is_some() && !volume.retired
+}
+
+/// Refuses to restore a clone alone, because the volume that it reads from would expire under it.
+pub(super) fn origin_is_not_in_trash(state: &State, clone: &Volume) -> Result<(), Refusal> {
+    let origin = clone
+        .clone_of
+        .and_then(|origin| state.volumes.get(&origin.volume));
+    match origin.filter(|origin| state.level() >= Level(13) && is_in_trash(origin)) {
+        None => Ok(()),
+        Some(Volume { name, .. }) => Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!(
+                "volume {} is a clone of volume {name}, which is in the trash",
+                clone.name
+            ),
+            format!(
+                "restore both: `ubsctl volume restore {name} {}`",
+                clone.name
+            ),
+        )),
+    }
+}
+
 /// Refuses to delete a volume that clones show. Those that are being deleted do not come back, and their slices go first.
-pub(super) fn has_no_clones(state: &State, id: VolumeId) -> Result<(), Refusal> {
+/// From level 13, a volume may follow its clones into the trash.
+pub(super) fn has_no_clones(
+    state: &State,
+    id: VolumeId,
+    deletion: Deletion,
+) -> Result<(), Refusal> {
+    let is_kept = |clone: &Volume| state.level() >= Level(13) && is_in_trash(clone);
     let clones = state.clones_of(id, None);
     let clones = clones.filter(|v| state.level() < Level(12) || v.phase != Phase::Deleting);
-    let clones: Vec<&str> = clones.map(|v| v.name.as_str()).collect();
+    let clones: Vec<&Volume> = clones
+        .filter(|v| deletion == Deletion::Final || !is_kept(v))
+        .collect();
+    let all_are_kept = clones.iter().all(|clone| is_kept(clone));
+    let clones: Vec<&str> = clones.iter().map(|v| v.name.as_str()).collect();
     let Some(first) = clones.first() else {
         return Ok(());
     };
     let (of, names) = (state.volume_name(id), clones.join(", "));
     let mut remedy = format!("delete them first (`ubsctl volume delete {first}`)");
+    if all_are_kept {
+        remedy = "they are in the trash; remove them first (`ubsctl volume delete UUID --now`), or move this volume to \
+                  the trash too (--keep-for)".into();
+    }
     if state.level() < Level(12) {
         remedy.push_str(", and wait until they are gone (`ubsctl volume ls`)");
     }

@@ -392,7 +392,7 @@ fn check_labels(new: &NewServer) -> Result<(), Refusal> {
 }
 
 /// `who`: what is to have them.
-pub(super) fn check_labels_of(who: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
+pub fn check_labels_of(who: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     if labels.len() > limits::LABELS_MAX {
         return Err(Refusal::invalid(
             format!("{who} has {} labels", labels.len()),

@@ -31,6 +31,7 @@ mod view;
 mod volume;
 
 pub(crate) use attach::shard_without;
+pub use cluster::check_labels_of;
 pub(crate) use maintenance::maintenance_of;
 pub use reseat::newcomers;
 pub(crate) use volume::no_such_label;

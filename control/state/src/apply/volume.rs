@@ -8,7 +8,7 @@ use super::super::model::{
 };
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
-use super::clone::has_no_clones;
+use super::clone::{Deletion, has_no_clones};
 use super::device::check_sector_size;
 use super::reseat::{bytes_at, domain_of};
 use super::view::not_shown;
@@ -395,7 +395,7 @@ impl Step<'_> {
         id: VolumeId,
         with_snapshots: bool,
     ) -> Result<Reply, Refusal> {
-        self.may_delete(id, with_snapshots)?;
+        self.may_delete(id, with_snapshots, Deletion::Final)?;
         let volume = &self.state.volumes[&id];
         if volume.phase == Phase::Deleting {
             return Ok(Reply::Done);
@@ -445,7 +445,12 @@ impl Step<'_> {
     }
 
     /// Refuses to delete what somebody has or needs.
-    pub(super) fn may_delete(&self, id: VolumeId, with_snapshots: bool) -> Result<(), Refusal> {
+    pub(super) fn may_delete(
+        &self,
+        id: VolumeId,
+        with_snapshots: bool,
+        deletion: Deletion,
+    ) -> Result<(), Refusal> {
         let volume = self.not_attached(id)?;
         if volume.phase == Phase::Deleting {
             return Ok(());
@@ -468,7 +473,7 @@ impl Step<'_> {
             ));
         }
         not_shown(self.state, id, None)?;
-        has_no_clones(self.state, id)
+        has_no_clones(self.state, id, deletion)
     }
 
     pub(super) fn confirm_slice(

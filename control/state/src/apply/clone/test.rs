@@ -2,7 +2,8 @@
 
 use crate::desire::slices_of_server;
 use crate::test::{self, Cluster0, VOL, asks};
-use crate::{Command, DesiredSlice, Origin, Phase, RefusalCode, Reply, SliceParent};
+use crate::{Command, DesiredSlice, Origin, Phase, RefusalCode, Reply, SliceParent, VolumeChange};
+use shardmap::level::Level;
 use shardmap::units::{Generation, Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -225,4 +226,45 @@ fn when_all_stores_are_lost_volumes_with_clones_can_be_forgotten() {
         it.run(Command::RemoveStore { store });
     }
     assert!(it.state.volumes.is_empty() && it.state.stores.is_empty());
+}
+
+#[test]
+fn a_volume_follows_its_clone_into_the_trash_and_leaves_it_first() {
+    let change = |volume, change| Command::ChangeVolume { volume, change };
+    let trash = |volume| {
+        change(
+            volume,
+            VolumeChange::Trash {
+                with_snapshots: true,
+                keep_s: 60,
+            },
+        )
+    };
+    let restore = |volume| change(volume, VolumeChange::Restore(String::new()));
+    let with_clone_in_trash = |level| {
+        let mut it = Cluster0::at_level(level, 3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        it.run(asks::snapshot(&[VOL], "mon"));
+        it.run(asks::complete(VOL, epoch, 1));
+        it.run(Command::ClearDesiredAttachment { volume: VOL });
+        it.run(Command::Detach { volume: VOL, epoch });
+        it.run(create(CLONE, "c", VOL, 1));
+        it.confirm_all();
+        assert_eq!(it.refused(trash(VOL)), RefusalCode::StillUsed);
+        assert_eq!(it.run(trash(CLONE)), Reply::Done);
+        it
+    };
+    assert_eq!(
+        with_clone_in_trash(Level(12)).refused(trash(VOL)),
+        RefusalCode::StillUsed
+    );
+
+    let mut it = with_clone_in_trash(Level(13));
+    assert_eq!(it.run(trash(VOL)), Reply::Done);
+    assert_eq!(it.refused(asks::delete(VOL, true)), RefusalCode::StillUsed);
+    assert_eq!(it.refused(restore(CLONE)), RefusalCode::NotReady);
+    assert_eq!(it.run(restore(VOL)), Reply::Done);
+    assert_eq!(it.run(restore(CLONE)), Reply::Done);
+    assert!(it.state.volumes.values().all(|v| !v.is_deleted()));
 }
