@@ -64,7 +64,9 @@ pub enum PrepareError {
         what: &'static str,
         found_bytes: u64,
     },
-    #[error("{path}: not a ublkstor store; run `ubsctl store prepare {path}`")]
+    #[error(
+        "{path}: not a ublkstor store; run `ubsctl store prepare {path}`, or `ubsctl store replace STORE {path}` if it replaces a lost disk"
+    )]
     NotAStore { path: String },
     #[error(
         "{path}: format version {found}, this release knows {VERSION}; use the release that wrote it"
@@ -78,6 +80,9 @@ pub enum PrepareError {
     #[error("{path}: both superblocks are damaged ({why})")]
     Damaged { path: String, why: &'static str },
 }
+
+/// How many bytes at each end of a device are zeroed when it is prepared.
+const WIPED_BYTES: usize = 128 * 1024;
 
 /// `O_EXCL` without `O_CREAT`: on a block device, fail if anyone else holds it.
 const O_EXCL: i32 = 0o200;
@@ -464,14 +469,14 @@ fn directory_of(sb: &Superblock) -> impl Iterator<Item = (u64, Vec<u8>)> {
 /// Everything else first, the superblock last: half a store is none.
 fn write_store(target: &Target<'_>, sb: &Superblock) -> Result<(), PrepareError> {
     let write = |bytes: &[u8], offset| target.io("write", target.file.write_all_at(bytes, offset));
-    let blank = vec![0; HEAD_BYTES];
+    let blank = vec![0; WIPED_BYTES];
     write(&blank, 0)?;
-    write(&blank[..TAIL_BYTES], target.bytes - TAIL_BYTES as u64)?;
+    write(&blank, target.bytes - WIPED_BYTES as u64)?;
     // The ring must not hold records of an earlier life of the same store.
     let ring = crate::core::format::geometry::JOURNAL_OFFSET;
     let mut at = 0;
     while at < sb.geometry.journal_bytes {
-        let len = (sb.geometry.journal_bytes - at).min(HEAD_BYTES as u64);
+        let len = (sb.geometry.journal_bytes - at).min(WIPED_BYTES as u64);
         write(
             &blank[..usize::try_from(len).expect("at most 128 KiB")],
             ring + at,
