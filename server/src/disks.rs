@@ -112,6 +112,18 @@ impl Server {
         copy.and_then(|disk| disk.failure.as_deref())
     }
 
+    /// A store that does not open recommends `store prepare`, because it does not know what was at its path before.
+    /// That would create a second, empty store. If a store was there, `store replace` refills the disk instead.
+    fn with_remedy_for_known_store(&self, index: usize, why: String) -> String {
+        match self.stores.get(&self.disks[index].path) {
+            Some(store) => why.replace(
+                "ubsctl store prepare",
+                &format!("ubsctl store replace {store}"),
+            ),
+            None => why,
+        }
+    }
+
     fn say_not_opened(&self, index: usize, why: &String, out: &mut Vec<Effect>) {
         if self.disks[index].failure.as_ref() != Some(why) {
             out.push(Effect::NotOpened(why.clone()));
@@ -131,6 +143,7 @@ impl Server {
                 self.on_opened(index, *facts, out);
             }
             StoreNews::Failed(fault, why) => {
+                let why = self.with_remedy_for_known_store(index, why);
                 self.say_not_opened(index, &why, out);
                 self.on_failed(now, index, fault);
                 self.is_out(index, why);

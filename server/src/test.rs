@@ -468,6 +468,29 @@ fn a_disk_that_changes_its_place_keeps_its_name() {
 }
 
 #[test]
+fn a_blank_disk_is_to_be_replaced_if_a_store_was_at_its_path_and_prepared_otherwise() {
+    let (mut scene, _) = Scene::begin(2, Memory::default());
+    scene.look(0, Some(A));
+    scene.look(1, None);
+    scene.open(0, A, 5);
+    let blank = || {
+        let why = store::OpenFault::NotAStore { path: "/d".into() };
+        StoreNews::Failed(Fault::Medium, why.to_string())
+    };
+    let new = format!("{:?}", scene.store(1, blank()));
+    assert!(new.contains("`ubsctl store prepare /d`"), "{new}");
+    scene.store(0, StoreNews::Poisoned("pulled".into()));
+    scene.store(0, StoreNews::Released);
+    scene.wait(1000);
+    scene.look(0, None);
+    let known = format!("{:?}", scene.store(0, blank()));
+    assert!(
+        known.contains(&format!("`ubsctl store replace {A} /d`")),
+        "{known}"
+    );
+}
+
+#[test]
 fn a_slice_is_made_on_the_store_that_metad_named_and_confirmed() {
     let mut scene = Scene::serving(5);
     let slice = DesiredSlice {
