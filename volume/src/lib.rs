@@ -5,6 +5,7 @@
 
 pub mod api;
 pub mod core;
+pub mod latency;
 pub mod limits;
 pub mod shell;
 

@@ -1,12 +1,15 @@
 //! clientd's figures for a scrape, gathered on the reactor thread when asked.
 
-use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use std::time::Duration;
 use volume::Volumes;
+use volume::latency::Histogram;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct VolumeKind {
@@ -18,6 +21,55 @@ struct VolumeKind {
 struct ReplicaKind {
     volume: String,
     store: u32,
+}
+
+/// A copy of the histograms that the data path keeps.
+#[derive(Debug)]
+struct Histograms(Vec<(VolumeKind, Histogram)>);
+
+impl Histograms {
+    fn of(volumes: &Volumes) -> Self {
+        let timed = volumes
+            .list()
+            .filter_map(|id| Some((id, volumes.latencies(id)?)));
+        let all = timed.flat_map(|(id, of)| {
+            let kinds = [
+                ("reads", of.reads),
+                ("writes", of.writes),
+                ("flushes", of.flushes),
+            ];
+            kinds.map(|(kind, histogram)| {
+                (
+                    VolumeKind {
+                        volume: id.to_string(),
+                        kind,
+                    },
+                    histogram,
+                )
+            })
+        });
+        Self(all.collect())
+    }
+}
+
+impl EncodeMetric for Histograms {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> std::fmt::Result {
+        let seconds = |ns| Duration::from_nanos(ns).as_secs_f64();
+        for (labels, histogram) in &self.0 {
+            let buckets = histogram
+                .buckets()
+                .map(|(bound, count)| (bound.map_or(f64::INFINITY, seconds), count));
+            let buckets: Vec<(f64, u64)> = buckets.collect();
+            let (sum, count) = (seconds(histogram.sum_ns()), histogram.count());
+            let mut series = encoder.encode_family(labels)?;
+            series.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
 }
 
 /// Everything, as of now.
@@ -81,6 +133,8 @@ pub(crate) fn registry(volumes: &Volumes, reactor: reactor::Counters) -> Registr
         dirty,
     );
     registry.register("volume_redundancy", "Stores in sync and in all", redundancy);
+    let help = "Duration of the successful requests of a volume";
+    registry.register("volume_latency_seconds", help, Histograms::of(volumes));
     daemon::metrics::register_reactor(&mut registry, reactor);
     registry
 }
@@ -148,6 +202,7 @@ mod test {
         let registry = registry(&volumes, reactor::Counters::default());
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        assert_eq!(text.matches("le=\"+Inf\"").count(), 3, "{text}");
         let there = interface::metrics("clientd", &text);
         interface::keep("metrics-clientd.txt", &there);
     }

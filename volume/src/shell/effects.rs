@@ -48,7 +48,9 @@ impl Volumes {
                 }
                 self.send(io, (slot, turn), command, to, what);
             }
-            Effect::Complete { op, result } => hosted.complete(op, result, events),
+            Effect::Complete { op, result } => {
+                hosted.complete(op, result, Moment(io.now_ns()), events)
+            }
             Effect::Found { op, found } => hosted.found(op, found),
             Effect::DropCopy(copy) => hosted.drop_copy(copy),
             Effect::Arm { timer, at } => self.arm(io, slot, timer, at),

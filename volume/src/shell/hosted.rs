@@ -7,6 +7,7 @@ use crate::core::{
     AttachFault, CopyId, Effect, Event, HostFault, HostWhat, Members, OpId, Outbox, Payload,
     Position, PresentBlocks, Replicator, RequestId, STRIDE_MAX, Timer, View,
 };
+use crate::latency::Latencies;
 use reactor::{Buf, BufMut, TimerId};
 use shardmap::generations::{SnapshotNews, SnapshotStep};
 use shardmap::grant::{Found, MembershipRequest};
@@ -32,6 +33,7 @@ pub(super) enum CallBuffer {
 pub(super) struct Call {
     pub(super) id: u64,
     pub(super) what: HostWhat,
+    pub(super) submitted: Moment,
     pub(super) buffer: CallBuffer,
     /// What a request for changes has found.
     pub(super) found: Option<PresentBlocks>,
@@ -161,6 +163,7 @@ pub(super) struct Hosted {
     pub(super) copies: BTreeMap<CopyId, CopyBuffer>,
     pub(super) timers: BTreeMap<Timer, TimerId>,
     pub(super) counters: VolumeCounters,
+    pub(super) latencies: Latencies,
     pub(super) next_op: u64,
     /// The core has ended; told once every buffer is at home.
     pub(super) farewell: Option<VolumeEvent>,
@@ -216,6 +219,7 @@ impl Hosted {
             copies: BTreeMap::new(),
             timers: BTreeMap::new(),
             counters: VolumeCounters::default(),
+            latencies: Latencies::default(),
             next_op: 0,
             farewell: None,
         }
@@ -467,6 +471,7 @@ impl Hosted {
         &mut self,
         op: OpId,
         result: Result<(), HostFault>,
+        now: Moment,
         events: &mut Vec<VolumeEvent>,
     ) {
         let call = self
@@ -477,6 +482,14 @@ impl Hosted {
             call.result.replace(result).is_none(),
             "{op:?} completed twice"
         );
+        let took_ns = now.0.saturating_sub(call.submitted.0);
+        match call.what {
+            _ if result.is_err() => {}
+            HostWhat::Read(_) => self.latencies.reads.record(took_ns),
+            HostWhat::Write { .. } => self.latencies.writes.record(took_ns),
+            HostWhat::Flush => self.latencies.flushes.record(took_ns),
+            HostWhat::Zero { .. } | HostWhat::Changes { .. } => {}
+        }
         self.tell_if_home(op, events);
     }
 

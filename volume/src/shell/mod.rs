@@ -21,6 +21,7 @@ use crate::core::{
     Command, CommandId, Config, CopyId, Event, Grant, HostWhat, OpId, Position, Replicator,
     RequestId, STRIDE_MAX, Timer, Verdict,
 };
+use crate::latency::Latencies;
 use crate::limits::HOST_OPS_MAX;
 use hosted::{Call, CallBuffer, Hosted, Machine};
 use nvmf::initiator::{self, Initiator, InitiatorEvent};
@@ -28,7 +29,7 @@ use reactor::{Completion, Driver, Token};
 use servers::{Link, Path, Server};
 use shardmap::generations::VolumeGenerations;
 use shardmap::map::VolumeMap;
-use shardmap::units::{BlockRange, Generation, StoreId, VolumeId};
+use shardmap::units::{BlockRange, Generation, Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 
 /// What all volumes of a reactor share.
@@ -297,6 +298,7 @@ impl Volumes {
             Call {
                 id: request.id,
                 what,
+                submitted: Moment(io.now_ns()),
                 buffer,
                 found: None,
                 result: None,
@@ -462,6 +464,11 @@ impl Volumes {
             stores: stores.collect(),
             counters: hosted.counters,
         })
+    }
+
+    pub fn latencies(&self, volume: VolumeId) -> Option<&Latencies> {
+        let slot = &self.slots[*self.by_id.get(&volume)? as usize];
+        slot.hosted.as_ref().map(|hosted| &hosted.latencies)
     }
 
     pub fn list(&self) -> impl Iterator<Item = VolumeId> + '_ {

@@ -11,6 +11,18 @@ use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 #[test]
+fn reads_and_writes_are_timed_separately() {
+    let mut cluster = Cluster::attached(1);
+    cluster.write(0, 8, 1);
+    cluster.write(8, 8, 2);
+    cluster.read(0, 8);
+    let timed = *cluster.app.borrow().volumes.latencies(VOLUME).unwrap();
+    let counts = [timed.reads, timed.writes, timed.flushes].map(|histogram| histogram.count());
+    assert_eq!(counts, [1, 2, 0]);
+    assert!((1..SECOND_NS).contains(&timed.reads.sum_ns()), "{timed:?}");
+}
+
+#[test]
 fn a_write_across_shards_reaches_every_store_and_reads_back() {
     let mut cluster = Cluster::attached(1);
     cluster.write(1008, 32, 0xab);
