@@ -166,7 +166,8 @@ pub(crate) enum Verb {
         ubsctl snapshot import --from tue.ubs --to data.img     # on top of that\n  \
         ubsctl snapshot import --from mon.ubs --to /dev/ublkb3  # into an attached volume\nStreams \
         of changes are imported in the order of their snapshots onto what the earlier ones left, \
-        which must not have been written since."
+        which must not have been written since. The file TARGET.ubs-import records which snapshot an \
+        image file holds. A block device has no such record, so an incremental stream needs --overwrite."
     )]
     Import {
         /// An exported file; `-` is standard input.
@@ -175,7 +176,7 @@ pub(crate) enum Verb {
         /// A block device that nobody uses, at least as large as the volume was, or a file.
         #[arg(long, value_name = "PATH")]
         to: PathBuf,
-        /// Give up what the target holds.
+        /// Overwrite a target that contains data, or apply an incremental stream to a base that cannot be verified.
         #[arg(long)]
         overwrite: bool,
     },
@@ -259,7 +260,10 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             from,
             to,
             overwrite,
-        } => import::run(&from, &to, overwrite, context.format),
+        } => {
+            import::target_name::refuse_volume(context, &to).await?;
+            import::run(&from, &to, overwrite, context.format)
+        }
         Verb::Rm { snapshots, yes: _ } => {
             for snapshot in &snapshots {
                 rm(context, snapshot).await?;

@@ -1,5 +1,8 @@
 //! `ubsctl snapshot import`: writes a stream to a block device or a file.
 
+mod base;
+pub(crate) mod target_name;
+
 use super::delta::{Begin, Frame, Source};
 use crate::failure::Failure;
 use crate::output::{Format, one, or_dash, size};
@@ -8,7 +11,7 @@ use serde_json::json;
 use shardmap::units::BLOCK_BYTES;
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, Read, Seek as _, SeekFrom};
-use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 /// What is looked at to tell whether a target holds something.
@@ -17,6 +20,7 @@ const LOOK_BYTES: usize = 1 << 20;
 const ZERO_BYTES: usize = 1 << 20;
 
 pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Result<(), Failure> {
+    refuse_same_file(from, to)?;
     let input: Box<dyn Read> = if from == Path::new("-") {
         Box::new(std::io::stdin().lock())
     } else {
@@ -24,7 +28,13 @@ pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Re
         Box::new(BufReader::with_capacity(1 << 20, file))
     };
     let (mut source, begin) = Source::new(input)?;
+    // `Target::open` explains a target that is missing or empty.
+    let has_data = std::fs::metadata(to).is_ok_and(|it| !it.is_file() || it.len() > 0);
+    if begin.since != 0 && has_data {
+        base::check(to, &begin, overwrite)?;
+    }
     let target = Target::open(to, &begin, overwrite)?;
+    base::record_start(to, &begin);
     let bar = super::progress(to.display().to_string(), begin.size_blocks);
     let totals = loop {
         match source.next()? {
@@ -42,6 +52,7 @@ pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Re
     };
     bar.finish_and_clear();
     target.sync()?;
+    base::record_end(to, &begin);
     let unit = u64::from(BLOCK_BYTES);
     let data = totals.data_blocks * unit;
     let name = format!("{}@{}", begin.volume_name, begin.name);
@@ -63,6 +74,23 @@ pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Re
     Ok(())
 }
 
+/// The import would erase its own input.
+fn refuse_same_file(from: &Path, to: &Path) -> Result<(), Failure> {
+    let from = if from == Path::new("-") {
+        Path::new("/dev/stdin")
+    } else {
+        from
+    };
+    let identity = |path| std::fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    if identity(to).is_some() && identity(to) == identity(from) {
+        let to = to.display();
+        return Err(Failure::usage(format!(
+            "{to} is the stream itself; name another target"
+        )));
+    }
+    Ok(())
+}
+
 fn cannot(what: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::error(format!("cannot {what} {}: {error}", path.display()))
 }
@@ -81,6 +109,8 @@ impl<'a> Target<'a> {
     /// A whole stream makes the target anew: what it holds must be given up in words. One of changes
     /// goes on top of what the earlier one has left.
     pub(crate) fn open(path: &'a Path, begin: &Begin, overwrite: bool) -> Result<Self, Failure> {
+        target_name::refuse_standard_output(path)?;
+        target_name::refuse_missing_device(path)?;
         let whole = begin.since == 0;
         let needed = begin.size_blocks * u64::from(BLOCK_BYTES);
         let exists = path.exists();
@@ -263,7 +293,7 @@ mod test {
         let to = dir.path().join("disk");
         std::fs::write(&to, vec![7; 300 * 4096]).unwrap();
         let changes = stream(dir.path(), "b", 1, &[(7, 1), (599, 5)]);
-        import(&changes, &to, false).unwrap();
+        import(&changes, &to, true).unwrap();
         let mut expected = vec![7; 600 * 4096];
         expected[300 * 4096..].fill(0);
         expected[7 * 4096..][..4096].fill(1);
@@ -288,5 +318,55 @@ mod test {
         std::fs::write(&whole, b"not a stream of anything, but long enough").unwrap();
         let error = import(&whole, &dir.path().join("disk"), false).unwrap_err();
         assert!(error.to_string().contains("not a stream"), "{error}");
+    }
+
+    #[test]
+    fn an_incremental_stream_needs_its_base() {
+        let dir = tempfile::tempdir().unwrap();
+        let to = dir.path().join("disk");
+        let [a, b, c] = [("a", 0), ("b", 1), ("c", 2)]
+            .map(|(name, since)| stream(dir.path(), name, since, &[(u64::from(since), 1), (9, 2)]));
+        let refused = |from: &Path, overwrite, text: &str| {
+            let before = std::fs::read(&to).unwrap();
+            let failure = import(from, &to, overwrite).unwrap_err();
+            assert!(
+                matches!(&failure, Failure::Unsafe(why) if why.contains(text)),
+                "{failure}"
+            );
+            assert!(std::fs::read(&to).unwrap() == before);
+        };
+        std::fs::write(&to, [7; 4096]).unwrap();
+        refused(&b, false, "no record");
+        import(&a, &to, true).unwrap();
+        refused(&c, false, "holds data@a");
+        refused(&c, true, "holds data@a");
+
+        let bytes = std::fs::read(&b).unwrap();
+        std::fs::write(&b, &bytes[..bytes.len() - 1]).unwrap();
+        import(&b, &to, false).unwrap_err();
+        refused(&c, false, "did not finish");
+        std::fs::write(&b, bytes).unwrap();
+        import(&b, &to, false).unwrap();
+        import(&b, &to, false).unwrap();
+
+        let image = File::options().write(true).open(&to).unwrap();
+        image.set_modified(std::time::UNIX_EPOCH).unwrap();
+        refused(&c, false, "modified after");
+        import(&c, &to, true).unwrap();
+        refused(&b, false, "holds data@c");
+    }
+
+    #[test]
+    fn no_file_is_created_for_a_target_that_means_something_else() {
+        let dir = tempfile::tempdir().unwrap();
+        let whole = stream(dir.path(), "a", 0, &[(0, 1)]);
+        for (to, text) in [
+            (Path::new("-"), "standard output"),
+            (Path::new("/dev/ublkstor-absent/data"), "no device"),
+            (whole.as_path(), "the stream itself"),
+        ] {
+            let failure = import(&whole, to, true).unwrap_err();
+            assert!(failure.to_string().contains(text), "{failure}");
+        }
     }
 }

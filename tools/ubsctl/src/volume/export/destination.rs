@@ -3,6 +3,7 @@
 use super::partial_file::PartialFile;
 use crate::failure::Failure;
 use crate::snapshot::import::Target;
+use crate::snapshot::import::target_name::refuse_missing_device;
 use crate::volume::transfer::cannot;
 use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::io::Errno;
@@ -78,6 +79,7 @@ pub(crate) fn open(to: &Path, size_bytes: u64, confirmed: bool) -> Result<Opened
         }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("open", to, error)),
         Ok(_) | Err(_) => {
+            refuse_missing_device(to)?;
             let (created, file) = PartialFile::create(to)?;
             partial = Some(created);
             (file, to, Kind::File)

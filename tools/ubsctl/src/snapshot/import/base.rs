@@ -1,0 +1,149 @@
+//! Checks that an incremental stream is applied to the snapshot that it was made from.
+//!
+//! An image file cannot say which snapshot it holds, so each import records that in `IMAGE.ubs-import`, together with
+//! the size and the modification time of the image. A block device has no record.
+
+use super::cannot;
+use crate::failure::Failure;
+use crate::output::remark;
+use crate::snapshot::delta::Begin;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use uuid::Uuid;
+
+const RECORD_BYTES_MAX: u64 = 4096;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    volume: Uuid,
+    /// The generation of the stream's base snapshot; 0 for a full stream.
+    since: u32,
+    generation: u32,
+    /// `VOLUME@NAME`, for messages.
+    snapshot: String,
+    /// The image as the import left it. `None` while the import is incomplete.
+    image: Option<Fingerprint>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Fingerprint {
+    bytes: u64,
+    modified_s: i64,
+    modified_ns: i64,
+}
+
+impl Fingerprint {
+    /// Returns `None` unless the path is a regular file.
+    fn of(path: &Path) -> Option<Self> {
+        let file = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
+        Some(Self {
+            bytes: file.len(),
+            modified_s: file.mtime(),
+            modified_ns: file.mtime_nsec(),
+        })
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Base {
+    Right,
+    /// The target is known to hold this instead.
+    Wrong(String),
+    /// Why the contents of the target are not known.
+    Unknown(&'static str),
+}
+
+fn compare(stream: &Begin, record: Option<Record>, image: Option<Fingerprint>) -> Base {
+    let Some(image) = image else {
+        return Base::Unknown("it is not a file");
+    };
+    let Some(record) = record else {
+        return Base::Unknown("there is no record of an earlier import beside it");
+    };
+    let has = |generation| (record.volume, record.generation) == (stream.volume, generation);
+    match record.image {
+        // Applying the same changes again is harmless, and completes an interrupted import.
+        None if has(stream.generation) && record.since == stream.since => Base::Right,
+        None => Base::Unknown("the last import into it did not finish"),
+        Some(then) if then != image => Base::Unknown("it was modified after the last import"),
+        Some(_) if has(stream.since) || has(stream.generation) => Base::Right,
+        Some(_) if record.volume == stream.volume => Base::Wrong(record.snapshot),
+        Some(_) => Base::Wrong(format!("{} of volume {}", record.snapshot, record.volume)),
+    }
+}
+
+/// Refuses an incremental stream unless the target is known to hold its base, or the operator vouches for it.
+pub(super) fn check(target: &Path, stream: &Begin, overwrite: bool) -> Result<(), Failure> {
+    let (shown, base) = (
+        target.display(),
+        format!("{}@{}", stream.volume_name, stream.since_name),
+    );
+    match compare(stream, read(target), Fingerprint::of(target)) {
+        Base::Right => Ok(()),
+        Base::Wrong(holds) => Err(Failure::Unsafe(format!(
+            "{shown} holds {holds}, but the stream contains the changes since {base}; import the streams in order, \
+             up to {base} first"
+        ))),
+        Base::Unknown(why) if overwrite => {
+            remark(&format!(
+                "ubsctl: assuming that {shown} holds {base}; this cannot be verified, because {why}"
+            ));
+            Ok(())
+        }
+        Base::Unknown(why) => Err(Failure::Unsafe(format!(
+            "cannot verify that {shown} holds {base}, because {why}; if you are sure that it does, add --overwrite"
+        ))),
+    }
+}
+
+/// Call this before the first write. If the record cannot be written, an older one no longer matches the image's
+/// modification time, so it does no harm.
+pub(super) fn record_start(target: &Path, stream: &Begin) {
+    if Fingerprint::of(target).is_some()
+        && let Err(failure) = write(target, stream, None)
+    {
+        remark(&format!(
+            "ubsctl: {failure}; if this import is interrupted, repeating it needs --overwrite"
+        ));
+    }
+}
+
+/// Call this after the target is synced.
+pub(super) fn record_end(target: &Path, stream: &Begin) {
+    if let Some(image) = Fingerprint::of(target)
+        && let Err(failure) = write(target, stream, Some(image))
+    {
+        remark(&format!(
+            "ubsctl: {failure}; the next incremental import needs --overwrite"
+        ));
+    }
+}
+
+fn record_path(target: &Path) -> PathBuf {
+    target.with_added_extension("ubs-import")
+}
+
+/// A missing or corrupt record means that the contents of the target are unknown.
+fn read(target: &Path) -> Option<Record> {
+    let file = File::open(record_path(target)).ok()?;
+    serde_json::from_reader(file.take(RECORD_BYTES_MAX)).ok()
+}
+
+fn write(target: &Path, stream: &Begin, image: Option<Fingerprint>) -> Result<(), Failure> {
+    let record = Record {
+        volume: stream.volume,
+        since: stream.since,
+        generation: stream.generation,
+        snapshot: format!("{}@{}", stream.volume_name, stream.name),
+        image,
+    };
+    let path = record_path(target);
+    let written = File::create(&path).and_then(|mut file| {
+        file.write_all(&serde_json::to_vec(&record)?)?;
+        file.sync_all()
+    });
+    written.map_err(|e| cannot("write", &path, &e))
+}
