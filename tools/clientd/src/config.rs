@@ -1,7 +1,7 @@
 //! `clientd.toml`.
 
 use control_state::check_name;
-use daemon::config::{ArenaConfig, Config, Senseless, check_spin};
+use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -47,6 +47,29 @@ pub(crate) struct ClientdConfig {
 }
 
 impl ClientdConfig {
+    fn check_paths_and_ports(&self) -> Result<(), Senseless> {
+        let socket = self.nbd_socket();
+        if socket.file_name().is_none() || socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+            let remedy = format!(
+                "use the path of a socket with at most {SOCKET_PATH_BYTES_MAX} bytes; the default is in runtime_dir"
+            );
+            return Err(Senseless::new("nbd.socket", format!("{socket:?}"), &remedy));
+        }
+        if self.runtime_dir == self.data_dir {
+            let remedy =
+                "it is the same as data_dir; use a separate directory that is emptied at reboot";
+            return Err(Senseless::new(
+                "runtime_dir",
+                self.runtime_dir.display(),
+                remedy,
+            ));
+        }
+        match (self.metrics_listen, self.nbd.listen) {
+            (Some(metrics), Some(nbd)) => check_metrics_listen(metrics, "nbd.listen", nbd),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn nbd_socket(&self) -> PathBuf {
         let socket = self.nbd.socket.clone();
         socket.unwrap_or_else(|| self.runtime_dir.join("nbd.sock"))
@@ -270,13 +293,7 @@ impl Config for ClientdConfig {
         within("volume.slow_ms", self.volume.slow_ms, 0, 600_000)?;
         self.ublk.check()?;
         self.nbd.check()?;
-        let socket = self.nbd_socket();
-        if socket.file_name().is_none() || socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
-            let remedy = format!(
-                "use the path of a socket with at most {SOCKET_PATH_BYTES_MAX} bytes; the default is in runtime_dir"
-            );
-            return Err(Senseless::new("nbd.socket", format!("{socket:?}"), &remedy));
-        }
+        self.check_paths_and_ports()?;
         check_spin(self.spin_us)?;
         self.arena.check()
     }
@@ -385,5 +402,19 @@ mod test {
             .check()
             .unwrap_err();
         assert_eq!(refused.key, "paths.command_deadline_ms");
+    }
+
+    #[test]
+    fn the_check_refuses_what_clientd_could_not_run_with() {
+        for (keys, key) in [
+            ("runtime_dir = \"state/\"", "runtime_dir"),
+            (
+                "metrics_listen = \"127.0.0.1:9\"\nnbd.listen = \"127.0.0.1:9\"",
+                "metrics_listen",
+            ),
+        ] {
+            let config: ClientdConfig = toml::from_str(&format!("{GOOD}{keys}")).unwrap();
+            assert_eq!(config.check().unwrap_err().key, key);
+        }
     }
 }

@@ -3,6 +3,7 @@
 use clap::{CommandFactory as _, FromArgMatches as _};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -111,6 +112,10 @@ pub fn load_or_exit<C: Config>(cli: &Cli) -> Result<C, ExitCode> {
         return Err(ExitCode::SUCCESS);
     }
     if cli.check_config {
+        if let Err(error) = crate::service::log_filter(&cli.log) {
+            eprintln!("error: {error}");
+            return Err(ExitCode::from(EXIT_USAGE));
+        }
         println!("{}: good", cli.config.display());
         return Err(ExitCode::SUCCESS);
     }
@@ -151,7 +156,8 @@ impl ArenaConfig {
 
     /// Enough for one connection and one store to make progress.
     pub fn check(&self) -> Result<(), Senseless> {
-        if self.slots_4k >= 64 && self.slots_16k >= 16 && self.slots_128k >= 16 {
+        let is_enough = self.slots_4k >= 64 && self.slots_16k >= 16 && self.slots_128k >= 16;
+        if is_enough && self.to_reactor().len_bytes() <= ARENA_BYTES_MAX {
             return Ok(());
         }
         let found = format!(
@@ -161,9 +167,29 @@ impl ArenaConfig {
         Err(Senseless::new(
             "arena",
             found,
-            "use at least 64 x 4k, 16 x 16k and 16 x 128k",
+            "use at least 64 x 4k, 16 x 16k and 16 x 128k, and at most 1 TiB in all",
         ))
     }
+}
+
+/// The whole arena is resident in memory from the start.
+const ARENA_BYTES_MAX: u64 = 1 << 40;
+
+/// Checks that `metrics_listen` can be bound beside the listener of another key. Port 0 is any free port.
+pub fn check_metrics_listen(
+    metrics: SocketAddr,
+    key: &str,
+    other: SocketAddr,
+) -> Result<(), Senseless> {
+    let covers = |wide: SocketAddr, narrow: SocketAddr| {
+        wide.ip().is_unspecified() && (wide.is_ipv6() || narrow.is_ipv4())
+    };
+    let same_ip = metrics.ip() == other.ip() || covers(metrics, other) || covers(other, metrics);
+    if same_ip && metrics.port() == other.port() && other.port() != 0 {
+        let remedy = format!("`{key}` uses that port; choose another one");
+        return Err(Senseless::new("metrics_listen", metrics, &remedy));
+    }
+    Ok(())
 }
 
 /// Waking takes less than that anywhere.
@@ -229,5 +255,22 @@ mod test {
             .unwrap_err()
             .to_string();
         assert!(error.contains("/nonexistent/x.toml"), "{error}");
+    }
+
+    #[test]
+    fn metrics_need_a_port_of_their_own() {
+        for (metrics, other, is_free) in [
+            ("127.0.0.1:9", "127.0.0.1:9", false),
+            ("0.0.0.0:9", "127.0.0.1:9", false),
+            ("127.0.0.1:9", "[::]:9", false),
+            ("0.0.0.0:9", "[::1]:9", true),
+            ("127.0.0.2:9", "127.0.0.1:9", true),
+            ("127.0.0.1:8", "127.0.0.1:9", true),
+            ("127.0.0.1:0", "127.0.0.1:0", true),
+        ] {
+            let checked =
+                check_metrics_listen(metrics.parse().unwrap(), "listen", other.parse().unwrap());
+            assert_eq!(checked.is_ok(), is_free, "{metrics} beside {other}");
+        }
     }
 }

@@ -6,8 +6,7 @@ use tracing_subscriber::EnvFilter;
 
 /// Logs to standard error, one line per event, without colours or time when systemd adds its own.
 pub fn init_logging(filter: &str) -> Result<(), String> {
-    let filter = EnvFilter::try_new(filter)
-        .map_err(|error| format!("the log filter \"{filter}\" is not understood: {error}"))?;
+    let filter = log_filter(filter)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
@@ -18,6 +17,11 @@ pub fn init_logging(filter: &str) -> Result<(), String> {
         builder.init();
     }
     Ok(())
+}
+
+pub(crate) fn log_filter(text: &str) -> Result<EnvFilter, String> {
+    EnvFilter::try_new(text)
+        .map_err(|error| format!("the log filter \"{text}\" is not understood: {error}"))
 }
 
 /// From now on a panic of any thread ends the process: a daemon that has lost a thread, or a task, must not go on

@@ -1,15 +1,21 @@
 //! Configuration files as editors save them.
 
 use serde::de::DeserializeOwned;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+
+/// The largest configuration file, in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Why a configuration cannot be read. Every text names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("cannot read the configuration {path}: {source}")]
     Unreadable { path: PathBuf, source: io::Error },
+    #[error("{path} is larger than 1 MiB, so it is not a configuration file; check the path")]
+    TooLarge { path: PathBuf },
     #[error("{path} is {what}; save it as UTF-8")]
     Encoding { path: PathBuf, what: &'static str },
     /// Not TOML, an unknown key, a value of the wrong type.
@@ -31,10 +37,11 @@ impl FileError {
 
 pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
     let path_owned = || path.to_owned();
-    let bytes = std::fs::read(path).map_err(|source| FileError::Unreadable {
+    let bytes = read_bounded(path).map_err(|source| FileError::Unreadable {
         path: path_owned(),
         source,
     })?;
+    let bytes = bytes.ok_or_else(|| FileError::TooLarge { path: path_owned() })?;
     let text = match String::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => text,
         other => {
@@ -50,6 +57,17 @@ pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
         hint: deceptive(text, source.span()) + numeric(source.message()),
         source: Box::new(source),
     })
+}
+
+/// Returns `None` if the file is too large. Devices and pipes have no length, so the read has a limit as well.
+fn read_bounded(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let file = File::open(path)?;
+    if file.metadata()?.len() > FILE_BYTES_MAX {
+        return Ok(None);
+    }
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    Ok((bytes.len() as u64 <= FILE_BYTES_MAX).then_some(bytes))
 }
 
 fn encoding(bytes: &[u8]) -> &'static str {
@@ -177,5 +195,16 @@ mod test {
             said.contains("line 1") && said.contains("write IP:PORT"),
             "{said}"
         );
+    }
+
+    #[test]
+    fn a_file_above_one_mebibyte_and_an_endless_device_are_refused() {
+        let mut text = b"name = \"a\"".to_vec();
+        text.resize(1 << 20, b' ');
+        assert_eq!(read(&text), Ok("a".into()));
+        text.push(b' ');
+        assert!(read(&text).unwrap_err().contains("larger than 1 MiB"));
+        let endless = read_toml::<Sample>(Path::new("/dev/zero"));
+        assert!(matches!(endless, Err(FileError::TooLarge { .. })));
     }
 }

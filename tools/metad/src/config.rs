@@ -2,11 +2,15 @@
 
 use control_api::MemberAddress;
 use control_node::NodeConfig;
-use daemon::config::{Config, Senseless};
+use control_state::{check_name, limits};
+use daemon::config::{Config, Senseless, check_metrics_listen};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// The longest timeout: one year.
+const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -138,7 +142,15 @@ impl Config for MetadConfig {
                  address, or set allow_plaintext_network = true on a network of the cluster's own",
             ));
         }
+        if let Err(refusal) = check_name("cluster", &self.cluster_name)
+            && self.begins_the_cluster()
+        {
+            let name = format!("{:?}", self.cluster_name);
+            return Err(Senseless::new("cluster_name", name, &refusal.remedy));
+        }
+        check_metrics_listen(self.metrics_listen, "listen", self.listen)?;
         self.check_members()?;
+        self.check_timeouts_are_bounded()?;
         self.check_times()
     }
 }
@@ -151,29 +163,45 @@ impl MetadConfig {
             return Err(Senseless::new("member", format!("{count} entries"), remedy));
         }
         let ids: BTreeSet<u64> = self.member.iter().map(|m| m.id).collect();
-        if ids.len() != count || ids.contains(&0) {
+        if ids.len() != count || !ids.iter().all(|id| limits::MEMBER_ID_RANGE.contains(id)) {
             let found = format!("{:?}", self.member.iter().map(|m| m.id).collect::<Vec<_>>());
             return Err(Senseless::new(
                 "member.id",
                 found,
-                "use different numbers from 1",
+                "use different numbers from 1, below 2^48",
             ));
         }
         if !ids.contains(&self.node_id) {
             let remedy = "it must be the id of one [[member]]";
             return Err(Senseless::new("node_id", self.node_id, remedy));
         }
-        for member in &self.member {
-            let port = member
-                .address
-                .rsplit_once(':')
-                .map(|(_, port)| port.parse::<u16>());
-            if !matches!(port, Some(Ok(1..))) {
+        let mut addresses = BTreeSet::new();
+        for MemberConfig { address, .. } in &self.member {
+            let (host, port) = address.rsplit_once(':').unwrap_or_default();
+            let is_host = !host.is_empty() && !host.contains([' ', '/']);
+            if !is_host || !matches!(port.parse::<u16>(), Ok(1..)) {
                 let remedy = "use host:port, as other machines reach it";
-                return Err(Senseless::new("member.address", &member.address, remedy));
+                return Err(Senseless::new("member.address", address, remedy));
+            }
+            if !addresses.insert(address) {
+                let remedy = "two members have this address; give each its own";
+                return Err(Senseless::new("member.address", address, remedy));
             }
         }
         Ok(())
+    }
+
+    /// Timeouts are converted to nanoseconds and added to clocks, which must not overflow.
+    fn check_timeouts_are_bounded(&self) -> Result<(), Senseless> {
+        let timeouts = [
+            ("raft.election_min_ms", self.raft.election_min_ms),
+            ("raft.election_max_ms", self.raft.election_max_ms),
+            ("liveness.offline_after_ms", self.liveness.offline_after_ms),
+        ];
+        match timeouts.into_iter().find(|(_, ms)| *ms > TIMEOUT_MS_MAX) {
+            Some((key, ms)) => Err(Senseless::new(key, ms, "use at most one year")),
+            None => Ok(()),
+        }
     }
 
     fn check_times(&self) -> Result<(), Senseless> {
@@ -330,6 +358,41 @@ mod test {
         for (text, part) in cases {
             let error = load(&text).unwrap_err();
             assert!(error.contains(part), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_check_refuses_what_metad_could_not_run_with() {
+        let parse = |keys: &str, members: [(u64, &str); 3]| {
+            let members =
+                members.map(|(id, at)| format!("[[member]]\nid = {id}\naddress = \"{at}\"\n"));
+            let text = format!(
+                "node_id = 1\nlisten = \"127.0.0.1:7700\"\n{keys}\n{}",
+                members.concat()
+            );
+            load(&text)
+        };
+        let good = [(1, "a:1"), (2, "b:1"), (3, "c:1")];
+        parse("", good).unwrap();
+        for (keys, third, key) in [
+            ("cluster_name = \"my cluster\"", good[2], "cluster_name"),
+            (
+                "metrics_listen = \"0.0.0.0:7700\"",
+                good[2],
+                "metrics_listen",
+            ),
+            (
+                "liveness.offline_after_ms = 9000000000000000000",
+                good[2],
+                "liveness.offline_after_ms",
+            ),
+            ("", (1 << 48, "c:1"), "member.id"),
+            ("", (3, "b:1"), "member.address"),
+            ("", (3, ":1"), "member.address"),
+            ("", (3, "tcp://c:1"), "member.address"),
+        ] {
+            let refused = parse(keys, [good[0], good[1], third]).unwrap_err();
+            assert!(refused.contains(&format!("{key} = ")), "{refused}");
         }
     }
 }

@@ -1,12 +1,13 @@
 //! `storaged.toml`.
 
-use control_state::check_name;
-use daemon::config::{ArenaConfig, Config, Senseless, check_spin};
+use control_state::{check_labels_of, check_name};
+use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
 use input::Address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use store::core::format::geometry::DEVICE_BYTES_MIN;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -107,6 +108,14 @@ pub(crate) struct StoreConfig {
 }
 
 impl StoragedConfig {
+    /// metad would refuse to register the server with invalid labels.
+    fn check_labels(&self) -> Result<(), Senseless> {
+        let checked = check_labels_of("the server", &self.labels);
+        checked.map_err(|refusal| {
+            Senseless::new("labels", format!("{:?}", self.labels), &refusal.to_string())
+        })
+    }
+
     fn check_stores(&self) -> Result<(), Senseless> {
         if self.stores.is_empty() {
             return Err(Senseless::new(
@@ -123,6 +132,11 @@ impl StoragedConfig {
             ));
         }
         for (i, store) in self.stores.iter().enumerate() {
+            let is_too_small = |bytes: &u64| *bytes < DEVICE_BYTES_MIN && !store.path.exists();
+            if let Some(bytes) = store.create_bytes.filter(is_too_small) {
+                let remedy = format!("use at least {} MiB", DEVICE_BYTES_MIN >> 20);
+                return Err(Senseless::new("store.create_bytes", bytes, &remedy));
+            }
             if self.stores[..i]
                 .iter()
                 .any(|other| other.path == store.path)
@@ -207,8 +221,12 @@ impl Config for StoragedConfig {
                 "name at least one metad address",
             ));
         }
+        self.check_labels()?;
         self.check_stores()?;
         self.check_reactors()?;
+        if let Some(metrics) = self.metrics_listen {
+            check_metrics_listen(metrics, "listen", self.listen)?;
+        }
         let advertised = self.advertise.unwrap_or(self.listen);
         if advertised.ip().is_unspecified() {
             return Err(Senseless::new(
@@ -374,5 +392,23 @@ mod test {
     fn a_store_listed_twice_is_refused() {
         let config = parse(&format!("{GOOD}\n[[store]]\npath = \"s1.img\"\n"));
         assert_eq!(config.check().unwrap_err().key, "store.path");
+    }
+
+    #[test]
+    fn the_check_refuses_what_storaged_could_not_run_with() {
+        for (text, key) in [
+            (format!("labels.rack = \"row 1\"\n{GOOD}"), "labels"),
+            (
+                format!("metrics_listen = \"127.0.0.1:4420\"\n{GOOD}"),
+                "metrics_listen",
+            ),
+            (format!("arena.slots_128k = 4294967295\n{GOOD}"), "arena"),
+            (
+                format!("{GOOD}\ncreate_bytes = \"1MiB\""),
+                "store.create_bytes",
+            ),
+        ] {
+            assert_eq!(parse(&text).check().unwrap_err().key, key, "{text}");
+        }
     }
 }
