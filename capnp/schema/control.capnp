@@ -461,6 +461,8 @@ struct StoreReport {
   metadataPercent @6 :UInt8; # of its metadata pages that are in use
   notRestored @7 :List(NotRestored);
   held @8 :List(HeldSlice);  # those that hold most
+  path @9 :Text;             # as in storaged.toml
+  serial @10 :Text;          # of the disk; empty if it has none
 }
 
 struct HeldSlice {
@@ -632,6 +634,7 @@ struct SliceView {
   leaving @10 :Bool;         # the volume moves away from there
   joining @11 :Bool;         # it has not all of it yet, and no copy is missing
   layer @12 :UInt8;
+  full @13 :Bool;            # its store cannot take writes that need space
 }
 
 struct VolumeView {
@@ -763,6 +766,15 @@ struct Move {
 
 # ---- questions and answers ---------------------------------------------------------------------
 
+struct HealthSummary {       # of the volumes that are not deleted
+  healthy @0 :UInt32;
+  degraded @1 :UInt32;
+  unavailable @2 :UInt32;
+  worst @3 :List(VolumeView);  # a few, the worst first
+  late @4 :UInt32;           # those with a scheduled backup or snapshot that is late
+  lateNames @5 :List(Text);  # a few of them
+}
+
 struct Filter {
   name @0 :Text;             # empty: all
   version @1 :UInt64;        # answer as soon as the version is another one; 0: at once
@@ -802,6 +814,8 @@ struct Question {
       from @23 :UInt64; to @24 :UInt64;  # 0: to whoever is fit
     }
     schedules @31 :Void;     # level 13
+    health @32 :Void;
+    dryRun @33 :List(Command);  # would these be accepted, in this order? Changes nothing
   }
 }
 
@@ -843,5 +857,7 @@ struct Answer {
     members @34 :List(MemberView);
     handedOver @35 :MemberAddress;  # who leads now
     schedules @50 :SchedulesView;
+    health @51 :HealthSummary;
+    dryRun @52 :UInt32;      # the number of commands, which would all be accepted
   }
 }

@@ -6,6 +6,7 @@
 mod any_command;
 pub mod changes;
 pub mod client;
+pub mod health;
 pub mod host;
 pub mod link;
 mod question;
@@ -14,7 +15,8 @@ pub mod wall_clock;
 mod wire;
 
 pub use question::{
-    Answer, AttachmentDesire, Filter, Listing, Question, Resilvers, SliceDesire, Versioned,
+    Answer, AttachmentDesire, Filter, Listing, PlannedCommand, Question, Resilvers, SliceDesire,
+    Versioned,
 };
 pub use upgrade::{ProgramKind, ProgramView, UpgradeView};
 
@@ -196,6 +198,10 @@ pub struct StoreReport {
     pub not_restored: Vec<NotRestored>,
     /// The slices that hold most, as they were counted last.
     pub held: Vec<HeldSlice>,
+    /// The path of its device or file. Empty if its storaged is of release 0.2 or earlier.
+    pub path: String,
+    /// The serial number of its disk; empty if there is none.
+    pub serial: String,
 }
 
 /// How much of a store's data is a slice's.
@@ -226,6 +232,13 @@ pub struct ScrubReport {
 }
 
 impl StoreReport {
+    /// Whether writes that need space fail, or are about to. A store refuses a write shortly before its last byte is used.
+    pub fn is_full(&self) -> bool {
+        const LARGEST_WRITE_BYTES: u64 = 1 << 20;
+        let free_bytes = self.size_bytes.saturating_sub(self.used_bytes);
+        self.size_bytes > 0 && (free_bytes <= LARGEST_WRITE_BYTES || self.used_percent() >= 99)
+    }
+
     /// How much of its room for data is in use, rounded down.
     pub fn data_percent(&self) -> u64 {
         self.used_bytes.saturating_mul(100) / self.size_bytes.max(1)
@@ -409,6 +422,8 @@ pub struct SliceView {
     pub layer: Layer,
     /// Of the server.
     pub liveness: Liveness,
+    /// See [`StoreReport::is_full`].
+    pub full: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]

@@ -5,6 +5,7 @@ use super::{
     ResilverView, SchedulesView, ServerView, SnapshotView, StoreView, UpgradeView, VolumeView,
     wire,
 };
+use crate::health::HealthSummary;
 use control_state::{
     ClientId, Command, Copies, DesiredAttachment, DesiredMaintenance, DesiredSlice, EventRecord,
     HostId, NewVolume, Refusal, Reply,
@@ -98,6 +99,15 @@ pub struct Resilvers {
     pub running: Vec<ResilverView>,
     /// Ended ones this leader has heard of, newest last.
     pub history: Vec<ResilverView>,
+}
+
+/// A command of a dry run.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PlannedCommand {
+    /// A new id, so that metad has no reply on record for it.
+    pub client: ClientId,
+    pub sequence: u64,
+    pub command: Command,
 }
 
 /// What may be asked of a member, and what it answers: one line for both.
@@ -234,6 +244,11 @@ questions! {
     } -> HandedOver(MemberAddress);
     /// The named schedules. Releases below level 13 do not understand the question.
     Schedules -> Schedules(SchedulesView);
+    /// The health of all volumes. Releases before level 13 do not understand this question.
+    Health -> Health(HealthSummary);
+    /// Whether all these commands would be accepted, in this order. The answer is their number, or the first refusal.
+    /// Changes nothing. Releases before level 13 do not understand this question.
+    DryRun(Vec<PlannedCommand>) -> DryRun(u32);
 }
 
 impl Question {

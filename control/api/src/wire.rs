@@ -1,10 +1,10 @@
 //! What messages have of questions and views in another form, so that no line beside a field can say it.
 
-use super::{MemberStatus, Question, VolumeView};
+use super::{MemberStatus, PlannedCommand, Question, VolumeView};
 use control_state::{ClientId, Command};
 use shardmap::level::Level;
 use ubs_capnp::control_capnp as wire;
-use ubs_capnp::wire::{Decoded, Message as _, Wire as _, Written as _, malformed};
+use ubs_capnp::wire::{Decoded, Message, Wire as _, Written as _, malformed};
 use uuid::Uuid;
 
 /// What a message means that says nothing.
@@ -15,6 +15,24 @@ impl Default for VolumeView {
         let mut map = nothing.reborrow().init_map();
         map.reborrow().init_shape().set_shard_blocks(1);
         Self::read(nothing.into_reader()).expect("all but the map may be missing")
+    }
+}
+
+impl Message for PlannedCommand {
+    type Owned = wire::command::Owned;
+
+    fn write(&self, mut to: wire::command::Builder<'_>) {
+        to.set_client(self.client.put()).done();
+        to.set_sequence(self.sequence);
+        self.command.write(to);
+    }
+
+    fn read(from: wire::command::Reader<'_>) -> Decoded<Self> {
+        Ok(Self {
+            client: ClientId::get(from.get_client())?,
+            sequence: from.get_sequence(),
+            command: Command::read(from)?,
+        })
     }
 }
 

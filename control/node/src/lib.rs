@@ -12,6 +12,6 @@ mod raft;
 mod server;
 
 pub use server::{
-    Image, ImageFacts, Node, NodeConfig, Quorum, RecoverError, Restore, RestoreError, Sealed,
-    StartError, listen, plant, recover,
+    ClusterHealth, Image, ImageFacts, Node, NodeConfig, Quorum, RecoverError, Restore,
+    RestoreError, Sealed, StartError, listen, plant, recover,
 };

@@ -70,6 +70,7 @@ pub(crate) async fn run(
     let counting = (holdings.clone()).count(reactors.clone(), Arc::clone(&fills), every);
     tokio::task::spawn_local(counting);
     let instant_restores = InstantRestores::new(buckets, config.name.clone(), reactors.clone());
+    let reports = Reports::new(fills, holdings, &config.stores);
     let mut control = Control {
         config,
         identity,
@@ -80,7 +81,7 @@ pub(crate) async fn run(
         server,
         began: Instant::now(),
         ends: unbounded_channel(),
-        reports: Reports::new(fills, holdings),
+        reports,
         instant_restores,
         address: None,
         status: String::new(),

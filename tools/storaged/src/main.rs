@@ -11,6 +11,7 @@ mod memory;
 mod metrics;
 mod probe;
 mod report;
+mod serial;
 mod upkeep;
 
 use crate::bridge::{Ears, ORDERS_MAX, Reactors, Voice};

@@ -1,10 +1,13 @@
 //! What metad is told of the stores now and then.
 
+use crate::config::StoreConfig;
 use crate::holdings::Holdings;
+use crate::serial;
 use control_api::wall_clock::unix_ms;
 use control_api::{ScrubReport, StoreHealth, StoreReport};
 use server::Server;
 use shardmap::units::BLOCK_BYTES;
+use std::path::PathBuf;
 use std::sync::Arc;
 use storaged::Fill;
 
@@ -18,21 +21,47 @@ struct Passes {
     last_unix_ms: u64,
 }
 
+/// The device of a store.
+#[derive(Debug)]
+struct Device {
+    path: PathBuf,
+    /// Of the disk that last held the open store. It is kept after a failure, when the operator needs it most.
+    serial: String,
+    was_open: bool,
+}
+
+impl Device {
+    /// Reads the serial number once after each opening, because sysfs may ask the disk for it.
+    fn refresh(&mut self, is_open: bool) {
+        if is_open && !self.was_open {
+            self.serial = serial::of(&self.path).unwrap_or_default();
+        }
+        self.was_open = is_open;
+    }
+}
+
 /// Puts together what the server and the reactor know of the stores.
 #[derive(Debug)]
 pub(crate) struct Reports {
     fills: Arc<[Fill]>,
     passes: Vec<Passes>,
     holdings: Holdings,
+    devices: Vec<Device>,
 }
 
 impl Reports {
-    pub(crate) fn new(fills: Arc<[Fill]>, holdings: Holdings) -> Self {
+    pub(crate) fn new(fills: Arc<[Fill]>, holdings: Holdings, stores: &[StoreConfig]) -> Self {
+        let device = |store: &StoreConfig| Device {
+            path: store.path.clone(),
+            serial: String::new(),
+            was_open: false,
+        };
         let passes = vec![Passes::default(); fills.len()];
         Self {
             fills,
             passes,
             holdings,
+            devices: stores.iter().map(device).collect(),
         }
     }
 
@@ -47,7 +76,11 @@ impl Reports {
             };
             let refused = server.refusal_on(store).filter(|_| spoiled.is_empty());
             let doubt = server.doubt_about(index);
+            let device = &mut self.devices[index];
+            device.refresh(failure.is_none());
             StoreReport {
+                path: note(&device.path.to_string_lossy()),
+                serial: note(&device.serial),
                 store,
                 health: match failure {
                     Some(_) => StoreHealth::Faulted,

@@ -83,6 +83,8 @@ impl Node {
             }
             Question::Cluster => self.show(|scene| self.cluster_view(scene)).await,
             Question::Schedules => self.show(schedules).await,
+            Question::Health => self.show(|scene| scene.health_summary().into()).await,
+            Question::DryRun(commands) => self.dry_run(commands).await,
             Question::Fsck => self.answer_fsck().await,
             Question::Moves {
                 empty,

@@ -223,7 +223,10 @@ impl Health {
                 "a report of {items} items; at most {REPORT_ITEMS_MAX}"
             ));
         }
-        let stores = c.stores.iter().map(|s| s.note.len());
+        let stores = c
+            .stores
+            .iter()
+            .map(|s| s.note.len().max(s.path.len()).max(s.serial.len()));
         let volumes = c.volumes.iter().map(|v| v.note.len().max(v.device.len()));
         let troubles = troubles().map(|t| t.why.len());
         let longest = stores.chain(volumes).chain(troubles).max().unwrap_or(0);

@@ -3,6 +3,7 @@
 mod answer;
 mod bootstrap;
 mod directory;
+mod dry_run;
 mod duties;
 mod election;
 mod forgotten;
@@ -14,6 +15,7 @@ mod lists;
 mod maintenance;
 mod marker;
 mod members;
+mod monitoring;
 mod mover;
 mod node;
 mod page;
@@ -33,6 +35,7 @@ mod views;
 
 pub use election::Quorum;
 pub use image::Sealed;
+pub use monitoring::ClusterHealth;
 pub use node::{Node, NodeConfig, StartError};
 pub use planted::plant;
 pub use recover::{RecoverError, recover};

@@ -39,7 +39,6 @@ impl Last for VolumeId {
 
 impl<'a> Page<'a> {
     /// Everything.
-    #[cfg(test)]
     pub(super) const ALL: Page<'static> = Page {
         after: "",
         most: usize::MAX,

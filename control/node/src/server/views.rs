@@ -175,6 +175,12 @@ impl Scene<'_> {
         Some((volumes.map(|(id, v)| self.volume(id, v)).collect(), next))
     }
 
+    /// All volumes that are not deleted.
+    pub(super) fn live_volumes(&self) -> impl Iterator<Item = VolumeView> {
+        let live = self.state.volumes.iter().filter(|(_, v)| !v.is_deleted());
+        live.map(|(id, v)| self.volume(*id, v))
+    }
+
     /// Volumes of a name or id; empty: all. Of two with one name the one that is deleted comes last.
     fn volumes_named(&self, name: &str) -> Vec<(VolumeId, &Volume)> {
         let all = &self.state.volumes;
@@ -322,6 +328,10 @@ impl Scene<'_> {
                 joining: joining.contains(&slice.store),
                 layer: volume.map.place_of(slice.position).layer,
                 liveness: self.store_liveness(slice.store.disk(), store.server),
+                full: self
+                    .health
+                    .says_of(store.server, slice.store.disk())
+                    .is_some_and(StoreReport::is_full),
             })
         });
         slices.collect()

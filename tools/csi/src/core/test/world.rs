@@ -196,6 +196,7 @@ impl World {
                 leaving: false,
                 joining: false,
                 layer: Layer::FIRST,
+                full: false,
             }
         };
         VolumeView {

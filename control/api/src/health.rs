@@ -1,0 +1,250 @@
+//! The health of a volume: one value that lists, metrics, alerts and the dashboard all show.
+//!
+//! It is computed from a [`VolumeView`] and is not sent over the wire, so it is also correct for the views of an
+//! earlier metad.
+
+use crate::{BackupView, Liveness, SliceView, VolumeHealth, VolumeView};
+use control_state::{Phase, RunRecord, Schedule};
+use shardmap::map::Place;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use ubs_capnp::Wire;
+
+/// The most volumes that a [`HealthSummary`] lists.
+pub const SUMMARY_VOLUMES_MAX: usize = 10;
+
+/// Ordered from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// All data has all its replicas, in sync and on stores that answer.
+    Healthy,
+    /// The volume can serve IO, but needs attention.
+    Degraded,
+    /// The volume cannot serve some or all IO.
+    Unavailable,
+}
+
+impl Health {
+    pub const ALL: [Self; 3] = [Self::Healthy, Self::Degraded, Self::Unavailable];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// The worst thing that is wrong with a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    NoReplica,
+    BelowMinInSync,
+    CreationBlocked,
+    FailedOnHost,
+    StalledOnHost,
+    ReplicasMissing,
+    StoreFull,
+    Unverified,
+    NotReported,
+}
+
+impl Cause {
+    const fn health(self) -> Health {
+        match self {
+            Self::NoReplica
+            | Self::BelowMinInSync
+            | Self::CreationBlocked
+            | Self::FailedOnHost
+            | Self::StalledOnHost => Health::Unavailable,
+            Self::ReplicasMissing | Self::StoreFull | Self::Unverified | Self::NotReported => {
+                Health::Degraded
+            }
+        }
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoReplica => "some data has no in-sync replica that answers",
+            Self::BelowMinInSync => "fewer in-sync replicas answer than min-in-sync requires",
+            Self::CreationBlocked => "its creation waits for a store that does not answer",
+            Self::FailedOnHost => "it has failed on its host",
+            Self::StalledOnHost => "IO is stalled on its host",
+            Self::ReplicasMissing => "a replica is offline or out of sync",
+            Self::StoreFull => "a replica is on a full store, where writes that need space fail",
+            Self::Unverified => "its replicas have not been verified since metad was restored",
+            Self::NotReported => "a server has not reported to the new leader of metad yet",
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Assessment {
+    /// In-sync replicas that answer, of the shard that has the fewest. Never more than `wanted`.
+    pub available: u8,
+    pub wanted: u8,
+    /// `None` if the volume is healthy.
+    pub cause: Option<Cause>,
+}
+
+impl Assessment {
+    pub fn health(&self) -> Health {
+        self.cause.map_or(Health::Healthy, Cause::health)
+    }
+}
+
+/// Assesses a volume, whether it is attached or not. Returns `None` while its slices are being removed.
+pub fn assess(volume: &VolumeView) -> Option<Assessment> {
+    if volume.phase == Phase::Deleting {
+        return None;
+    }
+    let wanted = volume.map.replicas();
+    let fewest = |counts: fn(&SliceView) -> bool| {
+        let fewest = in_sync_replicas(volume, counts).min().unwrap_or(0);
+        u8::try_from(fewest).unwrap_or(u8::MAX).min(wanted)
+    };
+    let available = fewest(|slice| slice.liveness == Liveness::Online);
+    // After an election, a server that has not reported yet is known neither to answer nor to be offline.
+    let possible = match available < wanted {
+        true => fewest(|slice| slice.liveness < Liveness::Suspect),
+        false => available,
+    };
+    let cause =
+        why_unavailable(volume, possible).or_else(|| why_degraded(volume, available, possible));
+    Some(Assessment {
+        available,
+        wanted,
+        cause,
+    })
+}
+
+fn why_unavailable(volume: &VolumeView, replicas: u8) -> Option<Cause> {
+    let is_view = !volume.shows.is_empty();
+    let blocks_creation =
+        |s: &SliceView| s.in_sync && !s.confirmed && s.liveness >= Liveness::Suspect;
+    // metad keeps the last report of a host that has stopped.
+    let is_current = !volume.held_by.is_empty() && volume.holder_liveness == Liveness::Online;
+    let on_host = volume
+        .report
+        .as_ref()
+        .filter(|_| is_current)
+        .map(|r| r.health);
+    if replicas == 0 {
+        Some(Cause::NoReplica)
+    } else if replicas < volume.min_in_sync && !is_view {
+        Some(Cause::BelowMinInSync)
+    } else if volume.phase == Phase::Creating && volume.slices.iter().any(blocks_creation) {
+        Some(Cause::CreationBlocked)
+    } else if on_host == Some(VolumeHealth::Failed) {
+        Some(Cause::FailedOnHost)
+    } else {
+        (on_host == Some(VolumeHealth::Stalled)).then_some(Cause::StalledOnHost)
+    }
+}
+
+fn why_degraded(volume: &VolumeView, available: u8, possible: u8) -> Option<Cause> {
+    let wanted = volume.map.replicas();
+    let is_writable = volume.shows.is_empty();
+    if possible < wanted {
+        Some(Cause::ReplicasMissing)
+    } else if is_writable && volume.slices.iter().any(|s| s.in_sync && s.full) {
+        Some(Cause::StoreFull)
+    } else if volume.doubt.is_some() {
+        Some(Cause::Unverified)
+    } else {
+        (available < wanted).then_some(Cause::NotReported)
+    }
+}
+
+/// For each distinct shard layout of the volume, the number of in-sync replicas on slices that `counts` accepts.
+pub fn in_sync_replicas(
+    volume: &VolumeView,
+    counts: impl Fn(&SliceView) -> bool,
+) -> impl Iterator<Item = usize> {
+    let slices = volume.slices.iter().filter(move |s| s.in_sync && counts(s));
+    let places = slices.map(|s| volume.map.shape.place(s.layer, s.position));
+    let places: BTreeSet<Place> = places.collect();
+    let is_counted = move |place| places.contains(&place);
+    let shards = volume.map.round_there();
+    shards.map(move |shard| volume.map.replicas_apart(shard, &is_counted))
+}
+
+/// Whether a named schedule has not succeeded for two periods, as in the alert `UblkstorScheduleLate`.
+pub fn run_is_late(run: &RunRecord, schedules: &[Schedule], now_unix_ms: u64) -> bool {
+    let mut active = schedules
+        .iter()
+        .filter(|s| s.name == run.schedule && !s.paused);
+    active.any(|s| run.age_ms(now_unix_ms, s.timing) > 2 * 1000 * s.timing.period_s())
+}
+
+/// The same for a schedule of `ubsctl backup schedule`, as in the alert `UblkstorBackupLate`.
+pub fn backup_is_late(backups: &BackupView, now_unix_ms: u64) -> bool {
+    backups.every_s > 0 && backups.age_ms(now_unix_ms) > 2 * 1000 * backups.every_s
+}
+
+/// The health of all volumes that are not deleted. Its size does not grow with their number.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
+pub struct HealthSummary {
+    pub healthy: u32,
+    pub degraded: u32,
+    pub unavailable: u32,
+    /// At most [`SUMMARY_VOLUMES_MAX`] volumes: the worst first, and then by name.
+    pub worst: Vec<VolumeView>,
+    /// The number of volumes with a scheduled backup or snapshot that is late. This does not affect their health.
+    pub late: u32,
+    /// The names of at most [`SUMMARY_VOLUMES_MAX`] of them.
+    pub late_names: Vec<String>,
+}
+
+impl HealthSummary {
+    pub fn of(
+        volumes: impl IntoIterator<Item = VolumeView>,
+        schedules: &[Schedule],
+        now_unix_ms: u64,
+    ) -> Self {
+        let mut summary = Self::default();
+        let mut worst = BTreeMap::new();
+        for volume in volumes {
+            let Some(found) = assess(&volume).filter(|_| !volume.is_deleted()) else {
+                continue;
+            };
+            match found.health() {
+                Health::Healthy => summary.healthy += 1,
+                Health::Degraded => summary.degraded += 1,
+                Health::Unavailable => summary.unavailable += 1,
+            }
+            let run_is_late = |run| run_is_late(run, schedules, now_unix_ms);
+            if volume.runs.iter().any(run_is_late)
+                || volume
+                    .backups
+                    .iter()
+                    .any(|b| backup_is_late(b, now_unix_ms))
+            {
+                summary.late += 1;
+                summary.late_names.push(volume.name.clone());
+                summary.late_names.truncate(SUMMARY_VOLUMES_MAX);
+            }
+            worst.insert((Reverse(found.health()), volume.name.clone()), volume);
+            if worst.len() > SUMMARY_VOLUMES_MAX {
+                worst.pop_last();
+            }
+        }
+        summary.worst = worst.into_values().collect();
+        summary
+    }
+
+    pub const fn count(&self, health: Health) -> u32 {
+        match health {
+            Health::Healthy => self.healthy,
+            Health::Degraded => self.degraded,
+            Health::Unavailable => self.unavailable,
+        }
+    }
+}
+
+#[cfg(test)]
+mod test;
