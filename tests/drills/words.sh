@@ -136,5 +136,5 @@ end() {
 in_sync() { [ "$(ubsctl volume show data -o json | grep -c '"inSync": true')" -ge "$1" ]; }
 
 # store_of SERVER, as `ubsctl store ls` calls it.
-store_of() { ubsctl store ls --no-headers | awk -v server="$1" '$0 ~ server {print $1}'; }
+store_of() { ubsctl store ls --no-headers | awk -v server="$1" '$2 ~ server {print $1}'; }
 store_is() { ubsctl store ls --no-headers | grep -q "^$1 .* $2\( \|$\)"; }

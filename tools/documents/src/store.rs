@@ -24,6 +24,8 @@ pub fn to_json(s: &StoreView) -> Value {
         "uuid": s.uuid,
         "server": s.server_name,
         "address": s.address,
+        "path": s.report.as_ref().map(|r| &r.path).filter(|path| !path.is_empty()),
+        "serial": s.report.as_ref().map(|r| &r.serial).filter(|serial| !serial.is_empty()),
         "state": state(s),
         "sizeBytes": s.size_bytes,
         "usedBytes": s.report.as_ref().map(|r| r.used_bytes),

@@ -1,5 +1,6 @@
 //! A volume.
 
+use control_api::health::assess;
 use control_api::{Liveness, VolumeHealth, VolumeView};
 use control_state::Phase;
 use serde_json::{Value, json};
@@ -60,10 +61,28 @@ pub fn state(v: &VolumeView) -> String {
     word.into()
 }
 
-/// `2/3`: stores in sync of the stride set.
+/// `healthy`, `degraded` or `unavailable`; `-` while the volume is being removed.
+pub fn health(v: &VolumeView) -> &'static str {
+    assess(v).map_or("-", |found| found.health().name())
+}
+
+/// `2/3`: replicas that are available, and replicas that are wanted.
 pub fn replicas(v: &VolumeView) -> String {
-    let in_sync = v.slices.iter().filter(|s| s.in_sync).count();
-    format!("{in_sync}/{}", v.slices.len())
+    assess(v).map_or_else(
+        || "-".into(),
+        |found| format!("{}/{}", found.available, found.wanted),
+    )
+}
+
+/// Adds the keys that describe the volume's health to a JSON object.
+pub fn add_health(object: &mut Value, v: &VolumeView) {
+    let found = assess(v);
+    object["health"] = found.map(|found| found.health().name()).into();
+    object["healthReason"] = found
+        .and_then(|found| found.cause)
+        .map(|cause| cause.to_string())
+        .into();
+    object["replicasAvailable"] = found.map(|found| found.available).into();
 }
 
 /// A volume, as `ubsctl volume show`.
@@ -80,11 +99,14 @@ pub fn to_json(v: &VolumeView) -> Value {
                 "position": s.position,
                 "confirmed": s.confirmed,
                 "inSync": s.in_sync,
+                "joining": s.joining,
+                "leaving": s.leaving,
+                "full": s.full,
                 "serverLiveness": format!("{:?}", s.liveness).to_lowercase(),
             })
         })
         .collect();
-    json!({
+    let mut document = json!({
         "id": v.id.to_string(),
         "name": v.name,
         "sizeBytes": v.map.size_bytes(),
@@ -103,7 +125,7 @@ pub fn to_json(v: &VolumeView) -> Value {
         "via": v.via.name(),
         "maintainedBy": v.maintained_by,
         "device": v.report.as_ref().map(|r| r.device.clone()),
-        "health": v.report.as_ref().map(|r| format!("{:?}", r.health).to_lowercase()),
+        "attachmentHealth": v.report.as_ref().map(|r| format!("{:?}", r.health).to_lowercase()),
         "note": v.report.as_ref().map(|r| r.note.clone()),
         "epoch": v.epoch.0,
         "seq": v.seq.0,
@@ -120,5 +142,7 @@ pub fn to_json(v: &VolumeView) -> Value {
         "deletedUnixMs": v.trash.map(|t| t.since_unix_ms),
         "keptUntilUnixMs": v.trash.map(|t| t.until_unix_ms),
         "slices": slices,
-    })
+    });
+    add_health(&mut document, v);
+    document
 }

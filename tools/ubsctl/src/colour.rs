@@ -13,14 +13,16 @@ enum Tone {
 }
 
 /// Columns and keys whose values are states.
-const STATES: [&str; 6] = ["STATE", "SERVER IS", "SLICE", "IN SYNC", "ROLE", "HEALTH"];
+const STATES: [&str; 6] = ["STATE", "SERVER IS", "SLICE", "REPLICAS", "ROLE", "HEALTH"];
 
 fn tone(text: &str) -> Option<Tone> {
     if let Some((have, all)) = text.split_once('/') {
         return (have != all).then_some(Tone::Warning);
     }
     let word = |word: &str| match word {
-        "failed" | "stalled" | "faulted" | "offline" | "problem" => Some(Tone::Bad),
+        "failed" | "stalled" | "faulted" | "offline" | "problem" | "unavailable" | "critical" => {
+            Some(Tone::Bad)
+        }
         "degraded" | "suspect" | "unknown" | "cordoned" | "out of sync" | "not made yet"
         | "attention" | "warning" | "rolling-back" => Some(Tone::Warning),
         _ => None,

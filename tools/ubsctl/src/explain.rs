@@ -9,14 +9,14 @@ use crate::room::lacks_room;
 use crate::survey::Around;
 use crate::together::on_one_server;
 use crate::volume::{is_import_host, is_restore_host};
+use control_api::health::{assess, in_sync_replicas};
 use control_api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
 use control_state::Phase;
-use documents::volume::{replicas, state};
+use documents::volume::{add_health, state};
 use serde_json::{Value, json};
 use shardmap::device::Via;
-use shardmap::map::Place;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), Failure> {
     let volumes = context.volumes(names).await?;
@@ -28,7 +28,11 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
     };
     let told = volumes.iter().map(|v| (v, lines(v, around)));
     if context.format == Format::Json {
-        let body = |(v, lines): (&VolumeView, Vec<String>)| json!({ "name": v.name, "state": state(v), "explanation": lines });
+        let body = |(v, lines): (&VolumeView, Vec<String>)| {
+            let mut body = json!({ "name": v.name, "state": state(v), "explanation": lines });
+            add_health(&mut body, v);
+            body
+        };
         let mut items: Vec<Value> = told.map(body).collect();
         if items.len() == 1 {
             document("VolumeExplanation", items.remove(0));
@@ -62,13 +66,24 @@ impl Matter {
     }
 }
 
+/// `volume v is degraded (state: online), 2/3 replicas available: …`.
+pub(crate) fn headline(v: &VolumeView) -> String {
+    let (name, state) = (&v.name, state(v));
+    let Some(found) = assess(v) else {
+        return format!("volume {name} is {state}");
+    };
+    let (health, available, wanted) = (found.health().name(), found.available, found.wanted);
+    let cause = found
+        .cause
+        .map(|cause| format!(": {cause}"))
+        .unwrap_or_default();
+    format!(
+        "volume {name} is {health} (state: {state}), {available}/{wanted} replicas available{cause}"
+    )
+}
+
 fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
-    let mut lines = vec![format!(
-        "volume {} is {}, {} in sync",
-        v.name,
-        state(v),
-        replicas(v)
-    )];
+    let mut lines = vec![headline(v)];
     if !v.shows.is_empty() {
         lines.push(format!("it shows snapshot {}, for reading only", v.shows));
     }
@@ -116,7 +131,6 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
     }
     lines.extend(deletion(v));
     if v.phase == Phase::Ready && v.shows.is_empty() && v.doubt.is_none() {
-        lines.extend(replicas_in_reach(v));
         lines.extend(safe_to_stop(v));
     }
     lines
@@ -142,17 +156,6 @@ fn deletion(v: &VolumeView) -> Option<String> {
         ));
     }
     None
-}
-
-/// How many copies there are, unless the count of parts that are in sync says it.
-fn replicas_in_reach(v: &VolumeView) -> Option<String> {
-    let (least, wanted) = (least_in_reach(v), usize::from(v.map.replicas()));
-    let in_sync = v.slices.iter().filter(|s| s.in_sync).count();
-    let is_said = (least, wanted) == (in_sync, v.slices.len());
-    let which = if least < wanted { "some" } else { "all" };
-    (!is_said).then(|| {
-        format!("replicas of {which} data that are in sync and answer: {least} of {wanted}")
-    })
 }
 
 fn maintenance(v: &VolumeView) -> String {
@@ -277,14 +280,15 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
             });
             left.collect()
         }
-        Phase::Ready if v.open_access => {
-            let away = v.slices.iter().filter(|s| s.liveness >= Liveness::Suspect);
-            away.map(|s| Matter::new(format!("{} is not served", s.store.disk()), cure(s, around)))
-                .collect()
-        }
+        Phase::Ready if v.open_access => not_served(v, around)
+            .chain(full_stores(v, around))
+            .collect(),
         Phase::Ready => {
             let out = all_out_of_sync(v, around);
             let matters = attachment(v).into_iter().chain(out);
+            let matters = matters
+                .chain(not_served(v, around))
+                .chain(full_stores(v, around));
             matters.chain(on_one_server(v)).collect()
         }
         // A host that is to attach it waits as it should.
@@ -293,6 +297,30 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
             out.chain(full_for_rollback(v, around)).collect()
         }
     }
+}
+
+/// Replicas that are in sync, but whose stores do not answer.
+fn not_served(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
+    let offline = v
+        .slices
+        .iter()
+        .filter(|s| s.in_sync && s.liveness >= Liveness::Suspect);
+    offline.map(move |s| Matter::new(format!("{} is not served", s.store.disk()), cure(s, around)))
+}
+
+/// Replicas that are in sync, but whose stores cannot take writes that need space.
+fn full_stores(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
+    let written = v.slices.iter().filter(|s| s.in_sync && v.shows.is_empty());
+    written.filter_map(move |s| {
+        let store = around.stores.iter().find(|store| store.id == s.store.disk())?;
+        let (id, server) = (store.id, &store.server_name);
+        store.report.as_ref()?.is_full().then(|| {
+            Matter::new(
+                format!("{id} on {server} is full"),
+                format!("enlarge its device and run `ubsctl store grow {id}`, or delete snapshots or volumes that are on it"),
+            )
+        })
+    })
 }
 
 /// Describes the import or restore whose temporary host has the volume or is about to attach it.
@@ -498,8 +526,8 @@ fn can_stop(v: &VolumeView, server: ServerId) -> bool {
 
 /// Whether some shard is in sync on this store alone.
 pub(crate) fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
-    let others = in_sync(v, |s| s.store.disk() != store);
-    in_sync(v, |_| true)
+    let others = in_sync_replicas(v, |s| s.store.disk() != store);
+    in_sync_replicas(v, |_| true)
         .zip(others)
         .any(|(all, others)| all > 0 && others == 0)
 }
@@ -511,7 +539,7 @@ pub(crate) fn least_in_sync(v: &VolumeView, without: &[ServerId]) -> usize {
     let is_there = |s: &SliceView| {
         without.is_empty() || (!without.contains(&s.server) && s.liveness < Liveness::Suspect)
     };
-    in_sync(v, is_there).min().unwrap_or(0)
+    in_sync_replicas(v, is_there).min().unwrap_or(0)
 }
 
 /// Names of the first few.
@@ -530,18 +558,8 @@ pub(crate) fn some_names(volumes: &[&VolumeView]) -> String {
 
 /// In-sync replicas that answer now, of the shard that has fewest.
 pub(crate) fn least_in_reach(v: &VolumeView) -> usize {
-    let in_reach = in_sync(v, |s| s.liveness < Liveness::Suspect);
+    let in_reach = in_sync_replicas(v, |s| s.liveness < Liveness::Suspect);
     in_reach.min().unwrap_or(0)
-}
-
-/// In-sync replicas of each shard, or of those that stand for all, on slices that count.
-fn in_sync(v: &VolumeView, counts: impl Fn(&SliceView) -> bool) -> impl Iterator<Item = usize> {
-    let stay = v.slices.iter().filter(move |s| s.in_sync && counts(s));
-    let places = stay.map(|s| v.map.shape.place(s.layer, s.position));
-    let places: BTreeSet<Place> = places.collect();
-    let is_there = move |place| places.contains(&place);
-    let shards = v.map.round_there();
-    shards.map(move |shard| v.map.replicas_apart(shard, &is_there))
 }
 
 #[cfg(test)]
@@ -576,6 +594,7 @@ pub(crate) mod test {
             leaving: false,
             joining: false,
             layer: Layer::FIRST,
+            full: false,
             liveness: if in_sync {
                 Liveness::Online
             } else {
@@ -661,16 +680,33 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn replicas_are_counted_where_parts_in_sync_say_otherwise() {
-        let mut v = volume([true, true, false]);
-        assert_eq!(replicas_in_reach(&v), None);
-        v.slices[2].in_sync = true; // nobody has written since its server went
-        let said = "replicas of some data that are in sync and answer: 2 of 3";
-        assert!(lines(&v, AROUND).contains(&said.to_owned()));
-        v.slices[2].liveness = Liveness::Online;
-        v.map.shape.replicas = 2;
-        let said = "replicas of all data that are in sync and answer: 2 of 2";
-        assert_eq!(replicas_in_reach(&v).unwrap(), said);
+    fn a_detached_volume_whose_servers_are_offline_is_unavailable() {
+        let mut v = volume([true; 3]);
+        (v.held_by, v.desired_on) = (String::new(), String::new());
+        v.slices
+            .iter_mut()
+            .for_each(|s| s.liveness = Liveness::Offline);
+        let text = lines(&v, AROUND).join("\n");
+        let first =
+            "volume v is unavailable (state: detached), 0/3 replicas available: some data has no";
+        assert!(text.starts_with(first), "{text}");
+        assert!(
+            text.contains("store-2 is not served; s2 does not serve it: start storaged"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_full_store_is_named_although_its_replica_is_in_sync() {
+        let mut v = volume([true; 3]);
+        v.slices[2].full = true;
+        let stores = &[crate::room::test::store(100, 0)];
+        let said = lines(&v, Around { stores, ..AROUND });
+        assert!(said[0].starts_with("volume v is degraded"), "{said:?}");
+        assert!(
+            said[1].starts_with("store-3 on s3 is full; enlarge"),
+            "{said:?}"
+        );
     }
 
     #[test]
@@ -761,7 +797,7 @@ pub(crate) mod test {
         let mut v = rolling_back([true; 3]);
         v.report.as_mut().unwrap().note = "rolling back, 40 %".into();
         let first = [
-            "volume v is rolling-back, 3/3 in sync",
+            "volume v is healthy (state: rolling-back), 3/3 replicas available",
             "it is being rolled back to good; storaged on s1 does it; until then nobody can attach it",
             "s1 says: rolling back, 40 %",
         ];
@@ -789,7 +825,7 @@ pub(crate) mod test {
     fn a_healthy_volume_can_spare_any_server() {
         let v = volume([true; 3]);
         assert!((1..=3).all(|s| can_stop(&v, ServerId(s))));
-        assert_eq!(replicas(&v), "3/3");
+        assert_eq!(documents::volume::replicas(&v), "3/3");
     }
 
     #[test]

@@ -4,10 +4,10 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::{Format, Row, document, done, print_list, say};
+use crate::output::{Format, Row, document, print_list, say};
 use clap::Subcommand;
 use control_api::Liveness;
-use control_state::NewHost;
+use control_state::{Command, NewHost};
 use documents::host::{state, to_json};
 use uuid::Uuid;
 
@@ -40,12 +40,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     match verb {
         Verb::Ls => ls(context).await,
         Verb::Add { name, nqn } => add(context, name, nqn).await,
-        Verb::Rm { hosts } => {
-            for host in &hosts {
-                rm(context, host).await?;
-            }
-            Ok(())
-        }
+        Verb::Rm { hosts } => rm(context, &hosts).await,
     }
 }
 
@@ -86,15 +81,20 @@ async fn add(context: &Context, name: String, nqn: String) -> Result<(), Failure
     Ok(())
 }
 
-async fn rm(context: &Context, name: &str) -> Result<(), Failure> {
-    let host = context.host(name).await?;
-    if !host.standard && host.liveness == Liveness::Online {
-        return Err(Failure::Unsafe(format!(
-            "clientd runs on {name} and would register again; stop it first (`systemctl disable \
-             --now clientd` there)"
-        )));
+async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
+    let mut steps = Vec::new();
+    for name in names {
+        let host = context.host(name).await?;
+        if !host.standard && host.liveness == Liveness::Online {
+            return Err(Failure::Unsafe(format!(
+                "clientd runs on {name} and would register again; stop it first (`systemctl disable \
+                 --now clientd` there)"
+            )));
+        }
+        steps.push((
+            Command::RemoveHost { host: host.id },
+            format!("host {} is forgotten", host.name),
+        ));
     }
-    context.client.remove_host(host.id).await?;
-    done(context.format, &format!("host {} is forgotten", host.name));
-    Ok(())
+    context.run_all(steps).await
 }

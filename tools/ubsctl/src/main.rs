@@ -5,6 +5,7 @@
 //! kind of end it was ([`failure`]).
 
 mod backup;
+mod batch;
 mod cluster;
 mod colour;
 mod complete;

@@ -5,11 +5,11 @@ use crate::context::Context;
 use crate::explain::{has_last_copy, least_in_reach, some_names};
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::{Format, done, say, size};
+use crate::output::{Format, say, size};
 use crate::store::prepare;
 use ::store::{PrepareOptions, Store};
 use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
-use control_state::{Phase, VolumeChange};
+use control_state::{Command, Phase, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::StoreId;
 use std::path::Path;
@@ -38,6 +38,9 @@ pub(crate) async fn run(
         store: old.uuid,
         ..options
     };
+    context
+        .dry_run(vec![Command::GiveUpStore { store: old.id }])
+        .await?;
     prepare(context, path, options).await?;
     if context.client.cluster().await?.level >= Level(12) {
         context.client.give_up_store(old.id).await?;
@@ -56,14 +59,23 @@ pub(crate) async fn run(
 /// An operator says that it will never answer again. `is_sure`: also if no other copy answers.
 pub(crate) async fn give_up(
     context: &Context,
-    store: &StoreView,
+    names: &[String],
     is_sure: bool,
 ) -> Result<(), Failure> {
-    is_lost(store)?;
-    if !is_sure {
-        others_answer(store.id, &context.client.volumes(named("")).await?.list)?;
+    let volumes = context.client.volumes(named("")).await?.list;
+    let mut steps = Vec::new();
+    for name in names {
+        let store = context.store(name).await?;
+        is_lost(&store)?;
+        if !is_sure {
+            others_answer(store.id, &volumes)?;
+        }
+        steps.push((
+            Command::GiveUpStore { store: store.id },
+            format!("{} is not waited for any more", store.id),
+        ));
     }
-    Ok(context.client.give_up_store(store.id).await?)
+    context.run_all(steps).await
 }
 
 /// An operator says that nobody who was at the places of these stores will answer again.
@@ -73,6 +85,7 @@ pub(crate) async fn give_up_places(
     stores: &[String],
 ) -> Result<(), Failure> {
     let volume = context.volume(volume).await?;
+    let mut steps = Vec::new();
     for store in stores {
         let store = context.store(store).await?;
         let places = volume.slices.iter().filter(|s| s.store.disk() == store.id);
@@ -86,15 +99,20 @@ pub(crate) async fn give_up_places(
         }
         for place in places {
             let change = VolumeChange::GiveUp(place);
-            context.client.change_volume(volume.id, change).await?;
+            let sentence = format!(
+                "volume {} no longer waits for earlier replicas in the slot of {place}",
+                volume.name
+            );
+            steps.push((
+                Command::ChangeVolume {
+                    volume: volume.id,
+                    change,
+                },
+                sentence,
+            ));
         }
-        let what = format!(
-            "volume {} waits for nobody any more who was at the place of {}",
-            volume.name, store.id
-        );
-        done(context.format, &what);
     }
-    Ok(())
+    context.run_all(steps).await
 }
 
 /// Two disks with one identity are for nobody.

@@ -5,12 +5,12 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
 use crate::moves;
-use crate::output::{Detail, Row, done, print_list, several};
+use crate::output::{Detail, Row, print_list, several};
 use crate::standing;
 use crate::stop;
 use clap::Subcommand;
 use control_api::{Liveness, ServerView};
-use control_state::Standing;
+use control_state::{Command, Standing};
 use documents::server::{state, to_json};
 
 #[derive(Subcommand)]
@@ -88,12 +88,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         }
         Verb::CanStop { servers } => stop::ask(context, &servers).await,
         Verb::Maintenance(args) => stop::maintain(context, &args).await,
-        Verb::Rm { servers } => {
-            for server in &servers {
-                rm(context, server).await?;
-            }
-            Ok(())
-        }
+        Verb::Rm { servers } => rm(context, &servers).await,
     }
 }
 
@@ -146,20 +141,22 @@ async fn stand(context: &Context, names: &[String], standing: Standing) -> Resul
     standing::set(context, &standing::servers(context, names).await?, standing).await
 }
 
-async fn rm(context: &Context, name: &str) -> Result<(), Failure> {
-    let server = context.server(name).await?;
-    if server.liveness == Liveness::Online {
-        return Err(Failure::Unsafe(format!(
-            "storaged runs on {name} and would register again; stop it first (`systemctl disable \
-             --now storaged` there)"
-        )));
+async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
+    let mut steps = Vec::new();
+    for name in names {
+        let server = context.server(name).await?;
+        if server.liveness == Liveness::Online {
+            return Err(Failure::Unsafe(format!(
+                "storaged runs on {name} and would register again; stop it first (`systemctl disable \
+                 --now storaged` there)"
+            )));
+        }
+        steps.push((
+            Command::RemoveServer { server: server.id },
+            format!("server {} is forgotten", server.name),
+        ));
     }
-    context.client.remove_server(server.id).await?;
-    done(
-        context.format,
-        &format!("server {} is forgotten", server.name),
-    );
-    Ok(())
+    context.run_all(steps).await
 }
 
 fn labels(s: &ServerView) -> String {

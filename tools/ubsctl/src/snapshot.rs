@@ -13,10 +13,10 @@ use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::{Detail, Row, done, one, print_list, several, time};
+use crate::output::{Detail, Row, one, print_list, several, time};
 use clap::Subcommand;
 use control_api::{SnapshotView, VolumeView};
-use control_state::Origin;
+use control_state::{Command, Origin};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use shardmap::units::VolumeId;
@@ -264,12 +264,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             import::target_name::refuse_volume(context, &to).await?;
             import::run(&from, &to, overwrite, context.format)
         }
-        Verb::Rm { snapshots, yes: _ } => {
-            for snapshot in &snapshots {
-                rm(context, snapshot).await?;
-            }
-            Ok(())
-        }
+        Verb::Rm { snapshots, yes: _ } => rm(context, &snapshots).await,
     }
 }
 
@@ -464,17 +459,17 @@ async fn clone(context: &Context, which: &Which, name: String, wait: bool) -> Re
     Ok(())
 }
 
-async fn rm(context: &Context, which: &Which) -> Result<(), Failure> {
-    let s = snapshot(context, which).await?;
-    context
-        .client
-        .delete_snapshot(s.volume, s.generation)
-        .await?;
-    done(
-        context.format,
-        &format!("snapshot {} is deleted", full_name(&s)),
-    );
-    Ok(())
+async fn rm(context: &Context, all: &[Which]) -> Result<(), Failure> {
+    let mut steps = Vec::new();
+    for which in all {
+        let s = snapshot(context, which).await?;
+        let delete = Command::DeleteSnapshot {
+            volume: s.volume,
+            generation: s.generation,
+        };
+        steps.push((delete, format!("snapshot {} is deleted", full_name(&s))));
+    }
+    context.run_all(steps).await
 }
 
 /// A bar over the blocks of a volume, on standard error if that is a terminal.

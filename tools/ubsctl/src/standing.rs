@@ -2,8 +2,7 @@
 
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::done;
-use control_state::Standing;
+use control_state::{Command, Standing};
 use shardmap::units::{ServerId, StoreId};
 
 pub(crate) enum Subject {
@@ -47,12 +46,12 @@ pub(crate) async fn set(
         Standing::Cordoned => "keeps what it has and takes nothing new",
         Standing::Draining => "is being emptied; `ubsctl moves` says how far it is",
     };
-    for one in all {
-        match one {
-            Subject::Server(server, _) => context.client.set_standing(*server, standing).await?,
-            Subject::Store(store) => context.client.set_store_standing(*store, standing).await?,
-        }
-        done(context.format, &format!("{} {what}", one.name()));
-    }
-    Ok(())
+    let steps = all.iter().map(|one| {
+        let command = match *one {
+            Subject::Server(server, _) => Command::SetServerStanding { server, standing },
+            Subject::Store(store) => Command::SetStoreStanding { store, standing },
+        };
+        (command, format!("{} {what}", one.name()))
+    });
+    context.run_all(steps.collect()).await
 }

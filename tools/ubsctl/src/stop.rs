@@ -5,12 +5,12 @@ use crate::context::Context;
 use crate::explain::least_in_sync;
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::{Format, document, done, say, time};
+use crate::output::{Format, document, say, time};
 use crate::volume::parse_seconds;
 use clap::Args;
 use control_api::wall_clock::unix_ms;
 use control_api::{MemberStatus, ServerView, VolumeView};
-use control_state::Phase;
+use control_state::{Command, Phase};
 use serde_json::json;
 use shardmap::units::ServerId;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -50,18 +50,20 @@ pub(crate) async fn maintain(context: &Context, args: &Maintenance) -> Result<()
             return Err(Failure::Unsafe(format!("{why}; nothing was changed")));
         }
     }
-    for server in all {
-        context
-            .client
-            .pause_server(server.id, until_unix_ms)
-            .await?;
-        let what = match until_unix_ms {
-            0 => "is in use again".into(),
-            until => format!("may be stopped until {}", time(until)),
+    let what = match until_unix_ms {
+        0 => "is in use again".into(),
+        until => format!("may be stopped until {}", time(until)),
+    };
+    let steps = all.iter().map(|server| {
+        // The leader fills in `silent`.
+        let pause = Command::PauseServer {
+            server: server.id,
+            until_unix_ms,
+            silent: [].into(),
         };
-        done(context.format, &format!("server {} {what}", server.name));
-    }
-    Ok(())
+        (pause, format!("server {} {what}", server.name))
+    });
+    context.run_all(steps.collect()).await
 }
 
 async fn answering(context: &Context) -> Vec<MemberStatus> {

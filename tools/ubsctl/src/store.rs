@@ -9,7 +9,7 @@ use crate::grow;
 use crate::moves;
 use crate::output::Format;
 use crate::output::{
-    Detail, Row, document, done, one, or_dash, print_list, say, several, size, time, whole_blocks,
+    Detail, Row, document, one, or_dash, print_list, say, several, size, time, whole_blocks,
 };
 use crate::replace;
 use crate::space;
@@ -17,7 +17,7 @@ use crate::standing;
 use ::store::{PrepareError, PrepareOptions, Store, StoreInfo};
 use clap::{Args, Subcommand};
 use control_api::{Liveness, StoreHealth, StoreReport, StoreView};
-use control_state::Standing;
+use control_state::{Command, Standing};
 use documents::store::{state, to_json};
 use input::size::parse;
 use serde_json::{Value, json};
@@ -178,12 +178,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         },
         Verb::Space { store } => space::stores(context, store.as_deref()).await,
         Verb::Grow { stores } => grow::run(context, &stores).await,
-        Verb::Rm { stores } => {
-            for store in &stores {
-                rm(context, store).await?;
-            }
-            Ok(())
-        }
+        Verb::Rm { stores } => rm(context, &stores).await,
         Verb::Fsck { path, data } => fsck::run(context, &path, data),
         Verb::Evacuate { stores, how } => {
             moves::drain(context, &standing::stores(context, &stores).await?, &how).await
@@ -199,17 +194,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             stores,
             volume: None,
             yes,
-        } => {
-            for store in &stores {
-                let store = context.store(store).await?;
-                replace::give_up(context, &store, yes).await?;
-                done(
-                    context.format,
-                    &format!("{} is not waited for any more", store.id),
-                );
-            }
-            Ok(())
-        }
+        } => replace::give_up(context, &stores, yes).await,
         Verb::Replace { store, device, yes } => {
             let old = context.store(&store).await?;
             replace::run(context, &old, &device.path, device.options(None), yes).await
@@ -228,6 +213,10 @@ async fn ls(context: &Context) -> Result<(), Failure> {
     let stores = context.client.stores(named("")).await?.list;
     let note = |s: &StoreView| s.report.as_ref().map_or("", |r| &r.note).to_owned();
     let has_notes = stores.iter().any(|s| !note(s).is_empty());
+    let has_serials = stores
+        .iter()
+        .flat_map(|s| &s.report)
+        .any(|r| !r.serial.is_empty());
     let row = |s: &StoreView| {
         let used = s.report.as_ref().map(|r| size(r.used_bytes));
         let mut cells = vec![
@@ -238,7 +227,11 @@ async fn ls(context: &Context) -> Result<(), Failure> {
             used.unwrap_or_else(|| "-".into()),
             size(s.promised_bytes),
             s.slices.to_string(),
+            path(s),
         ];
+        if has_serials {
+            cells.push(serial(s));
+        }
         if has_notes {
             cells.push(or_dash(&note(s)));
         }
@@ -248,38 +241,47 @@ async fn ls(context: &Context) -> Result<(), Failure> {
             json: to_json(s),
         }
     };
-    let columns = &[
-        "STORE", "SERVER", "STATE", "SIZE", "USED", "PROMISED", "SLICES", "NOTE",
+    let mut columns = vec![
+        "STORE", "SERVER", "STATE", "SIZE", "USED", "PROMISED", "SLICES", "DEVICE",
     ];
-    let shown = columns.len() - usize::from(!has_notes);
+    columns.extend(has_serials.then_some("SERIAL"));
+    columns.extend(has_notes.then_some("NOTE"));
     print_list(
         context.format,
         "StoreList",
-        &columns[..shown],
+        &columns,
         stores.iter().map(row),
     );
     Ok(())
 }
 
-async fn rm(context: &Context, name: &str) -> Result<(), Failure> {
-    let s = context.store(name).await?;
-    let serves = s
-        .report
-        .as_ref()
-        .is_some_and(|r| r.health != StoreHealth::Faulted);
-    if s.liveness == Liveness::Online && serves {
-        return Err(Failure::Unsafe(format!(
-            "{} is served by {} and would register again; take it out of storaged.toml there and \
-             restart storaged first",
-            s.id, s.server_name
-        )));
+fn path(s: &StoreView) -> String {
+    or_dash(s.report.as_ref().map_or("", |r| &r.path))
+}
+
+fn serial(s: &StoreView) -> String {
+    or_dash(s.report.as_ref().map_or("", |r| &r.serial))
+}
+
+async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
+    let mut steps = Vec::new();
+    for name in names {
+        let s = context.store(name).await?;
+        let serves = s
+            .report
+            .as_ref()
+            .is_some_and(|r| r.health != StoreHealth::Faulted);
+        if s.liveness == Liveness::Online && serves {
+            return Err(Failure::Unsafe(format!(
+                "{} is served by {} and would register again; take it out of storaged.toml there and \
+                 restart storaged first",
+                s.id, s.server_name
+            )));
+        }
+        let sentence = format!("{} on {} is forgotten", s.id, s.server_name);
+        steps.push((Command::RemoveStore { store: s.id }, sentence));
     }
-    context.client.remove_store(s.id).await?;
-    done(
-        context.format,
-        &format!("{} on {} is forgotten", s.id, s.server_name),
-    );
-    Ok(())
+    context.run_all(steps).await
 }
 
 async fn show(context: &Context, names: &[String]) -> Result<(), Failure> {
@@ -302,6 +304,8 @@ fn detail(s: &StoreView) -> Detail {
         ("uuid", s.uuid.to_string()),
         ("server", s.server_name.clone()),
         ("address", or_dash(&address)),
+        ("device", path(s)),
+        ("serial", serial(s)),
         ("state", state(s)),
         ("size", size(s.size_bytes)),
         ("used", used),

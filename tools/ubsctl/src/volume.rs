@@ -60,7 +60,7 @@ pub(crate) enum Verb {
     /// All volumes, or some.
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  ubsctl volume ls --state degraded,failed\n  \
+        after_help = "Examples:\n  ubsctl volume ls --health degraded,unavailable\n  \
         ubsctl volume ls 'db-*' --sort used --reverse\n  \
         ubsctl volume ls --label app=web --no-headers"
     )]

@@ -1,13 +1,14 @@
 //! What metad tells, judged. Nothing here asks or waits.
 
 use super::finding::{Finding, Level};
-use super::replicas::out_of_reach;
+use super::replicas::unhealthy;
 use crate::cluster::{Standing, taking_part};
 use crate::explain;
 use crate::output::{count_of, size};
 use crate::recovery::{self, waits};
 use crate::survey::{Around, Asked, Survey};
 use crate::together::on_one_server;
+use control_api::health::{Health, assess};
 use control_api::{
     Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
     VolumeView,
@@ -180,20 +181,21 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
         ));
     }
     let around = seen.around();
-    let volumes: Vec<Finding> = seen
-        .volumes
-        .iter()
-        .filter_map(|v| volume(v, around))
-        .collect();
-    let out_of_reach = out_of_reach(&seen.volumes);
-    if volumes.is_empty() && out_of_reach.is_none() {
+    let (mut volumes, mut others) = (Vec::new(), Vec::new());
+    for v in &seen.volumes {
+        match volume(v, around) {
+            Some(finding) => volumes.push(finding),
+            None => others.push(v),
+        }
+    }
+    volumes.splice(0..0, unhealthy(others.into_iter()));
+    if volumes.is_empty() {
         let text = match seen.volumes.len() {
             0 => "there are no volumes".to_owned(),
             count => format!("no volume of {count} needs attention"),
         };
         found.push(Finding::ok("volume", text));
     }
-    found.extend(out_of_reach);
     found.extend(volumes);
     found.extend(super::schedules::late(&seen.schedules, &seen.events));
     found
@@ -347,19 +349,17 @@ fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
     let held = least < usize::from(v.min_in_sync);
     let starves = !explain::not_restored(v, around).is_empty();
     let in_danger = starves || on_one_server(v).is_some();
+    let health = assess(v)
+        .filter(|_| !v.is_deleted())
+        .map(|found| found.health());
     let level = match state.as_str() {
-        "failed" | "stalled" => Level::Problem,
-        _ if held => Level::Problem,
-        "open" if !matters.is_empty() => Level::Problem,
-        "online" | "detached" | "open" | "deleted" if !in_danger => return None,
-        "rolling-back" if matters.is_empty() => Level::Hint,
+        // `unhealthy` reports these together.
+        "online" | "detached" | "open" | "deleted" if !in_danger && !held => return None,
+        _ if health == Some(Health::Unavailable) => Level::Problem,
+        "rolling-back" if matters.is_empty() && health != Some(Health::Degraded) => Level::Hint,
         _ => Level::Warning,
     };
-    let mut found = format!(
-        "volume {} is {state}, {} in sync",
-        v.name,
-        volume::replicas(v)
-    );
+    let mut found = explain::headline(v);
     if held {
         let min = v.min_in_sync;
         found += &format!("; IO is held: some shard has {least} in-sync replicas and needs {min}");
@@ -546,13 +546,16 @@ mod test {
     #[test]
     fn volumes_whose_replicas_are_mostly_away_are_told_together() {
         let mut v = volume_with([true; 3]);
-        assert_eq!(out_of_reach(std::slice::from_ref(&v)), None);
-        for (away, level) in [(2, Level::Warning), (3, Level::Problem)] {
-            let lost = v.slices.iter_mut().take(away);
+        assert_eq!(unhealthy([&v].into_iter()), []);
+        for (offline, level, text) in [
+            (1, Level::Warning, "degraded volumes: 2 (v, v)"),
+            (3, Level::Problem, "unavailable volumes: 2 (v, v)"),
+        ] {
+            let lost = v.slices.iter_mut().take(offline);
             lost.for_each(|slice| slice.liveness = Liveness::Offline);
-            let found = out_of_reach(&[v.clone(), v.clone()]).unwrap();
-            assert_eq!(found.level, level);
-            assert!(found.found.contains("volumes"), "{found:?}");
+            let found = unhealthy([&v, &v].into_iter());
+            let found: Vec<_> = found.iter().map(|f| (f.level, f.found.as_str())).collect();
+            assert_eq!(found, [(level, text)]);
         }
     }
 

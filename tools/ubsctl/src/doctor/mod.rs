@@ -16,6 +16,7 @@ mod ublk_driver;
 
 pub(crate) use cluster::{members, survey};
 pub(crate) use finding::{Finding, Level};
+pub(crate) use replicas::without_place;
 
 use crate::cluster::Standing;
 use crate::colour;
@@ -143,7 +144,7 @@ async fn look_closer(context: &Context, seen: &Survey) -> Result<Vec<Finding>, F
     found.extend(reach::servers(&seen.servers, &seen.stores).await);
     if seen.cluster.level >= shardmap::level::Level(12) {
         let moves = context.client.moves(BTreeSet::new(), false).await?;
-        found.extend(replicas::without_place(&moves));
+        found.extend(without_place(&moves));
     }
     found.extend(cluster::fsck(&context.client.fsck().await?));
     let stuck = seen.stuck_resilvers(context, RESILVER_PATIENCE).await?;

@@ -1,38 +1,37 @@
-//! Replicas that count and do not answer, and those that cannot be made anew.
+//! Volumes that are not healthy, and replicas that cannot be moved.
 
 use super::finding::{Finding, Level};
-use crate::explain::{least_in_reach, least_in_sync, some_names};
+use crate::explain::some_names;
+use control_api::health::{Health, assess};
 use control_api::{MoveStage, MoveView, VolumeView};
 
-/// Volumes whose replicas count as in sync, as nobody has written since, and mostly do not answer.
-pub(super) fn out_of_reach(volumes: &[VolumeView]) -> Option<Finding> {
-    let there = volumes.iter().filter(|v| !v.is_deleted());
-    let concerned = there.filter(|v| least_in_reach(v) < least_in_sync(v, &[]).min(2));
-    let (none, one): (Vec<_>, Vec<_>) = concerned.partition(|v| least_in_reach(v) == 0);
-    let (level, what, volumes) = match none.is_empty() {
-        true => (
-            Level::Warning,
-            "of which one replica answers, and that have more",
-            one,
-        ),
-        false => (
-            Level::Problem,
-            "with data of which no replica answers",
-            none,
-        ),
+/// One finding for all unavailable volumes, and one for all degraded ones. A server that is offline may affect thousands.
+pub(super) fn unhealthy<'a>(volumes: impl Iterator<Item = &'a VolumeView>) -> Vec<Finding> {
+    let live = volumes.filter(|v| !v.is_deleted());
+    let assessed: Vec<_> = live
+        .filter_map(|v| Some((v, assess(v)?.health())))
+        .collect();
+    let finding = |(health, level): (Health, Level)| {
+        let such = assessed.iter().filter(|(_, found)| *found == health);
+        let such: Vec<&VolumeView> = such.map(|(v, _)| *v).collect();
+        let text = format!(
+            "{} volumes: {} ({})",
+            health.name(),
+            such.len(),
+            some_names(&such)
+        );
+        let remedy = "`ubsctl volume explain VOLUME` shows the cause and the remedy";
+        (!such.is_empty()).then(|| Finding::new(level, "volume", text, remedy))
     };
-    let remedy =
-        "bring back the servers and stores that are away; `ubsctl volume explain V` names them";
-    let text = format!(
-        "volumes {what}: {} ({})",
-        volumes.len(),
-        some_names(&volumes)
-    );
-    (!volumes.is_empty()).then(|| Finding::new(level, "volume", text, remedy))
+    let levels = [
+        (Health::Unavailable, Level::Problem),
+        (Health::Degraded, Level::Warning),
+    ];
+    levels.into_iter().filter_map(finding).collect()
 }
 
 /// What is to leave a store, or lacks a replica, and has no place.
-pub(super) fn without_place(moves: &[MoveView]) -> Option<Finding> {
+pub(crate) fn without_place(moves: &[MoveView]) -> Option<Finding> {
     let mut stuck = moves.iter().filter(|m| m.stage == MoveStage::Stuck);
     let first = stuck.next()?;
     let text = format!(

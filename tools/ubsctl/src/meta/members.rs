@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use crate::output::{Row, done, or_dash, print_list};
 use clap::Args;
 use control_api::MemberView;
+use control_state::Command;
 use input::Address;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -101,6 +102,12 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
 
 pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
     let ids: BTreeSet<u64> = args.ids.iter().copied().collect();
+    let remove = |id: &u64| Command::SetMember {
+        member: *id,
+        address: String::new(),
+        over: 0,
+    };
+    context.check_all(ids.iter().map(remove).collect()).await?;
     for id in &ids {
         context.client.set_member(*id, String::new()).await?;
         if args.wait {

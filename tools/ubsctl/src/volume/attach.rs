@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::output::{Format, document, done, or_dash, remark, say};
 use clap::ValueEnum;
 use control_api::{Filter, Liveness, VolumeHealth, VolumeReport, VolumeView};
-use control_state::{Phase, VolumeChange};
+use control_state::{Command, Phase, VolumeChange};
 use serde_json::{Value, json};
 use shardmap::device::Via;
 use std::path::Path;
@@ -55,15 +55,22 @@ pub(super) async fn attach(
     let volumes = context.volumes(names).await?;
     let host = context.host(on).await?;
     let on = host.name.as_str();
+    let command = |volume: &VolumeView| {
+        let (volume, host) = (volume.id, host.id);
+        match via {
+            None => Command::SetDesiredAttachment { volume, host },
+            Some(via) => Command::ChangeVolume {
+                volume,
+                change: VolumeChange::AttachVia { host, via },
+            },
+        }
+    };
+    context
+        .check_all(volumes.iter().map(command).collect())
+        .await?;
     let mut earlier_reports = Vec::new();
     for volume in &volumes {
-        match via {
-            None => context.client.want_attached(volume.id, host.id).await?,
-            Some(via) => {
-                let change = VolumeChange::AttachVia { host: host.id, via };
-                context.client.change_volume(volume.id, change).await?;
-            }
-        }
+        context.client.run::<()>(command(volume)).await?;
         if wait {
             earlier_reports.push(EarlierReport::fetch(context, volume, on).await?);
         } else {
@@ -243,6 +250,10 @@ fn device(name: &str, on: &str, v: &VolumeView) -> Result<Option<String>, Failur
 
 pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> Result<(), Failure> {
     let volumes = context.volumes(names).await?;
+    let commands = volumes
+        .iter()
+        .map(|v| Command::ClearDesiredAttachment { volume: v.id });
+    context.check_all(commands.collect()).await?;
     for volume in &volumes {
         context.client.want_detached(volume.id).await?;
     }
@@ -302,8 +313,8 @@ pub(super) async fn force_detach(
             held.name, held.held_by
         )));
     }
+    let mut steps = Vec::new();
     for volume in volumes {
-        context.client.force_detach(volume.id).await?;
         let name = &volume.name;
         let what = match (volume.held_by.as_str(), volume.desired_on.as_str()) {
             ("", "") => format!("volume {name} was not attached"),
@@ -312,7 +323,7 @@ pub(super) async fn force_detach(
             }
             (host, _) => format!("volume {name} is taken from {host}"),
         };
-        done(context.format, &what);
+        steps.push((Command::ForceDetach { volume: volume.id }, what));
     }
-    Ok(())
+    context.run_all(steps).await
 }

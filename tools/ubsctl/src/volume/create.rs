@@ -7,13 +7,18 @@ use crate::find::named;
 use crate::output::{Format, document, say, size, table, whole_blocks};
 use backup::restore::Overrides;
 use clap::ValueEnum;
+use control_api::client::MetadError;
 use control_api::{PlanView, VolumeView};
-use control_state::{Command, Domain, NewVolume, Phase, RefusalCode, VolumeChange};
+use control_state::{
+    Command, Domain, NewVolume, Phase, Refusal, RefusalCode, VolumeChange, check_labels_of,
+};
 use input::size::parse;
 use serde_json::{Value, json};
 use shardmap::device::SectorSize;
+use shardmap::level::Level;
 use shardmap::map::Layout;
 use shardmap::units::VolumeId;
+use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// `volume create`.
@@ -98,6 +103,14 @@ enum LayoutArg {
 }
 
 impl Create {
+    /// The labels are set by a second command, so they are checked before the volume is created.
+    pub(super) fn check_labels(&self) -> Result<(), Failure> {
+        let mut labels: BTreeMap<String, String> = self.options.labels.iter().cloned().collect();
+        labels.retain(|_, value| !value.is_empty());
+        let checked = check_labels_of(&format!("volume {}", self.name), &labels);
+        checked.map_err(|refusal| Failure::usage(refusal.to_string()))
+    }
+
     pub(super) fn volume(&self, id: VolumeId, size_bytes: u64) -> NewVolume {
         let given = self.options.overrides(None);
         let default = NewVolume::new(id, self.name.clone(), size_bytes);
@@ -125,6 +138,7 @@ pub(super) fn domain(text: &str) -> Domain {
 }
 
 pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure> {
+    create.check_labels()?;
     let new_id = VolumeId(Uuid::new_v4().into_bytes());
     let name = &create.name;
     let new = create.volume(new_id, whole_blocks(create.size));
@@ -136,6 +150,12 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
         let plan = context.client.plan_volume(new).await?;
         print_plan(context, name, &plan);
         return Ok(());
+    }
+    if !create.options.labels.is_empty() {
+        let level = context.client.cluster().await?.level;
+        if level < Level(12) {
+            return Err(MetadError::Refused(Refusal::needs_level(Level(12), level)).into());
+        }
     }
     let size_bytes = new.size_bytes;
     let there = match context.client.create_volume(new).await {

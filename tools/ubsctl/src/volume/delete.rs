@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{done, size, time};
 use control_api::VolumeView;
-use control_state::VolumeChange;
+use control_state::{Command, VolumeChange};
 use jiff::{Span, SpanRelativeTo};
 use shardmap::units::VolumeId;
 use std::cmp::Reverse;
@@ -71,50 +71,29 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
         None if args.now => 0,
         None => context.client.cluster().await?.space.keep_deleted_s,
     };
-    let mut going = Vec::new();
-    for VolumeView {
-        id,
-        name,
-        trash,
-        retired,
-        ..
-    } in &volumes
-    {
-        let by_uuid = args.volumes.iter().any(|wanted| is_uuid(wanted, *id));
-        if trash.is_some() && !(args.now && by_uuid) {
-            // As when a command is repeated that was refused for another volume.
-            let rest = format!("`ubsctl volume delete {id} --now --yes` removes it for good");
-            done(
-                context.format,
-                &format!("volume {name} is deleted already, and kept; {rest}"),
-            );
-        } else if args.keep_snapshots {
-            crate::snapshot::owner::keep_scheduled(context, *id).await?;
-            let change = VolumeChange::Retire;
-            context.client.change_volume(*id, change).await?;
-            let sentence = format!("volume {name} is deleted; its snapshots are kept");
-            done(context.format, &sentence);
-        } else if keep_s > 0 && trash.is_none() {
-            let change = VolumeChange::Trash {
-                with_snapshots: args.with_snapshots,
-                keep_s,
-            };
-            context.client.change_volume(*id, change).await?;
-            let kept = seconds(keep_s);
-            let undo = format!("`ubsctl volume restore {name}` takes it back");
-            let sentence = format!("volume {name} is deleted, and kept for {kept}: {undo}");
-            done(context.format, &sentence);
-        } else {
-            let with_snapshots = args.with_snapshots || trash.is_some() && !retired;
-            context.client.delete_volume(*id, with_snapshots).await?;
-            going.push((id, name));
-            if !args.wait {
-                done(context.format, &format!("volume {name} is being deleted"));
-            }
-        }
+    let plans = volumes.iter().map(|volume| plan(args, volume, keep_s));
+    let plans: Vec<(Option<Command>, String)> = plans.collect();
+    let commands = plans.iter().filter_map(|(command, _)| command.clone());
+    if args.keep_snapshots {
+        // Even one volume needs several commands, because its scheduled snapshots change their owner first.
+        context.dry_run(commands.collect()).await?;
+    } else {
+        context.check_all(commands.collect()).await?;
     }
-    if !args.wait {
-        return Ok(());
+    let mut going = Vec::new();
+    for (volume, (command, sentence)) in volumes.iter().zip(plans) {
+        let is_awaited = args.wait && matches!(command, Some(Command::DeleteVolume { .. }));
+        if let Some(command) = command {
+            if args.keep_snapshots {
+                crate::snapshot::owner::keep_scheduled(context, volume.id).await?;
+            }
+            context.client.run::<()>(command).await?;
+        }
+        if is_awaited {
+            going.push((volume.id, &volume.name));
+        } else {
+            done(context.format, &sentence);
+        }
     }
     for (id, name) in going {
         let gone = |v: Option<&VolumeView>| Ok(v.is_none().then_some(()));
@@ -126,6 +105,44 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
         done(context.format, &format!("volume {name} is gone"));
     }
     Ok(())
+}
+
+/// The command that deletes a volume, if one is needed, and the sentence to print afterwards.
+fn plan(args: &Delete, volume: &VolumeView, keep_s: u64) -> (Option<Command>, String) {
+    let (id, name, in_trash) = (volume.id, &volume.name, volume.trash.is_some());
+    let change = |change| Some(Command::ChangeVolume { volume: id, change });
+    let by_uuid = args.volumes.iter().any(|wanted| is_uuid(wanted, id));
+    if in_trash && !(args.now && by_uuid) {
+        let rest = format!("`ubsctl volume delete {id} --now --yes` removes it for good");
+        (
+            None,
+            format!("volume {name} is deleted already, and kept; {rest}"),
+        )
+    } else if args.keep_snapshots {
+        (
+            change(VolumeChange::Retire),
+            format!("volume {name} is deleted; its snapshots are kept"),
+        )
+    } else if keep_s > 0 && !in_trash {
+        let with_snapshots = args.with_snapshots;
+        let kept = seconds(keep_s);
+        let undo = format!("`ubsctl volume restore {name}` takes it back");
+        let sentence = format!("volume {name} is deleted, and kept for {kept}: {undo}");
+        (
+            change(VolumeChange::Trash {
+                with_snapshots,
+                keep_s,
+            }),
+            sentence,
+        )
+    } else {
+        let with_snapshots = args.with_snapshots || in_trash && !volume.retired;
+        let delete = Command::DeleteVolume {
+            volume: id,
+            with_snapshots,
+        };
+        (Some(delete), format!("volume {name} is being deleted"))
+    }
 }
 
 /// Clones and views before what they show, which is not deleted as long as these are there.
@@ -192,13 +209,22 @@ pub(super) async fn restore(
     for wanted in volumes {
         deleted.push(find_deleted(context, wanted.trim()).await?);
     }
-    for volume in deleted {
-        let name = name.clone().unwrap_or(volume.name);
-        let change = VolumeChange::Restore(name.clone());
-        context.client.change_volume(volume.id, change).await?;
-        done(context.format, &format!("volume {name} is there again"));
-    }
-    Ok(())
+    // A clone can be restored only after the volume that it was made from.
+    let steps = in_order(deleted.into_iter().rev().collect())
+        .into_iter()
+        .rev()
+        .map(|volume| {
+            let name = name.clone().unwrap_or(volume.name);
+            let sentence = format!("volume {name} is there again");
+            (
+                Command::ChangeVolume {
+                    volume: volume.id,
+                    change: VolumeChange::Restore(name),
+                },
+                sentence,
+            )
+        });
+    context.run_all(steps.collect()).await
 }
 
 async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Failure> {

@@ -128,6 +128,7 @@ pub(super) async fn run(context: &Context, import: Import) -> Result<(), Failure
 fn open_source(import: &Import) -> Result<Source, Failure> {
     let create = &import.create;
     check_name("volume", &create.name).map_err(|why| Failure::usage(why.to_string()))?;
+    create.check_labels()?;
     if create.open_access {
         return Err(Failure::usage(
             "import cannot write to an open-access volume; create the volume, connect to it with \

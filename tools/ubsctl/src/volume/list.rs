@@ -10,8 +10,10 @@ use crate::space;
 use clap::ValueEnum;
 use clap::builder::PossibleValuesParser;
 use control_api::VolumeView;
+use control_api::health::{Health, assess};
 use documents::volume;
 use shardmap::units::VolumeId;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use wildmatch::WildMatch;
 
@@ -25,6 +27,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "STATE", value_delimiter = ',',
         value_parser = PossibleValuesParser::new(volume::STATES))]
     state: Vec<String>,
+    /// Only those with one of these health values
+    #[arg(long, value_name = "HEALTH", value_delimiter = ',',
+        value_parser = PossibleValuesParser::new(Health::ALL.map(Health::name)))]
+    health: Vec<String>,
     /// Only those that this host has, or is to have
     #[arg(long, value_name = "HOST", add = complete::hosts())]
     on: Option<String>,
@@ -52,6 +58,8 @@ enum Key {
     /// With --used
     Used,
     State,
+    /// The worst first
+    Health,
     Host,
 }
 
@@ -76,6 +84,7 @@ impl Args {
             && (self.volumes.is_empty() || self.volumes.iter().any(is_named))
             && (self.state.is_empty()
                 || state.split(',').any(|s| self.state.iter().any(|w| w == s)))
+            && (self.health.is_empty() || self.health.iter().any(|w| w == volume::health(v)))
             && self.on.as_deref().is_none_or(|on| on == host(v))
             && self.labels.iter().all(has)
     }
@@ -105,6 +114,9 @@ fn sort(volumes: &mut [VolumeView], by: Key, used: Option<&BTreeMap<VolumeId, u6
         Key::Size => volumes.sort_by_key(|v| v.map.size_bytes()),
         Key::Used => volumes.sort_by_key(used),
         Key::State => volumes.sort_by_key(volume::state),
+        Key::Health => {
+            volumes.sort_by_cached_key(|v| Reverse(assess(v).map(|found| found.health())))
+        }
         Key::Host => volumes.sort_by(|a, b| host(a).cmp(host(b))),
     }
 }
@@ -119,6 +131,7 @@ fn print(context: &Context, volumes: &[VolumeView], used: Option<&BTreeMap<Volum
             json["usedBytes"] = bytes.into();
         }
         cells.push(volume::state(v));
+        cells.push(volume::health(v).into());
         cells.push(volume::replicas(v));
         cells.push(or_dash(host(v)));
         let device = v.report.as_ref().map_or("", |r| &r.device);
@@ -130,8 +143,12 @@ fn print(context: &Context, volumes: &[VolumeView], used: Option<&BTreeMap<Volum
         }
     };
     let columns: &'static [&'static str] = match used {
-        None => &["NAME", "SIZE", "STATE", "IN SYNC", "HOST", "DEVICE"],
-        Some(_) => &["NAME", "SIZE", "USED", "STATE", "IN SYNC", "HOST", "DEVICE"],
+        None => &[
+            "NAME", "SIZE", "STATE", "HEALTH", "REPLICAS", "HOST", "DEVICE",
+        ],
+        Some(_) => &[
+            "NAME", "SIZE", "USED", "STATE", "HEALTH", "REPLICAS", "HOST", "DEVICE",
+        ],
     };
     print_list(
         context.format,

@@ -64,6 +64,14 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
         )));
     }
     let changes_copies = set.what.changes_copies();
+    if let Some(more) = more.filter(|_| changes_copies) {
+        check_new_minimum(
+            &volume,
+            more,
+            copies.replicas,
+            set.how.wait || set.how.dry_run,
+        )?;
+    }
     let mut planned = Vec::new();
     if changes_copies {
         planned = context.client.moves_for(copies.clone()).await?;
@@ -75,11 +83,16 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if set.how.dry_run {
         return Ok(());
     }
-    let change = |change| context.client.change_volume(volume.id, change);
-    // Less is needed before a replica goes, and more is held for only when it is there.
-    if let Some(less) = less {
-        change(VolumeChange::MinInSync(less)).await?;
-    }
+    let command = |change| Command::ChangeVolume {
+        volume: volume.id,
+        change,
+    };
+    // The minimum is lowered before a replica is removed, and raised only after the new replicas exist.
+    let mut commands: Vec<Command> = less
+        .map(VolumeChange::MinInSync)
+        .map(command)
+        .into_iter()
+        .collect();
     if changes_copies {
         let Copies {
             replicas,
@@ -87,19 +100,30 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
             stride,
             ..
         } = copies.clone();
-        change(VolumeChange::Copies {
+        commands.push(command(VolumeChange::Copies {
             replicas,
             domain,
             stride,
-        })
+        }));
+    }
+    let raise = more.map(VolumeChange::MinInSync).map(command);
+    let raise_now = raise.iter().filter(|_| !set.how.wait);
+    context
+        .check_all(commands.iter().chain(raise_now).cloned().collect())
+        .await?;
+    for command in commands {
+        context.client.run::<()>(command).await?;
+    }
+    if set.how.wait {
+        moves::wait(
+            context,
+            |m: &MoveView| m.volume == volume.id,
+            set.how.partly,
+        )
         .await?;
     }
-    let ours = |m: &MoveView| m.volume == volume.id;
-    if set.how.wait {
-        moves::wait(context, ours, set.how.partly).await?;
-    }
-    if let Some(more) = more {
-        change(VolumeChange::MinInSync(more)).await?;
+    if let Some(raise) = raise {
+        context.client.run::<()>(raise).await?;
     }
     let (name, replicas) = (&volume.name, count_of(copies.replicas.into(), "replica"));
     let spread = match copies.stride {
@@ -112,6 +136,28 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
         format!("volume {name} gets {replicas}{spread}; `ubsctl moves` says how far it is")
     };
     done(context.format, &sentence);
+    Ok(())
+}
+
+/// A higher minimum is set after the replicas have changed, when it would be too late to refuse it.
+fn check_new_minimum(
+    volume: &VolumeView,
+    minimum: u8,
+    replicas: u8,
+    waits: bool,
+) -> Result<(), Failure> {
+    let name = &volume.name;
+    if minimum > replicas {
+        return Err(Failure::usage(format!(
+            "volume {name} cannot require {minimum} in-sync replicas if it has {replicas}; use --min-in-sync {replicas} or less"
+        )));
+    }
+    if minimum > volume.map.replicas() && !waits {
+        return Err(Failure::error(format!(
+            "volume {name} cannot require {minimum} in-sync replicas until the new ones exist; add --wait, or set \
+             --min-in-sync later"
+        )));
+    }
     Ok(())
 }
 

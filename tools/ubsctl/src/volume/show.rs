@@ -5,7 +5,7 @@ use crate::failure::Failure;
 use crate::output::{Format, document, one, or_dash, say, size, table, time};
 use control_api::VolumeView;
 pub(crate) use documents::volume::to_json;
-use documents::volume::{replicas, state};
+use documents::volume::{health, replicas, state};
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 use std::collections::BTreeMap;
@@ -73,11 +73,9 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("size", size_of(v)),
         ("sector size", v.sector_size.to_string()),
         ("state", state(v)),
-        ("in sync", replicas(v)),
-        (
-            "replicas",
-            format!("{} (IO held below {})", v.map.replicas(), v.min_in_sync),
-        ),
+        ("health", health(v).into()),
+        ("replicas", replicas(v)),
+        ("min in sync", v.min_in_sync.to_string()),
         (
             "layout",
             format!("{layout:?} over {stride} stores (set-{})", v.set),

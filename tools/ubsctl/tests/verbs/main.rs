@@ -7,12 +7,14 @@ mod test {
     mod bad_input;
     mod devices;
     mod doctor;
+    mod health;
     mod hosts;
     mod lab;
     mod listings;
     mod members;
     mod moves;
     mod names;
+    mod refusals;
     mod rollbacks;
     mod schedules;
     mod snapshots;

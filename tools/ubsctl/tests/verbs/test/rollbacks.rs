@@ -42,7 +42,7 @@ fn a_rollback_says_what_is_kept_how_far_it_is_and_how_it_is_undone() {
     });
     let why = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("volume v is rolling-back, 3/3 in sync"),
+        why.contains("volume v is healthy (state: rolling-back), 3/3 replicas"),
         "{why}"
     );
     assert!(

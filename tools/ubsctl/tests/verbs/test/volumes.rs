@@ -29,7 +29,10 @@ fn a_volume_from_create_to_delete() {
         "{table}"
     );
     let why = lab.ok(&["volume", "explain", "v"]);
-    assert!(why.contains("volume v is online, 3/3 in sync"), "{why}");
+    assert!(
+        why.contains("volume v is healthy (state: online), 3/3 replicas"),
+        "{why}"
+    );
     assert!(
         why.contains("safe to stop, one at a time: s1, s2, s3"),
         "{why}"

@@ -1,0 +1,59 @@
+//! Verbs that send several commands to metad. If metad would refuse one of them, none is sent.
+
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::done;
+use control_api::client::MetadError;
+use control_api::{PlannedCommand, Question};
+use control_state::{ClientId, Command};
+use shardmap::level::Level;
+use uuid::Uuid;
+
+/// A command, and the sentence to print when it has succeeded.
+pub(crate) type Step = (Command, String);
+
+impl Context {
+    /// Asks the leader whether it would accept these commands in this order. Changes nothing.
+    ///
+    /// Below level 13 the leader may be of a release that cannot answer this, so nothing is checked.
+    pub(crate) async fn dry_run(&self, commands: Vec<Command>) -> Result<(), MetadError> {
+        if self.client.cluster().await?.level < Level(13) {
+            return Ok(());
+        }
+        let client = ClientId(Uuid::new_v4());
+        let planned = (1..)
+            .zip(commands)
+            .map(|(sequence, command)| PlannedCommand {
+                client,
+                sequence,
+                command,
+            });
+        let accepted = self.client.look::<u32>(Question::DryRun(planned.collect()));
+        accepted.await.map(drop)
+    }
+
+    /// Like [`Self::dry_run`], but skips a single command, which changes nothing if it is refused.
+    pub(crate) async fn check_all(&self, commands: Vec<Command>) -> Result<(), MetadError> {
+        if commands.len() < 2 {
+            return Ok(());
+        }
+        self.dry_run(commands).await
+    }
+
+    /// Checks all steps, and then runs them. A step that is repeated runs once.
+    pub(crate) async fn run_all(&self, steps: Vec<Step>) -> Result<(), Failure> {
+        let mut distinct: Vec<Step> = Vec::new();
+        for step in steps {
+            if !distinct.contains(&step) {
+                distinct.push(step);
+            }
+        }
+        let commands = distinct.iter().map(|(command, _)| command.clone());
+        self.check_all(commands.collect()).await?;
+        for (command, sentence) in distinct {
+            self.client.run::<()>(command).await?;
+            done(self.format, &sentence);
+        }
+        Ok(())
+    }
+}
