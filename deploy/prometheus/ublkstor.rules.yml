@@ -3,6 +3,26 @@
 groups:
   - name: ublkstor
     rules:
+      # The name of the scrape job must contain "ublkstor".
+      - alert: UblkstorTargetDown
+        expr: up{job=~".*ublkstor.*"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}
+          description: The daemon is down or unreachable, so its other alerts cannot fire.
+
+      # Members that are down export nothing, so their number is taken from the last day.
+      - alert: UblkstorMetadNoQuorum
+        expr: |
+          max by (job) (last_over_time(ubs_metad_members[1d]))
+          unless count by (job) (ubs_metad_has_leader == 1) > max by (job) (ubs_metad_members) / 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: no majority of the {{ $value }} members of metad has a leader
+          description: "The health of volumes is unknown, and nothing can be attached, created or repaired. Run `ubsctl status`."
+
       - alert: UblkstorMetadWithoutLeader
         expr: ubs_metad_has_leader == 0
         for: 1m
@@ -59,20 +79,53 @@ groups:
           summary: schedule {{ $labels.schedule }} keeps failing for volume {{ $labels.volume }}
           description: "`ubsctl schedule show {{ $labels.schedule }}` gives the reason."
 
+      # Only the leader exports the following metrics. Dropping `instance` keeps an alert active when the leader changes.
+      - alert: UblkstorServerOffline
+        expr: max without (instance) (ubs_metad_server_online + ubs_metad_server_maintenance) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: server {{ $labels.server }} is offline
+          description: "Start storaged there. Use `ubsctl server maintenance` for planned downtime."
+
+      - alert: UblkstorStoreFaulted
+        expr: max without (instance) (ubs_metad_store_faulted) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.store }} on {{ $labels.server }} is faulted"
+          description: "`ubsctl store show {{ $labels.store }}` shows the cause, the device and its serial number."
+
+      - alert: UblkstorMoveStuck
+        expr: max without (instance, kind) (ubs_metad_moves{kind="stuck"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} moves of replicas are stuck"
+          description: "`ubsctl moves` shows the cause."
+
+      - alert: UblkstorVolumeUnavailable
+        expr: max without (instance) (ubs_metad_volume_health) == 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: volume {{ $labels.volume }} is unavailable
+          description: "`ubsctl volume explain {{ $labels.volume }}` shows the cause and the remedy."
+
+      - alert: UblkstorVolumeDegraded
+        expr: max without (instance) (ubs_metad_volume_health) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: volume {{ $labels.volume }} is degraded
+          description: "`ubsctl volume explain {{ $labels.volume }}` shows the cause and the remedy."
+
       - alert: UblkstorVolumeFailing
         expr: increase(ubs_volume_events_total{kind="faults"}[5m]) > 0
         labels: {severity: critical}
         annotations:
           summary: requests of volume {{ $labels.volume }} fail at {{ $labels.instance }}
           description: "`ubsctl volume explain {{ $labels.volume }}` says why and what to do."
-
-      - alert: UblkstorVolumeDegraded
-        expr: ubs_volume_redundancy{kind="have"} < ignoring(kind) ubs_volume_redundancy{kind="stores"}
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "volume {{ $labels.volume }} is degraded: {{ $value }} of its stores are in sync"
-          description: "`ubsctl volume explain {{ $labels.volume }}` says why, and what may be stopped."
 
       - alert: UblkstorStoreFilling
         expr: ubs_store_bytes{kind="free"} / ignoring(kind) ubs_store_bytes{kind="capacity"} < 0.15

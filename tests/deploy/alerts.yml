@@ -10,8 +10,16 @@ tests:
       - {series: 'ubs_metad_log_fill_percent{instance="m1"}', values: 50x130}
       - {series: 'ubs_metad_bucket_lag_seconds{instance="m1"}', values: 9x130}
       - {series: 'ubs_volume_events_total{kind="faults",volume="v"}', values: 7x130}
-      - {series: 'ubs_volume_redundancy{kind="have",volume="v"}', values: 3x130}
-      - {series: 'ubs_volume_redundancy{kind="stores",volume="v"}', values: 3x130}
+      - {series: 'up{job="ublkstor",instance="m1"}', values: 1x130}
+      - {series: 'up{job="other",instance="x"}', values: 0x130}
+      - {series: 'ubs_metad_volume_health{volume="v"}', values: 0x130}
+      - {series: 'ubs_metad_server_online{server="s1"}', values: 1x130}
+      - {series: 'ubs_metad_server_maintenance{server="s1"}', values: 0x130}
+      - {series: 'ubs_metad_server_online{server="s2"}', values: 0x130}
+      - {series: 'ubs_metad_server_maintenance{server="s2"}', values: 1x130}
+      - {series: 'ubs_metad_store_faulted{store="store-1"}', values: 0x130}
+      - {series: 'ubs_metad_moves{kind="running"}', values: 2x130}
+      - {series: 'ubs_metad_moves{kind="stuck"}', values: 0x130}
       - {series: 'ubs_store_bytes{kind="free",store="s"}', values: 20x130}
       - {series: 'ubs_store_bytes{kind="capacity",store="s"}', values: 100x130}
       - {series: 'ubs_store_spoiled_blocks{store="s"}', values: 0x130}
@@ -30,8 +38,13 @@ tests:
       - {series: 'ubs_metad_log_fill_percent{instance="m1"}', values: 51x90}
       - {series: 'ubs_metad_bucket_lag_seconds{instance="m1"}', values: 0+60x90}
       - {series: 'ubs_volume_events_total{kind="faults",volume="v"}', values: 0+1x90}
-      - {series: 'ubs_volume_redundancy{kind="have",volume="v"}', values: 2x90}
-      - {series: 'ubs_volume_redundancy{kind="stores",volume="v"}', values: 3x90}
+      - {series: 'up{job="ublkstor",instance="m3"}', values: 0x90}
+      - {series: 'ubs_metad_volume_health{volume="v"}', values: 1x90}
+      - {series: 'ubs_metad_volume_health{volume="w"}', values: 2x90}
+      - {series: 'ubs_metad_server_online{server="s1"}', values: 0x90}
+      - {series: 'ubs_metad_server_maintenance{server="s1"}', values: 0x90}
+      - {series: 'ubs_metad_store_faulted{store="store-1"}', values: 1x90}
+      - {series: 'ubs_metad_moves{kind="stuck"}', values: 1x90}
       - {series: 'ubs_store_bytes{kind="free",store="s"}', values: 2x90}
       - {series: 'ubs_store_bytes{kind="capacity",store="s"}', values: 100x90}
       - {series: 'ubs_store_spoiled_blocks{store="s"}', values: 1x90}
@@ -41,6 +54,11 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 4m
         exp_samples:
+          - {labels: '{alertname="UblkstorTargetDown"}', value: 1}
+          - {labels: '{alertname="UblkstorMetadNoQuorum"}', value: 1}
+          - {labels: '{alertname="UblkstorServerOffline"}', value: 1}
+          - {labels: '{alertname="UblkstorStoreFaulted"}', value: 1}
+          - {labels: '{alertname="UblkstorVolumeUnavailable"}', value: 1}
           - {labels: '{alertname="UblkstorMetadWithoutLeader"}', value: 1}
           - {labels: '{alertname="UblkstorMetadBucketLag"}', value: 1}
           - {labels: '{alertname="UblkstorVolumeFailing"}', value: 1}
@@ -50,6 +68,12 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 61m
         exp_samples:
+          - {labels: '{alertname="UblkstorTargetDown"}', value: 1}
+          - {labels: '{alertname="UblkstorMetadNoQuorum"}', value: 1}
+          - {labels: '{alertname="UblkstorServerOffline"}', value: 1}
+          - {labels: '{alertname="UblkstorStoreFaulted"}', value: 1}
+          - {labels: '{alertname="UblkstorVolumeUnavailable"}', value: 1}
+          - {labels: '{alertname="UblkstorMoveStuck"}', value: 1}
           - {labels: '{alertname="UblkstorMetadWithoutLeader"}', value: 1}
           - {labels: '{alertname="UblkstorMetadMemberMissing"}', value: 1}
           - {labels: '{alertname="UblkstorMetadLogFilling"}', value: 1}
@@ -61,14 +85,34 @@ tests:
           - {labels: '{alertname="UblkstorStoreSpoiled"}', value: 1}
           - {labels: '{alertname="UblkstorDiskRots"}', value: 1}
           - {labels: '{alertname="UblkstorProtocolBreached"}', value: 1}
+
+  - name: a volume stays degraded while the leader changes
+    interval: 1m
+    input_series:
+      - {series: 'ubs_metad_volume_health{instance="m1",volume="v"}', values: 1x5 stale}
+      - {series: 'ubs_metad_volume_health{instance="m2",volume="v"}', values: _x6 1x10}
     alert_rule_test:
       - alertname: UblkstorVolumeDegraded
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, volume: v}
             exp_annotations:
-              summary: "volume v is degraded: 2 of its stores are in sync"
-              description: "`ubsctl volume explain v` says why, and what may be stopped."
+              summary: volume v is degraded
+              description: "`ubsctl volume explain v` shows the cause and the remedy."
+
+  - name: the members of metad go down one by one, the leader last
+    interval: 1m
+    input_series:
+      - {series: 'ubs_metad_has_leader{job="ublkstor",instance="m1"}', values: 1x30 stale}
+      - {series: 'ubs_metad_has_leader{job="ublkstor",instance="m2"}', values: 1x20 stale}
+      - {series: 'ubs_metad_has_leader{job="ublkstor",instance="m3"}', values: 1x10 stale}
+      - {series: 'ubs_metad_members{job="ublkstor",instance="m1"}', values: 3x30 stale}
+      - {series: 'ubs_metad_members{job="ublkstor",instance="m2"}', values: 3x20 stale}
+      - {series: 'ubs_metad_members{job="ublkstor",instance="m3"}', values: 3x10 stale}
+    promql_expr_test:
+      - {expr: &quorum 'count(ALERTS{alertname="UblkstorMetadNoQuorum",alertstate="firing"}) or vector(0)', eval_time: 19m, exp_samples: [{labels: '{}', value: 0}]}
+      - {expr: *quorum, eval_time: 23m, exp_samples: [{labels: '{}', value: 1}]}
+      - {expr: *quorum, eval_time: 3h, exp_samples: [{labels: '{}', value: 1}]}
 
   - name: schedules that are on time, late and failing
     interval: 1m

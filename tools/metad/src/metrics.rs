@@ -1,5 +1,7 @@
 //! What a scrape shows.
 
+mod cluster;
+
 use crate::images::Images;
 use control_api::BackupView;
 use control_api::wall_clock::unix_ms;
@@ -63,6 +65,9 @@ pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
         lag,
     );
     if status.role == "leader" {
+        if let Some(health) = node.cluster_health() {
+            cluster::register(&mut registry, &health);
+        }
         add_backups(&mut registry, &node.scheduled_backups(), unix_ms());
         add_schedules(&mut registry, &node.scheduled_runs(), unix_ms());
     }

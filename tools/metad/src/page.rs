@@ -1,20 +1,24 @@
-//! The status page: static files, and `status.json`, which is what `ubsctl -o json` shows, in one document. Any member
-//! has it, as it asks the leader like everybody else.
+//! The dashboard and `status.json`, which combines the lists of `ubsctl -o json`. Every member serves them, by asking
+//! the leader as any client does.
+
+mod dashboard;
+pub(crate) mod problems;
 
 use control_api::Filter;
 use control_api::client::{ClientConfig, MetadClient, MetadError};
 use daemon::metrics::Page;
-use documents::{API_VERSION, event, host, member, resilver, server, store, volume};
+use documents::{API_VERSION, event, host, resilver, server, store, volume};
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 /// The newest events that are shown.
 const EVENTS_MAX: usize = 100;
-/// Longest wait for an answer; whoever looks is told then.
+/// After this time without an answer from the leader, the request fails with status 503.
 const DEADLINE_MS: u64 = 3_000;
 
 const JSON: &str = "application/json";
 
-/// Somebody who asks these members.
+/// The client that the pages use.
 pub(crate) fn client(members: Vec<String>) -> MetadClient {
     let mut config = ClientConfig::new(members, concat!("status page ", env!("CARGO_PKG_VERSION")));
     config.deadline_ms = DEADLINE_MS;
@@ -37,20 +41,34 @@ pub(crate) async fn at(path: &str, client: &MetadClient) -> Option<Page> {
             "text/javascript; charset=utf-8",
             include_str!("page/page.js"),
         ),
-        "/status.json" => {
-            let status = status(client).await;
-            let ok = status.is_ok();
-            let document = status.unwrap_or_else(
-                |e| json!({ "apiVersion": API_VERSION, "kind": "Error", "message": e.to_string() }),
-            );
-            Page {
-                kind: JSON,
-                ok,
-                body: document.to_string().into(),
-            }
+        "/status.json" => document(status(client).await.map_err(error_json)),
+        "/overview.json" => document(dashboard::overview(client).await.map_err(
+            |(error, members)| {
+                let mut failure = error_json(error);
+                failure["members"] = members;
+                failure
+            },
+        )),
+        "/volumes.json" => document(dashboard::volumes(client).await.map_err(error_json)),
+        _ => {
+            let id = path.strip_prefix("/volume/")?.strip_suffix(".json")?;
+            let found = dashboard::one_volume(client, Uuid::try_parse(id).ok()?).await;
+            document(found.map_err(error_json))
         }
-        _ => return None,
     })
+}
+
+fn error_json(error: MetadError) -> Value {
+    json!({ "apiVersion": API_VERSION, "kind": "Error", "message": error.to_string() })
+}
+
+fn document(result: Result<Value, Value>) -> Page {
+    let (Ok(body) | Err(body)) = &result;
+    Page {
+        kind: JSON,
+        ok: result.is_ok(),
+        body: body.to_string().into(),
+    }
 }
 
 async fn status(client: &MetadClient) -> Result<Value, MetadError> {
@@ -66,9 +84,6 @@ async fn status(client: &MetadClient) -> Result<Value, MetadError> {
         client.member_statuses(),
     );
     let (cluster, resilvers) = (cluster?, resilvers?);
-    let members = members
-        .iter()
-        .map(|(at, status)| member::to_json(at, status));
     let resilvers = resilvers
         .running
         .iter()
@@ -79,7 +94,7 @@ async fn status(client: &MetadClient) -> Result<Value, MetadError> {
         "apiVersion": API_VERSION,
         "kind": "ClusterStatus",
         "cluster": { "name": cluster.name, "uuid": cluster.uuid },
-        "members": members.collect::<Vec<_>>(),
+        "members": dashboard::members_json(&members),
         "servers": servers?.list.iter().map(server::to_json).collect::<Vec<_>>(),
         "stores": stores?.list.iter().map(store::to_json).collect::<Vec<_>>(),
         "hosts": hosts?.list.iter().map(host::to_json).collect::<Vec<_>>(),

@@ -1,134 +1,368 @@
-// Shows status.json, again and again. Whatever has a name becomes text, never markup.
+// The dashboard. It polls overview.json, whose size does not depend on the number of volumes.
+// Text from the cluster always becomes a text node, never markup.
 "use strict";
 
+const POLL_MS = 2000;
+const POLL_MS_MAX = 20000;
+// A metad that accepts the connection and then hangs counts as down after this time.
+const TIMEOUT_MS = 6000;
+const VOLUME_LIST_MS = 60000;
 const ROWS_MAX = 200;
-const PAUSE_MS = 2000;
-const GOOD = ["online", "leader", "follower", "complete", "standard", "open", "detached"];
-const BAD = ["failed", "faulted", "offline", "stalled", "unreachable"];
+
+const TONES = {
+  good: ["healthy", "online", "leader", "follower", "complete", "in sync"],
+  warn: ["degraded", "suspect", "unknown", "cordoned", "draining", "maintenance", "opening", "candidate", "learner",
+    "waiting", "pending", "out of sync", "not created", "stuck", "late"],
+  bad: ["unavailable", "offline", "faulted", "failed", "unreachable", "full"],
+};
+const HEALTH = ["unavailable", "degraded", "healthy"];
+const HEADLINES = { ok: "The cluster is healthy", attention: "The cluster needs attention", critical: "The cluster has critical problems" };
+
+// Formatting
 
 const size = (bytes) => {
-  if (bytes == null) return "–";
+  if (bytes == null) return null;
   let unit = 0;
   for (; bytes >= 1024 && unit < 6; unit++) bytes /= 1024;
-  return `${unit ? bytes.toFixed(1) : bytes} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][unit]}`;
+  return `${+bytes.toFixed(1)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][unit]}`;
 };
-const percent = (part, whole) => (whole ? `${Math.floor((100 * part) / whole)} %` : "–");
-const time = (ms) => (ms ? new Date(ms).toLocaleString() : "–");
-const count = (list, is) => list.filter(is).length;
-
-// A column: its heading, what is in it, and its class: n for numbers, t for times, s for a state.
-const TABLES = [
-  ["Volumes", "volumes", [
-    ["Name", (v) => v.name], ["State", (v) => v.state, "s"], ["Size", (v) => size(v.sizeBytes), "n"],
-    ["In sync", (v) => `${count(v.slices, (s) => s.inSync)} of ${v.slices.length}`, "n"],
-    ["Host", (v) => v.attachedOn || v.desiredOn], ["Device", (v) => v.device], ["Note", (v) => v.note]]],
-  ["Resilvers", "resilvers", [
-    ["Volume", (r) => r.volume], ["To", (r) => r.storeName], ["State", (r) => r.state, "s"],
-    ["Done", (r) => percent(r.doneBytes, r.totalBytes), "n"], ["Moved", (r) => size(r.doneBytes), "n"],
-    ["Rate", (r) => `${size(r.bytesPerSecond)}/s`, "n"], ["Started", (r) => time(r.startedUnixMs), "t"]]],
-  ["Servers", "servers", [
-    ["Name", (s) => s.name], ["State", (s) => s.liveness + (s.cordoned ? ",cordoned" : ""), "s"],
-    ["Address", (s) => s.address], ["Stores", (s) => s.stores, "n"],
-    ["Labels", (s) => Object.entries(s.labels).map((pair) => pair.join("=")).join(", ")]]],
-  ["Stores", "stores", [
-    ["Store", (s) => `store-${s.id}`], ["Server", (s) => s.server], ["State", (s) => s.state, "s"],
-    ["Size", (s) => size(s.sizeBytes), "n"], ["Used", (s) => size(s.usedBytes), "n"], ["", (s) => percent(s.usedBytes, s.sizeBytes), "n"],
-    ["Promised", (s) => size(s.promisedBytes), "n"], ["Note", (s) => s.note]]],
-  ["Hosts", "hosts", [
-    ["Name", (h) => h.name], ["State", (h) => (h.standard ? "standard" : h.liveness), "s"], ["Volumes", (h) => h.volumes, "n"]]],
-  ["Members of metad", "members", [
-    ["Id", (m) => m.id], ["Address", (m) => m.address], ["Role", (m) => m.role, "s"], ["Term", (m) => m.term, "n"],
-    ["Version", (m) => m.version], ["Note", (m) => m.note]]],
-  ["Events", "events", [
-    ["Time", (e) => time(e.atUnixMs), "t"], ["Event", (e) => e.text]]],
-];
-
-const tone = (state) => {
-  const words = String(state).split(",");
-  if (words.some((w) => BAD.includes(w))) return "bad";
-  return words.every((w) => GOOD.includes(w)) ? "good" : "warn";
+const duration = (seconds) => {
+  if (seconds == null) return null;
+  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([n]) => seconds >= n) ?? [1, "s"];
+  return `${+(seconds / length).toFixed(1)} ${unit}`;
 };
+const time = (ms) => (ms ? new Date(ms).toLocaleString() : null);
+const percent = (part, whole) => (whole ? Math.floor((100 * part) / whole) : 0);
+const sum = (items, of) => items.reduce((total, item) => total + (of(item) ?? 0), 0);
+const labels = (map) => Object.entries(map).map((pair) => pair.join("=")).join(", ");
+const byName = new Intl.Collator(undefined, { numeric: true }).compare;
+const tone = (word) => Object.keys(TONES).find((key) => TONES[key].includes(word)) ?? "";
 
-const element = (tag, text, kind) => {
-  const made = document.createElement(tag);
-  if (text != null) made.textContent = text;
-  if (kind) made.className = kind;
-  return made;
-};
+// Elements
 
-const row = (columns, item) => {
-  const made = element("tr");
-  for (const [, of, kind] of columns) {
-    const text = of(item);
-    made.append(element("td", text === "" || text == null ? "–" : text, kind === "s" ? tone(text) : kind));
-  }
-  return made;
-};
-
-// What needs attention comes first, then it goes by name. Events stay in their order.
-const RANK = { bad: 0, warn: 1, good: 2 };
-const sorted = (columns, items) => {
-  const state = columns.find(([, , kind]) => kind === "s")?.[1];
-  if (!state) return items;
-  const name = (item) => String(columns[0][1](item));
-  const byName = (a, b) => name(a).localeCompare(name(b), undefined, { numeric: true });
-  return items.toSorted((a, b) => RANK[tone(state(a))] - RANK[tone(state(b))] || byName(a, b));
-};
-
-const table = ([title, key, columns], status, wanted) => {
-  const section = element("section");
-  const matches = (item) => columns.some(([, of]) => String(of(item) ?? "").toLowerCase().includes(wanted));
-  const items = sorted(columns, status[key].filter(matches));
-  const heading = element("h2", `${title} `);
-  heading.append(element("small", items.length > ROWS_MAX ? `${ROWS_MAX} of ${items.length}` : items.length));
-  section.append(heading);
-  if (items.length === 0) {
-    section.append(element("p", "none", "none"));
-    return section;
-  }
-  const head = element("tr");
-  for (const [text, , kind] of columns) head.append(element("th", text, kind === "n" ? "n" : ""));
-  const made = element("table");
-  made.append(head, ...items.slice(0, ROWS_MAX).map((item) => row(columns, item)));
-  section.append(made);
-  return section;
-};
-
-let status;
 const at = (id) => document.getElementById(id);
 
-const show = () => {
-  if (!status) return;
-  const { cluster, volumes, servers, stores } = status;
-  document.title = `${cluster.name} – ublkstor`;
-  at("name").textContent = cluster.name;
-  const used = stores.reduce((sum, s) => sum + (s.usedBytes ?? 0), 0);
-  const all = stores.reduce((sum, s) => sum + s.sizeBytes, 0);
-  const well = count(volumes, (v) => tone(v.state) === "good");
-  at("summary").textContent = `${well} of ${volumes.length} volumes are well, ` +
-    `${count(servers, (s) => s.liveness === "online")} of ${servers.length} servers online, ${size(used)} used of ${size(all)}`;
+// `name` is a tag with optional classes, such as "span.pill.good".
+const element = (name, ...children) => {
+  const [tag, ...classes] = name.split(".");
+  const made = document.createElement(tag);
+  made.className = classes.join(" ").trim();
+  made.append(...children.flat(Infinity).filter((child) => child != null && child !== false && child !== ""));
+  return made;
+};
+const link = (href, text) => Object.assign(element("a", text), { href });
+const volumeLink = (id, name) => link(`#volume/${id}`, name);
+const pills = (state) => String(state).split(",").map((word) => element(`span.pill.${tone(word)}`, word));
+const withCode = (text) => text.split("`").map((part, i) => (i % 2 ? element("code", part) : part));
+const orDash = (value) => (value == null || value === "" ? element("span.faint", "–") : value);
+const note = (text) => text && element("small", withCode(text));
+
+// `segments` are pairs of an amount and a tone.
+const bar = (whole, ...segments) => element("div.bar", segments.filter(([amount]) => amount > 0).map(([amount, kind]) => {
+  const segment = element(`span.${kind}`);
+  segment.style.width = `${Math.min(100, (100 * amount) / whole)}%`;
+  return segment;
+}));
+const progress = (done, total) => [bar(total, [done, ""]), note(total ? `${size(done)} of ${size(total)}` : "")];
+
+// A column is a heading, a function that returns the cell, and optionally a class.
+const table = (columns, items, empty) => {
+  if (items.length === 0) return element("p.faint", empty);
+  const head = element("tr", columns.map(([heading, , kind = ""]) => element(`th.${kind}`, heading)));
+  const row = (item) => element("tr", columns.map(([, cell, kind = ""]) => element(`td.${kind}`, orDash(cell(item)))));
+  const rest = items.length > ROWS_MAX && element("p.faint", `Showing the first ${ROWS_MAX} of ${items.length}.`);
+  return [element("table", element("thead", head), element("tbody", items.slice(0, ROWS_MAX).map(row))), rest];
+};
+const card = (title, aside, ...body) => element("section", element("h2", title, aside != null && element("small", aside)), body);
+const tile = (title, figure, unit, meter, detail) =>
+  element("section", element("h2", title), element("p", element("strong", figure), ` ${unit}`), meter, note(detail));
+
+// Tables that several views share
+
+const fillTone = (fill, cluster) => (fill >= 97 ? "bad" : fill >= cluster.highWaterPercent ? "warn" : "");
+const usage = (store, cluster) => {
+  if (store.usedBytes == null || !store.state.startsWith("online")) return [bar(1), note(`${size(store.sizeBytes)}, usage unknown`)];
+  const fill = percent(store.usedBytes, store.sizeBytes);
+  return [bar(100, [store.usedBytes && Math.max(fill, 0.1), fillTone(fill, cluster)]),
+    note(`${size(store.usedBytes)} of ${size(store.sizeBytes)} (${fill} %)`)];
+};
+const device = (store) => store?.path && [element("code", store.path), note(store.serial && `serial ${store.serial}`), note(store.note)];
+
+const volumeTable = (volumes, empty) => table([
+  ["Name", (v) => volumeLink(v.id, v.name)],
+  ["Health", (v) => pills(v.health)],
+  ["Replicas", (v) => `${v.replicasAvailable}/${v.replicas}`],
+  ["Size", (v) => size(v.sizeBytes), "number"],
+  ["State", (v) => v.state],
+  ["Host", (v) => v.attachedOn || v.desiredOn],
+  ["Reason", (v) => v.healthReason, "text"],
+], volumes, empty);
+
+const moveTable = (moves) => table([
+  ["Volume", (m) => volumeLink(m.volumeId, m.volume)],
+  ["From", (m) => m.fromName],
+  ["To", (m) => m.toName],
+  ["State", (m) => pills(m.state)],
+  ["Copied", (m) => progress(m.copiedBytes, m.totalBytes), "meter"],
+  ["Time left", (m) => duration(m.etaSeconds)],
+  ["Note", (m) => m.note && withCode(m.note), "text"],
+], moves, "No replica is moving.");
+
+const resilverCard = (resilvers) => resilvers.length > 0 && card("Resilvers", resilvers.length, table([
+  ["Volume", (r) => volumeLink(r.volumeId, r.volume)],
+  ["To", (r) => r.storeName],
+  ["Copied", (r) => progress(r.doneBytes, r.totalBytes), "meter"],
+  ["Rate", (r) => `${size(r.bytesPerSecond)}/s`, "number"],
+  ["Time left", (r) => duration(r.etaSeconds)],
+], resilvers));
+
+const memberCard = (members) => card("metad members", members.length, table([
+  ["Id", (m) => m.id],
+  ["Address", (m) => m.address],
+  ["Role", (m) => pills(m.role)],
+  ["Version", (m) => m.version],
+  ["Note", (m) => m.note, "text"],
+], members));
+
+const eventCard = (events) => card("Recent events", null, table([
+  ["Time", (e) => time(e.atUnixMs), "narrow"],
+  ["Event", (e) => withCode(e.text), "text"],
+], events, "No recent events."));
+
+// The overview
+
+const tiles = ({ cluster, servers, stores, volumes, members }) => {
+  const serversThatAre = (liveness) => servers.filter((s) => s.liveness === liveness).length;
+  const [online, offline] = [serversThatAre("online"), serversThatAre("offline")];
+  const serving = stores.filter((s) => s.state.startsWith("online"));
+  const [used, capacity] = [sum(serving, (s) => s.usedBytes), sum(serving, (s) => s.sizeBytes)];
+  const total = sum(HEALTH, (health) => volumes[health]);
+  const answering = members.filter((m) => m.role !== "unreachable").length;
+  return element("div.tiles",
+    tile("Servers", online, `of ${servers.length} online`,
+      bar(servers.length, [online, "good"], [servers.length - online - offline, "warn"], [offline, "bad"]),
+      `${serving.length} of ${stores.length} stores online`),
+    tile("Volumes", volumes.healthy, `of ${total} healthy`,
+      bar(total, [volumes.healthy, "good"], [volumes.degraded, "warn"], [volumes.unavailable, "bad"]),
+      `${volumes.degraded} degraded, ${volumes.unavailable} unavailable`),
+    tile("Capacity of online stores", size(used), `of ${size(capacity)} used`,
+      bar(capacity, [used, fillTone(percent(used, capacity), cluster)]),
+      `${size(sum(serving, (s) => s.promisedBytes))} provisioned, including replicas`),
+    tile("metad", answering, `of ${members.length} members answer`,
+      bar(members.length, [answering, "good"], [members.length - answering, "bad"]),
+      state.failure ? "the leader is unknown" : `member ${cluster.leader} is the leader`));
+};
+
+// One row for each store, or for a server without stores. Servers with problems come first.
+const serverCard = ({ cluster, servers, stores }) => {
+  const storesOf = (server) => stores.filter((store) => store.server === server.name);
+  const isWell = (server) => server.liveness === "online" && storesOf(server).every((s) => s.state.startsWith("online"));
+  const rows = servers.toSorted((a, b) => isWell(a) - isWell(b) || byName(a.name, b.name)).flatMap((server) => {
+    const own = storesOf(server);
+    return own.length ? own.map((store, i) => ({ server: i === 0 ? server : null, store })) : [{ server }];
+  });
+  return card("Servers", servers.length, table([
+    ["Server", ({ server }) => (server ? [element("b", server.name), note([server.address, labels(server.labels)].filter(Boolean).join(" · "))] : [])],
+    ["State", ({ server }) => (server ? pills(server.state) : [])],
+    ["Store", ({ store }) => store && [`store-${store.id} `, pills(store.state)]],
+    ["Device", ({ store }) => device(store) || note(store?.note), "text"],
+    ["Used", ({ store }) => store && usage(store, cluster), "meter"],
+    ["Provisioned", ({ store }) => size(store?.promisedBytes), "number"],
+  ], rows, "No server has registered yet."));
+};
+
+const overviewView = (overview) => {
+  const { volumes, moves, movesTotal, resilvers, hosts, members, events } = overview;
+  const total = sum(HEALTH, (health) => volumes[health]);
+  const rest = total > volumes.worst.length && element("p.more", link("#volumes", `Show all ${total} volumes`));
+  const hostState = (h) => (h.standard ? "standard" : h.liveness);
+  return [
+    tiles(overview),
+    serverCard(overview),
+    resilverCard(resilvers),
+    movesTotal > 0 && card("Moves", movesTotal, moveTable(moves)),
+    card("Volumes", total, volumeTable(volumes.worst, "There are no volumes."), rest),
+    element("div.pair", memberCard(members), card("Hosts", hosts.length, table([
+      ["Name", (h) => h.name],
+      ["State", (h) => pills(hostState(h))],
+      ["Volumes", (h) => h.volumes, "number"],
+    ], hosts, "No host is registered."))),
+    eventCard(events),
+  ];
+};
+
+// The list of volumes, and the page of one volume
+
+const volumeListView = ({ volumes }) => {
   const wanted = at("filter").value.trim().toLowerCase();
-  at("tables").replaceChildren(...TABLES.map((one) => table(one, status, wanted)));
+  const text = (v) => [v.name, v.id, v.health, v.state, v.attachedOn, labels(v.labels)].join(" ").toLowerCase();
+  const shown = volumes.filter((v) => text(v).includes(wanted))
+    .sort((a, b) => HEALTH.indexOf(a.health) - HEALTH.indexOf(b.health) || byName(a.name, b.name));
+  return [card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, volumeTable(shown, "No volume matches."))];
 };
 
-const load = async () => {
-  const began = performance.now();
-  let fault = "";
+const volumeFacts = (v) => element("dl", [
+  ["Replicas available", v.health && `${v.replicasAvailable} of ${v.replicas} (IO needs ${v.minInSync})`],
+  ["Size", size(v.sizeBytes) + (v.growingToBytes ? `, growing to ${size(v.growingToBytes)}` : "")],
+  ["State", v.state],
+  ["Host", v.attachedOn || v.desiredOn],
+  ["Device", v.device],
+  ["Failure domain", v.domain],
+  ["Sector size", `${v.sectorSize} bytes`],
+  ["Labels", labels(v.labels)],
+  ["Clone of", v.cloneOf],
+  ["View of", v.shows],
+  ["Rolling back to", v.rollsBackTo],
+  ["Restoring from", v.restoresFrom],
+  ["In the trash until", time(v.keptUntilUnixMs)],
+  ["Note", v.note],
+].filter(([, value]) => value).map(([name, value]) => element("div", element("dt", name), element("dd", value))));
+
+const sliceState = (s) => {
+  const sync = s.joining ? "joining" : !s.confirmed ? "not created" : s.inSync ? "in sync" : "out of sync";
+  // A replica that does not answer is not green, even if it was in sync when it last did.
+  const main = sync === "in sync" && s.serverLiveness !== "online" ? "last seen in sync" : sync;
+  return [main, s.leaving && "leaving", s.full && "full"].filter(Boolean).join(",");
+};
+
+const volumeView = ({ volume, snapshots, backups, schedules, moves, resilvers, events }, overview) => {
+  if (!volume) return [card("Unknown volume", null, element("p", "This volume does not exist any more. ", link("#volumes", "Show all volumes")))];
+  const storeOf = (slice) => overview.stores.find((store) => store.id === slice.store);
+  const spread = volume.slices.length > volume.replicas && `${volume.replicas} replicas of each shard, spread over ${volume.slices.length} slices`;
+  return [
+    element("section", element("h2.title", volume.name, volume.health && pills(volume.health), note(volume.healthReason)),
+      volumeFacts(volume), element("p.more", note(volume.id))),
+    card("Replicas", spread || null, table([
+      ["Server", (s) => [element("b", s.server), note(s.address)]],
+      ["Store", (s) => [`store-${s.store} `, pills(storeOf(s)?.state ?? s.serverLiveness)]],
+      ["Replica", (s) => pills(sliceState(s))],
+      ["Device", (s) => device(storeOf(s)), "text"],
+      ["Store usage", (s) => storeOf(s) && usage(storeOf(s), overview.cluster), "meter"],
+    ], volume.slices, "The volume has no replicas left.")),
+    resilverCard(resilvers),
+    card("Moves", null, moveTable(moves)),
+    element("div.pair",
+      card("Snapshots", snapshots.length, table([
+        ["Name", (s) => s.name],
+        ["State", (s) => pills(s.pending ? "pending" : "complete")],
+        ["Created", (s) => time(s.createdUnixMs)],
+      ], snapshots.toReversed(), "The volume has no snapshots.")),
+      card("Backups", null, table([
+        ["Bucket", (b) => b.bucket],
+        ["Schedule", (b) => b.everySeconds > 0 ? `every ${duration(b.everySeconds)}` : null],
+        ["Last backup", (b) => [time(b.lastUnixMs) ?? "none yet", " ", b.late && pills("late")]],
+      ], backups, "The volume has no backups."))),
+    schedules.length > 0 && card("Schedules", schedules.length, table([
+      ["Name", (s) => [s.name, " ", s.paused && pills("paused")]],
+      ["Action", (s) => s.action],
+      ["Last success", (s) => [time(s.succeededUnixMs) ?? "none yet", " ", s.late && pills("late")]],
+      ["Last failure", (s) => s.failure && withCode(s.failure), "text"],
+    ], schedules)),
+    eventCard(events),
+  ];
+};
+
+// Polling
+
+// `detail` is the document of the volume list or of one volume. `failure` is set while metad does not answer.
+const state = { overview: null, detail: null, failure: null, updated: null };
+
+const detailPath = () => {
+  const volume = /^#volume\/([0-9a-f-]{36})$/.exec(location.hash);
+  if (volume) return `volume/${volume[1]}.json`;
+  return location.hash === "#volumes" ? "volumes.json" : null;
+};
+
+const showBanner = () => {
+  const { overview, failure, updated } = state;
+  if (!overview && !failure) return;
+  const level = failure ? "critical" : overview.level;
+  const since = updated ? `The data below is from ${updated.toLocaleTimeString()} and may be wrong. ` : "";
+  const problems = failure ? [{ text: failure.message, remedy: `${since}Run \`ubsctl status\` for details.` }] : overview.problems;
+  const items = problems.map((p) => element("li", element("b", withCode(p.text)), " ", withCode(p.remedy)));
+  const banner = element("div", element("h2", failure ? failure.headline : HEADLINES[level]), items.length > 0 && element("ul", items));
+  // Screen readers announce each change of this element.
+  if (banner.textContent !== at("banner").textContent) at("banner").replaceChildren(...banner.children);
+  at("banner").dataset.level = level;
+  document.body.classList.toggle("stale", failure != null);
+  const name = overview?.cluster.name ?? "ublkstor";
+  at("name").textContent = name;
+  document.title = `${{ ok: "", attention: "[attention] ", critical: "[CRITICAL] " }[level]}${name} – dashboard`;
+  at("updated").textContent = updated ? `Updated ${updated.toLocaleTimeString()}` : "";
+};
+
+const showView = () => {
+  const { overview, detail, failure } = state;
+  const path = detailPath();
+  at("search").hidden = path !== "volumes.json";
+  at("nav-overview").ariaCurrent = String(!path);
+  at("nav-volumes").ariaCurrent = String(path != null);
+  let parts = [];
+  if (overview && !path) parts = overviewView({ ...overview, members: failure?.members ?? overview.members });
+  else if (overview && detail?.path === path) parts = (path === "volumes.json" ? volumeListView : volumeView)(detail.body, overview);
+  else if (failure?.members) parts = [memberCard(failure.members)];
+  // Wide tables keep their scroll position.
+  const cards = () => [...at("view").querySelectorAll("section")];
+  const scrolled = cards().map((section) => section.scrollLeft);
+  at("view").replaceChildren(...parts.filter(Boolean));
+  cards().forEach((section, i) => { if (scrolled[i]) section.scrollLeft = scrolled[i]; });
+};
+
+const get = async (path) => {
+  const answer = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const body = await answer.json();
+  if (!answer.ok) throw Object.assign(new Error(body.message), { members: body.members });
+  return body;
+};
+
+// The list of all volumes is fetched only while it is shown: once a minute, and when the health counts change.
+const refreshDetail = async () => {
+  const path = detailPath();
+  if (!path || !state.overview) return;
+  const counts = HEALTH.map((health) => state.overview.volumes[health]).join();
+  const { detail } = state;
+  const isFresh = detail?.path === path && detail.counts === counts && Date.now() - detail.fetched < VOLUME_LIST_MS;
+  if (path === "volumes.json" && isFresh) return;
+  const body = await get(path);
+  if (path === detailPath()) state.detail = { path, body, counts, fetched: Date.now() };
+};
+
+const describe = (error) => {
+  if (!error.members) return { headline: "metad does not answer", message: `No answer from ${location.host}.` };
+  const silent = error.members.filter((m) => m.role === "unreachable").map((m) => m.address);
+  const message = silent.length ? `Members that do not answer: ${silent.join(", ")}.` : `${error.message}.`;
+  return { headline: "metad has no working leader", message, members: error.members };
+};
+
+let timer;
+let newestPoll = 0;
+const poll = async () => {
+  clearTimeout(timer);
+  const [id, began] = [++newestPoll, performance.now()];
   try {
-    const answer = await fetch("status.json", { cache: "no-store" });
-    const document_ = await answer.json();
-    if (answer.ok) status = document_;
-    else fault = document_.message;
-  } catch {
-    fault = "This member of metad does not answer.";
+    const overview = await get("overview.json");
+    if (id !== newestPoll) return;
+    Object.assign(state, { overview, updated: new Date() });
+    await refreshDetail();
+    state.failure = null;
+  } catch (error) {
+    if (id === newestPoll) state.failure = describe(error);
   }
-  at("fault").textContent = fault;
-  at("fault").hidden = !fault;
-  document.body.classList.toggle("old", fault !== "");
-  if (!fault && !getSelection()?.toString()) show();
-  // Large clusters are asked less often.
-  setTimeout(load, Math.max(PAUSE_MS, 10 * (performance.now() - began)));
+  if (id !== newestPoll) return;
+  // A large cluster takes longer to answer, and is asked less often.
+  const pause = state.failure ? POLL_MS : Math.min(POLL_MS_MAX, Math.max(POLL_MS, 10 * (performance.now() - began)));
+  timer = setTimeout(poll, pause);
+  showBanner();
+  // Redrawing would clear the text that the operator is selecting.
+  if (!at("view").contains(getSelection().anchorNode) || getSelection().isCollapsed) showView();
 };
 
-at("filter").addEventListener("input", show);
-load();
+at("filter").addEventListener("input", showView);
+addEventListener("hashchange", () => {
+  state.detail = null;
+  showView();
+  poll();
+});
+// Browsers slow down the timers of hidden tabs.
+document.addEventListener("visibilitychange", () => document.hidden || poll());
+poll();

@@ -39,6 +39,12 @@ fn every_member_has_a_page_that_shows_the_cluster() {
         let members = status["members"].as_array().unwrap();
         assert_eq!(members.iter().filter(|m| m["role"] == "leader").count(), 1);
         assert_eq!(status["events"][0]["text"], "<b>seen</b>");
+        let overview: serde_json::Value =
+            serde_json::from_str(&get(at, "/overview.json").1).unwrap();
+        assert_eq!(overview["level"], "attention");
+        assert_eq!(overview["problems"][0]["text"], "No server has registered.");
+        let unknown = get(at, "/volume/00000000-0000-0000-0000-000000000001.json");
+        assert_eq!(unknown.1, r#"{"volume":null}"#);
         assert!(get(at, "/metrics").1.contains("ubs_metad_members 3"));
     }
     cluster.kill_9(0);

@@ -1,0 +1,170 @@
+//! The health of servers, stores, volumes and moves. Only the leader exports these metrics.
+
+use control_api::health::Health;
+use control_api::{Liveness, MoveStage, ServerView, StoreHealth, StoreView};
+use control_node::ClusterHealth;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+type Labels = Vec<(&'static str, String)>;
+
+fn add(
+    registry: &mut Registry,
+    name: &str,
+    help: &str,
+    series: impl Iterator<Item = (Labels, usize)>,
+) {
+    let family = Family::<Labels, Gauge>::default();
+    for (labels, value) in series {
+        family
+            .get_or_create(&labels)
+            .set(i64::try_from(value).unwrap_or(i64::MAX));
+    }
+    registry.register(name, help, family);
+}
+
+pub(super) fn register(registry: &mut Registry, cluster: &ClusterHealth) {
+    let servers = |is: fn(&ServerView) -> bool| {
+        let servers = cluster.servers.iter();
+        servers.map(move |s| (vec![("server", s.name.clone())], usize::from(is(s))))
+    };
+    let help = "Whether the server reports to the leader";
+    add(
+        registry,
+        "server_online",
+        help,
+        servers(|s| s.liveness == Liveness::Online),
+    );
+    let help = "Whether the server is in maintenance mode";
+    add(
+        registry,
+        "server_maintenance",
+        help,
+        servers(|s| s.paused_until_unix_ms > 0),
+    );
+
+    let store = |s: &StoreView| {
+        let labels = vec![
+            ("store", s.id.to_string()),
+            ("server", s.server_name.clone()),
+        ];
+        let is_faulted = s
+            .report
+            .as_ref()
+            .is_some_and(|r| r.health == StoreHealth::Faulted);
+        (labels, usize::from(is_faulted))
+    };
+    let help = "Whether the store's server cannot use its disk";
+    add(
+        registry,
+        "store_faulted",
+        help,
+        cluster.stores.iter().map(store),
+    );
+
+    let stages = [
+        ("running", MoveStage::Running),
+        ("next", MoveStage::Next),
+        ("waits", MoveStage::Waits),
+        ("stuck", MoveStage::Stuck),
+    ];
+    let moves = stages.into_iter().map(|(kind, stage)| {
+        let count = cluster.moves.iter().filter(|m| m.stage == stage).count();
+        (vec![("kind", kind.to_owned())], count)
+    });
+    add(
+        registry,
+        "moves",
+        "Moves of replicas to other stores",
+        moves,
+    );
+    register_volumes(registry, cluster);
+}
+
+fn register_volumes(registry: &mut Registry, cluster: &ClusterHealth) {
+    let counts = Health::ALL.into_iter().map(|health| {
+        let volumes = cluster
+            .volumes
+            .iter()
+            .filter(|(.., found)| found.health() == health);
+        (vec![("kind", health.name().to_owned())], volumes.count())
+    });
+    add(
+        registry,
+        "volumes",
+        "Volumes that are not deleted, by health",
+        counts,
+    );
+
+    let health = cluster.volumes.iter().map(|(id, name, found)| {
+        let value = match found.health() {
+            Health::Healthy => 0,
+            Health::Degraded => 1,
+            Health::Unavailable => 2,
+        };
+        (
+            vec![("volume", name.clone()), ("uuid", id.to_string())],
+            value,
+        )
+    });
+    add(
+        registry,
+        "volume_health",
+        "0 is healthy, 1 is degraded, 2 is unavailable",
+        health,
+    );
+
+    let replicas = cluster.volumes.iter().flat_map(|(_, name, found)| {
+        [("available", found.available), ("wanted", found.wanted)].map(|(kind, count)| {
+            (
+                vec![("volume", name.clone()), ("kind", kind.to_owned())],
+                usize::from(count),
+            )
+        })
+    });
+    add(
+        registry,
+        "volume_replicas",
+        "Replicas of the shard that has the fewest",
+        replicas,
+    );
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::page::problems::test::{server, store};
+    use control_api::health::{Assessment, Cause};
+    use shardmap::units::VolumeId;
+
+    #[test]
+    fn the_interface_keeps_metrics_of_the_cluster() {
+        let lost = Assessment {
+            available: 0,
+            wanted: 3,
+            cause: Some(Cause::NoReplica),
+        };
+        let cluster = ClusterHealth {
+            servers: vec![server(1, Liveness::Online), server(2, Liveness::Suspect)],
+            stores: vec![store(1, StoreHealth::Faulted, 0)],
+            volumes: vec![(VolumeId([0; 16]), "data".into(), lost)],
+            moves: Vec::new(),
+        };
+        let mut registry = Registry::with_prefix("ubs_metad");
+        register(&mut registry, &cluster);
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        for sample in [
+            r#"ubs_metad_server_online{server="s1"} 1"#,
+            r#"ubs_metad_server_online{server="s2"} 0"#,
+            r#"ubs_metad_store_faulted{store="store-1",server="s1"} 1"#,
+            r#"ubs_metad_volumes{kind="unavailable"} 1"#,
+            r#"ubs_metad_volume_health{volume="data",uuid="00000000-0000-0000-0000-000000000000"} 2"#,
+            r#"ubs_metad_volume_replicas{volume="data",kind="wanted"} 3"#,
+        ] {
+            assert!(text.contains(sample), "{sample} in {text}");
+        }
+        interface::keep("metrics-cluster.txt", &interface::metrics("metad", &text));
+    }
+}

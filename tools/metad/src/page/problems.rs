@@ -1,0 +1,260 @@
+//! The problems that the dashboard's banner lists. Each kind of problem is one line, however many objects have it.
+
+use control_api::health::{Health, HealthSummary, assess};
+use control_api::{
+    Liveness, MoveStage, MoveView, ServerView, StoreHealth, StoreReport, StoreView, VolumeView,
+};
+use serde::Serialize;
+
+/// The most objects that one line names.
+const NAMES_MAX: usize = 5;
+
+/// The levels of `ubsctl status`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Level {
+    #[default]
+    Ok,
+    Attention,
+    Critical,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Problem {
+    pub(super) level: Level,
+    text: String,
+    remedy: &'static str,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    /// The addresses of the members of metad that do not answer.
+    pub(super) silent_members: Vec<String>,
+    pub(super) servers: Vec<ServerView>,
+    pub(super) stores: Vec<StoreView>,
+    pub(super) high_water_percent: u32,
+    pub(super) volumes: HealthSummary,
+    pub(super) moves: Vec<MoveView>,
+}
+
+/// Returns the problems, the worst first.
+pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
+    use Level::{Attention, Critical};
+    let explain = "`ubsctl volume explain VOLUME` shows the cause.";
+    let stores = |has: &dyn Fn(&StoreReport) -> bool| {
+        let reporting = cluster
+            .stores
+            .iter()
+            .filter(|s| s.liveness == Liveness::Online);
+        let found = reporting.filter(|s| s.report.as_ref().is_some_and(has));
+        Affected::all(found.map(|s| format!("{} on {}", s.id, s.server_name)))
+    };
+    let faulted = stores(&|r| r.health == StoreHealth::Faulted);
+    let filling = stores(&|r| {
+        r.health != StoreHealth::Faulted
+            && r.used_percent() >= u64::from(cluster.high_water_percent)
+    });
+    let noted = stores(&|r| r.health != StoreHealth::Faulted && !r.note.is_empty());
+    let offline = cluster
+        .servers
+        .iter()
+        .filter(|s| s.liveness >= Liveness::Suspect);
+    let offline = Affected::all(offline.map(|s| s.name.clone()));
+    let members = Affected::all(cluster.silent_members.iter().cloned());
+    let stuck = cluster.moves.iter().filter(|m| m.stage == MoveStage::Stuck);
+    let stuck = Affected::all(stuck.map(|m| m.volume_name.clone()));
+    let unavailable = Affected::volumes(&cluster.volumes, Health::Unavailable);
+    let degraded = Affected::volumes(&cluster.volumes, Health::Degraded);
+    let late = Affected {
+        count: cluster.volumes.late as usize,
+        names: cluster.volumes.late_names.clone(),
+    };
+    let problems = [
+        unavailable.are(Critical, ("volume", "unavailable"), explain),
+        faulted.are(
+            Critical,
+            ("store", "faulted"),
+            "If the disk is dead, run `ubsctl store replace STORE DEVICE`.",
+        ),
+        offline.are(
+            Attention,
+            ("server", "not answering"),
+            "Start storaged there, and check the network.",
+        ),
+        members.are(
+            Attention,
+            ("metad member", "not answering"),
+            "Start metad there.",
+        ),
+        degraded.are(Attention, ("volume", "degraded"), explain),
+        filling.are(
+            Attention,
+            ("store", "running out of space"),
+            "Add capacity, or delete snapshots or volumes.",
+        ),
+        noted.are(
+            Attention,
+            ("store", "reporting a problem"),
+            "`ubsctl store show STORE` has the details.",
+        ),
+        late.are(
+            Attention,
+            ("volume", "late for a scheduled backup or snapshot"),
+            "`ubsctl doctor` shows the cause.",
+        ),
+        stuck.are(
+            Attention,
+            ("move", "stuck"),
+            "`ubsctl moves` shows the cause.",
+        ),
+    ];
+    let mut problems: Vec<Problem> = problems.into_iter().flatten().collect();
+    if cluster.servers.is_empty() {
+        problems.push(Problem {
+            level: Attention,
+            text: "No server has registered.".into(),
+            remedy: "Run `ubsctl store prepare`, and start storaged.",
+        });
+    }
+    problems
+}
+
+/// The objects that have one kind of problem.
+struct Affected {
+    count: usize,
+    /// The names of some or all of them.
+    names: Vec<String>,
+}
+
+impl Affected {
+    fn all(names: impl Iterator<Item = String>) -> Self {
+        let names: Vec<String> = names.collect();
+        Self {
+            count: names.len(),
+            names,
+        }
+    }
+
+    fn volumes(summary: &HealthSummary, health: Health) -> Self {
+        let has = |v: &&VolumeView| assess(v).is_some_and(|found| found.health() == health);
+        Self {
+            count: summary.count(health) as usize,
+            names: summary
+                .worst
+                .iter()
+                .filter(has)
+                .map(|v| v.name.clone())
+                .collect(),
+        }
+    }
+
+    fn are(
+        mut self,
+        level: Level,
+        (noun, state): (&str, &str),
+        remedy: &'static str,
+    ) -> Option<Problem> {
+        let subject = match self.count {
+            0 => return None,
+            1 => format!("1 {noun} is {state}"),
+            count => format!("{count} {noun}s are {state}"),
+        };
+        self.names.truncate(NAMES_MAX);
+        let names = self.names.join(", ");
+        let text = match self.count - self.names.len() {
+            _ if names.is_empty() => format!("{subject}."),
+            0 => format!("{subject}: {names}."),
+            more => format!("{subject}: {names} and {more} more."),
+        };
+        Some(Problem {
+            level,
+            text,
+            remedy,
+        })
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod test {
+    use super::*;
+    use control_state::Standing;
+    use shardmap::units::{ServerId, StoreId};
+    use uuid::Uuid;
+
+    pub(crate) fn server(id: u32, liveness: Liveness) -> ServerView {
+        ServerView {
+            id: ServerId(id),
+            uuid: Uuid::nil(),
+            name: format!("s{id}"),
+            address: ([127, 0, 0, 1], 4420).into(),
+            subsystem_nqn: String::new(),
+            labels: [].into(),
+            standing: Standing::Active,
+            liveness,
+            stores: 1,
+            paused_until_unix_ms: 0,
+        }
+    }
+
+    pub(crate) fn store(id: u32, health: StoreHealth, used_bytes: u64) -> StoreView {
+        StoreView {
+            id: StoreId(id),
+            uuid: Uuid::nil(),
+            server: ServerId(1),
+            server_name: "s1".into(),
+            size_bytes: 100,
+            promised_bytes: 0,
+            slices: 1,
+            liveness: Liveness::Online,
+            report: Some(StoreReport {
+                health,
+                used_bytes,
+                size_bytes: 100,
+                ..StoreReport::default()
+            }),
+            life: None,
+            standing: Standing::Active,
+            address: None,
+            replaced_in_s: None,
+        }
+    }
+
+    #[test]
+    fn each_kind_of_problem_is_one_line_and_the_worst_comes_first() {
+        let mut cluster = Cluster {
+            servers: vec![server(1, Liveness::Online)],
+            stores: vec![store(1, StoreHealth::Online, 84)],
+            high_water_percent: 85,
+            ..Cluster::default()
+        };
+        assert_eq!(of(&cluster), []);
+        cluster
+            .servers
+            .extend((2..9).map(|id| server(id, Liveness::Offline)));
+        cluster.stores.extend([
+            store(2, StoreHealth::Online, 85),
+            store(3, StoreHealth::Faulted, 99),
+        ]);
+        cluster.silent_members.push("m3:7700".into());
+        cluster.volumes.unavailable = 2053;
+        let found = of(&cluster);
+        let found: Vec<_> = found.iter().map(|p| (p.level, p.text.as_str())).collect();
+        let expected = [
+            (Level::Critical, "2053 volumes are unavailable."),
+            (Level::Critical, "1 store is faulted: store-3 on s1."),
+            (
+                Level::Attention,
+                "7 servers are not answering: s2, s3, s4, s5, s6 and 2 more.",
+            ),
+            (
+                Level::Attention,
+                "1 metad member is not answering: m3:7700.",
+            ),
+            (
+                Level::Attention,
+                "1 store is running out of space: store-2 on s1.",
+            ),
+        ];
+        assert_eq!(found, expected);
+    }
+}
