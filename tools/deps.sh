@@ -5,7 +5,8 @@
 #   build  the compiler's C dependencies
 #   demo   build, and the clients that `make demo` runs
 #   lint   build, and the linters
-#   all    everything that the tests need (the default)
+#   all    everything that the tests need (the default), except a browser
+#   browser  build, and Chromium for the test of the dashboard
 set -euo pipefail
 
 set=all
@@ -42,8 +43,9 @@ case $set in
     build) ;;
     demo) want_demo ;;
     lint) want_lint ;;
+    browser) want_program chromium chromium; want_program python3 python3 ;;
     all) want_demo; want_lint; want_tests ;;
-    *) echo "deps: --for '$set': use build, demo, lint or all" >&2; exit 2 ;;
+    *) echo "deps: --for '$set': use build, demo, lint, browser or all" >&2; exit 2 ;;
 esac
 
 command -v cargo > /dev/null || { echo "deps: cargo is missing: install Rust (rustup, or a rustc of at least the version in Cargo.toml)" >&2; exit 2; }

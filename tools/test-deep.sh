@@ -52,6 +52,7 @@ run_part() {
         drills) tests/drills/run.sh ;;
         s3) tests/conform/s3.sh moto ;;
         demo-unprivileged) needs_root && tests/demo/run.sh unprivileged ;;
+        dashboard) tools/deps.sh --for browser && "$cargo" build -q --workspace --bin metad --bin storaged --bin ubsctl && tests/dashboard/test_dashboard.py ;;
         demo-vm) tests/demo/run.sh vm ;;
         packages) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/packages.sh ;;
         first-day) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/first-day.sh ;;
