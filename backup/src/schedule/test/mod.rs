@@ -226,6 +226,8 @@ fn dead_buckets_delay_neither_a_healthy_bucket_nor_snapshots() {
                 .iter()
                 .any(|s| s.name.starts_with("snapshots-"))
         }));
+        // No request to a dead bucket has timed out yet.
+        assert!(!world.backups_of(id(1), "site").is_empty());
         world.sleep(2 * MINUTE).await;
         assert!((1..=6).all(|v| world.backups_of(id(v), "site").len() == 1));
         assert!(
