@@ -21,7 +21,7 @@ pub enum BackupError {
     #[error("the backups of this volume are being changed by {0}; wait until it has finished")]
     Busy(Box<Claim>),
     #[error("this backup has just been deleted; `ubsctl backup ls` shows the remaining ones")]
-    GivenUp,
+    Deleted,
     #[error(
         "another job has taken over the lease on this volume's backups, because this job sent no heartbeat for a minute; \
          run the command again"

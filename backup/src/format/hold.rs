@@ -92,7 +92,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
             is_durable: false,
             beats: AtomicU32::new(0),
         };
-        hold.beat().await?;
+        hold.heartbeat().await?;
         if counts(bucket, &place, job).await? {
             return Ok(hold);
         }
@@ -100,11 +100,11 @@ impl<'a, B: Bucket> Hold<'a, B> {
     }
 
     /// Takes or renews a durable hold for an instant restore. The backup may have been deleted since the first call; its data
-    /// stays until [`Self::release`], which the caller calls when the volume is complete or deleted.
+    /// stays until [`Self::release_durable`], which the caller calls when the volume is complete or deleted.
     /// `who` identifies the reader, and must be the same in each call.
     ///
     /// At the first call the backup must exist or have another durable hold. Otherwise a sweep may be deleting it.
-    pub async fn insist(
+    pub async fn take_durable(
         bucket: &'a B,
         place: Place,
         job: Job,
@@ -127,7 +127,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
             is_durable: durable_until(bucket, &place, &before).await? > 0,
             beats: AtomicU32::new(next),
         };
-        hold.beat().await?;
+        hold.heartbeat().await?;
         for found in before {
             delete_if_allowed(bucket, &found.name).await?;
         }
@@ -136,7 +136,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
                 return Err(hold.end().await);
             }
             hold.is_durable = true;
-            hold.beat().await?;
+            hold.heartbeat().await?;
         }
         match exists(bucket, &place.name(job, Object::Point)).await? {
             true => Ok(hold),
@@ -146,8 +146,8 @@ impl<'a, B: Bucket> Hold<'a, B> {
 
     /// Withdraws the hold on a deleted backup. The deletion is the error to report, even if the key may not delete.
     async fn end(self) -> BackupError {
-        match self.give_back().await {
-            Ok(()) | Err(BackupError::Bucket(Fault::Refused { .. })) => BackupError::GivenUp,
+        match self.release().await {
+            Ok(()) | Err(BackupError::Bucket(Fault::Refused { .. })) => BackupError::Deleted,
             Err(error) => error,
         }
     }
@@ -172,8 +172,8 @@ impl<'a, B: Bucket> Hold<'a, B> {
         format!("{}{who:016x}-", place.readers(job))
     }
 
-    /// Renews the hold. See [`super::at_work`].
-    pub async fn beat(&self) -> Result<(), BackupError> {
+    /// Renews the hold. See [`super::with_heartbeats`].
+    pub async fn heartbeat(&self) -> Result<(), BackupError> {
         let number = self.beats.fetch_add(1, Ordering::Relaxed);
         let name = self.name(number);
         self.bucket.put(&name, self.object(&name)).await?;
@@ -197,12 +197,17 @@ impl<'a, B: Bucket> Hold<'a, B> {
 
     /// Releases the hold.
     /// If this fails, a sweep waits until the hold has expired.
-    pub async fn give_back(self) -> Result<(), BackupError> {
-        Self::release(self.bucket, self.place, self.job, self.who).await
+    pub async fn release(self) -> Result<(), BackupError> {
+        Self::release_durable(self.bucket, self.place, self.job, self.who).await
     }
 
-    /// Releases a hold that was taken with [`Self::insist`].
-    pub async fn release(bucket: &B, place: Place, job: Job, who: u64) -> Result<(), BackupError> {
+    /// Releases a hold that was taken with [`Self::take_durable`].
+    pub async fn release_durable(
+        bucket: &B,
+        place: Place,
+        job: Job,
+        who: u64,
+    ) -> Result<(), BackupError> {
         // The listing also finds objects whose PUT was not acknowledged.
         for found in list_all(bucket, &Self::prefix((&place, job), who)).await? {
             bucket.delete(&found.name).await?;

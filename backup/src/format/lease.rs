@@ -198,7 +198,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
         self.job.number
     }
 
-    /// Renews the lease. See [`at_work`].
+    /// Renews the lease. See [`with_heartbeats`].
     pub async fn heartbeat(&self) -> Result<(), BackupError> {
         if !self.has_claim {
             return Ok(());
@@ -330,7 +330,7 @@ pub(super) async fn delete_if_allowed(bucket: &impl Bucket, name: &str) -> Resul
 }
 
 /// Runs `work` and calls `heartbeat` at intervals. A failed heartbeat aborts the work.
-pub async fn at_work<T, E: From<BackupError>>(
+pub async fn with_heartbeats<T, E: From<BackupError>>(
     waiting: &impl Waiting,
     heartbeat: impl AsyncFn() -> Result<(), BackupError>,
     work: impl Future<Output = Result<T, E>>,

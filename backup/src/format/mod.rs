@@ -45,7 +45,7 @@ pub use cipher::Cipher;
 pub use error::BackupError;
 pub use hold::{Hold, Reading};
 pub use inventory::{Loss, LossKind};
-pub use lease::{Clock, Lease, Waiting, at_work};
+pub use lease::{Clock, Lease, Waiting, with_heartbeats};
 pub use map::{Map, Packs};
 pub use name::{Address, Job, Object, Place};
 pub use point::{Claim, Layer, Point, Snapshot, Usage, Volume, VolumeOptions};

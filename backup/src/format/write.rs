@@ -232,7 +232,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
         // Once the record is written the lease has ended, and another job may delete the backup.
         let written = put(lease.bucket, name, object).await;
         match lease.confirm().await {
-            Err(BackupError::TakenOver) => Err(BackupError::GivenUp),
+            Err(BackupError::TakenOver) => Err(BackupError::Deleted),
             confirmed => written.and(confirmed).map(|()| point),
         }
     }

@@ -40,7 +40,7 @@ impl Error {
         let bucket = bucket.to_owned();
         if let BackupError::Bucket(Fault::Again(why) | Fault::Away(why)) = error {
             Self::Unreachable(bucket, why)
-        } else if matches!(error, BackupError::GivenUp) {
+        } else if matches!(error, BackupError::Deleted) {
             Self::Deleted(bucket)
         } else {
             Self::Backup(bucket, error)

@@ -7,7 +7,7 @@ use super::error::Error;
 use super::fetch::Fetcher;
 use super::requests::Requests;
 use super::status::{Status, Statuses};
-use crate::format::{Address, BackupError, Claim, Clock, Hold, Reader, Waiting, at_work};
+use crate::format::{Address, BackupError, Claim, Clock, Hold, Reader, Waiting, with_heartbeats};
 use bucket::{Bucket, Fault};
 use control_api::wall_clock::unix_ms;
 use control_state::DesiredSlice;
@@ -157,13 +157,13 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
         };
         let renew = async || {
             if let Some(hold) = &hold
-                && let Err(why) = hold.beat().await
+                && let Err(why) = hold.heartbeat().await
             {
                 tracing::debug!(%why, "cannot renew the protection of the backup");
             }
             Ok(())
         };
-        let outcome = at_work(&self.restorer.clock, renew, work).await;
+        let outcome = with_heartbeats(&self.restorer.clock, renew, work).await;
         outcome.map_err(failed)
     }
 
@@ -181,7 +181,7 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
             began_unix_ms: unix_ms(),
         };
         let reader = (claim, reader_id(self.slice));
-        match Hold::insist(bucket, address.place, address.job, reader).await {
+        match Hold::take_durable(bucket, address.place, address.job, reader).await {
             // A read-only key or a full bucket must not prevent a restore.
             Err(BackupError::Bucket(Fault::Refused { .. } | Fault::Full(_))) => Ok(None),
             hold => hold.map(Some),
@@ -209,7 +209,7 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
         let Address { bucket, place, job } = self.slice.backup.parse().map_err(Error::Config)?;
         let (client, _) = self.restorer.clients.open(&bucket).map_err(Error::Config)?;
         let requests = self.requests(&client, Priority::Urgent);
-        let released = Hold::release(&requests, place, job, reader_id(self.slice)).await;
+        let released = Hold::release_durable(&requests, place, job, reader_id(self.slice)).await;
         released.map_err(|error| Error::of(&bucket, error))
     }
 }

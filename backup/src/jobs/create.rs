@@ -8,7 +8,7 @@ use super::{
 };
 use crate::format::{
     BackupError, Checkpoint, Claim, Lease, Loss, Place, Plan, Point, Sizes, Snapshot, Start,
-    Stored, Volume, at_work, upload,
+    Stored, Volume, upload, with_heartbeats,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault};
@@ -164,7 +164,11 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let retention = options.retention;
         let result = {
             let heartbeat = async || self.lease.heartbeat().await;
-            let work = pin!(at_work(self.runtime, heartbeat, self.back_up(options)));
+            let work = pin!(with_heartbeats(
+                self.runtime,
+                heartbeat,
+                self.back_up(options)
+            ));
             match select(work, interrupt).await {
                 Either::Left((result, _)) => result,
                 Either::Right(_) => Err(JobError::Failed(format!(

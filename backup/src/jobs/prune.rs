@@ -2,7 +2,7 @@
 
 use super::find::{self, BackupName, ClusterVolumes, StoredVolume, time};
 use super::{BackupTime, Cluster, JobError, Repository, Retention, Runtime, snapshots};
-use crate::format::{BackupError, Job, Lease, Reading, Snapshot, Stored, Swept, at_work};
+use crate::format::{BackupError, Job, Lease, Reading, Snapshot, Stored, Swept, with_heartbeats};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::Bucket;
 
@@ -107,7 +107,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         let (bucket, claim) = (&self.repository.bucket, self.runtime.claim(what));
         let lease = Lease::take_to_delete(bucket, self.volume.place, &claim, self.runtime).await?;
         let heartbeat = async || lease.heartbeat().await;
-        let deleted = at_work(self.runtime, heartbeat, self.delete(&lease, selection)).await;
+        let deleted =
+            with_heartbeats(self.runtime, heartbeat, self.delete(&lease, selection)).await;
         // The lease is released after an error too, or the next job would have to wait for it.
         let released = lease.release().await;
         let deleted = deleted?;

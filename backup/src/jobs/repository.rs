@@ -1,7 +1,7 @@
 //! An opened bucket.
 
 use super::{JobError, Runtime};
-use crate::format::{BackupError, Cipher, Hold, Job, Place, at_work};
+use crate::format::{BackupError, Cipher, Hold, Job, Place, with_heartbeats};
 use bucket::config::BucketConfig;
 use bucket::s3::S3;
 use bucket::{Bucket, Fault, Patient};
@@ -61,15 +61,15 @@ pub async fn with_hold<T, E: From<BackupError>>(
     };
     // A failed heartbeat does not stop the work: if data is deleted, the read itself fails.
     let heartbeat = async || {
-        if let Err(why) = hold.beat().await {
+        if let Err(why) = hold.heartbeat().await {
             runtime.warning(&format!(
                 "cannot renew the protection of this backup against deletion: {why}"
             ));
         }
         Ok(())
     };
-    let result = at_work(runtime, heartbeat, work).await;
-    if let Err(why) = hold.give_back().await {
+    let result = with_heartbeats(runtime, heartbeat, work).await;
+    if let Err(why) = hold.release().await {
         runtime.warning(&format!(
             "cannot release this backup, so deleting it will take a minute longer: {why}"
         ));

@@ -57,7 +57,7 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
         let line = Line::new(&world.memory, u64::MAX);
         let all = points(&line, &PLACE, &world.cipher).await.unwrap();
         let first = &all[0];
-        let take = || Hold::insist(&line, PLACE, first.job, (claim(), WHO));
+        let take = || Hold::take_durable(&line, PLACE, first.job, (claim(), WHO));
         // The reader sends no more heartbeats.
         drop(take().await.unwrap());
         let [day, days] = [1, 4].map(|days| Later(Duration::from_secs(days * 86_400)));
@@ -69,15 +69,15 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
         let read = contents(&reader.await.unwrap()).await.unwrap();
         assert!(read == world.disk.shown(generation(first)));
         let late = Hold::take(&line, PLACE, first.job, claim()).await;
-        assert!(matches!(late, Err(BackupError::GivenUp)));
-        hold.give_back().await.unwrap();
+        assert!(matches!(late, Err(BackupError::Deleted)));
+        hold.release().await.unwrap();
         assert_eq!(prune(&world, &Later(Duration::ZERO)).await, 0);
         let gone = take().await;
-        assert!(matches!(gone, Err(BackupError::GivenUp)), "{gone:?}");
+        assert!(matches!(gone, Err(BackupError::Deleted)), "{gone:?}");
 
         // The hold of a reader that never returns expires.
         let last = points(&line, &PLACE, &world.cipher).await.unwrap();
-        drop(Hold::insist(&line, PLACE, last[0].job, (claim(), WHO)).await);
+        drop(Hold::take_durable(&line, PLACE, last[0].job, (claim(), WHO)).await);
         world.disk.write();
         world.back_up(u64::MAX).await.unwrap();
         assert_eq!(prune(&world, &day).await, 1);
@@ -109,18 +109,18 @@ fn a_restore_does_not_begin_with_a_point_that_is_being_deleted() {
     block_on(async {
         let (world, first) = two_points(3).await;
         let line = Line::new(&world.memory, u64::MAX);
-        let insist = async |who| Hold::insist(&line, PLACE, first, (claim(), who)).await;
+        let insist = async |who| Hold::take_durable(&line, PLACE, first, (claim(), who)).await;
         let others = insist(WHO).await.unwrap();
         let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
             .await
             .unwrap();
         lease.mark_deleted([first]).await.unwrap();
         let kept = insist(WHO + 1).await.expect("it stays for the other one");
-        others.give_back().await.unwrap();
-        kept.give_back().await.unwrap();
+        others.release().await.unwrap();
+        kept.release().await.unwrap();
         for _ in 0..2 {
             let late = insist(WHO).await;
-            assert!(matches!(late, Err(BackupError::GivenUp)));
+            assert!(matches!(late, Err(BackupError::Deleted)));
         }
         lease.sweep(&world.cipher, &Now).await.unwrap();
         lease.release().await.unwrap();
@@ -154,7 +154,7 @@ impl Bucket for ComesBack {
             let left = self.listings.load(Ordering::Relaxed);
             self.listings.store(left.wrapping_sub(1), Ordering::Relaxed);
             if left == 1 {
-                let hold = Hold::insist(&self.line, PLACE, self.job, (claim(), WHO));
+                let hold = Hold::take_durable(&self.line, PLACE, self.job, (claim(), WHO));
                 drop(hold.await.unwrap());
             }
         }
@@ -171,7 +171,7 @@ fn a_restore_that_comes_back_while_its_point_is_about_to_be_deleted_finds_all_of
     block_on(async {
         let (world, first) = two_points(5).await;
         let line = Line::new(&world.memory, u64::MAX);
-        let insist = || Hold::insist(&line, PLACE, first, (claim(), WHO));
+        let insist = || Hold::take_durable(&line, PLACE, first, (claim(), WHO));
         drop(insist().await.unwrap());
         let bucket = ComesBack {
             line: Line::new(&world.memory, u64::MAX),
@@ -191,7 +191,7 @@ fn a_restore_that_comes_back_while_its_point_is_about_to_be_deleted_finds_all_of
         let hold = insist().await.unwrap();
         let reader = Reader::open(&line, PLACE, first, &world.cipher).await;
         contents(&reader.unwrap()).await.unwrap();
-        hold.give_back().await.unwrap();
+        hold.release().await.unwrap();
         assert_eq!(prune(&world, &late).await, 0);
     });
 }

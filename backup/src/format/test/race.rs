@@ -5,7 +5,8 @@
 use super::disk::Disk;
 use super::{Line, Now, PLACE, contents, generation};
 use crate::format::{
-    BackupError, Cipher, Claim, Clock, Hold, Job, Lease, Object, Reader, Waiting, at_work, points,
+    BackupError, Cipher, Claim, Clock, Hold, Job, Lease, Object, Reader, Waiting, points,
+    with_heartbeats,
 };
 use crate::virtual_time::{Time, locked};
 use bucket::memory::{Faults, Memory};
@@ -286,7 +287,7 @@ impl Machine {
             };
             let slept_ms = self.slept_ms.load(Ordering::Relaxed) - slept_ms;
             match ended {
-                Ok(()) | Err(BackupError::Busy(_) | BackupError::GivenUp) => {}
+                Ok(()) | Err(BackupError::Busy(_) | BackupError::Deleted) => {}
                 // Another job has taken over and deleted objects that this one needed.
                 Err(_) if slept_ms > SHORT_MS => count(&self.world.seen.taken_over),
                 Err(error) => self.world.find(format!("machine {}: {error}", self.number)),
@@ -331,7 +332,7 @@ impl Machine {
             }
             self.world.disk.back_up(&lease, &self.world.cipher).await
         };
-        at_work(self, async || lease.heartbeat().await, work).await?;
+        with_heartbeats(self, async || lease.heartbeat().await, work).await?;
         count(&self.world.seen.points);
         Ok(())
     }
@@ -344,7 +345,7 @@ impl Machine {
             lease.mark_deleted(chosen).await?;
             lease.sweep(&self.world.cipher, self).await
         };
-        let swept = at_work(self, async || lease.heartbeat().await, work).await?;
+        let swept = with_heartbeats(self, async || lease.heartbeat().await, work).await?;
         if !swept.read.is_empty() {
             count(&self.world.seen.read_and_deleted);
         }
@@ -362,8 +363,8 @@ impl Machine {
             self.sleep(self.world.draw(300_000)).await;
             contents(&reader).await
         };
-        let read = at_work(self, async || hold.beat().await, work).await;
-        hold.give_back().await?;
+        let read = with_heartbeats(self, async || hold.heartbeat().await, work).await;
+        hold.release().await?;
         if read? != self.world.disk.shown(generation(stored)) {
             self.world
                 .find(format!("{} was read as something else", stored.job));
