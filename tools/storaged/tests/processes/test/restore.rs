@@ -72,7 +72,7 @@ fn a_restore_has_the_options_and_labels_of_the_backup_unless_they_are_overridden
 #[test]
 fn a_restore_that_does_not_fit_is_refused_and_leaves_nothing() {
     run(async |dir| {
-        let (it, _) = start(dir, 28, "").await;
+        let (it, _) = start(dir, 28, " --shard 4MiB").await;
         let is_reported = |stores: &[control_api::StoreView]| {
             let mut reports = stores.iter().map(|store| store.report.as_ref());
             reports.all(|report| report.is_some_and(|r| r.used_bytes >= 28 << 20))
@@ -83,7 +83,7 @@ fn a_restore_that_does_not_fit_is_refused_and_leaves_nothing() {
             let output = it.try_ctl(&line).await;
             let said = String::from_utf8_lossy(&output.stderr);
             assert_eq!(output.status.code(), Some(3), "{said}");
-            assert!(said.contains("needs 28 MiB"), "{said}");
+            assert!(said.contains("needs 28.0 MiB"), "{said}");
         };
         tokio::join!(restore(MODES[0]), restore(MODES[1]));
         assert_eq!(it.ctl("volume ls -o name").await, "v\n");
