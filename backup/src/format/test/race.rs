@@ -58,6 +58,8 @@ struct World {
     seen: Seen,
     /// Backups that have been read and found correct.
     read: Mutex<BTreeSet<Job>>,
+    /// The `point` objects of jobs that had already lost their lease when they wrote them.
+    too_late: Mutex<BTreeSet<String>>,
     /// The first violation.
     broken: Mutex<Option<String>>,
 }
@@ -115,6 +117,7 @@ impl World {
             late: Mutex::default(),
             seen: Seen::default(),
             read: Mutex::default(),
+            too_late: Mutex::default(),
             broken: Mutex::default(),
         }
     }
@@ -333,6 +336,11 @@ impl Machine {
             self.world.disk.back_up(&lease, &self.world.cipher).await
         };
         with_heartbeats(self, async || lease.heartbeat().await, work).await?;
+        let point = PLACE.name(lease.job(), Object::Point);
+        if locked(&self.world.too_late).contains(&point) {
+            self.world
+                .find(format!("{} succeeded without its lease", lease.job()));
+        }
         count(&self.world.seen.points);
         Ok(())
     }
@@ -401,6 +409,13 @@ impl Bucket for Machine {
     async fn put(&self, name: &str, content: Bytes) -> Result<(), Fault> {
         if name.ends_with("/claim") {
             locked(&self.claims).insert(name.to_owned());
+        }
+        if let Some((job, Object::Point)) = PLACE.parse(name) {
+            let objects = self.world.memory.objects();
+            let has = |object| objects.contains_key(&PLACE.name(job, object));
+            if has(Object::Void) || !has(Object::Claim) {
+                locked(&self.world.too_late).insert(name.to_owned());
+            }
         }
         self.change(name, Some(content)).await
     }
