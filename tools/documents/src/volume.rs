@@ -1,6 +1,6 @@
 //! A volume.
 
-use control_api::health::assess;
+use control_api::health::{Health, assess};
 use control_api::{Liveness, VolumeHealth, VolumeView};
 use control_state::Phase;
 use serde_json::{Value, json};
@@ -77,12 +77,27 @@ pub fn replicas(v: &VolumeView) -> String {
 /// Adds the keys that describe the volume's health to a JSON object.
 pub fn add_health(object: &mut Value, v: &VolumeView) {
     let found = assess(v);
-    object["health"] = found.map(|found| found.health().name()).into();
+    let overall = found.map(|found| found.health());
+    object["overallHealth"] = overall.map(Health::name).into();
+    object["health"] = released_health(v.report.as_ref().map(|r| r.health), overall).into();
     object["healthReason"] = found
         .and_then(|found| found.cause)
         .map(|cause| cause.to_string())
         .into();
     object["replicasAvailable"] = found.map(|found| found.available).into();
+}
+
+/// The JSON key `health`. Releases 0.1 and 0.2 gave the host's report there, and scripts compare it with `online`.
+/// The report therefore stays, unless there is none or it is better than the volume really is.
+fn released_health(reported: Option<VolumeHealth>, overall: Option<Health>) -> Option<String> {
+    match (reported, overall) {
+        (None, _)
+        | (
+            Some(VolumeHealth::Online | VolumeHealth::Degraded),
+            Some(Health::Degraded | Health::Unavailable),
+        ) => overall.map(|health| health.name().to_owned()),
+        (Some(reported), _) => Some(format!("{reported:?}").to_lowercase()),
+    }
 }
 
 /// A volume, as `ubsctl volume show`.
@@ -125,7 +140,6 @@ pub fn to_json(v: &VolumeView) -> Value {
         "via": v.via.name(),
         "maintainedBy": v.maintained_by,
         "device": v.report.as_ref().map(|r| r.device.clone()),
-        "attachmentHealth": v.report.as_ref().map(|r| format!("{:?}", r.health).to_lowercase()),
         "note": v.report.as_ref().map(|r| r.note.clone()),
         "epoch": v.epoch.0,
         "seq": v.seq.0,
@@ -145,4 +159,26 @@ pub fn to_json(v: &VolumeView) -> Value {
     });
     add_health(&mut document, v);
     document
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn the_key_health_keeps_its_released_values_unless_they_hide_a_problem() {
+        use Health::{Degraded, Healthy, Unavailable};
+        for (reported, overall, expected) in [
+            (Some(VolumeHealth::Online), Healthy, "online"),
+            (Some(VolumeHealth::Attaching), Healthy, "attaching"),
+            (Some(VolumeHealth::Failed), Unavailable, "failed"),
+            (Some(VolumeHealth::Online), Degraded, "degraded"),
+            (Some(VolumeHealth::Degraded), Unavailable, "unavailable"),
+            (None, Healthy, "healthy"),
+            (None, Unavailable, "unavailable"),
+        ] {
+            let shown = released_health(reported, Some(overall));
+            assert_eq!(shown.as_deref(), Some(expected));
+        }
+    }
 }

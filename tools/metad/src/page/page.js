@@ -90,7 +90,7 @@ const device = (store) => store?.path && [element("code", store.path), note(stor
 
 const volumeTable = (volumes, empty) => table([
   ["Name", (v) => volumeLink(v.id, v.name)],
-  ["Health", (v) => pills(v.health)],
+  ["Health", (v) => pills(v.overallHealth)],
   ["Replicas", (v) => `${v.replicasAvailable}/${v.replicas}`],
   ["Size", (v) => size(v.sizeBytes), "number"],
   ["State", (v) => v.state],
@@ -195,14 +195,14 @@ const overviewView = (overview) => {
 
 const volumeListView = ({ volumes }) => {
   const wanted = at("filter").value.trim().toLowerCase();
-  const text = (v) => [v.name, v.id, v.health, v.state, v.attachedOn, labels(v.labels)].join(" ").toLowerCase();
+  const text = (v) => [v.name, v.id, v.overallHealth, v.state, v.attachedOn, labels(v.labels)].join(" ").toLowerCase();
   const shown = volumes.filter((v) => text(v).includes(wanted))
-    .sort((a, b) => HEALTH.indexOf(a.health) - HEALTH.indexOf(b.health) || byName(a.name, b.name));
+    .sort((a, b) => HEALTH.indexOf(a.overallHealth) - HEALTH.indexOf(b.overallHealth) || byName(a.name, b.name));
   return [card("Volumes", wanted ? `${shown.length} of ${volumes.length}` : volumes.length, volumeTable(shown, "No volume matches."))];
 };
 
 const volumeFacts = (v) => element("dl", [
-  ["Replicas available", v.health && `${v.replicasAvailable} of ${v.replicas} (IO needs ${v.minInSync})`],
+  ["Replicas available", v.overallHealth && `${v.replicasAvailable} of ${v.replicas} (IO needs ${v.minInSync})`],
   ["Size", size(v.sizeBytes) + (v.growingToBytes ? `, growing to ${size(v.growingToBytes)}` : "")],
   ["State", v.state],
   ["Host", v.attachedOn || v.desiredOn],
@@ -230,7 +230,7 @@ const volumeView = ({ volume, snapshots, backups, schedules, moves, resilvers, e
   const storeOf = (slice) => overview.stores.find((store) => store.id === slice.store);
   const spread = volume.slices.length > volume.replicas && `${volume.replicas} replicas of each shard, spread over ${volume.slices.length} slices`;
   return [
-    element("section", element("h2.title", volume.name, volume.health && pills(volume.health), note(volume.healthReason)),
+    element("section", element("h2.title", volume.name, volume.overallHealth && pills(volume.overallHealth), note(volume.healthReason)),
       volumeFacts(volume), element("p.more", note(volume.id))),
     card("Replicas", spread || null, table([
       ["Server", (s) => [element("b", s.server), note(s.address)]],

@@ -45,7 +45,7 @@ fn waiting_for_an_attachment_shows_why_the_host_cannot_serve_it() {
     let lab = Lab::begin();
     ok(&lab, "volume create v --size 1GiB --wait");
     ok(&lab, "volume attach v --on h1 --via nbd-tcp");
-    lab.until(|| shown(&lab, "v", "attachmentHealth") == "attaching");
+    lab.until(|| shown(&lab, "v", "health") == "attaching");
     let line = "volume attach v --on h1 --wait --timeout 2";
     refused(&lab, line, 4, "attach volume v: nbd.listen is not set");
     refused(

@@ -38,7 +38,7 @@ fn lists_status_explain_and_the_summary_show_the_same_health() {
         for verb in ["show", "explain"] {
             let shown = lab.json(&["volume", verb, name]);
             assert_eq!(
-                (&shown["health"], &shown["replicasAvailable"]),
+                (&shown["overallHealth"], &shown["replicasAvailable"]),
                 (&json!(health), &json!(available))
             );
         }
