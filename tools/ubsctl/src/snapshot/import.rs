@@ -321,6 +321,14 @@ mod test {
     }
 
     #[test]
+    fn an_incremental_stream_needs_no_option_for_a_device() {
+        let dir = tempfile::tempdir().unwrap();
+        let changes = File::open(stream(dir.path(), "b", 1, &[(7, 1)])).unwrap();
+        let (_, begin) = Source::new(changes).unwrap();
+        base::check(Path::new("/dev/null"), &begin, false).unwrap();
+    }
+
+    #[test]
     fn an_incremental_stream_needs_its_base() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("disk");

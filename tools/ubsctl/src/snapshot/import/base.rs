@@ -75,19 +75,21 @@ fn compare(stream: &Begin, record: Option<Record>, image: Option<Fingerprint>) -
     }
 }
 
-/// Refuses an incremental stream unless the target is known to hold its base, or the operator vouches for it.
+/// Refuses an incremental stream unless an image file is known to hold its base, or the operator vouches for it.
 pub(super) fn check(target: &Path, stream: &Begin, overwrite: bool) -> Result<(), Failure> {
     let (shown, base) = (
         target.display(),
         format!("{}@{}", stream.volume_name, stream.since_name),
     );
-    match compare(stream, read(target), Fingerprint::of(target)) {
+    let image = Fingerprint::of(target);
+    match compare(stream, read(target), image) {
         Base::Right => Ok(()),
         Base::Wrong(holds) => Err(Failure::Unsafe(format!(
             "{shown} holds {holds}, but the stream contains the changes since {base}; import the streams in order, \
              up to {base} first"
         ))),
-        Base::Unknown(why) if overwrite => {
+        // A block device can never be verified, and scripts written for release 0.2 pass no option.
+        Base::Unknown(why) if overwrite || image.is_none() => {
             remark(&format!(
                 "ubsctl: assuming that {shown} holds {base}; this cannot be verified, because {why}"
             ));
