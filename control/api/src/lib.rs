@@ -541,16 +541,6 @@ impl BackupView {
         })
     }
 
-    /// Whether one is to be made now.
-    pub fn is_due(&self, now_unix_ms: u64) -> bool {
-        let since = match self.last_unix_ms {
-            0 => self.since_unix_ms,
-            last => last,
-        };
-        let is_time = |at| at <= now_unix_ms || self.is_ahead(since, now_unix_ms);
-        self.next_unix_ms().is_some_and(is_time)
-    }
-
     /// Since the last one, or since they were scheduled.
     pub fn age_ms(&self, now_unix_ms: u64) -> u64 {
         let known = [self.last_unix_ms, self.since_unix_ms].into_iter();

@@ -156,38 +156,16 @@ proptest! {
 }
 
 #[test]
-fn a_backup_is_due_at_once_and_then_when_its_time_has_passed() {
-    let mut backups = BackupView {
-        bucket: "site".into(),
-        every_s: 60,
-        keep: 0,
-        since_unix_ms: 1_000,
-        last_point: 0,
-        last_unix_ms: 0,
-    };
-    assert!(backups.is_due(1_000));
-    backups.last_unix_ms = 5_000;
-    assert!(!backups.is_due(64_999));
-    assert!(backups.is_due(65_000));
-    assert_eq!(backups.age_ms(64_999), 59_999);
-    backups.every_s = 0;
-    assert!(!backups.is_due(u64::MAX), "made by hand");
-}
-
-#[test]
-fn a_backup_is_due_if_the_last_one_was_made_while_the_clock_was_ahead() {
+fn the_age_of_a_backup_ignores_a_time_that_a_wrong_clock_recorded() {
     let mut backups = BackupView {
         bucket: "site".into(),
         every_s: 60,
         keep: 0,
         since_unix_ms: 1_000,
         last_point: 1,
-        last_unix_ms: 100_000,
+        last_unix_ms: 5_000,
     };
-    assert!(!backups.is_due(40_000), "clocks differ a little");
-    assert!(backups.is_due(39_999));
+    assert_eq!(backups.age_ms(64_999), 59_999);
+    backups.last_unix_ms = 100_000;
     assert_eq!(backups.age_ms(39_999), 38_999, "since it was scheduled");
-    (backups.last_point, backups.last_unix_ms) = (0, 0);
-    backups.since_unix_ms = 100_000;
-    assert!(backups.is_due(39_999));
 }
