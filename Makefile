@@ -81,9 +81,9 @@ bench-store: deps ## Measure snapshots, generations and opening of one store int
 	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench store $(if $(QUICK),--quick)
 
 .PHONY: bench-bucket
-bench-bucket: deps ## Measure backups on an S3 server on loopback into target/bench/bucket.json
+bench-bucket: deps ## Measure backups against MinIO on loopback into target/bench/bucket.json
 	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
-	UBS_S3_RUN='$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench bucket $(if $(QUICK),--quick)' tests/conform/s3.sh moto
+	UBS_S3_RUN='$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench bucket $(if $(QUICK),--quick)' tests/conform/s3.sh minio
 
 .PHONY: bench-metad
 bench-metad: deps ## Measure metad with thousands of played daemons, and moves of data, into target/bench/metad.json

@@ -1,18 +1,29 @@
 //! `ubs-bench bucket`: what backups of a volume cost on an S3 server, beside bare requests with the same bytes.
 
-mod lab;
+mod chain;
+mod counted;
+mod delay_proxy;
+mod dense;
+mod first_read;
 mod losses;
+mod memory;
 mod site;
+mod sparse;
 
-use super::paired::{self, median};
+use super::paired::{self, Side, median};
 use super::progress;
 use super::report::{self, Bound, Budget, Figures, Row};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use chain::Chain;
 use clap::Args;
-use lab::{BLOCK, Counted, Lab};
+use counted::Counted;
+use dense::Dense;
 use std::path::PathBuf;
+use std::time::Instant;
 
 const MIB: u64 = 1 << 20;
+const BARE_PUTS: &str = "bare PUTs of the same bytes";
+const BARE_GETS: &str = "bare GETs of the same bytes";
 /// Blocks that change between two backups: each in an extent of its own, as far as there are so many.
 const SCATTERED: u64 = 10_000;
 
@@ -30,53 +41,71 @@ pub(crate) struct BucketOptions {
     output: PathBuf,
 }
 
+/// The aims: the least ratios to bare requests, and the most bytes in the bucket per byte of live data.
+const BACKUP_AIM: f64 = 0.9;
+const READ_AIM: f64 = 0.7;
+const SPACE_AIM: f64 = 1.5;
+
 struct Effort {
     volume_bytes: u64,
     pairs: usize,
     scattered: u64,
-    backups: u32,
-    /// For B6: how often metad is lost, and volumes that it has.
+    scattered_backups: u32,
+    overwrites: u32,
+    /// For B8: the extents that have data.
+    extents: u64,
+    /// For B6: how often metad is lost, and the number of its volumes.
     losses: u32,
     volumes: u32,
 }
 
+const QUICK: Effort = Effort {
+    volume_bytes: 64 * MIB,
+    pairs: 3,
+    scattered: SCATTERED / 10,
+    scattered_backups: 20,
+    overwrites: 3,
+    extents: 1 << 14,
+    losses: 2,
+    volumes: 1_000,
+};
+
+const FULL: Effort = Effort {
+    volume_bytes: 256 * MIB,
+    pairs: 5,
+    scattered: SCATTERED,
+    scattered_backups: 100,
+    overwrites: 6,
+    extents: 1 << 20,
+    losses: 20,
+    volumes: 10_000,
+};
+
 /// Measures, writes the report and prints the table.
 pub(crate) fn run(options: &BucketOptions) -> Result<()> {
-    let effort = if options.quick {
-        Effort {
-            volume_bytes: 64 * MIB,
-            pairs: 1,
-            scattered: SCATTERED / 10,
-            backups: 20,
-            losses: 2,
-            volumes: 1_000,
-        }
-    } else {
-        Effort {
-            volume_bytes: 256 * MIB,
-            pairs: 3,
-            scattered: SCATTERED,
-            backups: 100,
-            losses: 20,
-            volumes: 10_000,
-        }
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    let bucket = Counted::open(&options.bucket)?;
-    let (mut budgets, got) = runtime.block_on(measure(&bucket, &effort))?;
-    drop(runtime);
-    let scratch = options.output.with_extension("scratch");
-    let restored = site::instant(&options.bucket, &scratch, effort.volume_bytes, &got);
-    let (what, against) = (
-        "a volume that is used while it is restored",
-        "bare GETs of the same bytes",
-    );
-    budgets.push(or_absent(("B5", what, against), restored));
-    let lost = losses::run(&options.bucket, &scratch, (effort.losses, effort.volumes));
-    let (what, against) = ("all of metad is lost under 50 commits/s", "the design");
-    budgets.push(or_absent(("B6", what, against), lost));
+    let effort = if options.quick { QUICK } else { FULL };
+    let (file, scratch) = (&options.bucket, options.output.with_extension("scratch"));
+    let (mut budgets, gets) = site::block_on(async {
+        let bucket = Counted::open(file)?;
+        let memory = memory::run(&bucket, effort.extents).await?;
+        let (mut budgets, gets) = throughput(&bucket, &effort).await?;
+        budgets.extend(space(&bucket, &effort).await?);
+        budgets.push(Budget::of("B8", "backups of 16 TiB", "the design", memory));
+        Ok((budgets, gets))
+    })?;
+    let lost = losses::run(file, &scratch, (effort.losses, effort.volumes));
+    let what = "all of metad is lost under 50 commits/s";
+    budgets.push(or_absent("B6", what, "the design", lost));
+    let restored = site::instant(file, &scratch, effort.volume_bytes, &gets);
+    budgets.push(or_absent("B7", "an instant restore", BARE_GETS, restored));
+    let what = "an instant restore of 1 TiB, 16 layers, 40 ms per request";
+    budgets.push(or_absent(
+        "B9",
+        what,
+        "the design",
+        first_read::run(file, &scratch),
+    ));
+    budgets.sort_by_key(|budget| budget.key);
     let about = serde_json::json!({ "quick": options.quick, "volumeBytes": effort.volume_bytes });
     let text = serde_json::to_string_pretty(&report::document(&budgets, about))?;
     if let Some(into) = options.output.parent() {
@@ -90,113 +119,136 @@ pub(crate) fn run(options: &BucketOptions) -> Result<()> {
 }
 
 fn or_absent(
-    (key, what, against): (&'static str, &'static str, &'static str),
+    key: &'static str,
+    what: &'static str,
+    against: &'static str,
     found: Result<Vec<Row>>,
 ) -> Budget {
     match found {
-        Ok(rows) => budget((key, what, against), rows),
+        Ok(rows) => Budget::of(key, what, against, rows),
         Err(why) => Budget::absent(key, what, against, &format!("{why:#}")),
     }
 }
 
-/// Also how fast the server gives plain objects.
-async fn measure(bucket: &Counted, effort: &Effort) -> Result<(Vec<Budget>, Vec<f64>)> {
-    let ([full, restore, requests], got) = whole(bucket, effort).await?;
-    let (changed, space) = changes(bucket, effort).await?;
-    Ok((vec![full, changed, requests, space, restore], got))
+/// Runs a transfer of `bytes`, and returns its rate in MB/s.
+async fn rate<T>(bytes: u64, transfer: impl Future<Output = Result<T>>) -> Result<f64> {
+    let began = Instant::now();
+    transfer.await?;
+    Ok(bytes as f64 / 1e6 / began.elapsed().as_secs_f64())
 }
 
-/// Whole volumes there and back, beside objects with the same bytes.
-async fn whole(bucket: &Counted, effort: &Effort) -> Result<([Budget; 3], Vec<f64>)> {
-    progress("a whole volume to the bucket and back");
-    let (mut sent, mut put, mut read, mut got) = (vec![], vec![], vec![], vec![]);
-    let (mut puts, mut puts_unchanged, mut lists) = (0, 0, 0);
-    for pair in 0..effort.pairs {
-        let mut lab = Lab::new(bucket, effort.volume_bytes, pair as u64);
-        let before = bucket.requests();
-        sent.push(lab.rate(lab::Work::BackUp).await?);
-        puts = bucket.requests().puts - before.puts;
-        lists = bucket.requests().lists - before.lists;
-        read.push(lab.rate(lab::Work::Restore).await?);
-        put.push(lab.rate(lab::Work::Put).await?);
-        got.push(lab.rate(lab::Work::Get).await?);
-        let before = bucket.requests().puts;
-        lab.back_up().await?;
-        puts_unchanged = bucket.requests().puts - before;
-        lab.delete_all().await?;
-    }
-    let full = budget(
-        ("B1", "a full backup", "bare PUTs of the same bytes"),
-        vec![rates(&sent, &put)],
-    );
-    let restore = budget(
-        ("B5", "reading a point", "bare GETs of the same bytes"),
-        vec![rates(&read, &got)],
-    );
-    // What each backup needs is not counted for each GiB.
-    let per_byte = (puts - puts_unchanged) as f64 / effort.volume_bytes as f64;
-    let per_gib = puts_unchanged as f64 + per_byte * 1024.0 * MIB as f64;
-    let requests = budget(
-        ("B3", "requests of a backup", "the design"),
-        vec![
-            judged("PUTs per GiB", per_gib, Some(140.0)),
-            judged("listings", lists as f64, None),
-            judged("PUTs if nothing has changed", puts_unchanged as f64, None),
-        ],
-    );
-    Ok(([full, restore, requests], got))
-}
-
-/// Many backups of scattered writes, of which the newest is kept.
-async fn changes(bucket: &Counted, effort: &Effort) -> Result<(Budget, Budget)> {
-    progress("backups of scattered writes");
-    let mut lab = Lab::new(bucket, effort.volume_bytes, 99);
-    lab.back_up().await?;
-    let mut amplification = Vec::new();
-    for _ in 0..effort.backups {
-        let changed = lab.write_scattered(effort.scattered) * BLOCK;
-        let point = lab.back_up().await?;
-        // Now and then it also sends what wastes space.
-        if point.layers.len() > 2 {
-            amplification.push(point.sent_bytes as f64 / changed as f64);
+/// B1, B3 and B5: a full backup and a read of it, in turns with bare requests. Also returns the rates of the bare GETs.
+async fn throughput(bucket: &Counted, effort: &Effort) -> Result<(Vec<Budget>, Vec<f64>)> {
+    progress("full backups and reads, and bare requests");
+    let (bytes, volume) = (effort.volume_bytes, Dense::new(effort.volume_bytes));
+    let bare = volume.bare_objects();
+    let (mut backups, mut puts, mut reads, mut gets) = (vec![], vec![], vec![], vec![]);
+    for sides in paired::order(effort.pairs) {
+        for side in sides {
+            if side == Side::A {
+                let mut chain = Chain::new(bucket, volume.size_blocks());
+                backups.push(rate(bytes, chain.back_up(&volume)).await?);
+                let read = async {
+                    let read = chain.read().await?;
+                    ensure!(read == bytes, "{read} of {bytes} bytes were read");
+                    Ok(())
+                };
+                reads.push(rate(bytes, read).await?);
+                chain.keep(0).await?;
+            } else {
+                puts.push(rate(bytes, bare.put(bucket)).await?);
+                gets.push(rate(bytes, bare.get(bucket)).await?);
+                bare.delete(bucket).await?;
+            }
         }
-        lab.keep_newest().await?;
     }
-    let held = lab.held_bytes().await? as f64 / effort.volume_bytes as f64;
-    lab.delete_all().await?;
-    let sent = median(&amplification).context("no backup of changes only")?;
-    let sent = judged("bytes sent / changed", sent, Some(1.05));
-    let held = judged("bytes in the bucket / in the volume", held, Some(2.2));
-    Ok((
-        budget(("B2", "scattered writes", "the design"), vec![sent]),
-        budget(
-            ("B4", "many backups, one is kept", "the design"),
-            vec![held],
+    let backup = vec![rates(&backups, &puts, BACKUP_AIM)];
+    let read = vec![rates(&reads, &gets, READ_AIM)];
+    let budgets = vec![
+        Budget::of("B1", "a full backup", BARE_PUTS, backup),
+        requests(bucket, volume, bytes).await?,
+        Budget::of("B5", "reading a backup", BARE_GETS, read),
+    ];
+    Ok((budgets, gets))
+}
+
+/// B3: the requests of a full backup and of one without changes.
+async fn requests(bucket: &Counted, mut volume: Dense, bytes: u64) -> Result<Budget> {
+    let mut chain = Chain::new(bucket, volume.size_blocks());
+    let before = bucket.requests();
+    chain.back_up(&volume).await?;
+    let full = bucket.requests();
+    volume.overwrite_scattered(0);
+    chain.back_up(&volume).await?;
+    let fixed = bucket.requests().puts - full.puts;
+    chain.keep(0).await?;
+    // The PUTs that every backup needs count once, not once per GiB.
+    let per_byte = (full.puts - before.puts - fixed) as f64 / bytes as f64;
+    let per_gib = fixed as f64 + per_byte * 1024.0 * MIB as f64;
+    let rows = vec![
+        judged("PUTs per GiB", per_gib, Some(140.0)),
+        judged("listings", (full.lists - before.lists) as f64, None),
+        judged("PUTs if nothing has changed", fixed as f64, None),
+    ];
+    Ok(Budget::of("B3", "requests of a backup", "the design", rows))
+}
+
+/// B2 and B4: backups with `--keep 1`, first after scattered overwrites and then after full ones.
+async fn space(bucket: &Counted, effort: &Effort) -> Result<[Budget; 2]> {
+    progress("backups with --keep 1");
+    let mut volume = Dense::new(effort.volume_bytes);
+    let mut chain = Chain::new(bucket, volume.size_blocks());
+    chain.back_up(&volume).await?;
+    let prune = async |chain: &Chain<'_>| {
+        chain.keep(1).await?;
+        anyhow::Ok(chain.stored_bytes().await? as f64 / effort.volume_bytes as f64)
+    };
+    let (mut plain, mut all_sent, mut all_changed) = (Vec::new(), 0, 0);
+    let (mut after_scattered, mut after_full) = (0.0_f64, 0.0_f64);
+    for _ in 0..effort.scattered_backups {
+        let changed = volume.overwrite_scattered(effort.scattered);
+        let (point, report) = chain.back_up(&volume).await?;
+        if !report.compacted {
+            plain.push(point.sent_bytes as f64 / changed as f64);
+        }
+        (all_sent, all_changed) = (all_sent + point.sent_bytes, all_changed + changed);
+        after_scattered = after_scattered.max(prune(&chain).await?);
+    }
+    for _ in 0..effort.overwrites {
+        volume.overwrite_all();
+        chain.back_up(&volume).await?;
+        after_full = after_full.max(prune(&chain).await?);
+    }
+    chain.keep(0).await?;
+    let plain = median(&plain).context("every backup was a compaction")?;
+    let overall = all_sent as f64 / all_changed as f64;
+    let sent = vec![
+        judged("bytes sent / changed", plain, Some(1.05)),
+        judged("the same, with compactions", overall, None),
+    ];
+    let stored = vec![
+        judged(
+            "highest, scattered overwrites",
+            after_scattered,
+            Some(SPACE_AIM),
         ),
-    ))
+        judged("highest, full overwrites", after_full, Some(SPACE_AIM)),
+    ];
+    let what = "bytes in the bucket / live data, --keep 1";
+    Ok([
+        Budget::of("B2", "scattered writes", "the design", sent),
+        Budget::of("B4", what, "the design", stored),
+    ])
 }
 
-fn budget(
-    (key, what, against): (&'static str, &'static str, &'static str),
-    rows: Vec<Row>,
-) -> Budget {
-    Budget {
-        key,
-        what,
-        against,
-        rows,
-        absent: None,
-    }
-}
-
-/// Megabytes per second of both.
-fn rates(ours: &[f64], peer: &[f64]) -> Row {
+/// The rates of both sides in MB/s, and their ratio.
+fn rates(ours: &[f64], peer: &[f64], aim: f64) -> Row {
     let figures = |of: &[f64]| Some(Figures::from([("value", median(of).unwrap_or_default())]));
     Row {
         ours: figures(ours),
         peer: figures(peer),
         ratio: paired::ratio(ours, peer),
-        ..Row::new("MB/s", Some(0.7), None)
+        ..Row::new("MB/s", Some(aim), None)
     }
 }
 

@@ -3,9 +3,9 @@
 use super::super::report::Row;
 use super::super::{paired, progress};
 use super::judged;
-use super::site::Site;
+use super::site::{Site, block_on, client};
 use anyhow::{Context, Result, bail, ensure};
-use control_api::client::{ClientConfig, MetadClient, MetadError};
+use control_api::client::{MetadClient, MetadError};
 use control_state::{Origin, VolumeChange};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use shardmap::units::{Generation, VolumeId};
@@ -14,7 +14,6 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tokio::task::LocalSet;
 use uuid::Uuid;
 
 /// Commits in a second, and for how long before each loss.
@@ -50,7 +49,7 @@ pub(super) fn run(
     ])?;
     site.ctl(&["snapshot", "create", "data@one"])?;
     progress(&format!("metad with {volumes} volumes"));
-    on_a_runtime(make_views(&site, volumes))?;
+    block_on(make_views(&site, volumes))?;
     let (mut missing, mut took) = (Vec::new(), Vec::new());
     for loss in 1..=losses {
         progress(&format!("metad is lost: {loss} of {losses}"));
@@ -71,20 +70,9 @@ pub(super) fn run(
     ])
 }
 
-fn on_a_runtime<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = { runtime }.enable_all().build()?;
-    LocalSet::new().block_on(&runtime, work)
-}
-
-fn client(members: &str) -> MetadClient {
-    let members = members.split(',').map(str::to_owned).collect();
-    MetadClient::new(ClientConfig::new(members, "ubs-bench"))
-}
-
 /// Volumes that need nothing of a store.
 async fn make_views(site: &Site, volumes: u32) -> Result<()> {
-    let client = client(&site.cluster.metad);
+    let client = site.client();
     let data = data(&client).await?.0;
     let made = stream::iter(0..volumes).map(|number| {
         let origin = Origin {
@@ -136,7 +124,7 @@ async fn load(members: String, over: Arc<AtomicBool>) -> Result<Vec<Instant>> {
 fn lose(site: &Site, config: &Path) -> Result<(f64, f64)> {
     let over = Arc::new(AtomicBool::new(false));
     let (members, until) = (site.cluster.metad.clone(), Arc::clone(&over));
-    let writer = std::thread::spawn(move || on_a_runtime(load(members, until)));
+    let writer = std::thread::spawn(move || block_on(load(members, until)));
     std::thread::sleep(LOAD);
     site.cluster.at_dir(&["dev", "kill", "metad1"])?;
     let killed = Instant::now();
@@ -162,7 +150,7 @@ fn lose(site: &Site, config: &Path) -> Result<(f64, f64)> {
     ensure!(restored.status.success(), "metad --restore: {said}");
     site.cluster.at_dir(&["dev", "start", "metad1"])?;
     let members = site.cluster.metad.clone();
-    let (_, last) = on_a_runtime(async { data(&client(&members)).await })?;
+    let (_, last) = block_on(async { data(&client(&members)).await })?;
     let took = began.elapsed().as_secs_f64();
     let missing = answered.get(last + 1);
     let lost = missing.map_or(0.0, |at| killed.duration_since(*at).as_secs_f64());

@@ -4,12 +4,14 @@ use super::super::cluster::Cluster;
 use super::super::paired::{self, median};
 use super::super::progress;
 use super::super::report::{Bound, Figures, Row};
+use super::counted::Counted;
 use super::judged;
-use super::lab::Counted;
 use anyhow::{Context, Result, bail};
 use bucket::{Bucket as _, list_all};
-use std::path::Path;
+use control_api::client::{ClientConfig, MetadClient};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use tokio::task::LocalSet;
 
 /// Size of the volume that is large, and has little in it.
 const LARGE: &str = "128GiB";
@@ -38,6 +40,14 @@ impl Site {
         Ok(Self { cluster, config })
     }
 
+    pub(super) fn bucket_file(&self) -> PathBuf {
+        self.cluster.dir.join("buckets/b.toml")
+    }
+
+    pub(super) fn client(&self) -> MetadClient {
+        client(&self.cluster.metad)
+    }
+
     pub(super) fn ctl(&self, words: &[&str]) -> Result<String> {
         self.cluster
             .ctl(&[&["--config", &self.config], words].concat())
@@ -46,21 +56,29 @@ impl Site {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        let emptied = || -> Result<()> {
-            let bucket = Counted::open(&self.cluster.dir.join("buckets/b.toml"))?;
-            let runtime = tokio::runtime::Builder::new_current_thread();
-            let runtime = { runtime }.enable_all().build()?;
-            runtime.block_on(async {
-                for found in list_all(&bucket, "").await? {
-                    bucket.delete(&found.name).await?;
-                }
-                Ok(())
-            })
-        };
-        if let Err(why) = emptied() {
+        let emptied = block_on(async {
+            let bucket = Counted::open(&self.bucket_file())?;
+            for found in list_all(&bucket, "").await? {
+                bucket.delete(&found.name).await?;
+            }
+            Ok(())
+        });
+        if let Err(why) = emptied {
             eprintln!("ubs-bench: objects are left in the bucket: {why:#}");
         }
     }
+}
+
+pub(super) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = { runtime }.enable_all().build()?;
+    LocalSet::new().block_on(&runtime, work)
+}
+
+/// A client of the metad members at these comma-separated addresses.
+pub(super) fn client(members: &str) -> MetadClient {
+    let members = members.split(',').map(str::to_owned).collect();
+    MetadClient::new(ClientConfig::new(members, "ubs-bench"))
 }
 
 /// How soon a restored volume is read, and how fast it has all, beside plain objects (MB/s).
@@ -92,7 +110,7 @@ pub(super) fn instant(
             peer: figures(median(got).unwrap_or_default()),
             ratio: paired::ratio(&[rate], &[median(got).unwrap_or_default()]),
             bound: Bound::AtLeast,
-            ..Row::new("MB/s until it has all", Some(0.7), None)
+            ..Row::new("MB/s until the restore is complete", Some(0.7), None)
         },
     ])
 }

@@ -1,0 +1,121 @@
+//! The backups of one synthetic volume: made, pruned and read by the same code as those of a real volume.
+
+use super::counted::Counted;
+use anyhow::{Context, Result};
+use backup::format::{
+    BackupError, Cipher, Lease, Place, Plan, Point, Reader, Report, Sizes, Snapshot, Source, Start,
+    Volume, VolumeOptions, upload,
+};
+use backup::jobs::{Observer, Process, Runtime as _};
+use bucket::list_all;
+use futures::stream::StreamExt as _;
+use shardmap::device::SectorSize;
+use std::pin::pin;
+use uuid::Uuid;
+
+/// The name of the volume in the bucket.
+pub(super) const VOLUME_NAME: &str = "synthetic";
+
+#[derive(Debug)]
+struct Stderr;
+
+impl Observer for Stderr {
+    fn warning(&self, text: &str) {
+        eprintln!("ubs-bench: {text}");
+    }
+}
+
+static PROCESS: Process<Stderr> = Process(Stderr);
+
+pub(super) struct Chain<'a> {
+    bucket: &'a Counted,
+    place: Place,
+    size_blocks: u64,
+    generation: u32,
+}
+
+impl<'a> Chain<'a> {
+    pub(super) fn new(bucket: &'a Counted, size_blocks: u64) -> Self {
+        let (cluster, volume) = (Uuid::new_v4(), Uuid::new_v4());
+        Self {
+            bucket,
+            place: Place { cluster, volume },
+            size_blocks,
+            generation: 0,
+        }
+    }
+
+    async fn lease(&self) -> Result<Lease<'a, Counted>> {
+        let claim = PROCESS.claim("ubs-bench");
+        Ok(Lease::take(self.bucket, self.place, (&claim, 0), &PROCESS).await?)
+    }
+
+    /// Makes the next backup. The first one is full, and the others are incremental.
+    pub(super) async fn back_up(
+        &mut self,
+        source: &impl Source<Error = BackupError>,
+    ) -> Result<(Point, Report)> {
+        self.generation += 1;
+        let (lease, cipher) = (self.lease().await?, Cipher::default());
+        let volume = Volume {
+            id: self.place.volume,
+            name: VOLUME_NAME.into(),
+            size_blocks: self.size_blocks,
+            replicas: 1,
+            shard_bytes: 64 << 20,
+            sector_size: SectorSize::default(),
+            options: VolumeOptions::default(),
+        };
+        let snapshot = Snapshot {
+            name: self.generation.to_string(),
+            generation: self.generation,
+            created_unix_ms: 0,
+        };
+        let start = match lease.complete().pop() {
+            Some(job) => Start::Incremental(lease.read_point(job, &cipher).await?),
+            None => Start::Full,
+        };
+        let plan = Plan {
+            volume,
+            snapshot,
+            start,
+            sizes: Sizes::default(),
+        };
+        let (uploaded, report) = upload(&lease, &cipher, plan, source, &|_, _| {}).await?;
+        let point = uploaded.commit().await?;
+        lease.finish().await?;
+        Ok((point, report))
+    }
+
+    /// Deletes all but the newest `count` backups, as `--keep` does.
+    pub(super) async fn keep(&self, count: usize) -> Result<()> {
+        let lease = self.lease().await?;
+        let all = lease.complete();
+        let older = &all[..all.len().saturating_sub(count)];
+        lease.mark_deleted(older.iter().copied()).await?;
+        lease.sweep(&Cipher::default(), &PROCESS).await?;
+        Ok(lease.release().await?)
+    }
+
+    /// The size of all objects of this volume.
+    pub(super) async fn stored_bytes(&self) -> Result<u64> {
+        let all = list_all(self.bucket, &self.place.prefix()).await?;
+        Ok(all.iter().map(|found| found.bytes).sum())
+    }
+
+    /// Reads, verifies and decodes the newest backup. Returns the number of bytes of data.
+    pub(super) async fn read(&self) -> Result<u64> {
+        let jobs = backup::format::complete_jobs(self.bucket, &self.place).await?;
+        let job = *jobs.last().context("there is no backup")?;
+        let reader = Reader::open(self.bucket, self.place, job, &Cipher::default()).await?;
+        let mut steps = pin!(reader.blocks());
+        let mut bytes = 0;
+        while let Some(step) = steps.next().await {
+            bytes += step?
+                .iter()
+                .map(|blocks| blocks.data.len() as u64)
+                .sum::<u64>();
+        }
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,116 @@
+//! B9: how long a read waits during the instant restore of a large volume from a distant bucket.
+
+use super::super::progress;
+use super::super::report::Row;
+use super::chain::{Chain, VOLUME_NAME};
+use super::counted::Counted;
+use super::site::{Site, block_on};
+use super::sparse::{Sparse, contents};
+use super::{delay_proxy, judged};
+use anyhow::{Context, Result, ensure};
+use backup::format::Sizes;
+use backup::reader::Reader;
+use control_api::Filter;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// 1 TiB.
+const SIZE_BLOCKS: u64 = 1 << 28;
+/// A sparse file of this size can be overcommitted to hold the volume.
+const STORE_BYTES: u64 = 16 << 30;
+const PARTS: u64 = 1024;
+const READS: u64 = 8;
+const DELAY: Duration = Duration::from_millis(40);
+const AIM_SECONDS: f64 = 2.0;
+
+pub(super) fn run(bucket: &Path, scratch: &Path) -> Result<Vec<Row>> {
+    progress("the first reads of an instant restore of 1 TiB");
+    let shape = ["--metads", "1", "--storageds", "1", "--no-clientd"];
+    let site = Site::up(bucket, &scratch.join("first-read"), &shape)?;
+    let file = site.bucket_file();
+    let text = std::fs::read_to_string(&file)?;
+    let server = local_server(&text).context("the delay needs an S3 server at http://127.0.0.1")?;
+    let store = site.cluster.dir.join("storaged1/store.img");
+    let store = std::fs::File::options().write(true).open(store)?;
+    store.set_len(STORE_BYTES)?;
+    site.ctl(&["store", "grow", "store-1"])?;
+    site.ctl(&["cluster", "limits", "--overcommit-percent", "10000"])?;
+    let volume = block_on(back_up(&file))?;
+
+    let proxy = delay_proxy::start(server, DELAY)?;
+    std::fs::write(&file, text.replace(&server.to_string(), &proxy.to_string()))?;
+    let began = Instant::now();
+    site.ctl(&[
+        "backup",
+        "restore",
+        VOLUME_NAME,
+        "--bucket",
+        "b",
+        "--instant",
+    ])?;
+    let command = began.elapsed().as_secs_f64();
+    let reads = block_on(read(&site, &volume))?;
+    let slowest = reads.iter().copied().fold(0.0, f64::max);
+    Ok(vec![
+        judged("seconds for the first read", reads[0], Some(AIM_SECONDS)),
+        judged(
+            &format!("the slowest of {READS} distant reads"),
+            slowest,
+            Some(AIM_SECONDS),
+        ),
+        judged("seconds for the restore command", command, None),
+    ])
+}
+
+/// The address of the server in a bucket file, if it is on loopback and does not use TLS.
+fn local_server(bucket_file: &str) -> Option<SocketAddr> {
+    let line = bucket_file
+        .lines()
+        .find(|line| line.starts_with("endpoint"))?;
+    let address = line.split('"').nth(1)?.strip_prefix("http://")?;
+    let address: SocketAddr = address.trim_end_matches('/').parse().ok()?;
+    address.ip().is_loopback().then_some(address)
+}
+
+/// Makes the longest chain that exists without a compaction. Every backup adds a block to every part of the volume.
+async fn back_up(bucket_file: &Path) -> Result<Sparse> {
+    let bucket = Counted::open(bucket_file)?;
+    let mut chain = Chain::new(&bucket, SIZE_BLOCKS);
+    let mut volume = Sparse {
+        size_blocks: SIZE_BLOCKS,
+        parts: PARTS,
+        extents: 0,
+        changed: 1,
+    };
+    for layers in 1..=Sizes::default().layers {
+        volume.extents += 1;
+        let (point, _) = chain.back_up(&volume).await?;
+        ensure!(
+            point.layers.len() == layers,
+            "backup {layers} was compacted"
+        );
+    }
+    Ok(volume)
+}
+
+/// Reads blocks of the oldest backup, starting at the end of the volume, which the restore reaches last by itself.
+/// Returns the seconds that each read took. The first one includes connecting to the store.
+async fn read(site: &Site, volume: &Sparse) -> Result<Vec<f64>> {
+    let mut began = Instant::now();
+    let client = site.client();
+    let volumes = client.volumes(Filter::default()).await?.list;
+    let restored = volumes.first().context("the restore made no volume")?;
+    let snapshots = client.snapshots(Filter::default()).await?.list;
+    let snapshot = snapshots.first().context("the restore has already ended")?;
+    let reader = Reader::open(&client, Duration::from_secs(60), restored, snapshot).await?;
+    let mut seconds = Vec::new();
+    for nth in 0..READS {
+        let block = volume.block(PARTS - 1 - nth * (PARTS / READS), 0);
+        let data = reader.read(block).await?;
+        ensure!(data == contents(block.start()), "{block:?} has wrong data");
+        seconds.push(began.elapsed().as_secs_f64());
+        began = Instant::now();
+    }
+    Ok(seconds)
+}
