@@ -57,7 +57,8 @@ run_part() {
         packages) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/packages.sh ;;
         first-day) needs_mmdebstrap && PROFILE=dev tools/packages.sh && tests/deploy/first-day.sh ;;
         vm-*) vm_tests "${1#vm-}" ;;
-        long-csi_shutdown) needs_mmdebstrap && program vmtest run --script tests/vm/long/csi_shutdown.sh ;;
+        long-csi_shutdown | long-backups_under_systemd)
+            needs_mmdebstrap && program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;
         long-*) program vmtest run --script "tests/vm/long/${1#long-}.sh" ;;
         *) echo "test-deep: $table lists $1, but tools/test-deep.sh has no command for it" >&2; return 2 ;;
     esac

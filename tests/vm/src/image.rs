@@ -107,9 +107,12 @@ pub fn build(kernel: &Kernel, spec: &Spec, work: &Path, image: &Path) -> Result<
     let root = work.join("root");
     let mut tree = match &spec.debian {
         Some(tar) => {
-            ensure!(spec.tools.is_empty(), "a Debian brings its own tools");
             debian::provide(tar)?;
-            Tree::of_debian(&root, tar)?
+            let mut tree = Tree::of_debian(&root, tar)?;
+            for name in &spec.tools {
+                tree.add_elf(&tool(name)?, &format!("usr/local/bin/{name}"), false)?;
+            }
+            tree
         }
         None => Tree::of_tools(&root, spec)?,
     };
