@@ -5,10 +5,10 @@
 //! if it gets no answer for the whole timeout, if no replica can read its data, or if the snapshot is deleted.
 
 mod changes;
-pub mod desk;
 mod location;
 pub mod ring;
 mod session;
+pub mod volume_thread;
 
 pub use changes::{Changes, runs};
 

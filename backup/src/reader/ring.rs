@@ -1,8 +1,8 @@
-//! A reactor for programs that speak with storageds now and then.
+//! Creates the io_uring reactor for a program that occasionally talks to the storage servers.
 
 use reactor::{ArenaConfig, UringConfig, UringDriver};
 
-/// A ring with an arena of so many slots of each size.
+/// `slot_counts` is the number of buffers of each size.
 pub fn driver(slot_counts: [u32; 3]) -> Result<UringDriver, String> {
     let arena = ArenaConfig::of(slot_counts);
     let config = UringConfig {

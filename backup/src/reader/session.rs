@@ -1,7 +1,7 @@
 //! Connections to the stores that hold a snapshot, served by a reactor in its own thread.
 
-use super::desk::{self, Clerk, Desk};
 use super::location::Location;
+use super::volume_thread::{self, Handler, ThreadState};
 use super::{Fault, READS_MAX, changes};
 use reactor::{Driver, Mailbox};
 use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, RegionIndex, VolumeId};
@@ -106,7 +106,7 @@ fn run(grant: &ViewGrant, host_nqn: String, opened: Opened) {
         outstanding: BTreeMap::new(),
         last_id: 0,
     };
-    desk::serve(
+    volume_thread::serve(
         (host_nqn, *Uuid::new_v4().as_bytes()),
         ([64, 32, 48], QUEUE_LENGTH),
         |volumes, io| volumes.open_view(io, grant),
@@ -134,12 +134,18 @@ struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    fn submit(&mut self, desk: &mut Desk, io: &mut dyn Driver, op: HostOp, reply: Outstanding) {
+    fn submit(
+        &mut self,
+        state: &mut ThreadState,
+        io: &mut dyn Driver,
+        op: HostOp,
+        reply: Outstanding,
+    ) {
         self.last_id += 1;
         let (volume, id) = (self.view, self.last_id);
         self.outstanding.insert(id, reply);
         // A view refuses a request of the reader only if it has been closed.
-        if desk
+        if state
             .volumes
             .submit(io, HostRequest { volume, id, op })
             .is_err()
@@ -148,10 +154,10 @@ impl Worker<'_> {
         }
     }
 
-    fn close(&mut self, desk: &mut Desk, io: &mut dyn Driver) {
+    fn close(&mut self, state: &mut ThreadState, io: &mut dyn Driver) {
         self.waiting_for_buffer.clear();
-        if !desk.volumes.detach(io, self.view) {
-            desk.over = true;
+        if !state.volumes.detach(io, self.view) {
+            state.finished = true;
         }
     }
 
@@ -175,32 +181,32 @@ impl Worker<'_> {
     }
 }
 
-impl Clerk for Worker<'_> {
-    type Order = Request;
+impl Handler for Worker<'_> {
+    type Request = Request;
 
-    fn on_order(&mut self, desk: &mut Desk, io: &mut dyn Driver, request: Request) {
+    fn on_request(&mut self, state: &mut ThreadState, io: &mut dyn Driver, request: Request) {
         match request {
             Request::Changes(from, after, reply) => {
                 let op = HostOp::Changes { from, after };
-                self.submit(desk, io, op, Outstanding::Changes(reply));
+                self.submit(state, io, op, Outstanding::Changes(reply));
             }
             Request::Read(range, reply) => self.waiting_for_buffer.push_back((range, reply)),
-            Request::Close => self.close(desk, io),
+            Request::Close => self.close(state, io),
         }
     }
 
-    fn feed(&mut self, desk: &mut Desk, io: &mut dyn Driver) {
+    fn submit_waiting(&mut self, state: &mut ThreadState, io: &mut dyn Driver) {
         while let Some((range, _)) = self.waiting_for_buffer.front() {
             let Some(into) = io.arena().take(range.blocks().0 * BLOCK_BYTES) else {
                 return;
             };
             let (range, reply) = self.waiting_for_buffer.pop_front().expect("just seen");
             let op = HostOp::Read { range, into };
-            self.submit(desk, io, op, Outstanding::Read(reply));
+            self.submit(state, io, op, Outstanding::Read(reply));
         }
     }
 
-    fn on_event(&mut self, desk: &mut Desk, event: VolumeEvent) {
+    fn on_event(&mut self, state: &mut ThreadState, event: VolumeEvent) {
         match event {
             VolumeEvent::Attached { .. } => {
                 let opened = self.opened.take().expect("a view opens once");
@@ -221,12 +227,12 @@ impl Clerk for Worker<'_> {
                 if let Some(opened) = self.opened.take() {
                     drop(opened.send(Err(error)));
                 }
-                desk.over = true;
+                state.finished = true;
             }
             VolumeEvent::HostDone {
                 id, result, buffer, ..
             } => self.complete(id, result.map(|()| buffer)),
-            VolumeEvent::Detached { .. } => desk.over = true,
+            VolumeEvent::Detached { .. } => state.finished = true,
             VolumeEvent::Transition { .. } => {} // a store has become readable or unreadable
             VolumeEvent::AskMetad(_)
             | VolumeEvent::Remember { .. }

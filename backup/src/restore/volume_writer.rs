@@ -1,7 +1,7 @@
 //! Writes to a volume without a block device. This process acts as the volume's host, with a reactor on its own thread.
 
 use crate::jobs::JobError;
-use crate::reader::desk::{self, Clerk, Desk, Started};
+use crate::reader::volume_thread::{self, Handler, Started, ThreadState};
 use bytes::Bytes;
 use control_api::client::{MetadClient, MetadError};
 use control_state::HostId;
@@ -221,7 +221,7 @@ fn run(
     (ask, attached): (Asks, Reply),
     started: Started<Order>,
 ) {
-    let clerk = Writing {
+    let handler = Writing {
         volume: grant.volume,
         ask,
         attached: Some(attached),
@@ -231,7 +231,7 @@ fn run(
         next_id: 0,
     };
     let open = |volumes: &mut Volumes, io: &mut dyn Driver| volumes.attach(io, grant);
-    desk::serve(host, ([64, 48, 32], ORDERS_MAX), open, started, clerk);
+    volume_thread::serve(host, ([64, 48, 32], ORDERS_MAX), open, started, handler);
 }
 
 struct Writing {
@@ -245,45 +245,45 @@ struct Writing {
 }
 
 impl Writing {
-    fn begin(&mut self, desk: &mut Desk, io: &mut dyn Driver, op: HostOp, reply: Reply) {
+    fn begin(&mut self, state: &mut ThreadState, io: &mut dyn Driver, op: HostOp, reply: Reply) {
         self.next_id += 1;
         let (volume, id) = (self.volume, self.next_id);
-        match desk.volumes.submit(io, HostRequest { volume, id, op }) {
+        match state.volumes.submit(io, HostRequest { volume, id, op }) {
             Ok(()) => drop(self.in_flight.insert(id, reply)),
             Err(refused) => drop(reply.send(Err(refused.why.to_string()))),
         }
     }
 
     /// The volume is no longer attached.
-    fn end(&mut self, desk: &mut Desk, how: Result<(), String>) {
+    fn end(&mut self, state: &mut ThreadState, how: Result<(), String>) {
         let reply = self.attached.take().or_else(|| self.detached.take());
         if let Some(reply) = reply {
             drop(reply.send(how)); // the caller may have been cancelled
         }
-        desk.over = true;
+        state.finished = true;
     }
 }
 
-impl Clerk for Writing {
-    type Order = Order;
+impl Handler for Writing {
+    type Request = Order;
 
-    fn on_order(&mut self, desk: &mut Desk, io: &mut dyn Driver, order: Order) {
+    fn on_request(&mut self, state: &mut ThreadState, io: &mut dyn Driver, order: Order) {
         match order {
             Order::Write(range, bytes, reply) => {
                 self.waiting_for_buffer.push_back((range, bytes, reply))
             }
-            Order::Flush(reply) => self.begin(desk, io, HostOp::Flush, reply),
-            Order::Metad(answer) => desk.volumes.on_metad(io, answer),
+            Order::Flush(reply) => self.begin(state, io, HostOp::Flush, reply),
+            Order::Metad(answer) => state.volumes.on_metad(io, answer),
             Order::Detach(reply) => {
                 self.detached = Some(reply);
-                if !desk.volumes.detach(io, self.volume) {
-                    self.end(desk, Err("the attachment was lost earlier".into()));
+                if !state.volumes.detach(io, self.volume) {
+                    self.end(state, Err("the attachment was lost earlier".into()));
                 }
             }
         }
     }
 
-    fn feed(&mut self, desk: &mut Desk, io: &mut dyn Driver) {
+    fn submit_waiting(&mut self, state: &mut ThreadState, io: &mut dyn Driver) {
         while let Some((_, bytes, _)) = self.waiting_for_buffer.front() {
             let length = u32::try_from(bytes.len()).expect("at most 32 blocks");
             let Some(mut data) = io.arena().take(length) else {
@@ -292,11 +292,11 @@ impl Clerk for Writing {
             let (range, bytes, reply) = self.waiting_for_buffer.pop_front().expect("just seen");
             data.bytes_mut().copy_from_slice(&bytes);
             let (data, fua) = (data.freeze(), false);
-            self.begin(desk, io, HostOp::Write { range, data, fua }, reply);
+            self.begin(state, io, HostOp::Write { range, data, fua }, reply);
         }
     }
 
-    fn on_event(&mut self, desk: &mut Desk, event: VolumeEvent) {
+    fn on_event(&mut self, state: &mut ThreadState, event: VolumeEvent) {
         match event {
             VolumeEvent::Attached { .. } => {
                 if let Some(reply) = self.attached.take() {
@@ -307,10 +307,10 @@ impl Clerk for Writing {
                 let reply = self.in_flight.remove(&id).expect("it ends once");
                 drop(reply.send(result.map_err(describe)));
             }
-            VolumeEvent::AttachFailed { why, .. } => self.end(desk, Err(why.to_string())),
+            VolumeEvent::AttachFailed { why, .. } => self.end(state, Err(why.to_string())),
             // Writes end with errors now, and then it is detached.
             VolumeEvent::Failed { .. } => {}
-            VolumeEvent::Detached { .. } => self.end(desk, Ok(())),
+            VolumeEvent::Detached { .. } => self.end(state, Ok(())),
             VolumeEvent::AskMetad(ask) => drop(self.ask.send(ask)),
             // A snapshot that is requested meanwhile is completed by the next holder of the volume.
             VolumeEvent::Snapshot(_)
