@@ -20,6 +20,8 @@ const SIZE_BLOCKS: u64 = 1 << 28;
 /// A sparse file of this size can be overcommitted to hold the volume.
 const STORE_BYTES: u64 = 16 << 30;
 const PARTS: u64 = 1024;
+/// Per part, in the full backup. With fewer, the increments would be large enough to cause a compaction.
+const BASE_EXTENTS: u64 = 48;
 const READS: u64 = 8;
 const DELAY: Duration = Duration::from_millis(40);
 const AIM_SECONDS: f64 = 2.0;
@@ -73,14 +75,14 @@ fn local_server(bucket_file: &str) -> Option<SocketAddr> {
     address.ip().is_loopback().then_some(address)
 }
 
-/// Makes the longest chain that exists without a compaction. Every backup adds a block to every part of the volume.
+/// Makes the longest chain that exists without a compaction. Every increment adds a block to every part of the volume.
 async fn back_up(bucket_file: &Path) -> Result<Sparse> {
     let bucket = Counted::open(bucket_file)?;
     let mut chain = Chain::new(&bucket, SIZE_BLOCKS);
     let mut volume = Sparse {
         size_blocks: SIZE_BLOCKS,
         parts: PARTS,
-        extents: 0,
+        extents: BASE_EXTENTS - 1,
         changed: 1,
     };
     for layers in 1..=Sizes::default().layers {
