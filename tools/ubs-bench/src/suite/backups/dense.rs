@@ -44,6 +44,13 @@ impl Source for Dense {
     }
 }
 
+/// One step of xorshift. `state` must not be zero.
+pub(super) const fn next_random(mut state: u64) -> u64 {
+    state ^= state << 13;
+    state ^= state >> 7;
+    state ^ (state << 17)
+}
+
 fn offset(block: u64) -> usize {
     usize::try_from(block * u64::from(BLOCK_BYTES)).expect("the image is in memory")
 }
@@ -78,9 +85,7 @@ impl Dense {
     }
 
     fn next_random(&mut self) -> u64 {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
+        self.random = next_random(self.random);
         self.random
     }
 

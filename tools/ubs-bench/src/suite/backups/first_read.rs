@@ -5,7 +5,7 @@ use super::super::report::Row;
 use super::chain::{Chain, VOLUME_NAME};
 use super::counted::Counted;
 use super::site::{Site, block_on};
-use super::sparse::{Sparse, contents};
+use super::sparse::Sparse;
 use super::{delay_proxy, judged};
 use anyhow::{Context, Result, ensure};
 use backup::format::Sizes;
@@ -84,6 +84,7 @@ async fn back_up(bucket_file: &Path) -> Result<Sparse> {
         parts: PARTS,
         extents: BASE_EXTENTS - 1,
         changed: 1,
+        compressible: false,
     };
     for layers in 1..=Sizes::default().layers {
         volume.extents += 1;
@@ -110,7 +111,10 @@ async fn read(site: &Site, volume: &Sparse) -> Result<Vec<f64>> {
     for nth in 0..READS {
         let block = volume.block(PARTS - 1 - nth * (PARTS / READS), 0);
         let data = reader.read(block).await?;
-        ensure!(data == contents(block.start()), "{block:?} has wrong data");
+        ensure!(
+            data == volume.contents(block.start()),
+            "{block:?} has wrong data"
+        );
         seconds.push(began.elapsed().as_secs_f64());
         began = Instant::now();
     }

@@ -33,6 +33,7 @@ async fn back_up_and_read(bucket: &Counted, extents: u64) -> Result<()> {
         parts: extents / EXTENTS_PER_PART,
         extents: EXTENTS_PER_PART,
         changed: EXTENTS_PER_PART * 3 / 4,
+        compressible: true,
     };
     let mut chain = Chain::new(bucket, SIZE_BLOCKS);
     let mut backups = 0;

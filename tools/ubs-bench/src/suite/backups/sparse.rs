@@ -1,5 +1,6 @@
 //! A very large volume that takes no memory: its blocks are evenly spread, and are computed when they are read.
 
+use super::dense::next_random;
 use backup::format::{BackupError, Source};
 use futures::stream::{self, Stream};
 use shardmap::dirty::BlockSet;
@@ -13,6 +14,9 @@ pub(super) struct Sparse {
     pub(super) extents: u64,
     /// In every part, the last extents have changed since the previous backup. This is their number.
     pub(super) changed: u64,
+    /// Lets millions of blocks fit into a small bucket. Every increment then causes a compaction, because its
+    /// garbage is estimated without compression.
+    pub(super) compressible: bool,
 }
 
 impl Sparse {
@@ -24,13 +28,17 @@ impl Sparse {
     pub(super) const fn data_bytes(&self) -> u64 {
         self.parts * self.extents * BLOCK_BYTES as u64
     }
-}
 
-/// The contents of a block. They compress well, so that millions of blocks fit into a small bucket.
-pub(super) fn contents(block: Lba) -> Vec<u8> {
-    let mut bytes = vec![0xa5; BLOCK_BYTES as usize];
-    bytes[..8].copy_from_slice(&block.0.to_le_bytes());
-    bytes
+    pub(super) fn contents(&self, block: Lba) -> Vec<u8> {
+        let mut bytes = vec![0xa5; BLOCK_BYTES as usize];
+        let random_bytes = if self.compressible { 8 } else { bytes.len() };
+        let mut random = block.0 + 1;
+        for word in bytes[..random_bytes].chunks_exact_mut(8) {
+            random = next_random(random);
+            word.copy_from_slice(&random.to_le_bytes());
+        }
+        bytes
+    }
 }
 
 impl Source for Sparse {
@@ -58,6 +66,6 @@ impl Source for Sparse {
         // A real read waits for the network, which lets the uploads run.
         tokio::task::yield_now().await;
         assert_eq!(range.blocks(), Blocks(1), "an extent has one block");
-        Ok(contents(range.start()))
+        Ok(self.contents(range.start()))
     }
 }
