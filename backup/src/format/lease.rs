@@ -10,7 +10,7 @@
 
 use super::job_states::{Jobs, State};
 use super::listing::{exists, fingerprint, get_listed};
-use super::point::{self, Claim};
+use super::point::{self, Claim, ClaimRecord};
 use super::{BackupError, Cipher, Job, Object, Place};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::frame::{self, Header, Kind};
@@ -94,6 +94,23 @@ impl<'a, B: Bucket> Lease<'a, B> {
         bucket: &'a B,
         place: Place,
         (claim, above): (&Claim, u32),
+        waiting: &'a impl Waiting,
+    ) -> Result<Self, BackupError> {
+        let (claim, schedule) = (claim.clone(), None);
+        Self::take_with(
+            bucket,
+            place,
+            (&ClaimRecord { claim, schedule }, above),
+            waiting,
+        )
+        .await
+    }
+
+    /// Like [`Self::take`], for a job that a named schedule may have started.
+    pub async fn take_with(
+        bucket: &'a B,
+        place: Place,
+        (claim, above): (&ClaimRecord, u32),
         waiting: &'a impl Waiting,
     ) -> Result<Self, BackupError> {
         for _ in 0..ATTEMPTS_MAX {
@@ -238,10 +255,9 @@ impl<'a, B: Bucket> Lease<'a, B> {
         self.confirm().await
     }
 
-    /// When another job started, by its own clock. Returns `None` if its claim cannot be read.
-    pub async fn start_time(&self, job: Job) -> Result<Option<u64>, BackupError> {
-        let claim = read_claim(self.bucket, &self.place, job).await?;
-        Ok(claim.map(|claim| claim.began_unix_ms))
+    /// The claim of another job, or `None` if it cannot be read.
+    pub async fn claim_of(&self, job: Job) -> Result<Option<ClaimRecord>, BackupError> {
+        read_claim(self.bucket, &self.place, job).await
     }
 
     /// Deletes backups. Their data stays until [`Self::sweep`]. After an error, some of them may still exist.
@@ -384,7 +400,7 @@ async fn read_claim(
     bucket: &impl Bucket,
     place: &Place,
     job: Job,
-) -> Result<Option<Claim>, BackupError> {
+) -> Result<Option<ClaimRecord>, BackupError> {
     let name = place.name(job, Object::Claim);
     let object = match get_listed(bucket, &name).await {
         Err(BackupError::Damaged { .. } | BackupError::Bucket(Fault::Archived(_))) => None,
@@ -410,7 +426,7 @@ async fn take_over(
         jobs.map(|jobs| jobs.state(other) == State::Open)
     };
     let claim = match read_claim(bucket, place, other).await? {
-        Some(claim) => claim,
+        Some(record) => record.claim,
         None if is_open().await? => Claim::unreadable(),
         None => return Ok(()),
     };

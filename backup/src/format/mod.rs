@@ -48,7 +48,7 @@ pub use inventory::{Loss, LossKind};
 pub use lease::{Clock, Lease, Waiting, with_heartbeats};
 pub use map::{Map, Packs};
 pub use name::{Address, Job, Object, Place};
-pub use point::{Claim, Layer, Point, Snapshot, Usage, Volume, VolumeOptions};
+pub use point::{Claim, ClaimRecord, Layer, Point, Snapshot, Usage, Volume, VolumeOptions};
 pub use read::{Batch, Blocks, Fetched, Page, Reader};
 pub use source::Source;
 pub use sweep::Swept;

@@ -137,6 +137,16 @@ pub struct Claim {
     pub began_unix_ms: u64,
 }
 
+/// The content of a `claim` object. It is not encrypted, so retention can read it if it cannot read the `point` record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimRecord {
+    #[serde(flatten)]
+    pub claim: Claim,
+    /// The same as [`Point::schedule`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+}
+
 impl Claim {
     /// Stands in for a claim that is corrupt or archived.
     pub(super) fn unreadable() -> Self {

@@ -7,8 +7,8 @@ use super::{
     snapshots,
 };
 use crate::format::{
-    BackupError, Checkpoint, Claim, Lease, Loss, Place, Plan, Point, Sizes, Snapshot, Start,
-    Stored, Volume, upload, with_heartbeats,
+    BackupError, Checkpoint, Claim, ClaimRecord, Lease, Loss, Place, Plan, Point, Sizes, Snapshot,
+    Start, Stored, Volume, upload, with_heartbeats,
 };
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault};
@@ -100,8 +100,11 @@ pub async fn create<B: Bucket>(
     };
     let existing = cluster.snapshots(place.volume).await?;
     let above = snapshots::highest_number(&repository.name, &existing);
-    let claim = runtime.claim("backup create");
-    let lease = match Lease::take(&repository.bucket, place, (&claim, above), runtime).await {
+    let claim = ClaimRecord {
+        claim: runtime.claim("backup create"),
+        schedule: options.schedule.clone(),
+    };
+    let lease = match Lease::take_with(&repository.bucket, place, (&claim, above), runtime).await {
         Err(BackupError::Busy(holder)) => return Ok(Outcome::Busy(holder)),
         lease => lease.map_err(|why| with_remedy(why.into(), repository, &volume.record))?,
     };

@@ -5,6 +5,7 @@ use super::{BackupTime, Cluster, JobError, Repository, Retention, Runtime, snaps
 use crate::format::{BackupError, Job, Lease, Reading, Snapshot, Stored, Swept, with_heartbeats};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::Bucket;
+use std::collections::BTreeSet;
 
 /// The backups that a job deleted, and the space that it freed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -186,23 +187,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         let Some((newest, older)) = backups.split_last() else {
             return Ok(Vec::new());
         };
-        let mut times = Vec::new();
-        for backup in backups {
-            let created_unix_ms = match &backup.point {
-                Ok(point) => Some(point.snapshot.created_unix_ms),
-                Err(_) => lease.start_time(backup.job).await?,
-            };
-            times.push(BackupTime {
-                number: backup.job.number,
-                created_unix_ms,
-                schedule: backup
-                    .point
-                    .as_ref()
-                    .ok()
-                    .and_then(|point| point.schedule.clone()),
-            });
-        }
-        let keep = retention(&times);
+        let keep = retained(lease, backups, retention).await?;
         let expired = older.iter().map(|backup| backup.job);
         let expired: Vec<Job> = expired.filter(|job| !keep.contains(&job.number)).collect();
         if expired.is_empty() || !enabled(Mechanism::NewestCheck) {
@@ -270,6 +255,37 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
             ));
         }
     }
+}
+
+/// The numbers of the backups that retention keeps. The claim stands in for a record that cannot be read.
+async fn retained(
+    lease: &Lease<'_, impl Bucket>,
+    backups: &[Stored],
+    retention: Retention<'_>,
+) -> Result<BTreeSet<u32>, JobError> {
+    let mut times = Vec::new();
+    for backup in backups {
+        let (created_unix_ms, schedule) = match &backup.point {
+            Ok(point) => (Some(point.snapshot.created_unix_ms), point.schedule.clone()),
+            Err(_) => match lease.claim_of(backup.job).await? {
+                Some(record) => (Some(record.claim.began_unix_ms), record.schedule),
+                None => (None, None),
+            },
+        };
+        times.push(BackupTime {
+            number: backup.job.number,
+            created_unix_ms,
+            schedule,
+        });
+    }
+    // If the claim cannot be read either, the backup may belong to any of the volume's schedules.
+    let has_schedules = times.iter().any(|backup| backup.schedule.is_some());
+    let (unknown, known): (Vec<_>, Vec<_>) = times
+        .into_iter()
+        .partition(|backup| has_schedules && backup.created_unix_ms.is_none());
+    let mut keep = retention(&known);
+    keep.extend(unknown.iter().map(|backup| backup.number));
+    Ok(keep)
 }
 
 /// Explains why a deleted backup still takes space.

@@ -7,7 +7,7 @@ pub struct BackupTime {
     pub number: u32,
     /// `None` if the backup's objects are corrupt or archived. A policy that goes by time should keep such a backup.
     pub created_unix_ms: Option<u64>,
-    /// The named schedule that made the backup, as far as its record can be read.
+    /// The named schedule that made the backup, as far as its record or its claim can be read.
     pub schedule: Option<String>,
 }
 

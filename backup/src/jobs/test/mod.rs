@@ -48,6 +48,13 @@ impl World {
         })
     }
 
+    fn back_up_for(&self, schedule: &str) -> Created {
+        self.back_up_with(CreateOptions {
+            schedule: Some(schedule.to_owned()),
+            ..self.options()
+        })
+    }
+
     fn numbers(&self) -> Vec<u32> {
         self.backups().iter().map(|job| job.number).collect()
     }
@@ -338,6 +345,43 @@ fn retention_sees_numbers_and_times_and_never_deletes_the_newest_backup() {
         ..world.options()
     });
     assert_eq!(world.numbers(), [2, 4]);
+}
+
+#[test]
+fn a_backup_with_an_old_key_still_belongs_to_its_schedule() {
+    let mut world = world();
+    world.repository.cipher = Cipher::with_key(&[1; 32]);
+    world.back_up_for("yearly");
+    world.back_up();
+    world.repository.cipher = Cipher::with_key(&[2; 32]);
+    let newest = keep_newest(1);
+    let retention = |all: &[BackupTime]| {
+        let schedules = Vec::from_iter(all.iter().map(|backup| backup.schedule.as_deref()));
+        assert_eq!(schedules, [Some("yearly"), None, None]);
+        newest(all)
+    };
+    world.back_up_with(CreateOptions {
+        allow_key_change: true,
+        retention: Some(&retention),
+        ..world.options()
+    });
+    assert_eq!(world.numbers(), [1, 3]);
+}
+
+#[test]
+fn retention_keeps_an_archived_backup_that_may_belong_to_a_schedule() {
+    for archived in [&[Object::Point][..], &[Object::Point, Object::Claim]] {
+        let world = world();
+        let old = world.back_up_for("yearly").job;
+        world.back_up_for("yearly");
+        world.back_up();
+        for object in archived {
+            world.damage(&world.place().name(old, *object), Damage::Archive);
+        }
+        let error = world.back_up_keeping(1).pruned.unwrap_err();
+        assert!(error.to_string().contains("archive"), "{error}");
+        assert_eq!(world.numbers(), [1, 2, 4]);
+    }
 }
 
 #[test]
