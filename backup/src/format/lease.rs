@@ -84,6 +84,7 @@ pub(super) struct LeaseState {
     pub(super) is_resumable: bool,
     /// The job may have written objects other than its claim and its heartbeat.
     pub(super) has_written: bool,
+    pub(super) may_have_committed: bool,
     /// The backups that this job has deleted.
     pub(super) deleted: BTreeSet<Job>,
 }
@@ -189,6 +190,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
             checkpoints: 0,
             is_resumable: false,
             has_written: false,
+            may_have_committed: false,
             deleted: BTreeSet::new(),
         };
         Self {
@@ -307,6 +309,12 @@ impl<'a, B: Bucket> Lease<'a, B> {
             void(self.bucket, &self.place, self.job).await?;
         }
         Ok(cleaned.and(deleted)?)
+    }
+
+    /// Whether the job's backup may exist. Such a job must not be abandoned: another job may have deleted the older
+    /// backups already, because it has seen this one.
+    pub fn may_have_committed(&self) -> bool {
+        self.state().may_have_committed
     }
 
     /// Ends a job that has failed. Its data stays until a later job resumes from it or sweeps it.

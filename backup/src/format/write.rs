@@ -5,8 +5,8 @@ use super::map::{Entry, Piece};
 use super::point::{self, Layer, Point, Snapshot, Usage, Volume};
 use super::send::{Maps, Sender, put};
 use super::{BackupError, Cipher, Lease, Object, pack};
-use bucket::Bucket;
 use bucket::frame::{self, Kind};
+use bucket::{Bucket, Fault};
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
 
 /// Size limits. Only tests use other values than the default.
@@ -230,7 +230,11 @@ impl<'a, B: Bucket> Writer<'a, B> {
         let cluster = lease.place.cluster;
         let object = point::write(Kind::Point, cluster, (&name, &self.cipher), &point);
         // Once the record is written the lease has ended, and another job may delete the backup.
+        lease.state().may_have_committed = true;
         let written = put(lease.bucket, name, object).await;
+        // After a timeout the record may exist. Any other error means that it is absent or unusable.
+        lease.state().may_have_committed =
+            matches!(written, Ok(()) | Err(BackupError::Bucket(Fault::Away(_))));
         match lease.confirm().await {
             Err(BackupError::TakenOver) => Err(BackupError::Deleted),
             confirmed => written.and(confirmed).map(|()| point),

@@ -174,6 +174,9 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
             ));
             match select(work, interrupt).await {
                 Either::Left((result, _)) => result,
+                Either::Right(_) if self.lease.may_have_committed() => {
+                    Err(JobError::Failed("interrupted during the commit".into()))
+                }
                 Either::Right(_) => Err(JobError::Failed(format!(
                     "interrupted: volume {} has no new backup; its earlier backups are unchanged",
                     self.volume.name
@@ -333,8 +336,16 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         )))
     }
 
-    /// Ends a job that has not created a backup. Its snapshot stays if the next job can resume from it.
+    /// Ends a job that has failed or is not wanted. Its snapshot stays if the next job can resume from it.
     async fn abort(self) {
+        if self.lease.may_have_committed() {
+            // If the record is absent, the next job takes the lease over and deletes the snapshot.
+            return self.runtime.warning(&format!(
+                "backup {}@{} may be complete; see `ubsctl backup ls`",
+                self.volume.name,
+                self.lease.number()
+            ));
+        }
         let snapshot = self.snapshot.into_inner();
         let unused = snapshot.filter(|_| !self.lease.is_resumable());
         snapshots::delete_all(self.cluster, self.runtime, self.place.volume, &unused).await;

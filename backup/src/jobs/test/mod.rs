@@ -241,6 +241,35 @@ fn an_interrupt_leaves_no_backup_and_no_snapshot() {
     assert_eq!(world.objects(), [""; 0]);
 }
 
+/// As soon as the record exists, a concurrent `prune --keep 1` may delete all other backups.
+#[test]
+fn a_job_that_fails_after_its_commit_leaves_the_backup() {
+    for is_outage in [false, true] {
+        let world = world();
+        let interrupt = async {
+            while !world.objects().iter().any(|name| name.ends_with("/point")) {
+                world.time.sleep(1).await;
+            }
+            if is_outage {
+                // Long enough that reading the record back and confirming the lease both fail.
+                world.memory.set_away(true);
+                world.time.sleep(90).await;
+                world.memory.set_away(false);
+                futures::future::pending::<()>().await;
+            }
+        };
+        let options = CreateOptions {
+            interrupt: interrupt.boxed_local(),
+            ..world.options()
+        };
+        world.time.run(world.create(options)).unwrap_err();
+        world.memory.set_away(false);
+        assert_eq!(world.numbers(), [1]);
+        world.verify(world.backups()[0]).unwrap();
+        assert_eq!(world.back_up().since, Some(1));
+    }
+}
+
 #[test]
 fn a_users_snapshot_with_the_name_of_a_backup_stays() {
     for has_owners in [false, true] {
