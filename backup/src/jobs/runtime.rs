@@ -1,6 +1,8 @@
 //! What a job needs from the program that runs it: a clock, an identity, and a receiver for progress and warnings.
 
 use crate::format::{Claim, Clock, Waiting};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 use std::fmt::Debug;
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -52,7 +54,7 @@ impl<O: Observer> Waiting for Process<O> {
             return false;
         };
         pid_namespace().as_deref() == Some(namespace)
-            && start_time(other.pid).as_deref() != Some(started)
+            && has_exited(other.pid, started, start_time(other.pid).as_deref())
     }
 
     fn watches(&self, other: &Claim) {
@@ -88,6 +90,18 @@ fn pid_namespace() -> Option<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let namespace = fs::read_link("/proc/self/ns/pid").ok()?;
     Some(format!("{} {}", boot.trim(), namespace.display()))
+}
+
+/// Whether the process that had this ID and start time has exited. `visible` is the start time that `/proc` shows for
+/// the ID now. Its absence proves nothing, because `hidepid` and systemd's `ProtectProc` hide running processes.
+fn has_exited(pid: u32, started: &str, visible: Option<&str>) -> bool {
+    match visible {
+        Some(visible) => visible != started,
+        None => {
+            let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
+            pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
+        }
+    }
 }
 
 /// The start time of a process, in ticks since boot.
@@ -130,6 +144,13 @@ mod test {
             };
             assert_eq!(process.is_dead(&other), dead, "{other:?}");
         }
+    }
+
+    #[test]
+    fn a_running_process_that_proc_hides_is_not_dead() {
+        let pid = std::process::id();
+        assert!(!has_exited(pid, "1", None));
+        assert!(has_exited(pid, "1", Some("2")), "the ID was reused");
     }
 
     /// Encryption keys are derived from job names, so they must not depend on a seeded generator.
