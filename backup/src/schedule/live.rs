@@ -13,7 +13,7 @@ use control_api::wall_clock::unix_ms;
 use control_api::{Filter, SnapshotView};
 use control_state::{Command, SnapshotOwner};
 use futures::future::FutureExt as _;
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 use shardmap::units::VolumeId;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -41,9 +41,14 @@ pub struct Live<R, L> {
     pub started: Instant,
 }
 
-/// Looks up a time zone in this machine's database.
+/// Looks up a time zone in this machine's database. UTC is known even if the machine has none.
 pub fn find_zone(name: &str) -> Option<TimeZone> {
-    TimeZone::get(name).ok()
+    find_zone_in(jiff::tz::db(), name)
+}
+
+fn find_zone_in(database: &TimeZoneDatabase, name: &str) -> Option<TimeZone> {
+    let utc = name.eq_ignore_ascii_case("UTC").then_some(TimeZone::UTC);
+    utc.or_else(|| database.get(name).ok())
 }
 
 fn filter(volume: Option<VolumeId>) -> Filter {
@@ -232,5 +237,17 @@ impl<R: Runtime, L: Listener> Environment for Live<R, L> {
         }
         self.listener.backup(&created);
         Ok(created.pruned.map(drop)?)
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn utc_needs_no_time_zone_database() {
+        let none = TimeZoneDatabase::none();
+        assert_eq!(find_zone_in(&none, "UTC"), Some(TimeZone::UTC));
+        assert_eq!(find_zone_in(&none, "Europe/Berlin"), None);
     }
 }
