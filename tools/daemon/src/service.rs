@@ -2,7 +2,11 @@
 
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
+use tracing::{Level, Subscriber};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// Logs to standard error, one line per event, without colours or time when systemd adds its own.
 pub fn init_logging(filter: &str) -> Result<(), String> {
@@ -12,11 +16,18 @@ pub fn init_logging(filter: &str) -> Result<(), String> {
         .with_writer(std::io::stderr)
         .with_ansi(false);
     if std::env::var_os("JOURNAL_STREAM").is_some() {
-        builder.without_time().init();
+        without_sdk_traces(builder.without_time().finish()).init();
     } else {
-        builder.init();
+        without_sdk_traces(builder.finish()).init();
     }
     Ok(())
+}
+
+/// At the trace level the AWS SDK logs whole requests and responses, which hold volume data.
+fn without_sdk_traces(subscriber: impl Subscriber) -> impl Subscriber {
+    subscriber.with(filter_fn(|event| {
+        *event.level() != Level::TRACE || !event.target().starts_with("aws_")
+    }))
 }
 
 pub(crate) fn log_filter(text: &str) -> Result<EnvFilter, String> {
@@ -83,6 +94,20 @@ mod test {
 
     /// Runs itself once more, there with this variable.
     const PANICS: &str = "UBS_TEST_DAEMON_PANICS";
+
+    #[test]
+    fn the_trace_level_leaves_out_the_aws_sdk() {
+        use tracing::{Level, enabled};
+        for (filter, shows_traces) in [("trace", true), ("debug", false)] {
+            let builder = tracing_subscriber::fmt().with_env_filter(filter);
+            let subscriber = super::without_sdk_traces(builder.finish());
+            tracing::subscriber::with_default(subscriber, || {
+                assert!(!enabled!(target: "aws_smithy_runtime::client", Level::TRACE));
+                assert!(enabled!(target: "aws_smithy_runtime::client", Level::DEBUG));
+                assert_eq!(enabled!(target: "storaged", Level::TRACE), shows_traces);
+            });
+        }
+    }
 
     #[test]
     fn a_thread_that_panics_takes_the_process_with_it() {
