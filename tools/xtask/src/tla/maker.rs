@@ -24,11 +24,11 @@ enum Arguments {
 }
 
 impl Maker {
-    /// A unit test of a library.
-    pub(super) const fn test(package: &'static str, name: &'static str) -> Self {
+    /// A unit test of a library. Cargo names a library target with underscores, even if its package has hyphens.
+    pub(super) const fn test(library: &'static str, name: &'static str) -> Self {
         Self {
             build: &["test", "--no-run", "--workspace", "--lib"],
-            target: (package, true),
+            target: (library, true),
             arguments: Arguments::Test(name),
         }
     }

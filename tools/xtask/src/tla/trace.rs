@@ -98,14 +98,14 @@ const SOURCES: &[Source] = &[
     Source {
         module: "TraceMembers",
         runs: "members",
-        maker: Maker::test("control-node", "runs_of_members_are_recorded"),
+        maker: Maker::test("control_node", "runs_of_members_are_recorded"),
         others: false,
         tampers: &[MEMBER_TAMPERS],
     },
     Source {
         module: "TraceDispatcher",
         runs: "moves",
-        maker: Maker::test("control-state", "runs_of_a_volume_that_moves_are_recorded"),
+        maker: Maker::test("control_state", "runs_of_a_volume_that_moves_are_recorded"),
         others: false,
         tampers: &[MOVE_TAMPERS],
     },
@@ -113,7 +113,7 @@ const SOURCES: &[Source] = &[
         module: "TraceDispatcher",
         runs: "moves-with-clones",
         maker: Maker::test(
-            "control-state",
+            "control_state",
             "runs_of_a_volume_that_moves_with_its_clone_are_recorded",
         ),
         others: false,
