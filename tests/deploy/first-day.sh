@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # What `make packages` has built, in a Debian that boots: `tests/vm/debian/first_day.sh` says what is tried.
 # The upgrade is to the same programs with a higher version: `make upgrade` exchanges those of a release.
-# DEBIAN=TAR: one that is there, with systemd-sysv, udev, kmod, e2fsprogs and iproute2; otherwise mmdebstrap makes one.
+# DEBIAN=TAR: one that is there, with systemd-sysv, udev, kmod, e2fsprogs, iproute2, ca-certificates and tzdata;
+# otherwise mmdebstrap makes one.
 # Exit code 77: not as root, or without mmdebstrap.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -14,7 +15,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 if [ -z "${DEBIAN:-}" ]; then
     DEBIAN=$work/debian.tar
-    mmdebstrap --variant=apt --include=systemd-sysv,udev,kmod,e2fsprogs,iproute2 bookworm "$DEBIAN"
+    mmdebstrap --variant=apt --include=systemd-sysv,udev,kmod,e2fsprogs,iproute2,ca-certificates,tzdata bookworm "$DEBIAN"
 fi
 
 files=(docs/operations.md:/usr/lib/ubs/operations.md)

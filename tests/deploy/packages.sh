@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # What `make packages` has built: what lintian says, and how it installs, upgrades, refuses, leaves and is purged, in a
-# Debian of its own that is not booted. DEBIAN=TAR: one that is there; otherwise mmdebstrap makes one (needs the network).
+# Debian of its own that is not booted.
+# DEBIAN=TAR: an existing one, with systemd, udev, ca-certificates and tzdata; otherwise mmdebstrap makes one (needs the network).
 # Exit code 77: not as root, or without mmdebstrap.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -20,7 +21,7 @@ trap 'rm -rf "$root"' EXIT
 if [ -n "${DEBIAN:-}" ]; then
     tar -C "$root" -xf "$DEBIAN" --exclude='./dev/*'
 else
-    mmdebstrap --variant=apt --include=systemd,udev bookworm "$root"
+    mmdebstrap --variant=apt --include=systemd,udev,ca-certificates,tzdata bookworm "$root"
 fi
 mkdir -p "$root/packages" "$root/run/systemd/system" "$root/sys/block"
 [ -c "$root/dev/null" ] || { rm -f "$root/dev/null"; mknod -m 666 "$root/dev/null" c 1 3; }
