@@ -8,6 +8,7 @@ use crate::jobs::{
     self, BackupTime, CreateOptions, Created, JobError, MetadCluster, Outcome, Repository, Runtime,
 };
 use crate::restore::{SAMPLE_EXTENTS, verify_sample};
+use bucket::Fault;
 use control_api::client::{MetadClient, MetadError};
 use control_api::wall_clock::unix_ms;
 use control_api::{Filter, SnapshotView};
@@ -71,7 +72,13 @@ pub async fn observe(
 
 impl From<JobError> for RunError {
     fn from(error: JobError) -> Self {
-        let of_bucket = matches!(error, JobError::Backup(BackupError::Bucket(_)));
+        // The other faults concern one object, and must not delay the backups of other volumes.
+        let of_bucket = matches!(
+            error,
+            JobError::Backup(BackupError::Bucket(
+                Fault::Again(_) | Fault::Away(_) | Fault::Refused { .. } | Fault::Full(_)
+            ))
+        );
         Self::new(
             if of_bucket {
                 Ending::BucketFailed
@@ -249,5 +256,14 @@ mod test {
         let none = TimeZoneDatabase::none();
         assert_eq!(find_zone_in(&none, "UTC"), Some(TimeZone::UTC));
         assert_eq!(find_zone_in(&none, "Europe/Berlin"), None);
+    }
+
+    #[test]
+    fn a_fault_of_one_object_is_not_a_failure_of_the_bucket() {
+        let ending = |fault| RunError::from(JobError::Backup(BackupError::Bucket(fault))).ending;
+        assert_eq!(ending(Fault::Away("timeout".into())), Ending::BucketFailed);
+        for fault in [Fault::Archived, Fault::NotThere, Fault::TooShort] {
+            assert_eq!(ending(fault("object".into())), Ending::Failed);
+        }
     }
 }

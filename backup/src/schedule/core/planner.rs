@@ -97,6 +97,23 @@ impl History {
         }
     }
 
+    /// When a due task joined the queue. After a failure it joins again at the back, so that it neither blocks other
+    /// tasks nor starves behind them.
+    fn queued_unix_ms(&self, task: &Task, now: Now) -> u64 {
+        let due = task.due_unix_ms(now.leader_unix_ms);
+        if self.backoff.failures > 0 {
+            let waited = now.elapsed.saturating_sub(self.backoff.retry_at);
+            let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+            return due.max(now.leader_unix_ms.saturating_sub(waited_ms));
+        }
+        // The failure may be that of another process, such as the previous `backup run --once`.
+        let record = &task.record;
+        if !record.failure.is_empty() && record.started_unix_ms <= now.leader_unix_ms {
+            return due.max(record.started_unix_ms);
+        }
+        due
+    }
+
     /// `previous`: the monotonic time of the previous observation.
     fn update(&mut self, task: &Task, previous: Duration) {
         let record = &task.record;
@@ -155,10 +172,8 @@ impl Planner {
             }
         }
         let histories = &self.histories;
-        self.queue.sort_by_cached_key(|job| {
-            let failures = histories[&job.task.key()].backoff.failures;
-            (failures, job.task.due_unix_ms(now.leader_unix_ms))
-        });
+        self.queue
+            .sort_by_cached_key(|job| histories[&job.task.key()].queued_unix_ms(&job.task, now));
     }
 
     /// Like [`Self::observe`], but queues all of the tasks, whether they are due or not.

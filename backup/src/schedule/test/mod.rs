@@ -257,6 +257,38 @@ fn dead_buckets_delay_neither_a_healthy_bucket_nor_snapshots() {
 }
 
 #[test]
+fn a_volume_that_failed_once_gets_its_turn_on_a_busy_scheduler() {
+    let world = World::new(1, Level::NEWEST, 8);
+    world.backup_s.set(7200);
+    world.create(hourly("hourly", Some("site"), 1));
+    world.dead_buckets.borrow_mut().insert("site".into());
+    let recover = async {
+        world.sleep(MINUTE / 2).await;
+        world.dead_buckets.borrow_mut().clear();
+    };
+    world
+        .time
+        .run(join(serve(&world.machine("alpha"), 24 * HOUR), recover));
+    assert_eq!(world.events("ScheduleFailed").len(), 2);
+    let counts = Vec::from_iter((1..=8).map(|v| world.backups_of(id(v), "site").len()));
+    assert!(counts.iter().all(|count| *count >= 3), "{counts:?}");
+}
+
+#[test]
+fn single_passes_do_not_always_begin_with_the_volumes_that_failed() {
+    let world = World::new(1, Level::NEWEST, 4);
+    world.create(hourly("hourly", Some("site"), 1));
+    world.dead_buckets.borrow_mut().insert("site".into());
+    let alpha = world.machine("alpha");
+    for _ in 0..2 {
+        let runner = Runner::new(&alpha);
+        let summary = world.time.run(runner.run_once(None, pending()));
+        assert_eq!(summary.unwrap().unwrap().succeeded, 0);
+    }
+    assert_eq!(world.statuses(), vec![("Failed".into(), true); 4]);
+}
+
+#[test]
 fn retention_deletes_only_what_its_own_schedule_made() {
     let world = World::new(1, Level::NEWEST, 1);
     world
