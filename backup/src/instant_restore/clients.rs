@@ -64,10 +64,8 @@ pub(super) struct Client<B> {
     pub(super) share: Share,
 }
 
-type Cached<C> = (
-    <C as Connector>::Config,
-    Weak<Client<<C as Connector>::Client>>,
-);
+type ClientOf<C> = Client<<C as Connector>::Client>;
+type Cached<C> = (<C as Connector>::Config, Weak<ClientOf<C>>);
 
 /// The clients that are in use. A client closes its connections when its last restore ends.
 pub(super) struct Clients<C: Connector> {
@@ -85,7 +83,7 @@ impl<C: Connector> Clients<C> {
         }
     }
 
-    pub(super) fn open(&self, name: &str) -> Result<(Arc<Client<C::Client>>, Cipher), String> {
+    pub(super) fn open(&self, name: &str) -> Result<(Arc<ClientOf<C>>, Cipher), String> {
         let settings = self.connector.settings(name)?;
         let mut by_name = self.by_name.borrow_mut();
         by_name.retain(|_, (_, client)| client.strong_count() > 0);

@@ -107,7 +107,7 @@ impl<B: Bucket> Reader<'_, B> {
     ) -> Result<Option<u32>, BackupError> {
         // The length of a directory is proportional to its number of pages.
         let weight = |map: &Map| u64::from(map.directory_bytes);
-        let total: u64 = self.maps().map(|map| weight(map)).sum();
+        let total: u64 = self.maps().map(&weight).sum();
         let (target, mut sum) = (random.u64(..total.max(1)), 0);
         let chosen = self.maps().find(|map| {
             sum += weight(map);

@@ -319,6 +319,26 @@ fn any_removal() -> impl Strategy<Value = Command> {
     ]
 }
 
+fn any_new_volume() -> impl Strategy<Value = Command> {
+    (
+        0u8..4,
+        0u8..6,
+        1u8..4,
+        proptest::option::of(1u16..6),
+        any::<bool>(),
+        any_sector_size(),
+    )
+        .prop_map(|(id, name, replicas, stride, open_access, sector_size)| {
+            let mut v = volume(&format!("v{name}"));
+            v.id = VolumeId([id; 16]);
+            v.replicas = replicas;
+            v.stride = stride;
+            v.sector_size = sector_size;
+            v.open_access = open_access && replicas == 1;
+            Command::CreateVolume(v)
+        })
+}
+
 /// Commands over a small world, so that they collide often.
 pub(crate) fn any_command() -> impl Strategy<Value = Command> {
     let vol = || (0u8..4).prop_map(|i| VolumeId([i; 16]));
@@ -326,23 +346,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         (1u32..6).prop_map(server),
         ((1u32..7), (1u32..6)).prop_map(|(i, s)| store(i, s)),
         (1u32..4).prop_map(host),
-        (
-            0u8..4,
-            0u8..6,
-            1u8..4,
-            proptest::option::of(1u16..6),
-            any::<bool>(),
-            any_sector_size()
-        )
-            .prop_map(|(id, name, replicas, stride, open_access, sector_size)| {
-                let mut v = volume(&format!("v{name}"));
-                v.id = VolumeId([id; 16]);
-                v.replicas = replicas;
-                v.stride = stride;
-                v.sector_size = sector_size;
-                v.open_access = open_access && replicas == 1;
-                Command::CreateVolume(v)
-            }),
+        any_new_volume(),
         (vol(), any::<bool>()).prop_map(|(volume, with_snapshots)| Command::DeleteVolume {
             volume,
             with_snapshots,

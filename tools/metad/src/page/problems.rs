@@ -41,14 +41,7 @@ pub(super) struct Cluster {
 pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
     use Level::{Attention, Critical};
     let explain = "`ubsctl volume explain VOLUME` shows the cause.";
-    let stores = |has: &dyn Fn(&StoreReport) -> bool| {
-        let reporting = cluster
-            .stores
-            .iter()
-            .filter(|s| s.liveness == Liveness::Online);
-        let found = reporting.filter(|s| s.report.as_ref().is_some_and(has));
-        Affected::all(found.map(|s| format!("{} on {}", s.id, s.server_name)))
-    };
+    let stores = |has: &dyn Fn(&StoreReport) -> bool| stores_where(cluster, has);
     let faulted = stores(&|r| r.health == StoreHealth::Faulted);
     let filling = stores(&|r| {
         r.health != StoreHealth::Faulted
@@ -108,15 +101,24 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
             "`ubsctl moves` shows the cause.",
         ),
     ];
-    let mut problems: Vec<Problem> = problems.into_iter().flatten().collect();
-    if cluster.servers.is_empty() {
-        problems.push(Problem {
-            level: Attention,
-            text: "No server has registered.".into(),
-            remedy: "Run `ubsctl store prepare`, and start storaged.",
-        });
-    }
-    problems
+    let problems = problems.into_iter().chain([no_servers(cluster)]);
+    problems.flatten().collect()
+}
+
+/// The online stores whose report has a property.
+fn stores_where(cluster: &Cluster, has: &dyn Fn(&StoreReport) -> bool) -> Affected {
+    let stores = cluster.stores.iter();
+    let online = stores.filter(|s| s.liveness == Liveness::Online);
+    let found = online.filter(|s| s.report.as_ref().is_some_and(has));
+    Affected::all(found.map(|s| format!("{} on {}", s.id, s.server_name)))
+}
+
+fn no_servers(cluster: &Cluster) -> Option<Problem> {
+    cluster.servers.is_empty().then(|| Problem {
+        level: Level::Attention,
+        text: "No server has registered.".into(),
+        remedy: "Run `ubsctl store prepare`, and start storaged.",
+    })
 }
 
 /// The objects that have one kind of problem.

@@ -83,48 +83,8 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if set.how.dry_run {
         return Ok(());
     }
-    let command = |change| Command::ChangeVolume {
-        volume: volume.id,
-        change,
-    };
-    // The minimum is lowered before a replica is removed, and raised only after the new replicas exist.
-    let mut commands: Vec<Command> = less
-        .map(VolumeChange::MinInSync)
-        .map(command)
-        .into_iter()
-        .collect();
-    if changes_copies {
-        let Copies {
-            replicas,
-            domain,
-            stride,
-            ..
-        } = copies.clone();
-        commands.push(command(VolumeChange::Copies {
-            replicas,
-            domain,
-            stride,
-        }));
-    }
-    let raise = more.map(VolumeChange::MinInSync).map(command);
-    let raise_now = raise.iter().filter(|_| !set.how.wait);
-    context
-        .check_all(commands.iter().chain(raise_now).cloned().collect())
-        .await?;
-    for command in commands {
-        context.client.run::<()>(command).await?;
-    }
-    if set.how.wait {
-        moves::wait(
-            context,
-            |m: &MoveView| m.volume == volume.id,
-            set.how.partly,
-        )
-        .await?;
-    }
-    if let Some(raise) = raise {
-        context.client.run::<()>(raise).await?;
-    }
+    let new_copies = changes_copies.then(|| copies.clone());
+    apply(context, &volume, &set.how, new_copies, less, more).await?;
     let (name, replicas) = (&volume.name, count_of(copies.replicas.into(), "replica"));
     let spread = match copies.stride {
         0 => String::new(),
@@ -136,6 +96,55 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
         format!("volume {name} gets {replicas}{spread}; `ubsctl moves` says how far it is")
     };
     done(context.format, &sentence);
+    Ok(())
+}
+
+/// Sends the changes. `less` and `more` are a lower and a higher minimum of in-sync replicas.
+async fn apply(
+    context: &Context,
+    volume: &VolumeView,
+    how: &HowToMove,
+    copies: Option<Copies>,
+    less: Option<u8>,
+    more: Option<u8>,
+) -> Result<(), Failure> {
+    let command = |change| Command::ChangeVolume {
+        volume: volume.id,
+        change,
+    };
+    // The minimum is lowered before a replica is removed, and raised only after the new replicas exist.
+    let mut commands: Vec<Command> = less
+        .map(VolumeChange::MinInSync)
+        .map(command)
+        .into_iter()
+        .collect();
+    if let Some(copies) = copies {
+        let Copies {
+            replicas,
+            domain,
+            stride,
+            ..
+        } = copies;
+        commands.push(command(VolumeChange::Copies {
+            replicas,
+            domain,
+            stride,
+        }));
+    }
+    let raise = more.map(VolumeChange::MinInSync).map(command);
+    let raise_now = raise.iter().filter(|_| !how.wait);
+    context
+        .check_all(commands.iter().chain(raise_now).cloned().collect())
+        .await?;
+    for command in commands {
+        context.client.run::<()>(command).await?;
+    }
+    if how.wait {
+        moves::wait(context, |m: &MoveView| m.volume == volume.id, how.partly).await?;
+    }
+    if let Some(raise) = raise {
+        context.client.run::<()>(raise).await?;
+    }
     Ok(())
 }
 

@@ -122,6 +122,100 @@ fn scheduled_snapshots_are_deleted_with_a_volume_only_on_request() {
     );
 }
 
+/// Arguments of `ubsctl schedule`, the exit code, and a part of the message.
+const BAD_SCHEDULES: &[(&str, i32, &str)] = &[
+    (
+        "create s --snapshots --every 1h --keep-last 1",
+        2,
+        "--selector",
+    ),
+    (
+        "create s --volume v --every 1h --keep-last 1",
+        2,
+        "--snapshots",
+    ),
+    ("create s --volume v --snapshots --keep-last 1", 2, "--at"),
+    (
+        "create s --volume v --snapshots --bucket b --every 1h",
+        2,
+        "cannot be used with",
+    ),
+    (
+        "create s --volume v --all-volumes --bucket b --every 1h",
+        2,
+        "cannot be used with",
+    ),
+    (
+        "create s --volume v --bucket b --every 1h --at 02:00",
+        2,
+        "cannot be used with",
+    ),
+    (
+        "create s --volume v --snapshots --every 1h",
+        2,
+        "needs a retention",
+    ),
+    (
+        "create s --volume v --snapshots --every 1h --keep-daily 501",
+        2,
+        "at most 500",
+    ),
+    ("create s --volume v --bucket b --every 5s", 2, "one minute"),
+    (
+        "create s --volume v --bucket b --at 25:00",
+        2,
+        "not a time of day",
+    ),
+    (
+        "create s --volume v --bucket b --at 02:00 --days someday",
+        2,
+        "not a day",
+    ),
+    (
+        "create s --volume v --bucket b --at 02:00 --time-zone Mars/Olympus",
+        2,
+        "not a known time zone",
+    ),
+    (
+        "create s --selector tier --bucket b --every 1h",
+        2,
+        "KEY=VALUE",
+    ),
+    (
+        "create s --selector a=1,a=2 --bucket b --every 1h",
+        2,
+        "twice",
+    ),
+    (
+        "create a/b --volume v --bucket b --every 1h",
+        2,
+        "cannot be the name",
+    ),
+    (
+        "create s --volume v --bucket a/b --every 1h",
+        2,
+        "cannot be the name",
+    ),
+    (
+        "create s --volume missing --bucket b --every 1h",
+        5,
+        "no volume",
+    ),
+    (
+        "create taken --volume v --bucket b --every 1h",
+        1,
+        "already exists",
+    ),
+    ("set taken", 2, "no setting"),
+    ("set taken --days mon", 2, "add --at"),
+    ("set taken --keep-last 0", 2, "needs a retention"),
+    ("set missing --every 1h", 5, "no schedule"),
+    ("show missing", 5, "no schedule"),
+    ("run missing", 5, "no schedule"),
+    ("run empty", 1, "covers no volume"),
+    ("delete missing", 5, "no schedule"),
+];
+
 #[test]
 fn bad_schedules_are_refused_and_nothing_is_stored() {
     let lab = lab_with(&["v"]);
@@ -134,98 +228,7 @@ fn bad_schedules_are_refused_and_nothing_is_stored() {
         "schedule create empty --selector no=match --snapshots --every 1h --keep-last 1",
     );
     let before = ok(&lab, "schedule ls -o json");
-    for (line, code, message) in [
-        (
-            "create s --snapshots --every 1h --keep-last 1",
-            2,
-            "--selector",
-        ),
-        (
-            "create s --volume v --every 1h --keep-last 1",
-            2,
-            "--snapshots",
-        ),
-        ("create s --volume v --snapshots --keep-last 1", 2, "--at"),
-        (
-            "create s --volume v --snapshots --bucket b --every 1h",
-            2,
-            "cannot be used with",
-        ),
-        (
-            "create s --volume v --all-volumes --bucket b --every 1h",
-            2,
-            "cannot be used with",
-        ),
-        (
-            "create s --volume v --bucket b --every 1h --at 02:00",
-            2,
-            "cannot be used with",
-        ),
-        (
-            "create s --volume v --snapshots --every 1h",
-            2,
-            "needs a retention",
-        ),
-        (
-            "create s --volume v --snapshots --every 1h --keep-daily 501",
-            2,
-            "at most 500",
-        ),
-        ("create s --volume v --bucket b --every 5s", 2, "one minute"),
-        (
-            "create s --volume v --bucket b --at 25:00",
-            2,
-            "not a time of day",
-        ),
-        (
-            "create s --volume v --bucket b --at 02:00 --days someday",
-            2,
-            "not a day",
-        ),
-        (
-            "create s --volume v --bucket b --at 02:00 --time-zone Mars/Olympus",
-            2,
-            "not a known time zone",
-        ),
-        (
-            "create s --selector tier --bucket b --every 1h",
-            2,
-            "KEY=VALUE",
-        ),
-        (
-            "create s --selector a=1,a=2 --bucket b --every 1h",
-            2,
-            "twice",
-        ),
-        (
-            "create a/b --volume v --bucket b --every 1h",
-            2,
-            "cannot be the name",
-        ),
-        (
-            "create s --volume v --bucket a/b --every 1h",
-            2,
-            "cannot be the name",
-        ),
-        (
-            "create s --volume missing --bucket b --every 1h",
-            5,
-            "no volume",
-        ),
-        (
-            "create taken --volume v --bucket b --every 1h",
-            1,
-            "already exists",
-        ),
-        ("set taken", 2, "no setting"),
-        ("set taken --days mon", 2, "add --at"),
-        ("set taken --keep-last 0", 2, "needs a retention"),
-        ("set missing --every 1h", 5, "no schedule"),
-        ("show missing", 5, "no schedule"),
-        ("run missing", 5, "no schedule"),
-        ("run empty", 1, "covers no volume"),
-        ("delete missing", 5, "no schedule"),
-    ] {
+    for &(line, code, message) in BAD_SCHEDULES {
         let (got, said) = lab.fails(&words(&format!("schedule {line}")));
         assert!(
             got == code && said.contains(message),
