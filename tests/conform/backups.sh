@@ -98,7 +98,7 @@ refused 2 'does not name a backup' backup delete data@mon --bucket b
 refused 2 'keep' backup prune data --bucket b --keep 0
 refused 1 'volume data already exists' backup restore data --bucket b
 refused 2 'elsewhere' backup ls --bucket elsewhere
-refused 3 'holds something' backup export data --bucket b --to "$work/third"
+refused 3 'is not empty' backup export data --bucket b --to "$work/third"
 ubsctl snapshot view "$(ubsctl snapshot ls data -o name)" shown > /dev/null
 refused 3 'is a view of' backup create shown --bucket b
 ubsctl volume delete shown --yes --now --wait > /dev/null

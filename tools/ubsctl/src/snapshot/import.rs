@@ -14,7 +14,7 @@ use std::io::{BufReader, Read, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// What is looked at to tell whether a target holds something.
+/// How much of a device must be zero for it to count as empty.
 const LOOK_BYTES: usize = 1 << 20;
 /// Zeroes written at a time where the kernel cannot make them.
 const ZERO_BYTES: usize = 1 << 20;
@@ -139,9 +139,9 @@ impl<'a> Target<'a> {
             )));
         }
         if whole {
-            if !overwrite && !target.looks_blank()? {
+            if !overwrite && !target.looks_blank(device)? {
                 return Err(Failure::Unsafe(format!(
-                    "{} holds something; --overwrite gives it up",
+                    "{} is not empty; use --overwrite to replace its contents",
                     path.display()
                 )));
             }
@@ -167,17 +167,25 @@ impl<'a> Target<'a> {
         end.map_err(|e| cannot("look at", self.path, &e))
     }
 
-    fn looks_blank(&self) -> Result<bool, Failure> {
-        let mut head = vec![0; LOOK_BYTES];
+    /// Whether a file has only zeros, or a device has only zeros at its beginning.
+    fn looks_blank(&self, is_device: bool) -> Result<bool, Failure> {
+        let mut buffer = vec![0; LOOK_BYTES];
         let mut at = 0;
-        while at < head.len() {
-            let read = self.file.read_at(&mut head[at..], at as u64);
+        while !is_device || at < LOOK_BYTES as u64 {
+            // Skips holes. If the file system cannot find them, they are read.
+            match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(at)) {
+                Ok(data) => at = data,
+                Err(rustix::io::Errno::NXIO) => break,
+                Err(_) => {}
+            }
+            let read = self.file.read_at(&mut buffer, at);
             match read.map_err(|e| cannot("read", self.path, &e))? {
                 0 => break,
-                some => at += some,
+                read if buffer[..read].iter().any(|b| *b != 0) => return Ok(false),
+                read => at += read as u64,
             }
         }
-        Ok(head[..at].iter().all(|b| *b == 0))
+        Ok(true)
     }
 
     pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> Result<(), Failure> {
@@ -318,6 +326,24 @@ mod test {
         std::fs::write(&whole, b"not a stream of anything, but long enough").unwrap();
         let error = import(&whole, &dir.path().join("disk"), false).unwrap_err();
         assert!(error.to_string().contains("not a stream"), "{error}");
+    }
+
+    #[test]
+    fn a_file_with_data_after_a_blank_beginning_is_not_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let (whole, to) = (
+            stream(dir.path(), "a", 0, &[(0, 1)]),
+            dir.path().join("disk"),
+        );
+        let file = File::create(&to).unwrap();
+        file.write_all_at(&vec![0; 2 << 20], 0).unwrap();
+        file.write_all_at(&[1], 5 << 20).unwrap();
+        assert!(matches!(
+            import(&whole, &to, false),
+            Err(Failure::Unsafe(_))
+        ));
+        file.write_all_at(&[0], 5 << 20).unwrap();
+        import(&whole, &to, false).unwrap();
     }
 
     #[test]
