@@ -47,6 +47,7 @@ pub enum Cause {
     StalledOnHost,
     ReplicasMissing,
     StoreFull,
+    Restoring,
     Unverified,
     NotReported,
 }
@@ -59,9 +60,11 @@ impl Cause {
             | Self::CreationBlocked
             | Self::FailedOnHost
             | Self::StalledOnHost => Health::Unavailable,
-            Self::ReplicasMissing | Self::StoreFull | Self::Unverified | Self::NotReported => {
-                Health::Degraded
-            }
+            Self::ReplicasMissing
+            | Self::StoreFull
+            | Self::Restoring
+            | Self::Unverified
+            | Self::NotReported => Health::Degraded,
         }
     }
 }
@@ -76,6 +79,7 @@ impl fmt::Display for Cause {
             Self::StalledOnHost => "IO is stalled on its host",
             Self::ReplicasMissing => "a replica is offline or out of sync",
             Self::StoreFull => "a replica is on a full store, where writes that need space fail",
+            Self::Restoring => "it is being restored, and some data is still only in the bucket",
             Self::Unverified => "its replicas have not been verified since metad was restored",
             Self::NotReported => "a server has not reported to the new leader of metad yet",
         })
@@ -153,6 +157,8 @@ fn why_degraded(volume: &VolumeView, available: u8, possible: u8) -> Option<Caus
         Some(Cause::ReplicasMissing)
     } else if is_writable && volume.slices.iter().any(|s| s.in_sync && s.full) {
         Some(Cause::StoreFull)
+    } else if !volume.restores_from.is_empty() {
+        Some(Cause::Restoring)
     } else if volume.doubt.is_some() {
         Some(Cause::Unverified)
     } else {

@@ -146,6 +146,8 @@ fn full_stores_unverified_replicas_and_a_blocked_creation_are_not_healthy() {
     assert_eq!(cause(&v), Some(Cause::StoreFull));
     v.shows = "v@monday".into();
     assert_eq!(cause(&v), None, "a view is never written");
+    v.restores_from = "site".into();
+    assert_eq!(cause(&v), Some(Cause::Restoring));
 
     let mut v = volume(&[Online; 3]);
     (v.phase, v.slices[0].confirmed) = (Phase::Creating, false);
