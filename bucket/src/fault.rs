@@ -25,7 +25,7 @@ pub enum Fault {
     )]
     Archived(String),
     /// An object ends before what was asked of it.
-    #[error("{0}: it was cut off, or is another one than was meant")]
+    #[error("{0}: it is truncated, or was replaced")]
     TooShort(String),
     #[error("{0} is not in the bucket")]
     NotThere(String),

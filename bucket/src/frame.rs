@@ -45,7 +45,9 @@ pub struct Header {
 /// Why bytes are not the object that they should be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    #[error("it has {found} bytes instead of {expected}: it was cut off, or is none of ours")]
+    #[error(
+        "it has {found} bytes instead of {expected}: it is truncated, or was not written by ublkstor"
+    )]
     Length { found: u64, expected: u64 },
     #[error("it is no object of ublkstor")]
     Foreign,

@@ -3,6 +3,7 @@
 use super::JobError;
 use crate::format::{Address, Snapshot, Source, Volume};
 use shardmap::device::SectorSize;
+use std::collections::BTreeMap;
 use uuid::Uuid;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +16,8 @@ pub struct VolumeInfo {
     pub unsupported: Option<String>,
     /// The backup that an instant restore of this volume still reads.
     pub restores_from: Option<Address>,
+    /// For each bucket, the number of the last backup that metad has recorded.
+    pub last_backups: BTreeMap<String, u32>,
 }
 
 /// What metad records about the creator of a snapshot.

@@ -99,7 +99,13 @@ pub async fn create<B: Bucket>(
         volume: options.volume,
     };
     let existing = cluster.snapshots(place.volume).await?;
-    let above = snapshots::highest_number(&repository.name, &existing);
+    let last_recorded = volume
+        .last_backups
+        .get(&repository.name)
+        .copied()
+        .unwrap_or(0);
+    // A number is not used again, even if its backup was deleted or lost.
+    let above = snapshots::highest_number(&repository.name, &existing).max(last_recorded);
     let claim = ClaimRecord {
         claim: runtime.claim("backup create"),
         schedule: options.schedule.clone(),
@@ -115,6 +121,7 @@ pub async fn create<B: Bucket>(
         lease,
         place,
         volume: volume.record,
+        last_recorded,
         snapshot: RefCell::new(None),
     };
     job.run(options).await
@@ -140,6 +147,8 @@ struct CreateJob<'a, B, C, R> {
     lease: Lease<'a, B>,
     place: Place,
     volume: Volume,
+    /// The number of the last backup that metad has recorded, or 0.
+    last_recorded: u32,
     /// The snapshot that this job has created.
     snapshot: RefCell<Option<Snapshot>>,
 }
@@ -209,6 +218,12 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         let backups = self.lease.summaries(cipher).await?;
         if !options.allow_key_change && enabled(Mechanism::KeyCheck) {
             encryption::check(self.repository, self.place, &backups).await?;
+        }
+        if backups.last().map_or(0, |newest| newest.job.number) < self.last_recorded {
+            self.runtime.warning(&format!(
+                "the previous backup, {}@{}, is no longer in bucket {}; unless you deleted it, check the bucket's lifecycle rules",
+                self.volume.name, self.last_recorded, self.repository.name
+            ));
         }
         let previous = self.prepare(&backups, options.full).await?;
         let resumed = matches!(previous.start, Start::Resume(_));

@@ -13,6 +13,8 @@ use uuid::Uuid;
 
 /// How many volumes are looked up concurrently.
 const LOOKUPS_MAX: usize = 8;
+/// How many older records are tried for a volume's name if the newest one cannot be read.
+const OLDER_RECORDS_MAX: usize = 4;
 
 /// `VOLUME[@NUMBER]`. The volume need not exist any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,7 +128,7 @@ impl BackupName {
 #[derive(Clone, Debug)]
 pub struct StoredVolume {
     pub place: Place,
-    /// Its name at its latest backup, or its UUID if that backup cannot be read.
+    /// Its name at its latest readable backup, or its UUID if there is none.
     pub name: String,
     /// The time of its latest backup, or zero if that is unknown.
     newest_unix_ms: u64,
@@ -134,6 +136,8 @@ pub struct StoredVolume {
     unreadable: Option<String>,
     /// `false` if the bucket has only the data of failed or deleted backups.
     has_backups: bool,
+    /// Other volumes in the bucket that had the name by which this one was found.
+    namesakes: Vec<Self>,
 }
 
 impl StoredVolume {
@@ -144,7 +148,42 @@ impl StoredVolume {
             newest_unix_ms: 0,
             unreadable: None,
             has_backups: true,
+            namesakes: Vec::new(),
         }
+    }
+
+    /// A warning for the operator if the name could also have meant an earlier volume.
+    pub fn ambiguity(&self) -> Option<String> {
+        (!self.namesakes.is_empty()).then(|| {
+            format!(
+                "{} is the current volume, {}; the bucket also has backups of other volumes that had this name, which need \
+                 their UUID: {}",
+                self.name,
+                self.place.volume,
+                list_uuids(self.namesakes.clone())
+            )
+        })
+    }
+
+    /// Refuses a backup's name if an earlier volume of the same name has a backup with that number too.
+    pub(super) async fn check_unambiguous(
+        &self,
+        bucket: &impl Bucket,
+        name: &BackupName,
+    ) -> Result<(), JobError> {
+        for other in &self.namesakes {
+            let jobs = complete_jobs(bucket, &other.place).await?;
+            if name
+                .id
+                .is_some_and(|id| jobs.iter().any(|job| id.matches(*job)))
+            {
+                return Err(JobError::Usage(format!(
+                    "{name} is ambiguous; use the UUID of the current volume, {}, or of the earlier one, {}",
+                    self.place.volume, other.place.volume
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Its name, or its UUID if another volume in `all` has the same name.
@@ -186,9 +225,16 @@ async fn with_objects(repository: &Repository<impl Bucket>) -> Result<Vec<Stored
                 newest_unix_ms: point.snapshot.created_unix_ms,
                 ..unnamed
             },
-            Some(Err(why)) => StoredVolume {
-                unreadable: Some(why.to_string()),
-                ..unnamed
+            Some(Err(why)) => match older_point(repository, &place).await? {
+                Some(point) => StoredVolume {
+                    name: point.volume.name,
+                    newest_unix_ms: point.snapshot.created_unix_ms,
+                    ..unnamed
+                },
+                None => StoredVolume {
+                    unreadable: Some(why.to_string()),
+                    ..unnamed
+                },
             },
             None => StoredVolume {
                 has_backups: false,
@@ -199,6 +245,22 @@ async fn with_objects(repository: &Repository<impl Bucket>) -> Result<Vec<Stored
     let places = places(&repository.bucket).await?;
     let found = stream::iter(places).map(look_up).buffered(LOOKUPS_MAX);
     found.try_collect().await
+}
+
+/// The record of a recent backup that can be read, so that one corrupt record does not hide the name of a volume.
+async fn older_point(
+    repository: &Repository<impl Bucket>,
+    place: &Place,
+) -> Result<Option<Point>, JobError> {
+    let Repository { bucket, cipher, .. } = repository;
+    let jobs = complete_jobs(bucket, place).await?;
+    for job in jobs.into_iter().rev().skip(1).take(OLDER_RECORDS_MAX) {
+        let found = stored(bucket, place, job, cipher).await?;
+        if let Some(point) = found.and_then(|backup| backup.point.ok()) {
+            return Ok(Some(point));
+        }
+    }
+    Ok(None)
 }
 
 /// All volumes that have backups in the bucket.
@@ -288,7 +350,11 @@ fn resolve(
         };
     };
     if let Some(found) = all.iter().find(|v| v.place.volume == live.record.id) {
-        return Ok(StoredVolume::new(found.place, live.record.name.clone()));
+        let is_namesake = |v: &&StoredVolume| v.name == wanted && v.place != found.place;
+        return Ok(StoredVolume {
+            namesakes: all.iter().filter(is_namesake).cloned().collect(),
+            ..StoredVolume::new(found.place, live.record.name.clone())
+        });
     }
     let others = named(all, wanted, bucket)?;
     Err(JobError::NotFound(format!(
@@ -308,7 +374,7 @@ fn named(
     all.retain(|volume| volume.name == wanted || Some(volume.place.volume) == uuid);
     if all.is_empty() {
         let but = unreadable.map_or(String::new(), |why| {
-            format!(", but some names cannot be read ({why})")
+            format!(" under that name, but the names of some volumes cannot be read ({why}); check key_file, or use the UUID")
         });
         return Err(JobError::NotFound(format!(
             "bucket {bucket} has no backup of a volume {wanted}{but}; see `ubsctl backup ls --bucket {bucket}`"
@@ -362,6 +428,7 @@ mod test {
             deleted: false,
             unsupported: None,
             restores_from: None,
+            last_backups: Default::default(),
         }
     }
 
@@ -379,6 +446,9 @@ mod test {
         assert_eq!(find(old(), &uuid, &new).unwrap().0, 1);
         let both = || vec![stored(0, 1, "data"), stored(0, 2, "data")];
         assert_eq!(find(both(), "data", &new).unwrap().0, 2);
+        let warning = |all| resolve(all, "data", "site", &new).unwrap().ambiguity();
+        assert!(warning(both()).unwrap().contains(&uuid));
+        assert_eq!(warning(vec![stored(0, 1, "w"), stored(0, 2, "data")]), None);
         // A renamed volume has its old name in the bucket until its next backup.
         let renamed = [live(1, "old"), live(2, "data")];
         assert_eq!(find(both(), "old", &renamed).unwrap(), (1, "old".into()));

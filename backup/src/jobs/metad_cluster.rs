@@ -207,6 +207,11 @@ impl TryFrom<&VolumeView> for VolumeInfo {
             deleted: view.is_deleted(),
             unsupported,
             restores_from: restores_from.transpose().map_err(JobError::Failed)?,
+            last_backups: view
+                .backups
+                .iter()
+                .map(|b| (b.bucket.clone(), b.last_point))
+                .collect(),
         })
     }
 }

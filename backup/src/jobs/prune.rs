@@ -49,6 +49,7 @@ pub async fn delete<C: Cluster>(
         None => None,
     };
     let volume = find::volume_to_change(repository, &name.volume, known.as_ref()).await?;
+    volume.check_unambiguous(&repository.bucket, name).await?;
     let job = DeleteJob {
         repository,
         cluster: cluster.zip(known.as_ref()),

@@ -83,6 +83,33 @@ fn only_the_blocks_of_a_lost_pack_are_sent_again() {
 }
 
 #[test]
+fn a_deleted_backup_is_reported_and_its_number_is_not_used_again() {
+    let world = world();
+    world.back_up();
+    let last = world.back_up().job.number;
+    let bucket = world.repository.name.clone();
+    world.cluster.state().info.last_backups.insert(bucket, last);
+    let name = format!("{}@{last}", world.cluster.id());
+    world.time.run(world.delete(&name)).unwrap();
+    assert_eq!(world.back_up().job.number, last + 1);
+    let warnings = locked(&world.machine.warnings).join("\n");
+    assert!(warnings.contains("is no longer in bucket"), "{warnings}");
+}
+
+#[test]
+fn a_corrupt_record_does_not_hide_older_backups_of_the_name() {
+    let world = world();
+    let first = world.back_up();
+    let second = world.back_up();
+    let record = world.place().name(second.job, Object::Point);
+    world.damage(&record, Damage::Truncate);
+    let name = super::find::full_name(&first.point, first.job.number);
+    let name = name.parse().unwrap();
+    let found = super::find::backup(&world.repository, &name, &[]);
+    assert_eq!(world.time.run(found).unwrap().1.job, first.job);
+}
+
+#[test]
 fn a_lost_map_leads_to_a_full_backup() {
     for damage in Damage::ALL {
         let world = world();

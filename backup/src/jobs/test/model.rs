@@ -117,6 +117,7 @@ impl Model {
                 deleted: false,
                 unsupported: None,
                 restores_from: None,
+                last_backups: Default::default(),
             },
             has_owners: true,
             contents: Contents::new(),

@@ -57,7 +57,7 @@ pub(super) async fn verify(
     let verified = reading(repository, (place, job), "backup verify", work).await?;
     if verified.damaged_parts > 0 {
         return Err(Failure::error(format!(
-            "{name} cannot be restored completely: {} parts of it are damaged, see the objects above; make a new \
+            "{name} cannot be restored completely (damaged parts: {}, listed above); make a new \
              backup with `ubsctl backup create --full`",
             verified.damaged_parts
         )));

@@ -63,6 +63,9 @@ pub(super) async fn run(
     let volumes = views.iter().map(VolumeInfo::try_from);
     let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
     let (volume, stored) = find::backup(repository, &args.point, &volumes).await?;
+    if let Some(warning) = volume.ambiguity() {
+        remark(&format!("ubsctl: {warning}"));
+    }
     let (place, job) = (volume.place, stored.job);
     let point = stored.point?;
     let from = full_name(&point, job.number);
@@ -99,9 +102,8 @@ pub(super) async fn run(
             }
         }
         remark(&format!(
-            "ubsctl: {name} is a new volume and does not inherit schedules, except those that select it by label; to \
-             back it up, run `ubsctl backup schedule {name} --bucket {} --every 1h --keep 24`",
-            repository.name
+            "ubsctl: {name} is a new volume and does not inherit schedules, except those that select it by label; \
+             see `ubsctl schedule ls`"
         ));
         Ok::<_, Failure>(())
     };
