@@ -32,8 +32,10 @@ leader=metad$(ubsctl status | sed -n 's/.*member \([0-9]*\) leads.*/\1/p')
 #             a report to metad every report_interval_ms = 5 s: a timer, an answer, and a message
 #             to the other thread and back for the figures in it
 #   storaged  one client's touches; the same report
-#   metad     raft.heartbeat_ms = 500: the leader has a timer and two answers per beat, a follower the
-#             message, its storing thread's turn, and its own clock; reports of 4 daemons reach the leader
+#   metad     about 2 heartbeats: the leader has a timer and two answers per beat, a follower the
+#             message, its storing thread's turn, and its own clock; reports of 4 daemons reach the leader.
+#             The election rules (ADR 0036) add two timers of raft.heartbeat_ms / 2 = 125 ms each, and
+#             about 6 wake-ups for probes
 # Twice of that is allowed: a wake-up may come in two parts (header and payload, two threads).
 # CPU time is printed, and bounded only so far that polling shows: in emulation, and without
 # optimization, a wake-up costs many times what it costs a real machine.
@@ -43,8 +45,8 @@ awk -v s="$seconds" -v leader="$leader" '
         cpu = ($2 - cpu_ns[$1]) / 1e9; n = $3 - switches[$1]
         if ($1 == "clientd") per_s = 3 * 2 / 7.5 + 4 / 5
         else if ($1 ~ /^storaged/) per_s = 2 / 7.5 + 4 / 5
-        else if ($1 == leader) per_s = 2 * 3 + 4 * 2 / 5
-        else per_s = 2 * 3
+        else if ($1 == leader) per_s = 2 * 3 + 4 * 2 / 5 + 2 * 8 + 6
+        else per_s = 2 * 3 + 2 * 8 + 6
         allowed = int(2 * per_s * s) + 10
         printf "%-10s %7.3f s CPU (%.3f %%) %6d voluntary switches, %d allowed\n", $1, cpu, 100 * cpu / s, n, allowed
         if (n > allowed) bad = bad " " $1 ":switches"
