@@ -153,9 +153,9 @@ fn why_pending(volume: &VolumeView) -> Option<String> {
         .collect();
     (volume.held_by.is_empty() && !offline.is_empty()).then(|| {
         format!(
-            "A snapshot of a detached volume needs every in-sync store, and these are offline: {}. \
-             Start their servers, or attach the volume first (`ubsctl volume attach {} --on HOST`), \
-             which lets the snapshot proceed without them",
+            "A snapshot needs {} in-sync replicas online (min-in-sync), and these stores are offline: {}. \
+             Start their servers, or see `ubsctl volume explain {}`",
+            volume.min_in_sync,
             Vec::from_iter(offline).join(", "),
             volume.name
         )

@@ -193,19 +193,20 @@ fn an_import_under_nohup_survives_sighup() {
 }
 
 #[test]
-fn a_detached_volume_with_an_offline_server_is_exported_once_it_is_attached() {
+fn a_detached_volume_with_an_offline_server_is_exported_if_it_keeps_its_minimum() {
     let cluster = Cluster::start_with("--storageds 3 --store-bytes 256MiB");
     let image = pattern(1, 4 * MIB);
     cluster.import("v", &image);
+    cluster.ok("volume set v --min-in-sync 3");
     cluster.ok("dev kill --dir cluster storaged3");
     // The second export finds the pending snapshot of the first.
     for _ in 0..2 {
         let output = cluster.run("volume export v --to out --timeout 3");
-        expect(&output, 1, "needs every in-sync store");
+        expect(&output, 1, "needs 3 in-sync replicas online");
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert_eq!(stderr.matches("timed out").count(), 1, "{stderr}");
     }
-    cluster.ok("volume attach v --on dev --via nbd --wait");
+    cluster.ok("volume set v --min-in-sync 2");
     assert!(cluster.content("v") == image);
     assert_eq!(cluster.names("snapshot"), [""; 0]);
 }
