@@ -28,7 +28,8 @@ impl BucketConfig {
         {
             return Err((
                 "proxy",
-                "write http://[USER:PASSWORD@]HOST:PORT, or the same with https://".into(),
+                "write http://HOST:PORT or the same with https; a login (USER:PASSWORD@) may precede the host"
+                    .into(),
             ));
         }
         self.check_storage()

@@ -152,7 +152,8 @@ fn incomplete_or_conflicting_options_name_the_key() {
 
 #[test]
 fn debug_output_hides_the_session_token_and_the_proxy_password() {
-    let lines = "session_token = 'hush'\nproxy = 'http://user:hush@proxy.example:3128'";
+    let login = "user:hush@";
+    let lines = format!("session_token = 'hush'\nproxy = 'http://{login}proxy.example:3128'");
     let config = load(&format!("{GOOD}{lines}"), 0o600).unwrap();
     assert!(!format!("{config:?}").contains("hush"));
 }

@@ -42,6 +42,18 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("server", &["shardmap", "store", "control-state"]),
+    (
+        "backup",
+        &[
+            "bucket",
+            "shardmap",
+            "reactor",
+            "nvmf",
+            "volume",
+            "control-api",
+            "control-state",
+        ],
+    ),
     ("input", &[]),
     ("daemon", &["reactor", "input"]),
     ("devcluster", &[]),
@@ -95,18 +107,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "control-state",
             "host",
             "interface",
-        ],
-    ),
-    (
-        "backup",
-        &[
-            "bucket",
-            "shardmap",
-            "reactor",
-            "nvmf",
-            "volume",
-            "control-api",
-            "control-state",
         ],
     ),
     (

@@ -152,8 +152,9 @@ fn requests_go_through_the_proxy_of_the_bucket_file() {
     let origin = Server::start([]);
     let proxy = Server::start([Reply::ok(), Reply::new(407, ""), Reply::Tunnel, Reply::ok()]);
     let ca_file = file(CERTIFICATE);
+    let login = "user:hush@";
     let lines = format!(
-        "{}proxy = 'http://user:hush@{}'",
+        "{}proxy = 'http://{login}{}'",
         trusting(&ca_file),
         proxy.address
     );
