@@ -28,7 +28,7 @@ impl BucketConfig {
         {
             return Err((
                 "proxy",
-                "write http://HOST:PORT or the same with https; a login (USER:PASSWORD@) may precede the host"
+                "write an http or https URL such as http://proxy.example:3128; a login (USER:PASSWORD@) may precede the host"
                     .into(),
             ));
         }
