@@ -13,7 +13,7 @@
 //! void        the job failed, or its backup was deleted      until a sweep has deleted the rest
 //! ```
 //!
-//! A [`Lease`] lets one job at a time change a volume's backups. [`upload`] creates a backup, and a [`Reader`] reads one
+//! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`Reader`] reads one
 //! while a [`Hold`] protects it. [`Lease::mark_deleted`] and [`Lease::sweep`] delete. `docs/formats.md` has the bytes.
 
 mod catalog;

@@ -216,7 +216,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
         self.lease.save_checkpoint(&checkpoint, &self.cipher).await
     }
 
-    /// Commits the backup without checking the base. Jobs use [`super::upload`], which does check it.
+    /// Commits the backup without checking the base. Jobs use [`super::upload()`], which does check it.
     /// When this returns, the backup exists; the caller then calls [`Lease::finish`].
     pub async fn finish(
         mut self,

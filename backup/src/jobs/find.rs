@@ -4,7 +4,9 @@
 //! had the name at its latest backup. Jobs that delete never resolve a name to another cluster's volume.
 
 use super::{Cluster, JobError, Repository, VolumeInfo};
-use crate::format::{Job, Place, Point, Stored, complete_jobs, newest, places, stored};
+use crate::format::{
+    BackupError, Job, Place, Point, Stored, complete_jobs, newest, places, stored,
+};
 use crate::mechanism::{Mechanism, enabled};
 use bucket::Bucket;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -223,6 +225,10 @@ async fn with_objects(repository: &Repository<impl Bucket>) -> Result<Vec<Stored
             Some(Ok(point)) => StoredVolume {
                 name: point.volume.name,
                 newest_unix_ms: point.snapshot.created_unix_ms,
+                ..unnamed
+            },
+            Some(Err(why @ BackupError::Key { .. })) => StoredVolume {
+                unreadable: Some(why.to_string()),
                 ..unnamed
             },
             Some(Err(why)) => match older_point(repository, &place).await? {

@@ -1,7 +1,7 @@
 //! Reads a backup into a new volume, into an image, or only to verify it. Nothing here prints.
 //!
-//! A restore begins with [`plan`], which chooses the options of the volume and checks that its data fits. Then either
-//! [`fill`] writes the data from this process, or [`start_instant`] leaves that to the storage servers
+//! A restore begins with [`plan()`], which chooses the options of the volume and checks that its data fits. Then either
+//! [`fill()`] writes the data from this process, or [`start_instant`] leaves that to the storage servers
 //! ([`crate::instant_restore`]).
 
 mod export;
