@@ -127,7 +127,7 @@ pub fn begin(header: &Header) -> Vec<u8> {
 pub fn finish(mut object: Vec<u8>) -> Bytes {
     let length = (object.len() + END_BYTES) as u64;
     object.extend_from_slice(&length.to_le_bytes());
-    let crc = crc32c::crc32c(&object);
+    let crc = crc_fast::crc32_iscsi(&object);
     object.extend_from_slice(&crc.to_le_bytes());
     object.into()
 }
@@ -145,7 +145,7 @@ pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes)
     let (before, crc) = object.split_last_chunk::<4>().expect("longer than its end");
     let (_, said) = before.split_last_chunk::<8>().expect("longer than its end");
     let expected = u64::from_le_bytes(*said);
-    if crc32c::crc32c(before) != u32::from_le_bytes(*crc) {
+    if crc_fast::crc32_iscsi(before) != u32::from_le_bytes(*crc) {
         // Of one that was cut off the last bytes say nothing.
         return Err(Damage::Checksum);
     }

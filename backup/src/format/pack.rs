@@ -5,8 +5,10 @@ use bucket::frame::END_BYTES;
 use bytes::Bytes;
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 use std::borrow::Cow;
+use std::cell::RefCell;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zstd::bulk::Compressor;
 
 /// Compression must save at least 1/`WORTH` of the size.
 const WORTH: usize = 16;
@@ -56,7 +58,12 @@ pub(super) fn squeeze(bytes: &[u8]) -> (Codec, Vec<u8>) {
         small.len() + bytes.len() / WORTH <= bytes.len()
             && expand(Codec::Zstd, small, bytes.len()).is_some_and(|back| back == bytes)
     };
-    match zstd::bulk::compress(bytes, ZSTD_LEVEL).ok().filter(worth) {
+    thread_local! {
+        /// Creating a context costs about as much as finding that an extent does not compress.
+        static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(ZSTD_LEVEL).ok());
+    }
+    let compressed = COMPRESSOR.with_borrow_mut(|it| it.as_mut()?.compress(bytes).ok());
+    match compressed.filter(worth) {
         Some(small) => (Codec::Zstd, small),
         None => (Codec::Raw, bytes.to_vec()),
     }
@@ -109,7 +116,7 @@ pub(super) fn append(
     let offset = pack.len();
     let (codec, body) = squeeze(data);
     let length = u32::try_from(body.len()).expect("at most an extent");
-    let mut head = FrameHead {
+    let head = FrameHead {
         checksum: 0.into(),
         length: length.into(),
         extent: extent.into(),
@@ -117,10 +124,10 @@ pub(super) fn append(
         codec: (codec as u16).into(),
         reserved: 0.into(),
     };
-    let checksum = crc32c::crc32c(&head.as_bytes()[4..]);
-    head.checksum = crc32c::crc32c_append(checksum, &body).into();
     pack.extend_from_slice(head.as_bytes());
     pack.extend_from_slice(&body);
+    let (checksum, covered) = pack[offset..].split_at_mut(4);
+    checksum.copy_from_slice(&crc_fast::crc32_iscsi(covered).to_le_bytes());
     seal.close_tail(pack, offset);
     Frame {
         extent,
