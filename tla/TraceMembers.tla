@@ -8,7 +8,7 @@
 (* silent.  Every record says what all machines have on their disks after   *)
 (* it, in d: member, machine, lineage, life,   *)
 (* and entries.  The machines, and consensus,  *)
-(* are played by control/node/src/members/test/world.rs.                         *)
+(* are played by control/leader/src/members/test/world.rs.                         *)
 (*                                                                          *)
 (*   action of the model      event        from Members::look, if a leader  *)
 (*                                         has done it                      *)

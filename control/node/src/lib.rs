@@ -1,17 +1,17 @@
 //! A member of metad: Raft, its LMDB store, the RPC server, bootstrap and recovery.
 //!
-//! The replicated state machine is in `control_state`, and the messages and the client are in `control_api`.
-//! The only unsafe code is one call in `raft::env`.
+//! The replicated state machine is in `control_state`, the leader's policy in `control_leader`, and the messages and
+//! the client in `control_api`. The only unsafe code is one call in `raft::env`.
 
 #[cfg(test)]
 #[path = "../../state/src/test/commands.rs"]
 mod any_command;
 mod election;
-mod members;
 mod raft;
 mod server;
 
+pub use control_leader::ClusterHealth;
 pub use server::{
-    ClusterHealth, Image, ImageFacts, Node, NodeConfig, Quorum, RecoverError, Restore,
-    RestoreError, Sealed, StartError, listen, plant, recover,
+    Image, ImageFacts, Node, NodeConfig, Quorum, RecoverError, Restore, RestoreError, Sealed,
+    StartError, listen, plant, recover,
 };

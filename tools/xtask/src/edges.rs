@@ -27,8 +27,18 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("control-state", &["shardmap", "ubs-capnp"]),
     ("control-api", &["shardmap", "ubs-capnp", "control-state"]),
     (
+        "control-leader",
+        &["shardmap", "control-api", "control-state"],
+    ),
+    (
         "control-node",
-        &["shardmap", "ubs-capnp", "control-api", "control-state"],
+        &[
+            "shardmap",
+            "ubs-capnp",
+            "control-api",
+            "control-leader",
+            "control-state",
+        ],
     ),
     (
         "host",
@@ -168,6 +178,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "nvmf",
             "store",
             "volume",
+            "control-api",
+            "control-leader",
             "control-state",
             "host",
             "server",

@@ -8,7 +8,7 @@
 //! * A leader without a connected majority sends no more messages, so that its followers can elect another one.
 //!
 //! The rules only delay or suppress what Raft allows, so safety does not depend on them or on clocks.
-//! This module does no IO; `server/election.rs` runs it. All ids are Raft ids ([`crate::raft::life`]).
+//! This module does no IO; `server/election.rs` runs it. All ids are Raft ids ([`control_leader::members`]).
 
 use crate::raft::progress::Progress;
 use control_api::MemberAddress;

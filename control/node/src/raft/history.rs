@@ -8,6 +8,7 @@ use super::LogId;
 use super::machine::{Meta, SnapshotStore, open_state};
 use super::record::{self, Kind};
 use control_api::wall_clock::unix_ms;
+use control_leader::members::lineage_after;
 use control_state::{ClientId, Command, Envelope, Reply, State, apply};
 use openraft::{BasicNode, Membership, SnapshotMeta, StoredMembership};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,22 +16,11 @@ use std::io;
 use std::path::Path;
 use uuid::Uuid;
 
-/// Of members that may each begin a lineage.
-pub(crate) const SEATS: usize = 8;
-/// Lineages that members may have begun alone since an image was made, and no bucket knows of.
-pub(crate) const LINEAGES_SKIPPED: u16 = 64;
-
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) state: State,
     pub(crate) last: LogId,
     pub(crate) membership: StoredMembership<u64, BasicNode>,
-}
-
-/// The first lineage after another one that a member may begin. Members with different seats never begin the same one.
-pub(crate) fn lineage_after(after: u16, seat: usize) -> Option<u16> {
-    let mut later = after.saturating_add(1)..=u16::MAX;
-    later.find(|lineage| usize::from(*lineage) % SEATS == seat % SEATS)
 }
 
 fn damaged(what: &str) -> io::Error {
@@ -120,6 +110,7 @@ impl History {
 #[cfg(test)]
 mod test {
     use super::*;
+    use control_leader::members::SEATS;
     use openraft::CommittedLeaderId;
 
     fn history() -> History {

@@ -17,7 +17,6 @@ pub(crate) mod cuts;
 pub(crate) mod disk;
 mod env;
 pub(crate) mod history;
-pub(crate) mod life;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod network;

@@ -1,13 +1,13 @@
 //! Raft messages to other members, over Cap'n Proto.
 
 use super::clock::Clock;
-use super::life::Place;
 use super::machine::Machine;
 use super::progress::{Progress, Promises};
 use super::record::{decode, encode};
 use super::{LogId, Raft, TypeConfig, level_of};
 use crate::election::Election;
 use control_api::link::Link;
+use control_leader::members::Place;
 use openraft::error::{
     InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable,
 };

@@ -1,12 +1,8 @@
 //! Answers questions: commands through the log, listings from the state, watches when it changes.
 
-use super::health::Health;
 use super::lists::Rung;
 use super::node::Node;
-use super::page::Page;
 use super::proposals::Unproposed;
-use super::upgrade::Program;
-use super::views::Scene;
 use super::{COMMAND_BYTES_MAX, LOG_FILL_PERCENT_MAX};
 use crate::raft::record;
 use control_api::wall_clock::unix_ms;
@@ -14,9 +10,8 @@ use control_api::{
     Answer, ClusterView, Filter, Listing, Question, Report, Reporter, Resilvers, SchedulesView,
     Versioned,
 };
-use control_state::{
-    ClientId, Command, Envelope, HostId, NewVolume, Refusal, RefusalCode, VolumeChange, fsck,
-};
+use control_leader::{Connection, LeaderView, Page, Program, upgrade};
+use control_state::{ClientId, Command, Envelope, HostId, NewVolume, Refusal, RefusalCode, fsck};
 use futures::future::select_all;
 use shardmap::level::Level;
 use shardmap::units::ServerId;
@@ -27,19 +22,19 @@ use tokio::sync::watch;
 /// Changes within this time travel together to who follows everything.
 const GATHER: Duration = Duration::from_millis(100);
 
-fn resilvers(scene: &Scene<'_>, version: u64) -> Answer {
+fn resilvers(view: &LeaderView<'_>, version: u64) -> Answer {
     Answer::Resilvers(Resilvers {
         version,
-        running: scene.health.running().map(|r| scene.resilver(r)).collect(),
-        history: scene.health.history().map(|r| scene.resilver(r)).collect(),
+        running: view.running_resilvers(),
+        history: view.ended_resilvers(),
     })
 }
 
-fn schedules(scene: &Scene<'_>) -> Answer {
+fn schedules(view: &LeaderView<'_>) -> Answer {
     Answer::Schedules(SchedulesView {
-        level: scene.state.level(),
+        level: view.state.level(),
         now_unix_ms: unix_ms(),
-        list: scene.state.schedules().cloned().collect(),
+        list: view.state.schedules().cloned().collect(),
     })
 }
 
@@ -54,7 +49,7 @@ impl Node {
             if !self.is_leader() {
                 return self.not_leader();
             }
-            if let Err(refusal) = self.check_program(program, &question) {
+            if let Err(refusal) = upgrade::check_program(self.level(), program, &question) {
                 return Answer::Refused(refusal);
             }
         }
@@ -81,9 +76,12 @@ impl Node {
             Question::WatchAttachments { host, after, known } => {
                 self.watch_attachments(host, after, known).await
             }
-            Question::Cluster => self.show(|scene| self.cluster_view(scene)).await,
+            Question::Cluster => self.show(|view| self.cluster_view(view)).await,
             Question::Schedules => self.show(schedules).await,
-            Question::Health => self.show(|scene| scene.health_summary().into()).await,
+            Question::Health => {
+                self.show(|view| view.health_summary(unix_ms()).into())
+                    .await
+            }
             Question::DryRun(commands) => self.dry_run(commands).await,
             Question::Fsck => self.answer_fsck().await,
             Question::Moves {
@@ -91,14 +89,14 @@ impl Node {
                 even,
                 copies,
             } => {
-                self.show(|scene| match scene.moves(&empty, even, copies.clone()) {
+                self.show(|view| match view.moves(&empty, even, copies.clone()) {
                     Ok(moves) => Answer::Moves(moves),
                     Err(refusal) => Answer::Refused(refusal),
                 })
                 .await
             }
-            Question::Plan(new) => self.placed(new, |scene, new| scene.plan(new)).await,
-            Question::Room(new) => self.placed(new, |scene, new| scene.room(new)).await,
+            Question::Plan(new) => self.placed(new, |view, new| view.plan(new)).await,
+            Question::Room(new) => self.placed(new, |view, new| view.room(new)).await,
             Question::Servers(of) => self.list(&of, |s, name, page| s.servers(name, page)).await,
             Question::Stores(of) => self.list(&of, |s, name, page| s.stores(name, page)).await,
             Question::Hosts(of) => self.list(&of, |s, name, page| s.hosts(name, page)).await,
@@ -166,18 +164,9 @@ impl Node {
         (term << 40) + applied + *self.reported.borrow() + 1
     }
 
-    pub(super) fn scene<T>(&self, show: impl FnOnce(&Scene<'_>) -> T) -> T {
-        let (state, health) = (self.machine.state(), self.health.borrow());
-        show(&Scene {
-            state: &state,
-            health: &health,
-            now: self.now(),
-        })
-    }
-
     /// What the state and the reports show now.
-    async fn show(self: &Rc<Self>, look: impl Fn(&Scene<'_>) -> Answer) -> Answer {
-        self.when(true, self.anything(), |node| Some(node.scene(&look)))
+    async fn show(self: &Rc<Self>, look: impl Fn(&LeaderView<'_>) -> Answer) -> Answer {
+        self.when(true, self.anything(), |node| Some(node.with_view(&look)))
             .await
     }
 
@@ -190,7 +179,7 @@ impl Node {
     async fn newer(
         self: &Rc<Self>,
         filter: &Filter,
-        look: impl Fn(&Scene<'_>, u64) -> Answer,
+        look: impl Fn(&LeaderView<'_>, u64) -> Answer,
     ) -> Answer {
         if filter.version != 0 && filter.name.is_empty() {
             // Who follows everything gets several changes at a time.
@@ -198,7 +187,7 @@ impl Node {
         }
         self.when(true, self.anything(), |node| {
             let version = node.version();
-            (version != filter.version).then(|| node.scene(|scene| look(scene, version)))
+            (version != filter.version).then(|| node.with_view(|view| look(view, version)))
         })
         .await
     }
@@ -206,13 +195,13 @@ impl Node {
     async fn list<T>(
         self: &Rc<Self>,
         of: &Listing,
-        look: impl Fn(&Scene<'_>, &str, Page<'_>) -> Option<(Vec<T>, String)>,
+        look: impl Fn(&LeaderView<'_>, &str, Page<'_>) -> Option<(Vec<T>, String)>,
     ) -> Answer
     where
         Answer: From<Versioned<T>>,
     {
         let page = Page::of(of);
-        let listed = |scene: &Scene<'_>, version| match look(scene, &of.filter.name, page) {
+        let listed = |view: &LeaderView<'_>, version| match look(view, &of.filter.name, page) {
             Some((list, next)) => Versioned {
                 version,
                 list,
@@ -244,15 +233,15 @@ impl Node {
     async fn placed<T>(
         self: &Rc<Self>,
         new: NewVolume,
-        look: impl Fn(&Scene<'_>, &NewVolume) -> Result<T, Refusal>,
+        look: impl Fn(&LeaderView<'_>, &NewVolume) -> Result<T, Refusal>,
     ) -> Answer
     where
         Answer: From<T>,
     {
-        self.show(|scene| {
-            let avoid = scene.avoid();
+        self.show(|view| {
+            let avoid = view.avoid();
             let found = look(
-                scene,
+                view,
                 &NewVolume {
                     avoid,
                     ..new.clone()
@@ -325,8 +314,8 @@ impl Node {
         .await
     }
 
-    fn cluster_view(&self, scene: &Scene<'_>) -> Answer {
-        let Some(cluster) = &scene.state.cluster else {
+    fn cluster_view(&self, view: &LeaderView<'_>) -> Answer {
+        let Some(cluster) = &view.state.cluster else {
             return Answer::Unavailable("the cluster has no identity yet".into());
         };
         Answer::Cluster(ClusterView {
@@ -335,9 +324,9 @@ impl Node {
             lineage: cluster.lineage,
             level: cluster.level,
             leader: self.leader().unwrap_or_default(),
-            applied_index: scene.state.applied_index,
+            applied_index: view.state.applied_index,
             members: self.status().members,
-            space: scene.state.space_limits(),
+            space: view.state.space_limits(),
         })
     }
 
@@ -350,57 +339,6 @@ impl Node {
             .cloned()
             .collect();
         (!newer.is_empty() || !wait).then_some(Answer::Events(newer))
-    }
-
-    /// Refuses what only the leader's memory speaks against, and adds what only that knows.
-    fn may_carry_out(
-        self: &Rc<Self>,
-        client: ClientId,
-        command: &mut Command,
-    ) -> Result<(), Refusal> {
-        if let Some(of) = self.registers(command) {
-            self.admit(of, client)?;
-        }
-        if let Command::RegisterStore(new) = command {
-            let refused = self.scene(|scene| scene.may_register(new));
-            if let Err((store, refusal)) = refused {
-                let mut health = self.health.borrow_mut();
-                let news = health.on_copy(self.now(), store, new.server);
-                drop(health);
-                self.tell(news.into_iter().collect());
-                return Err(refusal);
-            }
-        }
-        if let Command::ReportSetBack { store } = command {
-            let now = self.now();
-            self.health.borrow_mut().on_set_back(now, *store);
-            self.scene(|scene| scene.may_disown(*store))?;
-        }
-        if let Command::Maintain {
-            volume, without, ..
-        } = command
-        {
-            *without = self.scene(|scene| {
-                scene.may_maintain(*volume)?;
-                Ok(scene.replaced())
-            })?;
-        }
-        if let Command::DeleteSnapshot { volume, generation } = *command
-            && let Some(later) = self.scene(|scene| scene.deletion_later(volume, generation))
-        {
-            *command = later;
-        }
-        if let Command::PauseServer { silent, .. } = command {
-            *silent = self.scene(|scene| scene.unheard_of());
-        }
-        if let Command::ChangeVolume {
-            volume,
-            change: VolumeChange::Release { host, force: true },
-        } = command
-        {
-            self.scene(|scene| scene.may_take(*volume, *host))?;
-        }
-        Ok(())
     }
 
     async fn carry_out(
@@ -424,7 +362,9 @@ impl Node {
         let Ok(_permit) = self.proposals.try_acquire() else {
             return Answer::Unavailable("too many commands at once".into());
         };
-        if let Err(refusal) = self.may_carry_out(client, &mut command) {
+        let admitted =
+            self.with_policy(|leader, state, now| leader.admit(state, now, client, &mut command));
+        if let Err(refusal) = admitted {
             return Answer::Refused(refusal);
         }
         if let Err(refusal) = self.may_raise(&command).await {
@@ -438,18 +378,6 @@ impl Node {
             Ok(level) => level,
             Err(answer) => return answer,
         };
-        if let Command::CreateVolume(NewVolume { avoid, .. })
-        | Command::RestoreVolume {
-            new: NewVolume { avoid, .. },
-            ..
-        } = &mut command
-        {
-            *avoid = self.scene(|scene| scene.avoid());
-        } else if let Command::CreateClone { avoid, .. } = &mut command
-            && level >= Level(12)
-        {
-            *avoid = self.scene(|scene| scene.silent().collect());
-        }
         let envelope = Envelope {
             level,
             client,
@@ -507,65 +435,19 @@ impl Node {
         }
     }
 
-    /// The daemon that is registered by a command, if it is known already.
-    fn registers(&self, command: &Command) -> Option<Reporter> {
-        let state = self.machine.state();
-        if let Command::RegisterHost(new) = command {
-            let mut hosts = state.hosts.iter();
-            return hosts.find_map(|(id, h)| (h.uuid == new.uuid).then_some(Reporter::Host(*id)));
-        }
-        let Command::RegisterServer(new) = command else {
-            return None;
-        };
-        let mut servers = state.servers.iter();
-        servers.find_map(|(id, s)| (s.uuid == new.uuid).then_some(Reporter::Server(*id)))
-    }
-
-    /// Refuses a process as long as another one with the same identity is alive.
-    fn admit(self: &Rc<Self>, of: Reporter, client: ClientId) -> Result<(), Refusal> {
-        let admitted = self.health.borrow_mut().admit(self.now(), of, client);
-        let Err((silent_ms, news)) = admitted else {
-            return Ok(());
-        };
-        self.tell(news.into_iter().collect());
-        let (_, who) = self.name_of(of);
-        Err(Refusal::new(
-            RefusalCode::StillUsed,
-            format!("{who} is alive as another process, which was heard {silent_ms} ms ago"),
-            "if one of the two machines is a copy of the other, stop the daemon on the copy, empty its data_dir and \
-             give it a name of its own; if that one has just ended, wait",
-        ))
-    }
-
-    fn take_report(
-        self: &Rc<Self>,
-        (connection, program): (u64, &Rc<Program>),
-        report: Report,
-    ) -> Answer {
-        if let Err(why) = Health::check(&report) {
-            return Answer::Refused(Refusal::invalid(why, "report less at a time"));
-        }
-        if let Some(client) = report.client
-            && let Err(refusal) = self.admit(report.from, client)
+    fn take_report(self: &Rc<Self>, (id, program): (u64, &Rc<Program>), report: Report) -> Answer {
+        let has_contents = report.contents.is_some();
+        let connection = Connection { id, program };
+        match self
+            .with_policy(|leader, state, now| leader.on_report(state, now, connection, report))
         {
-            return Answer::Refused(refusal);
+            Ok(is_known) => {
+                if has_contents {
+                    self.bump_reported();
+                }
+                Answer::Reported(is_known)
+            }
+            Err(refusal) => Answer::Refused(refusal),
         }
-        let news = report.contents.is_some();
-        let now = self.now();
-        let (known, transitions) = {
-            let mut health = self.health.borrow_mut();
-            health.on_program(report.from, program);
-            health.on_report(now, connection, report)
-        };
-        if news {
-            self.bump_reported();
-        }
-        // Who is heard of again and again moves no deadline forward.
-        let overdue_at = self.health.borrow().deadline_of_news(now);
-        if self.awaited.get().is_none_or(|at| overdue_at < at) {
-            self.deadline_moved.notify_one();
-        }
-        self.tell(transitions);
-        Answer::Reported(known)
     }
 }

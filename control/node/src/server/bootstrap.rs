@@ -8,11 +8,11 @@
 //! again, and openraft initialises an empty log only.
 
 use super::node::{Node, NodeConfig};
-use crate::raft::life::Place;
 use crate::raft::network::enter;
 use crate::raft::progress::Progress;
 use control_api::link::Link;
 use control_api::{MemberAddress, MemberFacts, Stage};
+use control_leader::members::Place;
 use openraft::BasicNode;
 use std::collections::BTreeMap;
 use std::rc::Rc;

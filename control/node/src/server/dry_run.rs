@@ -37,12 +37,7 @@ impl Node {
 
     /// Adds and checks what only the leader knows, as for a real command, but without changing the leader's memory.
     async fn add_leader_view(self: &Rc<Self>, command: &mut Command) -> Result<(), Refusal> {
-        if let Command::CreateVolume(new) = command {
-            new.avoid = self.scene(|scene| scene.avoid());
-        }
-        if let Command::PauseServer { silent, .. } = command {
-            *silent = self.scene(|scene| scene.unheard_of());
-        }
+        self.with_view(|view| view.complete(command));
         if matches!(command, Command::SetMember { address, .. } if address.is_empty()) {
             self.may_set_member(command).await?;
         }

@@ -1,14 +1,13 @@
-//! Lets another member lead without an election that somebody has to wait for. Who that is, [`crate::members`] decides.
+//! Lets another member lead without an election that somebody has to wait for. Who that is, [`control_leader::members`] decides.
 //!
 //! openraft 0.9 has no such thing. But a leader that is asked for its vote gives it, if it has led for as long as an
 //! election takes: then its successor has two votes, its own and that one.
 
 use super::bootstrap::{ask_lead, connect};
 use super::node::Node;
-use crate::members::{Seen, heir};
-use crate::raft::life::member_of;
 use crate::raft::{Batch, Raft};
 use control_api::{Answer, MemberAddress};
+use control_leader::members::{Seen, member_of, transfer_target};
 use control_state::{Refusal, RefusalCode};
 use openraft::{BasicNode, RaftMetrics, ServerState};
 use std::rc::Rc;
@@ -76,7 +75,7 @@ impl Node {
         seen: &Seen,
         member: Option<u64>,
     ) -> Result<MemberAddress, Refusal> {
-        let heir = heir(seen, member)?;
+        let heir = transfer_target(seen, member)?;
         let to = MemberAddress {
             id: member_of(heir),
             address: seen.nodes[&heir].clone(),
@@ -110,7 +109,7 @@ impl Node {
 
     /// Whoever leads has to have led for so long.
     async fn until_our_vote_is_given(&self) {
-        let since = self.members.borrow().led_since();
+        let since = self.policy.borrow_mut().members().led_since();
         let at = self.instant(since) + self.election();
         tokio::time::sleep_until(at.into()).await;
     }

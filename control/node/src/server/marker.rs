@@ -4,8 +4,8 @@
 //! or it is taken in again. That keeps a member that lost its disk from voting a committed entry
 //! away.
 
-use crate::raft::life::Place;
 use control_api::MemberAddress;
+use control_leader::members::Place;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write as _};

@@ -1,11 +1,12 @@
-//! Keeps the members of metad as they are wanted. What is to be done about them, [`crate::members`] decides.
+//! Keeps the members of metad as they are wanted. What is to be done about them, [`control_leader::members`] decides.
 
 use super::bootstrap::{ask_adopt, ask_facts, connect};
 use super::node::Node;
-use crate::members::{Course, Judged, Seen, Step, may_come, may_leave};
 use crate::raft::Raft;
-use crate::raft::life::{Place, life_of};
 use control_api::{Answer, Doubt, MemberAddress, MemberFacts, MemberStatus, MemberView, Stage};
+use control_leader::members::{
+    Evaluated, MemberState, Place, Seen, Step, life_of, may_come, may_leave,
+};
 use control_state::{Command, Refusal, Subject};
 use openraft::{BasicNode, ChangeMembers};
 use shardmap::level::Level;
@@ -72,7 +73,7 @@ async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
     if node.record_new_addresses(&seen).await {
         return true;
     }
-    let look = node.members.borrow_mut().look(node.now(), &seen);
+    let look = node.policy.borrow_mut().members().poll(node.now(), &seen);
     let is_busy = look.is_busy();
     let Some(step) = look.step else {
         return is_busy;
@@ -102,7 +103,7 @@ async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(
                 .collect();
             ask_adopt(&node.config, &link, &member, at, &all).await
         }
-        Step::Teach(id, address) => {
+        Step::AddLearner(id, address) => {
             let learner = raft.add_learner(id, BasicNode::new(address), false);
             in_time(learner).await
         }
@@ -279,23 +280,23 @@ impl Node {
             return self.not_leader();
         };
         let seen = self.see_members(&raft).await;
-        let look = self.members.borrow_mut().look(self.now(), &seen);
-        let view = |judged| self.view(&seen, judged);
+        let look = self.policy.borrow_mut().members().poll(self.now(), &seen);
+        let view = |member| self.view(&seen, member);
         Answer::Members(look.members.into_iter().map(view).collect())
     }
 
-    fn view(&self, seen: &Seen, judged: Judged) -> MemberView {
-        let Judged { at, id, course } = judged;
+    fn view(&self, seen: &Seen, member: Evaluated) -> MemberView {
+        let Evaluated { at, id, state } = member;
         let role = match id {
             Some(id) if id == seen.us => "leader",
             Some(id) if seen.votes(id) => "follower",
             Some(_) => "learner",
             None => "waiting",
         };
-        let note = if matches!(course, Course::Empty(_)) && self.level() < SINCE {
+        let note = if matches!(state, MemberState::Empty(_)) && self.level() < SINCE {
             "is empty, and is taken in when the upgrade is finished".into()
         } else {
-            course.to_string()
+            state.to_string()
         };
         let facts = seen.answers.get(&at.address);
         let note = match facts.map(|facts| (facts.stage, facts.doubt)) {
@@ -333,7 +334,10 @@ impl Node {
         }
         let there = self.facts_at(address.clone()).await;
         may_come(&seen, (*member, address), there.as_ref())?;
-        self.members.borrow_mut().hear_wish(*member, there.as_ref());
+        self.policy
+            .borrow_mut()
+            .members()
+            .on_request(*member, there.as_ref());
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! A member of metad: consensus, RPC, and what the leader keeps in memory.
+//! A member of metad: consensus, RPC, and the driver of the leader's policy.
 
 mod answer;
 mod bootstrap;
@@ -8,34 +8,23 @@ mod duties;
 mod election;
 mod forgotten;
 mod handover;
-mod health;
 mod image;
-mod kept;
 mod lists;
-mod maintenance;
 mod marker;
 mod members;
 mod monitoring;
-mod mover;
 mod node;
-mod page;
-mod pauses;
 mod planted;
 mod proof;
 mod proposals;
 mod recover;
 mod renumber;
-mod replacement;
 mod restore;
 mod rpc;
-mod set_back;
-mod trash;
 mod upgrade;
-mod views;
 
 pub use election::Quorum;
 pub use image::Sealed;
-pub use monitoring::ClusterHealth;
 pub use node::{Node, NodeConfig, StartError};
 pub use planted::plant;
 pub use recover::{RecoverError, recover};
@@ -54,9 +43,3 @@ const PROPOSALS_MAX: usize = 1024;
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
 /// Commands are refused when the log's map is this full; votes, appends and purges go on.
 const LOG_FILL_PERCENT_MAX: u8 = 75;
-/// Most stores, volumes or resilvers in one report.
-const REPORT_ITEMS_MAX: usize = 4096;
-/// Most text of one report item, bytes.
-const REPORT_TEXT_MAX: usize = 512;
-/// Ended resilvers that are remembered.
-const RESILVER_HISTORY_MAX: usize = 256;

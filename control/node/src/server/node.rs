@@ -3,22 +3,21 @@
 use super::directory::{Directory, progress, put_aside};
 use super::election::{self, Elections};
 use super::forgotten::{forgotten, set_back};
-use super::health::Health;
 use super::lists::Lists;
 use super::marker::Marker;
 use super::members::LeftOut;
 use super::proof::Proofs;
 use super::proposals::Proposals;
-use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, duties, members, rpc, upgrade, views};
-use crate::members::Members;
+use super::{PROPOSALS_MAX, TOOLS_MAX, bootstrap, duties, members, rpc, upgrade};
 use crate::raft::Raft;
 use crate::raft::clock::Clock;
-use crate::raft::life::{Place, id_of, member_of};
 use crate::raft::log::LogStore;
 use crate::raft::machine::Machine;
 use crate::raft::network::Network;
 use crate::raft::progress::{Progress, Promises};
 use control_api::{BackupView, Doubt, MemberAddress, MemberFacts, MemberStatus, Stage};
+use control_leader::members::{Place, id_of, member_of};
+use control_leader::{Leader, backup_view};
 use control_state::ClientId;
 use openraft::{ServerState, SnapshotPolicy};
 use shardmap::level::Level;
@@ -78,6 +77,7 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// The usual times and sizes.
     pub fn new(id: u64, data_dir: impl Into<PathBuf>, members: Vec<MemberAddress>) -> Self {
+        let leader = control_leader::Config::default();
         Self {
             id,
             data_dir: data_dir.into(),
@@ -89,11 +89,19 @@ impl NodeConfig {
             snapshot_entries: 5_000,
             log_map_bytes: 2 << 30,
             state_map_bytes: 4 << 30,
-            suspect_after_ms: 12_000,
-            offline_after_ms: 30_000,
-            rejoin_after_ms: 60_000,
+            suspect_after_ms: leader.suspect_after_ms,
+            offline_after_ms: leader.offline_after_ms,
+            rejoin_after_ms: leader.rejoin_after_ms,
             asks_before_it_begins: false,
             levels: Level::FIRST..=Level::NEWEST,
+        }
+    }
+
+    pub(super) const fn leader(&self) -> control_leader::Config {
+        control_leader::Config {
+            suspect_after_ms: self.suspect_after_ms,
+            offline_after_ms: self.offline_after_ms,
+            rejoin_after_ms: self.rejoin_after_ms,
         }
     }
 }
@@ -142,16 +150,15 @@ fn remedy(found: Level, known: &RangeInclusive<Level>) -> String {
 pub struct Node {
     pub(super) config: NodeConfig,
     pub(super) machine: Machine,
-    pub(super) health: RefCell<Health>,
+    /// The leader's policy and memory. It is replaced whenever this member starts to lead.
+    pub(super) policy: RefCell<Leader>,
     /// Places for connections that are not of daemons.
     pub(super) tools: Arc<Semaphore>,
     /// What the leader has told daemons.
     pub(super) lists: RefCell<Lists>,
     /// Grows whenever the leader's memory changes.
     pub(super) reported: watch::Sender<u64>,
-    /// When a report will be overdue, as far as the task knows that watches for that.
-    pub(super) awaited: Cell<Option<Moment>>,
-    /// Wakes it.
+    /// Wakes the task that runs the leader's duties.
     pub(super) deadline_moved: Notify,
     pub(super) proposals: Semaphore,
     pub(super) waiting: Proposals,
@@ -165,8 +172,6 @@ pub struct Node {
     pub(super) left_out: RefCell<Option<LeftOut>>,
     /// Or why it must not begin a cluster.
     pub(super) may_begin: RefCell<Result<(), String>>,
-    /// What the leader remembers of the members.
-    pub(super) members: RefCell<Members>,
     /// Rung when somebody wants something else of them.
     pub(super) member_wanted: Notify,
     /// Whoever changes them, or lets another one lead, does it alone.
@@ -208,14 +213,13 @@ impl Node {
             was_set_back,
         } = open_remembered(&config).await?;
         let place = marker.map_or(Place::first(Uuid::nil()), |m| m.place());
-        let health = Health::new(config.suspect_after_ms, config.offline_after_ms);
+        let clock = Clock::start();
         let node = Rc::new(Self {
             machine,
-            health: RefCell::new(health),
+            policy: RefCell::new(Leader::new(config.leader(), clock.now())),
             tools: Arc::new(Semaphore::new(TOOLS_MAX)),
             lists: RefCell::default(),
             reported: watch::Sender::new(0),
-            awaited: Cell::new(None),
             deadline_moved: Notify::new(),
             proposals: Semaphore::new(PROPOSALS_MAX),
             waiting: Proposals::default(),
@@ -229,7 +233,6 @@ impl Node {
             } else {
                 Ok(())
             }),
-            members: RefCell::new(Members::new(config.rejoin_after_ms)),
             member_wanted: Notify::new(),
             changing: Mutex::new(()),
             writing: RwLock::new(()),
@@ -247,7 +250,7 @@ impl Node {
             place: Rc::new(Cell::new(place)),
             raft: RefCell::new(None),
             raft_started: watch::Sender::new(false),
-            clock: Clock::start(),
+            clock,
             tasks: RefCell::new(JoinSet::new()),
             config,
         });
@@ -474,7 +477,7 @@ impl Node {
         let state = self.machine.state();
         let volumes = state.volumes.values().filter(|volume| !volume.is_deleted());
         let all = volumes.flat_map(|volume| {
-            let backups = volume.backups.iter().map(views::backups);
+            let backups = volume.backups.iter().map(backup_view);
             backups.map(|view| (volume.name.clone(), view))
         });
         all.filter(|(_, view)| view.every_s > 0).collect()

@@ -1,9 +1,8 @@
 //! Replaces the replicated address of a member that answers only at the address in the configuration.
 
 use super::node::Node;
-use crate::members::Seen;
-use crate::raft::life::member_of;
 use control_api::MemberAddress;
+use control_leader::members::{Seen, member_of};
 use control_state::Command;
 use std::rc::Rc;
 

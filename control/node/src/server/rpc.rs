@@ -2,10 +2,8 @@
 
 use super::election::RAFT_HANGS;
 use super::node::Node;
-use super::upgrade::Program;
 use super::{CONNECTIONS_MAX, QUESTIONS_PER_CONNECTION_MAX, TOOLS_MAX};
 use crate::raft::Raft;
-use crate::raft::life::{Place, is_for, life_of};
 use crate::raft::network::{
     deny_vote, level_of_protocol, read_append, read_vote, take_append, take_snapshot, take_vote,
 };
@@ -16,6 +14,8 @@ use capnp_rpc::rpc_twoparty_capnp::Side;
 use capnp_rpc::{RpcSystem, twoparty};
 use control_api::link::{halves, server_reader_options, tune};
 use control_api::{Answer, MemberAddress, Question};
+use control_leader::Program;
+use control_leader::members::{Place, is_for, life_of};
 use shardmap::level::Level;
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -73,11 +73,7 @@ pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
                 tracing::info!(%peer, error = %e, "connection closed");
             }
             open.set(open.get() - 1);
-            let lost = served.health.borrow_mut().on_connection_lost(id);
-            if served.is_leader() {
-                served.tell(lost);
-                served.deadline_moved.notify_one();
-            }
+            served.with_policy(|leader, _, _| leader.on_disconnect(id));
         });
     }
 }

@@ -98,7 +98,7 @@ const SOURCES: &[Source] = &[
     Source {
         module: "TraceMembers",
         runs: "members",
-        maker: Maker::test("control_node", "runs_of_members_are_recorded"),
+        maker: Maker::test("control_leader", "runs_of_members_are_recorded"),
         others: false,
         tampers: &[MEMBER_TAMPERS],
     },

@@ -1,9 +1,7 @@
-//! What daemons reported to this leader: kept in memory, gone with its term.
-//!
-//! Time comes in as an argument; nothing here waits or sends.
+//! What daemons have reported to this leader. It is kept in memory only, and lost when the term ends.
 
-use super::upgrade::Program;
-use super::{REPORT_ITEMS_MAX, REPORT_TEXT_MAX, RESILVER_HISTORY_MAX};
+use crate::Program;
+use crate::events::Event;
 use control_api::{
     Liveness, Report, ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreHealth,
     StoreReport, VolumeReport,
@@ -15,9 +13,9 @@ use std::rc::Rc;
 use uuid::Uuid;
 
 #[derive(Debug)]
-struct Heard {
+struct LastReport {
     run: Uuid,
-    /// When this run was heard of first.
+    /// When this process first reported.
     began: Moment,
     client: Option<ClientId>,
     turn: u64,
@@ -27,63 +25,54 @@ struct Heard {
     liveness: Liveness,
 }
 
-/// Something worth a line in the event log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Transition {
-    /// A daemon is heard of again, overdue, or given up.
-    Liveness(Reporter, Liveness),
-    ResilverBegan(ResilverReport),
-    ResilverEnded(ResilverReport),
-    /// Another process with the identity of a daemon that is alive was refused.
-    TwinRefused(Reporter),
-    /// A server was refused a store that another one serves.
-    CopyRefused(StoreId, ServerId),
-    /// Others begin to take the place of a store.
-    Replaced(StoreId),
-}
+/// The most stores, volumes or resilvers in one report.
+const REPORT_ITEMS_MAX: usize = 4096;
+/// The longest text of one report item, in bytes.
+const REPORT_TEXT_MAX: usize = 512;
+/// How many ended resilvers the leader remembers.
+const RESILVER_HISTORY_MAX: usize = 256;
 
-/// For so long a store counts as set back, or as copied, after it has asked; it asks again after a minute at the
-/// latest.
-const ASKED_MS: u64 = 150_000;
+/// How long a store counts as reverted, or as copied, after its request. Its storaged retries at least once a minute.
+const RETRYING_MS: u64 = 150_000;
 
-/// For so long a volume does not go back to a store that had no room for it.
+/// How long a volume is not moved again to a store that had no free capacity for it.
 const TOO_SMALL_MS: u64 = 24 * 3_600_000;
 
-/// Within this time every store has said how full it is, and what its slices hold.
+/// Every store reports its usage, and that of its slices, within this time.
 const MOVED_MS: u64 = 30_000;
 
-/// For so long a copy is expected to go on after its last word: its client restarts, or another one takes over.
-const GIVEN_MS: u64 = 10 * 60_000;
+/// How long a resilver is assumed to continue after its last report, while its daemon restarts or another takes over.
+const RESILVER_TIMEOUT_MS: u64 = 10 * 60_000;
 
 /// The leader's memory.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(crate) struct Health {
     suspect_after_ms: u64,
     offline_after_ms: u64,
     since: Moment,
-    heard: BTreeMap<Reporter, Heard>,
+    reports: BTreeMap<Reporter, LastReport>,
     programs: BTreeMap<Reporter, Rc<Program>>,
-    /// Processes that were refused last for having the identity of a daemon that is alive.
+    /// The last process that was refused for using the identity of each live daemon.
     twins: BTreeMap<Reporter, ClientId>,
     history: VecDeque<ResilverReport>,
-    /// When stores that were set back asked last what of them is lost.
+    /// When each store last reported that it was reverted to an old image.
     set_back: BTreeMap<StoreId, Moment>,
-    /// Who was refused a store that another server serves, and when.
+    /// Which server offered a copy of a store that another server serves, and when.
     copies: BTreeMap<StoreId, (ServerId, Moment)>,
-    /// Since when stores are away.
-    away: BTreeMap<StoreId, Moment>,
-    /// Those whose place others take.
+    /// Since when each store has been offline.
+    offline: BTreeMap<StoreId, Moment>,
+    /// The stores that are being replaced.
     replaced: BTreeSet<StoreId>,
-    /// When stores last had no room for a volume that was to move there.
+    /// When a store last had no free capacity for a volume that was moving to it.
     too_small: BTreeMap<(VolumeId, StoreId), Moment>,
-    /// When volumes were last seen to get another store, or to leave one.
+    /// When each volume was last seen moving.
     moved: BTreeMap<VolumeId, Moment>,
-    /// What a store of a volume was being given, and when that was said last.
-    given: BTreeMap<VolumeId, (Generation, Moment)>,
+    /// The generation that each volume's resilver was copying, and when that was last reported.
+    resilvering: BTreeMap<VolumeId, (Generation, Moment)>,
 }
 
 impl Health {
-    pub(super) fn new(suspect_after_ms: u64, offline_after_ms: u64) -> Self {
+    pub(crate) fn new(suspect_after_ms: u64, offline_after_ms: u64) -> Self {
         assert!(suspect_after_ms < offline_after_ms);
         Self {
             suspect_after_ms,
@@ -92,126 +81,117 @@ impl Health {
         }
     }
 
-    /// A new term as leader begins with nothing.
-    pub(super) fn begin(&mut self, now: Moment) {
+    /// Forgets everything, and starts all timeouts at `now`.
+    pub(crate) fn begin(&mut self, now: Moment) {
+        *self = Self::new(self.suspect_after_ms, self.offline_after_ms);
         self.since = now;
-        self.heard.clear();
-        self.programs.clear();
-        self.twins.clear();
-        self.history.clear();
-        self.set_back.clear();
-        self.copies.clear();
-        self.away.clear();
-        self.replaced.clear();
-        self.too_small.clear();
-        self.moved.clear();
-        self.given.clear();
     }
 
-    /// The generation that a store of a volume is being given.
-    pub(super) fn given(&self, now: Moment, volume: VolumeId) -> Option<Generation> {
-        let (generation, at) = self.given.get(&volume)?;
-        (now < at.plus_ms(GIVEN_MS)).then_some(*generation)
+    /// The generation that the volume's resilver is copying.
+    pub(crate) fn resilver_generation(&self, now: Moment, volume: VolumeId) -> Option<Generation> {
+        let (generation, at) = self.resilvering.get(&volume)?;
+        (now < at.plus_ms(RESILVER_TIMEOUT_MS)).then_some(*generation)
     }
 
-    /// Whether a copy may go on that only the leader before has heard of.
-    pub(super) fn may_not_know_of_copies(&self, now: Moment) -> bool {
-        now < self.since.plus_ms(GIVEN_MS)
+    /// Whether a resilver may be running that was reported only to the previous leader.
+    pub(crate) fn may_have_unreported_resilvers(&self, now: Moment) -> bool {
+        now < self.since.plus_ms(RESILVER_TIMEOUT_MS)
     }
 
-    pub(super) fn forget_copies(&mut self, now: Moment) {
-        self.given.retain(|_, (_, at)| now < at.plus_ms(GIVEN_MS));
+    pub(crate) fn expire_resilvers(&mut self, now: Moment) {
+        self.resilvering
+            .retain(|_, (_, at)| now < at.plus_ms(RESILVER_TIMEOUT_MS));
     }
 
-    pub(super) fn note_moving(&mut self, now: Moment, moving: Vec<VolumeId>) {
+    pub(crate) fn note_moving(&mut self, now: Moment, moving: Vec<VolumeId>) {
         self.moved.retain(|_, at| now < at.plus_ms(MOVED_MS));
         self.moved.extend(moving.into_iter().map(|id| (id, now)));
     }
 
-    /// Volumes that have moved since stores have said for certain how full they are.
-    pub(super) fn moved(&self) -> BTreeSet<VolumeId> {
+    /// The volumes that moved so recently that the stores' usage reports may not include the move.
+    pub(crate) fn moved(&self) -> BTreeSet<VolumeId> {
         self.moved.keys().copied().collect()
     }
 
-    pub(super) fn note_too_small(&mut self, now: Moment, found: Vec<(VolumeId, StoreId)>) {
+    pub(crate) fn note_too_small(&mut self, now: Moment, found: Vec<(VolumeId, StoreId)>) {
         self.too_small
             .retain(|_, at| now < at.plus_ms(TOO_SMALL_MS));
         self.too_small.extend(found.into_iter().map(|of| (of, now)));
     }
 
-    pub(super) fn too_small(&self, now: Moment) -> BTreeSet<(VolumeId, StoreId)> {
-        let lately = self.too_small.iter();
-        let lately = lately.filter(|(_, at)| now < at.plus_ms(TOO_SMALL_MS));
-        lately.map(|(of, _)| *of).collect()
+    pub(crate) fn too_small(&self, now: Moment) -> BTreeSet<(VolumeId, StoreId)> {
+        let recent = self.too_small.iter();
+        let recent = recent.filter(|(_, at)| now < at.plus_ms(TOO_SMALL_MS));
+        recent.map(|(of, _)| *of).collect()
     }
 
-    /// These stores are away now, and no others.
-    pub(super) fn note_away(&mut self, now: Moment, away: &BTreeSet<StoreId>) {
-        self.away.retain(|store, _| away.contains(store));
-        for store in away {
-            self.away.entry(*store).or_insert(now);
+    /// Records the complete set of stores that are offline now.
+    pub(crate) fn note_offline(&mut self, now: Moment, offline: &BTreeSet<StoreId>) {
+        self.offline.retain(|store, _| offline.contains(store));
+        for store in offline {
+            self.offline.entry(*store).or_insert(now);
         }
     }
 
-    /// Stores that are away, and for how many nanoseconds.
-    pub(super) fn away(&self, now: Moment) -> impl Iterator<Item = (StoreId, u64)> + '_ {
-        let away = self.away.iter();
-        away.map(move |(store, since)| (*store, now.since_ns(*since)))
+    /// The offline stores, each with the nanoseconds that it has been offline.
+    pub(crate) fn offline(&self, now: Moment) -> impl Iterator<Item = (StoreId, u64)> + '_ {
+        let offline = self.offline.iter();
+        offline.map(move |(store, since)| (*store, now.since_ns(*since)))
     }
 
-    pub(super) fn away_ns(&self, now: Moment, store: StoreId) -> u64 {
-        let since = self.away.get(&store);
+    pub(crate) fn offline_ns(&self, now: Moment, store: StoreId) -> u64 {
+        let since = self.offline.get(&store);
         since.map_or(0, |since| now.since_ns(*since))
     }
 
-    /// Others take the place of these stores, and of no others; those of which that is new.
-    pub(super) fn note_replaced(&mut self, replaced: &BTreeSet<StoreId>) -> Vec<StoreId> {
+    /// Records the complete set of stores that are being replaced, and returns the new ones.
+    pub(crate) fn note_replaced(&mut self, replaced: &BTreeSet<StoreId>) -> Vec<StoreId> {
         let new = replaced.difference(&self.replaced).copied().collect();
         self.replaced.clone_from(replaced);
         new
     }
 
-    /// A server is refused a store that another one serves: what to note, if that is new.
-    pub(super) fn on_copy(
+    /// Records that a server offered a copy of a store. Returns an event unless that is known already.
+    pub(crate) fn on_copy(
         &mut self,
         now: Moment,
         store: StoreId,
         server: ServerId,
-    ) -> Option<Transition> {
+    ) -> Option<Event> {
         let known = self.copy_at(now, store) == Some(server);
         self.copies.insert(store, (server, now));
-        (!known).then_some(Transition::CopyRefused(store, server))
+        (!known).then_some(Event::CopyRefused(store, server))
     }
 
-    /// The server that was refused the store lately.
-    pub(super) fn copy_at(&self, now: Moment, store: StoreId) -> Option<ServerId> {
+    /// The server that recently offered a copy of the store.
+    pub(crate) fn copy_at(&self, now: Moment, store: StoreId) -> Option<ServerId> {
         let (server, at) = self.copies.get(&store)?;
-        (now < at.plus_ms(ASKED_MS)).then_some(*server)
+        (now < at.plus_ms(RETRYING_MS)).then_some(*server)
     }
 
-    /// A store that was set back asks what of it is lost.
-    pub(super) fn on_set_back(&mut self, now: Moment, store: StoreId) {
+    /// Records that a store reported being reverted to an old image.
+    pub(crate) fn on_set_back(&mut self, now: Moment, store: StoreId) {
         self.set_back.insert(store, now);
     }
 
-    /// Whether it asked so lately that it would ask again.
-    pub(super) fn was_set_back(&self, now: Moment, store: StoreId) -> bool {
+    /// Whether the store reported that recently enough to be still retrying.
+    pub(crate) fn was_set_back(&self, now: Moment, store: StoreId) -> bool {
         let asked = self.set_back.get(&store);
-        asked.is_some_and(|at| now < at.plus_ms(ASKED_MS))
+        asked.is_some_and(|at| now < at.plus_ms(RETRYING_MS))
     }
 
-    /// A daemon reports over a connection of this program.
-    pub(super) fn on_program(&mut self, of: Reporter, program: &Rc<Program>) {
+    /// Records which program a daemon runs.
+    pub(crate) fn on_program(&mut self, of: Reporter, program: &Rc<Program>) {
         self.programs.insert(of, Rc::clone(program));
     }
 
     /// The program that reported last as this daemon.
-    pub(super) fn program(&self, of: Reporter) -> Option<&Program> {
+    pub(crate) fn program(&self, of: Reporter) -> Option<&Program> {
         self.programs.get(&of).map(Rc::as_ref)
     }
 
-    /// Why a report cannot be taken, if so.
-    pub(super) fn check(report: &Report) -> Result<(), String> {
+    /// Checks a report against the size limits.
+    pub(crate) fn check(report: &Report) -> Result<(), String> {
         let Some(c) = &report.contents else {
             return Ok(());
         };
@@ -238,33 +218,33 @@ impl Health {
         Ok(())
     }
 
-    /// Whether a process may act as a daemon: not while another one with the same identity is alive, as when a
-    /// machine was copied. The error tells for how long that was not heard, in milliseconds, and what to note.
-    pub(super) fn admit(
+    /// Refuses a process while another one with the same identity is alive, as happens when a machine was copied. The
+    /// error holds the milliseconds since that one last reported, and an event if the refusal is new.
+    pub(crate) fn admit(
         &mut self,
         now: Moment,
         of: Reporter,
         client: ClientId,
-    ) -> Result<(), (u64, Option<Transition>)> {
-        let Some(heard) = self.heard.get(&of) else {
+    ) -> Result<(), (u64, Option<Event>)> {
+        let Some(last) = self.reports.get(&of) else {
             return Ok(());
         };
-        let other = heard.client.is_some_and(|known| known != client);
-        if !other || heard.liveness != Liveness::Online {
+        let other = last.client.is_some_and(|known| known != client);
+        if !other || last.liveness != Liveness::Online {
             return Ok(());
         }
         let is_new = self.twins.insert(of, client) != Some(client);
-        let silent_ms = now.since_ns(heard.at) / 1_000_000;
-        Err((silent_ms, is_new.then_some(Transition::TwinRefused(of))))
+        let silent_ms = now.since_ns(last.at) / 1_000_000;
+        Err((silent_ms, is_new.then_some(Event::TwinRefused(of))))
     }
 
-    /// Takes a report. The first result is false if its contents are wanted.
-    pub(super) fn on_report(
+    /// Records a report. The first result is false if the daemon must send the full contents again.
+    pub(crate) fn on_report(
         &mut self,
         now: Moment,
         connection: u64,
         report: Report,
-    ) -> (bool, Vec<Transition>) {
+    ) -> (bool, Vec<Event>) {
         let Report {
             from,
             run,
@@ -272,44 +252,44 @@ impl Health {
             turn,
             contents,
         } = report;
-        let mut transitions = Vec::new();
+        let mut events = Vec::new();
         let Some(contents) = contents else {
-            let Some(heard) = self
-                .heard
+            let Some(last) = self
+                .reports
                 .get_mut(&from)
                 .filter(|h| h.run == run && h.turn == turn)
             else {
-                return (false, transitions);
+                return (false, events);
             };
-            heard.at = now;
-            heard.connection = connection;
-            if heard.liveness != Liveness::Online {
-                heard.liveness = Liveness::Online;
-                transitions.push(Transition::Liveness(from, Liveness::Online));
+            last.at = now;
+            last.connection = connection;
+            if last.liveness != Liveness::Online {
+                last.liveness = Liveness::Online;
+                events.push(Event::Liveness(from, Liveness::Online));
             }
-            return (true, transitions);
+            return (true, events);
         };
-        let before = self.heard.remove(&from);
+        let before = self.reports.remove(&from);
         if let Some(before) = &before {
             if before.liveness != Liveness::Online {
-                transitions.push(Transition::Liveness(from, Liveness::Online));
+                events.push(Event::Liveness(from, Liveness::Online));
             }
-            transitions.extend(resilver_steps(&before.contents, &contents));
+            events.extend(resilver_events(&before.contents, &contents));
         }
         for resilver in &contents.resilvers {
             if resilver.outcome != ResilverOutcome::Running {
                 self.remember(*resilver);
             } else if resilver.generation > Generation(0) {
-                let given = (resilver.generation, now);
-                self.given.insert(resilver.volume, given);
+                let resilvering = (resilver.generation, now);
+                self.resilvering.insert(resilver.volume, resilvering);
             }
         }
         let liveness = Liveness::Online;
         let same_run = before.filter(|before| before.run == run);
         let began = same_run.map_or(now, |before| before.began);
-        self.heard.insert(
+        self.reports.insert(
             from,
-            Heard {
+            LastReport {
                 run,
                 began,
                 client,
@@ -320,7 +300,7 @@ impl Health {
                 liveness,
             },
         );
-        (true, transitions)
+        (true, events)
     }
 
     fn remember(&mut self, ended: ResilverReport) {
@@ -333,24 +313,24 @@ impl Health {
         }
     }
 
-    /// Daemons whose last word came over this connection are suspect at once.
-    pub(super) fn on_connection_lost(&mut self, connection: u64) -> Vec<Transition> {
+    /// Marks the daemons that last reported over this connection as suspect.
+    pub(crate) fn on_connection_lost(&mut self, connection: u64) -> Vec<Event> {
         let lost = self
-            .heard
+            .reports
             .iter_mut()
             .filter(|(_, h)| h.connection == connection && h.liveness == Liveness::Online);
-        lost.map(|(from, heard)| {
-            heard.liveness = Liveness::Suspect;
-            Transition::Liveness(*from, Liveness::Suspect)
+        lost.map(|(from, last)| {
+            last.liveness = Liveness::Suspect;
+            Event::Liveness(*from, Liveness::Suspect)
         })
         .collect()
     }
 
-    /// Reports that are overdue by now.
-    pub(super) fn on_time(&mut self, now: Moment) -> Vec<Transition> {
-        let mut transitions = Vec::new();
-        for (from, heard) in &mut self.heard {
-            let silent = now.since_ns(heard.at);
+    /// Marks the daemons whose reports are overdue as suspect or offline.
+    pub(crate) fn on_time(&mut self, now: Moment) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (from, last) in &mut self.reports {
+            let silent = now.since_ns(last.at);
             let due = if silent >= self.offline_after_ms * 1_000_000 {
                 Liveness::Offline
             } else if silent >= self.suspect_after_ms * 1_000_000 {
@@ -358,38 +338,38 @@ impl Health {
             } else {
                 continue;
             };
-            if due > heard.liveness {
-                heard.liveness = due;
-                transitions.push(Transition::Liveness(*from, due));
+            if due > last.liveness {
+                last.liveness = due;
+                events.push(Event::Liveness(*from, due));
             }
         }
-        transitions
+        events
     }
 
     /// When [`Self::on_time`] has something to do next.
-    pub(super) fn next_deadline(&self) -> Option<Moment> {
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
         let due = self
-            .heard
+            .reports
             .values()
-            .filter_map(|heard| match heard.liveness {
+            .filter_map(|last| match last.liveness {
                 Liveness::Online | Liveness::Unknown => {
-                    Some(heard.at.plus_ms(self.suspect_after_ms))
+                    Some(last.at.plus_ms(self.suspect_after_ms))
                 }
-                Liveness::Suspect => Some(heard.at.plus_ms(self.offline_after_ms)),
+                Liveness::Suspect => Some(last.at.plus_ms(self.offline_after_ms)),
                 Liveness::Offline => None,
             });
         due.min()
     }
 
-    /// When a daemon that is heard of now is overdue, if nothing more is heard of it.
-    pub(super) const fn deadline_of_news(&self, now: Moment) -> Moment {
+    /// When a daemon that reports now becomes suspect, unless it reports again.
+    pub(crate) const fn suspect_at(&self, now: Moment) -> Moment {
         now.plus_ms(self.suspect_after_ms)
     }
 
-    /// How alive a daemon is. One that a leader has never heard of is given time first.
-    pub(super) fn liveness(&self, now: Moment, of: Reporter) -> Liveness {
-        match self.heard.get(&of) {
-            Some(heard) => heard.liveness,
+    /// A daemon that has never reported to this leader is unknown until the offline timeout expires.
+    pub(crate) fn liveness(&self, now: Moment, of: Reporter) -> Liveness {
+        match self.reports.get(&of) {
+            Some(last) => last.liveness,
             None if now.since_ns(self.since) >= self.offline_after_ms * 1_000_000 => {
                 Liveness::Offline
             }
@@ -397,46 +377,46 @@ impl Health {
         }
     }
 
-    /// Whether nothing was heard of a daemon for so long that it may be taken for dead. A broken connection
-    /// says nothing of that.
-    pub(super) fn is_silent(&self, now: Moment, of: Reporter) -> bool {
+    /// Whether a daemon's reports have stopped for long enough to assume that it is dead. A broken connection alone is
+    /// no evidence of that.
+    pub(crate) fn is_silent(&self, now: Moment, of: Reporter) -> bool {
         self.silence_ns(now, of) >= self.suspect_after_ms * 1_000_000
     }
 
-    /// How long nothing was heard of a daemon; a leader begins to count when it becomes one.
-    pub(super) fn silence_ns(&self, now: Moment, of: Reporter) -> u64 {
-        let heard_at = self.heard.get(&of).map_or(self.since, |heard| heard.at);
-        now.since_ns(heard_at)
+    /// The time since a daemon's last report, or since the start of the term.
+    pub(crate) fn silence_ns(&self, now: Moment, of: Reporter) -> u64 {
+        let reported_at = self.reports.get(&of).map_or(self.since, |last| last.at);
+        now.since_ns(reported_at)
     }
 
     /// The last report of each store.
-    pub(super) fn stores(&self) -> BTreeMap<StoreId, &StoreReport> {
-        let all = self.heard.values().flat_map(|h| &h.contents.stores);
+    pub(crate) fn stores(&self) -> BTreeMap<StoreId, &StoreReport> {
+        let all = self.reports.values().flat_map(|h| &h.contents.stores);
         all.map(|s| (s.store, s)).collect()
     }
 
-    /// What a server has said last of a store.
-    pub(super) fn says_of(&self, server: ServerId, store: StoreId) -> Option<&StoreReport> {
-        let heard = self.heard.get(&Reporter::Server(server))?;
-        heard.contents.stores.iter().find(|s| s.store == store)
+    /// The last report of a store by this server.
+    pub(crate) fn reported_store(&self, server: ServerId, store: StoreId) -> Option<&StoreReport> {
+        let last = self.reports.get(&Reporter::Server(server))?;
+        last.contents.stores.iter().find(|s| s.store == store)
     }
 
-    /// How a store of a server is. If the server does not speak of it, its disk is missing, or was replaced.
-    pub(super) fn store(
+    /// The condition of a store. If its server does not list it, the disk is missing or was replaced.
+    pub(crate) fn store(
         &self,
         now: Moment,
         server: ServerId,
         store: StoreId,
     ) -> Option<StoreReport> {
-        if let Some(said) = self.says_of(server, store) {
-            let held = Vec::new(); // for the leader alone
+        if let Some(reported) = self.reported_store(server, store) {
+            let held = Vec::new(); // only the leader uses this
             return Some(StoreReport {
                 held,
-                ..said.clone()
+                ..reported.clone()
             });
         }
         let note = "its server has not opened it: the disk is missing, holds another store, or is not in storaged.toml";
-        self.speaks_of_stores(now, server).then(|| StoreReport {
+        self.has_listed_stores(now, server).then(|| StoreReport {
             store,
             health: StoreHealth::Faulted,
             used_bytes: 0,
@@ -447,30 +427,30 @@ impl Health {
     }
 
     /// Whether a store of a server is faulted, as [`Self::store`] says.
-    pub(super) fn is_lost(&self, now: Moment, server: ServerId, store: StoreId) -> bool {
-        self.says_of(server, store).map_or_else(
-            || self.speaks_of_stores(now, server),
-            |said| said.health == StoreHealth::Faulted,
+    pub(crate) fn is_faulted(&self, now: Moment, server: ServerId, store: StoreId) -> bool {
+        self.reported_store(server, store).map_or_else(
+            || self.has_listed_stores(now, server),
+            |reported| reported.health == StoreHealth::Faulted,
         )
     }
 
-    /// Whether it has said all that it has. One that has just started may not have opened any.
-    fn speaks_of_stores(&self, now: Moment, server: ServerId) -> bool {
-        let heard = self.heard.get(&Reporter::Server(server));
-        heard.is_some_and(|h| {
+    /// Whether the server's list of stores is complete. A server that has just started may not have opened any yet.
+    fn has_listed_stores(&self, now: Moment, server: ServerId) -> bool {
+        let last = self.reports.get(&Reporter::Server(server));
+        last.is_some_and(|h| {
             let has_begun = now >= h.began.plus_ms(self.offline_after_ms);
             h.liveness == Liveness::Online && (has_begun || !h.contents.stores.is_empty())
         })
     }
 
     /// Whether a daemon has reported to this leader.
-    pub(super) fn has_heard(&self, of: Reporter) -> bool {
-        self.heard.contains_key(&of)
+    pub(crate) fn has_reported(&self, of: Reporter) -> bool {
+        self.reports.contains_key(&of)
     }
 
     /// The last report about a volume by the daemon that has it.
-    pub(super) fn volume(&self, of: Reporter, volume: VolumeId) -> Option<&VolumeReport> {
-        self.heard
+    pub(crate) fn volume(&self, of: Reporter, volume: VolumeId) -> Option<&VolumeReport> {
+        self.reports
             .get(&of)?
             .contents
             .volumes
@@ -478,9 +458,9 @@ impl Health {
             .find(|v| v.volume == volume)
     }
 
-    pub(super) fn running(&self) -> impl Iterator<Item = &ResilverReport> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = &ResilverReport> {
         let all = self
-            .heard
+            .reports
             .values()
             .filter(|h| h.liveness == Liveness::Online);
         all.flat_map(|h| &h.contents.resilvers)
@@ -488,12 +468,12 @@ impl Health {
     }
 
     /// Ended resilvers, oldest first.
-    pub(super) fn history(&self) -> impl Iterator<Item = &ResilverReport> {
+    pub(crate) fn history(&self) -> impl Iterator<Item = &ResilverReport> {
         self.history.iter()
     }
 
-    /// Stores that are used to so many percent.
-    pub(super) fn full_stores(&self, high_water_percent: u32) -> BTreeSet<StoreId> {
+    /// The stores whose usage is at or above this percentage.
+    pub(crate) fn full_stores(&self, high_water_percent: u32) -> BTreeSet<StoreId> {
         let full = |s: &&StoreReport| s.used_percent() >= u64::from(high_water_percent);
         let all = self.stores().into_values();
         all.filter(full).map(|s| s.store).collect()
@@ -504,20 +484,20 @@ fn same_resilver(a: &ResilverReport, b: &ResilverReport) -> bool {
     (a.volume, a.store, a.started_unix_ms) == (b.volume, b.store, b.started_unix_ms)
 }
 
-fn resilver_steps(before: &ReportContents, after: &ReportContents) -> Vec<Transition> {
+fn resilver_events(before: &ReportContents, after: &ReportContents) -> Vec<Event> {
     let mut steps = Vec::new();
     for now in &after.resilvers {
         let then = before.resilvers.iter().find(|r| same_resilver(r, now));
         let running = now.outcome == ResilverOutcome::Running;
         match then {
             None => {
-                steps.push(Transition::ResilverBegan(*now));
+                steps.push(Event::ResilverBegan(*now));
                 if !running {
-                    steps.push(Transition::ResilverEnded(*now));
+                    steps.push(Event::ResilverEnded(*now));
                 }
             }
             Some(then) if then.outcome == ResilverOutcome::Running && !running => {
-                steps.push(Transition::ResilverEnded(*now));
+                steps.push(Event::ResilverEnded(*now));
             }
             Some(_) => {}
         }
@@ -577,20 +557,17 @@ mod test {
         assert_eq!(health.on_time(at_ms(10)), []);
         assert_eq!(
             health.on_time(at_ms(11)),
-            [Transition::Liveness(A, Liveness::Suspect)]
+            [Event::Liveness(A, Liveness::Suspect)]
         );
-        assert_eq!(health.on_time(at_ms(12)), [], "said once");
+        assert_eq!(health.on_time(at_ms(12)), [], "logged once");
         assert_eq!(health.next_deadline(), Some(at_ms(31)));
         assert_eq!(
             health.on_time(at_ms(31)),
-            [Transition::Liveness(A, Liveness::Offline)]
+            [Event::Liveness(A, Liveness::Offline)]
         );
         assert_eq!(health.next_deadline(), None);
         let back = health.on_report(at_ms(40), 8, report(1, None));
-        assert_eq!(
-            back,
-            (true, vec![Transition::Liveness(A, Liveness::Online)])
-        );
+        assert_eq!(back, (true, vec![Event::Liveness(A, Liveness::Online)]));
     }
 
     /// Its only disk was replaced by an empty one.
@@ -601,20 +578,20 @@ mod test {
         for (ms, turn) in [(5, 1), (20, 2), (34, 3)] {
             health.on_report(at_ms(ms), 1, report(turn, Some(ReportContents::default())));
             assert!(
-                !health.is_lost(at_ms(ms), server, store),
+                !health.is_faulted(at_ms(ms), server, store),
                 "it may be opening it"
             );
         }
-        assert!(health.is_lost(at_ms(35), server, store));
-        let said = health.store(at_ms(35), server, store).unwrap();
-        assert_eq!(said.health, StoreHealth::Faulted);
+        assert!(health.is_faulted(at_ms(35), server, store));
+        let reported = health.store(at_ms(35), server, store).unwrap();
+        assert_eq!(reported.health, StoreHealth::Faulted);
         let again = Report {
             run: Uuid::from_u128(2),
             ..report(1, Some(ReportContents::default()))
         };
         health.on_report(at_ms(36), 2, again);
         assert!(
-            !health.is_lost(at_ms(37), server, store),
+            !health.is_faulted(at_ms(37), server, store),
             "it has just started"
         );
     }
@@ -643,7 +620,7 @@ mod test {
         assert_eq!(health.on_connection_lost(1), []);
         assert_eq!(
             health.on_connection_lost(2),
-            [Transition::Liveness(A, Liveness::Suspect)]
+            [Event::Liveness(A, Liveness::Suspect)]
         );
     }
 
@@ -656,7 +633,7 @@ mod test {
             1,
             report(2, Some(resilver(ResilverOutcome::Running))),
         );
-        assert!(matches!(told[..], [Transition::ResilverBegan(_)]));
+        assert!(matches!(told[..], [Event::ResilverBegan(_)]));
         assert_eq!(health.running().count(), 1);
         for turn in 3..5 {
             let done = Some(resilver(ResilverOutcome::Complete));
@@ -672,12 +649,12 @@ mod test {
         assert_eq!(health.admit(at_ms(0), A, SECOND), Ok(()), "not heard of");
         health.on_report(at_ms(0), 1, report(1, Some(ReportContents::default())));
         assert_eq!(health.admit(at_ms(1), A, FIRST), Ok(()));
-        let noted = Some(Transition::TwinRefused(A));
+        let noted = Some(Event::TwinRefused(A));
         assert_eq!(health.admit(at_ms(2), A, SECOND), Err((2, noted)));
         assert_eq!(
             health.admit(at_ms(3), A, SECOND),
             Err((3, None)),
-            "said once"
+            "logged once"
         );
         health.on_connection_lost(1);
         assert_eq!(health.admit(at_ms(4), A, SECOND), Ok(()), "it has gone");

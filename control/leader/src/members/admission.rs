@@ -1,13 +1,11 @@
-//! Whether what an operator wants of a member can come true. Whoever refuses says why at once, and not in a note.
+//! Checks the operator's request to add or remove a member, so that an impossible one is refused at once.
 
-use super::{Seen, unfit};
-use crate::raft::history::SEATS;
-use crate::raft::life::member_of;
+use super::{SEATS, Seen, member_of, unfit};
 use control_api::MemberFacts;
 use control_state::{Refusal, RefusalCode, limits};
 
-/// The member is to take part at an address, where `there` answers.
-pub(crate) fn may_come(
+/// Checks adding a member. `there` is the status of the process at its address.
+pub fn may_come(
     seen: &Seen,
     (member, address): (u64, &str),
     there: Option<&MemberFacts>,
@@ -30,7 +28,7 @@ pub(crate) fn may_come(
             "give each member an address of its own",
         ));
     }
-    // Each begins lineages of its own (`--recover`).
+    // Each member must be able to start lineages of its own (`--recover`).
     let seats = SEATS as u64;
     if let Some(other) = others.keys().find(|other| *other % seats == member % seats) {
         return Err(Refusal::invalid(
@@ -47,8 +45,8 @@ pub(crate) fn may_come(
     }
 }
 
-/// The member is to leave.
-pub(crate) fn may_leave(seen: &Seen, member: u64) -> Result<(), Refusal> {
+/// Checks removing a member.
+pub fn may_leave(seen: &Seen, member: u64) -> Result<(), Refusal> {
     let mut others = seen.wanted();
     if others.remove(&member).is_none() {
         // It is leaving, or has left.

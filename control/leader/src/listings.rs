@@ -1,30 +1,30 @@
-//! Listings: the replicated state and the leader's memory, side by side.
+//! Answers to queries, which combine the replicated state with the health reports.
 
-use super::health::Health;
-use super::page::Page;
+use crate::{LeaderView, Page};
+use control_api::health::{Assessment, HealthSummary, assess};
 use control_api::{
-    BackupView, HostView, Liveness, PlanView, Reporter, ResilverReport, ResilverView, ServerView,
-    SliceView, SnapshotView, StoreHealth, StoreReport, StoreView, VolumeView,
+    BackupView, HostView, Liveness, MoveView, PlanView, Reporter, ResilverReport, ResilverView,
+    ServerView, SliceView, SnapshotView, StoreReport, StoreView, VolumeView,
 };
 use control_state::apply::{newcomers, place_volume, plan_volume};
 use control_state::desire::slices_read;
 use control_state::limits;
 use control_state::{
-    Backups, Host, HostId, NewStore, NewVolume, Refusal, RefusalCode, Server, SliceMark, State,
-    Store, Volume, VolumeMark,
+    Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, SliceMark, Store, Volume,
+    VolumeMark,
 };
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::placement::forecast;
-use shardmap::units::{Moment, ServerId, StoreId, VolumeId};
+use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// A page of a list, and what comes next. `None`: nothing comes behind what was asked for.
+/// One page of a list, and the cursor of the next page. `None` if the requested cursor is invalid.
 type Listed<T> = Option<(Vec<T>, String)>;
 
 /// Backups of a volume, with the bucket that they go to.
-pub(super) fn backups((bucket, backups): (&String, &Backups)) -> BackupView {
+pub fn backup_view((bucket, backups): (&String, &Backups)) -> BackupView {
     BackupView {
         bucket: bucket.clone(),
         every_s: backups.every_s,
@@ -35,54 +35,33 @@ pub(super) fn backups((bucket, backups): (&String, &Backups)) -> BackupView {
     }
 }
 
-/// The state, the memory and the time of one answer.
-pub(super) struct Scene<'a> {
-    pub(super) state: &'a State,
-    pub(super) health: &'a Health,
-    pub(super) now: Moment,
+/// The cluster as the leader sees it, for metrics.
+#[derive(Debug, Default)]
+pub struct ClusterHealth {
+    pub servers: Vec<ServerView>,
+    pub stores: Vec<StoreView>,
+    /// The id, name and health of each volume that is not deleted.
+    pub volumes: Vec<(VolumeId, String, Assessment)>,
+    pub moves: Vec<MoveView>,
 }
 
-impl Scene<'_> {
-    pub(super) fn server_liveness(&self, id: ServerId) -> Liveness {
+impl LeaderView<'_> {
+    pub fn server_liveness(&self, id: ServerId) -> Liveness {
         self.health.liveness(self.now, Reporter::Server(id))
     }
 
-    /// As its server; offline if that is alive and does not serve the store.
+    /// The liveness of the store's server, or offline if the server is online and does not serve the store.
     fn store_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
         let of_server = self.server_liveness(server);
-        if of_server == Liveness::Online && self.health.is_lost(self.now, server, id) {
+        if of_server == Liveness::Online && self.health.is_faulted(self.now, server, id) {
             return Liveness::Offline;
         }
         of_server
     }
 
-    /// Refuses a store that another server serves, as when a disk was copied, and says which.
-    pub(super) fn may_register(&self, new: &NewStore) -> Result<(), (StoreId, Refusal)> {
-        let mut stores = self.state.stores.iter();
-        let Some((id, known)) = stores.find(|(_, s)| s.uuid == new.uuid) else {
-            return Ok(());
-        };
-        let said = self.health.says_of(known.server, *id);
-        let served = said.is_some_and(|r| r.health != StoreHealth::Faulted);
-        let alive = self.server_liveness(known.server) == Liveness::Online;
-        if known.server == new.server || !served || !alive {
-            return Ok(());
-        }
-        let server = self.state.server_name(known.server);
-        let refusal = Refusal::new(
-            RefusalCode::StillUsed,
-            format!("{id} is served by {server}"),
-            format!(
-                "if this is a copy of its disk, prepare it anew (`ubsctl store prepare --wipe`); if the disk was \
-                 moved, restart storaged on {server}"
-            ),
-        );
-        Err((*id, refusal))
-    }
-
-    pub(super) fn servers(&self, name: &str, page: Page<'_>) -> Listed<ServerView> {
+    pub fn servers(&self, name: &str, page: Page<'_>) -> Listed<ServerView> {
         let is_uuid = |(_, s): &(&ServerId, &Server)| s.uuid.to_string() == name;
-        let servers = meant(&self.state.servers, name, is_uuid, |s| &s.name);
+        let servers = resolve(&self.state.servers, name, is_uuid, |s| &s.name);
         let (servers, next) = page.cut(servers, |_| 1)?;
         let mut stores: BTreeMap<ServerId, u32> = BTreeMap::new();
         for store in self.state.stores.values() {
@@ -103,7 +82,7 @@ impl Scene<'_> {
         Some((views.collect(), next))
     }
 
-    /// What its server says of it, and whether another one has a copy.
+    /// The server's report of the store, with a note if another server has a copy of its disk.
     fn store_report(&self, id: StoreId, server: ServerId) -> Option<StoreReport> {
         let mut report = self.health.store(self.now, server, id)?;
         if report.note.is_empty()
@@ -115,7 +94,7 @@ impl Scene<'_> {
         Some(report)
     }
 
-    pub(super) fn stores(&self, name: &str, page: Page<'_>) -> Listed<StoreView> {
+    pub fn stores(&self, name: &str, page: Page<'_>) -> Listed<StoreView> {
         let keeps_lives = self.state.level() >= Level(12);
         let stores = self.state.stores.iter().filter(|(id, s)| {
             name.is_empty() || id.to_string() == name || s.uuid.to_string() == name
@@ -143,9 +122,9 @@ impl Scene<'_> {
         Some((stores.into_iter().map(view).collect(), next))
     }
 
-    pub(super) fn hosts(&self, name: &str, page: Page<'_>) -> Listed<HostView> {
+    pub fn hosts(&self, name: &str, page: Page<'_>) -> Listed<HostView> {
         let is_uuid = |(_, h): &(&HostId, &Host)| h.uuid.to_string() == name;
-        let hosts = meant(&self.state.hosts, name, is_uuid, |h| &h.name);
+        let hosts = resolve(&self.state.hosts, name, is_uuid, |h| &h.name);
         let (hosts, next) = page.cut(hosts, |_| 1)?;
         let holds = |(_, v): &(&VolumeId, &Volume), id| v.attachment.is_some_and(|a| a.host == id);
         let views = hosts.into_iter().map(|(id, h)| HostView {
@@ -169,19 +148,19 @@ impl Scene<'_> {
         Some((views.collect(), next))
     }
 
-    pub(super) fn volumes(&self, name: &str, page: Page<'_>) -> Listed<VolumeView> {
+    pub fn volumes(&self, name: &str, page: Page<'_>) -> Listed<VolumeView> {
         let (volumes, next) = page.cut(self.volumes_named(name), |_| 1)?;
         let volumes = volumes.into_iter();
         Some((volumes.map(|(id, v)| self.volume(id, v)).collect(), next))
     }
 
     /// All volumes that are not deleted.
-    pub(super) fn live_volumes(&self) -> impl Iterator<Item = VolumeView> {
+    fn live_volumes(&self) -> impl Iterator<Item = VolumeView> {
         let live = self.state.volumes.iter().filter(|(_, v)| !v.is_deleted());
         live.map(|(id, v)| self.volume(*id, v))
     }
 
-    /// Volumes of a name or id; empty: all. Of two with one name the one that is deleted comes last.
+    /// The volumes with this name or id; all volumes if it is empty. Deleted volumes of the same name come last.
     fn volumes_named(&self, name: &str) -> Vec<(VolumeId, &Volume)> {
         let all = &self.state.volumes;
         if name.is_empty() {
@@ -204,7 +183,7 @@ impl Scene<'_> {
         let holder = volume.attachment.map(|a| a.host);
         let maintainer = volume.maintenance.map(|m| m.server);
         let user = holder.or(volume.desired);
-        let user = user.filter(|_| volume.rollback.is_none()); // who is to have it waits
+        let user = user.filter(|_| volume.rollback.is_none()); // the desired host waits for the rollback
         let host_or_server = user.map(Reporter::Host);
         let reporter = host_or_server.or(maintainer.map(Reporter::Server));
         let domain = self.state.domain_of(volume);
@@ -262,7 +241,7 @@ impl Scene<'_> {
                 .as_ref()
                 .map(|arriving| arriving.backup.clone())
                 .unwrap_or_default(),
-            backups: volume.backups.iter().map(backups).collect(),
+            backups: volume.backups.iter().map(backup_view).collect(),
             doubt: self.doubt(id, volume),
             via: volume.via,
             sector_size: volume.sector_size,
@@ -280,7 +259,7 @@ impl Scene<'_> {
     }
 
     /// `name`: empty for all, a volume, or `VOLUME@NAME`.
-    pub(super) fn snapshots(&self, name: &str, page: Page<'_>) -> Listed<SnapshotView> {
+    pub fn snapshots(&self, name: &str, page: Page<'_>) -> Listed<SnapshotView> {
         let (volume, only) = match name.split_once('@') {
             Some((volume, only)) => (volume, Some(only)),
             None => (name, None),
@@ -306,7 +285,7 @@ impl Scene<'_> {
         Some((views.collect(), next))
     }
 
-    /// A store that was set back counts for metad until it has left the set, and for people no more.
+    /// A store that was reverted to an old image is shown as out of sync, even while it is still in the in-sync set.
     fn slices(&self, volume: &Volume) -> Vec<SliceView> {
         let in_sync = &volume.isr - &volume.set_back;
         let joining: Vec<StoreId> = newcomers(volume).collect();
@@ -330,14 +309,43 @@ impl Scene<'_> {
                 liveness: self.store_liveness(slice.store.disk(), store.server),
                 full: self
                     .health
-                    .says_of(store.server, slice.store.disk())
+                    .reported_store(store.server, slice.store.disk())
                     .is_some_and(StoreReport::is_full),
             })
         });
         slices.collect()
     }
 
-    pub(super) fn resilver(&self, report: &ResilverReport) -> ResilverView {
+    pub fn health_summary(&self, unix_ms: u64) -> HealthSummary {
+        let schedules: Vec<_> = self.state.schedules().cloned().collect();
+        HealthSummary::of(self.live_volumes(), &schedules, unix_ms)
+    }
+
+    pub fn cluster_health(&self) -> Option<ClusterHealth> {
+        let volumes = self.live_volumes();
+        let volumes = volumes.filter_map(|v| assess(&v).map(|found| (v.id, v.name, found)));
+        let moves = match self.state.level() >= Level(12) {
+            true => self.moves(&BTreeSet::new(), false, None).ok()?,
+            false => Vec::new(),
+        };
+        Some(ClusterHealth {
+            servers: self.servers("", Page::ALL)?.0,
+            stores: self.stores("", Page::ALL)?.0,
+            volumes: volumes.collect(),
+            moves,
+        })
+    }
+
+    pub fn running_resilvers(&self) -> Vec<ResilverView> {
+        self.health.running().map(|r| self.resilver(r)).collect()
+    }
+
+    /// Oldest first.
+    pub fn ended_resilvers(&self) -> Vec<ResilverView> {
+        self.health.history().map(|r| self.resilver(r)).collect()
+    }
+
+    fn resilver(&self, report: &ResilverReport) -> ResilverView {
         ResilverView {
             volume_name: self.state.volume_name(report.volume),
             store_name: self.state.store_name(report.store),
@@ -345,47 +353,28 @@ impl Scene<'_> {
         }
     }
 
-    /// Stores that should take nothing new: lost, above the high-water mark, or of a server that does not answer.
-    pub(super) fn avoid(&self) -> BTreeSet<StoreId> {
+    /// The stores that must get no new replicas: faulted, above the high-water mark, or on a server that does not
+    /// report.
+    pub fn avoid(&self) -> BTreeSet<StoreId> {
         let high_water = self.state.space_limits().high_water_percent;
         let full = self.health.full_stores(high_water);
         let stores = self.state.stores.iter();
-        let lost = stores.filter(|(id, s)| self.health.is_lost(self.now, s.server, **id));
+        let lost = stores.filter(|(id, s)| self.health.is_faulted(self.now, s.server, **id));
         self.silent()
             .chain(full)
             .chain(lost.map(|(id, _)| *id))
             .collect()
     }
 
-    /// Stores of servers that do not answer.
-    pub(super) fn silent(&self) -> impl Iterator<Item = StoreId> {
+    /// The stores of servers that are suspect or offline.
+    pub(crate) fn silent(&self) -> impl Iterator<Item = StoreId> {
         let stores = self.state.stores.iter();
         let silent = stores.filter(|(_, s)| self.server_liveness(s.server) >= Liveness::Suspect);
         silent.map(|(id, _)| *id)
     }
 
-    /// Refuses to take a volume from a host that is heard of: its programs may be writing.
-    pub(super) fn may_take(&self, id: VolumeId, from: Option<HostId>) -> Result<(), Refusal> {
-        let volume = self.state.volumes.get(&id);
-        let holder = volume.and_then(|v| v.attachment).map(|held| held.host);
-        let Some(holder) = holder.filter(|holder| from.is_none_or(|from| from == *holder)) else {
-            return Ok(());
-        };
-        if self.health.is_silent(self.now, Reporter::Host(holder)) {
-            return Ok(());
-        }
-        let (host, name) = (self.state.host_name(holder), self.state.volume_name(id));
-        Err(Refusal::new(
-            RefusalCode::StillUsed,
-            format!("{host} has volume {name}, and is heard of"),
-            format!(
-                "end what uses the volume there; if that is impossible, `ubsctl volume force-detach {name}`"
-            ),
-        ))
-    }
-
-    /// The largest volume of this kind that there is a place for.
-    pub(super) fn room(&self, new: &NewVolume) -> Result<u64, Refusal> {
+    /// The size of the largest volume with these settings that can be placed.
+    pub fn room(&self, new: &NewVolume) -> Result<u64, Refusal> {
         let fits = |size_bytes: u64| {
             let new = NewVolume {
                 size_bytes,
@@ -399,7 +388,7 @@ impl Scene<'_> {
             Err(refusal) if refusal.code == RefusalCode::Invalid => return Err(refusal),
             Err(_) => return Ok(0),
         }
-        // One that fits, and one that does not, in steps.
+        // Binary search, in steps: `most` fits and `more` does not.
         let (mut most, mut more) = (1, limits::VOLUME_BYTES_MAX / step + 1);
         while more - most > 1 {
             let middle = u64::midpoint(most, more);
@@ -412,7 +401,7 @@ impl Scene<'_> {
         Ok(most * step)
     }
 
-    pub(super) fn plan(&self, new: &NewVolume) -> Result<PlanView, Refusal> {
+    pub fn plan(&self, new: &NewVolume) -> Result<PlanView, Refusal> {
         let choice = plan_volume(self.state, new)?;
         let servers: Vec<ServerId> = choice
             .stores
@@ -434,9 +423,11 @@ impl Scene<'_> {
     }
 }
 
-/// What a UUID, a name or an id stands for, in this order; empty: all. A UUID is never taken for a name: otherwise a
-/// command for one thing could reach another that somebody has called so. Who calls a server `server-2` means the name.
-fn meant<'a, K: Copy + ToString, V>(
+/// Looks up a UUID, then a name, then an id; an empty string selects everything.
+///
+/// The UUID comes first, so that a command cannot reach another object that was named like that UUID. A name comes
+/// before an id, because an operator who names a server `server-2` means that server.
+fn resolve<'a, K: Copy + ToString, V>(
     all: &'a BTreeMap<K, V>,
     wanted: &str,
     is_uuid: impl Fn(&(&'a K, &'a V)) -> bool,
@@ -465,9 +456,11 @@ fn count<T>(items: impl Iterator<Item = T>) -> u32 {
 #[cfg(test)]
 mod test {
     use super::*;
-    use control_api::{Report, ReportContents};
-    use control_state::Command;
+    use crate::health::Health;
+    use control_api::{Report, ReportContents, StoreHealth};
     use control_state::fixtures::{Cluster0, VOL};
+    use control_state::{Command, State};
+    use shardmap::units::Moment;
 
     #[test]
     fn a_store_that_was_set_back_is_not_called_in_sync() {
@@ -475,18 +468,18 @@ mod test {
         it.ready_volume();
         let store = StoreId(2);
         it.run(Command::ReportSetBack { store });
-        let scene = Scene {
+        let view = LeaderView {
             state: &it.state,
             health: &Health::new(10, 30),
             now: Moment(0),
         };
-        let seen = scene.volumes("", Page::ALL).unwrap().0.remove(0).slices;
+        let seen = view.volumes("", Page::ALL).unwrap().0.remove(0).slices;
         let seen: Vec<bool> = seen.iter().map(|slice| slice.in_sync).collect();
         assert_eq!(seen, [true, false, true]);
     }
 
-    fn scene<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> Scene<'a> {
-        Scene {
+    fn view<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> LeaderView<'a> {
+        LeaderView {
             state,
             health,
             now: Moment(0).plus_ms(now_ms),
@@ -494,26 +487,11 @@ mod test {
     }
 
     #[test]
-    fn a_volume_is_taken_only_from_a_host_that_is_silent() {
-        let mut it = Cluster0::with_servers(3);
-        it.ready_volume();
-        it.attach(1);
-        let health = Health::new(10, 30);
-        let (held, other) = (Some(HostId(1)), Some(HostId(2)));
-        for from in [None, held] {
-            let refused = scene(&it.state, &health, 9).may_take(VOL, from);
-            assert_eq!(refused.unwrap_err().code, RefusalCode::StillUsed);
-            assert_eq!(scene(&it.state, &health, 10).may_take(VOL, from), Ok(()));
-        }
-        assert_eq!(scene(&it.state, &health, 9).may_take(VOL, other), Ok(()));
-    }
-
-    #[test]
     fn the_room_for_a_volume_is_taken_and_not_a_shard_more() {
         let mut it = Cluster0::with_servers(3);
         let kind = control_state::fixtures::volume("v");
         let health = Health::new(10, 30);
-        let size_bytes = scene(&it.state, &health, 0).room(&kind).unwrap();
+        let size_bytes = view(&it.state, &health, 0).room(&kind).unwrap();
         let of_size = |size_bytes| {
             Command::CreateVolume(NewVolume {
                 size_bytes,
@@ -528,7 +506,7 @@ mod test {
             replicas: 4,
             ..kind
         };
-        assert_eq!(scene(&it.state, &health, 0).room(&four), Ok(0));
+        assert_eq!(view(&it.state, &health, 0).room(&four), Ok(0));
     }
 
     /// Its server serves another one: the disk is missing.
@@ -563,7 +541,7 @@ mod test {
             (&[(1, StoreHealth::Online), (4, StoreHealth::Faulted)], &[4]),
         ] {
             health.on_report(Moment(0), 1, says(said));
-            let avoided = scene(&it.state, &health, 0).avoid();
+            let avoided = view(&it.state, &health, 0).avoid();
             assert_eq!(avoided, control_state::fixtures::stores(avoid), "{said:?}");
         }
     }
@@ -573,7 +551,7 @@ mod test {
         let all = BTreeMap::from([(1, "2"), (2, "other"), (3, "other"), (4, "uuid-3")]);
         let found = |wanted: &str| {
             let is_uuid = |(id, _): &(&i32, &&str)| format!("uuid-{id}") == wanted;
-            let found = meant(&all, wanted, is_uuid, |name| name);
+            let found = resolve(&all, wanted, is_uuid, |name| name);
             found.into_iter().map(|(id, _)| id).collect::<Vec<_>>()
         };
         assert_eq!(found("uuid-3"), [3]);

@@ -4,7 +4,6 @@
 mod world;
 
 use super::*;
-use crate::raft::life::Place;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
@@ -12,7 +11,7 @@ use uuid::Uuid;
 use world::{MEMBERS, World};
 
 const CLUSTER: Uuid = Uuid::from_u128(1);
-const PATIENCE_MS: u64 = 60_000;
+const REJOIN_AFTER_MS: u64 = 60_000;
 /// Histories that are recorded, and what happens in each.
 const RECORDED: usize = 24;
 const RECORDED_HAPPENINGS: usize = 100;
@@ -67,55 +66,55 @@ fn wish(seen: &mut Seen, member: u64, address: &str) {
     seen.wishes.insert(member, MemberWish { address, over });
 }
 
-fn course(look: &Look, member: u64) -> &Course {
+fn state(look: &Poll, member: u64) -> &MemberState {
     &look
         .members
         .iter()
         .find(|m| m.at.id == member)
         .unwrap()
-        .course
+        .state
 }
 
 #[test]
 fn who_is_well_is_left_alone() {
-    let look = Members::new(PATIENCE_MS).look(Moment(0), &three());
+    let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &three());
     assert_eq!(look.step, None);
-    assert!(look.members.iter().all(|m| m.course == Course::Votes));
+    assert!(look.members.iter().all(|m| m.state == MemberState::Votes));
 }
 
 #[test]
 fn an_emptied_member_is_taken_in_after_a_while_as_another_one() {
-    let mut members = Members::new(PATIENCE_MS);
+    let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     seen.answers.insert(at(3), facts(3, Stage::Blank, 0));
-    let look = members.look(Moment(0), &seen);
+    let look = members.poll(Moment(0), &seen);
     assert_eq!(
-        (course(&look, 3), look.step.clone()),
-        (&Course::Empty(60_000), None)
+        (state(&look, 3), look.step.clone()),
+        (&MemberState::Empty(60_000), None)
     );
-    let later = Moment(0).plus_ms(PATIENCE_MS);
+    let later = Moment(0).plus_ms(REJOIN_AFTER_MS);
     let place = MemberAddress {
         id: 3,
         address: at(3),
     };
-    assert_eq!(members.look(later, &seen).step, Some(Step::Adopt(place, 1)));
+    assert_eq!(members.poll(later, &seen).step, Some(Step::Adopt(place, 1)));
 
     let id = id_of(3, 1);
     seen.answers.insert(at(3), facts(3, Stage::Fresh, 1));
     assert_eq!(
-        members.look(later, &seen).step,
-        Some(Step::Teach(id, at(3)))
+        members.poll(later, &seen).step,
+        Some(Step::AddLearner(id, at(3)))
     );
     seen.nodes.insert(id, at(3));
     seen.matched.insert(id, 40);
-    let look = members.look(later, &seen);
+    let look = members.poll(later, &seen);
     assert_eq!(
-        (course(&look, 3), look.step.clone()),
-        (&Course::Learns(60), None)
+        (state(&look, 3), look.step.clone()),
+        (&MemberState::Learns(60), None)
     );
     // What has come since does not count.
     (seen.last_index, _) = (130, seen.matched.insert(id, 100));
-    let Some(Step::Vote(voters, Some(news))) = members.look(later, &seen).step else {
+    let Some(Step::Vote(voters, Some(news))) = members.poll(later, &seen).step else {
         panic!("it has everything")
     };
     assert_eq!(voters, [1, 2, id].into());
@@ -124,29 +123,31 @@ fn an_emptied_member_is_taken_in_after_a_while_as_another_one() {
 
 #[test]
 fn a_directory_that_is_put_back_in_time_goes_on() {
-    let mut members = Members::new(PATIENCE_MS);
+    let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     seen.nodes.insert(id_of(3, 1), at(3)); // it was being taken in
-    let step = members.look(Moment(0), &seen).step;
+    let step = members.poll(Moment(0), &seen).step;
     assert_eq!(step, Some(Step::Forget([id_of(3, 1)].into())));
     // Once it was, it is too late.
     seen.voters = vec![[1, 2, id_of(3, 1)].into()];
     seen.nodes.remove(&3);
-    let look = members.look(Moment(0), &seen);
-    assert!(matches!(course(&look, 3), Course::Unfit(why) if why.contains("old data directory")));
+    let look = members.poll(Moment(0), &seen);
+    assert!(
+        matches!(state(&look, 3), MemberState::Unfit(why) if why.contains("old data directory"))
+    );
     assert_eq!(look.step, None);
 }
 
 #[test]
 fn a_member_moves_with_its_directory_or_without() {
-    let mut members = Members::new(PATIENCE_MS);
+    let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     wish(&mut seen, 3, "new:1");
     seen.answers.remove(&at(3));
-    assert_eq!(members.look(Moment(0), &seen).step, None, "nobody is there");
+    assert_eq!(members.poll(Moment(0), &seen).step, None, "nobody is there");
     seen.answers
         .insert("new:1".into(), facts(3, Stage::Running, 0));
-    let step = members.look(Moment(0), &seen).step;
+    let step = members.poll(Moment(0), &seen).step;
     assert_eq!(step, Some(Step::Redirect(3, "new:1".into())));
     seen.answers
         .insert("new:1".into(), facts(3, Stage::Blank, 0));
@@ -154,7 +155,7 @@ fn a_member_moves_with_its_directory_or_without() {
         id: 3,
         address: "new:1".into(),
     };
-    let step = members.look(Moment(0), &seen).step;
+    let step = members.poll(Moment(0), &seen).step;
     assert_eq!(
         step,
         Some(Step::Adopt(place, 2)),
@@ -164,60 +165,60 @@ fn a_member_moves_with_its_directory_or_without() {
 
 #[test]
 fn a_directory_moves_and_is_not_copied() {
-    let mut members = Members::new(PATIENCE_MS);
+    let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     let there = facts(3, Stage::Running, 0);
     wish(&mut seen, 3, "new:1");
     seen.answers.insert("new:1".into(), there.clone());
     let redirect = Some(Step::Redirect(3, "new:1".into()));
-    let one = members.look(Moment(0), &seen).step;
+    let one = members.poll(Moment(0), &seen).step;
     assert_eq!(one, redirect, "one program, at two addresses");
 
     let copy = MemberFacts { start: 9, ..there };
     seen.answers.insert("new:1".into(), copy.clone());
-    let look = members.look(Moment(0), &seen);
+    let look = members.poll(Moment(0), &seen);
     assert_eq!(look.step, None, "it runs twice");
-    let why = course(&look, 3).to_string();
+    let why = state(&look, 3).to_string();
     assert!(why.contains("also runs at m3:1"), "{why}");
     let refused = may_come(&seen, (3, "new:1"), Some(&copy)).unwrap_err();
     assert!(refused.to_string().contains("also runs"), "{refused}");
 
     // The first one is stopped; the copy is of before it was.
     seen.answers.remove(&at(3));
-    assert_eq!(members.look(Moment(0), &seen).step, redirect);
+    assert_eq!(members.poll(Moment(0), &seen).step, redirect);
     let older = MemberFacts {
         last_index: 99,
         ..copy
     };
     seen.answers.insert("new:1".into(), older);
-    let look = members.look(Moment(0), &seen);
+    let look = members.poll(Moment(0), &seen);
     assert_eq!(look.step, None, "it has forgotten an entry");
-    let why = course(&look, 3).to_string();
+    let why = state(&look, 3).to_string();
     assert!(why.contains("ends at entry 99"), "{why}");
 }
 
 #[test]
 fn a_wish_of_long_ago_does_not_say_that_a_directory_is_lost() {
-    let mut members = Members::new(PATIENCE_MS);
+    let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     let well = facts(3, Stage::Running, 0);
     let empty = facts(3, Stage::Blank, 0);
-    members.hear_wish(3, Some(&well));
+    members.on_request(3, Some(&well));
     wish(&mut seen, 3, &at(3));
-    assert_eq!(members.look(Moment(0), &seen).step, None);
+    assert_eq!(members.poll(Moment(0), &seen).step, None);
     seen.answers.insert(at(3), empty.clone());
-    let look = members.look(Moment(0), &seen);
-    assert_eq!(course(&look, 3), &Course::Empty(PATIENCE_MS));
+    let look = members.poll(Moment(0), &seen);
+    assert_eq!(state(&look, 3), &MemberState::Empty(REJOIN_AFTER_MS));
 
     // Now somebody says so, and it holds as long as nothing else is there.
-    members.hear_wish(3, Some(&empty));
-    let look = members.look(Moment(0), &seen);
-    assert_eq!(course(&look, 3), &Course::Empty(0));
+    members.on_request(3, Some(&empty));
+    let look = members.poll(Moment(0), &seen);
+    assert_eq!(state(&look, 3), &MemberState::Empty(0));
     seen.answers.insert(at(3), well);
-    assert_eq!(members.look(Moment(0), &seen).step, None);
+    assert_eq!(members.poll(Moment(0), &seen).step, None);
     seen.answers.insert(at(3), empty);
-    let look = members.look(Moment(0), &seen);
-    assert_eq!(course(&look, 3), &Course::Empty(PATIENCE_MS));
+    let look = members.poll(Moment(0), &seen);
+    assert_eq!(state(&look, 3), &MemberState::Empty(REJOIN_AFTER_MS));
 }
 
 #[test]
@@ -234,35 +235,35 @@ fn whoever_leaves_already_is_not_counted_on() {
 
 #[test]
 fn whoever_leaves_must_not_be_needed() {
-    let mut members = Members::new(PATIENCE_MS);
+    let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     wish(&mut seen, 3, "");
     let mut lonely = seen.clone();
     lonely.answers.remove(&at(2));
-    let look = members.look(Moment(0), &lonely);
+    let look = members.poll(Moment(0), &lonely);
     assert_eq!(
-        (course(&look, 3), look.step.clone()),
-        (&Course::Needed, None)
+        (state(&look, 3), look.step.clone()),
+        (&MemberState::Needed, None)
     );
-    let look = members.look(Moment(0), &seen);
+    let look = members.poll(Moment(0), &seen);
     assert!(matches!(look.step, Some(Step::Vote(voters, _)) if voters == [1, 2].into()));
 
     // We go last.
     wish(&mut seen, 1, "");
     assert!(matches!(
-        members.look(Moment(0), &seen).step,
+        members.poll(Moment(0), &seen).step,
         Some(Step::Vote(..))
     ));
     seen.voters = vec![[1, 2].into()];
     seen.nodes.remove(&3);
-    assert_eq!(members.look(Moment(0), &seen).step, Some(Step::HandOver));
+    assert_eq!(members.poll(Moment(0), &seen).step, Some(Step::HandOver));
 
     // Whoever has left stays away, whatever configurations say, and comes back only empty.
-    let look = members.look(Moment(0), &seen);
+    let look = members.poll(Moment(0), &seen);
     assert!(look.members.iter().all(|m| m.at.id != 3));
     wish(&mut seen, 3, &at(3));
-    let look = members.look(Moment(0), &seen);
-    assert!(matches!(course(&look, 3), Course::Unfit(_)), "{look:?}");
+    let look = members.poll(Moment(0), &seen);
+    assert!(matches!(state(&look, 3), MemberState::Unfit(_)), "{look:?}");
 }
 
 #[test]
@@ -274,8 +275,8 @@ fn strangers_are_named() {
         ..facts(3, Stage::Running, 0)
     };
     seen.answers.insert(at(3), other);
-    let look = Members::new(PATIENCE_MS).look(Moment(0), &seen);
-    let why = |member| course(&look, member).to_string();
+    let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &seen);
+    let why = |member| state(&look, member).to_string();
     assert!(why(2).contains("is called member 3 there"), "{}", why(2));
     assert!(why(3).contains("takes part in cluster"), "{}", why(3));
     assert_eq!(look.step, None);
@@ -293,41 +294,45 @@ fn whoever_has_parted_from_the_others_is_named_and_does_not_count() {
     };
     seen.answers.insert(at(3), parted);
     assert!(!seen.can_go_on(&all));
-    let look = Members::new(PATIENCE_MS).look(Moment(0), &seen);
-    let why = course(&look, 3).to_string();
+    let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &seen);
+    let why = state(&look, 3).to_string();
     assert!(why.contains("that the others have lost"), "{why}");
 }
 
 #[test]
-fn the_heir_has_most_and_enough_votes() {
+fn the_transfer_target_has_the_longest_log_and_enough_votes() {
     let mut seen = three();
     seen.matched.insert(3, 99);
-    assert_eq!(heir(&seen, None), Ok(2));
-    assert_eq!(heir(&seen, Some(3)), Ok(3));
+    assert_eq!(transfer_target(&seen, None), Ok(2));
+    assert_eq!(transfer_target(&seen, Some(3)), Ok(3));
     assert_eq!(
-        heir(&seen, Some(7)).unwrap_err().code,
+        transfer_target(&seen, Some(7)).unwrap_err().code,
         control_state::RefusalCode::NotFound
     );
     wish(&mut seen, 2, "");
-    assert_eq!(heir(&seen, None), Ok(3), "the other one is to leave");
+    assert_eq!(
+        transfer_target(&seen, None),
+        Ok(3),
+        "the other one is to leave"
+    );
     seen.answers.clear();
-    assert!(heir(&seen, None).is_err());
+    assert!(transfer_target(&seen, None).is_err());
 
     let mut four = three();
     four.voters[0].insert(4);
     four.nodes.insert(4, at(4));
     four.answers.insert(at(4), facts(4, Stage::Running, 0));
-    let refused = heir(&four, None).unwrap_err();
+    let refused = transfer_target(&four, None).unwrap_err();
     assert!(refused.remedy.contains("elect"), "{refused:?}");
     let mut changing = three();
     changing.voters.push([1, 2].into());
-    assert!(heir(&changing, Some(2)).is_err());
+    assert!(transfer_target(&changing, Some(2)).is_err());
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Happening {
     /// The leader looks, and does what is next; or it dies before that is known to anybody.
-    Look {
+    Poll {
         dies: bool,
     },
     /// Time passes, and entries are written.
@@ -354,7 +359,7 @@ enum Happening {
 fn any_happening() -> impl Strategy<Value = Happening> {
     let member = || 1..=MEMBERS;
     prop_oneof![
-        12 => proptest::bool::weighted(0.2).prop_map(|dies| Happening::Look { dies }),
+        12 => proptest::bool::weighted(0.2).prop_map(|dies| Happening::Poll { dies }),
         6 => Just(Happening::Time),
         2 => member().prop_map(Happening::Elect),
         2 => member().prop_map(Happening::Switch),
@@ -373,7 +378,7 @@ fn any_happening() -> impl Strategy<Value = Happening> {
 fn world_after(mut world: World, history: Vec<Happening>) -> World {
     for happening in history {
         match happening {
-            Happening::Look { dies } => world.look(dies),
+            Happening::Poll { dies } => world.poll(dies),
             Happening::Time => world.pass(),
             Happening::Elect(member) => world.elect(member),
             Happening::Switch(member) => world.switch(member),

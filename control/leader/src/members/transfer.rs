@@ -1,18 +1,17 @@
-//! Who leads next, when the leader goes.
+//! Chooses the target of a leadership transfer.
 //!
-//! A leader that is asked for its vote gives it. Followers do not, as long as they have heard of a leader within the time of
-//! an election: with more than three voters two votes are too few, and only an election finds another leader.
+//! The leader votes for the target, but followers refuse while they have heard from a leader within the election
+//! timeout. With more than three voters, two votes are no quorum, and only an election can change the leader.
 
-use super::Seen;
-use crate::raft::life::member_of;
+use super::{Seen, member_of};
 use control_state::{Refusal, RefusalCode};
 use std::collections::BTreeSet;
 
-/// Voters that two votes are enough of.
+/// The most voters of which two are a quorum.
 const VOTERS_MAX: usize = 3;
 
-/// Chooses who is to lead, or looks whether that member can.
-pub(crate) fn heir(seen: &Seen, member: Option<u64>) -> Result<u64, Refusal> {
+/// Chooses the next leader, or checks that the requested member can lead.
+pub fn transfer_target(seen: &Seen, member: Option<u64>) -> Result<u64, Refusal> {
     let later = |why: String| {
         Refusal::new(
             RefusalCode::NotReady,

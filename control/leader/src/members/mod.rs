@@ -1,68 +1,69 @@
-//! Who takes part in metad, and who should: what the leader does next about it.
+//! Decides the next change of metad's own membership.
 //!
-//! Wishes are in the replicated state, and who votes is in the log. What is next follows from both and from what members
-//! say of themselves, each time anew: the next leader goes on where the one before has ended.
+//! The operator's requests are in the replicated state, and the voters are in the Raft log. Each poll derives the next
+//! step from both and from the members' status, so a new leader continues where the previous one stopped.
 //!
-//! A member that has lost its directory may have voted, and forgotten it. So it comes back as another one
-//! ([`crate::raft::life`]): it learns all there is, and only then takes the place of what it was.
+//! A member that has lost its data directory may have forgotten a vote. It therefore returns as a new incarnation
+//! (`identity.rs`): it first catches up as a learner, and then replaces its previous incarnation.
 
-mod alone;
-mod heir;
+mod admission;
+mod identity;
+mod recovery;
 mod seen;
-mod wish;
+mod transfer;
 
-pub(crate) use alone::{majority_left, next_life, seat};
-pub(crate) use heir::heir;
-pub(crate) use seen::Seen;
-pub(crate) use wish::{may_come, may_leave};
+pub use admission::{may_come, may_leave};
+pub use identity::{Place, id_of, is_for, life_of, member_of};
+pub use recovery::{LINEAGES_SKIPPED, SEATS, lineage_after, majority_left, next_life, seat};
+pub use seen::Seen;
+pub use transfer::transfer_target;
 
-use crate::raft::life::{id_of, life_of, member_of};
 use control_api::{Doubt, MemberAddress, MemberFacts, Stage};
 use control_state::MemberWish;
 use shardmap::units::Moment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// One change, which is done or not when the next look comes.
+/// One change. The next poll finds out whether it took effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// An empty directory becomes one of the cluster's, in this life.
+pub enum Step {
+    /// Initializes an empty data directory as this incarnation.
     Adopt(MemberAddress, u16),
-    /// This id gets the log, and does not vote yet.
-    Teach(u64, String),
-    /// This id is reached at another address.
+    /// Replicates the log to this id, which does not vote yet.
+    AddLearner(u64, String),
+    /// Changes the address of this id.
     Redirect(u64, String),
-    /// These vote from now on, and who has voted before is forgotten. With what is to be told of it.
+    /// Replaces the voters and removes the former ones. The text is for the event log.
     Vote(BTreeSet<u64>, Option<String>),
-    /// These get nothing any more; they did not vote.
+    /// Removes these learners.
     Forget(BTreeSet<u64>),
-    /// We are not to vote any more, at least not as who we are: somebody else has to lead.
+    /// The leader's own incarnation must stop voting, so another member has to lead first.
     HandOver,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Course {
+pub enum MemberState {
     Votes,
-    /// It votes, and does not answer.
-    Missed,
-    /// It votes when it has so many more entries.
+    /// A voter that does not answer.
+    Unreachable,
+    /// A learner that still lacks this many entries.
     Learns(u64),
-    /// Its directory is empty, and it is taken in after so many milliseconds.
+    /// Its data directory is empty. It is admitted after this many milliseconds.
     Empty(u64),
-    /// It is to take part, and nobody answers at its address.
+    /// It was added, but no process answers at its address.
     Awaited,
-    /// Something is wrong with it.
+    /// It cannot take part, for this reason.
     Unfit(String),
     Leaves,
-    /// It is to leave, and too few of the others answer.
+    /// It was removed, but the others have no quorum without it.
     Needed,
 }
 
-impl fmt::Display for Course {
+impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Votes => Ok(()),
-            Self::Missed => f.write_str("does not answer"),
+            Self::Unreachable => f.write_str("does not answer"),
             Self::Learns(0) => f.write_str("learns what there is, and votes then"),
             Self::Learns(entries) => write!(f, "votes when it has {entries} more entries"),
             Self::Empty(0) => f.write_str("was empty, and is taken in now"),
@@ -79,49 +80,49 @@ impl fmt::Display for Course {
 
 /// A member as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Judged {
-    /// Its id, and where it is, or should be.
-    pub(crate) at: MemberAddress,
-    /// Who it is for consensus; `None`: nobody yet.
-    pub(crate) id: Option<u64>,
-    pub(crate) course: Course,
+pub struct Evaluated {
+    /// Its id, and its actual or requested address.
+    pub at: MemberAddress,
+    /// Its Raft id; `None` if it has none yet.
+    pub id: Option<u64>,
+    pub state: MemberState,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Look {
+pub struct Poll {
     /// By id.
-    pub(crate) members: Vec<Judged>,
-    pub(crate) step: Option<Step>,
+    pub members: Vec<Evaluated>,
+    pub step: Option<Step>,
 }
 
-impl Look {
-    /// Whether something is under way that should not wait for the usual time.
-    pub(crate) fn is_busy(&self) -> bool {
-        let learns = |m: &Judged| matches!(m.course, Course::Learns(_));
+impl Poll {
+    /// Whether a change is in progress, so that the next poll should come early.
+    pub fn is_busy(&self) -> bool {
+        let learns = |m: &Evaluated| matches!(m.state, MemberState::Learns(_));
         self.step.is_some() || self.members.iter().any(learns)
     }
 }
 
-/// What the leader remembers between looks. Lost with it, which only costs time.
+/// What the leader remembers between polls. Losing it only costs time.
 #[derive(Debug)]
-pub(crate) struct Members {
-    /// An emptied member is taken in after so many milliseconds: its directory may be put back until then.
-    patience_ms: u64,
-    /// Since when we lead.
+pub struct Members {
+    /// The delay before an emptied member is admitted. Until then the operator may restore its directory.
+    rejoin_after_ms: u64,
+    /// When this term began.
     led_since: Moment,
     empty_since: BTreeMap<u64, Moment>,
-    /// Members whose directory somebody has said to be lost, since it is empty.
+    /// The empty members whose directory the operator has declared lost.
     lost: BTreeSet<u64>,
-    /// Entries that learners must have before they vote: all that there were when they were first seen.
+    /// The log index that each learner must reach before it votes: the end of the log when it was first seen.
     goals: BTreeMap<u64, u64>,
 }
 
-type Judgement = (Course, Option<Step>);
+type Evaluation = (MemberState, Option<Step>);
 
 impl Members {
-    pub(crate) const fn new(patience_ms: u64) -> Self {
+    pub const fn new(rejoin_after_ms: u64) -> Self {
         Self {
-            patience_ms,
+            rejoin_after_ms,
             led_since: Moment(0),
             empty_since: BTreeMap::new(),
             lost: BTreeSet::new(),
@@ -129,26 +130,26 @@ impl Members {
         }
     }
 
-    /// We lead from now on.
-    pub(crate) fn begin(&mut self, now: Moment) {
-        *self = Self::new(self.patience_ms);
+    /// Starts a term.
+    pub fn begin(&mut self, now: Moment) {
+        *self = Self::new(self.rejoin_after_ms);
         self.led_since = now;
     }
 
-    /// Since when we lead.
-    pub(crate) const fn led_since(&self) -> Moment {
+    /// When this term began.
+    pub const fn led_since(&self) -> Moment {
         self.led_since
     }
 
-    /// Somebody wants a member at an address, where `there` answers.
-    pub(crate) fn hear_wish(&mut self, member: u64, there: Option<&MemberFacts>) {
+    /// Records that the operator has added a member. `there` is the status of the process at its address.
+    pub fn on_request(&mut self, member: u64, there: Option<&MemberFacts>) {
         if there.is_some_and(|facts| facts.stage == Stage::Blank) {
             self.lost.insert(member);
         }
     }
 
-    /// Judges every member, and says what is to be done next.
-    pub(crate) fn look(&mut self, now: Moment, seen: &Seen) -> Look {
+    /// Evaluates every member, and chooses the next step.
+    pub fn poll(&mut self, now: Moment, seen: &Seen) -> Poll {
         let wanted = seen.wanted();
         self.empty_since
             .retain(|member, _| wanted.contains_key(member));
@@ -156,13 +157,13 @@ impl Members {
         self.goals.retain(|id, _| seen.nodes.contains_key(id));
         let mut steps = Vec::new();
         if seen.voters.len() > 1 {
-            // A leader before us has not come to the end of it.
+            // A previous leader did not finish this change.
             steps.extend(seen.newest_voters().map(|v| Step::Vote(v.clone(), None)));
         }
         let mut members = BTreeMap::new();
         for (member, address) in &wanted {
-            let (course, step) = self.judge(now, seen, (*member, address));
-            members.insert(*member, (address.clone(), course));
+            let (state, step) = self.evaluate(now, seen, (*member, address));
+            members.insert(*member, (address.clone(), state));
             steps.extend(step);
         }
         for (id, address) in seen
@@ -170,25 +171,25 @@ impl Members {
             .iter()
             .filter(|(id, _)| !wanted.contains_key(&member_of(**id)))
         {
-            let (course, step) = dismiss(seen, member_of(*id));
-            members.insert(member_of(*id), (address.clone(), course));
+            let (state, step) = dismiss(seen, member_of(*id));
+            members.insert(member_of(*id), (address.clone(), state));
             steps.extend(step);
         }
-        // Whatever else there is to do is done before we go.
+        // The transfer of leadership comes last.
         steps.sort_by_key(|step| *step == Step::HandOver);
-        let judged = |(id, (address, course))| Judged {
+        let evaluated = |(id, (address, state))| Evaluated {
             id: seen.ids_of(id).max_by_key(|id| (seen.votes(*id), *id)),
             at: MemberAddress { id, address },
-            course,
+            state,
         };
-        Look {
-            members: members.into_iter().map(judged).collect(),
+        Poll {
+            members: members.into_iter().map(evaluated).collect(),
             step: steps.into_iter().next(),
         }
     }
 
-    /// Somebody who is to take part at this address.
-    fn judge(&mut self, now: Moment, seen: &Seen, (member, address): (u64, &str)) -> Judgement {
+    /// Evaluates a member that should take part at this address.
+    fn evaluate(&mut self, now: Moment, seen: &Seen, (member, address): (u64, &str)) -> Evaluation {
         let facts = seen.answers.get(address);
         if facts.is_none_or(|facts| facts.stage != Stage::Blank) {
             self.empty_since.remove(&member);
@@ -198,46 +199,48 @@ impl Members {
             let votes = seen.ids_of(member).any(|id| seen.votes(id));
             return (
                 if votes {
-                    Course::Missed
+                    MemberState::Unreachable
                 } else {
-                    Course::Awaited
+                    MemberState::Awaited
                 },
                 None,
             );
         };
         if let Some((why, remedy)) = unfit(seen, (member, address), facts) {
-            return (Course::Unfit(format!("{why}; {remedy}")), None);
+            return (MemberState::Unfit(format!("{why}; {remedy}")), None);
         }
         if facts.stage == Stage::Blank {
-            return self.judge_empty(now, seen, (member, address));
+            return self.evaluate_empty(now, seen, (member, address));
         }
         let id = id_of(member, facts.life);
         let others: BTreeSet<u64> = seen.ids_of(member).filter(|other| *other != id).collect();
         match seen.nodes.get(&id) {
-            None if facts.life > seen.last_life_of(member) => {
-                (Course::Learns(0), Some(Step::Teach(id, address.to_owned())))
-            }
-            None => (Course::Unfit(OLD_DIRECTORY.into()), None),
-            // It is another one, that was once to have this life.
+            None if facts.life > seen.last_life_of(member) => (
+                MemberState::Learns(0),
+                Some(Step::AddLearner(id, address.to_owned())),
+            ),
+            None => (MemberState::Unfit(OLD_DIRECTORY.into()), None),
+            // This is another directory, which was once initialized as the same incarnation.
             Some(there) if there != address && facts.stage == Stage::Fresh => {
-                (Course::Unfit(OLD_DIRECTORY.into()), None)
+                (MemberState::Unfit(OLD_DIRECTORY.into()), None)
             }
-            Some(there) if there != address => {
-                (Course::Votes, Some(Step::Redirect(id, address.to_owned())))
-            }
-            Some(_) if seen.votes(id) => (Course::Votes, drop_former(seen, member, others)),
-            Some(_) => self.judge_learner(seen, id, &others),
+            Some(there) if there != address => (
+                MemberState::Votes,
+                Some(Step::Redirect(id, address.to_owned())),
+            ),
+            Some(_) if seen.votes(id) => (MemberState::Votes, drop_former(seen, member, others)),
+            Some(_) => self.evaluate_learner(seen, id, &others),
         }
     }
 
-    fn judge_empty(
+    fn evaluate_empty(
         &mut self,
         now: Moment,
         seen: &Seen,
         (member, address): (u64, &str),
-    ) -> Judgement {
+    ) -> Evaluation {
         let since = *self.empty_since.entry(member).or_insert(now);
-        // Nobody puts back a directory that somebody has said to be lost, or that was never there.
+        // There is no reason to wait for a directory that was declared lost or never existed.
         let wish = seen
             .wishes
             .get(&member)
@@ -246,35 +249,38 @@ impl Members {
         let is_lost = !was_here || self.lost.contains(&member);
         let is_over =
             |wish: &MemberWish| is_lost && seen.ids_of(member).all(|id| life_of(id) <= wish.over);
-        let patience_ms = if wish.is_some_and(is_over) {
+        let rejoin_after_ms = if wish.is_some_and(is_over) {
             0
         } else {
-            self.patience_ms
+            self.rejoin_after_ms
         };
-        let left_ms = since.plus_ms(patience_ms).since_ns(now).div_ceil(1_000_000);
+        let left_ms = since
+            .plus_ms(rejoin_after_ms)
+            .since_ns(now)
+            .div_ceil(1_000_000);
         if left_ms > 0 {
-            return (Course::Empty(left_ms), None);
+            return (MemberState::Empty(left_ms), None);
         }
         let Some(life) = seen.newest_life().checked_add(1) else {
-            return (Course::Unfit("has begun anew too often".into()), None);
+            return (MemberState::Unfit("has begun anew too often".into()), None);
         };
         let at = MemberAddress {
             id: member,
             address: address.to_owned(),
         };
-        (Course::Empty(0), Some(Step::Adopt(at, life)))
+        (MemberState::Empty(0), Some(Step::Adopt(at, life)))
     }
 
-    /// It votes in the place of `others`, what it was before, once it has all that there was when it came.
-    fn judge_learner(&mut self, seen: &Seen, id: u64, others: &BTreeSet<u64>) -> Judgement {
+    /// A learner replaces its previous incarnations, `others`, once it has caught up.
+    fn evaluate_learner(&mut self, seen: &Seen, id: u64, others: &BTreeSet<u64>) -> Evaluation {
         let goal = *self.goals.entry(id).or_insert(seen.last_index);
         let has = seen.matched.get(&id).copied().unwrap_or_default();
         if has < goal {
-            return (Course::Learns(goal - has), None);
+            return (MemberState::Learns(goal - has), None);
         }
         let mut voters = seen.voters_without(others);
         if voters.is_empty() {
-            // It is all there is, and goes when its successor leads.
+            // The previous incarnation is the only voter. It leaves once its successor leads.
             voters.extend(others.iter().filter(|id| seen.votes(**id)));
         }
         voters.insert(id);
@@ -290,14 +296,14 @@ impl Members {
             format!("member {member} of metad was empty, and takes part now")
         };
         let step = seen.can_go_on(&voters).then(|| vote(seen, voters, news));
-        (Course::Learns(0), step)
+        (MemberState::Learns(0), step)
     }
 }
 
 const OLD_DIRECTORY: &str = "has an old data directory, of before it was taken in anew or removed; move the directory away \
     and start metad again";
 
-/// Why whoever answers cannot be this member, and what helps.
+/// Why the process that answers cannot be this member, and the remedy.
 fn unfit(
     seen: &Seen,
     (member, address): (u64, &str),
@@ -335,8 +341,8 @@ fn unfit(
     copied(seen, address, facts)
 }
 
-/// Why somebody is not the member that was elsewhere. A directory may move; a copy of it forgets what the member has
-/// acknowledged since, or votes twice.
+/// Detects a copy of a member's directory at another address. A directory may move, but a copy forgets what the member
+/// has acknowledged since, or votes twice.
 fn copied(seen: &Seen, address: &str, facts: &MemberFacts) -> Option<(String, &'static str)> {
     let id = id_of(facts.id, facts.life);
     let is_elsewhere = |there: &&String| *there != address && facts.stage == Stage::Running;
@@ -359,21 +365,21 @@ fn copied(seen: &Seen, address: &str, facts: &MemberFacts) -> Option<(String, &'
     })
 }
 
-/// Somebody who is not to take part any more.
-fn dismiss(seen: &Seen, member: u64) -> Judgement {
+/// Evaluates a member that was removed.
+fn dismiss(seen: &Seen, member: u64) -> Evaluation {
     let ids: BTreeSet<u64> = seen.ids_of(member).collect();
     if !ids.iter().any(|id| seen.votes(*id)) {
-        return (Course::Leaves, Some(Step::Forget(ids)));
+        return (MemberState::Leaves, Some(Step::Forget(ids)));
     }
     let voters = seen.voters_without(&ids);
     if !seen.can_go_on(&voters) {
-        return (Course::Needed, None);
+        return (MemberState::Needed, None);
     }
     let news = format!("member {member} of metad takes part no more");
-    (Course::Leaves, Some(vote(seen, voters, news)))
+    (MemberState::Leaves, Some(vote(seen, voters, news)))
 }
 
-/// What a member was before it had to begin anew.
+/// Removes the previous incarnations of a member.
 fn drop_former(seen: &Seen, member: u64, others: BTreeSet<u64>) -> Option<Step> {
     if others.iter().any(|id| seen.votes(*id)) {
         let voters = seen.voters_without(&others);
@@ -383,7 +389,7 @@ fn drop_former(seen: &Seen, member: u64, others: BTreeSet<u64>) -> Option<Step> 
     (!others.is_empty()).then_some(Step::Forget(others))
 }
 
-/// A leader does not vote itself out: somebody else leads first, and does it.
+/// A leader does not remove itself. It transfers leadership, and the next leader removes it.
 fn vote(seen: &Seen, voters: BTreeSet<u64>, news: String) -> Step {
     if voters.contains(&seen.us) {
         Step::Vote(voters, Some(news))

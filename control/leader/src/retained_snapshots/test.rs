@@ -1,7 +1,7 @@
 //! Which deleted snapshots are kept for a copy, and for how long.
 
-use crate::server::health::Health;
-use crate::server::views::Scene;
+use crate::LeaderView;
+use crate::health::Health;
 use control_api::{Report, ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreReport};
 use control_state::fixtures::{Cluster0, VOL, asks, stores};
 use control_state::{Command, HostId, Origin, Reply, VolumeChange};
@@ -42,12 +42,12 @@ impl Lab {
         Self::new(Level::NEWEST, &[1, 2])
     }
 
-    fn scene(&self) -> Scene<'_> {
+    fn view(&self) -> LeaderView<'_> {
         let (state, health, now) = (&self.it.state, &self.health, self.now);
-        Scene { state, health, now }
+        LeaderView { state, health, now }
     }
 
-    fn hear(&mut self, from: Reporter, contents: ReportContents) {
+    fn report(&mut self, from: Reporter, contents: ReportContents) {
         let report = Report {
             from,
             run: Uuid::nil(),
@@ -58,7 +58,7 @@ impl Lab {
         self.health.on_report(self.now, 1, report);
     }
 
-    fn gives(&mut self, generation: u32) {
+    fn copies(&mut self, generation: u32) {
         let resilver = ResilverReport {
             volume: VOL,
             store: StoreId(3),
@@ -74,13 +74,13 @@ impl Lab {
             resilvers: vec![resilver],
             ..ReportContents::default()
         };
-        self.hear(Reporter::Host(HostId(1)), contents);
+        self.report(Reporter::Host(HostId(1)), contents);
     }
 
     /// As the leader does it.
     fn delete(&mut self, snapshots: &[u32]) {
         for snapshot in snapshots {
-            let later = self.scene().deletion_later(VOL, Generation(*snapshot));
+            let later = self.view().deferred_deletion(VOL, Generation(*snapshot));
             let command = later.unwrap_or(asks::delete_snapshot(VOL, *snapshot));
             assert_eq!(self.it.run(command), Reply::Done);
         }
@@ -89,7 +89,7 @@ impl Lab {
     /// The snapshots that stores are to have when the leader looks so many seconds later.
     fn after(&mut self, s: u64) -> Vec<u32> {
         self.now = self.now.plus_ms(s * 1000);
-        for (volume, generation) in self.scene().unneeded() {
+        for (volume, generation) in self.view().unneeded() {
             let change = VolumeChange::DropKept(generation);
             let reply = self.it.run(Command::ChangeVolume { volume, change });
             assert_eq!(reply, Reply::Done);
@@ -102,11 +102,11 @@ impl Lab {
 #[test]
 fn the_snapshot_that_a_store_is_given_and_the_one_before_stay_until_it_has_gone_on() {
     let mut lab = Lab::degraded();
-    lab.gives(3);
+    lab.copies(3);
     lab.delete(&[1, 2, 3, 4]);
     assert!(lab.it.state.volumes[&VOL].snapshots.is_empty());
     assert_eq!(lab.after(5), [2, 3]);
-    lab.gives(5);
+    lab.copies(5);
     assert_eq!(lab.after(5), [3]);
     let volume = &lab.it.state.volumes[&VOL];
     lab.it.run(Command::SetIsr {
@@ -121,13 +121,13 @@ fn the_snapshot_that_a_store_is_given_and_the_one_before_stay_until_it_has_gone_
 #[test]
 fn a_copy_that_says_nothing_is_waited_for_a_while_and_by_a_new_leader_anew() {
     let mut lab = Lab::degraded();
-    lab.gives(1);
+    lab.copies(1);
     lab.delete(&[1]);
     assert_eq!(lab.after(540), [1, 2, 3, 4]);
     lab.health.begin(lab.now);
     assert_eq!(lab.after(540), [1, 2, 3, 4]);
     assert_eq!(lab.after(60), [2, 3, 4]);
-    lab.gives(2);
+    lab.copies(2);
     lab.delete(&[2]);
     assert_eq!(lab.after(600), [3, 4]);
 }
@@ -135,7 +135,7 @@ fn a_copy_that_says_nothing_is_waited_for_a_while_and_by_a_new_leader_anew() {
 #[test]
 fn nothing_is_kept_on_a_full_store() {
     let mut lab = Lab::degraded();
-    lab.gives(2);
+    lab.copies(2);
     lab.delete(&[1]);
     let full = StoreReport {
         store: StoreId(1),
@@ -147,19 +147,19 @@ fn nothing_is_kept_on_a_full_store() {
         stores: vec![full],
         ..ReportContents::default()
     };
-    lab.hear(Reporter::Server(ServerId(1)), contents);
-    assert_eq!(lab.scene().deletion_later(VOL, Generation(2)), None);
+    lab.report(Reporter::Server(ServerId(1)), contents);
+    assert_eq!(lab.view().deferred_deletion(VOL, Generation(2)), None);
     assert_eq!(lab.after(5), [2, 3, 4]);
 }
 
 #[test]
 fn nothing_is_kept_without_a_copy_nor_before_the_upgrade_is_finished() {
-    let mut whole = Lab::new(Level::NEWEST, &[1, 2, 3]);
+    let mut replicated = Lab::new(Level::NEWEST, &[1, 2, 3]);
     let mut old = Lab::new(Level::FIRST, &[1, 2]);
-    whole.gives(1);
-    old.gives(1);
-    for lab in [whole, old, Lab::degraded()] {
-        assert_eq!(lab.scene().deletion_later(VOL, Generation(1)), None);
+    replicated.copies(1);
+    old.copies(1);
+    for lab in [replicated, old, Lab::degraded()] {
+        assert_eq!(lab.view().deferred_deletion(VOL, Generation(1)), None);
     }
 }
 
@@ -178,7 +178,7 @@ fn what_a_clone_shows_stays_whatever_copies_need() {
     });
     assert!(!matches!(made, Reply::Refused(_)), "{made:?}");
     lab.delete(&[1]);
-    assert_eq!(lab.scene().unneeded(), []);
+    assert_eq!(lab.view().unneeded(), []);
     let (volume, change) = (VOL, VolumeChange::DropKept(generation));
     lab.it.run(Command::ChangeVolume { volume, change });
     assert_eq!(lab.after(HOUR_S), [1, 2, 3, 4]);

@@ -1,4 +1,4 @@
-//! Lists in pages, by id, so that nobody waits for the answer to somebody else.
+//! Splits lists into pages by id, so that one long answer does not delay other clients.
 
 use control_api::Listing;
 use control_state::HostId;
@@ -7,21 +7,21 @@ use uuid::Uuid;
 
 /// Which part of a list is wanted.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Page<'a> {
-    /// Behind this one; empty: from the beginning.
+pub struct Page<'a> {
+    /// The page starts after this id; empty for the first page.
     after: &'a str,
     most: usize,
 }
 
-/// What a page ends with.
-pub(super) trait Last: Copy + Ord + ToString {
+/// An id that can mark the end of a page.
+pub(crate) trait Cursor: Copy + Ord + ToString {
     /// `None`: no such id.
     fn of(text: &str) -> Option<Self>;
 }
 
 macro_rules! numbers {
     ($($of:ident: $prefix:literal),*) => {$(
-        impl Last for $of {
+        impl Cursor for $of {
             fn of(text: &str) -> Option<Self> {
                 text.strip_prefix($prefix)?.parse().ok().map(Self)
             }
@@ -30,7 +30,7 @@ macro_rules! numbers {
 }
 numbers!(ServerId: "server-", StoreId: "store-", HostId: "host-");
 
-impl Last for VolumeId {
+impl Cursor for VolumeId {
     fn of(text: &str) -> Option<Self> {
         let id = Uuid::try_parse(text).ok()?;
         Some(Self(id.into_bytes()))
@@ -39,12 +39,12 @@ impl Last for VolumeId {
 
 impl<'a> Page<'a> {
     /// Everything.
-    pub(super) const ALL: Page<'static> = Page {
+    pub const ALL: Page<'static> = Page {
         after: "",
         most: usize::MAX,
     };
 
-    pub(super) fn of(listing: &'a Listing) -> Self {
+    pub fn of(listing: &'a Listing) -> Self {
         let most = usize::try_from(listing.most).unwrap_or(usize::MAX);
         Self {
             after: &listing.after,
@@ -52,9 +52,9 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// The things of the page, each with its id and as many items as `weigh` says, and what comes next. `None`: nothing
-    /// can come behind what the asker has.
-    pub(super) fn cut<K: Last, V>(
+    /// Returns the entries of this page and the cursor of the next one, or `None` if the cursor is invalid. `weigh`
+    /// says how many items an entry counts as.
+    pub(crate) fn cut<K: Cursor, V>(
         self,
         all: impl IntoIterator<Item = (K, V)>,
         weigh: impl Fn(&V) -> usize,
@@ -112,7 +112,7 @@ mod test {
 
     #[test]
     fn ids_come_back_from_their_text() {
-        fn comes_back<K: Last + std::fmt::Debug>(id: K) {
+        fn comes_back<K: Cursor + std::fmt::Debug>(id: K) {
             assert_eq!(K::of(&id.to_string()), Some(id));
         }
         comes_back(ServerId(7));

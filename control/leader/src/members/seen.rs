@@ -1,39 +1,39 @@
 //! What the leader sees of the members at one moment.
 
-use crate::raft::life::{Place, id_of, life_of, member_of};
+use crate::members::{Place, id_of, life_of, member_of};
 use control_api::{Doubt, MemberAddress, MemberFacts, Stage};
 use control_state::MemberWish;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Ids are those of consensus, but for wishes and the configuration.
+/// All ids are Raft ids, except in `wishes` and `listed`.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
-    /// Who leads: we.
-    pub(crate) us: u64,
-    /// Where we take part.
-    pub(crate) place: Place,
-    /// Who votes; two sets while one takes the place of the other, the newer one last.
-    pub(crate) voters: Vec<BTreeSet<u64>>,
-    /// Who gets the log, and where. Voters do.
-    pub(crate) nodes: BTreeMap<u64, String>,
-    /// Of the last entry of the log.
-    pub(crate) last_index: u64,
-    /// Up to which entry each has the log on its disk.
-    pub(crate) matched: BTreeMap<u64, u64>,
-    /// What commands have said, by member.
-    pub(crate) wishes: BTreeMap<u64, MemberWish>,
-    /// The members of our configuration.
-    pub(crate) listed: Vec<MemberAddress>,
-    /// Who answers, by address.
-    pub(crate) answers: BTreeMap<String, MemberFacts>,
+pub struct Seen {
+    /// The leader's own id.
+    pub us: u64,
+    /// The leader's cluster, lineage and incarnation.
+    pub place: Place,
+    /// The voters. During a joint configuration there are two sets, the newer one last.
+    pub voters: Vec<BTreeSet<u64>>,
+    /// The address of every voter and learner.
+    pub nodes: BTreeMap<u64, String>,
+    /// The index of the last log entry.
+    pub last_index: u64,
+    /// The last entry that each member has made durable.
+    pub matched: BTreeMap<u64, u64>,
+    /// The operator's requests, by member.
+    pub wishes: BTreeMap<u64, MemberWish>,
+    /// The members in the leader's configuration file.
+    pub listed: Vec<MemberAddress>,
+    /// The status of each process that answered, by address.
+    pub answers: BTreeMap<String, MemberFacts>,
 }
 
 impl Seen {
-    /// Who is to take part, and where. What was said by a command counts more than what is, and that more than the
-    /// configuration.
-    pub(crate) fn wanted(&self) -> BTreeMap<u64, String> {
+    /// The desired members and their addresses. A request overrides the current membership, which overrides the
+    /// configuration file.
+    pub fn wanted(&self) -> BTreeMap<u64, String> {
         let listed = self.listed.iter().map(|m| (m.id, m.address.clone()));
-        // Later lives have greater ids.
+        // Later incarnations have greater ids.
         let there = self
             .nodes
             .iter()
@@ -49,41 +49,41 @@ impl Seen {
         wanted
     }
 
-    /// Where somebody may answer who matters.
-    pub(crate) fn addresses(&self) -> BTreeSet<String> {
+    /// The addresses that a poll queries.
+    pub fn addresses(&self) -> BTreeSet<String> {
         let there = self.nodes.values().cloned();
         there.chain(self.wanted().into_values()).collect()
     }
 
-    /// Who a member is, or was, and is not forgotten yet.
-    pub(crate) fn ids_of(&self, member: u64) -> impl Iterator<Item = u64> {
+    /// The Raft ids of the member's incarnations that are still in the membership.
+    pub fn ids_of(&self, member: u64) -> impl Iterator<Item = u64> {
         let ids = self.nodes.keys().copied();
         ids.filter(move |id| member_of(*id) == member)
     }
 
-    pub(crate) fn newest_voters(&self) -> Option<&BTreeSet<u64>> {
+    pub fn newest_voters(&self) -> Option<&BTreeSet<u64>> {
         self.voters.last()
     }
 
-    pub(crate) fn votes(&self, id: u64) -> bool {
+    pub fn votes(&self, id: u64) -> bool {
         self.newest_voters()
             .is_some_and(|voters| voters.contains(&id))
     }
 
-    pub(crate) fn voters_without(&self, ids: &BTreeSet<u64>) -> BTreeSet<u64> {
+    pub fn voters_without(&self, ids: &BTreeSet<u64>) -> BTreeSet<u64> {
         let voters = self.newest_voters().into_iter().flatten().copied();
         voters.filter(|id| !ids.contains(id)).collect()
     }
 
-    /// Lives of a member up to this one are over, unless it has them still.
-    pub(crate) fn last_life_of(&self, member: u64) -> u16 {
+    /// The member's highest incarnation so far. None up to this one may be added again.
+    pub fn last_life_of(&self, member: u64) -> u16 {
         let over = self.wishes.get(&member).map_or(0, |wish| wish.over);
         self.ids_of(member).map(life_of).fold(over, u16::max)
     }
 
-    /// What [`MemberWish::over`] is to be when this is wanted. Whoever was adopted at another address, and has not been
-    /// heard of since, must not come back in the life that somebody else gets now.
-    pub(crate) fn over_with(&self, member: u64, address: &str) -> u16 {
+    /// The value of [`MemberWish::over`] for this request. A directory that was initialized at another address and has
+    /// not answered since must not return as the incarnation that the new one gets.
+    pub fn over_with(&self, member: u64, address: &str) -> u16 {
         let now = self.wanted().remove(&member).unwrap_or_default();
         if now == address {
             return self.last_life_of(member);
@@ -91,15 +91,15 @@ impl Seen {
         self.newest_life().saturating_add(1)
     }
 
-    /// Of all members: the next one is nobody's.
-    pub(crate) fn newest_life(&self) -> u16 {
+    /// The highest incarnation of all members, so the next one is unused.
+    pub fn newest_life(&self) -> u16 {
         let there = self.nodes.keys().map(|id| life_of(*id));
         let over = self.wishes.values().map(|wish| wish.over);
         there.chain(over).fold(self.place.life, u16::max)
     }
 
-    /// Whether this id is there, with its data.
-    pub(crate) fn answers(&self, id: u64) -> bool {
+    /// Whether this id answers and has its data.
+    pub fn answers(&self, id: u64) -> bool {
         let facts = self.nodes.get(&id).and_then(|at| self.answers.get(at));
         let is_it = |facts: &MemberFacts| {
             let here = (facts.cluster, facts.lineage) == (self.place.cluster, self.place.lineage);
@@ -109,8 +109,8 @@ impl Seen {
         id == self.us || facts.is_some_and(is_it)
     }
 
-    /// Whether these would have a majority.
-    pub(crate) fn can_go_on(&self, voters: &BTreeSet<u64>) -> bool {
+    /// Whether a quorum of these voters answers.
+    pub fn can_go_on(&self, voters: &BTreeSet<u64>) -> bool {
         let there = voters.iter().filter(|id| self.answers(**id)).count();
         there > voters.len() / 2
     }

@@ -1,10 +1,12 @@
 //! Members with directories that can be lost, and a log that is committed as Raft does it: by a majority of each set of
 //! voters. Consensus itself is taken for granted; who takes part in it is not.
 
-use super::{CLUSTER, PATIENCE_MS};
-use crate::members::{Course, Members, Seen, Step, heir, majority_left, next_life, seat};
-use crate::raft::history::{LINEAGES_SKIPPED, lineage_after};
-use crate::raft::life::{Place, id_of, life_of, member_of};
+use super::{CLUSTER, REJOIN_AFTER_MS};
+use crate::members::{LINEAGES_SKIPPED, lineage_after};
+use crate::members::{
+    MemberState, Members, Seen, Step, majority_left, next_life, seat, transfer_target,
+};
+use crate::members::{Place, id_of, life_of, member_of};
 use control_api::{Doubt, MemberAddress, MemberFacts, Stage};
 use control_state::MemberWish;
 use shardmap::units::Moment;
@@ -145,7 +147,7 @@ impl World {
             wishes: BTreeMap::new(),
             last: 1,
             leader: place_of(1, 0),
-            members: Members::new(PATIENCE_MS),
+            members: Members::new(REJOIN_AFTER_MS),
             leads: false,
             recorded: None,
         }
@@ -306,12 +308,12 @@ impl World {
     }
 
     /// The leader looks, and does one step of what is next; it may die in the middle.
-    pub(super) fn look(&mut self, dies: bool) {
+    pub(super) fn poll(&mut self, dies: bool) {
         if !self.is_led() {
             return;
         }
         let seen = self.seen();
-        if let Some(step) = self.members.look(self.now, &seen).step {
+        if let Some(step) = self.members.poll(self.now, &seen).step {
             self.carry_out(&seen, step, dies);
         }
         if dies {
@@ -334,12 +336,12 @@ impl World {
                 machine.directory.lineage = self.history.lineage;
                 self.note("adopt", &format!("m |-> {}, ", at.id));
             }
-            Step::HandOver => match heir(seen, None) {
+            Step::HandOver => match transfer_target(seen, None) {
                 Ok(next) => self.elect_id(next),
                 // Somebody stops it, as the refusal says.
                 Err(_) => self.elect_another(seen.us),
             },
-            Step::Teach(id, at) => {
+            Step::AddLearner(id, at) => {
                 assert!(!self.nodes.contains_key(&id));
                 self.nodes.insert(id, at);
                 self.commit_as("teach", &format!("m |-> {}, ", member_of(id)));
@@ -389,7 +391,7 @@ impl World {
     }
 
     pub(super) fn pass(&mut self) {
-        self.now = self.now.plus_ms(PATIENCE_MS / 3);
+        self.now = self.now.plus_ms(REJOIN_AFTER_MS / 3);
         if self.is_led() {
             self.commit();
         }
@@ -629,11 +631,11 @@ impl World {
         for _ in 0..LOOKS_MAX {
             self.pass();
             let seen = self.seen();
-            let look = self.members.look(self.now, &seen);
+            let look = self.members.poll(self.now, &seen);
             let unfit = look
                 .members
                 .iter()
-                .filter(|m| matches!(m.course, Course::Unfit(_)));
+                .filter(|m| matches!(m.state, MemberState::Unfit(_)));
             for unfit in unfit {
                 let machine = self
                     .machines

@@ -1,81 +1,80 @@
-//! Stores that are away for so long that others take their place.
+//! Automatic replacement of stores that have been offline for too long.
 //!
-//! The leader counts, and begins anew with its term: so it may wait longer, never less. What a cordoned server or store
-//! has stays as it is.
+//! The leader counts the time in memory and restarts with each term, so it may wait longer than configured but never
+//! less. Cordoned servers and stores are not replaced.
 
-use super::health::Transition;
-use super::node::Node;
-use super::views::Scene;
+use crate::LeaderView;
+use crate::events::Event;
+use crate::health::Health;
 use control_api::Reporter;
-use control_state::{SliceMark, Standing};
+use control_state::{SliceMark, Standing, State};
 use shardmap::level::Level;
-use shardmap::units::{ServerId, StoreId};
+use shardmap::units::{Moment, ServerId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
-/// If servers are away together, that is rather the network, or somebody at work: it is waited so many times as long.
+/// When several servers go offline together, the likely cause is the network or planned work. The timeout is then
+/// multiplied by this factor.
 const TOGETHER: u64 = 4;
 
-/// Looks who is away. The mover finds other stores for volumes, and who brings up to date one that nobody has does not
-/// wait for a store that is replaced.
-pub(super) fn look(node: &Rc<Node>) {
-    let away = node.scene(|scene| scene.away());
-    let now = node.now();
-    node.health.borrow_mut().note_away(now, &away);
-    let replaced = node.scene(|scene| scene.replaced());
-    let began = node.health.borrow_mut().note_replaced(&replaced);
-    node.tell(began.into_iter().map(Transition::Replaced).collect());
+/// Records which stores are offline, and returns an event for each store whose replacement begins. The move planner then
+/// finds other stores for its replicas, and offline resilvers stop waiting for it.
+pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Event> {
+    let offline = LeaderView { state, health, now }.offline();
+    health.note_offline(now, &offline);
+    let replaced = LeaderView { state, health, now }.replaced();
+    let began = health.note_replaced(&replaced);
+    began.into_iter().map(Event::Replaced).collect()
 }
 
-impl Scene<'_> {
+impl LeaderView<'_> {
     /// Stores whose server is silent, or does not serve them.
-    fn away(&self) -> BTreeSet<StoreId> {
+    fn offline(&self) -> BTreeSet<StoreId> {
         let stores = self.state.stores.iter();
-        let away = stores.filter(|(id, s)| {
+        let offline = stores.filter(|(id, s)| {
             let silent = self.health.is_silent(self.now, Reporter::Server(s.server));
-            silent || self.health.is_lost(self.now, s.server, **id)
+            silent || self.health.is_faulted(self.now, s.server, **id)
         });
-        away.map(|(id, _)| *id).collect()
+        offline.map(|(id, _)| *id).collect()
     }
 
-    /// Stores whose place others take by now.
-    pub(super) fn replaced(&self) -> BTreeSet<StoreId> {
+    /// The stores whose timeout has expired.
+    pub(crate) fn replaced(&self) -> BTreeSet<StoreId> {
         let due = self.replaced_in_ns().into_iter().filter(|(_, ns)| *ns == 0);
         due.map(|(id, _)| id).collect()
     }
 
-    /// For how long stores that are away are still waited for. Those that are never replaced are left out.
-    pub(super) fn replaced_in_ns(&self) -> BTreeMap<StoreId, u64> {
+    /// The time left until each offline store is replaced. Stores that are never replaced are omitted.
+    pub(crate) fn replaced_in_ns(&self) -> BTreeMap<StoreId, u64> {
         let after_ns = self.state.space_limits().replace_after_s * 1_000_000_000;
         if after_ns == 0 || self.state.level() < Level(12) {
             return BTreeMap::new();
         }
-        let away = self.health.away(self.now).filter_map(|(id, ns)| {
+        let offline = self.health.offline(self.now).filter_map(|(id, ns)| {
             let store = self.state.stores.get(&id)?;
             let counts = self.state.standing_of(store) != Standing::Cordoned;
             counts.then_some((id, store.server, ns))
         });
-        let away: Vec<(StoreId, ServerId, u64)> = away.collect();
-        let servers = self.servers_away_ns(&away);
+        let offline: Vec<(StoreId, ServerId, u64)> = offline.collect();
+        let servers = self.servers_offline_ns(&offline);
         let left = |(id, _, ns): (StoreId, ServerId, u64)| {
-            // Those that went while this one was waited for, or the other way round.
+            // The servers that went offline within one timeout of this store.
             let from = servers.partition_point(|other| other + after_ns <= ns);
             let along = servers[from..].partition_point(|other| *other < ns + after_ns);
             let together = along > 1 && along * 100 > self.state.servers.len();
-            let patience_ns = after_ns * if together { TOGETHER } else { 1 };
-            (id, patience_ns.saturating_sub(ns))
+            let timeout_ns = after_ns * if together { TOGETHER } else { 1 };
+            (id, timeout_ns.saturating_sub(ns))
         };
-        away.into_iter().map(left).collect()
+        offline.into_iter().map(left).collect()
     }
 
-    /// For how long servers miss stores that have something, ascending.
-    fn servers_away_ns(&self, away: &[(StoreId, ServerId, u64)]) -> Vec<u64> {
+    /// For each server with an offline store that holds slices, how long that has lasted; in ascending order.
+    fn servers_offline_ns(&self, offline: &[(StoreId, ServerId, u64)]) -> Vec<u64> {
         let is_used = |id: StoreId| {
             let mut slices = self.state.slices.with(SliceMark::Store(id));
             slices.any(|(_, slice)| !slice.dropped)
         };
         let mut longest: BTreeMap<ServerId, u64> = BTreeMap::new();
-        for (_, server, ns) in away.iter().filter(|(id, ..)| is_used(*id)) {
+        for (_, server, ns) in offline.iter().filter(|(id, ..)| is_used(*id)) {
             let longest = longest.entry(*server).or_default();
             *longest = *ns.max(longest);
         }
@@ -87,8 +86,8 @@ impl Scene<'_> {
 
 #[cfg(test)]
 mod test {
-    use crate::server::health::Health;
-    use crate::server::views::Scene;
+    use crate::LeaderView;
+    use crate::health::Health;
     use control_state::fixtures::{Cluster0, stores};
     use control_state::{Command, NewSpaceLimits, Standing, State};
     use shardmap::units::{Moment, ServerId, StoreId};
@@ -106,13 +105,13 @@ mod test {
         it
     }
 
-    /// Who is replaced so many seconds after these stores were seen to be away.
-    fn replaced(state: &State, away: &[u32], s: u64) -> BTreeSet<StoreId> {
+    /// The stores that are replaced `s` seconds after these went offline.
+    fn replaced(state: &State, offline: &[u32], s: u64) -> BTreeSet<StoreId> {
         let mut health = Health::new(10, 30);
-        health.note_away(Moment(0), &stores(away));
+        health.note_offline(Moment(0), &stores(offline));
         let now = Moment(0).plus_ms(s * 1000);
         let health = &health;
-        Scene { state, health, now }.replaced()
+        LeaderView { state, health, now }.replaced()
     }
 
     #[test]
@@ -124,17 +123,19 @@ mod test {
         assert_eq!(replaced(&it.state, &[2, 3], 4 * AFTER_S), stores(&[2, 3]));
     }
 
-    /// Servers that lose the network in one moment are missed some seconds apart.
+    /// The leader notices servers that lose the network together a few seconds apart.
     #[test]
-    fn servers_are_away_together_if_one_goes_while_the_other_is_waited_for() {
+    fn servers_are_offline_together_if_one_goes_while_the_other_is_waited_for() {
         let it = lab();
         let at = |s: u64| Moment(0).plus_ms(s * 1000);
         let in_s = |second_went_s, s| {
             let mut health = Health::new(10, 30);
-            health.note_away(at(0), &stores(&[2]));
-            health.note_away(at(second_went_s), &stores(&[2, 3]));
+            health.note_offline(at(0), &stores(&[2]));
+            health.note_offline(at(second_went_s), &stores(&[2, 3]));
             let (state, health, now) = (&it.state, &health, at(s));
-            let left = Scene { state, health, now }.replaced_in_ns().into_values();
+            let left = LeaderView { state, health, now }
+                .replaced_in_ns()
+                .into_values();
             left.map(|ns| ns / 1_000_000_000).collect::<Vec<_>>()
         };
         assert_eq!(in_s(5, AFTER_S), [3 * AFTER_S, 3 * AFTER_S + 5]);
@@ -143,7 +144,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_cordoned_stays_and_so_does_everything_if_nobody_wants_it() {
+    fn what_is_cordoned_stays_and_so_does_everything_if_replacement_is_off() {
         let mut it = lab();
         let cordon = |server| Command::SetServerStanding {
             server: ServerId(server),
@@ -162,10 +163,10 @@ mod test {
     fn a_store_that_was_back_is_waited_for_anew() {
         let mut health = Health::new(10, 30);
         let at = |s: u64| Moment(0).plus_ms(s * 1000);
-        for (s, away) in [(0, &[1, 2][..]), (50, &[2]), (60, &[1, 2])] {
-            health.note_away(at(s), &stores(away));
+        for (s, offline) in [(0, &[1, 2][..]), (50, &[2]), (60, &[1, 2])] {
+            health.note_offline(at(s), &stores(offline));
         }
-        let away_s = |store| health.away_ns(at(70), StoreId(store)) / 1_000_000_000;
+        let away_s = |store| health.offline_ns(at(70), StoreId(store)) / 1_000_000_000;
         assert_eq!([1, 2, 3].map(away_s), [10, 70, 0]);
     }
 }

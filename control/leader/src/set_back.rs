@@ -1,14 +1,16 @@
-//! When it may be said what a store that was set back has lost: while somebody is there who has it.
+//! Decides when a store that was reverted to an old image may discard its replicas: only while another store serves the
+//! newer data.
 
-use super::views::Scene;
+use crate::LeaderView;
 use control_api::{Liveness, StoreHealth};
 use control_state::{Phase, Refusal, RefusalCode, Volume};
 use shardmap::units::StoreId;
 
-impl Scene<'_> {
-    /// Refuses as long as other replicas, by metad's record in sync, are on stores that do not answer: they may be gone
-    /// for good, and this one is all there is. If all were set back, each has asked by the time that one is told.
-    pub(super) fn may_disown(&self, id: StoreId) -> Result<(), Refusal> {
+impl LeaderView<'_> {
+    /// Refuses while the other in-sync replicas of a shard are all on stores that do not answer. Those may be lost for
+    /// good, and then this store has the only copy. If all replicas were reverted, the report is accepted once each of
+    /// them has sent one.
+    pub(crate) fn may_report_set_back(&self, id: StoreId) -> Result<(), Refusal> {
         let volumes = self.state.volumes.values();
         let volumes = volumes.filter(|volume| volume.phase != Phase::Deleting);
         let mut missed = volumes.filter_map(|volume| Some((volume, self.missed_by(id, volume)?)));
@@ -26,7 +28,7 @@ impl Scene<'_> {
         ))
     }
 
-    /// A store that should have what this one has lost of the volume, if none such is there.
+    /// If no store serves the newer data of some shard, returns a store that should have it.
     fn missed_by(&self, id: StoreId, volume: &Volume) -> Option<StoreId> {
         let sound = |store: &StoreId| {
             store.disk() != id && volume.isr.contains(store) && !volume.set_back.contains(store)
@@ -34,7 +36,7 @@ impl Scene<'_> {
         let map = &volume.map;
         let counts = |store| volume.isr.contains(&store) && !volume.set_back.contains(&store);
         if !volume.verified || !volume.parts_on(id).any(counts) {
-            return None; // all of it stays, or it is brought up to date anyway
+            return None; // the store keeps all its data, or is resilvered anyway
         }
         map.round_there()
             .filter(|shard| map.stores_of(*shard).any(|store| store.disk() == id))
@@ -51,7 +53,7 @@ impl Scene<'_> {
     fn serves(&self, store: StoreId) -> bool {
         let server = self.state.store(store).map(|s| s.server);
         server.is_some_and(|server| {
-            let said = self.health.says_of(server, store.disk());
+            let said = self.health.reported_store(server, store.disk());
             self.server_liveness(server) == Liveness::Online
                 && said.is_some_and(|report| report.health == StoreHealth::Online)
         })
@@ -61,13 +63,13 @@ impl Scene<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::server::health::Health;
+    use crate::health::Health;
     use control_api::{Report, ReportContents, Reporter, StoreReport};
     use control_state::fixtures::Cluster0;
     use shardmap::units::{Moment, ServerId};
     use uuid::Uuid;
 
-    fn hear(health: &mut Health, server: u32, state: StoreHealth) {
+    fn report_store(health: &mut Health, server: u32, state: StoreHealth) {
         let store = StoreReport {
             store: StoreId(server),
             health: state,
@@ -87,19 +89,19 @@ mod test {
     }
 
     #[test]
-    fn nothing_is_lost_while_nobody_is_there_who_has_it() {
+    fn nothing_is_discarded_while_no_store_serves_the_newer_data() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         let mut health = Health::new(10, 30);
         let may = |health: &Health, store| {
             let (state, now) = (&it.state, Moment(0));
-            let scene = Scene { state, health, now };
-            scene.may_disown(StoreId(store)).is_ok()
+            let view = LeaderView { state, health, now };
+            view.may_report_set_back(StoreId(store)).is_ok()
         };
-        assert!(!may(&health, 1), "nobody reports");
-        hear(&mut health, 2, StoreHealth::Faulted);
+        assert!(!may(&health, 1), "no server reports");
+        report_store(&mut health, 2, StoreHealth::Faulted);
         assert!(!may(&health, 1));
-        hear(&mut health, 3, StoreHealth::Online);
+        report_store(&mut health, 3, StoreHealth::Online);
         assert!(may(&health, 1));
         assert!(!may(&health, 3), "one is dead, the other silent");
     }
@@ -113,8 +115,8 @@ mod test {
             health.on_set_back(Moment(0), StoreId(store));
             let (state, now) = (&it.state, Moment(0));
             let health = &health;
-            let scene = Scene { state, health, now };
-            scene.may_disown(StoreId(store)).is_ok()
+            let view = LeaderView { state, health, now };
+            view.may_report_set_back(StoreId(store)).is_ok()
         };
         assert_eq!([1, 2, 3, 1].map(&mut ask), [false, false, true, true]);
     }

@@ -1,22 +1,22 @@
-//! Who a member is for consensus: its id, and how often it has begun anew with an empty directory. It may have voted
-//! or acknowledged entries before, and has forgotten it; so it comes back as another one.
+//! A member's Raft id combines its member id with its incarnation ("life"). A member that restarts with an empty
+//! directory has forgotten its votes and acknowledgements, so it must return under a new Raft id.
 
 use uuid::Uuid;
 
-/// Where in the history of a cluster a member takes part.
+/// The cluster, lineage and incarnation in which a member takes part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub struct Place {
     /// Nil: none.
-    pub(crate) cluster: Uuid,
+    pub cluster: Uuid,
     /// Which history, from 1.
-    pub(crate) lineage: u16,
-    /// How often it has begun anew with an empty directory.
-    pub(crate) life: u16,
+    pub lineage: u16,
+    /// The incarnation: it increases when the member restarts with an empty directory.
+    pub life: u16,
 }
 
 impl Place {
     /// At the beginning of a cluster.
-    pub(crate) const fn first(cluster: Uuid) -> Self {
+    pub const fn first(cluster: Uuid) -> Self {
         Self {
             cluster,
             lineage: 1,
@@ -25,24 +25,25 @@ impl Place {
     }
 }
 
-/// Ids of members are below.
+/// Member ids fit in this many bits.
 const BITS: u32 = 48;
 
-/// A member in one of its lives; in the first, its own id.
-pub(crate) const fn id_of(member: u64, life: u16) -> u64 {
+/// The Raft id of an incarnation. That of the first one equals the member id.
+pub const fn id_of(member: u64, life: u16) -> u64 {
     member | (life as u64) << BITS
 }
 
-pub(crate) const fn member_of(id: u64) -> u64 {
+pub const fn member_of(id: u64) -> u64 {
     id & ((1 << BITS) - 1)
 }
 
-pub(crate) const fn life_of(id: u64) -> u16 {
+pub const fn life_of(id: u64) -> u16 {
     (id >> BITS) as u16
 }
 
-/// Whom a message is for, as it says: releases before level 12 say nothing, and know first lives only.
-pub(crate) const fn is_for(receiver: u64, id: u64) -> bool {
+/// Whether a message is addressed to this id. Releases before level 12 name no receiver, and know only first
+/// incarnations.
+pub const fn is_for(receiver: u64, id: u64) -> bool {
     receiver == id || (receiver == 0 && life_of(id) == 0)
 }
 

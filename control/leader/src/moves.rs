@@ -1,7 +1,7 @@
-//! The leader lets volumes move: away from stores that are to be empty, or that are replaced.
+//! Moves replicas off stores that are drained or replaced, and between stores during a rebalance.
 
-use super::node::Node;
-use super::views::Scene;
+use crate::LeaderView;
+use crate::health::Health;
 use control_api::{Liveness, MoveStage, MoveView, Reporter, ResilverReport, StoreReport};
 use control_state::limits::HELD_SLICES_MAX;
 use control_state::moves::{Fill, Move, Seen, Step, is_moving, moves, newcomers_on};
@@ -9,84 +9,63 @@ use control_state::{
     Command, Copies, HostId, NewSpaceLimits, Refusal, State, Subject, Volume, copies,
 };
 use shardmap::map::NOBODY;
-use shardmap::units::{StoreId, VolumeId};
+use shardmap::units::{Moment, StoreId, VolumeId};
 use std::collections::BTreeSet;
-use std::rc::Rc;
-use std::time::{Duration, Instant};
 
-/// How soon what may go on is looked for again while volumes come and go.
-pub(super) const SOON: Duration = Duration::from_secs(1);
-/// A look that takes longer is not repeated as soon: the leader has one thread for everybody.
-const QUICK: Duration = Duration::from_millis(20);
-/// Most moves that begin in one look.
-const BEGUN_PER_LOOK: usize = 64;
-/// What was begun on a store that is away for so long begins elsewhere. A server reboots in less, a disk that hangs
-/// answers again, and what was copied counts.
-const PATIENCE_NS: u64 = 15 * 60 * 1_000_000_000;
+/// The most moves that one round starts or finishes.
+const CHANGES_PER_ROUND: usize = 64;
+/// A move whose target has been offline for this long restarts on another store. A reboot or a hung disk takes less
+/// time, and waiting preserves what was copied.
+const TARGET_TIMEOUT_NS: u64 = 15 * 60 * 1_000_000_000;
 
-/// A store of which less than this part is free has no room for what is being filled. It keeps a little less for
-/// replicas in sync itself (`KEPT_FOR_WHOLE_SHARE`), and may be about to reach that.
+/// A store with less than 1/39 of its space free cannot take a joining replica. The store itself reserves slightly less
+/// for in-sync replicas (`KEPT_FOR_WHOLE_SHARE`), and may be about to reach that limit.
 const FULL_SHARE: u64 = 39;
-/// The same of its metadata, which a volume that is written here and there uses up first.
+/// The same limit for metadata, which scattered writes exhaust first.
 const FULL_METADATA_PERCENT: u8 = 98;
 
-/// Whether a store has no room for what is being filled.
+/// Whether a store has no free capacity for a joining replica.
 fn is_full(report: &StoreReport) -> bool {
     let free = report.size_bytes.saturating_sub(report.used_bytes);
     free < report.size_bytes / FULL_SHARE || report.metadata_percent >= FULL_METADATA_PERCENT
 }
 
-/// Begins what can begin. True if anything does, or leaves, and it is cheap to look again soon.
-pub(super) async fn go_on(node: &Rc<Node>) -> bool {
-    // What fills its new store does not come back there: it would go in circles.
-    let too_large = node.scene(|scene| newcomers_on(scene.state, &scene.full()));
-    let now = node.now();
-    let volumes = |state: &State| {
-        let moving = state.volumes.iter().filter(|(_, v)| is_moving(v));
-        moving.map(|(id, _)| *id).collect()
-    };
-    let moving = node.scene(|scene| volumes(scene.state));
-    {
-        let mut health = node.health.borrow_mut();
-        health.note_too_small(now, too_large);
-        health.note_moving(now, moving);
-    }
-    tokio::task::yield_now().await; // as between the other parts of a look
-    let began = Instant::now();
-    let all = node.scene(|scene| moves(scene.state, &scene.seen()));
-    let is_quick = began.elapsed() < QUICK;
-    if all.is_empty() && node.scene(|scene| scene.is_even()) {
-        end_evening_out(node).await;
-        return false;
-    }
-    let next = all
-        .into_iter()
-        .filter_map(|m| Some((m.volume, m.change()?)));
-    let mut any = false;
-    for (volume, change) in next.take(BEGUN_PER_LOOK) {
-        if !node.propose(Command::ChangeVolume { volume, change }).await {
-            return false; // no majority: looked for again
-        }
-        any = true;
-    }
-    any && is_quick
+/// Records which volumes are moving, and which have filled their target store.
+pub(crate) fn track(health: &mut Health, state: &State, now: Moment) {
+    // A volume that fills its target must not be sent there again, or it would move in circles.
+    let too_large = newcomers_on(state, &LeaderView { state, health, now }.full());
+    health.note_too_small(now, too_large);
+    let moving = state.volumes.iter().filter(|(_, v)| is_moving(v));
+    health.note_moving(now, moving.map(|(id, _)| *id).collect());
 }
 
-async fn end_evening_out(node: &Rc<Node>) {
+fn end_rebalance() -> Vec<Command> {
     let limits = NewSpaceLimits {
         even_out: Some(false),
         ..NewSpaceLimits::default()
     };
-    if node.propose(Command::SetSpaceLimits(limits)).await {
-        let text = "stores are filled as evenly as volumes can move".to_owned();
-        let subject = Subject::Cluster;
-        node.propose(Command::Note { subject, text }).await;
-    }
+    let note = Command::Note {
+        subject: Subject::Cluster,
+        text: "stores are filled as evenly as volumes can move".to_owned(),
+    };
+    vec![Command::SetSpaceLimits(limits), note]
 }
 
-impl Scene<'_> {
-    /// Whether volumes were to move until stores are filled evenly, and nobody has to be waited for who could still give
-    /// or take something.
+impl LeaderView<'_> {
+    /// Starts and finishes the moves that are ready for it, or ends a rebalance that has nothing left to do.
+    pub(crate) fn advance_moves(&self) -> Vec<Command> {
+        let all = moves(self.state, &self.seen());
+        if all.is_empty() && self.is_even() {
+            return end_rebalance();
+        }
+        let changes = all.into_iter().filter_map(|m| {
+            let (volume, change) = (m.volume, m.change()?);
+            Some(Command::ChangeVolume { volume, change })
+        });
+        changes.take(CHANGES_PER_ROUND).collect()
+    }
+
+    /// Whether a rebalance is in progress and need not wait for any store that could still give or take a replica.
     fn is_even(&self) -> bool {
         if !self.state.space_limits().even_out {
             return false;
@@ -94,12 +73,12 @@ impl Scene<'_> {
         let replaced = self.replaced();
         let mut volumes = self.state.volumes.values();
         self.silent().all(|store| replaced.contains(&store))
-            && !volumes.any(|volume| volume.out_of_sync().any(|store| self.is_there(store)))
+            && !volumes.any(|volume| volume.out_of_sync().any(|store| self.is_available(store)))
     }
 
-    /// What moves, and what would if these stores were to be empty as well, or all filled evenly, or a volume to have other
-    /// replicas.
-    pub(super) fn moves(
+    /// The current moves, plus those that would follow from draining `empty`, from a rebalance, or from changing a
+    /// volume's replicas.
+    pub fn moves(
         &self,
         empty: &BTreeSet<StoreId>,
         even: bool,
@@ -135,7 +114,7 @@ impl Scene<'_> {
             held: held(r),
         };
         let stores = self.state.stores.keys();
-        let lost = stores.filter(|id| self.health.away_ns(self.now, **id) >= PATIENCE_NS);
+        let lost = stores.filter(|id| self.health.offline_ns(self.now, **id) >= TARGET_TIMEOUT_NS);
         let replaced = self.replaced();
         Seen {
             lost: lost.copied().chain(replaced.iter().copied()).collect(),
@@ -159,22 +138,22 @@ impl Scene<'_> {
         stranded.map(|(id, _)| *id).collect()
     }
 
-    /// One that this leader has never heard of may be a client that does not report.
+    /// A host that has never reported to this leader does not count: it may be a client that sends no reports.
     fn silent_host(&self, volume: &Volume) -> Option<HostId> {
         let host = volume.attachment?.host;
         let of = Reporter::Host(host);
         let is_silent = self.health.liveness(self.now, of) == Liveness::Offline;
-        (is_silent && self.health.has_heard(of)).then_some(host)
+        (is_silent && self.health.has_reported(of)).then_some(host)
     }
 
-    /// Stores without room for what is being filled.
-    pub(super) fn full(&self) -> BTreeSet<StoreId> {
+    /// The stores that have no free capacity for a joining replica.
+    pub(crate) fn full(&self) -> BTreeSet<StoreId> {
         let reports = self.health.stores().into_iter();
         let full = reports.filter(|(_, report)| is_full(report));
         full.map(|(id, _)| id).collect()
     }
 
-    /// What keeps a volume from its new store, or from leaving the one before.
+    /// Explains why a running move makes no progress; empty if nothing blocks it.
     fn waits_for(&self, m: &Move, to: StoreId, full: &BTreeSet<StoreId>) -> String {
         let volume = &self.state.volumes[&m.volume];
         if let Some(silent) = self.waits_for_host(volume) {
@@ -190,10 +169,12 @@ impl Scene<'_> {
                 false => format!("copied; leaves when {} is in sync", behind.join(", ")),
             };
         }
-        let away_ns = self.health.away_ns(self.now, to.disk());
-        if away_ns > 0 {
+        let offline_ns = self.health.offline_ns(self.now, to.disk());
+        if offline_ns > 0 {
             let name = self.state.store_name(to);
-            let minutes = PATIENCE_NS.saturating_sub(away_ns).div_ceil(60_000_000_000);
+            let minutes = TARGET_TIMEOUT_NS
+                .saturating_sub(offline_ns)
+                .div_ceil(60_000_000_000);
             return format!(
                 "{name} is away: another store is looked for in {minutes} min, or at once after `ubsctl store evacuate {} \
                  --partly`",
@@ -207,7 +188,7 @@ impl Scene<'_> {
         match self.may_maintain(m.volume) {
             Err(refusal) if volume.attachment.is_none() => {
                 let from = m.from.disk();
-                let is_awaited = volume.isr.contains(&m.from) && !self.is_there(m.from);
+                let is_awaited = volume.isr.contains(&m.from) && !self.is_available(m.from);
                 let cure = format!("; if it is lost for good, `ubsctl store give-up {from}`");
                 refusal.sentence + if is_awaited { &cure } else { "" }
             }
@@ -223,7 +204,7 @@ impl Scene<'_> {
         ))
     }
 
-    fn turn_of(&self, m: &Move) -> String {
+    fn queue_reason(&self, m: &Move) -> String {
         let volume = &self.state.volumes[&m.volume];
         if let Some(silent) = self.waits_for_host(volume) {
             return silent;
@@ -247,13 +228,13 @@ impl Scene<'_> {
                 (MoveStage::Running, Some(*to), note)
             }
             Step::Next(to) if m.is_copied(self.state) => {
-                let was_whole = self.state.volumes[&m.volume].isr.contains(&m.from);
-                let copied = if was_whole { "copied; " } else { "" };
+                let was_in_sync = self.state.volumes[&m.volume].isr.contains(&m.from);
+                let copied = if was_in_sync { "copied; " } else { "" };
                 let note = format!("{copied}about to leave");
                 (MoveStage::Running, Some(*to), note)
             }
             Step::Next(to) => (MoveStage::Next, Some(*to), String::new()),
-            Step::Waits => (MoveStage::Waits, None, self.turn_of(m)),
+            Step::Waits => (MoveStage::Waits, None, self.queue_reason(m)),
             Step::Stuck(why) => (MoveStage::Stuck, None, why.to_string()),
         };
         let mut running = self.health.running();

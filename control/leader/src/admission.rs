@@ -1,0 +1,194 @@
+//! What the leader checks in a client's command, and what it adds, before the command is proposed.
+//!
+//! The state machine must be deterministic, so it cannot read health reports. The leader writes what it has observed into
+//! the command instead.
+
+use crate::events::daemon_name;
+use crate::{Leader, LeaderView};
+use control_api::{Liveness, Reporter, StoreHealth};
+use control_state::{
+    ClientId, Command, HostId, NewStore, NewVolume, Refusal, RefusalCode, State, VolumeChange,
+};
+use shardmap::level::Level;
+use shardmap::units::{Moment, StoreId, VolumeId};
+
+impl Leader {
+    /// Refuses a command that conflicts with the health reports, or completes it. It may replace the command.
+    pub fn admit(
+        &mut self,
+        state: &State,
+        now: Moment,
+        client: ClientId,
+        command: &mut Command,
+    ) -> Result<(), Refusal> {
+        if let Some(daemon) = registered_by(state, command) {
+            self.admit_process(state, now, daemon, client)?;
+        }
+        if let Command::RegisterStore(new) = command
+            && let Err((store, refusal)) = self.view(state, now).may_register(new)
+        {
+            let event = self.health.on_copy(now, store, new.server);
+            self.events.extend(event);
+            return Err(refusal);
+        }
+        if let Command::ReportSetBack { store } = command {
+            self.health.on_set_back(now, *store);
+        }
+        let view = self.view(state, now);
+        view.check(command)?;
+        view.complete(command);
+        Ok(())
+    }
+
+    /// Refuses a process while another process with the same identity is alive.
+    pub(crate) fn admit_process(
+        &mut self,
+        state: &State,
+        now: Moment,
+        daemon: Reporter,
+        client: ClientId,
+    ) -> Result<(), Refusal> {
+        let Err((silent_ms, event)) = self.health.admit(now, daemon, client) else {
+            return Ok(());
+        };
+        self.events.extend(event);
+        let (_, name) = daemon_name(state, daemon);
+        Err(Refusal::new(
+            RefusalCode::StillUsed,
+            format!("{name} is alive as another process, which was heard {silent_ms} ms ago"),
+            "if one of the two machines is a copy of the other, stop the daemon on the copy, empty its data_dir and \
+             give it a name of its own; if that one has just ended, wait",
+        ))
+    }
+}
+
+/// The daemon that a command registers, if the cluster knows it already.
+fn registered_by(state: &State, command: &Command) -> Option<Reporter> {
+    if let Command::RegisterHost(new) = command {
+        let mut hosts = state.hosts.iter();
+        return hosts.find_map(|(id, h)| (h.uuid == new.uuid).then_some(Reporter::Host(*id)));
+    }
+    let Command::RegisterServer(new) = command else {
+        return None;
+    };
+    let mut servers = state.servers.iter();
+    servers.find_map(|(id, s)| (s.uuid == new.uuid).then_some(Reporter::Server(*id)))
+}
+
+impl LeaderView<'_> {
+    fn check(&self, command: &Command) -> Result<(), Refusal> {
+        if let Command::ReportSetBack { store } = command {
+            self.may_report_set_back(*store)?;
+        }
+        if let Command::Maintain { volume, .. } = command {
+            self.may_maintain(*volume)?;
+        }
+        if let Command::ChangeVolume {
+            volume,
+            change: VolumeChange::Release { host, force: true },
+        } = command
+        {
+            self.may_take(*volume, *host)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the leader's observations into a command. A dry run calls this too.
+    pub fn complete(&self, command: &mut Command) {
+        if let Command::Maintain { without, .. } = command {
+            *without = self.replaced();
+        }
+        if let Command::DeleteSnapshot { volume, generation } = *command
+            && let Some(deferred) = self.deferred_deletion(volume, generation)
+        {
+            *command = deferred;
+        }
+        if let Command::PauseServer { silent, .. } = command {
+            *silent = self.servers_not_online();
+        }
+        if let Command::CreateVolume(NewVolume { avoid, .. })
+        | Command::RestoreVolume {
+            new: NewVolume { avoid, .. },
+            ..
+        } = command
+        {
+            *avoid = self.avoid();
+        }
+        if let Command::CreateClone { avoid, .. } = command
+            && self.state.level() >= Level(12)
+        {
+            *avoid = self.silent().collect();
+        }
+    }
+
+    /// Refuses a store that another server serves, as happens when a disk was copied. The error names the store.
+    fn may_register(&self, new: &NewStore) -> Result<(), (StoreId, Refusal)> {
+        let mut stores = self.state.stores.iter();
+        let Some((id, known)) = stores.find(|(_, s)| s.uuid == new.uuid) else {
+            return Ok(());
+        };
+        let said = self.health.reported_store(known.server, *id);
+        let served = said.is_some_and(|r| r.health != StoreHealth::Faulted);
+        let alive = self.server_liveness(known.server) == Liveness::Online;
+        if known.server == new.server || !served || !alive {
+            return Ok(());
+        }
+        let server = self.state.server_name(known.server);
+        let refusal = Refusal::new(
+            RefusalCode::StillUsed,
+            format!("{id} is served by {server}"),
+            format!(
+                "if this is a copy of its disk, prepare it anew (`ubsctl store prepare --wipe`); if the disk was \
+                 moved, restart storaged on {server}"
+            ),
+        );
+        Err((*id, refusal))
+    }
+
+    /// Refuses to take a volume from a host that still reports, because its applications may be writing.
+    fn may_take(&self, id: VolumeId, from: Option<HostId>) -> Result<(), Refusal> {
+        let volume = self.state.volumes.get(&id);
+        let holder = volume.and_then(|v| v.attachment).map(|held| held.host);
+        let Some(holder) = holder.filter(|holder| from.is_none_or(|from| from == *holder)) else {
+            return Ok(());
+        };
+        if self.health.is_silent(self.now, Reporter::Host(holder)) {
+            return Ok(());
+        }
+        let (host, name) = (self.state.host_name(holder), self.state.volume_name(id));
+        Err(Refusal::new(
+            RefusalCode::StillUsed,
+            format!("{host} has volume {name}, and is heard of"),
+            format!(
+                "end what uses the volume there; if that is impossible, `ubsctl volume force-detach {name}`"
+            ),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::health::Health;
+    use control_state::fixtures::{Cluster0, VOL};
+
+    fn view<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> LeaderView<'a> {
+        let now = Moment(0).plus_ms(now_ms);
+        LeaderView { state, health, now }
+    }
+
+    #[test]
+    fn a_volume_is_taken_only_from_a_host_that_is_silent() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        it.attach(1);
+        let health = Health::new(10, 30);
+        let (held, other) = (Some(HostId(1)), Some(HostId(2)));
+        for from in [None, held] {
+            let refused = view(&it.state, &health, 9).may_take(VOL, from);
+            assert_eq!(refused.unwrap_err().code, RefusalCode::StillUsed);
+            assert_eq!(view(&it.state, &health, 10).may_take(VOL, from), Ok(()));
+        }
+        assert_eq!(view(&it.state, &health, 9).may_take(VOL, other), Ok(()));
+    }
+}

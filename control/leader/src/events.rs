@@ -1,0 +1,93 @@
+//! Changes in the leader's memory that are written to the event log.
+
+use crate::Leader;
+use control_api::{Liveness, Reporter, ResilverOutcome, ResilverReport};
+use control_state::{Command, State, Subject};
+use shardmap::units::{ServerId, StoreId};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Event {
+    /// A daemon became online, suspect or offline.
+    Liveness(Reporter, Liveness),
+    ResilverBegan(ResilverReport),
+    ResilverEnded(ResilverReport),
+    /// The leader refused a second process with the identity of a live daemon.
+    TwinRefused(Reporter),
+    /// The leader refused this server a store that another server serves.
+    CopyRefused(StoreId, ServerId),
+    /// The automatic replacement of a store began.
+    Replaced(StoreId),
+}
+
+impl Leader {
+    /// Returns the commands that write new events to the event log. If one cannot be committed, the driver drops the rest.
+    pub fn take_events(&mut self, state: &State) -> Vec<Command> {
+        let described = self.events.drain(..).map(|event| describe(state, &event));
+        described
+            .map(|(subject, text)| Command::Note { subject, text })
+            .collect()
+    }
+}
+
+fn describe(state: &State, event: &Event) -> (Subject, String) {
+    match event {
+        Event::Liveness(daemon, liveness) => {
+            let (subject, name) = daemon_name(state, *daemon);
+            let what = match liveness {
+                Liveness::Online | Liveness::Unknown => "is online again",
+                Liveness::Suspect => "is suspect: its reports have stopped",
+                Liveness::Offline => "is offline",
+            };
+            (subject, format!("{name} {what}"))
+        }
+        Event::TwinRefused(daemon) => {
+            let (subject, name) = daemon_name(state, *daemon);
+            let what = "a second process with its identity was refused: was its machine copied?";
+            (subject, format!("{name}: {what}"))
+        }
+        Event::CopyRefused(store, server) => {
+            let (store_name, server) = (state.store_name(*store), state.server_name(*server));
+            let text = format!(
+                "{server} has a copy of {store_name}, which is served already: the copy was refused"
+            );
+            (Subject::Store(*store), text)
+        }
+        Event::Replaced(store) => {
+            let name = state.store_name(*store);
+            let text = format!("{name} is away for long: other stores take its place");
+            (Subject::Store(*store), text)
+        }
+        Event::ResilverBegan(r) => {
+            let bytes = r.total_bytes;
+            describe_resilver(state, r, &format!("began, {bytes} bytes to look at"))
+        }
+        Event::ResilverEnded(r) => {
+            let how = match r.outcome {
+                ResilverOutcome::Complete => "complete",
+                ResilverOutcome::Failed | ResilverOutcome::Running => "given up for now",
+            };
+            let took_ms = r.ended_unix_ms.saturating_sub(r.started_unix_ms);
+            let bytes = r.done_bytes;
+            describe_resilver(state, r, &format!("{how}: {bytes} bytes in {took_ms} ms"))
+        }
+    }
+}
+
+/// The subject and the name of a daemon in the event log.
+pub(crate) fn daemon_name(state: &State, daemon: Reporter) -> (Subject, String) {
+    match daemon {
+        Reporter::Server(id) => (
+            Subject::Server(id),
+            format!("server {}", state.server_name(id)),
+        ),
+        Reporter::Host(id) => (Subject::Host(id), format!("host {}", state.host_name(id))),
+    }
+}
+
+fn describe_resilver(state: &State, r: &ResilverReport, what: &str) -> (Subject, String) {
+    let (volume, store) = (state.volume_name(r.volume), state.store_name(r.store));
+    (
+        Subject::Volume(r.volume),
+        format!("resilver of volume {volume} to {store} {what}"),
+    )
+}

@@ -1,0 +1,155 @@
+//! The policy of metad's leader. It turns the replicated state, health reports and time into commands.
+//!
+//! This crate does no IO and reads no clock. `control_node` and the simulator drive it in the same way:
+//!
+//! | when | the driver calls |
+//! |---|---|
+//! | a member becomes the leader | [`Leader::new`]; nothing is carried over from an earlier term |
+//! | a daemon reports | [`Leader::on_report`] |
+//! | a connection closes | [`Leader::on_disconnect`] |
+//! | a client sends a command | [`Leader::admit`], and proposes the command unless it is refused |
+//! | [`Leader::next_deadline`] has come | [`Leader::tick`], proposes the commands, then [`Leader::on_outcome`] |
+//! | after each of these | [`Leader::take_events`], and proposes them in the background |
+//!
+//! [`Leader::view`] answers queries. `duties.rs` defines which periodic duty runs when, and `admission.rs` what the
+//! leader checks in a client's command. Changes of metad's own membership are decided in [`members`].
+
+mod admission;
+mod duties;
+mod events;
+mod health;
+mod listings;
+mod maintenance_mode;
+pub mod members;
+mod moves;
+mod offline_resilver;
+mod page;
+mod replacement;
+mod retained_snapshots;
+mod set_back;
+mod trash;
+pub mod upgrade;
+
+pub use duties::Outcome;
+pub use listings::{ClusterHealth, backup_view};
+pub use page::Page;
+pub use upgrade::Program;
+
+use control_api::Report;
+use control_state::{Refusal, State};
+use duties::Timetable;
+use events::Event;
+use health::Health;
+use members::Members;
+use shardmap::units::Moment;
+use std::rc::Rc;
+
+/// The leader's timeouts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Config {
+    /// A daemon that has not reported for this long is suspect.
+    pub suspect_after_ms: u64,
+    /// A daemon that has not reported for this long is offline.
+    pub offline_after_ms: u64,
+    /// A member whose data directory has been empty for this long is admitted again.
+    pub rejoin_after_ms: u64,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            suspect_after_ms: 12_000,
+            offline_after_ms: 30_000,
+            rejoin_after_ms: 60_000,
+        }
+    }
+}
+
+/// A reading of both clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Time {
+    /// The monotonic clock, for timeouts that the leader keeps in memory.
+    pub now: Moment,
+    /// The wall clock, for deadlines that are stored in the replicated state.
+    pub unix_ms: u64,
+}
+
+/// The connection over which a report arrived.
+#[derive(Clone, Copy, Debug)]
+pub struct Connection<'a> {
+    /// Unique among the connections of this member.
+    pub id: u64,
+    pub program: &'a Rc<Program>,
+}
+
+/// Everything that a leader keeps in memory during one term.
+#[derive(Debug)]
+pub struct Leader {
+    health: Health,
+    timetable: Timetable,
+    members: Members,
+    /// The driver takes these after every call, so they do not accumulate.
+    events: Vec<Event>,
+}
+
+/// The replicated state together with the leader's memory, at one moment. Every decision is a function of it.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderView<'a> {
+    pub state: &'a State,
+    health: &'a Health,
+    now: Moment,
+}
+
+impl Leader {
+    /// Starts a term. Daemons could not report to this leader before, so their timeouts start at `now`.
+    pub fn new(config: Config, now: Moment) -> Self {
+        let mut health = Health::new(config.suspect_after_ms, config.offline_after_ms);
+        health.begin(now);
+        let mut members = Members::new(config.rejoin_after_ms);
+        members.begin(now);
+        Self {
+            health,
+            timetable: Timetable::new(now),
+            members,
+            events: Vec::new(),
+        }
+    }
+
+    /// Records a report or a heartbeat. Returns false if the daemon must send the full contents again.
+    pub fn on_report(
+        &mut self,
+        state: &State,
+        now: Moment,
+        connection: Connection<'_>,
+        report: Report,
+    ) -> Result<bool, Refusal> {
+        Health::check(&report).map_err(|why| Refusal::invalid(why, "report less at a time"))?;
+        if let Some(client) = report.client {
+            self.admit_process(state, now, report.from, client)?;
+        }
+        self.health.on_program(report.from, connection.program);
+        let (is_known, events) = self.health.on_report(now, connection.id, report);
+        self.events.extend(events);
+        self.timetable.expect_report(self.health.suspect_at(now));
+        Ok(is_known)
+    }
+
+    /// Marks the daemons that last reported over this connection as suspect.
+    pub fn on_disconnect(&mut self, connection: u64) {
+        let events = self.health.on_connection_lost(connection);
+        self.events.extend(events);
+    }
+
+    pub const fn view<'a>(&'a self, state: &'a State, now: Moment) -> LeaderView<'a> {
+        LeaderView {
+            state,
+            health: &self.health,
+            now,
+        }
+    }
+
+    /// The part that manages metad's own members. It has its own loop, because each poll queries every member.
+    pub const fn members(&mut self) -> &mut Members {
+        &mut self.members
+    }
+}

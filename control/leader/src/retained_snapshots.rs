@@ -1,0 +1,71 @@
+//! A snapshot that is deleted while a resilver copies it is retained until the target store has it (rule N10).
+//!
+//! Otherwise the resilver would have to compare everything that it has copied with the next snapshot. With hourly
+//! backups, the resilver of a large volume would never finish. No decision here affects the safety of data.
+
+use crate::LeaderView;
+use control_state::{Command, Volume, VolumeChange};
+use shardmap::level::Level;
+use shardmap::units::{Generation, StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+/// The most snapshots that one round drops.
+const DROPPED_PER_ROUND: usize = 64;
+
+impl LeaderView<'_> {
+    /// Drops the deleted snapshots that no resilver needs any more.
+    pub(crate) fn drop_retained_snapshots(&self) -> Vec<Command> {
+        let drops = self
+            .unneeded()
+            .into_iter()
+            .map(|(volume, generation)| Command::ChangeVolume {
+                volume,
+                change: VolumeChange::DropKept(generation),
+            });
+        drops.collect()
+    }
+
+    /// The command that replaces a snapshot's deletion if a resilver needs the snapshot.
+    pub(crate) fn deferred_deletion(&self, id: VolumeId, snapshot: Generation) -> Option<Command> {
+        let volume = self.state.volumes.get(&id)?;
+        let copying = self.health.resilver_generation(self.now, id)?;
+        let is_retained = self.state.level() >= Level(12)
+            && needs(volume, copying, snapshot)
+            && may_retain(volume, &self.full());
+        is_retained.then_some(Command::ChangeVolume {
+            volume: id,
+            change: VolumeChange::DeleteLater(snapshot),
+        })
+    }
+
+    fn unneeded(&self) -> Vec<(VolumeId, Generation)> {
+        let full = self.full();
+        let volumes = self.state.volumes.iter().filter(|(_, v)| v.verified);
+        let kept = volumes.flat_map(|(id, v)| v.kept.keys().map(move |kept| (*id, v, *kept)));
+        let unneeded = kept.filter(|(id, volume, kept)| {
+            let is_needed = match self.health.resilver_generation(self.now, *id) {
+                Some(copying) => needs(volume, copying, *kept),
+                None => self.health.may_have_unreported_resilvers(self.now),
+            };
+            let mut clones = self.state.clones_of(*id, Some(*kept));
+            !(is_needed && may_retain(volume, &full)) && clones.next().is_none()
+        });
+        let unneeded = unneeded.map(|(id, _, kept)| (id, kept));
+        unneeded.take(DROPPED_PER_ROUND).collect()
+    }
+}
+
+/// A resilver reads one generation, and compares it with the preceding snapshot.
+fn needs(volume: &Volume, copying: Generation, snapshot: Generation) -> bool {
+    let before = volume.generations().complete().rfind(|s| *s < copying);
+    snapshot == copying || Some(snapshot) == before
+}
+
+/// Nothing is retained on a full store, because the operator deletes snapshots there to free space.
+fn may_retain(volume: &Volume, full: &BTreeSet<StoreId>) -> bool {
+    let is_full = |(_, store): (u16, StoreId)| full.contains(&store.disk());
+    volume.out_of_sync().next().is_some() && !volume.map.seats().any(is_full)
+}
+
+#[cfg(test)]
+mod test;
