@@ -17,6 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use ubs_capnp::Wire;
 
+/// Two followers of a live leader probe each other only once in this many election timeouts: nothing but the status
+/// depends on the result until the leader fails.
+const FOLLOWER_PROBE_TIMEOUTS: u64 = 5;
+
 /// The configured timers of Raft.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
@@ -204,24 +208,55 @@ impl Election {
 
     /// Returns the probes that are due. Each must be ended with [`Self::on_probed`].
     pub(crate) fn start_probes(&mut self, now: Moment) -> Vec<Probe> {
-        let (has_leader, us) = (self.has_leader(now), self.membership.us);
-        let mut probes = Vec::new();
-        for (id, peer) in &mut self.peers {
+        let due = self.peers_where(|id, peer| {
+            !peer.is_being_probed && self.probe_due_at(now, id, peer) <= now
+        });
+        let peers = self.peers.iter_mut().filter(|(id, _)| due.contains(id));
+        let start = |(id, peer): (&u64, &mut Peer)| {
+            peer.is_being_probed = true;
+            peer.probe_sent_at = Some(now);
+            peer.probe(*id)
+        };
+        peers.map(start).collect()
+    }
+
+    fn probe_due_at(&self, now: Moment, id: u64, peer: &Peer) -> Moment {
+        let is_connected = peer.is_connected_to(self.membership.us);
+        let is_long_gone = !self.is_recent(now, peer.connected_at);
+        let follows_another =
+            |sample: Sample| sample.vote.leader != id && self.hears(now, sample.vote);
+        let interval_ms = if !self.has_leader(now) || !(is_connected || is_long_gone) {
             // A member that has just been lost is probed often, so that one lost probe does not cost the quorum.
-            let is_long_gone = now >= peer.connected_at.plus_ms(self.timing.quorum_timeout_ms());
-            let interval_ms = if has_leader && (peer.is_connected_to(us) || is_long_gone) {
-                self.timing.election_max_ms
-            } else {
-                self.timing.heartbeat_ms
-            };
-            let is_recent = |at: Moment| now < at.plus_ms(interval_ms);
-            if !peer.is_being_probed && !peer.probe_sent_at.is_some_and(is_recent) {
-                peer.is_being_probed = true;
-                peer.probe_sent_at = Some(now);
-                probes.push(peer.probe(*id));
-            }
-        }
-        probes
+            self.timing.heartbeat_ms
+        } else if is_connected && self.sample.is_some_and(follows_another) {
+            FOLLOWER_PROBE_TIMEOUTS * self.timing.election_max_ms
+        } else {
+            self.timing.election_max_ms
+        };
+        peer.probe_sent_at.map_or(now, |at| at.plus_ms(interval_ms))
+    }
+
+    /// When to sample the Raft task and to start probes next. This is rare while the member has a leader.
+    pub(crate) fn next_poll_at(&self, now: Moment) -> Moment {
+        let soon = now.plus_ms(self.timing.heartbeat_ms.div_ceil(2));
+        let Some(sample) = self.sample.filter(|_| self.is_led(now)) else {
+            return soon;
+        };
+        let timeout_ms = self.timing.election_max_ms;
+        let sample_at = if self.membership.is_leader {
+            now.plus_ms(timeout_ms)
+        } else {
+            // Early enough to learn of the latest heartbeat before the one that is known times out.
+            let lead_ms = self.timing.heartbeat_ms;
+            sample
+                .vote_renewed_at
+                .plus_ms(timeout_ms.saturating_sub(lead_ms))
+        };
+        let probes = self
+            .peers
+            .iter()
+            .map(|(id, peer)| self.probe_due_at(now, *id, peer));
+        probes.fold(sample_at, Moment::min).max(soon)
     }
 
     /// Records the result of a probe; `None` if it failed.
@@ -355,11 +390,11 @@ impl Election {
             peer.is_unreachable
                 || (peer.reached.is_some() && !peer.is_connected_to(self.membership.us))
         };
-        self.peers_where(is_disconnected)
+        self.peers_where(|_, peer| is_disconnected(peer))
     }
 
-    fn peers_where(&self, holds: impl Fn(&Peer) -> bool) -> Vec<u64> {
-        let peers = self.peers.iter().filter(|(_, peer)| holds(peer));
+    fn peers_where(&self, holds: impl Fn(u64, &Peer) -> bool) -> Vec<u64> {
+        let peers = self.peers.iter().filter(|(id, peer)| holds(**id, peer));
         peers.map(|(id, _)| *id).collect()
     }
 
@@ -377,7 +412,7 @@ impl Election {
             last_entry: sample.last_entry,
             serves: self.serves(now),
             has_leader: self.has_leader(now),
-            unreachable: self.peers_where(|peer| peer.is_unreachable),
+            unreachable: self.peers_where(|_, peer| peer.is_unreachable),
             renumbered: self.renumbered_peers().collect(),
         })
     }

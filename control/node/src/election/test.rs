@@ -220,6 +220,19 @@ fn probes_do_not_overlap_and_are_rare_while_all_is_well() {
 }
 
 #[test]
+fn a_follower_rarely_wakes_and_rarely_probes_another_follower_until_its_leader_times_out() {
+    let mut election = member(&[&[1, 2, 3]], false);
+    let ids = |probes: Vec<Probe>| -> Vec<u64> { probes.iter().map(|p| p.id).collect() };
+    assert_eq!(ids(election.start_probes(at(0))), [2, 3]);
+    election.answer(0, 2, leaderless());
+    election.answer(0, 3, leaderless());
+    assert_eq!(election.next_poll_at(at(0)), at(750));
+    assert_eq!(ids(election.start_probes(at(1_000))), [2]);
+    assert_eq!(ids(election.start_probes(at(1_001))), [3]);
+    assert_eq!(election.next_poll_at(at(1_001)), at(1_126));
+}
+
+#[test]
 fn the_configured_address_is_used_until_the_replicated_one_changes() {
     let mut election = member(&[&[1, 2]], true);
     let new = |id| MemberAddress {

@@ -12,6 +12,7 @@ use openraft::ServerState;
 use shardmap::units::Moment;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,58 +61,64 @@ pub struct Quorum {
     pub disconnected: Vec<u64>,
 }
 
-/// Runs as long as the member. There are two loops because the first one blocks while the disk hangs.
+/// Runs as long as the member.
 pub(super) async fn run(node: Rc<Node>) {
     let raft = node.raft_when_started().await;
-    tokio::join!(run_election_timer(&node, &raft), run_probes(&node, &raft));
-}
-
-async fn run_election_timer(node: &Node, raft: &Raft) {
     let mut metrics = raft.server_metrics();
     // An error from Raft means that it has stopped, which `Node::failed` reports.
-    while let Some(sample) = node.sample(raft).await {
-        node.update_membership(raft);
+    while let Some(sample) = sample_while_probing(&node, &raft).await {
+        node.update_membership(&raft);
         let stands = {
             let mut core = node.elections.core.borrow_mut();
             core.on_sample(sample);
             core.should_stand(node.now(), Uuid::new_v4().as_bytes()[0])
         };
+        start_probes(&node);
         if stands {
             tracing::info!("a majority has no leader: this member stands for election");
             if raft.trigger().elect().await.is_err() {
-                return;
+                break;
             }
         }
-        if let Ok(Err(_)) = tokio::time::timeout(node.tick(), metrics.changed()).await {
-            return;
+        if let Ok(Err(_)) = tokio::time::timeout(node.until_next_poll(), metrics.changed()).await {
+            break;
         }
+    }
+    node.elections
+        .leadership
+        .send_replace(Leadership::default());
+}
+
+/// The Raft task provides no sample while its disk hangs. Probes go on meanwhile, and a leader stops serving.
+async fn sample_while_probing(node: &Rc<Node>, raft: &Raft) -> Option<Sample> {
+    let interval = Duration::from_millis(node.config.heartbeat_ms.div_ceil(2));
+    let mut sample = pin!(node.sample(raft));
+    loop {
+        if let Ok(sample) = tokio::time::timeout(interval, &mut sample).await {
+            return sample;
+        }
+        node.update_membership(raft);
+        start_probes(node);
     }
 }
 
-async fn run_probes(node: &Rc<Node>, raft: &Raft) {
-    let mut metrics = raft.server_metrics();
-    loop {
-        node.update_membership(raft);
-        node.publish_leadership();
-        let probes = node.elections.core.borrow_mut().start_probes(node.now());
-        for probe in probes {
-            let prober = Rc::clone(node);
-            node.spawn(async move {
-                prober.probe(&probe).await;
-            });
-        }
-        if let Ok(Err(_)) = tokio::time::timeout(node.tick(), metrics.changed()).await {
-            node.elections
-                .leadership
-                .send_replace(Leadership::default());
-            return;
-        }
+/// Publishes the leadership, and starts the probes that are due.
+fn start_probes(node: &Rc<Node>) {
+    node.publish_leadership();
+    let probes = node.elections.core.borrow_mut().start_probes(node.now());
+    for probe in probes {
+        let prober = Rc::clone(node);
+        node.spawn(async move {
+            prober.probe(&probe).await;
+        });
     }
 }
 
 impl Node {
-    fn tick(&self) -> Duration {
-        Duration::from_millis(self.config.heartbeat_ms.div_ceil(2))
+    fn until_next_poll(&self) -> Duration {
+        let now = self.now();
+        let at = self.elections.core.borrow().next_poll_at(now);
+        Duration::from_nanos(at.since_ns(now))
     }
 
     async fn sample(&self, raft: &Raft) -> Option<Sample> {
