@@ -62,14 +62,8 @@ modprobe ublk_drv
 mkfs.ext4 -q -F /dev/disk/by-serial/demo
 mkdir -p /mnt/demo
 mount /dev/disk/by-serial/demo /mnt/demo
-# On an emulated processor of a busy host, a vote takes longer than the default election timeout of 750 ms.
-mv /usr/bin/metad /usr/bin/metad.real
-cat > /usr/bin/metad << 'WRAPPER'
-#!/bin/sh
-grep -q '^\[raft\]' "$2" || printf '\n[raft]\nheartbeat_ms = 2000\n' >> "$2"
-exec /usr/bin/metad.real "$@"
-WRAPPER
-chmod +x /usr/bin/metad
+# The demo also has to pass on a busy host.
+export UBS_DEV_HEARTBEAT_MS=2000
 TMPDIR=/mnt/demo DEMO_FRONT_END=ublk exec sh /usr/share/ubs/demo.sh /usr/share/ubs/tree.tar
 GUEST
     "$bin/vmtest" run --script "$work/in_vm.sh" --timeout 900 --mem 3G --disk 4G,serial=demo \

@@ -9,6 +9,7 @@
 
 seconds=${UBS_TEST_IDLE_SECONDS:-60}
 stores=1
+unset UBS_DEV_HEARTBEAT_MS # the budget is that of the default timers
 new_cluster
 ubsctl volume create v1 --size 64MiB --replicas 3 --wait
 attach v1 dev
@@ -34,8 +35,7 @@ leader=metad$(ubsctl status | sed -n 's/.*member \([0-9]*\) leads.*/\1/p')
 #   storaged  one client's touches; the same report
 #   metad     about 2 heartbeats: the leader has a timer and two answers per beat, a follower the
 #             message, its storing thread's turn, and its own clock; reports of 4 daemons reach the leader.
-#             The election rules (ADR 0036) add two timers of raft.heartbeat_ms / 2 = 125 ms each, and
-#             about 6 wake-ups for probes
+#             The election rules (ADR 0036) add about 3 timers and 6 wake-ups for probes
 # Twice of that is allowed: a wake-up may come in two parts (header and payload, two threads).
 # CPU time is printed, and bounded only so far that polling shows: in emulation, and without
 # optimization, a wake-up costs many times what it costs a real machine.
@@ -45,8 +45,8 @@ awk -v s="$seconds" -v leader="$leader" '
         cpu = ($2 - cpu_ns[$1]) / 1e9; n = $3 - switches[$1]
         if ($1 == "clientd") per_s = 3 * 2 / 7.5 + 4 / 5
         else if ($1 ~ /^storaged/) per_s = 2 / 7.5 + 4 / 5
-        else if ($1 == leader) per_s = 2 * 3 + 4 * 2 / 5 + 2 * 8 + 6
-        else per_s = 2 * 3 + 2 * 8 + 6
+        else if ($1 == leader) per_s = 2 * 3 + 4 * 2 / 5 + 3 + 6
+        else per_s = 2 * 3 + 3 + 6
         allowed = int(2 * per_s * s) + 10
         printf "%-10s %7.3f s CPU (%.3f %%) %6d voluntary switches, %d allowed\n", $1, cpu, 100 * cpu / s, n, allowed
         if (n > allowed) bad = bad " " $1 ":switches"

@@ -53,7 +53,11 @@ pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
     let members: Vec<SocketAddr> = metads.iter().map(|d| d.address).collect();
     let mut all = Vec::new();
     for (i, daemon) in metads.into_iter().enumerate() {
-        write_config(dir, &daemon, &metad_toml(&daemon, i + 1, dir, &members))?;
+        write_config(
+            dir,
+            &daemon,
+            &metad_toml(&daemon, i + 1, dir, &members, plan),
+        )?;
         all.push(daemon);
     }
     for daemon in storageds {
@@ -132,7 +136,13 @@ fn metad_list(members: &[SocketAddr]) -> String {
     format!("metad = [{}]\n", quoted.join(", "))
 }
 
-fn metad_toml(daemon: &Daemon, id: usize, dir: &Path, members: &[SocketAddr]) -> String {
+fn metad_toml(
+    daemon: &Daemon,
+    id: usize,
+    dir: &Path,
+    members: &[SocketAddr],
+    plan: &Plan,
+) -> String {
     let data_dir = quoted(dir.join(&daemon.name).display());
     let mut text = format!(
         "node_id = {id}\ndata_dir = {data_dir}\nlisten = {}\nmetrics_listen = {}\n\
@@ -140,6 +150,9 @@ fn metad_toml(daemon: &Daemon, id: usize, dir: &Path, members: &[SocketAddr]) ->
         quoted(daemon.address),
         quoted(daemon.metrics)
     );
+    if let Some(heartbeat_ms) = plan.heartbeat_ms {
+        write!(text, "\n[raft]\nheartbeat_ms = {heartbeat_ms}\n").expect("to memory");
+    }
     for (i, member) in members.iter().enumerate() {
         let address = quoted(member);
         write!(text, "\n[[member]]\nid = {}\naddress = {address}\n", i + 1).expect("to memory");
@@ -212,6 +225,7 @@ mod test {
             dir: dir.path().to_owned(),
             programs: "bin".into(),
             metads: 3,
+            heartbeat_ms: None,
             storageds: 3,
             stores: 2,
             store_bytes: 1 << 30,

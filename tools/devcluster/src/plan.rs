@@ -12,6 +12,8 @@ pub struct Plan {
     pub programs: PathBuf,
     /// metad members: 1 or 3.
     pub metads: u8,
+    /// `raft.heartbeat_ms` of the members, or `None` for the default.
+    pub heartbeat_ms: Option<u64>,
     pub storageds: u8,
     pub stores: u8,
     pub store_bytes: u64,

@@ -51,6 +51,10 @@ pub(crate) struct Up {
     /// Members of metad: 1 or 3 [default: 3]
     #[arg(long)]
     metads: Option<u8>,
+    /// Heartbeat interval of metad in a new cluster, in milliseconds. Election timeouts follow it; raise it on a slow
+    /// or emulated machine [default: 250]
+    #[arg(long, env = "UBS_DEV_HEARTBEAT_MS", value_name = "MS", value_parser = clap::value_parser!(u64).range(10..=60_000))]
+    heartbeat_ms: Option<u64>,
     /// Storage servers [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
     storageds: Option<u8>,
@@ -207,6 +211,7 @@ fn plan(up: &Up, front_end: FrontEnd) -> Result<Plan, Failure> {
         programs: programs
             .ok_or_else(|| Failure::error("cannot find the daemons; use --programs"))?,
         metads,
+        heartbeat_ms: up.heartbeat_ms,
         storageds: up.storageds.unwrap_or(3),
         stores: up.stores.unwrap_or(1),
         store_bytes,
