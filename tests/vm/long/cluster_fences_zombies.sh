@@ -20,7 +20,7 @@ ubsctl volume create v1 --size 64MiB --replicas 3 --wait
 faults() { # commands that the stores have answered with one
     for _one in 1 2 3; do
         wget -q -O - "http://$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' $dir/storaged$_one.toml)/metrics"
-    done | awk '/^ubs_store_events_total.*kind="faults"/ {n += $NF; stores++} END {print n; exit stores != 3}'
+    done | awk '/^ubs_store_events_total.*kind="faults"/ {n += $NF; stores++} END {print n; exit stores != 6}'
 }
 
 attach v1 dev

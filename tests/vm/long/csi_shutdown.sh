@@ -87,7 +87,8 @@ say "the reboot took $took s"
 most=60
 [ "$(systemd-detect-virt)" = kvm ] || most=180
 [ $took -le "${UBS_TEST_REBOOT_SECONDS:-$most}" ] || lose "that is too long"
-! journalctl --boot=-1 | grep -E 'timed out|Failed unmounting' || lose "something was waited for in vain"
+# The kernel's clock watchdog also reports timeouts, when an emulated processor is late.
+! journalctl --boot=-1 | grep -v 'kernel: clocksource:' | grep -E 'timed out|Failed unmounting' || lose "the shutdown waited for a timeout"
 
 say "the pods come back"
 export UBS_METAD=127.0.0.1:7700 KUBE_NODE=/run/clientd.sock
