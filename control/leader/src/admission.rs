@@ -99,9 +99,9 @@ impl LeaderView<'_> {
             *without = self.replaced();
         }
         if let Command::DeleteSnapshot { volume, generation } = *command
-            && let Some(deferred) = self.deferred_deletion(volume, generation)
+            && let Some(other) = self.instead_of_deletion(volume, generation)
         {
-            *command = deferred;
+            *command = other;
         }
         if let Command::PauseServer { silent, .. } = command {
             *silent = self.servers_not_online();

@@ -25,8 +25,27 @@ impl LeaderView<'_> {
         drops.collect()
     }
 
+    /// The command that the leader proposes in place of a snapshot's deletion, if any.
+    ///
+    /// A daemon deletes a retained snapshot again when it finds that a store has dropped it, which can happen after a
+    /// restore of metad. No resilver to that store can start until the retention ends, so it ends at once.
+    pub(crate) fn instead_of_deletion(
+        &self,
+        id: VolumeId,
+        snapshot: Generation,
+    ) -> Option<Command> {
+        if !self.state.volumes.get(&id)?.kept.contains_key(&snapshot) {
+            return self.deferred_deletion(id, snapshot);
+        }
+        let has_clones = self.state.clones_of(id, Some(snapshot)).next().is_some();
+        (!has_clones && self.state.level() >= Level(12)).then_some(Command::ChangeVolume {
+            volume: id,
+            change: VolumeChange::DropKept(snapshot),
+        })
+    }
+
     /// The command that replaces a snapshot's deletion if a resilver needs the snapshot.
-    pub(crate) fn deferred_deletion(&self, id: VolumeId, snapshot: Generation) -> Option<Command> {
+    fn deferred_deletion(&self, id: VolumeId, snapshot: Generation) -> Option<Command> {
         let volume = self.state.volumes.get(&id)?;
         let copying = self.health.resilver_generation(self.now, id)?;
         let is_retained = self.state.level() >= Level(12)

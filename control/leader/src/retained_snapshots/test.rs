@@ -80,7 +80,7 @@ impl Lab {
     /// As the leader does it.
     fn delete(&mut self, snapshots: &[u32]) {
         for snapshot in snapshots {
-            let later = self.view().deferred_deletion(VOL, Generation(*snapshot));
+            let later = self.view().instead_of_deletion(VOL, Generation(*snapshot));
             let command = later.unwrap_or(asks::delete_snapshot(VOL, *snapshot));
             assert_eq!(self.it.run(command), Reply::Done);
         }
@@ -130,6 +130,16 @@ fn a_copy_that_says_nothing_is_waited_for_a_while_and_by_a_new_leader_anew() {
     lab.copies(2);
     lab.delete(&[2]);
     assert_eq!(lab.after(600), [3, 4]);
+}
+
+#[test]
+fn a_retained_snapshot_that_a_daemon_deletes_again_is_dropped_at_once() {
+    let mut lab = Lab::degraded();
+    lab.copies(1);
+    lab.delete(&[1]);
+    assert_eq!(lab.after(5), [1, 2, 3, 4]);
+    lab.delete(&[1]);
+    assert_eq!(lab.after(0), [2, 3, 4]);
 }
 
 #[test]
