@@ -77,6 +77,7 @@ const KINDS: &[(u64, Strike)] = &[
     (4, Sim::write_errors),
     (1, Sim::flush_error),
     (5, Sim::metad_down),
+    (4, Sim::change_leader),
     (4, Sim::lose_answers),
     (4, Sim::cut_from_metad),
     (4, Sim::wipe_a_store),
@@ -702,7 +703,7 @@ impl Sim {
             }
             Ease::Death(bay) => self.forget_death(bay),
             Ease::GoOn(index) => self.host_goes_on(index),
-            Ease::Metad => self.metad.up = true,
+            Ease::Metad => self.metad_returns(),
             Ease::Answers => self.metad.lossy = false,
             Ease::Uncut(party) => {
                 self.metad.cut.remove(&party);

@@ -35,6 +35,7 @@ impl Sim {
                 events.extend(answer);
             }
         }
+        self.report_soon(Party::Host(index));
         self.await_due(index);
     }
 

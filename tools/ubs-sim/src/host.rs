@@ -6,6 +6,7 @@ use crate::metad::{Ask, VOLUME, Why};
 use crate::neighbours::subject_of;
 use crate::plan::Plan;
 use crate::rare::Rare;
+use crate::reports::Reporting;
 use crate::sim::{Item, Party, Sim, Task};
 use crate::workload::InFlight;
 use control_state::{
@@ -106,6 +107,7 @@ pub(crate) struct Host {
     pub(crate) looking: bool,
     /// Decides about the volume, as in clientd.
     pub(crate) control: host::Host,
+    pub(crate) reporting: Reporting,
     /// When that is called next.
     pub(crate) due_ns: Option<u64>,
     pub(crate) granted_at_ns: u64,
@@ -242,7 +244,7 @@ impl Sim {
         (host.looking, host.seen, host.id) = (false, 0, None);
         let left_behind = host.device.iter().map(|_| VOLUME);
         host.control = host::Host::new(left_behind.collect());
-        host.due_ns = None;
+        (host.due_ns, host.reporting) = (None, Reporting::default());
         host.forget_attachment();
         host.desired = None;
         host.deferred.clear();
@@ -365,6 +367,7 @@ impl Sim {
             (Why::RegisterHost, Reply::Host(id)) => {
                 self.hosts[index].id = Some(id);
                 self.look_soon(Party::Host(index));
+                self.report_soon(Party::Host(index));
             }
             (Why::Attach | Why::Detach(_), reply) => self.on_holding_reply(index, &ask, reply),
             // Recorded, or no longer ours to tell.
@@ -435,6 +438,7 @@ impl Sim {
 
     /// What clientd's control thread hears.
     pub(crate) fn on_notice(&mut self, index: usize, notice: Notice<VolumeEvent>) {
+        self.log_resilver_of_host(index, &notice);
         match notice {
             Notice::Seen(event) => match subject_of(&event) {
                 VOLUME => self.on_volume_event(index, event),

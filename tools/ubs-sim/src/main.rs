@@ -1,8 +1,8 @@
 //! ubs-sim: a whole cluster in one thread, under virtual time, from a seed.
 //!
 //! The real storaged (target, stores) and the real volume shell run on simulated machines, networks
-//! and disks (`reactor::sim`); metad is its real state machine behind messages that get delayed and
-//! lost. A fault plan hurts all of them for ten virtual minutes; an oracle keeps per block what may
+//! and disks (`reactor::sim`); metad is its real state machine and its real leader, behind messages that get
+//! delayed and lost. A fault plan hurts all of them for ten virtual minutes; an oracle keeps per block what may
 //! be read and what must be durable; afterwards everything must heal.
 
 mod addresses;
@@ -17,6 +17,7 @@ mod faults;
 mod growth;
 mod holding;
 mod host;
+mod leader;
 mod log;
 mod metad;
 mod moves;
@@ -24,6 +25,7 @@ mod neighbours;
 mod plan;
 mod rare;
 mod recorder;
+mod reports;
 mod restore;
 mod rollbacks;
 mod rotting;
@@ -37,6 +39,7 @@ mod sim;
 mod snapshots;
 mod stamp;
 mod timeline;
+mod trash;
 mod upkeep;
 mod visits;
 mod workload;

@@ -1,5 +1,5 @@
-//! metad: the real state machine on one state, reached through messages that are delayed, lost and
-//! repeated. It is down now and then and loses nothing by that.
+//! metad: the real state machine on one state, reached through messages that are delayed, lost and repeated. Every
+//! command passes the real leader first (`leader.rs`). An outage loses the leader's memory, but no state.
 
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
@@ -94,6 +94,17 @@ pub(crate) struct Ask {
     pub(crate) why: Why,
 }
 
+impl Ask {
+    const fn is_registration(&self) -> bool {
+        matches!(
+            self.command,
+            Command::RegisterServer(_) | Command::RegisterHost(_)
+        )
+    }
+}
+
+/// The pause before a daemon repeats a registration that the leader has refused.
+const REGISTER_AGAIN_NS: u64 = 2_000_000_000;
 /// Longest time a party waits for an answer before it asks again.
 const PATIENCE_NS: (u64, u64) = (1_000_000_000, 2_000_000_000);
 
@@ -102,21 +113,30 @@ impl Sim {
     pub(crate) fn ask(&mut self, party: Party, why: Why, command: Command) {
         let id = self.next_ask;
         self.next_ask += 1;
-        let life = self.life_of(party);
-        let number = match party {
-            Party::Operator => 0,
-            Party::Server(i) => 1_000 + i as u128,
-            Party::Host(i) => 2_000 + i as u128,
-        };
         let ask = Ask {
             party,
-            client: ClientId(Uuid::from_u128(number << 64 | u128::from(life) << 32 | 7)),
+            client: self.client_of(party),
             sequence: None,
             command,
             why,
         };
         self.asks.insert(id, ask);
         self.send_ask(id);
+    }
+
+    /// The identity under which a party's current process sends commands.
+    pub(crate) fn client_of(&self, party: Party) -> ClientId {
+        let number = match party {
+            Party::Operator => 0,
+            Party::Server(i) => 1_000 + i as u128,
+            Party::Host(i) => 2_000 + i as u128,
+        };
+        let life = u128::from(self.life_of(party));
+        ClientId(Uuid::from_u128(number << 64 | life << 32 | 7))
+    }
+
+    pub(crate) fn reaches_metad(&self, party: Party) -> bool {
+        self.metad.up && !self.metad.cut.contains(&party)
     }
 
     fn send_ask(&mut self, id: u64) {
@@ -142,24 +162,15 @@ impl Sim {
     }
 
     pub(crate) fn on_metad_hears(&mut self, id: u64, mut ask: Ask) {
-        if !self.metad.up || self.metad.cut.contains(&ask.party) {
+        if !self.reaches_metad(ask.party) {
             return;
         }
-        // As metad refuses who has the identity of a process that is alive.
+        // The network is assumed not to deliver the registration of a process after that of its successor.
         let is_over = !self.asks.contains_key(&id);
         if is_over && matches!(ask.command, Command::RegisterServer(_)) {
             return;
         }
-        let lets = if let Command::Maintain {
-            volume, without, ..
-        } = &mut ask.command
-        {
-            *without = self.lost_to_leader(*volume);
-            self.leader_lets_maintain(*volume, without)
-        } else {
-            Ok(())
-        };
-        let reply = match lets {
+        let reply = match self.admit(ask.client, &mut ask.command) {
             Ok(()) => {
                 let sequence = ask.sequence.expect("it was sent");
                 self.metad_applies(ask.client, sequence, ask.command)
@@ -248,8 +259,16 @@ impl Sim {
         }
     }
 
-    /// A command of somebody who is not simulated reaches metad at once.
-    pub(crate) fn tell_metad(&mut self, command: Command) -> Reply {
+    /// Sends a command that reaches the leader at once.
+    pub(crate) fn tell_metad(&mut self, mut command: Command) -> Reply {
+        match self.admit(self.client_of(Party::Operator), &mut command) {
+            Ok(()) => self.commit(command),
+            Err(refusal) => Reply::Refused(refusal),
+        }
+    }
+
+    /// Appends a command to the log, and applies it.
+    pub(crate) fn commit(&mut self, command: Command) -> Reply {
         let (client, sequence) = (ClientId(Uuid::from_u128(1)), self.metad.index + 1);
         self.metad_applies(client, sequence, command)
     }
@@ -268,11 +287,25 @@ impl Sim {
         let Some(ask) = self.end_ask(id) else {
             return;
         };
+        if ask.is_registration() && reply.is_refused(&[RefusalCode::StillUsed]) {
+            return self.register_again(ask);
+        }
         match ask.party {
             Party::Operator => self.on_operator_reply(&reply),
             Party::Server(index) => self.on_server_reply(index, &ask, reply),
             Party::Host(index) => self.on_host_reply(index, ask, reply),
         }
+    }
+
+    /// The leader still takes the daemon's previous process for alive. Like `MetadClient`, the daemon tries again.
+    fn register_again(&mut self, mut ask: Ask) {
+        self.say(format_args!("{:?}: is not registered yet", ask.party));
+        self.rare.note(Rare::RegistrationDeferred);
+        let id = self.next_ask;
+        self.next_ask += 1;
+        ask.sequence = None;
+        self.asks.insert(id, ask);
+        self.schedule(REGISTER_AGAIN_NS, Task::AskAgain(id));
     }
 
     pub(crate) fn on_ask_again(&mut self, id: u64) {
@@ -308,6 +341,7 @@ impl Sim {
     /// The party's process is gone: nobody waits for its answers any more.
     pub(crate) fn forget_asks(&mut self, party: Party) {
         self.asks.retain(|_, ask| ask.party != party);
+        self.end_reports(party);
     }
 
     /// Servers and hosts with something new to do learn of it in a while.
@@ -349,7 +383,7 @@ impl Sim {
     }
 
     pub(crate) fn on_look(&mut self, party: Party) {
-        if !self.metad.up || self.metad.cut.contains(&party) {
+        if !self.reaches_metad(party) {
             let life = self.life_of(party);
             return self.schedule(500_000_000, Task::Look(party, life));
         }

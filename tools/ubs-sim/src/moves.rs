@@ -5,8 +5,8 @@ use crate::metad::VOLUME;
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Sim, Task};
-use control_state::moves::{Move, Seen, Step, moves};
-use control_state::{Command, Domain, Reply, VolumeChange};
+use control_api::{MoveStage, MoveView};
+use control_state::{Command, Domain, NewSpaceLimits, Reply, Standing, VolumeChange};
 use reactor::sim::Prng;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -19,22 +19,19 @@ const ONE_IN: u64 = 4;
 const PAUSE_NS: (u64, u64) = (500_000_000, 40_000_000_000);
 /// One operator in so many empties stores, and leaves it to the leader what goes where.
 const DRAINS_ONE_IN: u64 = 3;
-/// That leader looks so often what can go on, and the operator has a new wish at one look in so many.
-const LOOK_NS: (u64, u64) = (100_000_000, 5_000_000_000);
-const WISH_ONE_IN: u64 = 20;
+/// The timeout after which the leader replaces an offline store, in seconds: shorter than many outages.
+const REPLACE_AFTER_S: (u64, u64) = (1, 10);
 /// Stores that are to be empty at a time.
 const DRAINED_MAX: usize = 2;
 
 /// The operator looks so often, in the end, whether what was wanted has come.
 const LOOKS: u32 = 60;
 
-/// The operator, and a leader that takes stores for lost.
+/// The operator.
 pub(crate) struct Moves {
     prng: Prng,
     /// A metad that was restored does not know where the volume went, so it stays then.
     pub(crate) stays: bool,
-    /// The volume was found whole, and is looked at as it is.
-    pub(crate) ended: bool,
     /// The stores that are to be empty, if this operator drains.
     drained: Option<BTreeSet<StoreId>>,
 }
@@ -46,57 +43,46 @@ impl Moves {
         prng.chance(1, ONE_IN).then_some(Self {
             prng,
             stays: false,
-            ended: false,
             drained: drains.then(BTreeSet::new),
         })
     }
 }
 
 impl Sim {
-    /// In-sync stores that do not report, if the leader takes them for lost. They may be back at once.
-    pub(crate) fn lost_to_leader(&mut self, volume: VolumeId) -> BTreeSet<StoreId> {
-        let volume = self.metad.state.volumes.get(&volume);
-        let isr = volume.map(|v| v.isr.clone()).unwrap_or_default();
-        let (there, away): (BTreeSet<StoreId>, BTreeSet<StoreId>) =
-            isr.iter().partition(|store| self.is_there(**store));
-        let moves = self.moves.as_mut().filter(|_| !self.calm);
-        let lost = moves.is_some_and(|moves| moves.prng.chance(1, 2));
-        if there.is_empty() || away.is_empty() || !lost {
-            return BTreeSet::new();
-        }
-        self.rare.note(Rare::GivenUp);
-        away
-    }
-
     /// Whether volumes move from store to store.
     pub(crate) fn has_moves(&self) -> bool {
         self.moves.as_ref().is_some_and(|moves| !moves.stays)
     }
 
-    pub(crate) fn move_later(&mut self) {
-        let restored = self.backups.is_some();
-        let lacks_room = self.has_neighbours() && self.neighbours.are_sparse();
+    pub(crate) fn begin_moves(&mut self) {
         let Some(moves) = &mut self.moves else {
             return;
         };
-        moves.stays = restored;
-        if lacks_room {
-            moves.drained = None; // this leader hears nothing of how full stores are
+        moves.stays = self.backups.is_some();
+        if moves.stays {
+            return;
         }
-        if !restored {
-            let (least, most) = moves.drained.as_ref().map_or(PAUSE_NS, |_| LOOK_NS);
-            let pause = moves.prng.within(least, most);
+        let replace_after_s = Some(moves.prng.within(REPLACE_AFTER_S.0, REPLACE_AFTER_S.1));
+        self.tell_metad(Command::SetSpaceLimits(NewSpaceLimits {
+            replace_after_s,
+            ..NewSpaceLimits::default()
+        }));
+        self.move_later();
+    }
+
+    fn move_later(&mut self) {
+        if let Some(moves) = &mut self.moves {
+            let pause = moves.prng.within(PAUSE_NS.0, PAUSE_NS.1);
             self.schedule(pause, Task::Move);
         }
     }
 
     pub(crate) fn on_move(&mut self) {
         match self.drained() {
-            _ if self.calm => {} // what was wanted last goes on
+            _ if self.calm => return, // what was wanted last goes on
             Some(_) => self.drain(),
             None => self.change_volume(),
         }
-        self.follow_plan();
         self.move_later();
     }
 
@@ -116,17 +102,23 @@ impl Sim {
         else {
             return;
         };
-        if !prng.chance(1, WISH_ONE_IN) {
+        if !self.metad.up || prng.chance(1, 2) {
             return;
         }
-        if index(prng, DRAINED_MAX) < drained.len() {
-            let back = drained.iter().nth(index(prng, drained.len())).copied();
-            drained.retain(|store| Some(*store) != back);
+        let (store, standing) = if index(prng, DRAINED_MAX) < drained.len() {
+            let store = *drained
+                .iter()
+                .nth(index(prng, drained.len()))
+                .expect("below their number");
+            drained.remove(&store);
+            (store, Standing::Active)
         } else {
-            drained.insert(ours[index(prng, ours.len())]);
-        }
-        let drained = drained.clone();
-        self.trouble(format_args!("an operator wants {drained:?} empty"));
+            let store = ours[index(prng, ours.len())];
+            drained.insert(store);
+            (store, Standing::Draining)
+        };
+        self.trouble(format_args!("an operator sets {store} to {standing:?}"));
+        self.tell_metad(Command::SetStoreStanding { store, standing });
     }
 
     /// Some store of the volume is to be replaced by some other one; metad refuses what cannot be.
@@ -165,7 +157,7 @@ impl Sim {
     }
 
     /// The volume gets the replicas that were wanted last and leaves the stores that are to be empty, if there is room;
-    /// then nobody moves it any more. False if nothing was to come.
+    /// then the operator cordons all stores, so that it stays where it is. False if nothing was to come.
     pub(crate) fn prove_copies_come(&mut self) -> bool {
         let mut comes = false;
         for _ in 0..LOOKS {
@@ -181,8 +173,11 @@ impl Sim {
             volumes.into_iter().for_each(|id| self.say_how_it_is(id));
             self.find(format!("the moves do not end: {plan:?}"));
         }
-        if let Some(moves) = &mut self.moves {
-            moves.ended = true;
+        if self.has_moves() {
+            for store in self.metad.state.stores.keys().copied().collect::<Vec<_>>() {
+                let standing = Standing::Cordoned;
+                self.tell_metad(Command::SetStoreStanding { store, standing });
+            }
         }
         comes
     }
@@ -198,48 +193,17 @@ impl Sim {
         }
     }
 
-    /// Whether a replica comes or goes, or is about to. Who drains waits for all volumes, unless one has no place.
+    /// Whether a replica is being added or removed, or is about to be. A move that has no target does not count.
     fn copies_come(&self) -> bool {
         let plan = self.plan_of_moves();
-        let goes_on = |m: &Move| matches!(m.step, Step::Running(_) | Step::Next(_));
-        if self.drained().is_none() {
-            return plan.iter().any(|m| m.volume == VOLUME && goes_on(m));
-        }
-        let waits = |m: &Move| m.step == Step::Waits;
+        let goes_on = |m: &MoveView| matches!(m.stage, MoveStage::Running | MoveStage::Next);
+        let waits = |m: &MoveView| m.stage == MoveStage::Waits;
         plan.iter().any(goes_on) || !plan.is_empty() && plan.iter().all(waits)
     }
 
-    /// What a leader would let move. Nothing, as long as the operator alone says what goes where.
-    fn plan_of_moves(&self) -> Vec<Move> {
-        let drained = self.drained();
-        if !self.has_moves() || drained.is_none() && self.recorded().map.wanted == 0 {
-            return Vec::new();
-        }
-        let seen = Seen {
-            empty: drained.cloned().unwrap_or_default(),
-            ..Seen::default()
-        };
-        moves(&self.metad.state, &seen)
-    }
-
-    /// The leader lets begin what can.
-    fn follow_plan(&mut self) {
-        let ended = self.moves.as_ref().is_some_and(|moves| moves.ended);
-        if ended || !self.metad.up {
-            return;
-        }
-        for planned in self.plan_of_moves() {
-            let Some(change) = planned.change() else {
-                continue;
-            };
-            let is_split = matches!(change, VolumeChange::Split { .. });
-            let is_drained =
-                matches!(change, VolumeChange::Move { .. }) && self.drained().is_some();
-            let volume = planned.volume;
-            if self.tell_metad(Command::ChangeVolume { volume, change }) == Reply::Done {
-                self.rare.add(Rare::Split, is_split.into());
-                self.rare.add(Rare::Drained, is_drained.into());
-            }
-        }
+    /// The moves that the leader lists.
+    fn plan_of_moves(&self) -> Vec<MoveView> {
+        let plan = self.leader_view().moves(&BTreeSet::new(), false, None);
+        plan.expect("only a change of replicas can be refused")
     }
 }

@@ -150,10 +150,6 @@ impl Neighbours {
         self.count == CROWD
     }
 
-    pub(crate) const fn are_sparse(&self) -> bool {
-        self.sparse.is_some()
-    }
-
     pub(crate) fn has(&self, volume: VolumeId) -> bool {
         self.all.contains_key(&volume)
     }

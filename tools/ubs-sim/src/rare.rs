@@ -32,6 +32,14 @@ macro_rules! rare {
 rare! {
     Moved = "moved to another store", true;
     Drained = "moved off a store that is to be empty", true;
+    /// The leader replaced an offline store, or moved a clone after its parent.
+    MovedByLeader = "moved by the leader without a drain", true;
+    LeaderChanged = "change of leader", true;
+    /// A restarted daemon had to wait, because the leader still took its previous process for alive.
+    RegistrationDeferred = "registration deferred by the leader", true;
+    /// No other store served the newer data yet.
+    SetBackDeferred = "report of a reverted store deferred by the leader", false;
+    TrashExpired = "volume expired in the trash", true;
     /// No store could take all that it had.
     Split = "moved off a store in pieces", true;
     /// The volume was to have another number of replicas.

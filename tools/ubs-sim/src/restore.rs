@@ -133,6 +133,7 @@ impl Sim {
         }
         (self.metad.state, self.metad.index) = (backup.state, backup.index);
         self.record_restore();
+        self.begin_term();
         let begun = self.tell_metad(Command::BeginLineage { lineage });
         if begun != Reply::Done {
             return self.find(format!("lineage {lineage} does not begin: {begun:?}"));

@@ -131,13 +131,14 @@ fn live(sim: &mut Sim) {
     sim.die_later();
     sim.backup_later();
     sim.grow_later(crate::growth::PAUSE_NS);
-    sim.move_later();
+    sim.begin_moves();
     sim.roll_back_later();
     sim.neighbours_later();
     sim.groups_later();
     sim.set_back_later();
     sim.run_for(TROUBLE_S);
     sim.heal();
+    sim.prove_trash_expires();
     sim.prove_neighbours();
     sim.prove_nothing_is_spoiled();
     sim.prove_replicas_equal();

@@ -3,6 +3,7 @@
 use crate::disks::{self, Bay, Disk};
 use crate::plan::JOURNAL_BYTES;
 use crate::rare::Rare;
+use crate::reports::Reporting;
 use crate::sim::{CLUSTER, Item, Party, Sim, Task};
 use crate::upkeep::Upkeep;
 use nvmf::target::{Target, TargetConfig};
@@ -14,8 +15,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use storaged::app::{CONTROL_TOKEN, ROOM_TARGET};
-use storaged::{Order, Storaged};
+use storaged::{Fill, Order, Storaged};
 use store::{PrepareOptions, ScrubPace, Store};
 use uuid::Uuid;
 
@@ -50,6 +52,9 @@ pub(crate) struct Server {
     pub(crate) stopping: bool,
     /// Volumes that it brings up to date.
     pub(crate) upkeep: Upkeep,
+    pub(crate) reporting: Reporting,
+    /// The usage of each store, as its reactor publishes it.
+    pub(crate) fills: Arc<[Fill]>,
     /// Slices that lack some of what their volumes are restored from.
     pub(crate) bringing: BTreeMap<Nsid, Bringing>,
 }
@@ -153,6 +158,8 @@ impl Sim {
         (server.looking, server.listening, server.stopping) = (false, false, false);
         (server.due_ns, server.upkeep) = (None, Upkeep::default());
         server.bringing.clear();
+        server.reporting = Reporting::default();
+        server.fills = server.disks.iter().map(|_| Fill::default()).collect();
         for reactor in 0..server.reactors.len() {
             self.boot_reactor((index, reactor), (ahead_ns, fast_ppm));
         }
@@ -167,7 +174,7 @@ impl Sim {
         let (disks, count) = (server.disks.len(), server.reactors.len());
         let node = server.reactors[reactor].node;
         let listen = SocketAddr::new(self.world.ip(node), port);
-        let inbox = self.inbox.clone();
+        let (inbox, fills) = (self.inbox.clone(), Arc::clone(&server.fills));
         let heals = self.rotting.is_on();
         let records = self.recorder.as_ref().is_some_and(|r| r.needs_stores());
         let mut orders = None;
@@ -185,9 +192,8 @@ impl Sim {
                 inbox.put(Item::Server(index, life, (reactor, news)));
                 true
             };
-            let fills = (0..disks).map(|_| storaged::Fill::default());
             let storaged = Storaged::new(
-                (disks::paths(disks), fills.collect()),
+                (disks::paths(disks), fills),
                 (listen, target),
                 storaged::Hosting::new(uuid),
                 mailbox,

@@ -43,6 +43,7 @@ impl Sim {
         if let Some(control) = &mut self.servers[index].control {
             control.step(now, event, &mut effects);
             self.serve(index, effects);
+            self.report_soon(Party::Server(index));
         }
     }
 
@@ -221,8 +222,15 @@ impl Sim {
         }
         let was_known = server.is_known();
         let answer = if let Reply::Refused(refusal) = reply {
+            // The leader defers the report of a reverted store while no other store serves the newer data, and the
+            // registration of a moved disk while its last server seems to serve it.
+            let is_set_back = matches!(ask.command, Command::ReportSetBack { .. })
+                && refusal.code == RefusalCode::LastReplica;
+            let has_moved = matches!(ask.command, Command::RegisterStore(_))
+                && refusal.code == RefusalCode::StillUsed;
+            self.rare.add(Rare::SetBackDeferred, is_set_back.into());
             // That is the answer to a repeated word of a slice whose volume is gone.
-            if refusal.code != RefusalCode::NotFound {
+            if refusal.code != RefusalCode::NotFound && !is_set_back && !has_moved {
                 let command = &ask.command;
                 return self.find(format!("server {index}: {command:?}: {refusal}"));
             }
@@ -270,7 +278,7 @@ impl Sim {
         self.upkeep_looks(index, id);
     }
 
-    /// Whether metad's leader hears of a store's server, and nothing bad of the store.
+    /// Whether a store's server is registered and the store has not failed, whatever the leader believes.
     pub(crate) fn is_there(&self, store: StoreId) -> bool {
         let server = &self.servers[self.bay_of(store).server];
         let mut reports = server.control.iter().flat_map(Server::reports);

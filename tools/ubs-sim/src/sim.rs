@@ -7,6 +7,7 @@ use crate::disks::Racks;
 use crate::faults::{Ease, Prey};
 use crate::growth::Growths;
 use crate::host::Host;
+use crate::leader::Leadership;
 use crate::log::Log;
 use crate::metad::{Ask, Metad, VOLUME, Why};
 use crate::moves::Moves;
@@ -111,8 +112,10 @@ pub(crate) enum Task {
     Bring(Party, u32),
     /// A storaged asks metad for a store.
     Find(Party, u32, Uuid),
-    /// metad's leader looks whose storaged is gone.
-    Duties,
+    /// A daemon may send a health report.
+    Report(Party, u32),
+    /// metad's leader runs its duties, or one of its commands is committed.
+    Leader,
     /// The operator tries again.
     Operate,
     Fault,
@@ -206,6 +209,7 @@ pub(crate) struct Sim {
     pub(crate) plan: Plan,
     pub(crate) racks: Racks,
     pub(crate) metad: Metad,
+    pub(crate) leader: Leadership,
     pub(crate) servers: Vec<Server>,
     pub(crate) hosts: Vec<Host>,
     pub(crate) operator: Operator,
@@ -287,6 +291,7 @@ impl Sim {
             plan,
             racks,
             metad: Metad::new(),
+            leader: Leadership::draw(seed),
             servers,
             hosts,
             operator: Operator::default(),
@@ -342,6 +347,7 @@ impl Sim {
             name: "sim".into(),
         };
         self.metad.init(init);
+        self.begin_term();
         for index in 0..self.servers.len() {
             for bay in self.bays_of(index) {
                 let (node, path) = self.device(bay);
@@ -371,7 +377,6 @@ impl Sim {
             return false;
         }
         self.give_volume_to(0, false);
-        self.schedule(SECOND_NS, Task::Duties);
         true
     }
 
@@ -509,6 +514,7 @@ impl Sim {
             Task::Boot(Party::Server(index)) => self.boot_server(index),
             Task::Boot(Party::Host(index)) => self.boot_host(index),
             Task::Look(party, life)
+            | Task::Report(party, life)
             | Task::Upkeep(party, life)
             | Task::Bring(party, life)
             | Task::Find(party, life, _)
@@ -526,7 +532,7 @@ impl Sim {
                     self.act_for(party, &task);
                 }
             }
-            Task::Duties => self.on_duties(),
+            Task::Leader => self.on_leader_due(),
             Task::Operate => self.operate(),
             Task::Fault => self.on_fault(),
             Task::Strike(prey) => self.on_strike(prey),
@@ -556,6 +562,7 @@ impl Sim {
     fn act_for(&mut self, party: Party, task: &Task) {
         match (task, party) {
             (Task::Look(..), party) => self.on_look(party),
+            (Task::Report(..), party) => self.on_report_due(party),
             (Task::Upkeep(..), Party::Server(index)) => self.on_upkeep_time(index),
             (Task::Bring(..), Party::Server(index)) => self.on_bring_time(index),
             (Task::Find(_, _, store), Party::Server(index)) => self.on_find_store(index, *store),
@@ -574,6 +581,7 @@ impl Sim {
         let party = match task {
             Task::AskerHears(id, _) | Task::AskAgain(id) => self.asks.get(id)?.party,
             Task::Look(party, _)
+            | Task::Report(party, _)
             | Task::Upkeep(party, _)
             | Task::Bring(party, _)
             | Task::Find(party, ..)
@@ -583,7 +591,7 @@ impl Sim {
             | Task::Replug(party, _) => *party,
             Task::MetadHears(..)
             | Task::Boot(_)
-            | Task::Duties
+            | Task::Leader
             | Task::Operate
             | Task::Fault
             | Task::Strike(_)

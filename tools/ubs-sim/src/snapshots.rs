@@ -11,7 +11,7 @@ use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
 use crate::stamp::HEAD;
 use crate::workload::Kind;
-use control_state::{Command, Reply, Volume, VolumeChange};
+use control_state::{Command, Reply, Volume};
 use reactor::sim::Prng;
 use shardmap::generations::{SnapshotNews, SnapshotStep, VolumeGenerations};
 use shardmap::units::{EXTENT_BYTES, Generation, Nsid, StoreId};
@@ -143,9 +143,6 @@ impl Sim {
             return;
         }
         self.use_clones();
-        if self.snapshots.user.chance(1, 2) {
-            self.drop_kept_snapshots();
-        }
         let complete = self.deletable_snapshots();
         let user = &mut self.snapshots.user;
         if !complete.is_empty() && (complete.len() >= SNAPSHOTS_MAX || user.chance(1, 3)) {
@@ -240,14 +237,7 @@ impl Sim {
     pub(crate) fn delete_snapshot(&mut self, generation: Generation) {
         self.check_snapshot(generation, "when it is deleted");
         let (snapshot, volume) = (generation, VOLUME);
-        // The leader keeps what a copy needs, as far as it has heard of that.
-        let is_copied = !self.calm && self.recorded().out_of_sync().next().is_some();
-        let command = if is_copied && self.snapshots.user.chance(1, 2) {
-            let change = VolumeChange::DeleteLater(generation);
-            Command::ChangeVolume { volume, change }
-        } else {
-            Command::DeleteSnapshot { volume, generation }
-        };
+        let command = Command::DeleteSnapshot { volume, generation };
         let reply = self.tell_metad(command);
         if reply != Reply::Done {
             return self.find(format!("{snapshot} is not deleted: {reply:?}"));
@@ -267,23 +257,12 @@ impl Sim {
         }
     }
 
-    /// The leader drops what it has kept for copies, whether these are over or not.
-    fn drop_kept_snapshots(&mut self) {
-        let kept: Vec<Generation> = self.recorded().kept.keys().copied().collect();
-        for generation in kept {
-            let (volume, change) = (VOLUME, VolumeChange::DropKept(generation));
-            let reply = self.tell_metad(Command::ChangeVolume { volume, change });
-            if reply != Reply::Done {
-                self.find(format!("{generation} is not dropped: {reply:?}"));
-            }
-        }
-    }
-
     /// A store has dropped a snapshot that a restored metad has found on others.
     fn delete_again(&mut self, generation: Generation) {
-        // No copy to that store can begin, so the leader ends keeping it.
         if self.recorded().verified && self.recorded().kept.contains_key(&generation) {
-            return self.drop_kept_snapshots();
+            let volume = VOLUME;
+            self.tell_metad(Command::DeleteSnapshot { volume, generation });
+            return;
         }
         // A metad that was restored once more learns it with the next attach.
         if !self.recorded().verified || !self.deletable_snapshots().contains(&generation) {
@@ -438,9 +417,9 @@ impl Sim {
                 self.delete_snapshot(generation);
             }
         }
-        if self.found.is_none() {
-            self.drop_kept_snapshots();
-        }
+        self.must_soon("the leader drops the retained snapshots", |sim| {
+            sim.recorded().kept.is_empty()
+        });
         self.prove_generations_equal();
         self.discard_everything();
         // A store that was set back has again what the volume had left there, and nobody removes it.

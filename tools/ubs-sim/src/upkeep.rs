@@ -1,16 +1,15 @@
-//! Volumes that nobody has attached (ADR 0006): what the control thread of a storaged does about them,
-//! and what the leader of metad adds.
+//! Volumes that nobody has attached (ADR 0006): what the control thread of a storaged does about them.
 //!
 //! Whatever a storaged does to a volume is acknowledged to nobody: what a block may hold does not change
 //! by it. But once it has compared what was marked, all in-sync stores hold the same.
 
 use crate::faults::{Ease, Prey};
-use crate::host::{Host, prey_of};
+use crate::host::prey_of;
 use crate::metad::{Ask, VOLUME, Why, replicas_of};
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
 use control_state::desire::maintenance_of_server;
-use control_state::{AttachGrant, Command, Refusal, RefusalCode, Reply};
+use control_state::{AttachGrant, Command, RefusalCode, Reply};
 use reactor::sim::Prng;
 use shardmap::generations::{SnapshotNews, SnapshotStep};
 use shardmap::units::{Epoch, Generation, Moment, ServerId, StoreId, VolumeId};
@@ -20,8 +19,6 @@ use volume::{MetadAnswer, TraceEvent};
 
 /// Makes the chance of who is heard another one than the world's.
 const NEWS_SEED: u64 = 0x6e65_7773_0000_0000;
-/// How often the leader looks for volumes whose storaged is gone.
-const LOOK_NS: u64 = 5_000_000_000;
 /// Longest moment between what a transition shows and what is done about it.
 const SOON_NS: u64 = 20_000_000;
 /// Longest time for which a storaged does not hear that a host has its volume.
@@ -37,6 +34,13 @@ pub(crate) struct Upkeep {
     has: BTreeMap<VolumeId, Epoch>,
     /// When the machine is told the time next.
     due_ns: Option<u64>,
+}
+
+impl Upkeep {
+    /// The volumes that the server is assigned to repair.
+    pub(crate) fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.machine.notes().map(|(volume, _)| volume)
+    }
 }
 
 /// What is known of storageds at work.
@@ -270,6 +274,7 @@ impl Sim {
             }
             return self.rare.note(Rare::MaintenanceNewsLost);
         }
+        self.log_resilver_of_server(index, &news);
         match news {
             MaintenanceNews::Changed { volume, what } => {
                 if let Some(what) = what {
@@ -410,76 +415,6 @@ impl Sim {
                 }
             }
         }
-    }
-
-    /// The leader refuses a storaged that could only wait; it may not have noticed yet.
-    pub(crate) fn leader_lets_maintain(
-        &mut self,
-        id: VolumeId,
-        without: &BTreeSet<StoreId>,
-    ) -> Result<(), Refusal> {
-        let Some(volume) = self.metad.state.volumes.get(&id) else {
-            return Ok(()); // metad knows what to say
-        };
-        // After a restore of metad a host may still use it.
-        let uses = |host: &Host| host.control.reports().iter().any(|r| r.volume == id);
-        let is_used = !volume.verified && self.hosts.iter().any(uses);
-        let there = |store: &StoreId| self.is_there(*store);
-        let gone = if volume.verified {
-            without
-        } else {
-            &volume.given_up
-        };
-        let mut awaited = volume
-            .isr
-            .iter()
-            .filter(|s| !gone.contains(s) && !gone.contains(&s.disk()));
-        // The real leader also checks the volume's minimum. Here the storaged's own check has to hold alone.
-        let members = awaited.all(there) || volume.verified && volume.has_unfinished_snapshot();
-        let out: Vec<StoreId> = volume.out_of_sync().collect();
-        let has_slice = |store: &StoreId| self.metad.state.has_slice(volume, *store);
-        let nothing = !out.is_empty() && !out.iter().any(|s| there(s) && has_slice(s));
-        let idle = volume.lacks_copies_alone() && nothing;
-        if volume.rollback.is_some() || (members && !is_used && !idle) || self.control.chance(1, 4)
-        {
-            return Ok(());
-        }
-        let (why, remedy) = ("a store of the volume does not report", "wait for it");
-        Err(Refusal::new(RefusalCode::NotReady, why, remedy))
-    }
-
-    /// The leader gives a volume whose storaged is gone to another one.
-    pub(crate) fn on_duties(&mut self) {
-        self.schedule(LOOK_NS, Task::Duties);
-        // The volume first, then its clones.
-        let clones = self.metad.state.volumes.keys();
-        let clones = clones.copied().filter(|id| *id != VOLUME);
-        let all: Vec<VolumeId> = [VOLUME].into_iter().chain(clones).collect();
-        all.into_iter().for_each(|id| self.move_maintenance(id));
-    }
-
-    fn move_maintenance(&mut self, id: VolumeId) {
-        let volume = &self.metad.state.volumes[&id];
-        let Some(before) = volume.maintenance.filter(|_| self.metad.up) else {
-            return;
-        };
-        let reports = |index: usize| {
-            self.servers[index].is_known() && !self.metad.cut.contains(&Party::Server(index))
-        };
-        let of = |server: ServerId| self.servers.iter().position(|s| s.id == Some(server));
-        let mut members = volume.isr.iter().map(|store| self.bay_of(*store).server);
-        let another = members.find(|index| reports(*index));
-        if of(before.server).is_none_or(reports) || !self.control.chance(1, 2) {
-            return;
-        }
-        let Some(server) = another.and_then(|index| self.servers[index].id) else {
-            return;
-        };
-        if before.epoch.is_some() {
-            self.rare.note(Rare::MaintenanceMoved);
-        }
-        let volume = id;
-        self.tell_metad(Command::AssignMaintenance { volume, server });
     }
 
     /// Whether the volume is whole, and nobody has it.

@@ -4,7 +4,8 @@ use super::{Neighbour, volume_id};
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Party, Sim};
-use control_state::{Command, NewVolume, RefusalCode, Reply};
+use crate::trash::RETENTION_S_MAX;
+use control_state::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
 use shardmap::device::SectorSize;
 use shardmap::units::VolumeId;
 
@@ -82,10 +83,20 @@ impl Sim {
         let resilvered = self.is_resilvered(volume);
         self.tell_metad(Command::ForceDetach { volume });
         let with_snapshots = self.neighbours.groups.is_some();
-        let reply = self.tell_metad(Command::DeleteVolume {
-            volume,
-            with_snapshots,
-        });
+        let prng = &mut self.neighbours.prng;
+        let reply = if prng.chance(1, 2) {
+            let keep_s = prng.within(1, RETENTION_S_MAX);
+            let change = VolumeChange::Trash {
+                with_snapshots,
+                keep_s,
+            };
+            self.tell_metad(Command::ChangeVolume { volume, change })
+        } else {
+            self.tell_metad(Command::DeleteVolume {
+                volume,
+                with_snapshots,
+            })
+        };
         self.say(format_args!("operator: deletes a neighbour: {reply:?}"));
         if reply != Reply::Done {
             return;
