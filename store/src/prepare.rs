@@ -249,6 +249,7 @@ pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenFacts), Store
         volatile_cache: false,
         can_trim: false,
         can_sweep: false,
+        trim_blocks_io: false,
         check_only: true,
         witness: Witness::default(),
     });

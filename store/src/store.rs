@@ -138,7 +138,14 @@ impl Store {
         Self::open_known(io, at, path, (cluster, Witness::default()), out)
     }
 
-    /// The same of a store of which others know something: whether it was set back.
+    /// A store on a file keeps all its blocks, instead of punching holes where space is freed. Call this right after opening.
+    pub fn keep_file_blocks(&mut self) {
+        if self.facts.kind == FileKind::File {
+            self.core.disable_trims();
+        }
+    }
+
+    /// The same as [`Self::open`], of a store of which others know something: whether it was set back.
     pub fn open_known(
         io: &mut dyn Driver,
         (room, index): (u8, u32),
@@ -166,15 +173,16 @@ impl Store {
             io.submit(token, Op::close(file));
             return Err(OpenFault::NoBuffers { path: name }.into());
         };
-        // A preallocated file keeps its blocks.
-        let can_trim = facts.can_discard && facts.kind == FileKind::BlockDevice;
+        let is_file = facts.kind == FileKind::File;
         let core = Core::new(CoreConfig {
             path: name,
             cluster: Some(cluster.into_bytes()),
             device_bytes: facts.size_bytes,
             volatile_cache: facts.volatile_cache,
-            can_trim,
-            can_sweep: can_trim && !facts.discard_may_write,
+            can_trim: facts.can_discard,
+            // A file keeps the reservation of the space that was never written.
+            can_sweep: facts.can_discard && !is_file && !facts.discard_may_write,
+            trim_blocks_io: is_file,
             check_only: false,
             witness,
         });

@@ -538,3 +538,39 @@ fn a_stopped_or_killed_store_can_be_examined_and_is_not_changed() {
     );
     assert!(before == std::fs::read(&path).unwrap());
 }
+
+#[test]
+fn a_store_on_a_file_punches_holes_for_freed_space_only() {
+    use std::os::unix::fs::MetadataExt as _;
+    for keeps_blocks in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = prepared(dir.path());
+        let allocated = || path.metadata().unwrap().blocks() * 512;
+        let reserved = allocated();
+        let mut rig = opened(&path, 1);
+        if keeps_blocks {
+            rig.store.keep_file_blocks();
+        }
+        for start in (0..1024).step_by(32) {
+            let write = rig.write_op(start, 32, 1, false);
+            rig.run(4, write).unwrap();
+        }
+        rig.run(4, StoreOp::Flush).unwrap();
+        let written = allocated();
+        assert!(written >= reserved, "the reservation is kept");
+        let discard = StoreOp::Zero {
+            range: range(0, 512),
+            deallocate: true,
+            fua: true,
+            generation: Generation(0),
+        };
+        rig.run(4, discard).unwrap();
+        rig.run(4, StoreOp::Flush).unwrap();
+        rig.stop();
+        // The file system allocates a few blocks for its own metadata.
+        let freed_mib = (written.saturating_sub(allocated()) + (1 << 19)) >> 20;
+        assert_eq!(freed_mib, if keeps_blocks { 0 } else { 2 });
+        let model = (512..1024).map(|lba| (lba, 1)).collect();
+        opened(&path, 2).check(4, &model);
+    }
+}

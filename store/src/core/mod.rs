@@ -90,6 +90,8 @@ pub struct CoreConfig {
     pub can_trim: bool,
     /// Whether trims cost the device no writes, so that all free space may be trimmed after an open.
     pub can_sweep: bool,
+    /// A trim blocks other IO, as punching a hole in a file does. It waits until the store is idle or short of space.
+    pub trim_blocks_io: bool,
     /// Read and check everything, write nothing, serve nothing: the answer is
     /// [`Effect::Opened`] with the facts as they would be, or [`Effect::OpenFailed`].
     pub check_only: bool,

@@ -179,12 +179,26 @@ impl Core {
         }
     }
 
+    /// Freed extents are reused without a trim from now on.
+    pub const fn disable_trims(&mut self) {
+        self.config.can_trim = false;
+    }
+
+    /// How many trims may be in flight now.
+    fn trims_max(&self) -> usize {
+        if !self.config.trim_blocks_io {
+            return TRIMS_MAX;
+        }
+        // Extents cannot be allocated until they are trimmed.
+        let is_short =
+            !self.parked.is_empty() || u64::from(self.space.free()) < self.reclaim.waiting;
+        usize::from(self.active_count == 0 || is_short)
+    }
+
     pub(super) fn start_trims(&mut self, out: &mut Outbox) {
         self.continue_sweep();
-        while self.reclaim.trims < TRIMS_MAX {
-            let Some(first) = self.reclaim.trim.pop_first() else {
-                return;
-            };
+        while !self.reclaim.trim.is_empty() && self.reclaim.trims < self.trims_max() {
+            let first = self.reclaim.trim.pop_first().expect("not empty");
             let mut count = 1;
             while count < TRIM_EXTENTS_MAX
                 && self.reclaim.trim.contains(&(first + count))

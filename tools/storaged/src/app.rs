@@ -92,6 +92,13 @@ impl Storaged {
         self
     }
 
+    /// Whether stores on files punch holes where space is freed. They do by default.
+    #[must_use]
+    pub const fn trimming_files(mut self, trim_files: bool) -> Self {
+        self.slices.trim_files = trim_files;
+        self
+    }
+
     /// Blocks that are found not to be what was written are healed from other servers' replicas.
     /// `server` is the identity under which these know this server.
     #[must_use]

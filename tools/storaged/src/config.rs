@@ -54,6 +54,9 @@ pub(crate) struct StoragedConfig {
     /// at once.
     #[serde(default)]
     pub(crate) spin_us: u32,
+    /// Whether stores on files return freed space to their file system.
+    #[serde(default = "trim_files_default")]
+    pub(crate) trim_files: bool,
     #[serde(default)]
     pub(crate) arena: ArenaConfig,
     #[serde(default, rename = "store")]
@@ -62,6 +65,10 @@ pub(crate) struct StoragedConfig {
 
 const fn reactors_default() -> usize {
     1
+}
+
+const fn trim_files_default() -> bool {
+    true
 }
 
 const fn report_interval_ms_default() -> u64 {

@@ -106,6 +106,7 @@ fn start_reactor(
         messages_max: ORDERS_MAX,
     };
     let (listen, scrub) = (address_of(config.listen, reactor), config.scrub());
+    let trim_files = config.trim_files;
     let paths: Vec<PathBuf> = config.stores.iter().map(|s| s.path.clone()).collect();
     let target = TargetConfig::new(ROOM_TARGET, storaged::subsystem(server));
     let ports: Vec<u16> = config.listens().map(|listen| listen.port()).collect();
@@ -117,7 +118,10 @@ fn start_reactor(
         let listen = (listen, Target::new(target));
         let (hosting, tell) = (Hosting::new(server), voice.into_tell());
         let storaged = Storaged::new((paths, fills), listen, hosting, orders, tell);
-        storaged.scrubbed(scrub).healed(server)
+        storaged
+            .scrubbed(scrub)
+            .trimming_files(trim_files)
+            .healed(server)
     };
     let name = format!("reactor-{reactor}");
     let started = ReactorThread::start(&name, ring_for(config, reactor)?, entrance, make)?;

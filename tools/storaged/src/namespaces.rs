@@ -70,6 +70,8 @@ pub struct Slices {
     next_group: u64,
     next_id: u64,
     tidy: Tidy,
+    /// Whether stores on files punch holes where space is freed.
+    pub(crate) trim_files: bool,
     /// Of those, under way.
     tidying: usize,
     /// Clients that have seen more of a slice than there is anywhere.
@@ -109,6 +111,7 @@ impl Slices {
         Self {
             stores: fills.iter().map(|_| None).collect(),
             fills,
+            trim_files: true,
             ..Self::default()
         }
     }

@@ -573,6 +573,54 @@ fn free_extents_are_trimmed_when_nobody_wants_anything() {
 }
 
 #[test]
+fn holes_are_punched_only_while_no_command_is_in_flight() {
+    let mut world = World::new(32 << 20, 1 << 20);
+    world.trim_blocks_io = true;
+    world.reopen();
+    (1..3).for_each(|nsid| world.open_session(nsid));
+    world.ok(1, write(0, 16, true));
+    world.ok(2, write(0, 16, true));
+    let trims = world.device.trims;
+    let discard = world.submit(1, zero(0, 16, true));
+    complete_until(&mut world, discard);
+    let flush = world.submit(1, Command::Flush);
+    // A read is always in flight: each ends only after the next has begun.
+    let read = |world: &mut World| world.submit(2, Command::Hash(range(0, 1), Generation(0)));
+    read(&mut world);
+    for _ in 0..20 {
+        read(&mut world);
+        while world.order.len() > 1 {
+            world.complete(0);
+        }
+    }
+    assert!(world.answers.contains_key(&flush));
+    assert_eq!(
+        (world.device.trims, world.core.reclaim.sorted()),
+        (trims, 1)
+    );
+    world.settle();
+    assert_eq!(
+        (world.device.trims, pending(&world).as_str()),
+        (trims + 1, "")
+    );
+}
+
+#[test]
+fn a_write_that_needs_the_space_does_not_wait_for_an_idle_moment() {
+    let mut world = World::new(32 << 20, 1 << 20);
+    world.trim_blocks_io = true;
+    world.reopen();
+    (1..3).for_each(|nsid| world.open_session(nsid));
+    for extent in 0..world.core.usage().capacity_bytes / 65_536 {
+        world.ok(1, write(extent * 16, 1, false));
+    }
+    world.submit(1, zero(0, 16, true));
+    let wants = world.submit(2, write(0, 1, false));
+    world.settle();
+    assert_eq!(world.answers[&wants], Ok(Answer::Done));
+}
+
+#[test]
 fn discarding_what_was_never_written_costs_nothing() {
     let mut world = world();
     let before = world.core.usage();

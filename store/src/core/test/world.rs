@@ -92,6 +92,7 @@ pub(super) struct World {
     pub(super) stopped: bool,
     pub(super) version: u64,
     pub(super) can_trim: bool,
+    pub(super) trim_blocks_io: bool,
     pub(super) volatile_cache: bool,
     /// Most checksum blocks in memory.
     pub(super) checksum_limit: usize,
@@ -182,6 +183,7 @@ impl World {
             stopped: false,
             version: 0,
             can_trim: true,
+            trim_blocks_io: false,
             volatile_cache: true,
             checksum_limit: checksums.unwrap_or(0),
             torn: BTreeMap::new(),
@@ -244,7 +246,11 @@ impl World {
     /// The same; others know something of the store.
     pub(super) fn start_known(&mut self, witness: Witness) {
         let config = config(self.device_bytes, self.can_trim, self.volatile_cache);
-        self.core = Core::new(CoreConfig { witness, ..config });
+        self.core = Core::new(CoreConfig {
+            witness,
+            trim_blocks_io: self.trim_blocks_io,
+            ..config
+        });
         (self.opened, self.failed, self.stopped) = (None, None, false);
         self.record_starting();
         self.step(Event::Start);
@@ -986,6 +992,7 @@ fn config(device_bytes: u64, can_trim: bool, volatile_cache: bool) -> CoreConfig
         volatile_cache,
         can_trim,
         can_sweep: can_trim,
+        trim_blocks_io: false,
         check_only: false,
         witness: Witness::default(),
     }

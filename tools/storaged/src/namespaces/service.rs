@@ -25,7 +25,12 @@ impl Slices {
         let place = u32::try_from(index).expect("a handful of stores");
         let mut events = std::mem::take(&mut self.scratch);
         match Store::open_known(io, (room, place), path, whose, &mut events) {
-            Ok(store) => self.stores[index] = Some(store),
+            Ok(mut store) => {
+                if !self.trim_files {
+                    store.keep_file_blocks();
+                }
+                self.stores[index] = Some(store);
+            }
             Err(fault) => events.push(StoreEvent::OpenFailed(fault)),
         }
         self.keep(index, events);
