@@ -7,7 +7,9 @@
 (* that was made for a newcomer never passes for a whole one (ReadsWhole).  *)
 (* Beside each in-sync slice of a clone there is the one that it looks      *)
 (* through to (ParentThere).  A store that is to be empty is empty in the   *)
-(* end, whatever else is wanted meanwhile (Ends).                           *)
+(* end, whatever else is wanted meanwhile, and although the moves of other  *)
+(* volumes are stalled (Ends).  A new volume becomes ready although one of  *)
+(* its stores dies (Created).                                               *)
 (*                                                                          *)
 (* Abstractions.  Each volume has one part for each position, and each      *)
 (* shard has a copy in all of them.  What a resilver is, ReplicatedShard    *)
@@ -19,6 +21,8 @@
 (*   Place, Tell          control/state/src/moves.rs (when),                 *)
 (*                        apply/reseat.rs  Step::move_slice (whether)       *)
 (*   Ended                apply/reseat.rs  Step::end_moves                  *)
+(*   PlaceAgain,          apply/creation.rs                                 *)
+(*   StartWithout, Ready                                                    *)
 (*   Commit               apply/attach.rs  Step::set_isr                    *)
 (*   Make, Gone           control/state/src/desire.rs,                       *)
 (*                        store/src/core/lineage.rs                         *)
@@ -29,7 +33,10 @@ EXTENDS Integers, Sequences, FiniteSets, TLC
 CONSTANTS
   Stores,        \* numbers; the volume begins on the first R
   R,             \* positions, each with a copy
-  Vols,          \* "v", and "c" if it has a clone
+  Vols,          \* "v", and either its clone "c" or an unrelated volume "w"
+  Stalled,       \* volumes whose holder copies nothing
+  Slots,         \* moves that may run at a time
+  Creating,      \* "v" begins without slices, and one store may die before it is ready
   MaxSlices,     \* that are ever made
   MaxDrain,      \* wishes that a store be empty
   MaxBack,       \* ... that are taken back
@@ -38,7 +45,9 @@ CONSTANTS
   FBorn,         \* a newcomer's slice is made incomplete
   FFamily,       \* what a clone looks through to comes first and leaves last
   FNamed,        \* a store that comes again is called something else, so that requests mean slices
-  FUnseated      \* who asks for a store that has no seat any more hears of it, and gives up
+  FUnseated,     \* who asks for a store that has no seat any more hears of it, and gives up
+  FProgress,     \* only moves that make progress occupy a slot
+  FPlaceAgain    \* a new volume does not wait for a dead store
 
 VARIABLES
   sl,     \* slices that metad knows or knew, by NSID: volume, store, position, "seat" "drop" "gone"
@@ -48,7 +57,7 @@ VARIABLES
   md,     \* slices on the medium: "none" "part" "stale" "whole", and "blank": part, and says whole
   hold,   \* of each volume, what its holder has for the in-sync set
   rq,     \* the one that it asks for; {}: none
-  b       \* budgets
+  b       \* budgets; whether "v" is still new, and the stores that died meanwhile
 
 vars == <<sl, isr, lv, want, md, hold, rq, b>>
 
@@ -56,14 +65,14 @@ Pos == 1..R
 
 Init ==
   LET of(v) == [p \in Pos |-> [v |-> v, s |-> p, p |-> p, st |-> "seat"]] IN
-  /\ sl   = of("v") \o (IF "c" \in Vols THEN of("c") ELSE <<>>)
+  /\ sl   = of("v") \o (IF "c" \in Vols THEN of("c") ELSE IF "w" \in Vols THEN of("w") ELSE <<>>)
   /\ isr  = [v \in Vols |-> {n \in DOMAIN sl : sl[n].v = v}]
   /\ lv   = [v \in Vols |-> {}]
   /\ want = {}
-  /\ md   = [n \in DOMAIN sl |-> "whole"]
+  /\ md   = [n \in DOMAIN sl |-> IF Creating THEN "none" ELSE "whole"]
   /\ hold = isr
   /\ rq   = [v \in Vols |-> {}]
-  /\ b    = [drain |-> 0, back |-> 0, lose |-> 0]
+  /\ b    = [drain |-> 0, back |-> 0, lose |-> 0, new |-> Creating, dead |-> {}]
 
 -----------------------------------------------------------------------------
 Seats(S, v)      == {n \in DOMAIN S : S[n].v = v /\ S[n].st = "seat"}
@@ -101,6 +110,11 @@ Deserted(v, n) ==
   \E c \in ClonesOn(sl, v, sl[n].s) :
     c \in lv["c"] /\ \E h \in Heirs("c", c) \ isr["c"] : sl[h].s \in want
 
+\* The volume is being copied to a store, as far as the leader can tell.
+HasSlot(v) ==
+  /\ FProgress => v \notin Stalled
+  /\ \E n \in Seats(sl, v) \ isr[v] : \E m \in isr[v] : Beside(sl, n, m)
+
 \* A store gets the place of n beside it; one that was to have it, and cannot be had, gives it up, with
 \* clones that had followed.  If they have nothing else it stays until they have gone on.
 Place(v, n, t) ==
@@ -110,6 +124,7 @@ Place(v, n, t) ==
       gone  == IF \A c \in with : c \notin isr["c"] /\ Heirs("c", c) # {} THEN last \cup with ELSE {} IN
   /\ n \in Seats(sl, v) \ lv[v] /\ heirs \cap isr[v] = {}
   /\ sl[n].s \in want \/ Deserted(v, n)
+  /\ ~b.new /\ Cardinality({o \in Vols \ {v} : HasSlot(o)}) < Slots
   /\ \A h \in last : sl[h].s \in want
   /\ t \notin want
   /\ \A m \in Seats(sl, v) \ lv[v] : sl[m].s # t
@@ -130,14 +145,49 @@ Tell(v, n) ==
   /\ UNCHANGED <<want, md, rq, b, hold>>
 
 -----------------------------------------------------------------------------
+(* A new volume.  It has no holder yet, so metad changes its in-sync set alone. *)
+
+SetMembers(I) == isr' = [isr EXCEPT !["v"] = I] /\ hold' = [hold EXCEPT !["v"] = I]
+Blocks(n)     == FPlaceAgain /\ b.new /\ n \in isr["v"] /\ sl[n].s \in b.dead
+
+\* The slice on a dead store is assigned to another store, and is in sync from the start.
+PlaceAgain(n, t) ==
+  /\ Blocks(n) /\ t \notin want /\ Len(sl) < MaxSlices
+  /\ \A m \in Seats(sl, "v") : sl[m].s # t
+  /\ sl' = Append(Drop(sl, {n}), [v |-> "v", s |-> t, p |-> sl[n].p, st |-> "seat"])
+  /\ md' = Append(md, "none")
+  /\ SetMembers((isr["v"] \ {n}) \cup {Len(sl) + 1})
+  /\ UNCHANGED <<lv, want, rq, b>>
+
+\* If no store can take it, the dead store leaves the in-sync set and misses all writes.
+StartWithout(n) ==
+  /\ Blocks(n) /\ isr["v"] # {n}
+  /\ SetMembers(isr["v"] \ {n})
+  /\ md' = [md EXCEPT ![n] = IF @ = "whole" THEN "stale" ELSE @]
+  /\ UNCHANGED <<sl, lv, want, rq, b>>
+
+Ready ==
+  /\ b.new /\ \A n \in isr["v"] : md[n] = "whole"
+  /\ b' = [b EXCEPT !.new = FALSE]
+  /\ UNCHANGED <<sl, isr, lv, want, md, hold, rq>>
+
+\* The store creates nothing any more, and is to be replaced.
+Die(s) ==
+  /\ b.new /\ b.dead = {}
+  /\ want' = want \cup {s} /\ b' = [b EXCEPT !.dead = {s}]
+  /\ UNCHANGED <<sl, isr, lv, md, hold, rq>>
+
+-----------------------------------------------------------------------------
 (* The holder *)
+
+Works(v) == ~b.new /\ v \notin Stalled
 
 \* A slice that is not in sync, for who takes what has the same name for the same.
 Out(v, n) == n \in Seats(sl, v) /\ \A m \in hold[v] : IF FNamed THEN m # n ELSE sl[m].s # sl[n].s
 
 \* A slice gets what it lacks.  A clone's is read through to the one beside it.
 Fill(v, n) ==
-  /\ Out(v, n) /\ md[n] \in {"part", "stale"} /\ \E m \in hold[v] : md[m] = "whole"
+  /\ Works(v) /\ Out(v, n) /\ md[n] \in {"part", "stale"} /\ \E m \in hold[v] : md[m] = "whole"
   /\ md' = [md EXCEPT ![n] = "whole"]
   /\ UNCHANGED <<sl, isr, lv, want, rq, b, hold>>
 
@@ -149,7 +199,7 @@ MayAsk(v, new) ==
   \/ \E n \in hold[v] : /\ new = hold[v] \ {n} /\ \E m \in new : md[m] = "whole"
                         /\ md[n] # "whole" \/ (n \in lv[v] /\ (FNeeded => Spared(v)))
 Ask(v, new) ==
-  /\ rq[v] = {} /\ MayAsk(v, new)
+  /\ Works(v) /\ rq[v] = {} /\ MayAsk(v, new)
   /\ rq' = [rq EXCEPT ![v] = new]
   /\ UNCHANGED <<sl, isr, lv, want, md, b, hold>>
 
@@ -181,9 +231,9 @@ Take(v) ==
 
 \* A clone's slice only where what it looks through to is whole.
 Make(n) ==
-  /\ n \in DOMAIN sl /\ sl[n].st = "seat" /\ md[n] = "none"
+  /\ n \in DOMAIN sl /\ sl[n].st = "seat" /\ md[n] = "none" /\ sl[n].s \notin b.dead
   /\ sl[n].v = "c" /\ FFamily => \E m \in Seats(sl, "v") : sl[m].s = sl[n].s /\ md[m] \in {"whole", "stale"}
-  /\ md' = [md EXCEPT ![n] = IF FBorn THEN "part" ELSE "blank"]
+  /\ md' = [md EXCEPT ![n] = IF b.new /\ n \in isr["v"] THEN "whole" ELSE IF FBorn THEN "part" ELSE "blank"]
   /\ UNCHANGED <<sl, isr, lv, want, rq, b, hold>>
 
 Gone(n) ==
@@ -217,8 +267,9 @@ GoesOn ==
                      \/ \E n \in DOMAIN sl : Ask(v, hold[v] \cup {n}) \/ Ask(v, hold[v] \ {n})
                      \/ Commit(v) \/ GiveUp(v)
   \/ \E n \in DOMAIN sl : Make(n) \/ Gone(n)
+  \/ b.new /\ (Ready \/ \E n \in DOMAIN sl : StartWithout(n) \/ \E t \in Stores : PlaceAgain(n, t))
 
-Wishes == \E s \in Stores : Lose(s) \/ Drain(s) \/ Undrain(s)
+Wishes == \E s \in Stores : Lose(s) \/ Drain(s) \/ Undrain(s) \/ Die(s)
 Next   == GoesOn \/ Wishes \/ \E v \in Vols : Take(v)
 
 Spec == Init /\ [][Next]_vars
@@ -227,14 +278,16 @@ FairSpec == Spec /\ WF_vars(GoesOn) /\ <>[][GoesOn \/ Wishes]_vars
 
 -----------------------------------------------------------------------------
 Whole(v)    == {n \in isr[v] : md[n] = "whole"}
-KeepsR      == \A v \in Vols : Cardinality({sl[n].p : n \in Whole(v)}) >= R - b.lose
+KeepsR      == b.new \/ \A v \in Vols : Cardinality({sl[n].p : n \in Whole(v)}) >= R - b.lose - Cardinality(b.dead)
 ReadsWhole  == \A v \in Vols : \A n \in isr[v] : md[n] # "blank"
 ParentThere == "c" \in Vols =>
   \A n \in Whole("c") : \E m \in Seats(sl, "v") : sl[m].s = sl[n].s /\ md[m] \in {"whole", "stale"}
 
-Settled == \A v \in Vols : lv[v] = {} /\ isr[v] = Seats(sl, v) /\ Cardinality(isr[v]) = R
-                           /\ \A n \in isr[v] : md[n] = "whole" /\ sl[n].s \notin want
+Settled == \A v \in Vols \ Stalled :
+             /\ lv[v] = {} /\ isr[v] = Seats(sl, v) /\ Cardinality(isr[v]) = R
+             /\ \A n \in isr[v] : md[n] = "whole" /\ sl[n].s \notin want
 Ends    == <>[]Settled
+Created == <>(~b.new)
 
 \* Broken on purpose.
 NeverMoved    == \E v \in Vols : \A n \in isr[v] : n <= R * Cardinality(Vols)

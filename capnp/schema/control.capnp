@@ -187,6 +187,7 @@ struct VolumeChange {
     beginRun :group { schedule @41 :Text; version @42 :UInt64; machine @43 :Text; }
     renewRun :group { schedule @44 :Text; version @45 :UInt64; }
     endRun :group { schedule @46 :Text; version @47 :UInt64; outcome @48 :RunOutcome; }
+    acceptReverted @49 :List(UInt32);  # the snapshots that a reverted replica lacks
   }
 }
 
@@ -350,6 +351,7 @@ struct Command {
     pauseServer :group {
       server @97 :UInt32; untilUnixMs @98 :UInt64;  # 0: it is over
       silent @99 :List(UInt32);               # what the leader knows, whatever is asked
+      unreadable @107 :List(UInt32);          # slices; likewise. Level 13
     }
     restoreVolume :group { new @100 :NewVolume; backup @101 :Text; }
     sliceArrived :group { store @102 :UInt32; nsid @103 :UInt32; }
@@ -635,6 +637,7 @@ struct SliceView {
   joining @11 :Bool;         # it has not all of it yet, and no copy is missing
   layer @12 :UInt8;
   full @13 :Bool;            # its store cannot take writes that need space
+  restoreBlocked @14 :Bool;  # it lacks data of an instant restore, and cannot fetch it
 }
 
 struct VolumeView {
@@ -678,6 +681,7 @@ struct VolumeView {
   via @37 :Via;
   sectorSize @38 :SectorSize;
   runs @39 :List(RunRecord);
+  reverted @40 :Bool;        # its last in-sync replica was reverted to an old image
 }
 
 struct RunRecord {

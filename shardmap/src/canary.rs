@@ -123,6 +123,12 @@ mechanisms! {
     Remembered = "remembered";
     /// Hazard: the read-modify-write of a partial block undoes a concurrent write to other sectors of that block.
     RmwLock = "rmw-lock";
+    /// Hazard: moves that cannot make progress occupy all slots of a store, and no other volume is repaired.
+    /// Model: `FProgress`.
+    MoveSlots = "move-slots";
+    /// Hazard: a volume stays `creating` for ever, because one of its stores failed before it created its slice.
+    /// Model: `FPlaceAgain`.
+    PlaceAgain = "place-again";
 }
 
 #[cfg(not(debug_assertions))]

@@ -3,7 +3,7 @@
 //! It is computed from a [`VolumeView`] and is not sent over the wire, so it is also correct for the views of an
 //! earlier metad.
 
-use crate::{BackupView, Liveness, SliceView, VolumeHealth, VolumeView};
+use crate::{BackupView, Liveness, SliceView, VolumeHealth, VolumeReport, VolumeView};
 use control_state::{Phase, RunRecord, Schedule};
 use shardmap::map::Place;
 use std::cmp::Reverse;
@@ -43,6 +43,7 @@ pub enum Cause {
     NoReplica,
     BelowMinInSync,
     CreationBlocked,
+    Reverted,
     FailedOnHost,
     StalledOnHost,
     ReplicasMissing,
@@ -58,6 +59,7 @@ impl Cause {
             Self::NoReplica
             | Self::BelowMinInSync
             | Self::CreationBlocked
+            | Self::Reverted
             | Self::FailedOnHost
             | Self::StalledOnHost => Health::Unavailable,
             Self::ReplicasMissing
@@ -75,6 +77,7 @@ impl fmt::Display for Cause {
             Self::NoReplica => "some data has no in-sync replica that answers",
             Self::BelowMinInSync => "fewer in-sync replicas answer than min-in-sync requires",
             Self::CreationBlocked => "its creation waits for a store that does not answer",
+            Self::Reverted => "its last in-sync replica was reverted to an old image",
             Self::FailedOnHost => "it has failed on its host",
             Self::StalledOnHost => "IO is stalled on its host",
             Self::ReplicasMissing => "a replica is offline or out of sync",
@@ -143,11 +146,20 @@ fn why_unavailable(volume: &VolumeView, replicas: u8) -> Option<Cause> {
         Some(Cause::BelowMinInSync)
     } else if volume.phase == Phase::Creating && volume.slices.iter().any(blocks_creation) {
         Some(Cause::CreationBlocked)
+    } else if awaits_acceptance(volume) {
+        Some(Cause::Reverted)
     } else if on_host == Some(VolumeHealth::Failed) {
         Some(Cause::FailedOnHost)
     } else {
         (on_host == Some(VolumeHealth::Stalled)).then_some(Cause::StalledOnHost)
     }
+}
+
+/// Whether the volume's last in-sync replica was reverted, and no host shows that it can be used nevertheless.
+pub fn awaits_acceptance(volume: &VolumeView) -> bool {
+    let serves =
+        |r: &VolumeReport| matches!(r.health, VolumeHealth::Online | VolumeHealth::Degraded);
+    volume.reverted && (volume.held_by.is_empty() || !volume.report.as_ref().is_some_and(serves))
 }
 
 fn why_degraded(volume: &VolumeView, available: u8, possible: u8) -> Option<Cause> {

@@ -424,6 +424,8 @@ pub struct SliceView {
     pub liveness: Liveness,
     /// See [`StoreReport::is_full`].
     pub full: bool,
+    /// It still lacks data of an instant restore, and its storaged cannot fetch that from the bucket.
+    pub restore_blocked: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
@@ -494,6 +496,8 @@ pub struct VolumeView {
     pub sector_size: SectorSize,
     /// The progress of each schedule that covers it.
     pub runs: Vec<RunRecord>,
+    /// The last in-sync replica of some of its data was reverted to an old image, and may lack snapshots.
+    pub reverted: bool,
 }
 
 /// The named schedules of the cluster. Their progress is in [`VolumeView::runs`].

@@ -95,16 +95,26 @@ impl LeaderView<'_> {
 
     /// Writes the leader's observations into a command. A dry run calls this too.
     pub fn complete(&self, command: &mut Command) {
-        if let Command::Maintain { without, .. } = command {
-            *without = self.replaced();
+        if let Command::Maintain {
+            volume, without, ..
+        } = command
+        {
+            *without = self.not_awaited(*volume);
         }
         if let Command::DeleteSnapshot { volume, generation } = *command
             && let Some(other) = self.instead_of_deletion(volume, generation)
         {
             *command = other;
         }
-        if let Command::PauseServer { silent, .. } = command {
+        if let Command::PauseServer {
+            server,
+            silent,
+            unreadable,
+            ..
+        } = command
+        {
             *silent = self.servers_not_online();
+            *unreadable = self.unreadable_beside(*server);
         }
         if let Command::CreateVolume(NewVolume { avoid, .. })
         | Command::RestoreVolume {

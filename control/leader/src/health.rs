@@ -2,6 +2,8 @@
 
 use crate::Program;
 use crate::events::Event;
+use crate::move_progress::MoveProgress;
+use crate::outages::Outages;
 use control_api::{
     Liveness, Report, ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreHealth,
     StoreReport, VolumeReport,
@@ -59,8 +61,8 @@ pub(crate) struct Health {
     set_back: BTreeMap<StoreId, Moment>,
     /// Which server offered a copy of a store that another server serves, and when.
     copies: BTreeMap<StoreId, (ServerId, Moment)>,
-    /// Since when each store has been offline.
-    offline: BTreeMap<StoreId, Moment>,
+    pub(crate) outages: Outages,
+    pub(crate) move_progress: MoveProgress,
     /// The stores that are being replaced.
     replaced: BTreeSet<StoreId>,
     /// When a store last had no free capacity for a volume that was moving to it.
@@ -123,25 +125,6 @@ impl Health {
         let recent = self.too_small.iter();
         let recent = recent.filter(|(_, at)| now < at.plus_ms(TOO_SMALL_MS));
         recent.map(|(of, _)| *of).collect()
-    }
-
-    /// Records the complete set of stores that are offline now.
-    pub(crate) fn note_offline(&mut self, now: Moment, offline: &BTreeSet<StoreId>) {
-        self.offline.retain(|store, _| offline.contains(store));
-        for store in offline {
-            self.offline.entry(*store).or_insert(now);
-        }
-    }
-
-    /// The offline stores, each with the nanoseconds that it has been offline.
-    pub(crate) fn offline(&self, now: Moment) -> impl Iterator<Item = (StoreId, u64)> + '_ {
-        let offline = self.offline.iter();
-        offline.map(move |(store, since)| (*store, now.since_ns(*since)))
-    }
-
-    pub(crate) fn offline_ns(&self, now: Moment, store: StoreId) -> u64 {
-        let since = self.offline.get(&store);
-        since.map_or(0, |since| now.since_ns(*since))
     }
 
     /// Records the complete set of stores that are being replaced, and returns the new ones.

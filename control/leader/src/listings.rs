@@ -10,8 +10,8 @@ use control_state::apply::{newcomers, place_volume, plan_volume};
 use control_state::desire::slices_read;
 use control_state::limits;
 use control_state::{
-    Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, SliceMark, Store, Volume,
-    VolumeMark,
+    Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceMark, Store,
+    Volume, VolumeMark,
 };
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
@@ -51,7 +51,7 @@ impl LeaderView<'_> {
     }
 
     /// The liveness of the store's server, or offline if the server is online and does not serve the store.
-    fn store_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
+    pub(crate) fn store_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
         let of_server = self.server_liveness(server);
         if of_server == Liveness::Online && self.health.is_faulted(self.now, server, id) {
             return Liveness::Offline;
@@ -246,6 +246,7 @@ impl LeaderView<'_> {
             via: volume.via,
             sector_size: volume.sector_size,
             runs: volume.runs.values().cloned().collect(),
+            reverted: volume.reverted,
         }
     }
 
@@ -311,9 +312,20 @@ impl LeaderView<'_> {
                     .health
                     .reported_store(store.server, slice.store.disk())
                     .is_some_and(StoreReport::is_full),
+                restore_blocked: self.is_restore_blocked(slice, store.server),
             })
         });
         slices.collect()
+    }
+
+    /// Whether a slice still lacks data of an instant restore, and its storaged cannot fetch it from the bucket.
+    pub(crate) fn is_restore_blocked(&self, slice: &Slice, server: ServerId) -> bool {
+        let report = self.health.reported_store(server, slice.store.disk());
+        report.is_some_and(|r| {
+            r.not_restored
+                .iter()
+                .any(|failure| failure.volume == slice.volume)
+        })
     }
 
     pub fn health_summary(&self, unix_ms: u64) -> HealthSummary {

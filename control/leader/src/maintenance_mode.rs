@@ -1,9 +1,10 @@
-//! Takes servers out of maintenance mode when its time has expired.
+//! Maintenance mode: which replicas count when a server enters it, and its end when the time has expired.
 
 use crate::LeaderView;
 use control_api::Liveness;
-use control_state::Command;
-use shardmap::units::ServerId;
+use control_state::{Command, SliceMark};
+use shardmap::level::Level;
+use shardmap::units::{Nsid, ServerId};
 use std::collections::BTreeSet;
 
 impl LeaderView<'_> {
@@ -14,8 +15,33 @@ impl LeaderView<'_> {
             server: *id,
             until_unix_ms: 0,
             silent: BTreeSet::new(),
+            unreadable: BTreeSet::new(),
         });
         ends.collect()
+    }
+
+    /// The slices of a server's volumes that cannot be read although their own server is online: the store is faulted, or an
+    /// instant restore cannot reach its bucket. Empty below level 13, where the command cannot carry them.
+    pub(crate) fn unreadable_beside(&self, server: ServerId) -> BTreeSet<Nsid> {
+        let state = self.state;
+        if state.level() < Level(13) {
+            return BTreeSet::new();
+        }
+        let stores = state
+            .stores
+            .iter()
+            .filter(|(_, store)| store.server == server);
+        let slices = stores.flat_map(|(id, _)| state.slices.with(SliceMark::Store(*id)));
+        let beside = slices.flat_map(|(_, slice)| &state.volumes[&slice.volume].slices);
+        let is_unreadable = |nsid: &Nsid| {
+            let slice = &state.slices[nsid];
+            state.store(slice.store).is_some_and(|store| {
+                self.health
+                    .is_faulted(self.now, store.server, slice.store.disk())
+                    || self.is_restore_blocked(slice, store.server)
+            })
+        };
+        beside.copied().filter(is_unreadable).collect()
     }
 
     /// The servers that are suspect or offline, or have not reported to this leader yet.
@@ -24,5 +50,130 @@ impl LeaderView<'_> {
         servers
             .filter(|id| self.server_liveness(*id) != Liveness::Online)
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::health::Health;
+    use control_api::{NotRestored, Report, ReportContents, Reporter, StoreHealth, StoreReport};
+    use control_state::fixtures::{Cluster0, VOL};
+    use control_state::{Reply, VolumeChange};
+    use shardmap::units::{Moment, StoreId};
+    use uuid::Uuid;
+
+    /// Servers 1 and 2 are healthy, and server 3 reports this of its store.
+    fn health_with(third: &StoreReport) -> Health {
+        let mut health = Health::new(10, 30);
+        for id in 1..=3 {
+            let store = if id == 3 {
+                third.clone()
+            } else {
+                StoreReport::default()
+            };
+            let stores = vec![StoreReport {
+                store: StoreId(id),
+                ..store
+            }];
+            let report = Report {
+                from: Reporter::Server(ServerId(id)),
+                run: Uuid::nil(),
+                client: None,
+                turn: 1,
+                contents: Some(ReportContents {
+                    stores,
+                    ..ReportContents::default()
+                }),
+            };
+            health.on_report(Moment(0), 1, report);
+        }
+        health
+    }
+
+    fn faulted() -> StoreReport {
+        StoreReport {
+            health: StoreHealth::Faulted,
+            ..StoreReport::default()
+        }
+    }
+
+    #[test]
+    fn a_replica_that_cannot_be_read_does_not_stand_in_for_a_server_in_maintenance() {
+        let not_restored = vec![NotRestored {
+            volume: VOL,
+            since_unix_ms: 1,
+            why: "no bucket".into(),
+        }];
+        let blocked = StoreReport {
+            not_restored,
+            ..StoreReport::default()
+        };
+        for (third, may_stop_both) in [
+            (StoreReport::default(), true),
+            (faulted(), false),
+            (blocked, false),
+        ] {
+            let mut it = Cluster0::with_servers(3);
+            it.ready_volume();
+            let health = &health_with(&third);
+            let accepted = [1, 2].map(|id| {
+                let mut pause = Command::PauseServer {
+                    server: ServerId(id),
+                    until_unix_ms: 1,
+                    silent: BTreeSet::new(),
+                    unreadable: BTreeSet::new(),
+                };
+                LeaderView {
+                    state: &it.state,
+                    health,
+                    now: Moment(0),
+                }
+                .complete(&mut pause);
+                it.run(pause) == Reply::Done
+            });
+            assert_eq!(accepted, [true, may_stop_both], "{third:?}");
+        }
+    }
+
+    #[test]
+    fn an_offline_resilver_does_not_wait_for_a_dead_store_that_the_volume_leaves() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let change = VolumeChange::Copies {
+            replicas: 1,
+            domain: control_state::Domain::Server,
+            stride: 0,
+        };
+        it.run(Command::ChangeVolume {
+            volume: VOL,
+            change,
+        });
+        let (health, now) = (&health_with(&faulted()), Moment(0));
+        assert!(
+            LeaderView {
+                state: &it.state,
+                health,
+                now
+            }
+            .may_maintain(VOL)
+            .is_err()
+        );
+        for command in (LeaderView {
+            state: &it.state,
+            health,
+            now,
+        })
+        .advance_moves()
+        {
+            it.run(command);
+        }
+        let view = LeaderView {
+            state: &it.state,
+            health,
+            now,
+        };
+        assert_eq!(view.may_maintain(VOL), Ok(()));
+        assert_eq!(view.not_awaited(VOL), [StoreId(3)].into());
     }
 }

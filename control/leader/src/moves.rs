@@ -6,7 +6,7 @@ use control_api::{Liveness, MoveStage, MoveView, Reporter, ResilverReport, Store
 use control_state::limits::HELD_SLICES_MAX;
 use control_state::moves::{Fill, Move, Seen, Step, is_moving, moves, newcomers_on};
 use control_state::{
-    Command, Copies, HostId, NewSpaceLimits, Refusal, State, Subject, Volume, copies,
+    Command, Copies, HostId, NewSpaceLimits, Phase, Refusal, State, Subject, Volume, copies,
 };
 use shardmap::map::NOBODY;
 use shardmap::units::{Moment, StoreId, VolumeId};
@@ -30,13 +30,15 @@ fn is_full(report: &StoreReport) -> bool {
     free < report.size_bytes / FULL_SHARE || report.metadata_percent >= FULL_METADATA_PERCENT
 }
 
-/// Records which volumes are moving, and which have filled their target store.
+/// Records which volumes are moving, which of them make progress, and which have filled their target store.
 pub(crate) fn track(health: &mut Health, state: &State, now: Moment) {
     // A volume that fills its target must not be sent there again, or it would move in circles.
     let too_large = newcomers_on(state, &LeaderView { state, health, now }.full());
     health.note_too_small(now, too_large);
     let moving = state.volumes.iter().filter(|(_, v)| is_moving(v));
     health.note_moving(now, moving.map(|(id, _)| *id).collect());
+    let running: Vec<ResilverReport> = health.running().copied().collect();
+    health.move_progress.observe(state, now, &running);
 }
 
 fn end_rebalance() -> Vec<Command> {
@@ -114,7 +116,8 @@ impl LeaderView<'_> {
             held: held(r),
         };
         let stores = self.state.stores.keys();
-        let lost = stores.filter(|id| self.health.offline_ns(self.now, **id) >= TARGET_TIMEOUT_NS);
+        let lost =
+            stores.filter(|id| self.health.outages.offline_ns(self.now, **id) >= TARGET_TIMEOUT_NS);
         let replaced = self.replaced();
         Seen {
             lost: lost.copied().chain(replaced.iter().copied()).collect(),
@@ -125,10 +128,32 @@ impl LeaderView<'_> {
             empty: replaced,
             full: self.full(),
             stranded: self.stranded(),
+            stalled: self.stalled(),
+            unreachable: self.stores_from(Liveness::Suspect),
+            offline: self.stores_from(Liveness::Offline),
             moved: self.health.moved(),
             too_small: self.health.too_small(self.now),
             fill: reports.iter().map(|(id, r)| (*id, fill(r))).collect(),
         }
+    }
+
+    /// The stores whose liveness is this or worse. A faulted store is offline.
+    pub(crate) fn stores_from(&self, least: Liveness) -> BTreeSet<StoreId> {
+        let stores = self.state.stores.iter();
+        let found = stores.filter(|(id, store)| self.store_liveness(**id, store.server) >= least);
+        found.map(|(id, _)| *id).collect()
+    }
+
+    /// Volumes whose moves make no progress, and those of offline hosts. A host that died together with the previous leader
+    /// has never reported to this one.
+    fn stalled(&self) -> BTreeSet<VolumeId> {
+        let is_offline =
+            |host| self.health.liveness(self.now, Reporter::Host(host)) == Liveness::Offline;
+        let stalled = self.state.volumes.iter().filter(|(id, volume)| {
+            volume.user().is_some_and(is_offline)
+                || self.health.move_progress.is_stalled(self.now, **id)
+        });
+        stalled.map(|(id, _)| *id).collect()
     }
 
     /// Volumes whose host has been silent for long.
@@ -169,7 +194,7 @@ impl LeaderView<'_> {
                 false => format!("copied; leaves when {} is in sync", behind.join(", ")),
             };
         }
-        let offline_ns = self.health.offline_ns(self.now, to.disk());
+        let offline_ns = self.health.outages.offline_ns(self.now, to.disk());
         if offline_ns > 0 {
             let name = self.state.store_name(to);
             let minutes = TARGET_TIMEOUT_NS
@@ -191,6 +216,12 @@ impl LeaderView<'_> {
                 let is_awaited = volume.isr.contains(&m.from) && !self.is_available(m.from);
                 let cure = format!("; if it is lost for good, `ubsctl store give-up {from}`");
                 refusal.sentence + if is_awaited { &cure } else { "" }
+            }
+            _ if self.health.move_progress.is_stalled(self.now, m.volume) => {
+                format!(
+                    "no progress; `ubsctl volume explain {}` shows why",
+                    volume.name
+                )
             }
             _ => String::new(),
         }
@@ -220,7 +251,13 @@ impl LeaderView<'_> {
     }
 
     fn move_view(&self, m: &Move, full: &BTreeSet<StoreId>) -> MoveView {
+        let is_new = self.state.volumes[&m.volume].phase == Phase::Creating;
         let (stage, to, note) = match &m.step {
+            Step::Next(NOBODY) if is_new => (
+                MoveStage::Next,
+                None,
+                "the new volume starts without it".into(),
+            ),
             Step::Running(NOBODY) => (MoveStage::Running, None, "about to leave".into()),
             Step::Next(NOBODY) => (MoveStage::Next, None, "not needed".into()),
             Step::Running(to) => {
@@ -263,6 +300,81 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use control_api::{Report, ReportContents};
+    use control_state::fixtures::{Cluster0, asks, server, store, volume};
+    use control_state::{NewVolume, Standing, VolumeChange};
+    use shardmap::units::ServerId;
+    use uuid::Uuid;
+
+    /// Volumes 1 to 3 are to leave server 1, and the first two have begun to move to server 4.
+    fn two_running_moves() -> Cluster0 {
+        let mut it = Cluster0::with_servers(3);
+        for i in 1..=3 {
+            it.run(Command::CreateVolume(NewVolume {
+                id: VolumeId([i; 16]),
+                ..volume(&format!("v{i}"))
+            }));
+        }
+        it.confirm_all();
+        it.run(server(4));
+        it.run(store(4, 4));
+        it.run(Command::SetServerStanding {
+            server: ServerId(1),
+            standing: Standing::Draining,
+        });
+        for volume in [1, 2].map(|i| VolumeId([i; 16])) {
+            let change = VolumeChange::Move {
+                from: StoreId(1),
+                to: StoreId(4),
+            };
+            it.run(Command::ChangeVolume { volume, change });
+        }
+        it
+    }
+
+    /// Whether a leader that has tracked the moves for this long begins another one. Only the servers report to it.
+    fn begins_a_move(state: &State, after_ms: u64) -> bool {
+        let mut health = Health::new(10, 30);
+        for id in 1..=4 {
+            let stores = vec![StoreReport {
+                store: StoreId(id),
+                size_bytes: 64 << 30,
+                ..StoreReport::default()
+            }];
+            let report = Report {
+                from: Reporter::Server(ServerId(id)),
+                run: Uuid::nil(),
+                client: None,
+                turn: 1,
+                contents: Some(ReportContents {
+                    stores,
+                    ..ReportContents::default()
+                }),
+            };
+            health.on_report(Moment(0), 1, report);
+        }
+        let now = Moment(0).plus_ms(after_ms);
+        track(&mut health, state, Moment(0));
+        track(&mut health, state, now);
+        let health = &health;
+        !LeaderView { state, health, now }.advance_moves().is_empty()
+    }
+
+    #[test]
+    fn moves_without_progress_free_their_slots() {
+        let it = two_running_moves();
+        assert!(!begins_a_move(&it.state, 29_000));
+        assert!(begins_a_move(&it.state, 30_000));
+    }
+
+    #[test]
+    fn a_host_that_died_with_the_previous_leader_occupies_no_slot() {
+        let mut it = two_running_moves();
+        it.run(asks::desire(VolumeId([1; 16]), 1));
+        it.run(asks::attach(VolumeId([1; 16]), 1));
+        assert!(!begins_a_move(&it.state, 29), "it may still report");
+        assert!(begins_a_move(&it.state, 30));
+    }
 
     #[test]
     fn a_store_is_full_when_its_space_is_used_up_or_its_metadata() {

@@ -41,7 +41,7 @@ impl LeaderView<'_> {
         }
         let mut gone = volume.given_up.clone();
         if volume.verified {
-            gone.extend(self.replaced());
+            gone.extend(self.not_awaited(id));
         }
         let mut offline = volume
             .isr
@@ -75,6 +75,22 @@ impl LeaderView<'_> {
             return Ok(());
         }
         Err(self.no_slice(volume, *first))
+    }
+
+    /// The stores that an offline resilver of this volume does not wait for: those that are being replaced, and unreachable
+    /// ones that the volume is leaving anyway.
+    pub(crate) fn not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
+        let leaving = self
+            .state
+            .volumes
+            .get(&id)
+            .into_iter()
+            .flat_map(|v| &v.leaving);
+        let unreachable = leaving.filter(|store| !self.is_available(**store));
+        unreachable
+            .map(|store| store.disk())
+            .chain(self.replaced())
+            .collect()
     }
 
     /// Whether a snapshot is pending and the in-sync stores that report meet the volume's minimum in every shard. The

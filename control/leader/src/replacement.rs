@@ -1,4 +1,4 @@
-//! Automatic replacement of stores that have been offline for too long.
+//! Automatic replacement of stores that have been offline for too long, in one outage or in several.
 //!
 //! The leader counts the time in memory and restarts with each term, so it may wait longer than configured but never
 //! less. Cordoned servers and stores are not replaced.
@@ -7,7 +7,7 @@ use crate::LeaderView;
 use crate::events::Event;
 use crate::health::Health;
 use control_api::Reporter;
-use control_state::{SliceMark, Standing, State};
+use control_state::{Phase, SliceMark, Standing, State};
 use shardmap::level::Level;
 use shardmap::units::{Moment, ServerId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,14 +16,36 @@ use std::collections::{BTreeMap, BTreeSet};
 /// multiplied by this factor.
 const TOGETHER: u64 = 4;
 
+/// A store must stay online for this long before its earlier outages are forgotten, or for the replacement timeout if that
+/// is shorter.
+const STABLE_S: u64 = 600;
+
 /// Records which stores are offline, and returns an event for each store whose replacement begins. The move planner then
 /// finds other stores for its replicas, and offline resilvers stop waiting for it.
 pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Event> {
     let offline = LeaderView { state, health, now }.offline();
-    health.note_offline(now, &offline);
+    health.outages.observe(now, &offline);
+    health.outages.forget(now, |store, online_ns| {
+        has_recovered(state, store, online_ns)
+    });
     let replaced = LeaderView { state, health, now }.replaced();
     let began = health.note_replaced(&replaced);
     began.into_iter().map(Event::Replaced).collect()
+}
+
+/// Whether the earlier outages of an online store no longer count. Those of a cordoned store were planned.
+fn has_recovered(state: &State, id: StoreId, online_ns: u64) -> bool {
+    let store = state.stores.get(&id);
+    if store.is_none_or(|store| state.standing_of(store) == Standing::Cordoned) {
+        return true;
+    }
+    let stable_s = state.space_limits().replace_after_s.min(STABLE_S);
+    let mut slices = state.slices.with(SliceMark::Store(id));
+    online_ns >= stable_s * 1_000_000_000
+        && slices.all(|(_, slice)| {
+            let volume = &state.volumes[&slice.volume];
+            slice.dropped || volume.phase == Phase::Deleting || volume.isr.contains(&slice.store)
+        })
 }
 
 impl LeaderView<'_> {
@@ -49,11 +71,15 @@ impl LeaderView<'_> {
         if after_ns == 0 || self.state.level() < Level(12) {
             return BTreeMap::new();
         }
-        let offline = self.health.offline(self.now).filter_map(|(id, ns)| {
-            let store = self.state.stores.get(&id)?;
-            let counts = self.state.standing_of(store) != Standing::Cordoned;
-            counts.then_some((id, store.server, ns))
-        });
+        let offline = self
+            .health
+            .outages
+            .offline(self.now)
+            .filter_map(|(id, ns)| {
+                let store = self.state.stores.get(&id)?;
+                let counts = self.state.standing_of(store) != Standing::Cordoned;
+                counts.then_some((id, store.server, ns))
+            });
         let offline: Vec<(StoreId, ServerId, u64)> = offline.collect();
         let servers = self.servers_offline_ns(&offline);
         let left = |(id, _, ns): (StoreId, ServerId, u64)| {
@@ -88,7 +114,7 @@ impl LeaderView<'_> {
 mod test {
     use crate::LeaderView;
     use crate::health::Health;
-    use control_state::fixtures::{Cluster0, stores};
+    use control_state::fixtures::{Cluster0, VOL, asks, stores};
     use control_state::{Command, NewSpaceLimits, Standing, State};
     use shardmap::units::{Moment, ServerId, StoreId};
     use std::collections::BTreeSet;
@@ -108,7 +134,7 @@ mod test {
     /// The stores that are replaced `s` seconds after these went offline.
     fn replaced(state: &State, offline: &[u32], s: u64) -> BTreeSet<StoreId> {
         let mut health = Health::new(10, 30);
-        health.note_offline(Moment(0), &stores(offline));
+        health.outages.observe(Moment(0), &stores(offline));
         let now = Moment(0).plus_ms(s * 1000);
         let health = &health;
         LeaderView { state, health, now }.replaced()
@@ -130,8 +156,8 @@ mod test {
         let at = |s: u64| Moment(0).plus_ms(s * 1000);
         let in_s = |second_went_s, s| {
             let mut health = Health::new(10, 30);
-            health.note_offline(at(0), &stores(&[2]));
-            health.note_offline(at(second_went_s), &stores(&[2, 3]));
+            health.outages.observe(at(0), &stores(&[2]));
+            health.outages.observe(at(second_went_s), &stores(&[2, 3]));
             let (state, health, now) = (&it.state, &health, at(s));
             let left = LeaderView { state, health, now }
                 .replaced_in_ns()
@@ -159,14 +185,31 @@ mod test {
         assert_eq!(replaced(&it.state, &[1], 9 * AFTER_S), stores(&[]));
     }
 
-    #[test]
-    fn a_store_that_was_back_is_waited_for_anew() {
+    /// Store 2 is offline for 60 s, online for `online_s`, and offline again. Returns the seconds until it is replaced.
+    fn left_after_second_outage(state: &State, online_s: u64) -> u64 {
         let mut health = Health::new(10, 30);
         let at = |s: u64| Moment(0).plus_ms(s * 1000);
-        for (s, offline) in [(0, &[1, 2][..]), (50, &[2]), (60, &[1, 2])] {
-            health.note_offline(at(s), &stores(offline));
+        let now = at(60 + online_s);
+        for (now, offline) in [(at(0), &[2][..]), (at(60), &[]), (now, &[]), (now, &[2])] {
+            health.outages.observe(now, &stores(offline));
+            health
+                .outages
+                .forget(now, |store, ns| super::has_recovered(state, store, ns));
         }
-        let away_s = |store| health.offline_ns(at(70), StoreId(store)) / 1_000_000_000;
-        assert_eq!([1, 2, 3].map(away_s), [10, 70, 0]);
+        let health = &health;
+        LeaderView { state, health, now }.replaced_in_ns()[&StoreId(2)] / 1_000_000_000
+    }
+
+    #[test]
+    fn outages_add_up_until_the_store_is_stable_and_in_sync() {
+        let mut it = lab();
+        assert_eq!(left_after_second_outage(&it.state, 5), AFTER_S - 60);
+        assert_eq!(left_after_second_outage(&it.state, AFTER_S), AFTER_S);
+        let epoch = it.attach(1).epoch;
+        it.run(asks::set_isr(VOL, epoch, 1, stores(&[1, 3])));
+        assert_eq!(
+            left_after_second_outage(&it.state, 9 * AFTER_S),
+            AFTER_S - 60
+        );
     }
 }

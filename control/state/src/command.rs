@@ -381,6 +381,9 @@ pub enum Command {
         until_unix_ms: u64,
         /// Servers that are not heard of; filled in by the leader.
         silent: BTreeSet<ServerId>,
+        /// In-sync slices that cannot be read although their server answers; filled in by the leader.
+        #[serde(with = "Since::<13>")]
+        unreadable: BTreeSet<Nsid>,
     },
     /// Make a volume that shows a backup, and can be used at once: the storageds bring what it holds.
     RestoreVolume {
@@ -444,7 +447,7 @@ pub enum VolumeChange {
         epoch: Epoch,
         content: Content,
     },
-    /// Let another store have what this one has of it.
+    /// Let another store have what this one has of it. A volume that is being created is placed again instead.
     Move {
         /// A store of the volume.
         from: StoreId,
@@ -468,7 +471,8 @@ pub enum VolumeChange {
         /// The store.
         to: StoreId,
     },
-    /// Let go of a store: others have enough replicas of all that it has.
+    /// Let go of a store: others have enough replicas of all that it has. A volume that is being created only stops waiting
+    /// for it.
     Spare(StoreId),
     /// Let backups be made to a bucket by themselves.
     Schedule {
@@ -530,6 +534,8 @@ pub enum VolumeChange {
         version: u64,
         outcome: RunOutcome,
     },
+    /// Accept what the stores have after a replica was reverted to an old image: delete these snapshots, which it lacks.
+    AcceptReverted(BTreeSet<Generation>),
 }
 
 /// How many replicas of its shards a volume is to have, and where.
@@ -744,6 +750,10 @@ pub enum VolumeNews {
     SnapshotOwner(String, SnapshotOwner),
     /// A scheduled run failed: the schedule, the machine and the reason.
     RunFailed(String, String, String),
+    /// While it was being created, its slice on the first store was assigned to the second.
+    PlacedAgain(StoreId, StoreId),
+    /// The operator has accepted the data of a reverted replica.
+    RevertAccepted,
 }
 
 /// A step in the life of a rollback.

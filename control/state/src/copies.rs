@@ -166,16 +166,25 @@ impl Volume {
         })
     }
 
-    /// Those that are not needed, if they go one after the other, and nobody counts on those that are `going`.
+    /// The stores that are not needed, if they leave in this order. Stores that are `going` do not count as replicas, and a
+    /// replica that can be read never leaves in favour of one on an `unreachable` store.
     pub(crate) fn spared(
         &self,
         in_order: impl Iterator<Item = StoreId>,
         going: &[StoreId],
+        unreachable: &BTreeSet<StoreId>,
     ) -> Vec<StoreId> {
         let (mut leaving, mut spared) = (self.leaving.clone(), Vec::new());
         leaving.extend(going);
+        let mut unreadable = self.isr.clone();
+        unreadable.retain(|store| unreachable.contains(&store.disk()));
         for store in in_order {
-            if self.spares_beside(&leaving, store) {
+            let is_readable = self.isr.contains(&store) && !unreadable.contains(&store);
+            let can_leave = match is_readable {
+                true => self.spares_beside(&(&leaving | &unreadable), store),
+                false => self.spares_beside(&leaving, store),
+            };
+            if can_leave {
                 leaving.insert(store);
                 spared.push(store);
             }

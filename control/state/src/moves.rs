@@ -6,6 +6,7 @@
 
 mod balance;
 mod clones;
+mod creation;
 mod held;
 mod pieces;
 mod planner;
@@ -92,13 +93,18 @@ enum Part {
     Lacks { place: Place, piece_of: StoreId },
     /// This store has given its pieces, and is needed until other replicas are in sync.
     Stays(StoreId),
+    /// The volume is still being created, and should not wait for this store.
+    BlocksCreation(StoreId),
 }
 
 impl Part {
     /// The store that it leaves; [`NOBODY`]: none.
     const fn from(self) -> StoreId {
         match self {
-            Self::Leaves(from) | Self::Spared(from) | Self::Stays(from) => from,
+            Self::Leaves(from)
+            | Self::Spared(from)
+            | Self::Stays(from)
+            | Self::BlocksCreation(from) => from,
             Self::Comes { piece_of, .. } | Self::Lacks { piece_of, .. } => piece_of,
         }
     }
@@ -121,6 +127,12 @@ pub struct Seen {
     pub full: BTreeSet<StoreId>,
     /// Volumes of hosts that do not answer: nobody copies anything of them.
     pub stranded: BTreeSet<VolumeId>,
+    /// Volumes whose moves make no progress, or are not expected to. They occupy no slot, and begin after all others.
+    pub stalled: BTreeSet<VolumeId>,
+    /// Stores that do not answer now: they are faulted, or their server is suspect or offline.
+    pub unreachable: BTreeSet<StoreId>,
+    /// The unreachable stores that are faulted, or whose server is offline. New volumes do not wait for them.
+    pub offline: BTreeSet<StoreId>,
     /// Volumes that have moved lately: stores may not have said yet what they hold of them.
     pub moved: BTreeSet<VolumeId>,
     /// Stores that had no room for a volume lately: it does not go back there.
@@ -192,6 +204,11 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     };
     let volumes = state.volumes.iter();
     for (id, volume) in volumes.filter(|(_, v)| v.origin.is_none() && v.phase != Phase::Deleting) {
+        let blocking = creation::blocking_stores(state, seen, &drained, volume);
+        if !blocking.is_empty() {
+            all.extend(blocking.into_iter().map(|s| (*id, Part::BlocksCreation(s))));
+            continue;
+        }
         let mut parts = || parts_to_move(&mut spare, &mut awaited, (*id, volume), (even, &gone));
         if is_at_rest(state, seen, &drained, (*id, volume)) {
             debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
@@ -206,14 +223,19 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     if all.is_empty() && shifts.is_empty() {
         return Vec::new();
     }
-    // Who has lost a copy goes first, then small ones: they are over soon.
+    // Stalled volumes go last. Of the others, those that have lost a replica go first, and then small ones, which finish soon.
     all.sort_by_cached_key(|(id, part)| {
         let volume = &state.volumes[id];
         let is_copied = part.from() != NOBODY && !matches!(part, Part::Spared(_));
         // Nobody has witnessed the loss if nobody has the volume.
         let is_gone = !volume.isr.contains(&part.from()) || seen.lost.contains(&part.from().disk());
         let is_lost = is_copied && is_gone;
-        (!is_lost, volume.map.size_blocks, *id)
+        (
+            seen.stalled.contains(id),
+            !is_lost,
+            volume.map.size_blocks,
+            *id,
+        )
     });
     let mut planner = Planner::new(state, seen, &drained);
     let each = |(volume, part)| planner.part(volume, part);

@@ -9,7 +9,7 @@ use crate::room::lacks_room;
 use crate::survey::Around;
 use crate::together::on_one_server;
 use crate::volume::{is_import_host, is_restore_host};
-use control_api::health::{assess, in_sync_replicas};
+use control_api::health::{assess, awaits_acceptance, in_sync_replicas};
 use control_api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
 use control_state::Phase;
 use documents::volume::{add_health, state};
@@ -217,13 +217,28 @@ fn is_idle(v: &VolumeView) -> bool {
 /// Everything that is not as it should be, each once: a store can have several parts of a volume.
 pub(crate) fn matters(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     let mut matters = Vec::new();
-    let others = doubts(v).into_iter().chain(not_restored(v, around));
+    let others = reverted(v)
+        .into_iter()
+        .chain(doubts(v))
+        .chain(not_restored(v, around));
     for matter in others.chain(matters_of_parts(v, around)) {
         if !matters.contains(&matter) {
             matters.push(matter);
         }
     }
     matters
+}
+
+fn reverted(v: &VolumeView) -> Option<Matter> {
+    awaits_acceptance(v).then(|| {
+        Matter::new(
+            "writes since that image are lost, and the volume cannot be attached if it has had a snapshot since",
+            format!(
+                "put the newer disk back if it still exists, or continue with the old data: `ubsctl volume accept-reverted {}`",
+                v.name
+            ),
+        )
+    })
 }
 
 /// What keeps the backup from coming that it is restored from, on each store.
@@ -532,14 +547,13 @@ pub(crate) fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
         .any(|(all, others)| all > 0 && others == 0)
 }
 
-/// In-sync replicas of the shard that has fewest; with servers that are to be stopped, those that
-/// then answer.
+/// In-sync replicas of the shard that has fewest. If servers are to be stopped, only the replicas that can be read without
+/// them count.
 pub(crate) fn least_in_sync(v: &VolumeView, without: &[ServerId]) -> usize {
-    // Somebody is to be stopped: what is away already cannot take over.
-    let is_there = |s: &SliceView| {
-        without.is_empty() || (!without.contains(&s.server) && s.liveness < Liveness::Suspect)
-    };
-    in_sync_replicas(v, is_there).min().unwrap_or(0)
+    let is_readable = |s: &SliceView| s.liveness < Liveness::Suspect && !s.restore_blocked;
+    let counts =
+        |s: &SliceView| without.is_empty() || (!without.contains(&s.server) && is_readable(s));
+    in_sync_replicas(v, counts).min().unwrap_or(0)
 }
 
 /// Names of the first few.
@@ -595,6 +609,7 @@ pub(crate) mod test {
             joining: false,
             layer: Layer::FIRST,
             full: false,
+            restore_blocked: false,
             liveness: if in_sync {
                 Liveness::Online
             } else {
@@ -694,6 +709,17 @@ pub(crate) mod test {
             text.contains("store-2 is not served; s2 does not serve it: start storaged"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn a_reverted_volume_is_unavailable_unless_a_host_serves_it() {
+        let mut v = volume([true; 3]);
+        v.reverted = true;
+        assert!(lines(&v, AROUND)[0].starts_with("volume v is healthy"));
+        (v.held_by, v.desired_on) = (String::new(), String::new());
+        let text = lines(&v, AROUND).join("\n");
+        assert!(text.starts_with("volume v is unavailable"), "{text}");
+        assert!(text.contains("`ubsctl volume accept-reverted v`"), "{text}");
     }
 
     #[test]

@@ -27,6 +27,7 @@ mod output;
 mod parts;
 mod recovery;
 mod replace;
+mod replace_domain;
 mod resilver;
 mod room;
 mod schedule;

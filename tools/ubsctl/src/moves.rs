@@ -18,7 +18,7 @@ use std::time::Duration;
 /// How often one looks who waits.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Stores that have promised so much more of their size than others, in percent of it, are not filled evenly.
+/// Stores are uneven if their used or provisioned space differs by more than this, in percent of their size.
 const UNEVEN_PERCENT: u64 = 10;
 
 /// How something is let move.
@@ -84,7 +84,7 @@ pub(crate) struct HowToRebalance {
     wait: bool,
 }
 
-/// Lets volumes move until stores have promised about the same part of their size.
+/// Moves volumes until the stores have used and provisioned about the same share of their size.
 pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result<(), Failure> {
     let client = &context.client;
     if how.dry_run {
@@ -123,29 +123,38 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
 
 /// How evenly stores are filled when nothing is left to move.
 fn how_even(stores: &[StoreView]) -> String {
-    let share = |s: &StoreView| s.promised_bytes.saturating_mul(100) / s.size_bytes.max(1);
-    let told = |s: &StoreView| {
-        let share = share(s);
-        format!(
-            "{} on {} has promised {share} % of its size",
-            s.id, s.server_name
-        )
-    };
+    let used = |s: &StoreView| Some(s.report.as_ref()?.used_bytes);
+    let uneven = extremes(stores, "used", used)
+        .or_else(|| extremes(stores, "promised", |s| Some(s.promised_bytes)));
+    match uneven {
+        Some(extremes) => format!(
+            "nothing more can move: {extremes}; the remaining replicas are too large, have no other place, or are clones or have clones"
+        ),
+        None => "stores are filled evenly".to_owned(),
+    }
+}
+
+/// Describes the fullest and the emptiest active store by one measure, if they are uneven.
+fn extremes(
+    stores: &[StoreView],
+    verb: &str,
+    bytes: impl Fn(&StoreView) -> Option<u64>,
+) -> Option<String> {
     let active = stores
         .iter()
         .filter(|s| s.standing == Standing::Active && s.liveness == Liveness::Online);
-    let ends = active
-        .clone()
-        .min_by_key(|s| share(s))
-        .zip(active.max_by_key(|s| share(s)));
-    match ends {
-        Some((least, most)) if share(most) > share(least) + UNEVEN_PERCENT => format!(
-            "nothing more can move: {}, and {}; clones, and volumes that have some, stay where they are",
-            told(most),
-            told(least)
-        ),
-        _ => "stores are filled evenly".to_owned(),
-    }
+    let shares: Vec<(u64, &StoreView)> = active
+        .filter_map(|s| Some((bytes(s)?.saturating_mul(100) / s.size_bytes.max(1), s)))
+        .collect();
+    let least = shares.iter().min_by_key(|(share, _)| share)?;
+    let most = shares.iter().max_by_key(|(share, _)| share)?;
+    let told = |(share, s): &(u64, &StoreView)| {
+        format!(
+            "{} on {} has {verb} {share} % of its size",
+            s.id, s.server_name
+        )
+    };
+    (most.0 > least.0 + UNEVEN_PERCENT).then(|| format!("{}, and {}", told(most), told(least)))
 }
 
 /// Lets all volumes leave these stores, if there is a place for each.

@@ -1,32 +1,62 @@
 //! `ubsctl store replace`: an empty disk takes the place of one that is lost, under its identity. What was on the old
 //! one comes from the other replicas, as to any store that has lost its slices.
 
+use crate::complete;
 use crate::context::Context;
 use crate::explain::{has_last_copy, least_in_reach, some_names};
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, say, size};
+use crate::replace_domain;
 use crate::store::prepare;
 use ::store::{PrepareOptions, Store};
+use clap::Args;
 use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
 use control_state::{Command, Phase, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::StoreId;
 use std::path::Path;
 
-/// `is_sure`: also if no other copy answers.
+/// The options of `store replace` that concern its safety checks.
+#[derive(Args)]
+pub(crate) struct Checks {
+    /// The server that will serve the new device [default: the one on this machine, or else that of the lost store]
+    #[arg(long, value_name = "SERVER", add = complete::servers())]
+    server: Option<String>,
+    /// Continue even if two replicas of the same data will be in one failure domain.
+    #[arg(long)]
+    allow_shared_domain: bool,
+    /// Also if the other copies of some data do not answer either.
+    #[arg(long)]
+    yes: bool,
+}
+
 pub(crate) async fn run(
     context: &Context,
     old: &StoreView,
     path: &Path,
     options: PrepareOptions,
-    is_sure: bool,
+    checks: &Checks,
 ) -> Result<(), Failure> {
     is_lost(old)?;
     let volumes = context.client.volumes(named("")).await?.list;
     is_spared(old, &volumes)?;
-    if !is_sure {
+    if !checks.yes {
         others_answer(old.id, &volumes)?;
+    }
+    let servers = context.client.servers(named("")).await?.list;
+    let named_server = match &checks.server {
+        Some(name) => Some(context.server(name).await?),
+        None => None,
+    };
+    let targets = match &named_server {
+        Some(server) => vec![server],
+        None => replace_domain::likely_servers(old, &servers, replace_domain::is_local),
+    };
+    if !checks.allow_shared_domain {
+        for target in &targets {
+            replace_domain::check(old, target, &servers, &volumes)?;
+        }
     }
     if let Some(bytes) = options
         .size_bytes
@@ -47,10 +77,13 @@ pub(crate) async fn run(
     }
     if context.format == Format::Table {
         say(&format!(
-            "It takes the place of {}. Name it in storaged.toml instead of the old device, on {} or another server, and \
+            "It takes the place of {}. Name it in storaged.toml instead of the old device, on {}, and \
              restart storaged there (at the path of the old one it is found without that); then it is filled from the \
              other replicas: `ubsctl resilver ls --watch`",
-            old.id, old.server_name
+            old.id,
+            targets
+                .first()
+                .map_or(&old.server_name, |server| &server.name)
         ));
     }
     Ok(())

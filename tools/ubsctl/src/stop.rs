@@ -2,7 +2,7 @@
 
 use crate::complete;
 use crate::context::Context;
-use crate::explain::least_in_sync;
+use crate::explain::{least_in_sync, some_names};
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, document, say, time};
@@ -55,11 +55,12 @@ pub(crate) async fn maintain(context: &Context, args: &Maintenance) -> Result<()
         until => format!("may be stopped until {}", time(until)),
     };
     let steps = all.iter().map(|server| {
-        // The leader fills in `silent`.
+        // The leader fills in `silent` and `unreadable`.
         let pause = Command::PauseServer {
             server: server.id,
             until_unix_ms,
             silent: [].into(),
+            unreadable: [].into(),
         };
         (pause, format!("server {} {what}", server.name))
     });
@@ -86,12 +87,21 @@ pub(crate) async fn ask(context: &Context, names: &[String]) -> Result<(), Failu
     let concerned = volumes
         .iter()
         .filter(|v| v.slices.iter().any(|s| ids.contains(&s.server)));
-    let mut against: Vec<String> = concerned.filter_map(|v| volume_needs(v, &gone)).collect();
+    let mut against: Vec<String> = concerned
+        .clone()
+        .filter_map(|v| volume_needs(v, &gone))
+        .collect();
     against.extend(metad_needs(&members, &machines_of(&gone, &servers)));
     if against.is_empty() {
+        let single: Vec<&VolumeView> = concerned.filter(|v| keeps_one_copy(v, &gone)).collect();
+        let names: Vec<&str> = single.iter().map(|v| v.name.as_str()).collect();
         match context.format {
-            Format::Table => say("yes: every volume and metad go on"),
-            Format::Json => document("CanStop", json!({ "canStop": true })),
+            Format::Table if single.is_empty() => say("yes: every volume and metad go on"),
+            Format::Table => say(&format!(
+                "yes: every volume and metad go on, but only one copy would remain of some data of {}",
+                some_names(&single)
+            )),
+            Format::Json => document("CanStop", json!({ "canStop": true, "oneCopyLeft": names })),
             Format::Name => stopped.iter().for_each(|s| say(&s.name)),
         }
         return Ok(());
@@ -102,6 +112,11 @@ pub(crate) async fn ask(context: &Context, names: &[String]) -> Result<(), Failu
         against.push(format!("and {more} more"));
     }
     Err(Failure::Unsafe(format!("no: {}", against.join("; "))))
+}
+
+/// Whether some data of a replicated volume would have no redundancy without these servers.
+fn keeps_one_copy(v: &VolumeView, stopped: &[ServerId]) -> bool {
+    v.phase != Phase::Deleting && v.map.replicas() > 1 && least_in_sync(v, stopped) == 1
 }
 
 /// What the volume lacks without these servers.
@@ -171,6 +186,16 @@ mod test {
         assert!(volume_needs(&last, &servers(&[1])).is_some());
         assert_eq!(volume_needs(&last, &servers(&[2, 3])), None);
         assert_eq!(volume_needs(&last, &servers(&[9])), None, "not concerned");
+    }
+
+    #[test]
+    fn a_replica_whose_restore_is_blocked_does_not_count() {
+        let mut v = volume([true; 3]);
+        let (one, two) = ([ServerId(1)], [ServerId(1), ServerId(2)]);
+        assert!(!keeps_one_copy(&v, &one) && keeps_one_copy(&v, &two));
+        v.slices[2].restore_blocked = true;
+        assert!(keeps_one_copy(&v, &one) && volume_needs(&v, &one).is_none());
+        assert!(volume_needs(&v, &two).is_some());
     }
 
     #[test]

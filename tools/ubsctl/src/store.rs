@@ -63,9 +63,8 @@ pub(crate) enum Verb {
         store: String,
         #[command(flatten)]
         device: Device,
-        /// Also if the other copies of some data do not answer either.
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        checks: replace::Checks,
     },
     /// Let all volumes move away from stores, so that their disks can go.
     #[command(
@@ -195,9 +194,13 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
             volume: None,
             yes,
         } => replace::give_up(context, &stores, yes).await,
-        Verb::Replace { store, device, yes } => {
+        Verb::Replace {
+            store,
+            device,
+            checks,
+        } => {
             let old = context.store(&store).await?;
-            replace::run(context, &old, &device.path, device.options(None), yes).await
+            replace::run(context, &old, &device.path, device.options(None), &checks).await
         }
         Verb::Prepare { device, cluster } => {
             prepare(context, &device.path, device.options(cluster)).await

@@ -1,5 +1,6 @@
 //! `ubsctl volume …`.
 
+mod accept_reverted;
 mod attach;
 mod create;
 mod delete;
@@ -196,6 +197,21 @@ pub(crate) enum Verb {
         #[arg(long)]
         yes: bool,
     },
+    /// Continue with the old data of a volume whose last in-sync replica was reverted to an old image.
+    #[command(
+        after_help = "Examples:\n  ubsctl volume accept-reverted data          # lists the snapshots that are lost\n  \
+        ubsctl volume accept-reverted data --yes\n\
+        Snapshots that the reverted replica lacks are deleted, and the volume can be attached again. Check its file \
+        system afterwards. This machine must be able to reach the storage servers; it does not need clientd."
+    )]
+    AcceptReverted {
+        /// Name or uuid.
+        #[arg(add = complete::volumes())]
+        volume: String,
+        /// Delete the snapshots that the reverted replica lacks.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// Parses the value of `--sector-size`.
@@ -235,6 +251,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
         } => attach::attach(context, &volumes, &on, via.map(Into::into), wait).await,
         Verb::Detach { volumes, wait } => attach::detach(context, &volumes, wait).await,
         Verb::ForceDetach { volumes, yes } => attach::force_detach(context, &volumes, yes).await,
+        Verb::AcceptReverted { volume, yes } => accept_reverted::run(context, &volume, yes).await,
     }
 }
 

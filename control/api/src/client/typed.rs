@@ -206,7 +206,7 @@ methods! {
         run(Command::SetServerStanding { server, standing });
     /// Somebody works on a server until then, milliseconds since 1970; 0: nobody any more.
     pause_server(server: ServerId, until_unix_ms: u64) -> () =
-        run(Command::PauseServer { server, until_unix_ms, silent: BTreeSet::new() }); // filled in by the leader
+        run(Command::PauseServer { server, until_unix_ms, silent: BTreeSet::new(), unreadable: BTreeSet::new() }); // filled in by the leader
     set_store_standing(store: StoreId, standing: Standing) -> () =
         run(Command::SetStoreStanding { store, standing });
     /// Says how far stores may be filled.

@@ -23,6 +23,7 @@ fn volume(stores: &[Liveness]) -> VolumeView {
         layer: Layer::FIRST,
         liveness: *liveness,
         full: false,
+        restore_blocked: false,
     };
     let slices: Vec<SliceView> = (0..).zip(stores).map(slice).collect();
     let shape = Shape {

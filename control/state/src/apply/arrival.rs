@@ -8,11 +8,12 @@
 
 use super::super::command::{Change, NewVolume, Reply, VolumeNews};
 use super::super::limits;
-use super::super::model::{Arriving, Content, Snapshot, Volume};
+use super::super::model::{Arriving, Content, Slice, Snapshot, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::Step;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};
+use shardmap::level::Level;
 use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
 
 /// What the first snapshot is called.
@@ -60,10 +61,13 @@ impl Step<'_> {
     }
 
     pub(super) fn slice_arrived(&mut self, store: StoreId, nsid: Nsid) -> Result<Reply, Refusal> {
-        let slice = self.state.slices.get(&nsid).filter(|s| s.store == store);
+        // A volume that was placed again may call the store by another name than its storaged does.
+        let by_disk = self.state.level() >= Level(13);
+        let is_there = |s: &&Slice| s.store == store || by_disk && s.store.disk() == store;
+        let slice = self.state.slices.get(&nsid).filter(is_there);
         let slice =
             slice.ok_or_else(|| Refusal::not_found("slice", format!("{nsid} on {store}")))?;
-        let id = slice.volume;
+        let (id, store) = (slice.volume, slice.store);
         let volume = self
             .state
             .volumes

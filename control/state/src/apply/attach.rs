@@ -240,7 +240,8 @@ impl Step<'_> {
             return Ok(Reply::IsrSet(volume.seq));
         }
         let left = volume.isr.difference(&new_isr).copied().collect();
-        let joined = new_isr.difference(&volume.isr).copied().collect();
+        let joined: Vec<StoreId> = new_isr.difference(&volume.isr).copied().collect();
+        volume.reverted &= joined.is_empty(); // a resilver has read all snapshots
         volume.seq.0 += 1;
         volume.isr = new_isr;
         volume.set_back = &volume.set_back & &volume.isr;

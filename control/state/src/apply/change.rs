@@ -42,6 +42,9 @@ impl Step<'_> {
             VolumeChange::Content { epoch, content } => self.record_content(id, epoch, content),
             VolumeChange::AttachVia { host, via } => self.attach_via(id, host, via),
             VolumeChange::SectorSize(size) => self.set_sector_size(id, size),
+            VolumeChange::Move { from, to } if self.is_being_created(id) => {
+                self.place_again(id, from, to)
+            }
             VolumeChange::Move { from, to } => self.move_slice(id, from, to),
             VolumeChange::Copies {
                 replicas,
@@ -55,6 +58,9 @@ impl Step<'_> {
             }),
             VolumeChange::Fill { place, to } => self.fill(id, place, to),
             VolumeChange::Split { from, place, to } => self.split(id, from, place, to),
+            VolumeChange::Spare(store) if self.is_being_created(id) => {
+                self.start_without(id, store)
+            }
             VolumeChange::Spare(store) => self.spare(id, store),
             VolumeChange::GiveUp(store) => self.give_up_place(id, store),
             VolumeChange::DeleteLater(generation) => self.delete_snapshot(id, generation, true),
@@ -86,6 +92,7 @@ impl Step<'_> {
                 version,
                 outcome,
             } => self.end_run(id, schedule, version, outcome),
+            VolumeChange::AcceptReverted(lost) => self.accept_reverted(id, &lost),
         }
     }
 

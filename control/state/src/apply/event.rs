@@ -195,6 +195,14 @@ const fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
     }
 }
 
+fn placed_again(state: &State, from: StoreId, to: StoreId) -> (&'static str, String) {
+    let [from, to] = [from, to].map(|store| state.store_name(store));
+    (
+        "VolumePlacedAgain",
+        format!("is created on {to} instead of {from}"),
+    )
+}
+
 fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
     let (kind, what) = match news {
         VolumeNews::Renamed(was) => ("VolumeRenamed", format!("was called {was} before")),
@@ -214,6 +222,11 @@ fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
             let [from, to] = [from, to].map(|store| state.store_name(*store));
             ("VolumeMoving", format!("moves from {from} to {to}"))
         }
+        VolumeNews::PlacedAgain(from, to) => placed_again(state, *from, *to),
+        VolumeNews::RevertAccepted => (
+            "VolumeRevertAccepted",
+            "continues with the data of a reverted store".into(),
+        ),
         VolumeNews::Moved(from) => {
             let from = state.store_name(*from);
             ("VolumeMoved", format!("has left {from}"))

@@ -9,6 +9,7 @@ mod backups;
 mod change;
 mod clone;
 mod cluster;
+pub(crate) mod creation;
 mod device;
 mod event;
 mod forget;
@@ -301,7 +302,8 @@ impl Step<'_> {
                 server,
                 until_unix_ms,
                 silent,
-            } => self.pause_server(server, until_unix_ms, silent),
+                unreadable,
+            } => self.pause_server(server, until_unix_ms, silent, &unreadable),
             Command::RestoreVolume { new, backup } => self.restore_volume(new, backup),
             Command::SliceArrived { store, nsid } => self.slice_arrived(store, nsid),
             Command::SetSchedule { schedule, update } => self.set_schedule(schedule, update),

@@ -6,7 +6,7 @@ use super::super::limits::PAUSE_S_MAX;
 use super::super::model::{Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use shardmap::units::{ServerId, StoreId};
+use shardmap::units::{Nsid, ServerId, StoreId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -15,6 +15,7 @@ impl Step<'_> {
         id: ServerId,
         until_unix_ms: u64,
         silent: BTreeSet<ServerId>,
+        unreadable: &BTreeSet<Nsid>,
     ) -> Result<Reply, Refusal> {
         let Some(server) = self.state.servers.get(&id) else {
             return Err(Refusal::not_found("server", id));
@@ -27,7 +28,7 @@ impl Step<'_> {
                     "use a shorter time, or `ubsctl server drain`",
                 ));
             }
-            self.may_stop(id, silent)?;
+            self.may_stop(id, silent, unreadable)?;
         }
         let server = self.state.servers.get_mut(&id).expect("just seen");
         server.paused_until_unix_ms = until_unix_ms;
@@ -44,7 +45,12 @@ impl Step<'_> {
     }
 
     /// Refuses if a volume would lack replicas without this server, those that are silent, and those that others work on.
-    fn may_stop(&self, id: ServerId, mut gone: BTreeSet<ServerId>) -> Result<(), Refusal> {
+    fn may_stop(
+        &self,
+        id: ServerId,
+        mut gone: BTreeSet<ServerId>,
+        unreadable: &BTreeSet<Nsid>,
+    ) -> Result<(), Refusal> {
         let servers = self.state.servers.iter();
         let paused = servers.filter(|(_, s)| s.paused_until_unix_ms > 0);
         gone.extend(paused.map(|(id, _)| *id));
@@ -58,7 +64,7 @@ impl Step<'_> {
             volumes.filter(|v| v.phase != Phase::Deleting && v.origin.is_none() && is_on(v));
         let lacks = concerned.find_map(|volume| {
             let (left, needed) = (
-                least_left(self.state, volume, &gone),
+                least_left(self.state, volume, &gone, unreadable),
                 volume.min_in_sync.max(1),
             );
             (left < usize::from(needed)).then_some((&volume.name, left, needed))
@@ -89,12 +95,24 @@ fn server_of(state: &State, store: StoreId) -> Option<ServerId> {
     state.store(store).map(|s| s.server)
 }
 
-/// In-sync replicas of the shard that has fewest, without these servers.
-fn least_left(state: &State, volume: &Volume, gone: &BTreeSet<ServerId>) -> usize {
+/// In-sync replicas of the shard that has fewest, without these servers and slices.
+fn least_left(
+    state: &State,
+    volume: &Volume,
+    gone: &BTreeSet<ServerId>,
+    unreadable: &BTreeSet<Nsid>,
+) -> usize {
     let map = &volume.map;
+    let is_unreadable = |store| {
+        volume
+            .parts()
+            .any(|(_, s, nsid)| s == store && unreadable.contains(&nsid))
+    };
     let is_left = |store: StoreId| {
         let in_sync = volume.isr.contains(&store) && !volume.set_back.contains(&store);
-        in_sync && server_of(state, store).is_some_and(|server| !gone.contains(&server))
+        in_sync
+            && !is_unreadable(store)
+            && server_of(state, store).is_some_and(|server| !gone.contains(&server))
     };
     let is_there = |place| map.stores_at(place).any(is_left);
     let shards = map.round_there();
@@ -118,6 +136,7 @@ mod test {
                 .copied()
                 .map(ServerId)
                 .collect::<BTreeSet<_>>(),
+            unreadable: BTreeSet::new(),
         }
     }
 
@@ -148,6 +167,27 @@ mod test {
             .iter()
             .filter(|e| e.text.ends_with("is in maintenance"));
         assert_eq!(told.count(), 3);
+    }
+
+    #[test]
+    fn a_replica_that_cannot_be_read_does_not_count() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let on_third = it
+            .state
+            .slices
+            .iter()
+            .filter(|(_, s)| s.store == StoreId(3));
+        let unreadable: BTreeSet<_> = on_third.map(|(nsid, _)| *nsid).collect();
+        let pause = |server| Command::PauseServer {
+            server: ServerId(server),
+            until_unix_ms: 1,
+            silent: BTreeSet::new(),
+            unreadable: unreadable.clone(),
+        };
+        assert_eq!(it.run(pause(1)), Reply::Done);
+        assert_eq!(it.refused(pause(2)), RefusalCode::LastReplica);
+        assert_eq!(it.run(pause(3)), Reply::Done);
     }
 
     #[test]

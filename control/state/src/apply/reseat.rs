@@ -209,14 +209,19 @@ impl Step<'_> {
     }
 
     /// A free seat for a store that has room.
-    fn seat_for(&self, id: VolumeId, place: Place, to: StoreId) -> Result<u16, Refusal> {
+    pub(super) fn seat_for(&self, id: VolumeId, place: Place, to: StoreId) -> Result<u16, Refusal> {
         let volume = &self.state.volumes[&id];
         self.check_promise(to, 0, part_bytes(volume, place))?;
         free_seat(self.state, id, place).ok_or_else(|| no_seat(volume))
     }
 
     /// What the volume calls the store from now on.
-    fn take_seat(&mut self, id: VolumeId, (seat, place): (u16, Place), to: StoreId) -> StoreId {
+    pub(super) fn take_seat(
+        &mut self,
+        id: VolumeId,
+        (seat, place): (u16, Place),
+        to: StoreId,
+    ) -> StoreId {
         let volume = &self.state.volumes[&id];
         let is_free = |store: &StoreId| volume.map.seat_of(*store).is_none();
         let last = volume.left.get(&to.disk());
@@ -282,7 +287,7 @@ impl Step<'_> {
     }
 
     /// Its slice goes.
-    fn free_seat_of(&mut self, id: VolumeId, store: StoreId) {
+    pub(super) fn free_seat_of(&mut self, id: VolumeId, store: StoreId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.leaving.remove(&store);
         volume.coming.remove(&store);

@@ -1,11 +1,17 @@
 //! Stores that were set back to an older image: who notices, and what of them is lost.
 
-use super::super::command::{Change, Reply};
+use super::super::command::{Change, Reply, SnapshotFate, VolumeNews};
 use super::super::marks::SliceMark;
-use super::super::model::Phase;
+use super::super::model::{Origin, Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use shardmap::units::{Life, StoreId, VolumeId};
+use super::arrival::not_arriving;
+use super::rollback::not_rolled_back_to;
+use super::snapshot::not_verified;
+use super::view::not_shown;
+use shardmap::generations::FIRST_GENERATION;
+use shardmap::level::Level;
+use shardmap::units::{Generation, Life, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -35,6 +41,7 @@ impl Step<'_> {
         for clone in &kept {
             self.check_clone_can_stay(id, *clone, &lost)?;
         }
+        kept.iter().for_each(|volume| self.note_reverted(*volume));
         for volume in lost {
             self.touch(volume);
             let of = self.state.volumes.get_mut(&volume).expect("it has slices");
@@ -48,6 +55,56 @@ impl Step<'_> {
         let here = self.state.slices.with(SliceMark::Store(id));
         let stay = here.filter(|(_, s)| kept.contains(&s.volume));
         Ok(Reply::Kept(stay.map(|(nsid, _)| *nsid).collect()))
+    }
+
+    /// A volume that has never had a snapshot can be attached as it is. After a restore of metad, the stores decide which
+    /// snapshots exist.
+    fn note_reverted(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        if self.state.level() >= Level(13) && volume.verified && volume.head > FIRST_GENERATION {
+            self.state.volumes.get_mut(&id).expect("just read").reverted = true;
+        }
+    }
+
+    /// Deletes the complete snapshots that a reverted replica lacks. Their generations are never used again: the caller
+    /// advances the replica to the volume's head afterwards.
+    pub(super) fn accept_reverted(
+        &mut self,
+        id: VolumeId,
+        lost: &BTreeSet<Generation>,
+    ) -> Result<Reply, Refusal> {
+        let volume = self.state.volumes.get(&id);
+        let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
+        if !volume.verified {
+            return Err(not_verified(self.state, volume));
+        }
+        let known = volume.generations();
+        let lost: Vec<Generation> = known.complete().filter(|g| lost.contains(g)).collect();
+        for generation in &lost {
+            not_rolled_back_to(volume, *generation)?;
+            not_arriving(volume, *generation)?;
+            not_shown(self.state, id, Some(*generation))?;
+            not_cloned(self.state, id, *generation)?;
+        }
+        if !volume.reverted && lost.is_empty() {
+            return Ok(Reply::Done);
+        }
+        self.volume(id)?.reverted = false;
+        self.say(Change::VolumeChanged(id, VolumeNews::RevertAccepted));
+        for generation in lost {
+            if self.state.volumes[&id].snapshots.contains_key(&generation) {
+                self.drop_snapshot(id, generation);
+            } else {
+                self.release_snapshot(
+                    Origin {
+                        volume: id,
+                        generation,
+                    },
+                    SnapshotFate::Copied,
+                );
+            }
+        }
+        Ok(Reply::Done)
     }
 
     /// Whether what the store has of the volume is in sync on no other store that has gone on. After a restore of metad
@@ -104,12 +161,27 @@ impl Step<'_> {
     }
 }
 
+fn not_cloned(state: &State, id: VolumeId, generation: Generation) -> Result<(), Refusal> {
+    let Some(Volume { name, .. }) = state.clones_of(id, Some(generation)).next() else {
+        return Ok(());
+    };
+    Err(Refusal::new(
+        RefusalCode::StillUsed,
+        format!(
+            "volume {name} is a clone of a snapshot that the reverted replica of volume {} lacks",
+            state.volume_name(id)
+        ),
+        format!("delete the clone (`ubsctl volume delete {name} --now --wait`), and try again"),
+    ))
+}
+
 #[cfg(test)]
 mod test {
     use crate::apply::clone::test::create;
     use crate::test::{Cluster0, VOL, asks, stores};
-    use crate::{Command, NewVolume, RefusalCode, Reply};
-    use shardmap::units::{Life, StoreId, VolumeId};
+    use crate::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
+    use shardmap::level::Level;
+    use shardmap::units::{Generation, Life, StoreId, VolumeId};
 
     fn kept(it: &mut Cluster0, store: u32) -> usize {
         let store = StoreId(store);
@@ -188,6 +260,69 @@ mod test {
         it.run(Command::ForceDetach { volume: clone });
         it.run(asks::delete(clone, false));
         assert_eq!(kept(&mut it, 1), 0);
+    }
+
+    /// Snapshots 1 and 2 of a volume whose three stores were all reverted.
+    fn reverted_with_snapshots(level: Level) -> Cluster0 {
+        let mut it = Cluster0::at_level(level, 3);
+        it.ready_volume();
+        let epoch = it.attach(1).epoch;
+        for (generation, name) in [(1, "mon"), (2, "tue")] {
+            it.run(asks::snapshot(&[VOL], name));
+            it.run(asks::complete(VOL, epoch, generation));
+        }
+        assert_eq!([1, 2].map(|store| kept(&mut it, store)), [0, 0]);
+        assert!(
+            !it.state.volumes[&VOL].reverted,
+            "store 3 may have all data"
+        );
+        assert_eq!(kept(&mut it, 3), 1);
+        it
+    }
+
+    fn accept(lost: &[u32]) -> Command {
+        let lost = lost.iter().copied().map(Generation).collect();
+        Command::ChangeVolume {
+            volume: VOL,
+            change: VolumeChange::AcceptReverted(lost),
+        }
+    }
+
+    #[test]
+    fn accepting_a_reverted_replica_deletes_the_lost_snapshots_and_keeps_the_head() {
+        assert!(!reverted_with_snapshots(Level(12)).state.volumes[&VOL].reverted);
+        let mut it = reverted_with_snapshots(Level::NEWEST);
+        assert!(it.state.volumes[&VOL].reverted);
+        it.run(asks::snapshot(&[VOL], "pending"));
+        for _ in 0..2 {
+            assert_eq!(it.run(accept(&[2, 3, 9])), Reply::Done);
+            let volume = &it.state.volumes[&VOL];
+            let names: Vec<&str> = volume.snapshots.values().map(|s| s.name.as_str()).collect();
+            assert_eq!(
+                (names, volume.head, volume.reverted),
+                (vec!["mon", "pending"], Generation(4), false)
+            );
+        }
+    }
+
+    #[test]
+    fn a_clone_of_a_lost_snapshot_must_be_deleted_first() {
+        let mut it = reverted_with_snapshots(Level::NEWEST);
+        let clone = VolumeId([9; 16]);
+        it.run(create(clone, "c", VOL, 2));
+        assert_eq!(it.refused(accept(&[1, 2])), RefusalCode::StillUsed);
+        it.delete(clone);
+        assert_eq!(it.run(accept(&[1, 2])), Reply::Done);
+        assert!(it.state.volumes[&VOL].snapshots.is_empty());
+    }
+
+    #[test]
+    fn a_completed_snapshot_shows_that_a_reverted_replica_works() {
+        let mut it = reverted_with_snapshots(Level::NEWEST);
+        it.run(asks::snapshot(&[VOL], "wed"));
+        assert!(it.state.volumes[&VOL].reverted);
+        it.run(asks::complete(VOL, it.state.volumes[&VOL].epoch, 3));
+        assert!(!it.state.volumes[&VOL].reverted);
     }
 
     #[test]

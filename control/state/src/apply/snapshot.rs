@@ -113,6 +113,7 @@ impl Step<'_> {
         let Some(snapshot) = pending.filter(|s| s.state == SnapshotState::Pending) else {
             return Ok(Reply::Done);
         };
+        volume.reverted = false; // every in-sync store has followed the holder to this generation
         if snapshot.abandoned {
             self.drop_snapshot(id, generation);
         } else if snapshot.part.is_some() {
@@ -288,7 +289,7 @@ pub(super) fn may_keep_another(state: &State, volume: &Volume, name: &str) -> Re
 }
 
 /// Which snapshots there are is not known before its stores have said it.
-fn not_verified(state: &State, volume: &Volume) -> Refusal {
+pub(super) fn not_verified(state: &State, volume: &Volume) -> Refusal {
     Refusal::new(
         RefusalCode::NotReady,
         format!(

@@ -60,6 +60,7 @@ impl Step<'_> {
             arriving: None,
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
+            reverted: false,
             via: Via::Auto,
             sector_size: of.snapshots[&origin.generation].sector_size,
         };

@@ -334,6 +334,7 @@ impl Step<'_> {
             arriving: None,
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
+            reverted: false,
             via: Via::Auto,
             sector_size: new.sector_size,
         };
@@ -501,17 +502,11 @@ impl Step<'_> {
         let is_new = !std::mem::replace(&mut slice.confirmed, true);
         self.slice_has(store, nsid, size_blocks);
         let volume = &self.state.volumes[&id];
-        let slices = volume.slices.iter().map(|n| &self.state.slices[n]);
-        let mut in_sync = slices.filter(|s| volume.isr.contains(&s.store));
-        let all = in_sync.all(|s| s.confirmed);
         if is_new && matches!(volume.phase, Phase::Ready | Phase::RollingBack) {
             // Of a clone, on a store that was behind: now it can be brought up to date.
             self.hurry_maintenance(id);
-        } else if all && volume.phase == Phase::Creating {
-            self.state.volumes.get_mut(&id).expect("just read").phase = Phase::Ready;
-            self.touch(id);
-            self.say(Change::VolumeReady(id));
-            self.wake_holders(id);
+        } else {
+            self.finish_creation(id);
         }
         Ok(Reply::Done)
     }

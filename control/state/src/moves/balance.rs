@@ -1,15 +1,21 @@
-//! Evening out: volumes leave the stores that have promised most of their size for those that have promised least.
+//! Rebalancing: volumes leave the fullest stores for the emptiest ones.
+//!
+//! Used space is evened out first, and provisioned space after it. The second step never makes the used space uneven
+//! again, so the two do not undo each other.
 
-use super::Seen;
 use super::held::Held;
+use super::{Seen, is_moving};
 use crate::apply::reseat::{may_move, may_take, part_bytes};
 use crate::model::{Standing, State, Store, Volume};
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Stores that have promised so much more of their size than others, in percent of it, give something.
-const UNEVEN_PERCENT: u64 = 10;
+/// Two stores are uneven if their shares differ by more than this. A share is in hundredths of a percent of a store's size.
+const UNEVEN: u64 = 10 * 100;
+/// A move for used space must reduce the higher of the two shares by more than this, because the figures are estimates.
+const GAIN_MIN: u64 = 10;
 /// Fullest and emptiest stores that are looked at together.
 const ENDS: usize = 8;
 /// Most that is planned ahead, and most parts that are looked at for it: the leader has one thread for everybody.
@@ -23,17 +29,37 @@ pub(super) struct Shift {
     pub(super) from: StoreId,
     pub(super) to: StoreId,
     pub(super) bytes: u64,
+    /// False while one of the stores may not have reported an earlier move yet.
+    pub(super) is_certain: bool,
 }
 
-/// What a store will have promised when all that moves has arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Measure {
+    Used,
+    Provisioned,
+}
+
+/// A part of a volume that may move.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    bytes: u64,
+    volume: VolumeId,
+    used_bytes: u64,
+}
+
+/// The load of a store when all moves have finished.
 struct Load {
     size_bytes: u64,
     promised_bytes: u64,
+    /// The sum over its slices. Unlike the store's own figure, it does not lag behind moves.
+    used_bytes: u64,
     /// What it may still promise, and hold.
     room_bytes: u64,
     free_bytes: u64,
-    /// Parts that can go, large ones first: bytes and volume.
-    parts: Vec<(u64, VolumeId)>,
+    /// Largest first, by the measure that is being evened out.
+    parts: Vec<Candidate>,
+    /// It has just received the only replica of some data, whose size no other store reports.
+    is_uncertain: bool,
 }
 
 impl Load {
@@ -41,10 +67,15 @@ impl Load {
         self.promised_bytes + bytes <= self.room_bytes && held_bytes <= self.free_bytes
     }
 
-    /// Part of its size that it has promised, with so much more, in hundredths of a percent.
-    fn promised(&self, more_bytes: u64) -> u64 {
-        let promised = u128::from(self.promised_bytes + more_bytes);
-        u64::try_from(promised * 10_000 / u128::from(self.size_bytes)).unwrap_or(u64::MAX)
+    fn share_of(&self, bytes: u64) -> u64 {
+        u64::try_from(u128::from(bytes) * 10_000 / u128::from(self.size_bytes)).unwrap_or(u64::MAX)
+    }
+
+    fn share(&self, measure: Measure) -> u64 {
+        self.share_of(match measure {
+            Measure::Used => self.used_bytes,
+            Measure::Provisioned => self.promised_bytes,
+        })
     }
 }
 
@@ -57,17 +88,22 @@ struct Loads<'a> {
     /// What else of these could move is seen when this part has.
     moving: BTreeSet<VolumeId>,
     looked_at: usize,
+    /// False if all stores are so empty that their used space cannot be uneven.
+    usage_matters: bool,
 }
 
-/// What is to move until stores have promised about the same part of their size; one part of a volume at a time.
+/// The moves that even out the stores, with at most one part of each volume.
 pub(super) fn shifts(state: &State, seen: &Seen) -> Vec<Shift> {
     let mut loads = Loads::new(state, seen);
     let mut planned = Vec::new();
-    while planned.len() < PLANNED_MAX
-        && let Some(shift) = loads.next()
-    {
-        loads.carry_out(shift);
-        planned.push(shift);
+    for measure in [Measure::Used, Measure::Provisioned] {
+        loads.begin(measure);
+        while planned.len() < PLANNED_MAX
+            && let Some((shift, used_bytes)) = loads.next(measure)
+        {
+            loads.carry_out(shift, used_bytes);
+            planned.push(shift);
+        }
     }
     planned
 }
@@ -84,17 +120,26 @@ impl<'a> Loads<'a> {
             let load = Load {
                 size_bytes: store.size_bytes,
                 promised_bytes: 0,
+                used_bytes: 0,
+                is_uncertain: false,
                 room_bytes: state.promisable_bytes(store.size_bytes),
                 free_bytes: fill.map_or(u64::MAX, |fill| fill.free),
                 parts: Vec::new(),
             };
             (*id, load)
         };
+        let stores: BTreeMap<StoreId, Load> = active.map(load).collect();
+        let is_used = |(id, load): (&StoreId, &Load)| {
+            seen.fill
+                .get(id)
+                .is_some_and(|fill| load.share_of(fill.used) > UNEVEN)
+        };
         let mut loads = Self {
+            usage_matters: stores.iter().any(is_used),
             state,
             seen,
             held: Held::new(state, seen, state.promised_bytes()),
-            stores: active.map(load).collect(),
+            stores,
             moving: BTreeSet::new(),
             looked_at: 0,
         };
@@ -109,9 +154,6 @@ impl<'a> Loads<'a> {
             let can_go = alone && is_whole && may_move(state, *id).is_ok();
             loads.add(*id, volume, can_go);
         }
-        for load in loads.stores.values_mut() {
-            load.parts.sort_unstable_by(|a, b| b.cmp(a));
-        }
         loads
     }
 
@@ -123,69 +165,106 @@ impl<'a> Loads<'a> {
         let stay: BTreeMap<Place, StoreId> = parts
             .map(|(seat, store, _)| (volume.map.place_of(seat), store))
             .collect();
+        let has_just_arrived =
+            self.seen.moved.contains(&id) && !is_moving(volume) && volume.map.replicas() == 1;
         for (place, store) in stay {
             if let Some(load) = self.stores.get_mut(&store.disk()) {
                 let bytes = part_bytes(volume, place);
+                let used_bytes = match self.usage_matters {
+                    true => self.held.of(volume, place, bytes),
+                    false => 0,
+                };
                 load.promised_bytes += bytes;
-                load.parts.extend(can_go.then_some((bytes, id)));
+                load.used_bytes += used_bytes;
+                load.is_uncertain |= has_just_arrived && self.usage_matters;
+                let part = Candidate {
+                    bytes,
+                    volume: id,
+                    used_bytes,
+                };
+                load.parts.extend(can_go.then_some(part));
             }
         }
     }
 
-    fn next(&mut self) -> Option<Shift> {
+    fn begin(&mut self, measure: Measure) {
+        self.looked_at = 0;
+        for load in self.stores.values_mut() {
+            load.parts.sort_unstable_by_key(|part| {
+                let used_bytes = (measure == Measure::Used).then_some(part.used_bytes);
+                Reverse((used_bytes, *part))
+            });
+        }
+    }
+
+    /// The next move, and the used bytes that it moves.
+    fn next(&mut self, measure: Measure) -> Option<(Shift, u64)> {
         let mut by_load: Vec<StoreId> = self.stores.keys().copied().collect();
-        by_load.sort_by_cached_key(|store| (self.stores[store].promised(0), *store));
+        by_load.sort_by_cached_key(|store| (self.stores[store].share(measure), *store));
         let emptiest: Vec<StoreId> = by_load.iter().take(ENDS).copied().collect();
         for from in by_load.into_iter().rev().take(ENDS) {
             for to in emptiest.iter().copied() {
-                let [more, less] = [from, to].map(|store| self.stores[&store].promised(0));
-                if more <= less + UNEVEN_PERCENT * 100 {
-                    break; // the others have promised more
+                let [more, less] = [from, to].map(|store| self.stores[&store].share(measure));
+                if more <= less + UNEVEN {
+                    break; // the remaining stores are fuller
                 }
-                if let Some(shift) = self.part(from, to) {
-                    return Some(shift);
+                if let Some(found) = self.part(from, to, measure) {
+                    return Some(found);
                 }
             }
         }
         None
     }
 
-    /// The largest part with which the other one does not come to have promised as much as this one had.
-    fn part(&mut self, from: StoreId, to: StoreId) -> Option<Shift> {
+    /// The largest part whose move makes two stores more even.
+    fn part(&mut self, from: StoreId, to: StoreId, measure: Measure) -> Option<(Shift, u64)> {
         let (gives, takes) = (&self.stores[&from], &self.stores[&to]);
-        for (bytes, id) in &gives.parts {
+        let used_range = self.used_range();
+        for candidate in &gives.parts {
             if self.looked_at >= LOOKED_AT_MAX {
                 return None;
             }
             self.looked_at += 1;
-            let volume = &self.state.volumes[id];
+            let (id, bytes) = (candidate.volume, candidate.bytes);
+            let volume = &self.state.volumes[&id];
             let part = volume.parts_on(from).next();
             let place = part.and_then(|part| volume.map.place_of_store(part));
             let Some((part, place)) = part.zip(place) else {
                 continue;
             };
-            if !self.moving.contains(id)
-                && !self.seen.too_small.contains(&(*id, to))
+            if !self.moving.contains(&id)
+                && !self.seen.too_small.contains(&(id, to))
                 && volume.parts_on(to).next().is_none()
-                && takes.promised(*bytes) < gives.promised(0)
-                && takes.takes(*bytes, self.held.of(volume, place, *bytes))
+                && is_improvement(measure, (gives, takes), *candidate, used_range)
+                && takes.takes(bytes, self.held.of(volume, place, bytes))
                 && may_take(self.state, volume, (place, &[part]), to).is_ok()
             {
-                return Some(Shift {
-                    volume: *id,
+                let is_certain = !gives.is_uncertain && !takes.is_uncertain;
+                let shift = Shift {
+                    volume: id,
                     from: part,
                     to,
-                    bytes: *bytes,
-                });
+                    bytes,
+                    is_certain,
+                };
+                return Some((shift, candidate.used_bytes));
             }
         }
         None
     }
 
-    fn carry_out(&mut self, shift: Shift) {
+    /// The lowest and the highest share of used space.
+    fn used_range(&self) -> (u64, u64) {
+        let shares = || self.stores.values().map(|load| load.share(Measure::Used));
+        (shares().min().unwrap_or(0), shares().max().unwrap_or(0))
+    }
+
+    fn carry_out(&mut self, shift: Shift, used_bytes: u64) {
         self.moving.insert(shift.volume);
         let gives = self.stores.get_mut(&shift.from.disk()).expect("it gives");
         gives.promised_bytes -= shift.bytes;
+        gives.used_bytes -= used_bytes;
+        gives.is_uncertain |= !shift.is_certain;
         let volume = &self.state.volumes[&shift.volume];
         let place = volume
             .map
@@ -194,6 +273,31 @@ impl<'a> Loads<'a> {
         let held_bytes = self.held.of(volume, place, shift.bytes);
         let takes = self.stores.get_mut(&shift.to).expect("it takes");
         takes.promised_bytes += shift.bytes;
+        takes.used_bytes += used_bytes;
         takes.free_bytes = takes.free_bytes.saturating_sub(held_bytes);
+        takes.is_uncertain |= !shift.is_certain;
+    }
+}
+
+/// Whether moving a part makes two stores more even. `least` and `most` are the extreme shares of used space.
+fn is_improvement(
+    measure: Measure,
+    (gives, takes): (&Load, &Load),
+    part: Candidate,
+    (least, most): (u64, u64),
+) -> bool {
+    let before = gives.share(Measure::Used);
+    let left = gives.share_of(gives.used_bytes - part.used_bytes);
+    let received = takes.share_of(takes.used_bytes + part.used_bytes);
+    match measure {
+        Measure::Used => left.max(received) + GAIN_MIN < before,
+        Measure::Provisioned => {
+            let provisioned = takes.share_of(takes.promised_bytes + part.bytes);
+            let is_negligible =
+                before - left <= GAIN_MIN / 2 && received <= takes.share(Measure::Used) + GAIN_MIN;
+            let stays_even = most.max(received) <= least.min(left) + UNEVEN;
+            provisioned < gives.share(measure)
+                && (is_negligible || received <= before || stays_even)
+        }
     }
 }

@@ -2,14 +2,18 @@
 
 use super::balance::Shift;
 use super::clones::{clones_at, heir_of_clones};
+use super::creation::has_failed;
 use super::held::Held;
 use super::room::{Need, Room, no_place, no_room_beside};
 use super::{Move, Part, Seen, Step, is_moving, is_unwanted, misplaced};
+use crate::apply::creation::{may_place_again, may_start_without};
 use crate::apply::reseat::{
     beside, coming_for, domain_of, free_seat, has_clones_on, may_move, may_take, newcomers,
     no_seat, part_bytes, successor,
 };
 use crate::model::{Domain, Standing, State, Store, Volume};
+use crate::refusal::Refusal;
+use shardmap::canary::{Mechanism, stands};
 use shardmap::map::{NOBODY, Place};
 use shardmap::units::{StoreId, VolumeId};
 use std::cmp::Reverse;
@@ -78,16 +82,22 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Whether nothing of a volume is being copied, or will be soon.
+    fn is_stalled(&self, id: VolumeId, volume: &Volume) -> bool {
+        let seen = self.seen;
+        // A storaged does not open a detached volume while one of its in-sync stores is unreachable.
+        let is_awaited =
+            |s: &StoreId| seen.avoid.contains(&s.disk()) && !seen.empty.contains(&s.disk());
+        let waits = volume.attachment.is_none() && volume.isr.iter().any(is_awaited);
+        waits || seen.stranded.contains(&id) || seen.stalled.contains(&id)
+    }
+
+    /// Only moves that make progress occupy a slot.
     fn count_work(&mut self, id: VolumeId, volume: &Volume) {
-        // Nobody works on one that waits for a store, so others need not wait for it.
-        let awaited = |s: &StoreId| {
-            self.seen.avoid.contains(&s.disk()) && !self.seen.empty.contains(&s.disk())
-        };
-        let waits = volume.attachment.is_none() && volume.isr.iter().any(awaited);
-        if waits || self.seen.stranded.contains(&id) {
+        if self.is_stalled(id, volume) && stands(Mechanism::MoveSlots) {
             return;
         }
-        // Nor for a newcomer that is given up: they would keep each other from going elsewhere.
+        // Moves to a lost store occupy none either: they would keep each other from going elsewhere.
         let (seen, drained) = (self.seen, self.drained);
         for store in newcomers(volume).filter(|to| seen.may_come(*to, drained)) {
             let at = volume.map.place_of_store(store).expect("it has a seat");
@@ -153,7 +163,9 @@ impl<'a> Planner<'a> {
         let at = |store| volume.map.place_of_store(store).expect("it has a seat");
         let from = part.from();
         let place = match part {
-            Part::Leaves(_) | Part::Spared(_) | Part::Stays(_) => at(from),
+            Part::Leaves(_) | Part::Spared(_) | Part::Stays(_) | Part::BlocksCreation(_) => {
+                at(from)
+            }
             Part::Comes { to, .. } => at(to),
             Part::Lacks { place, .. } => place,
         };
@@ -169,6 +181,7 @@ impl<'a> Planner<'a> {
             Part::Comes { to, .. } => Step::Running(to),
             Part::Lacks { piece_of, .. } => self.fill(id, place, piece_of),
             Part::Stays(_) => Step::Waits,
+            Part::BlocksCreation(from) => self.place_again(id, from, place),
         };
         Move {
             volume: id,
@@ -177,6 +190,26 @@ impl<'a> Planner<'a> {
             is_piece: from != NOBODY && place != at(from),
             bytes,
             step,
+        }
+    }
+
+    /// Finds another store for a slice of a new volume. Nothing is copied, so this needs no slot.
+    fn place_again(&mut self, id: VolumeId, from: StoreId, place: Place) -> Step {
+        let state = self.state;
+        let volume = &state.volumes[&id];
+        let need = Need {
+            promises: part_bytes(volume, place),
+            space: 0,
+        };
+        let target = may_place_again(state, id, from)
+            .and_then(|()| free_seat(state, id, place).ok_or_else(|| no_seat(volume)))
+            .and_then(|_| self.choose_target(id, from, (place, &[from]), (need, need)));
+        match target {
+            Ok((to, _)) => Step::Next(to),
+            Err(_) if has_failed(self.seen, from) && may_start_without(volume, from).is_ok() => {
+                Step::Next(NOBODY)
+            }
+            Err(refusal) => Step::Stuck(refusal),
         }
     }
 
@@ -305,6 +338,26 @@ impl<'a> Planner<'a> {
         let clones = clones.iter().map(|clone| &state.volumes[clone]);
         let own = self.need(volume, place);
         let all = own + clones.map(|clone| self.need(clone, place)).sum();
+        match self.choose_target(id, from, (place, gone), (own, all)) {
+            Err(refusal) => Step::Stuck(refusal),
+            Ok((_, false)) => Step::Waits,
+            Ok(_) if free_seat(state, id, place).is_none() => Step::Stuck(no_seat(volume)),
+            Ok((to, true)) => self.begin(from, to, volume),
+        }
+    }
+
+    /// Reserves capacity on the best store for a part, which needs `own` alone and `all` with its clones. Returns the store,
+    /// and whether it has a free slot.
+    fn choose_target(
+        &mut self,
+        id: VolumeId,
+        from: StoreId,
+        (place, gone): (Place, &[StoreId]),
+        (own, all): (Need, Need),
+    ) -> Result<(StoreId, bool), Refusal> {
+        let state = self.state;
+        let volume = &state.volumes[&id];
+        let leaves = (!gone.is_empty()).then_some(from);
         let (domain, taken) = self.domains_beside(id, place, gone);
         let parts = self.parts_beside(id, place, gone);
         let domains = &self.domains[&domain];
@@ -334,19 +387,13 @@ impl<'a> Planner<'a> {
         let alone = || is_lost.then(|| best_for(&places, own)).flatten();
         let Some((at, need)) = best_for(&places, all).or_else(alone) else {
             let full: Vec<_> = places.iter().map(|place| place.lacks(all)).collect();
-            return Step::Stuck(no_place(state, (id, leaves), (own, all), &full));
+            return Err(no_place(state, (id, leaves), (own, all), &full));
         };
         let best = &mut places[at];
         best.take(need);
         let (to, is_idle) = (best.store, best.takes < AT_A_TIME);
         self.placed.entry(id).or_default().push((place, to));
-        if !is_idle {
-            return Step::Waits;
-        }
-        if free_seat(state, id, place).is_none() {
-            return Step::Stuck(no_seat(volume));
-        }
-        self.begin(from, to, volume)
+        Ok((to, is_idle))
     }
 
     /// The rule of a volume, and where others have, or get, replicas of the same shards.
@@ -400,6 +447,7 @@ impl<'a> Planner<'a> {
             from,
             to,
             bytes,
+            is_certain,
         } = shift;
         let of = &self.state.volumes[&volume];
         let place = of.map.place_of_store(from).expect("it has a seat");
@@ -410,7 +458,7 @@ impl<'a> Planner<'a> {
             there.take(need);
             takes
         });
-        let step = match takes && free_seat(self.state, volume, place).is_some() {
+        let step = match is_certain && takes && free_seat(self.state, volume, place).is_some() {
             true => self.begin(from, to, of),
             false => Step::Waits,
         };

@@ -21,7 +21,7 @@ pub(super) struct Spare<'a> {
 }
 
 impl Spare<'_> {
-    /// Stores that are not needed. Who is unwanted goes before others, and who has least. A store that comes for another one
+    /// Stores that are not needed. Unreachable stores go first, then unwanted ones. A store that comes for another one
     /// has the turn of that: it would be spared, and asked to come again, for ever.
     pub(super) fn stores(&mut self, id: VolumeId, volume: &Volume) -> Vec<StoreId> {
         if volume.map.wanted == 0 || volume.is_as_wanted() {
@@ -39,8 +39,10 @@ impl Spare<'_> {
             let is_there = |clone: &&Volume| clone.map.stores_at(place).next().is_some();
             let clones = clones.iter().copied().filter(is_there).count();
             let stays = there().all(|store| volume.isr.contains(&store) && !is_unwanted(store));
+            let answers = there().any(|store| !self.seen.unreachable.contains(&store.disk()));
             (
                 clones,
+                answers,
                 stays,
                 Reverse(place),
                 volume.isr.contains(store),
@@ -53,7 +55,11 @@ impl Spare<'_> {
             all.retain(is_left);
         }
         let going = self.pieces.going(volume);
-        volume.spared(all.into_iter().map(|(_, store)| store), &going)
+        volume.spared(
+            all.into_iter().map(|(_, store)| store),
+            &going,
+            &self.seen.unreachable,
+        )
     }
 
     /// Places that what a clone looks through to is about to leave.

@@ -2,7 +2,7 @@
 
 use super::planner::AT_A_TIME;
 use super::*;
-use crate::test::{Cluster0, VOL, server, store, volume};
+use crate::test::{Cluster0, VOL, server, store, stores, volume};
 use crate::{Command, NewVolume, RefusalCode, VolumeChange};
 use shardmap::units::ServerId;
 
@@ -165,6 +165,186 @@ fn volumes_of_a_host_that_is_silent_keep_no_others_waiting() {
     let begins = planned.iter().filter(|m| m.step == Step::Next(StoreId(4)));
     let begins: Vec<VolumeId> = begins.map(|m| m.volume).collect();
     assert_eq!(begins, [4, 5].map(|n| VolumeId([n; 16])));
+}
+
+#[test]
+fn stalled_moves_occupy_no_slot_and_stalled_volumes_begin_last() {
+    let mut it = lab();
+    drain(&mut it, 2);
+    let ids = |numbers: &[u8]| -> BTreeSet<VolumeId> {
+        numbers.iter().map(|n| VolumeId([*n; 16])).collect()
+    };
+    for volume in ids(&[1, 2]) {
+        let change = VolumeChange::Move {
+            from: StoreId(2),
+            to: StoreId(4),
+        };
+        it.run(Command::ChangeVolume { volume, change });
+    }
+    let begins = |stalled: &[u8]| -> BTreeSet<VolumeId> {
+        let seen = Seen {
+            stalled: ids(stalled),
+            ..Seen::default()
+        };
+        let planned = moves(&it.state, &seen).into_iter();
+        planned
+            .filter(|m| m.change().is_some())
+            .map(|m| m.volume)
+            .collect()
+    };
+    assert_eq!(begins(&[]), ids(&[]));
+    assert_eq!(begins(&[1]), ids(&[3]));
+    assert_eq!(begins(&[1, 2, 3, 4]), ids(&[5, 6]));
+}
+
+#[test]
+fn fewer_replicas_keep_the_stores_that_answer() {
+    for (replicas, stride, dead) in [
+        (1, 3, &[1][..]),
+        (1, 3, &[2]),
+        (1, 3, &[3]),
+        (1, 3, &[1, 2]),
+        (2, 3, &[1]),
+        (1, 5, &[1, 3]),
+    ] {
+        let mut it = Cluster0::with_servers(stride.into());
+        it.run(Command::CreateVolume(NewVolume {
+            stride: Some(stride),
+            ..volume("v")
+        }));
+        it.confirm_all();
+        let change = VolumeChange::Copies {
+            replicas,
+            domain: Domain::Server,
+            stride: 0,
+        };
+        it.run(Command::ChangeVolume {
+            volume: VOL,
+            change,
+        });
+        let seen = Seen {
+            unreachable: stores(dead),
+            ..Seen::default()
+        };
+        let planned = moves(&it.state, &seen);
+        let spared = planned.iter().filter(|m| m.step == Step::Next(NOBODY));
+        let spared: BTreeSet<StoreId> = spared.map(|m| m.from).collect();
+        assert!(
+            !spared.is_disjoint(&stores(dead)),
+            "{dead:?} of {stride}: {spared:?}"
+        );
+        let map = &it.state.volumes[&VOL].map;
+        let stays = |store: &StoreId| !spared.contains(store) && !seen.unreachable.contains(store);
+        for shard in map.round() {
+            let readable = map.stores_of(shard).filter(stays).count();
+            assert!(
+                readable >= replicas.into(),
+                "{dead:?} of {stride}: {spared:?}"
+            );
+        }
+    }
+}
+
+/// Four volumes of one replica and 28 GiB, two on each store. Those that began on store 1 are full.
+fn one_full_store() -> (Cluster0, BTreeSet<VolumeId>) {
+    let mut it = Cluster0::with_servers(2);
+    for i in 1..=4 {
+        it.run(Command::CreateVolume(NewVolume {
+            id: VolumeId([i; 16]),
+            size_bytes: 28 << 30,
+            replicas: 1,
+            stride: Some(1),
+            ..volume(&format!("v{i}"))
+        }));
+    }
+    it.confirm_all();
+    let on_first = it.state.slices.values().filter(|s| s.store == StoreId(1));
+    let written = on_first.map(|slice| slice.volume).collect();
+    (it, written)
+}
+
+fn rebalancing(it: &Cluster0, written: &BTreeSet<VolumeId>) -> Seen {
+    let fill = |store: &StoreId| {
+        let here = it
+            .state
+            .slices
+            .iter()
+            .filter(|(_, s)| s.store.disk() == *store && !s.dropped);
+        let held = here.map(|(nsid, s)| {
+            (
+                *nsid,
+                s.promised_bytes * u64::from(written.contains(&s.volume)),
+            )
+        });
+        let held: Vec<(Nsid, u64)> = held.collect();
+        let used: u64 = held.iter().map(|(_, bytes)| bytes).sum();
+        (
+            *store,
+            Fill {
+                used,
+                free: (54u64 << 30).saturating_sub(used),
+                held,
+            },
+        )
+    };
+    Seen {
+        even: true,
+        fill: it.state.stores.keys().map(fill).collect(),
+        ..Seen::default()
+    }
+}
+
+fn complete(it: &mut Cluster0, planned: &Move) {
+    let (volume, Step::Next(to)) = (planned.volume, &planned.step) else {
+        panic!("{planned:?}")
+    };
+    it.run(Command::ChangeVolume {
+        volume,
+        change: planned.change().unwrap(),
+    });
+    it.confirm_all();
+    it.maintain(volume, |isr| isr.insert(*to));
+    it.run(Command::ChangeVolume {
+        volume,
+        change: planned.change().unwrap(),
+    });
+    it.maintain(volume, |isr| isr.remove(&planned.from));
+}
+
+#[test]
+fn rebalancing_evens_out_used_and_provisioned_space_and_then_ends() {
+    let (mut it, written) = one_full_store();
+    for is_written in [true, false] {
+        let planned = moves(&it.state, &rebalancing(&it, &written));
+        assert_eq!(
+            written.contains(&planned[0].volume),
+            is_written,
+            "{planned:?}"
+        );
+        complete(&mut it, &planned[0]);
+    }
+    let seen = rebalancing(&it, &written);
+    assert_eq!(moves(&it.state, &seen), []);
+    assert!(
+        seen.fill
+            .values()
+            .all(|fill| fill.used == 28 << 30 && fill.held.len() == 2),
+        "{seen:?}"
+    );
+}
+
+#[test]
+fn rebalancing_waits_until_a_store_has_reported_what_it_received() {
+    let (mut it, written) = one_full_store();
+    let mut stale = rebalancing(&it, &written);
+    let first = moves(&it.state, &stale).remove(0);
+    complete(&mut it, &first);
+    stale.moved.insert(first.volume);
+    let planned = moves(&it.state, &stale);
+    assert!(
+        !planned.is_empty() && planned.iter().all(|m| m.step == Step::Waits),
+        "{planned:?}"
+    );
 }
 
 #[test]

@@ -196,6 +196,8 @@ fn any_change() -> impl Strategy<Value = Command> {
         name().prop_map(VolumeChange::Restore),
         Just(VolumeChange::Restore(String::new())),
         Just(VolumeChange::Retire),
+        proptest::collection::btree_set((1u32..4).prop_map(Generation), 0..3)
+            .prop_map(VolumeChange::AcceptReverted),
         (0u8..4).prop_map(VolumeChange::MinInSync),
         any_dealing(),
     ];

@@ -319,6 +319,7 @@ impl Recorder {
                 server,
                 until_unix_ms: if turn > 20 { 900_000 } else { 0 },
                 silent: BTreeSet::new(),
+                unreadable: BTreeSet::new(),
             },
             4 => Command::RestoreVolume {
                 new: NewVolume {

@@ -21,6 +21,7 @@ mod test {
     mod reactors;
     mod restarts;
     mod restore;
+    mod reverted;
     mod rollback;
     mod s3_server;
     mod schedules;

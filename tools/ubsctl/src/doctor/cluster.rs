@@ -8,7 +8,7 @@ use crate::output::{count_of, size};
 use crate::recovery::{self, waits};
 use crate::survey::{Around, Asked, Survey};
 use crate::together::on_one_server;
-use control_api::health::{Health, assess};
+use control_api::health::{Health, assess, awaits_acceptance};
 use control_api::{
     Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
     VolumeView,
@@ -348,7 +348,7 @@ fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
     let alone = least == 1 && v.map.replicas() > 1;
     let held = least < usize::from(v.min_in_sync);
     let starves = !explain::not_restored(v, around).is_empty();
-    let in_danger = starves || on_one_server(v).is_some();
+    let in_danger = starves || awaits_acceptance(v) || on_one_server(v).is_some();
     let health = assess(v)
         .filter(|_| !v.is_deleted())
         .map(|found| found.health());

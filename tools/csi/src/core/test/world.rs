@@ -197,6 +197,7 @@ impl World {
                 joining: false,
                 layer: Layer::FIRST,
                 full: false,
+                restore_blocked: false,
             }
         };
         VolumeView {

@@ -101,7 +101,15 @@ fn no_server_is_let_go_that_is_missed_while_others_are_worked_on() {
         assert_eq!(code, 3, "{said}");
     }
     lab.ok(&["server", "maintenance", "s1", "--end"]);
-    lab.ok(&["server", "can-stop", "s3"]);
+    let said = lab.ok(&["server", "can-stop", "s3"]);
+    assert!(
+        said.contains("only one copy would remain of some data of v"),
+        "{said}"
+    );
+    assert_eq!(
+        lab.json(&["server", "can-stop", "s3"])["oneCopyLeft"][0],
+        "v"
+    );
     lab.ok(&["server", "maintenance", "s3", "--for", "30m"]);
     assert_eq!(lab.fails(&["server", "maintenance", "s1"]).0, 2);
 }

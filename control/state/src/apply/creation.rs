@@ -1,0 +1,133 @@
+//! Completes the creation of a volume although one of its stores has failed. Known from level 13 on.
+//!
+//! ```text
+//! Move:   the slice is assigned to another store. No host has had the volume, so the new slice is in sync from the start.
+//! Spare:  the store leaves the in-sync set, and the volume is ready as soon as the other slices exist.
+//! ```
+
+use super::super::command::{Change, Reply, VolumeNews};
+use super::super::model::{Phase, State, Volume};
+use super::super::refusal::{Refusal, RefusalCode};
+use super::Step;
+use super::attach::shard_without;
+use super::reseat::{has_clones_on, may_take};
+use super::snapshot::not_ready;
+use shardmap::level::Level;
+use shardmap::units::{StoreId, VolumeId};
+
+impl Step<'_> {
+    /// Whether `Move` and `Spare` have the meaning of this module.
+    pub(super) fn is_being_created(&self, id: VolumeId) -> bool {
+        let volume = self.state.volumes.get(&id);
+        self.state.level() >= Level(13) && volume.is_some_and(|v| v.phase == Phase::Creating)
+    }
+
+    pub(super) fn place_again(
+        &mut self,
+        id: VolumeId,
+        from: StoreId,
+        to: StoreId,
+    ) -> Result<Reply, Refusal> {
+        let volume = &self.state.volumes[&id];
+        let place = volume.map.place_of_store(from);
+        let Some(place) = place.filter(|_| from.disk() != to.disk()) else {
+            return Err(Refusal::invalid(
+                format!("volume {} cannot move from {from} to {to}", volume.name),
+                "name a store of the volume, and a different store",
+            ));
+        };
+        may_place_again(self.state, id, from)?;
+        may_take(self.state, volume, (place, &[from]), to)?;
+        let seat = self.seat_for(id, place, to)?;
+        let to = self.take_seat(id, (seat, place), to);
+        let volume = self.volume(id)?;
+        volume.isr.insert(to);
+        if let Some(arriving) = &mut volume.arriving {
+            arriving.stores.insert(to);
+        }
+        leave_in_sync_set(volume, from);
+        self.free_seat_of(id, from);
+        self.say(Change::VolumeChanged(id, VolumeNews::PlacedAgain(from, to)));
+        self.wake_holders(id);
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn start_without(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
+        let volume = &self.state.volumes[&id];
+        let part = volume.parts().find(|(_, other, _)| *other == store);
+        let Some((.., nsid)) = part.filter(|_| volume.isr.contains(&store)) else {
+            return Ok(Reply::Done);
+        };
+        may_start_without(volume, store)?;
+        if volume.verified {
+            let volume = self.volume(id)?;
+            leave_in_sync_set(volume, store);
+            let (seq, left, joined) = (volume.seq, vec![store], Vec::new());
+            self.say(Change::IsrChanged {
+                volume: id,
+                seq,
+                left,
+                joined,
+            });
+            self.wake_store(store);
+        } else {
+            // The volume may have been used after the metadata backup was taken, so only the stores know the in-sync set.
+            // The volume now waits for this store like any restored volume, until the operator declares the store lost.
+            let size_blocks = volume.map.size_blocks;
+            let slice = self.state.slices.get_mut(&nsid).expect("a volume's slice");
+            (slice.confirmed, slice.size_blocks) = (true, size_blocks);
+        }
+        self.finish_creation(id);
+        Ok(Reply::Done)
+    }
+
+    /// A new volume is ready when all its in-sync slices exist.
+    pub(super) fn finish_creation(&mut self, id: VolumeId) {
+        let volume = &self.state.volumes[&id];
+        let slices = volume.slices.iter().map(|n| &self.state.slices[n]);
+        let mut in_sync = slices.filter(|s| volume.isr.contains(&s.store));
+        if volume.phase == Phase::Creating && in_sync.all(|s| s.confirmed) {
+            self.state.volumes.get_mut(&id).expect("just read").phase = Phase::Ready;
+            self.touch(id);
+            self.say(Change::VolumeReady(id));
+            self.wake_holders(id);
+        }
+    }
+}
+
+/// The membership gets a new version, so that a metad restored from an earlier backup recognises the stamps as newer.
+fn leave_in_sync_set(volume: &mut Volume, store: StoreId) {
+    volume.isr.remove(&store);
+    volume.set_back.remove(&store);
+    volume.seq.0 += 1;
+}
+
+/// Whether a slice of a new volume is known to be empty, and may be on any store.
+pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Result<(), Refusal> {
+    let volume = &state.volumes[&id];
+    let is_bound = volume.clone_of.is_some() || has_clones_on(state, id, from);
+    match volume.verified && !is_bound {
+        true => Ok(()),
+        false => Err(not_ready(volume)),
+    }
+}
+
+/// Whether every shard of a new volume has an in-sync replica without this store.
+pub(crate) fn may_start_without(volume: &Volume, store: StoreId) -> Result<(), Refusal> {
+    let mut others = &volume.isr - &volume.set_back;
+    others.remove(&store);
+    if !volume.verified || shard_without(&volume.map, &others).is_none() {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        RefusalCode::LastReplica,
+        format!(
+            "{store} has the only replica of some data of volume {}",
+            volume.name
+        ),
+        "bring the store back, add another store, or delete the volume",
+    ))
+}
+
+#[cfg(test)]
+mod test;

@@ -1,0 +1,41 @@
+//! Volumes whose creation waits for a store that has failed.
+//!
+//! Such a volume has no data yet, so its slice is assigned to another store without a copy. If no store can take the slice,
+//! the volume becomes ready without that replica, and is repaired like any other volume.
+
+use super::Seen;
+use crate::model::{Phase, State, Volume};
+use shardmap::canary::{Mechanism, stands};
+use shardmap::level::Level;
+use shardmap::units::StoreId;
+use std::collections::BTreeSet;
+
+/// Whether a new volume may become ready without a store.
+pub(super) fn has_failed(seen: &Seen, store: StoreId) -> bool {
+    seen.offline.contains(&store.disk()) || seen.lost.contains(&store.disk())
+}
+
+/// The stores that a new volume should leave before it becomes ready.
+pub(super) fn blocking_stores(
+    state: &State,
+    seen: &Seen,
+    drained: &BTreeSet<StoreId>,
+    volume: &Volume,
+) -> Vec<StoreId> {
+    if volume.phase != Phase::Creating
+        || state.level() < Level(13)
+        || !stands(Mechanism::PlaceAgain)
+    {
+        return Vec::new();
+    }
+    let blocks = |store: &StoreId| {
+        let is_pending = !state.has_slice(volume, *store);
+        if !volume.verified {
+            return is_pending && has_failed(seen, *store);
+        }
+        has_failed(seen, *store)
+            || drained.contains(&store.disk())
+            || is_pending && seen.full.contains(&store.disk())
+    };
+    volume.isr.iter().copied().filter(blocks).collect()
+}

@@ -1,0 +1,106 @@
+//! The only replica of a volume is reverted to an image from before its newest snapshot.
+
+use super::client::Client;
+use super::lab::run;
+use super::maintenance::{Cluster, store};
+use control_api::{Filter, VolumeView};
+use shardmap::units::VolumeId;
+use std::path::Path;
+
+const SINGLE: VolumeId = VolumeId([8; 16]);
+
+/// The exit code, and everything that was printed.
+async fn ubsctl(it: &Cluster, args: &[&str]) -> (i32, String) {
+    let output = it.metad.ubsctl(args).await.unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    (
+        output.status.code().unwrap(),
+        String::from_utf8(text).unwrap(),
+    )
+}
+
+async fn succeeds(it: &Cluster, args: &[&str]) -> String {
+    let (code, text) = ubsctl(it, args).await;
+    assert_eq!(code, 0, "{args:?}: {text}");
+    text
+}
+
+async fn export(it: &Cluster, what: &str, to: &Path) -> Vec<u8> {
+    succeeds(
+        it,
+        &["volume", "export", what, "--to", to.to_str().unwrap()],
+    )
+    .await;
+    std::fs::read(to).unwrap()
+}
+
+/// The volume is spread over two stores, of which one is reverted.
+#[test]
+fn a_reverted_replica_is_reported_and_can_be_accepted() {
+    run(async |dir| {
+        let mut it = Cluster::begin(dir, "").await;
+        it.create_copies(SINGLE, "single", 1).await;
+        let mut client = Client::attach(&it.metad, SINGLE, "h1").await;
+        it.write(&mut client, 0..64, 1).await;
+        client.detach().await;
+        succeeds(&it, &["snapshot", "create", "single", "old"]).await;
+        let before = export(&it, "single@old", &dir.join("before.raw")).await;
+
+        let idle = |v: &VolumeView| v.maintained_by.is_empty();
+        let slices = it.metad.one_until("single", "idle", idle).await.slices;
+        assert_eq!(slices.len(), 2);
+        let number = slices[0].store.0.try_into().unwrap();
+        let (disk, image) = (store(dir, number), dir.join("image"));
+        it.stop_one(number);
+        std::fs::copy(&disk, &image).unwrap();
+        it.start(number);
+        for name in ["lost-1", "lost-2"] {
+            succeeds(&it, &["snapshot", "create", "single", name]).await;
+        }
+        it.stop_one(number);
+        std::fs::rename(&image, &disk).unwrap();
+        it.start(number);
+        let is_served = |v: &VolumeView| {
+            v.reverted
+                && v.slices
+                    .iter()
+                    .all(|s| s.liveness == control_api::Liveness::Online)
+        };
+        it.metad.one_until("single", "reverted", is_served).await;
+
+        let (code, found) = ubsctl(&it, &["doctor", "--cluster-only"]).await;
+        assert!(
+            code != 0 && found.contains("volume accept-reverted single"),
+            "{found}"
+        );
+        let (code, refused) = ubsctl(&it, &["volume", "accept-reverted", "single"]).await;
+        assert!(
+            code == 3 && refused.contains("deleted: lost-1, lost-2."),
+            "{refused}"
+        );
+        succeeds(&it, &["volume", "accept-reverted", "single", "--yes"]).await;
+        let again = succeeds(&it, &["volume", "accept-reverted", "single"]).await;
+        assert!(again.contains("can be used as it is"), "{again}");
+
+        let snapshots = it
+            .metad
+            .client
+            .snapshots(Filter::default())
+            .await
+            .unwrap()
+            .list;
+        assert_eq!(
+            snapshots
+                .iter()
+                .map(|s| s.name.as_str())
+                .collect::<Vec<_>>(),
+            ["old"]
+        );
+        Client::attach(&it.metad, SINGLE, "h2").await.detach().await;
+        for what in ["single", "single@old"] {
+            assert!(export(&it, what, &dir.join(what)).await == before, "{what}");
+        }
+        let hosts = succeeds(&it, &["host", "ls"]).await;
+        assert!(!hosts.contains("accept-"), "{hosts}");
+    });
+}

@@ -1,0 +1,298 @@
+//! `ubsctl volume accept-reverted`: makes a volume usable again whose last in-sync replica was reverted to an old image.
+//!
+//! Such a replica is at an older generation than metad's record, so no client trusts it. This command attaches the volume to
+//! a temporary host, deletes the snapshots that the replica lacks, and advances the replica to the volume's generation. It
+//! changes no data, and can be repeated after an interruption.
+
+use super::temporary_host::{RunNames, TemporaryHost};
+use super::transfer::{Signals, poll, with_timeout};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::find::named;
+use crate::output::done;
+use crate::storageds::{Ask, Question, Storaged, Storageds, places};
+use control_api::{Liveness, VolumeView};
+use control_state::{Command, VolumeChange, reader_host_nqn};
+use nvmf::initiator::{ErrandFault, Reply};
+use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::units::{Generation, Nsid};
+use slice::Answer;
+use std::collections::BTreeSet;
+use uuid::Uuid;
+
+/// An in-sync slice, and the generations that its store has.
+struct Replica {
+    storaged: Storaged,
+    nsid: Nsid,
+    has: VolumeGenerations,
+}
+
+pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), Failure> {
+    let volume = context.volume(name).await?;
+    check(&volume)?;
+    let name = &volume.name;
+    // metad is read before the stores, so a snapshot that completes in between does not look lost.
+    let snapshots = context
+        .client
+        .snapshots(named(&volume.id.to_string()))
+        .await?
+        .list;
+    let reader = reader_host_nqn(context.client.cluster().await?.uuid);
+    let replicas = read_replicas(
+        context,
+        &Storageds::begin(reader).await.map_err(Failure::error)?,
+        &volume,
+    )
+    .await?;
+    let lost = snapshots
+        .iter()
+        .filter(|s| !s.pending && is_lost(s.generation, &replicas));
+    let (lost, lost_names): (BTreeSet<Generation>, Vec<&str>) =
+        lost.map(|s| (s.generation, s.name.as_str())).unzip();
+    let head = Generation(volume.head.0 - u32::from(!volume.pending_snapshot.is_empty()));
+    if lost.is_empty() && replicas.iter().all(|replica| replica.has.head >= head) {
+        if volume.reverted {
+            context.client.run::<()>(accept(&volume, lost)).await?;
+        }
+        done(
+            context.format,
+            &format!("the stores of volume {name} have all its snapshots; it can be used as it is"),
+        );
+        return Ok(());
+    }
+    context.dry_run(vec![accept(&volume, lost)]).await?;
+    let deleted = match lost_names.is_empty() {
+        true => "none".to_owned(),
+        false => lost_names.join(", "),
+    };
+    if !yes {
+        return Err(Failure::Unsafe(format!(
+            "a replica of volume {name} has older data than metad has recorded. Snapshots that would be deleted: {deleted}. \
+             Add --yes to continue with the older data"
+        )));
+    }
+    as_temporary_host(context, &volume).await?;
+    done(
+        context.format,
+        &format!(
+            "volume {name} continues with the data that its stores have; check its file system. Snapshots deleted: {deleted}"
+        ),
+    );
+    Ok(())
+}
+
+fn check(volume: &VolumeView) -> Result<(), Failure> {
+    let name = &volume.name;
+    if !volume.shows.is_empty() {
+        return Err(Failure::usage(format!(
+            "{name} is a view of {}; name the volume itself",
+            volume.shows
+        )));
+    }
+    if volume.doubt.is_some() {
+        return Err(Failure::error(format!(
+            "volume {name} has not been verified since metad was restored; see `ubsctl volume explain {name}`"
+        )));
+    }
+    let mut in_sync = volume.slices.iter().filter(|s| s.in_sync);
+    match in_sync.find(|s| s.liveness >= Liveness::Suspect) {
+        None => Ok(()),
+        Some(slice) => Err(Failure::Unsafe(format!(
+            "{} on {} has an in-sync replica of volume {name} and does not answer; bring it back first",
+            slice.store.disk(),
+            slice.server_name
+        ))),
+    }
+}
+
+const fn accept(volume: &VolumeView, lost: BTreeSet<Generation>) -> Command {
+    Command::ChangeVolume {
+        volume: volume.id,
+        change: VolumeChange::AcceptReverted(lost),
+    }
+}
+
+/// Whether a replica lacks a snapshot that is complete in metad.
+fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
+    let lacks =
+        |replica: &Replica| replica.has.snapshots.get(&snapshot) != Some(&SnapshotState::Complete);
+    replicas.iter().any(lacks)
+}
+
+/// Attaches the volume for the duration of the change, which keeps hosts and storageds away from it.
+async fn as_temporary_host(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
+    let mut signals = Signals::catch()?;
+    let (names, uuid) = (RunNames::new("accept", &volume.name), Uuid::new_v4());
+    let host = TemporaryHost::register(context, uuid, names.name(uuid)).await?;
+    let mut result = context
+        .client
+        .want_attached(volume.id, host.id)
+        .await
+        .map_err(Failure::from);
+    if result.is_ok() {
+        result = signals.interruptible(advance(context, volume, &host)).await;
+        // This host has written nothing, so a forced detach loses nothing.
+        let now = context.volume(&volume.id.to_string()).await?;
+        if [&now.held_by, &now.desired_on].contains(&&host.name) {
+            context.client.force_detach(volume.id).await?;
+        }
+    }
+    host.remove().await?;
+    result?;
+    names.remove_dead_hosts(context).await
+}
+
+async fn advance(
+    context: &Context,
+    volume: &VolumeView,
+    host: &TemporaryHost,
+) -> Result<(), Failure> {
+    let grant = context.client.attach(volume.id, host.id).await?;
+    if grant.seq != volume.seq {
+        return Err(Failure::error(format!(
+            "the in-sync set of volume {} has just changed; try again",
+            volume.name
+        )));
+    }
+    let storageds = &Storageds::begin(host.nqn.clone())
+        .await
+        .map_err(Failure::error)?;
+    for (storaged, nsid) in in_sync_places(context, volume).await? {
+        // A storaged refuses the new host until it has heard of it from metad.
+        let admitted = async || {
+            let reply = storageds
+                .ask(&storaged, Question::Slice(nsid, Ask::ReadGenerations))
+                .await;
+            let is_refused = matches!(reply, Err(ErrandFault::Lost(_)));
+            if is_refused {
+                storageds.let_go(&storaged);
+            }
+            Ok((!is_refused).then_some(()))
+        };
+        poll(
+            context,
+            &format!("{} to admit this command", storaged.address),
+            admitted,
+        )
+        .await?;
+        ask(
+            context,
+            storageds,
+            (&storaged, nsid),
+            Ask::OpenSlice { epoch: grant.epoch },
+        )
+        .await?;
+    }
+    let replicas = read_replicas(context, storageds, volume).await?;
+    let known = &grant.generations;
+    let lost = known
+        .complete()
+        .filter(|g| is_lost(*g, &replicas))
+        .collect();
+    // The snapshots go first: once a replica has advanced, clients would expect it to have them.
+    context.client.run::<()>(accept(volume, lost)).await?;
+    let head = known.pending().unwrap_or(known.head);
+    for replica in &replicas {
+        let slice = (&replica.storaged, replica.nsid);
+        if replica.has.head < head {
+            // The old head becomes a snapshot that metad does not have, so the store merges it into the new head.
+            ask(context, storageds, slice, Ask::BeginGeneration(head)).await?;
+            match ask(
+                context,
+                storageds,
+                slice,
+                Ask::CompleteGeneration(replica.has.head),
+            )
+            .await
+            {
+                Err(failure) if still_has(context, storageds, replica).await? => {
+                    return Err(failure);
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        ask(context, storageds, slice, Ask::CloseSlice).await?;
+    }
+    Ok(())
+}
+
+/// Whether the store still has its old head. It may drop it at any time, because metad has no such snapshot.
+async fn still_has(
+    context: &Context,
+    storageds: &Storageds,
+    replica: &Replica,
+) -> Result<bool, Failure> {
+    let now = generations(context, storageds, (&replica.storaged, replica.nsid)).await?;
+    Ok(now.snapshots.contains_key(&replica.has.head))
+}
+
+async fn in_sync_places(
+    context: &Context,
+    volume: &VolumeView,
+) -> Result<Vec<(Storaged, Nsid)>, Failure> {
+    places(context, volume.slices.iter().filter(|s| s.in_sync)).await
+}
+
+async fn read_replicas(
+    context: &Context,
+    storageds: &Storageds,
+    volume: &VolumeView,
+) -> Result<Vec<Replica>, Failure> {
+    let mut replicas = Vec::new();
+    for (storaged, nsid) in in_sync_places(context, volume).await? {
+        let state = ask(context, storageds, (&storaged, nsid), Ask::SliceState).await?;
+        if !matches!(state, Answer::Facts(facts) if !facts.incomplete) {
+            return Err(Failure::error(format!(
+                "the store at {} has no complete replica of volume {}; the volume may be newer than the image. \
+                 Restore it from a backup, or delete it",
+                storaged.address, volume.name
+            )));
+        }
+        let has = generations(context, storageds, (&storaged, nsid)).await?;
+        replicas.push(Replica {
+            storaged,
+            nsid,
+            has,
+        });
+    }
+    Ok(replicas)
+}
+
+async fn generations(
+    context: &Context,
+    storageds: &Storageds,
+    slice: (&Storaged, Nsid),
+) -> Result<VolumeGenerations, Failure> {
+    let Answer::Generations(has) = ask(context, storageds, slice, Ask::ReadGenerations).await?
+    else {
+        return Err(invalid_answer(slice.0));
+    };
+    Ok(has)
+}
+
+async fn ask(
+    context: &Context,
+    storageds: &Storageds,
+    (storaged, nsid): (&Storaged, Nsid),
+    command: Ask,
+) -> Result<Answer, Failure> {
+    let address = storaged.address;
+    let reply = async {
+        let reply = storageds
+            .ask(storaged, Question::Slice(nsid, command.clone()))
+            .await;
+        reply.map_err(|fault| Failure::error(format!("{nsid} at {address} {fault}")))
+    };
+    let Reply { result, data } =
+        with_timeout(context, &format!("the storaged at {address}"), reply).await?;
+    command
+        .answer(result, &data)
+        .map_err(|_| invalid_answer(storaged))
+}
+
+fn invalid_answer(storaged: &Storaged) -> Failure {
+    Failure::error(format!(
+        "the storaged at {} sent an invalid answer; check its version",
+        storaged.address
+    ))
+}
