@@ -581,12 +581,11 @@ fn holes_are_punched_only_while_no_command_is_in_flight() {
     world.ok(1, write(0, 16, true));
     world.ok(2, write(0, 16, true));
     let trims = world.device.trims;
-    let discard = world.submit(1, zero(0, 16, true));
-    complete_until(&mut world, discard);
-    let flush = world.submit(1, Command::Flush);
     // A read is always in flight: each ends only after the next has begun.
     let read = |world: &mut World| world.submit(2, Command::Hash(range(0, 1), Generation(0)));
     read(&mut world);
+    world.submit(1, zero(0, 16, true));
+    let flush = world.submit(1, Command::Flush);
     for _ in 0..20 {
         read(&mut world);
         while world.order.len() > 1 {
