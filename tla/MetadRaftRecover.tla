@@ -9,13 +9,16 @@
 (* directory has entries of two histories, and a store that has served a    *)
 (* newer history never serves the one before again (OneHistory).  A         *)
 (* survivor begins anew without something that was acknowledged only if no  *)
-(* majority could have gone on (SomebodyHasIt).                             *)
+(* majority could have gone on (SomebodyHasIt).  A new history never serves *)
+(* a volume at an outdated size (NotTruncated), and never deletes a volume  *)
+(* that the operator has taken out of the trash (NotDestroyed).             *)
 (*                                                                          *)
 (* Abstractions.  Consensus is taken for granted: an entry is there when a  *)
 (* majority of each set of voters has it, and whoever a majority finds not  *)
 (* to lack anything leads.  Modelled is who counts as whom.  An entry says  *)
 (* who votes, where members are, and what is wanted of them from there on;  *)
-(* whatever else metad records changes none of that.  Nobody waits: an      *)
+(* it also has the record of one volume.  A restarted trash retention is    *)
+(* assumed to last until the operator has acted on it.  Nobody waits: an    *)
 (* empty member may be taken in at once, or much later, by a leader that    *)
 (* does not know yet that it was replaced.  Directories are not copied.     *)
 (*                                                                          *)
@@ -28,6 +31,8 @@
 (*   Recover                    server/recover.rs                           *)
 (*   Ship, Restore              server/image.rs, server/restore.rs          *)
 (*   NextNumber                 raft/history.rs    History::next_lineage    *)
+(*   Verify, Restored           control/state/src/apply/restore             *)
+(*   Expire                     control/leader/src/trash.rs                 *)
 (*   Serve                      epochs: their upper bits are the lineage    *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets, TLC
@@ -40,6 +45,9 @@ CONSTANTS
   Seats, Skip,   \* how numbers of lineages are dealt out
   MaxLog,        \* entries of a history
   MaxHist, MaxLose, MaxBack, MaxMove, MaxDown, MaxWish, MaxImage,
+  MaxCommand,    \* commands of the operator about the volume; 0 leaves the volume out
+  FSize,         \* verification takes the size from the slices
+  FTrash,        \* a new history restarts the trash retention
   FLife,         \* who has lost the directory comes back as another one
   FLearn,        \* a newcomer votes when it has what there was when it came
   FLineage,      \* messages between members name the lineage
@@ -57,9 +65,10 @@ VARIABLES
   img,    \* the newest image in the bucket
   sto,    \* a store: the history that it serves, its number, and those that it has served before
   g,      \* the newest lineage that the bucket knows, and what must not be
-  n       \* budgets
+  n,      \* budgets
+  data    \* the volume itself: the size of its slices, whether the operator wants it, and whether it exists
 
-vars == <<dir, away, up, hist, img, sto, g, n>>
+vars == <<dir, away, up, hist, img, sto, g, n, data>>
 
 Machines == {<<m, 0>> : m \in Members} \cup {<<m, 1>> : m \in Movable}
 Nobody   == <<0, 0>>
@@ -76,7 +85,8 @@ Top(h)     == Len(hist[h].log)
 Now(h)     == Last(hist[h].log)
 Histories  == 1..Len(hist)
 
-Alone(i, x) == [v |-> <<{i}>>, n |-> i :> x, w |-> [m \in Members |-> [at |-> Nobody, over |-> 0]]]
+Alone(i, x) == [v |-> <<{i}>>, n |-> i :> x, w |-> [m \in Members |-> [at |-> Nobody, over |-> 0]],
+                vol |-> [size |-> 1, trash |-> "no", verified |-> TRUE]]
 
 Together ==
   LET ids == {<<m, 0>> : m \in First} IN
@@ -97,7 +107,8 @@ Init ==
   /\ img  = NoImage
   /\ sto  = [h |-> 1, num |-> 1, past |-> {}]
   /\ g    = [claimed |-> 1, mixed |-> FALSE, forgot |-> FALSE]
-  /\ n    = [lose |-> 0, back |-> 0, move |-> 0, down |-> 0, wish |-> 0, image |-> 0]
+  /\ n    = [lose |-> 0, back |-> 0, move |-> 0, down |-> 0, wish |-> 0, image |-> 0, command |-> 0]
+  /\ data = [size |-> 1, wanted |-> TRUE, exists |-> TRUE]
 
 -----------------------------------------------------------------------------
 (* Who is who *)
@@ -269,10 +280,13 @@ Up(X)   == up' = up \cup X /\ UNCHANGED <<dir, away, hist, img, sto, g>>
 
 NextNumber(after, m) == CHOOSE i \in after + 1..after + Seats : IF FSeat THEN i % Seats = (m - 1) % Seats ELSE i = after + 1
 
+\* The record of the volume at the start of a new history.
+Restored(vol) == [vol EXCEPT !.verified = (MaxCommand = 0), !.trash = IF FTrash /\ @ = "expires" THEN "restarted" ELSE @]
+
 \* With one member, and what directory or image d has.
 Begin(x, d, num) ==
   LET life == Max({d.life} \cup {i[2] : i \in DOMAIN hist[d.h].log[d.has].n}) + 1
-      c    == Alone(<<x[1], life>>, x) IN
+      c    == [Alone(<<x[1], life>>, x) EXCEPT !.vol = Restored(hist[d.h].log[d.has].vol)] IN
   /\ Len(hist) < MaxHist
   /\ dir' = [dir EXCEPT ![x] = [life |-> life, h |-> Len(hist) + 1, has |-> d.has]]
   /\ hist' = Append(Ends({x}), [num |-> num, log |-> Append(SubSeq(hist[d.h].log, 1, d.has - 1), c),
@@ -319,6 +333,27 @@ Serve(h) ==
   /\ UNCHANGED <<dir, away, up, hist, img, g>>
 
 -----------------------------------------------------------------------------
+(* One volume.  Commands go to the newest history. *)
+
+Newest      == Len(hist)
+Vol         == Now(Newest).vol
+Record(vol) == data.exists /\ Enter(Newest, [Now(Newest) EXCEPT !.vol = vol])
+
+Grow ==
+  /\ Vol.verified /\ Vol.trash = "no" /\ Record([Vol EXCEPT !.size = @ + 1])
+  /\ data' = [data EXCEPT !.size = Max({@, Vol.size + 1})]
+Trash   == Vol.trash = "no" /\ Record([Vol EXCEPT !.trash = "expires"]) /\ data' = [data EXCEPT !.wanted = FALSE]
+Untrash == Vol.trash # "no" /\ Record([Vol EXCEPT !.trash = "no"]) /\ data' = [data EXCEPT !.wanted = TRUE]
+
+\* The first holder in a new history reports what the store has.
+Verify ==
+  /\ ~Vol.verified /\ sto.h = Newest /\ UNCHANGED data
+  /\ Record([Vol EXCEPT !.verified = TRUE, !.size = IF FSize THEN data.size ELSE @])
+
+\* The leader deletes the volume when its retention has expired.
+Expire == Vol.verified /\ Vol.trash = "expires" /\ Record(Vol) /\ data' = [data EXCEPT !.exists = FALSE]
+
+-----------------------------------------------------------------------------
 \* At most so often.
 Some(what, max) == n[what] < max /\ n' = [n EXCEPT ![what] = @ + 1]
 
@@ -334,8 +369,10 @@ Spends ==
                                at[1] \in {0, m} /\ Wish(h, m, at) /\ Some("wish", MaxWish)
 
 Next ==
-  \/ Spends
-  \/ /\ UNCHANGED n
+  \/ Spends /\ UNCHANGED data
+  \/ Some("command", MaxCommand) /\ (Grow \/ Trash \/ Untrash)
+  \/ (Verify \/ Expire) /\ UNCHANGED n
+  \/ /\ UNCHANGED <<n, data>>
      /\ \/ \E h \in Histories :
              \/ Vote(h) \/ Enter(h, Now(h)) \/ Serve(h)
              \/ \E m \in Members : Member(h, m) \/ \E x \in Machines : Adopt(h, x, m)
@@ -349,6 +386,8 @@ Spec == Init /\ [][Next]_vars
 Committed     == \A h \in Histories : hist[h].lead # Nobody => dir[hist[h].lead].has = Top(h)
 OneHistory    == ~g.mixed /\ sto.h \notin sto.past
 SomebodyHasIt == ~g.forgot
+NotTruncated  == Vol.verified => Vol.size = data.size
+NotDestroyed  == data.wanted => data.exists
 
 \* Broken on purpose.
 NeverReplaced == \A h \in Histories : Len(Now(h).v) = 2 \/ \A i \in Voters(Now(h)) : i[2] = 0

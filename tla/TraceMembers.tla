@@ -28,7 +28,7 @@
 EXTENDS MetadRaftRecover, TraceData
 
 VARIABLES k, l           \* which trace, and its next event
-tvars == <<dir, away, up, hist, img, sto, g, n, k, l>>
+tvars == <<dir, away, up, hist, img, sto, g, n, data, k, l>>
 
 Ev   == Traces[k][l]
 M    == Ev.m
@@ -58,7 +58,7 @@ Step ==
 Disks == {<<x[1], x[2], hist[dir[x].h].num, dir[x].life, dir[x].has>> : x \in {x \in Machines : dir[x].h # 0}}
 
 TInit == Init /\ k \in 1..Len(Traces) /\ l = 1
-TNext == l <= Len(Traces[k]) /\ l' = l + 1 /\ k' = k /\ n' = n /\ Step /\ Disks' = Ev.d
+TNext == l <= Len(Traces[k]) /\ l' = l + 1 /\ k' = k /\ UNCHANGED <<n, data>> /\ Step /\ Disks' = Ev.d
 TSpec == TInit /\ [][TNext]_tvars
 
 \* Always true; tells the runner how far each trace was followed.

@@ -313,6 +313,7 @@ struct Command {
     verifyMembership :group {
       volume @34 :Uuid; epoch @35 :UInt64; seq @36 :UInt64; foundSeq @37 :UInt64; isr @38 :List(UInt32);
       generations @77 :VolumeGenerations;  # as the stores have them
+      sizeBlocks @108 :UInt64;             # of the smallest in-sync slice, if the volume has grown; otherwise 0
     }
     maintain :group {
       volume @39 :Uuid; server @40 :UInt32;
@@ -563,6 +564,7 @@ struct ClusterView {
   keepDeletedS @9 :UInt64;   # 0: deleted volumes are not kept
   replaceAfterS @10 :UInt64; # 0: lost stores are not replaced
   evenOut @11 :Bool;         # volumes move until stores are filled evenly
+  restoredUnixMs @12 :UInt64; # when metad was last restored; 0: never, or not known
 }
 
 struct UpgradeView {
@@ -699,6 +701,7 @@ struct SchedulesView {
   level @0 :UInt16;
   nowUnixMs @1 :UInt64;      # the leader's wall clock
   list @2 :List(Schedule);
+  restoredUnixMs @3 :UInt64; # as in ClusterView
 }
 
 struct VolumeDoubt {

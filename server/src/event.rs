@@ -86,6 +86,8 @@ pub enum SliceEnd {
         incomplete: bool,
         /// It lacks some of the backup that its volume is restored from.
         arriving: bool,
+        /// Its size in blocks. It exceeds the requested size if metad was restored from before a growth.
+        size_blocks: u64,
     },
     Removed,
     /// It is as it was, for this reason.
@@ -177,7 +179,7 @@ pub enum Request {
     },
     /// Let hosts connect. Ends in [`Event::Listening`], for each reactor.
     Listen,
-    /// Make a slice, or grow it. Ends in [`SliceNews::Done`] or [`SliceNews::CloneWaits`].
+    /// Make a slice, or grow it. A larger slice keeps its size. Ends in [`SliceNews::Done`] or [`SliceNews::CloneWaits`].
     Create {
         store_index: usize,
         spec: SliceSpec,

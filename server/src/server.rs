@@ -240,7 +240,7 @@ impl Server {
     ) {
         let before = std::mem::replace(&mut self.seen, index);
         if was_restored_between(before, index) {
-            self.wanted.forget_removals();
+            self.wanted.begin_lineage();
             self.register();
         }
         out.push(Effect::KeepHosts(host_nqns.clone()));

@@ -519,6 +519,7 @@ fn a_slice_is_made_on_the_store_that_metad_named_and_confirmed() {
     let end = SliceEnd::Made {
         incomplete: false,
         arriving: false,
+        size_blocks: 4096,
     };
     let done = scene.step(Event::Slice(Nsid(4), SliceNews::Done(end)));
     let confirm = Command::ConfirmSlice {

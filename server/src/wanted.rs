@@ -3,7 +3,7 @@
 use crate::event::{Bringing, Request, SliceEnd};
 use control_state::{Command, DesiredSlice};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
-use shardmap::units::{Nsid, StoreId};
+use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{Parent, SliceSpec};
 
@@ -33,6 +33,8 @@ pub(crate) struct Wanted {
     made: BTreeMap<Nsid, u64>,
     /// Slices ordered and not yet answered.
     ordered: BTreeMap<Nsid, DesiredSlice>,
+    /// Ordered slices whose order came from before a restore of metad. They are ordered again.
+    outdated: BTreeSet<Nsid>,
     /// Slices of clones that cannot be made before what they begin with is whole here.
     waiting: BTreeMap<Nsid, DesiredSlice>,
     /// Slices that a store has refused to make or remove, and why: they are ordered again now and then.
@@ -91,9 +93,13 @@ impl Wanted {
         self.removed.remove(&nsid);
     }
 
-    /// metad was restored from a backup, and may have lost any confirmation of a removal.
-    pub(crate) fn forget_removals(&mut self) {
+    /// metad was restored from a backup and may have lost any confirmation, so every slice is checked and confirmed again.
+    pub(crate) fn begin_lineage(&mut self) {
         self.removed.clear();
+        self.told.clear();
+        self.made.clear();
+        self.generations.clear();
+        self.outdated = self.ordered.keys().copied().collect();
     }
 
     /// What was refused may work by now: space has come back, say.
@@ -211,9 +217,19 @@ impl Wanted {
 
     /// The slice could not be made before what it begins with was whole here: [`Self::parent_changed`].
     pub(crate) fn waits(&mut self, nsid: Nsid) {
-        if let Some(slice) = self.ordered.remove(&nsid) {
+        if let Some(slice) = self.end_order(nsid) {
             self.waiting.insert(nsid, slice);
         }
+    }
+
+    /// The slice as it was ordered. `None` if the answer does not count because metad was restored meanwhile.
+    fn end_order(&mut self, nsid: Nsid) -> Option<DesiredSlice> {
+        let slice = self.ordered.remove(&nsid)?;
+        if self.outdated.remove(&nsid) {
+            self.due.insert(nsid);
+            return None;
+        }
+        Some(slice)
     }
 
     /// A slice is whole, or has another snapshot: those that begin with it may be made now.
@@ -225,11 +241,11 @@ impl Wanted {
 
     /// An order was answered; what metad must hear of it.
     pub(crate) fn done(&mut self, nsid: Nsid, end: &SliceEnd) -> Vec<Command> {
-        let Some(slice) = self.ordered.remove(&nsid) else {
+        let Some(slice) = self.end_order(nsid) else {
             return Vec::new();
         };
         self.refused.remove(&nsid);
-        let (incomplete, arriving) = match end {
+        let (incomplete, arriving, size_blocks) = match end {
             SliceEnd::Refused(why) => {
                 self.refused.insert(nsid, (slice.store, why.clone()));
                 return Vec::new();
@@ -242,7 +258,8 @@ impl Wanted {
             SliceEnd::Made {
                 incomplete,
                 arriving,
-            } => (*incomplete, *arriving),
+                size_blocks,
+            } => (*incomplete, *arriving, *size_blocks),
         };
         self.made.insert(nsid, slice.size_blocks);
         // It may be wanted larger by now.
@@ -254,11 +271,12 @@ impl Wanted {
         let is_blank = lost.then(|| blank(slice.store, nsid));
         let has_arrived = !arriving && !slice.backup.is_empty();
         let has_arrived = has_arrived.then(|| arrived(slice.store, nsid));
+        let is_larger = (size_blocks > slice.size_blocks).then(|| grow(slice.volume, size_blocks));
         if arriving && let Some(store_index) = self.index_of(&slice) {
             self.arriving.push(Bringing { store_index, slice });
         }
         let told = is_made.into_iter().chain(is_blank).chain(has_arrived);
-        told.collect()
+        told.chain(is_larger).collect()
     }
 
     /// What is to be brought to slices, from the start.
@@ -280,6 +298,12 @@ const fn made(store: StoreId, nsid: Nsid, size_blocks: u64) -> Command {
         nsid,
         size_blocks,
     }
+}
+
+/// The slice is larger than its volume, so metad has lost the command that grew it. The storaged repeats that command.
+fn grow(volume: VolumeId, size_blocks: u64) -> Command {
+    let size_bytes = size_blocks * u64::from(BLOCK_BYTES);
+    Command::GrowVolume { volume, size_bytes }
 }
 
 /// It was there before, and what it had is lost.
@@ -311,7 +335,7 @@ mod test {
     use control_state::SliceParent;
     use shardmap::generations::SnapshotState;
     use shardmap::map::Shape;
-    use shardmap::units::{Generation, VolumeId};
+    use shardmap::units::Generation;
     use uuid::Uuid;
 
     const WHOLE: SliceEnd = made_anew(false);
@@ -321,6 +345,7 @@ mod test {
         SliceEnd::Made {
             incomplete,
             arriving,
+            size_blocks: 4096,
         }
     }
 
@@ -437,6 +462,48 @@ mod test {
         assert_eq!(told, [made(StoreId(4), Nsid(5), 8192)], "grown");
     }
 
+    /// The backup is from before the confirmations. The second slice is still being created when metad is restored.
+    #[test]
+    fn every_slice_is_confirmed_again_in_a_new_lineage() {
+        let mut wanted = wanted();
+        let first = vec![desired(5, false), desired(6, true)];
+        assert_eq!(wanted.orders(first).len(), 2);
+        wanted.done(Nsid(5), &WHOLE);
+        wanted.is_known(Nsid(5), 4096);
+        wanted.begin_lineage();
+        let restored = [5, 6].map(|nsid| DesiredSlice {
+            has_blocks: 0,
+            ..desired(nsid, true)
+        });
+        assert_eq!(wanted.orders(restored.into()).len(), 1);
+        assert_eq!(wanted.done(Nsid(6), &WHOLE), []);
+        assert_eq!(wanted.due_orders().len(), 1);
+        for nsid in [Nsid(5), Nsid(6)] {
+            assert_eq!(wanted.done(nsid, &WHOLE), [made(StoreId(4), nsid, 4096)]);
+        }
+        assert_eq!(wanted.due_orders().len(), 0);
+    }
+
+    #[test]
+    fn a_slice_that_is_larger_than_its_volume_makes_metad_grow_the_volume() {
+        let mut wanted = wanted();
+        let larger = SliceEnd::Made {
+            incomplete: false,
+            arriving: false,
+            size_blocks: 8192,
+        };
+        let slice = desired(5, true);
+        wanted.orders(vec![slice.clone()]);
+        assert_eq!(wanted.done(Nsid(5), &larger), [grow(slice.volume, 8192)]);
+        assert_eq!(wanted.due_orders().len(), 0);
+        wanted.orders(vec![DesiredSlice {
+            size_blocks: 8192,
+            ..slice
+        }]);
+        let told = wanted.done(Nsid(5), &larger);
+        assert_eq!(told, [made(StoreId(4), Nsid(5), 8192)]);
+    }
+
     /// metad sends the list again only when what it wants has changed.
     #[test]
     fn a_slice_that_was_made_and_is_lost_is_not_taken_for_a_new_one() {
@@ -538,6 +605,7 @@ mod test {
         let arriving = SliceEnd::Made {
             incomplete: false,
             arriving: true,
+            size_blocks: 4096,
         };
         assert_eq!(wanted.done(Nsid(5), &arriving).len(), 1);
         let bring = wanted.take_arriving();

@@ -119,6 +119,10 @@ mechanisms! {
     /// Hazard: a store joins, and is left alone before an older member knows: a restored metad and that
     /// member agree on a membership without it. Model: `FVouch`.
     Vouch = "vouch";
+    /// Hazard: a restored metad serves a volume at the size that it had in the metadata backup. Model: `FSize`.
+    RestoredSize = "restored-size";
+    /// Hazard: a restored metad deletes a volume that has left the trash since the metadata backup. Model: `FTrash`.
+    RestoredTrash = "restored-trash";
     /// Hazard: a clientd takes over a device and trusts a store that restarted unseen.
     Remembered = "remembered";
     /// Hazard: the read-modify-write of a partial block undoes a concurrent write to other sectors of that block.

@@ -113,4 +113,7 @@ pub struct Found {
     /// The newest version of the membership.
     pub seq: MembershipSeq,
     pub generations: VolumeGenerations,
+    /// The size of the smallest in-sync slice, in blocks, if it exceeds the recorded size of the volume; otherwise 0.
+    #[serde(with = "Since::<13>")]
+    pub size_blocks: u64,
 }

@@ -145,6 +145,8 @@ pub struct SliceFacts {
     pub snapshot_count: u32,
     /// The store's life, to be told to it with the next opening; zero: it does not tell.
     pub life: Life,
+    /// The size of the volume that the slice was created or grown for, in blocks. Release 0.2 and earlier report 0.
+    pub size_blocks: u64,
 }
 
 /// Blocks that are present or zero, in a window of regions.

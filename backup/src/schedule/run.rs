@@ -303,6 +303,7 @@ impl<E: Environment> Run<'_, E> {
             retention: task.retention,
             zone: task.zone,
             now_unix_ms: self.trusted_unix_ms,
+            keep_before_unix_ms: task.keep_before_unix_ms,
         }))
     }
 

@@ -338,6 +338,8 @@ pub struct ClusterView {
         even_out
     ))]
     pub space: SpaceLimits,
+    /// When metad was last restored; 0 if it never was, or if the time is not known.
+    pub restored_unix_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
@@ -508,6 +510,8 @@ pub struct SchedulesView {
     /// The leader's wall clock, against which all schedulers decide what is due.
     pub now_unix_ms: u64,
     pub list: Vec<Schedule>,
+    /// See [`ClusterView::restored_unix_ms`].
+    pub restored_unix_ms: u64,
 }
 
 /// What keeps the replicas of a volume from being verified; nothing: it is about to be done.

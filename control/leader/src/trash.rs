@@ -12,6 +12,8 @@ impl LeaderView<'_> {
         let volumes = self.state.volumes.iter();
         let due = volumes.filter(|(_, v)| v.trash.is_some_and(|t| t.until_unix_ms <= unix_ms));
         let due = due.filter(|(_, v)| !v.retired && v.phase != Phase::Deleting);
+        // A restored metad deletes nothing until the stores have confirmed its record.
+        let due = due.filter(|(_, v)| !v.awaits_verification());
         // A volume stays in the trash until its clones have left it.
         let due = due.filter(|(id, _)| {
             let mut clones = self.state.clones_of(**id, None);
@@ -22,5 +24,36 @@ impl LeaderView<'_> {
             with_snapshots: true,
         });
         deletions.take(DELETED_PER_ROUND).collect()
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::health::Health;
+    use control_state::VolumeChange;
+    use control_state::fixtures::{Cluster0, VOL};
+    use shardmap::units::Moment;
+
+    #[test]
+    fn a_restored_volume_expires_only_after_it_is_verified() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        let change = VolumeChange::Trash {
+            with_snapshots: false,
+            keep_s: 1,
+        };
+        let volume = VOL;
+        it.run(Command::ChangeVolume { volume, change });
+        let expired = |it: &Cluster0, unix_ms| {
+            let (state, health, now) = (&it.state, &Health::new(10, 30), Moment(0));
+            let view = LeaderView { state, health, now };
+            view.expire_trash(unix_ms).len()
+        };
+        assert_eq!(expired(&it, 2_000), 1);
+        it.run(Command::BeginLineage { lineage: 2 });
+        assert_eq!(expired(&it, u64::MAX), 0);
+        it.state.volumes.get_mut(&VOL).unwrap().verified = true;
+        assert_eq!((expired(&it, 2_000), expired(&it, u64::MAX)), (0, 1));
     }
 }

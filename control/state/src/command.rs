@@ -243,8 +243,8 @@ pub enum Command {
         epoch: Epoch,
         /// The membership it was granted.
         seq: MembershipSeq,
-        /// The newest version, at least `seq`, and the generations.
-        #[wire(flat(seq = found_seq, generations))]
+        /// The newest version, at least `seq`, the generations and the size.
+        #[wire(flat(seq = found_seq, generations, size_blocks))]
         found: Found,
         /// In-sync set of that version, every member of which has answered.
         isr: BTreeSet<StoreId>,

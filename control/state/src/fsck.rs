@@ -283,7 +283,9 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     let snapshot = of.snapshots.get(&origin.generation);
     let snapshot = snapshot.or_else(|| of.kept.get(&origin.generation));
     let complete = snapshot.is_some_and(|s| s.state == SnapshotState::Complete);
-    found.unless(complete, || {
+    // A restored metad may learn that the snapshot and its clones were deleted after the backup.
+    let is_gone = snapshot.is_none() && clone.phase == Phase::Deleting;
+    found.unless(complete || is_gone && state.level() >= Level(13), || {
         format!("clone {name}: what it begins with is no complete snapshot")
     });
     let beside = |(seat, store, nsid): (u16, StoreId, Nsid)| {

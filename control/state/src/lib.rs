@@ -23,7 +23,7 @@ mod sequence;
 pub mod table;
 mod wire;
 
-pub use apply::{Woken, apply, apply_and_wake, check_labels_of, check_name};
+pub use apply::{Woken, apply, apply_and_wake, apply_restore, check_labels_of, check_name};
 pub use command::{
     AttachGrant, Change, ClientId, Command, Copies, Envelope, EventRecord, NewHost, NewServer,
     NewSpaceLimits, NewStore, NewVolume, Reply, RollbackFate, ScheduleEvent, SliceAddress,

@@ -67,6 +67,9 @@ pub const VOLUME_BYTES_MIN: u64 = 4 * 1024 * 1024;
 pub const VOLUME_BYTES_MAX: u64 = 1 << 50;
 /// Namespace ids left out after a restore: more than can have been minted since the backup.
 pub const NSIDS_SKIPPED: u32 = 1 << 20;
+/// How long after a restore of metad no timer deletes what existed before it, in seconds. The operator needs the time
+/// to repeat lost commands, even if the restore happens before a holiday.
+pub const RESTORE_HOLD_S: u64 = 7 * 24 * 3600;
 /// Thin promises a store may make, in percent of its size, unless the cluster says otherwise.
 pub const OVERCOMMIT_PERCENT_DEFAULT: u32 = 250;
 /// What an operator may choose for it. Above a hundredfold a promise means nothing.

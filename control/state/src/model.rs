@@ -88,6 +88,9 @@ pub struct Cluster {
     /// The named schedules, by name.
     #[serde(with = "Since::<13>")]
     pub schedules: BTreeMap<String, Schedule>,
+    /// When the current lineage began with a restore; 0 in the first lineage. Read it with [`State::restored_unix_ms`].
+    #[serde(with = "Since::<13>")]
+    pub restored_unix_ms: u64,
 }
 
 /// What is wanted of a member of metad.
@@ -533,6 +536,12 @@ impl Volume {
         self.trash.is_some() || self.retired
     }
 
+    /// Whether metad was restored and still has to learn the volume's state from its stores. An open-access volume has
+    /// one replica and no snapshots, so it is never verified and never waits for that.
+    pub const fn awaits_verification(&self) -> bool {
+        !self.verified && !self.open_access
+    }
+
     /// The host that has the volume attached or has been asked to attach it.
     pub fn user(&self) -> Option<HostId> {
         self.attachment.map(|held| held.host).or(self.desired)
@@ -708,6 +717,19 @@ impl State {
     /// The cluster's level; the first one before it has an identity.
     pub fn level(&self) -> Level {
         self.cluster.as_ref().map_or(Level::FIRST, |c| c.level)
+    }
+
+    /// When metad was last restored; 0 if it never was. Below level 13 the time is known only while the event log
+    /// still has the event.
+    pub fn restored_unix_ms(&self) -> u64 {
+        match &self.cluster {
+            Some(cluster) if cluster.lineage > 1 && cluster.level < Level(13) => {
+                let began = self.events.iter().rfind(|e| e.kind == "LineageBegan");
+                began.map_or(0, |event| event.at_unix_ms)
+            }
+            Some(cluster) => cluster.restored_unix_ms,
+            None => 0,
+        }
     }
 
     /// The volume of a name; one that is deleted only if no other has the name.

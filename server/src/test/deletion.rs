@@ -72,6 +72,7 @@ impl Deletion {
                     SliceEnd::Made {
                         incomplete,
                         arriving,
+                        size_blocks: spec.size_blocks,
                     },
                 )
             } else {

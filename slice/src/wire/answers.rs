@@ -108,7 +108,8 @@ impl Field for SliceFacts {
         self.tick.put(to);
         self.snapshot_count.put(to);
         self.life.put(to);
-        [0; 44].put(to);
+        self.size_blocks.put(to);
+        [0; 36].put(to);
     }
 
     fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
@@ -127,8 +128,9 @@ impl Field for SliceFacts {
             tick: Field::take(from)?,
             snapshot_count: Field::take(from)?,
             life: Field::take(from)?,
+            size_blocks: Field::take(from)?,
         };
-        <[u8; 44]>::take(from)?;
+        <[u8; 36]>::take(from)?;
         Ok(facts)
     }
 }

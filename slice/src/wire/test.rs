@@ -210,12 +210,14 @@ fn answers_have_these_bytes() {
         tick: WriteTick(0x0708_090a_0b0c),
         snapshot_count: 2,
         life: Life(0x0809),
+        size_blocks: 0x090a,
     };
     let facts_bytes = "0200030000000000020100000000000003020000000000000403000000000000\
         0504000000000000050000000000000007000000000000000900000\
         0ffffffff0c0b0a0908070000020000000908000000000000"
         .to_owned()
-        + &"00".repeat(44);
+        + "0a09000000000000"
+        + &"00".repeat(36);
     let regions = || [4, 70_000].map(RegionIndex).into_iter().collect();
     let regions_bytes = "3a300000020000000000000001000000180000001a00000004007011";
     let found = Presence {

@@ -75,6 +75,7 @@ impl SliceState {
             tick: self.tick,
             snapshot_count: self.snapshot_count,
             life: self.life,
+            size_blocks: self.spec.size_blocks,
         }
     }
 }

@@ -244,6 +244,7 @@ impl Hosting {
                     | AttachFault::MembersAway(_)
                     | AttachFault::Membership
                     | AttachFault::MetadBehind
+                    | AttachFault::Grown(_)
                     | AttachFault::DataLost => {
                         Ending::Failed(explain_attach(volume, why, &stores_needed))
                     }

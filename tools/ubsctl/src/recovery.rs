@@ -2,8 +2,11 @@
 
 use crate::doctor::{Finding, Level};
 use crate::explain::Matter;
+use crate::output::time;
 use crate::survey::Survey;
 use control_api::{MemberView, VolumeView};
+use control_state::Trash;
+use control_state::limits::RESTORE_HOLD_S;
 use shardmap::units::StoreId;
 use std::collections::BTreeMap;
 
@@ -92,6 +95,36 @@ pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
     Some(Finding::new(level, "recovery", found, numbered.join("\n")))
 }
 
+/// The deletions that the last restore of metad has postponed, so that the operator can repeat lost commands in time.
+pub(crate) fn postponed_deletions(seen: &Survey) -> Vec<Finding> {
+    let restored = seen.cluster.restored_unix_ms;
+    let in_trash = seen.volumes.iter().filter_map(|v| {
+        let was_in_backup = |trash: &Trash| restored > 0 && trash.since_unix_ms <= restored;
+        let trash = v.trash.filter(was_in_backup)?;
+        let (name, until) = (&v.name, time(trash.until_unix_ms));
+        let found = format!(
+            "volume {name} was deleted when the metadata backup was made, but may have been restored and used since; \
+             it is kept at least until {until}"
+        );
+        let remedy = format!(
+            "keep it with `ubsctl volume restore {name}`, or remove it with `ubsctl volume delete {} --now`",
+            v.id
+        );
+        Some(Finding::new(Level::Warning, "recovery", found, remedy))
+    });
+    let mut tasks = seen.schedules.tasks.iter();
+    let is_held = tasks.any(|task| task.keep_before_unix_ms > 0 && !task.retention.keeps_all());
+    let retention = is_held.then(|| {
+        let until = time(restored + RESTORE_HOLD_S * 1000);
+        let found = format!(
+            "until {until}, schedules delete no snapshot or backup from before the restore of metad"
+        );
+        let remedy = "check `ubsctl schedule ls`, and repeat changes that were made after the metadata backup";
+        Finding::new(Level::Hint, "recovery", found, remedy)
+    });
+    in_trash.chain(retention).collect()
+}
+
 /// Stores first: hosts need them, too.
 fn by_obstacle(doubtful: &[&VolumeView]) -> Vec<String> {
     let mut stores: BTreeMap<(StoreId, &str), Vec<&str>> = BTreeMap::new();
@@ -136,6 +169,23 @@ mod test {
     use crate::explain::test::volume;
     use control_api::{ClusterView, Resilvers, VolumeDoubt};
 
+    fn survey(volumes: Vec<VolumeView>) -> Survey {
+        Survey {
+            cluster: ClusterView {
+                lineage: 8,
+                ..ClusterView::default()
+            },
+            members: Vec::new(),
+            servers: Vec::new(),
+            stores: Vec::new(),
+            hosts: Vec::new(),
+            volumes,
+            resilvers: Resilvers::default(),
+            schedules: backup::schedule::Observation::default(),
+            events: Vec::new(),
+        }
+    }
+
     #[test]
     fn all_that_is_missing_after_a_recovery_is_listed_in_order() {
         let named = |name: &str, awaited: &[u32], users: &[&str]| {
@@ -156,24 +206,12 @@ mod test {
             role: role.into(),
             note: "is to take part: start it".into(),
         };
-        let mut seen = Survey {
-            cluster: ClusterView {
-                lineage: 8,
-                ..ClusterView::default()
-            },
-            members: vec![member(1, "leader"), member(2, "waiting")],
-            servers: Vec::new(),
-            stores: Vec::new(),
-            hosts: Vec::new(),
-            volumes: vec![
-                named("a", &[3], &["h"]),
-                named("b", &[3], &[]),
-                named("c", &[], &[]),
-            ],
-            resilvers: Resilvers::default(),
-            schedules: backup::schedule::Observation::default(),
-            events: Vec::new(),
-        };
+        let mut seen = survey(vec![
+            named("a", &[3], &["h"]),
+            named("b", &[3], &[]),
+            named("c", &[], &[]),
+        ]);
+        seen.members = vec![member(1, "leader"), member(2, "waiting")];
         let found = finding(&seen).unwrap();
         assert_eq!(found.level, Level::Warning);
         assert!(
@@ -191,5 +229,27 @@ mod test {
         assert_eq!(finding(&seen).unwrap().level, Level::Hint);
         seen.volumes.clear();
         assert_eq!(finding(&seen), None);
+    }
+
+    #[test]
+    fn only_volumes_that_were_in_the_trash_before_the_restore_are_listed() {
+        let deleted = |name: &str, since_unix_ms| VolumeView {
+            name: name.into(),
+            trash: Some(Trash {
+                since_unix_ms,
+                until_unix_ms: 9_000,
+            }),
+            ..volume([true; 3])
+        };
+        let mut seen = survey(vec![
+            deleted("before", 1_000),
+            deleted("after", 3_000),
+            volume([true; 3]),
+        ]);
+        assert_eq!(postponed_deletions(&seen), []);
+        seen.cluster.restored_unix_ms = 2_000;
+        let found = postponed_deletions(&seen);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].remedy.contains("`ubsctl volume restore before`"));
     }
 }

@@ -317,6 +317,13 @@ pub enum AttachFault {
          history"
     )]
     MetadBehind,
+    /// The slices have this many blocks, which is more than a restored metad granted (rule T12).
+    #[error(
+        "the volume was grown to {} bytes after the backup that metad was restored from; it is attached again at \
+         that size. If this repeats, run `ubsctl upgrade finish`",
+        .0 * u64::from(shardmap::units::BLOCK_BYTES)
+    )]
+    Grown(u64),
     /// What is above the volume has outlived our predecessor, and no in-sync store of some shard is
     /// sure to hold all that was acknowledged.
     #[error("every in-sync store of a shard restarted and may have lost unflushed writes")]

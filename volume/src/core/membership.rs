@@ -9,8 +9,8 @@ mod verify;
 use super::layout::Layout;
 use super::replicas::Eviction;
 use super::{
-    CommandId, Effect, FailReason, Grant, Members, Position, Replicator, RequestId, SliceFacts,
-    Stamp, Step, Timer, TraceEvent, Verdict,
+    AttachFault, CommandId, Effect, FailReason, Grant, Members, Position, Replicator, RequestId,
+    SliceFacts, Stamp, Step, Timer, TraceEvent, Verdict,
 };
 use shardmap::canary::{Mechanism, stands};
 use shardmap::grant::Found;
@@ -41,6 +41,8 @@ pub(super) struct Membership {
     stamping: Members,
     /// See [`Grant::verified`].
     verified: bool,
+    /// See [`Found::size_blocks`].
+    found_size_blocks: u64,
     /// See [`Grant::given_up`].
     given_up: Members,
     /// Members whose failure has been noticed, and the first command that was sent after that: answers to
@@ -224,6 +226,7 @@ impl Replicator {
                 found: Found {
                     seq: found,
                     generations: self.snapshots.found().clone(),
+                    size_blocks: self.membership.found_size_blocks,
                 },
                 isr,
             },
@@ -253,6 +256,11 @@ impl Replicator {
             return; // an answer to an earlier sending of a request that is settled
         };
         match verdict {
+            // The grant is too small. Below level 13 metad refuses the request, and the storageds grow the volume.
+            Verdict::Committed { .. } | Verdict::Unknown if membership.found_size_blocks > 0 => {
+                let grown = AttachFault::Grown(membership.found_size_blocks);
+                self.end_attach(grown, step);
+            }
             Verdict::Committed { seq, isr } if pending.found.is_some() => {
                 self.on_verified(seq, isr, step);
             }

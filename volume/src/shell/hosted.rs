@@ -375,6 +375,7 @@ impl Hosted {
             | AttachFault::MembersAway(_)
             | AttachFault::Membership
             | AttachFault::MetadBehind
+            | AttachFault::Grown(_)
             | AttachFault::DataLost
             | AttachFault::Detached => BTreeSet::new(),
         }

@@ -21,6 +21,8 @@ pub struct Policy {
     pub zone: TimeZone,
     /// Items dated after this time were made while a clock was wrong. They are kept, and use no slot of a calendar tier.
     pub now_unix_ms: u64,
+    /// Items dated before this time are kept; see [`Task::keep_before_unix_ms`](super::Task::keep_before_unix_ms).
+    pub keep_before_unix_ms: u64,
 }
 
 /// Identifies the period of a tier that contains a time.
@@ -30,7 +32,8 @@ impl Policy {
     /// Takes the creation times of the items in the order in which they were made, and returns for each whether it
     /// is kept. The last item is always kept.
     pub fn keeps(&self, created_unix_ms: &[u64]) -> Vec<bool> {
-        let mut kept = vec![self.retention.keeps_all(); created_unix_ms.len()];
+        let is_held = |at: &u64| self.retention.keeps_all() || *at < self.keep_before_unix_ms;
+        let mut kept: Vec<bool> = created_unix_ms.iter().map(is_held).collect();
         let last = self.retention.last.max(1) as usize;
         kept.iter_mut()
             .rev()
@@ -91,6 +94,7 @@ mod test {
             retention,
             zone,
             now_unix_ms,
+            keep_before_unix_ms: 0,
         }
         .keeps(times);
         let all = times.iter().zip(keeps);

@@ -3,6 +3,7 @@
 
 use super::calendar::{next_after, zoned};
 use control_api::{BackupView, SchedulesView, VolumeView};
+use control_state::limits::RESTORE_HOLD_S;
 use control_state::{
     Retention, RunRecord, Schedule, ScheduleAction, Selector, Timing, unnamed_schedule,
 };
@@ -27,6 +28,9 @@ pub struct Task {
     /// The name of the schedule's time zone, if this machine does not know it.
     pub unknown_zone: Option<String>,
     pub retention: Retention,
+    /// A restored metad may have lost a command that lengthened the retention or deleted the schedule. So for
+    /// [`RESTORE_HOLD_S`] this is the time of the restore, and retention keeps everything older. Otherwise it is 0.
+    pub keep_before_unix_ms: u64,
     pub paused: bool,
     pub record: RunRecord,
     /// Whether metad grants leases on runs and records their outcome, as it does from level 13 on.
@@ -53,6 +57,12 @@ pub fn tasks(
         }
         let unnamed = volume.backups.iter().filter(|backups| backups.every_s > 0);
         all.extend(unnamed.map(|backups| Task::unnamed(volume, backups, schedules)));
+    }
+    let restored = schedules.restored_unix_ms;
+    if schedules.now_unix_ms < restored.saturating_add(RESTORE_HOLD_S * 1000) {
+        for task in &mut all {
+            task.keep_before_unix_ms = restored;
+        }
     }
     all
 }
@@ -83,6 +93,7 @@ impl Task {
             zone: zone.cloned().unwrap_or(TimeZone::UTC),
             unknown_zone: zone.is_none().then(|| schedule.time_zone.clone()),
             retention: schedule.retention,
+            keep_before_unix_ms: 0,
             paused: schedule.paused,
             record: record.clone(),
             is_leased: true,
@@ -117,6 +128,7 @@ impl Task {
                 last: backups.keep,
                 ..Retention::default()
             },
+            keep_before_unix_ms: 0,
             paused: false,
             record,
             is_leased,

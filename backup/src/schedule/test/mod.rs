@@ -288,6 +288,31 @@ fn single_passes_do_not_always_begin_with_the_volumes_that_failed() {
     assert_eq!(world.statuses(), vec![("Failed".into(), true); 4]);
 }
 
+/// metad may have lost a command that lengthened the retention.
+#[test]
+fn retention_spares_what_is_older_than_a_restore_of_metad_for_a_week() {
+    let world = World::new(1, Level::NEWEST, 1);
+    for (name, bucket) in [("local", None), ("remote", Some("site"))] {
+        world.create(schedule(name, bucket, Timing::Every(86_400), last(2)));
+    }
+    let counts = || {
+        let mut snapshots = world.snapshots(id(1));
+        snapshots.retain(|s| s.name.starts_with("local-"));
+        let backups = world.backups_of(id(1), "site");
+        (
+            snapshots.len(),
+            backups.iter().filter(|b| !b.deleted).count(),
+        )
+    };
+    world.run_for(72 * HOUR + 30 * MINUTE);
+    assert_eq!(counts(), (2, 2));
+    world.note_restore();
+    world.run_for(6 * 24 * HOUR);
+    assert_eq!(counts(), (4, 4), "two from before, and two new ones");
+    world.run_for(2 * 24 * HOUR);
+    assert_eq!(counts(), (2, 2));
+}
+
 #[test]
 fn retention_deletes_only_what_its_own_schedule_made() {
     let world = World::new(1, Level::NEWEST, 1);

@@ -129,6 +129,13 @@ impl World {
         self.apply(Command::ChangeVolume { volume, change })
     }
 
+    /// Records a restore of metad at this moment, after which all volumes were verified.
+    pub(super) fn note_restore(&self) {
+        let now = self.leader_unix_ms();
+        let mut state = self.state.borrow_mut();
+        state.cluster.as_mut().unwrap().restored_unix_ms = now;
+    }
+
     /// Creates and completes a snapshot.
     pub(super) fn snapshot(
         &self,
@@ -193,6 +200,7 @@ impl World {
             level: state.level(),
             now_unix_ms: self.leader_unix_ms(),
             list: state.schedules().cloned().collect(),
+            restored_unix_ms: state.restored_unix_ms(),
         };
         let find_zone = |name: &str| match name {
             "UTC" => Some(TimeZone::UTC),

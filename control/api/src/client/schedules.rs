@@ -62,14 +62,15 @@ impl MetadClient {
 
     /// The named schedules and the leader's clock. Below level 13 the list is empty and the clock is this machine's.
     pub async fn schedules(&self) -> Result<SchedulesView, MetadError> {
-        let level = self.cluster().await?.level;
-        if level >= Level(13) {
+        let cluster = self.cluster().await?;
+        if cluster.level >= Level(13) {
             return self.look(Question::Schedules).await;
         }
         Ok(SchedulesView {
-            level,
+            level: cluster.level,
             now_unix_ms: unix_ms(),
             list: Vec::new(),
+            restored_unix_ms: cluster.restored_unix_ms,
         })
     }
 }

@@ -9,7 +9,7 @@ use super::machine::{Meta, SnapshotStore, open_state};
 use super::record::{self, Kind};
 use control_api::wall_clock::unix_ms;
 use control_leader::members::lineage_after;
-use control_state::{ClientId, Command, Envelope, Reply, State, apply};
+use control_state::{ClientId, Command, Envelope, Reply, State, apply_restore};
 use openraft::{BasicNode, Membership, SnapshotMeta, StoredMembership};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -82,7 +82,7 @@ impl History {
             command: Command::BeginLineage { lineage },
         };
         let last = self.last;
-        if let (Reply::Refused(refusal), _) = apply(&mut self.state, last.index, begin) {
+        if let (Reply::Refused(refusal), _) = apply_restore(&mut self.state, last.index, begin) {
             return Err(io::Error::other(refusal.to_string()));
         }
         let node = BTreeMap::from([(id, BasicNode::new(address))]);
@@ -111,6 +111,7 @@ impl History {
 mod test {
     use super::*;
     use control_leader::members::SEATS;
+    use control_state::apply;
     use openraft::CommittedLeaderId;
 
     fn history() -> History {

@@ -35,6 +35,7 @@ fn schedules(view: &LeaderView<'_>) -> Answer {
         level: view.state.level(),
         now_unix_ms: unix_ms(),
         list: view.state.schedules().cloned().collect(),
+        restored_unix_ms: view.state.restored_unix_ms(),
     })
 }
 
@@ -327,6 +328,7 @@ impl Node {
             applied_index: view.state.applied_index,
             members: self.status().members,
             space: view.state.space_limits(),
+            restored_unix_ms: view.state.restored_unix_ms(),
         })
     }
 

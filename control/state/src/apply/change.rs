@@ -129,11 +129,12 @@ impl Step<'_> {
         check_keep(keep_s)?;
         self.may_delete(id, with_snapshots, Deletion::ToTrash)?;
         let trash = self.kept_for(keep_s);
+        let may_have_data = self.is_outdated(id);
         let volume = self.volume(id)?;
         if volume.is_deleted() {
             return Ok(Reply::Done);
         }
-        if volume.origin.is_some() || volume.phase == Phase::Creating {
+        if volume.origin.is_some() || volume.phase == Phase::Creating && !may_have_data {
             return self.delete_volume(id, with_snapshots); // there is nothing to keep
         }
         if volume.phase != Phase::Ready {
@@ -180,7 +181,10 @@ impl Step<'_> {
 
     fn retire(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
         let cluster = self.state.cluster.as_ref();
-        let keep_s = cluster.map_or(0, |cluster| cluster.space.keep_deleted_s);
+        let mut keep_s = cluster.map_or(0, |cluster| cluster.space.keep_deleted_s);
+        if self.is_outdated(id) {
+            keep_s = keep_s.max(limits::RESTORE_HOLD_S); // the stores may have snapshots that are still needed
+        }
         let volume = self.not_attached(id)?;
         if volume.is_deleted() {
             return Ok(Reply::Done);
@@ -210,8 +214,10 @@ impl Step<'_> {
         {
             return;
         }
+        let is_outdated = self.is_outdated(id);
         let volume = self.state.volumes.get_mut(&id).expect("just read");
-        if volume.trash.is_some_and(|trash| trash.until_unix_ms > now) {
+        let stays = |trash: Trash| trash.until_unix_ms > now || is_outdated;
+        if volume.trash.is_some_and(stays) {
             volume.retired = false;
         } else {
             self.begin_deletion(id);

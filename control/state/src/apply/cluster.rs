@@ -36,6 +36,7 @@ impl Step<'_> {
             space,
             members: BTreeMap::new(),
             schedules: BTreeMap::new(),
+            restored_unix_ms: 0,
         });
         self.say(Change::ClusterInitialised);
         Ok(Reply::Done)

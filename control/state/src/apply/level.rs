@@ -42,10 +42,14 @@ impl Step<'_> {
                 "bring them back with the newer release, or delete the volume",
             ));
         }
+        let restored_unix_ms = self.state.restored_unix_ms();
         let cluster = self.state.cluster.as_mut();
         let cluster = cluster.expect("checked by the caller");
         cluster.level = level;
         cluster.space.reach(now, level);
+        if level == Level(13) {
+            cluster.restored_unix_ms = restored_unix_ms;
+        }
         self.say(Change::LevelRaised(level));
         if level == Level(13) {
             self.adopt_backup_snapshots();

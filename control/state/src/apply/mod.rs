@@ -35,6 +35,7 @@ pub(crate) use attach::shard_without;
 pub use cluster::check_labels_of;
 pub(crate) use maintenance::maintenance_of;
 pub use reseat::newcomers;
+pub use restore::apply_restore;
 pub(crate) use volume::no_such_label;
 pub use volume::{place_volume, plan_volume};
 

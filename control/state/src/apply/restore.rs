@@ -3,22 +3,75 @@
 //! A backup may be older than the truth: its in-sync sets may name stores that were removed later
 //! and miss what was acknowledged since. Every membership was stamped on all of its members before
 //! anything was acknowledged under it, so the stores know better (rule T2). They also know
-//! the snapshots, but not what their users called them.
+//! the snapshots, but not what their users called them, and the size.
+//!
+//! Any command after the backup may have been lost, so the restored state alone is never a reason to delete data.
 
-use super::super::command::{Change, Reply, SnapshotFate};
+mod dependents;
+mod protect;
+mod size;
+
+use super::super::command::{Change, Envelope, Reply, SnapshotFate};
 use super::super::limits::NSIDS_SKIPPED;
-use super::super::model::{Content, Origin, Snapshot};
+use super::super::model::{Content, Origin, Snapshot, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::super::table::Table;
-use super::Step;
 use super::attach::{no_stranger, shard_without};
+use super::{Step, apply};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::Found;
+use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, MembershipSeq, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
+/// Applies `BeginLineage` to a state that was read from a backup, and that becomes the snapshot of a new log.
+///
+/// The behaviour of the command is frozen below level 13. No member replays this step, so it can protect the data of
+/// such a cluster as well; the result is a state that those levels allow.
+pub fn apply_restore(state: &mut State, index: u64, begin: Envelope) -> (Reply, Vec<Change>) {
+    if state.level() < Level(13) {
+        protect::from_deletion(state, begin.at_unix_ms);
+    }
+    apply(state, index, begin)
+}
+
+/// An unused name for a snapshot whose original name or purpose is not known.
+fn restored_name(volume: &Volume, generation: Generation) -> String {
+    let mut names = (0..).map(|n| match n {
+        0 => format!("restored-{}", generation.0),
+        n => format!("restored-{}-{n}", generation.0),
+    });
+    let name = names.find(|name| volume.snapshot_named(name).is_none());
+    name.expect("fewer snapshots than numbers")
+}
+
 impl Step<'_> {
+    /// Whether the stores may know more about the volume than its record says. Always false below level 13, where the
+    /// commands that ask this keep their old behaviour.
+    pub(super) fn is_outdated(&self, id: VolumeId) -> bool {
+        let volume = self.state.volumes.get(&id);
+        self.state.level() >= Level(13) && volume.is_some_and(Volume::awaits_verification)
+    }
+
+    /// Refuses to assume that a volume has no snapshots before its stores have confirmed it.
+    pub(super) fn knows_all_snapshots(&self, id: VolumeId) -> Result<(), Refusal> {
+        if !self.is_outdated(id) {
+            return Ok(());
+        }
+        let name = self.state.volume_name(id);
+        Err(Refusal::new(
+            RefusalCode::NotReady,
+            format!(
+                "volume {name} has not been verified since metad was restored, and may have snapshots that would be \
+                 deleted with it"
+            ),
+            format!(
+                "wait until it is verified, or run `ubsctl volume delete {name} --with-snapshots`"
+            ),
+        ))
+    }
+
     pub(super) fn begin_lineage(&mut self, lineage: u16) -> Result<Reply, Refusal> {
         let cluster = self.state.cluster.as_mut().expect("checked by dispatch");
         let floor = Epoch::new(lineage, 0).filter(|_| lineage > cluster.lineage);
@@ -32,6 +85,10 @@ impl Step<'_> {
         cluster.lineage = lineage;
         // One member is left, and configurations say who joins it. Nobody comes back in a life of the lost history.
         cluster.members.clear();
+        if cluster.level >= Level(13) {
+            cluster.restored_unix_ms = self.at_unix_ms;
+            protect::from_deletion(self.state, self.at_unix_ms);
+        }
         for volume in self.state.volumes.values_mut() {
             volume.epoch = volume.epoch.max(floor);
             volume.attachment = None;
@@ -112,6 +169,9 @@ impl Step<'_> {
                 "restore metad from a newer backup",
             ));
         }
+        if found.size_blocks > 0 {
+            size::check(&volume.name, found.size_blocks)?;
+        }
         volume.seq = new_seq;
         volume.isr.clone_from(&isr);
         volume.verified = true;
@@ -120,6 +180,7 @@ impl Step<'_> {
         volume.coming = &volume.coming - &volume.isr;
         self.adopt_generations(id, &generations);
         self.in_sync_slices_are_there(id);
+        self.adopt_size(id, found.size_blocks);
         let isr = isr.into_iter().collect();
         let seq = new_seq;
         self.wake_stores(id);
@@ -135,10 +196,14 @@ impl Step<'_> {
 
 impl Step<'_> {
     /// The volume has these generations. Snapshots that were made since the backup get a name, those that were
-    /// deleted go; one that clones show stays.
+    /// deleted go. Below level 13, one that clones show stays.
     fn adopt_generations(&mut self, id: VolumeId, generations: &VolumeGenerations) {
         let volume = self.state.volumes.get_mut(&id).expect("just verified");
         volume.head = generations.head;
+        if self.state.level() >= Level(13) {
+            self.drop_deleted_snapshots(id, generations);
+        }
+        let volume = &self.state.volumes[&id];
         let known: Vec<_> = volume.snapshots.keys().copied().collect();
         for (generation, state) in &generations.snapshots {
             self.adopt_snapshot(id, *generation, *state);
@@ -171,12 +236,7 @@ impl Step<'_> {
             return;
         }
         let Some(known) = volume.snapshots.get(&generation) else {
-            let mut names = (0..).map(|n| match n {
-                0 => format!("restored-{}", generation.0),
-                n => format!("restored-{}-{n}", generation.0),
-            });
-            let name = names.find(|name| volume.snapshot_named(name).is_none());
-            let name = name.expect("fewer snapshots than numbers");
+            let name = restored_name(volume, generation);
             let snapshot = Snapshot {
                 name: name.clone(),
                 created_unix_ms,

@@ -473,6 +473,9 @@ impl Step<'_> {
                 ),
             ));
         }
+        if !with_snapshots && deletion == Deletion::Final {
+            self.knows_all_snapshots(id)?;
+        }
         not_shown(self.state, id, None)?;
         has_no_clones(self.state, id, deletion)
     }

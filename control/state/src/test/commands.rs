@@ -38,10 +38,12 @@ fn any_generations() -> impl Strategy<Value = VolumeGenerations> {
 /// What follows a restore of metad.
 fn any_restore() -> impl Strategy<Value = Command> {
     let vol = (0u8..4).prop_map(|i| VolumeId([i; 16]));
-    let found = (0u64..9, any_generations());
-    let found = found.prop_map(|(seq, generations)| Found {
+    let size = prop_oneof![Just(0), Just(0), 1u64..1 << 20, any::<u64>()];
+    let found = (0u64..9, any_generations(), size);
+    let found = found.prop_map(|(seq, generations, size_blocks)| Found {
         seq: MembershipSeq(seq),
         generations,
+        size_blocks,
     });
     let verify = (vol, any_epoch(), 0u64..6, found, any_isr());
     let verify = verify.prop_map(

@@ -161,6 +161,7 @@ impl Recorder {
         }
         if !volume.verified {
             let found = shardmap::grant::Found {
+                size_blocks: 0,
                 seq: volume.seq,
                 generations: volume.generations(),
             };

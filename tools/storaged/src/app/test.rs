@@ -138,6 +138,7 @@ impl Rig {
 const WHOLE: SliceEnd = SliceEnd::Made {
     incomplete: false,
     arriving: false,
+    size_blocks: 1024,
 };
 
 #[test]

@@ -21,8 +21,15 @@ impl Slices {
             // Moves bring it about as often as lost disks, of which metad tells.
             tracing::info!(nsid = %spec.nsid, volume = %spec.volume, "the slice is not here yet, or not any more: made, to be resilvered");
         }
+        let store = self.stores[index].as_ref();
+        let existing = store.and_then(|store| store.slice(spec.nsid));
+        let size_blocks = existing.map_or(0, |slice| slice.spec.size_blocks);
+        let size_blocks = size_blocks.max(spec.size_blocks);
         let create = LocalOp::Create {
-            spec,
+            spec: SliceSpec {
+                size_blocks,
+                ..spec
+            },
             incomplete: confirmed,
         };
         self.submit_local(io, index, (id, spec.nsid), create);
@@ -60,6 +67,7 @@ impl Slices {
             SliceEnd::Made {
                 incomplete: slice.is_some_and(|s| s.incomplete),
                 arriving: slice.is_some_and(|s| s.spec.arriving),
+                size_blocks: slice.map_or(0, |s| s.spec.size_blocks),
             }
         };
         self.publish(index);

@@ -161,6 +161,7 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
     let mut found: Vec<Finding> = servers.filter_map(|s| server(s, is_empty(s))).collect();
     found.push(servers_at_all(&seen.servers));
     found.extend(recovery::finding(seen));
+    found.extend(recovery::postponed_deletions(seen));
     found.extend(unfinished_upgrade(seen.cluster.level));
     let mark = seen.cluster.space.high_water_percent;
     found.extend(seen.stores.iter().filter_map(|s| store(s, mark)));

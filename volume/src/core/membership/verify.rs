@@ -6,7 +6,7 @@
 //! newer stamp, so it is no answer. Only people can say that a store will never answer: then the newest membership that
 //! the others know of counts, without it.
 //!
-//! They know the snapshots as well: those that were made or deleted since the backup.
+//! They know the snapshots as well: those that were made or deleted since the backup. They also know the size (rule T12).
 
 use crate::core::{AttachFault, Members, Phase, Replicator, Step, TraceEvent};
 use shardmap::canary::{Mechanism, stands};
@@ -85,8 +85,18 @@ impl Replicator {
         if !self.find_generations(isr) {
             return self.end_attach(AttachFault::MetadBehind, step);
         }
+        self.membership.found_size_blocks = self.grown_size(isr).unwrap_or(0);
         self.membership.ask(isr, Some(found));
         self.repeat_request(step);
+    }
+
+    /// The size that all members have, if it exceeds the granted size. A volume gets a new size only after all its
+    /// slices have grown, so no host has written beyond the smallest one.
+    fn grown_size(&self, isr: Members) -> Option<u64> {
+        let sizes = isr.iter().map(|at| self.replicas[at].facts().size_blocks);
+        let smallest = sizes.filter(|size| *size > 0).min()?;
+        let has_grown = smallest > self.layout.map().size_blocks;
+        (has_grown && stands(Mechanism::RestoredSize)).then_some(smallest)
     }
 
     /// The membership is recorded as the newest one; the attach goes on with it.

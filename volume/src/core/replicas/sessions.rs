@@ -123,6 +123,10 @@ impl Replicator {
             // The slice was opened in one life and described in another: ask again.
             return self.end_session(at, step);
         }
+        if (1..self.layout.map().size_blocks).contains(&facts.size_blocks) {
+            // It missed a growth that a restored metad took from the other slices. Its storaged will grow it.
+            return self.give_up_on(at, step);
+        }
         replica.facts = facts;
         let in_sync = self.membership.ack_set().has(at);
         if in_sync && facts.incomplete && stands(Mechanism::Incomplete) {

@@ -7,7 +7,7 @@ use super::script::{
 };
 use crate::core::{
     Answer, AttachFault, Command, Effect, Event, FailReason, Fault, Grant, HostFault, HostWhat,
-    Members, RequestId, Timer, TraceEvent,
+    Members, RequestId, Timer, TraceEvent, Verdict,
 };
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::grant::Found;
@@ -200,8 +200,47 @@ fn verify(found_seq: u64, isr: &[usize]) -> Effect {
         found: Found {
             seq: MembershipSeq(found_seq),
             generations: VolumeGenerations::default(),
+            size_blocks: 0,
         },
         isr: members(isr),
+    }
+}
+
+#[test]
+fn a_volume_that_grew_after_the_backup_is_not_served_at_its_old_size() {
+    let committed = Verdict::Committed {
+        seq: MembershipSeq(2 << 48),
+        isr: members(&[0, 1]),
+    };
+    for verdict in [committed, Verdict::Unknown] {
+        let mut script = restored(3, &[(4, &[0, 1]), (4, &[0, 1]), (3, &[0, 1, 2])]);
+        let old = grant(3, 1).map.size_blocks;
+        for (told, size) in script.told.iter_mut().zip([3 * old, 2 * old, old]) {
+            told.size_blocks = size;
+        }
+        script.open(0);
+        script.open(1);
+        let asked = script.open(2);
+        let [Effect::AskVerify { found, .. }] = &asked[..] else {
+            panic!("{asked:?}")
+        };
+        assert_eq!(found.size_blocks, 2 * old, "of the smallest member");
+        let request = RequestId(0);
+        assert_eq!(
+            script.step(Event::Metad { request, verdict }),
+            [Effect::AttachFailed(AttachFault::Grown(2 * old))]
+        );
+    }
+}
+
+#[test]
+fn a_slice_that_is_smaller_than_its_volume_gets_no_session() {
+    for (missing_blocks, is_open) in [(0, true), (1, false)] {
+        let mut script = Script::new(2);
+        script.told[1].size_blocks = grant(2, 1).map.size_blocks - missing_blocks;
+        script.step(Event::Start);
+        script.open(1);
+        assert_eq!(script.machine.replicas[at(1)].is_open(), is_open);
     }
 }
 

@@ -22,6 +22,8 @@ pub(super) struct Told {
     pub(super) incarnation: u64,
     pub(super) stamp: (u64, Members),
     pub(super) incomplete: bool,
+    /// 0: the store does not report it.
+    pub(super) size_blocks: u64,
     pub(super) marks: Vec<u32>,
     /// For reads of presence.
     pub(super) present: Vec<BlockRange>,
@@ -207,6 +209,7 @@ impl Script {
             incarnation: 1,
             stamp: (0, Members::EMPTY),
             incomplete: false,
+            size_blocks: 0,
             marks: Vec::new(),
             present: Vec::new(),
             generations: VolumeGenerations::default(),
@@ -395,6 +398,7 @@ impl Told {
             mark_count: u32::try_from(self.marks.len()).unwrap(),
             head: self.generations.head,
             snapshot_count: u32::try_from(self.generations.snapshots.len()).unwrap(),
+            size_blocks: self.size_blocks,
             ..SliceFacts::default()
         }
     }

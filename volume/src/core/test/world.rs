@@ -635,6 +635,7 @@ impl World {
             | AttachFault::Forgotten(_)
             | AttachFault::Membership
             | AttachFault::MetadBehind
+            | AttachFault::Grown(_)
             | AttachFault::MembersAway(_)
             | AttachFault::Detached => {}
         }

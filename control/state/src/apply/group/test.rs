@@ -109,11 +109,10 @@ fn what_is_begun_of_an_abandoned_group_is_brought_to_an_end_and_then_goes() {
 #[test]
 fn a_group_ends_with_the_holding_of_a_volume_that_is_not_whole() {
     type End = fn(Epoch) -> Command;
-    let ends: [(&str, End); 4] = [
+    let ends: [(&str, End); 3] = [
         ("restart of the holder", |_| asks::attach(VOL, 1)),
         ("detach", |epoch| Command::Detach { volume: VOL, epoch }),
         ("force", |_| Command::ForceDetach { volume: VOL }),
-        ("restore", |_| Command::BeginLineage { lineage: 2 }),
     ];
     for (what, end) in ends {
         let (mut it, [first, second]) = begun();
@@ -129,8 +128,7 @@ fn a_group_ends_with_the_holding_of_a_volume_that_is_not_whole() {
         it.run(hold(SECOND, second));
         it.run(complete(VOL, first, true));
         it.run(end(first));
-        let lost = what == "restore";
-        assert_eq!(is_abandoned(&it, SECOND), lost, "{what}, but it was whole");
+        assert!(!is_abandoned(&it, SECOND), "{what}, but it was whole");
     }
 }
 

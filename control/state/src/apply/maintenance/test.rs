@@ -239,6 +239,7 @@ fn verify(it: &mut Cluster0, epoch: Epoch) -> Reply {
     let volume = &it.state.volumes[&VOL];
     let seq = volume.seq;
     let found = Found {
+        size_blocks: 0,
         seq,
         generations: volume.generations(),
     };

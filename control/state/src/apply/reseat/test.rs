@@ -693,6 +693,7 @@ fn verify(it: &mut Cluster0, isr: &[u32]) {
         it.state.volumes[&VOL].generations(),
     );
     let found = Found {
+        size_blocks: 0,
         seq: MembershipSeq(seq.0 + 1),
         generations: head,
     };
@@ -721,6 +722,7 @@ fn nothing_of_a_restored_volume_is_removed_before_its_stores_were_asked() {
         set_isr(&mut it, epoch, &[1, 2, 3, 4]);
         set_isr(&mut it, epoch, &[1, 3, 4]);
         it.run(Command::BeginLineage { lineage: 2 });
+        it.run(crate::test::asks::delete(clone, true));
         it.delete(clone);
         assert_eq!(seats(&it), [1, 2, 3, 0, 4]);
         verify(&mut it, &isr);

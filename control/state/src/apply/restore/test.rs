@@ -1,5 +1,7 @@
 //! What holds after a restore from a backup.
 
+mod lost_commands;
+
 use crate::desire::{attachments_of_host, slices_of_server, was_restored_between};
 use crate::test::{Cluster0, VOL, asks, server, stores};
 use crate::{Command, HostId, RefusalCode, Reply, VolumeChange, limits};
@@ -27,6 +29,7 @@ fn verify_with(found: &VolumeGenerations, epoch: Epoch, found_seq: u64, isr: &[u
         epoch,
         seq: MembershipSeq(1),
         found: Found {
+            size_blocks: 0,
             seq: MembershipSeq(found_seq),
             generations: found.clone(),
         },

@@ -193,6 +193,7 @@ fn a_restored_state_drops_nothing_and_makes_nothing_before_it_is_verified() {
         epoch,
         seq: MembershipSeq(1),
         found: Found {
+            size_blocks: 0,
             seq: MembershipSeq(1),
             generations: now(&it),
         },

@@ -1,0 +1,44 @@
+//! Postpones the deletions that a backup has planned, because a lost command may have cancelled them.
+//!
+//! This also runs at levels 11 and 12, so it must produce only states that those levels allow.
+
+use super::restored_name;
+use crate::limits::{RESTORE_HOLD_S, TIME_S_MAX};
+use crate::model::{Phase, State, Trash, Volume};
+use shardmap::canary::{Mechanism, stands};
+
+pub(super) fn from_deletion(state: &mut State, now_unix_ms: u64) {
+    for volume in state.volumes.values_mut() {
+        let is_kept = volume.is_put_away() && volume.phase != Phase::Deleting;
+        if is_kept && stands(Mechanism::RestoredTrash) {
+            restart_retention(volume, now_unix_ms);
+        }
+    }
+    dissolve_groups(state);
+}
+
+/// The volume may have left the trash and be in use (rule T13). A retired volume gets a retention even if it had
+/// none, because it would otherwise be deleted with its last snapshot.
+fn restart_retention(volume: &mut Volume, now_unix_ms: u64) {
+    let trash = volume.trash.get_or_insert(Trash {
+        since_unix_ms: now_unix_ms,
+        until_unix_ms: now_unix_ms,
+    });
+    let retention_ms = trash.until_unix_ms.saturating_sub(trash.since_unix_ms);
+    let retention_ms = retention_ms.clamp(RESTORE_HOLD_S * 1000, TIME_S_MAX * 1000);
+    let restarted = now_unix_ms.saturating_add(retention_ms);
+    trash.until_unix_ms = trash.until_unix_ms.max(restarted);
+}
+
+/// A group snapshot that is pending in the backup may have completed since, so its parts are kept. They lose their
+/// name, because it is not known whether they show the same moment (rule T14).
+fn dissolve_groups(state: &mut State) {
+    let groups = std::mem::take(&mut state.groups);
+    for (id, generation) in groups.into_values().flatten() {
+        let volume = state.volumes.get_mut(&id).expect("a member of a group");
+        let name = restored_name(volume, generation);
+        let snapshot = volume.snapshots.get_mut(&generation);
+        let snapshot = snapshot.expect("a part of a group");
+        (snapshot.name, snapshot.part) = (name, None);
+    }
+}
