@@ -11,7 +11,8 @@ use nvmf::initiator::{
 };
 use nvmf::proto::host::LostReason;
 use reactor::{App, Completion, Driver, Mailbox, Token};
-use shardmap::units::{BLOCK_BYTES, Generation, Lba, Nsid};
+use shardmap::units::{BLOCK_BYTES, Epoch, Generation, Lba, Nsid};
+use slice::wire::Opener;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -51,13 +52,15 @@ pub(crate) async fn places(
     slices.into_iter().map(place).collect()
 }
 
-/// A command to a slice that reads, and no data.
+/// A command to a slice that carries no block data.
 pub(crate) type Ask = slice::Command<Infallible, Infallible>;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Question {
     /// Something of a slice.
     Slice(Nsid, Ask),
+    /// Begins a session on a slice, for a command that has attached its volume.
+    Open(Nsid, Epoch, Opener),
     /// Whether a block of a snapshot can be read.
     CanRead {
         nsid: Nsid,
@@ -74,6 +77,14 @@ impl Question {
                 nsid: nsid.0,
                 frame: command.frame()?,
             }),
+            Self::Open(nsid, epoch, opener) => {
+                let mut frame = Ask::OpenSlice { epoch: *epoch }.frame()?;
+                opener.add_to(&mut frame);
+                Some(Request::Vendor {
+                    nsid: nsid.0,
+                    frame,
+                })
+            }
             Self::CanRead {
                 nsid,
                 lba,

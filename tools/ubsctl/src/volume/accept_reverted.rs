@@ -17,6 +17,7 @@ use nvmf::initiator::{ErrandFault, Reply};
 use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::units::{Generation, Nsid};
 use slice::Answer;
+use slice::wire::Opener;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
@@ -157,29 +158,31 @@ async fn advance(
     let storageds = &Storageds::begin(host.nqn.clone())
         .await
         .map_err(Failure::error)?;
+    let opener = Opener {
+        volume: volume.id,
+        ticket: [0; 32],
+        known: None,
+    };
     for (storaged, nsid) in in_sync_places(context, volume).await? {
         // A storaged refuses the new host until it has heard of it from metad.
-        let admitted = async || {
-            let reply = storageds
-                .ask(&storaged, Question::Slice(nsid, Ask::ReadGenerations))
-                .await;
-            let is_refused = matches!(reply, Err(ErrandFault::Lost(_)));
-            if is_refused {
+        let open = async || match storageds
+            .ask(&storaged, Question::Open(nsid, grant.epoch, opener))
+            .await
+        {
+            Ok(_) => Ok(Some(())),
+            Err(ErrandFault::Lost(_)) => {
                 storageds.let_go(&storaged);
+                Ok(None)
             }
-            Ok((!is_refused).then_some(()))
+            Err(fault @ ErrandFault::Refused(_)) => Err(Failure::error(format!(
+                "{nsid} at {} {fault}",
+                storaged.address
+            ))),
         };
         poll(
             context,
             &format!("{} to admit this command", storaged.address),
-            admitted,
-        )
-        .await?;
-        ask(
-            context,
-            storageds,
-            (&storaged, nsid),
-            Ask::OpenSlice { epoch: grant.epoch },
+            open,
         )
         .await?;
     }

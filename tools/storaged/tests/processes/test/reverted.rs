@@ -4,6 +4,7 @@ use super::client::Client;
 use super::lab::run;
 use super::maintenance::{Cluster, store};
 use control_api::{Filter, VolumeView};
+use control_state::{NewVolume, Phase};
 use shardmap::units::VolumeId;
 use std::path::Path;
 
@@ -39,7 +40,16 @@ async fn export(it: &Cluster, what: &str, to: &Path) -> Vec<u8> {
 fn a_reverted_replica_is_reported_and_can_be_accepted() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
-        it.create_copies(SINGLE, "single", 1).await;
+        let new = NewVolume {
+            replicas: 1,
+            stride: Some(2),
+            shard_bytes: 4 << 20,
+            ..NewVolume::new(SINGLE, "single", 32 << 20)
+        };
+        it.metad.client.create_volume(new).await.unwrap();
+        it.metad
+            .one_until("single", "ready", |v| v.phase == Phase::Ready)
+            .await;
         let mut client = Client::attach(&it.metad, SINGLE, "h1").await;
         it.write(&mut client, 0..64, 1).await;
         client.detach().await;
