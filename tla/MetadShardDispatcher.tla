@@ -18,7 +18,7 @@
 (* other seats while it waits.  TraceDispatcher follows runs of the code.   *)
 (*                                                                          *)
 (*   here                 code                                              *)
-(*   Place, Tell          control/state/src/moves.rs (when),                 *)
+(*   Place, Tell          control/state/src/placement/moves.rs (when),      *)
 (*                        apply/reseat.rs  Step::move_slice (whether)       *)
 (*   Ended                apply/reseat.rs  Step::end_moves                  *)
 (*   PlaceAgain,          apply/creation.rs                                 *)

@@ -11,7 +11,7 @@
 (* control/state/src/apply/reseat/test/world.rs.                             *)
 (*                                                                          *)
 (*   action of the model   event          from                              *)
-(*   Place, Tell           place, tell    core/moves.rs, what can begin;    *)
+(*   Place, Tell           place, tell    placement/moves.rs;               *)
 (*                                        Command::ChangeVolume             *)
 (*   Commit, GiveUp        commit,        Command::SetIsr, taken or refused *)
 (*                         unseated                                         *)

@@ -6,9 +6,10 @@ use control_api::{
     BackupView, HostView, Liveness, MoveView, PlanView, Reporter, ResilverReport, ResilverView,
     ServerView, SliceView, SnapshotView, StoreReport, StoreView, VolumeView,
 };
-use control_state::apply::{newcomers, place_volume, plan_volume};
+use control_state::apply::{place_volume, plan_volume};
 use control_state::desire::slices_read;
 use control_state::limits;
+use control_state::query::newcomers;
 use control_state::{
     Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceMark, Store,
     Volume, VolumeMark,

@@ -1,8 +1,8 @@
 //! Detects moves that make no progress, whatever the cause, so that they do not occupy the slots of their stores.
 
 use control_api::{Reporter, ResilverReport};
-use control_state::apply::newcomers;
-use control_state::moves::is_moving;
+use control_state::placement::moves::is_moving;
+use control_state::query::newcomers;
 use control_state::{State, Volume};
 use shardmap::units::{Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

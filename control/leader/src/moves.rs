@@ -4,9 +4,10 @@ use crate::LeaderView;
 use crate::health::Health;
 use control_api::{Liveness, MoveStage, MoveView, Reporter, ResilverReport, StoreReport};
 use control_state::limits::HELD_SLICES_MAX;
-use control_state::moves::{Fill, Move, Seen, Step, is_moving, moves, newcomers_on};
+use control_state::placement::copies;
+use control_state::placement::moves::{Fill, Move, Seen, Step, is_moving, moves, newcomers_on};
 use control_state::{
-    Command, Copies, HostId, NewSpaceLimits, Phase, Refusal, State, Subject, Volume, copies,
+    Command, Copies, HostId, NewSpaceLimits, Phase, Refusal, State, Subject, Volume,
 };
 use shardmap::map::NOBODY;
 use shardmap::units::{Moment, StoreId, VolumeId};

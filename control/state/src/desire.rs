@@ -4,7 +4,6 @@
 //! index, past all of earlier lineages), so a watch can be resumed on any member, also one that was
 //! restored from a backup, and never needs polling.
 
-use super::apply::newcomers;
 use super::command::SliceAddress;
 use super::marks::{SliceMark, VolumeMark};
 use super::model::{
@@ -12,6 +11,7 @@ use super::model::{
     storaged_host_nqn,
 };
 use super::wire;
+use crate::query::newcomers;
 use serde::{Deserialize, Serialize};
 use shardmap::generations::VolumeGenerations;
 use shardmap::level::Level;

@@ -1,10 +1,9 @@
 //! Checks the whole state against itself. Run by tests after every command, by `ubsctl meta fsck`
 //! and by a member after it has loaded a snapshot.
 
-use super::apply::reseat::is_turned;
-use super::apply::{maintenance_of, shard_without};
 use super::limits;
 use super::model::{Part, PartStep, Phase, Slice, State, Volume};
+use crate::query::{is_turned, maintenance_of, shard_without};
 use shardmap::device::{SectorSize, Via};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;

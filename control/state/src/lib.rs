@@ -5,10 +5,12 @@
 //! randomness: identities and times arrive inside the [`Envelope`]. Referential checks happen here
 //! and nowhere else; a command that fails them changes nothing and is answered with a
 //! [`Refusal`] that names the thing, the value and the remedy.
+//!
+//! The modules are layered, and each imports only those before it: [`model`], [`query`], [`placement`],
+//! [`apply`](mod@apply).
 
 pub mod apply;
 pub mod command;
-pub mod copies;
 pub mod desire;
 #[doc(hidden)]
 pub mod fixtures;
@@ -16,7 +18,8 @@ pub mod fsck;
 pub mod limits;
 mod marks;
 pub mod model;
-pub mod moves;
+pub mod placement;
+pub mod query;
 pub mod refusal;
 mod schedule;
 mod sequence;

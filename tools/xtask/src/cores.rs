@@ -9,6 +9,22 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("nbd/src/proto", Some(&["proto", "limits"])),
     ("store/src/core", Some(&["core", "limits"])),
     ("volume/src/core", Some(&["core", "limits"])),
+    (
+        "control/state/src/query",
+        Some(&["query", "model", "marks", "refusal"]),
+    ),
+    (
+        "control/state/src/placement",
+        Some(&[
+            "placement",
+            "query",
+            "model",
+            "marks",
+            "refusal",
+            "command",
+            "limits",
+        ]),
+    ),
     ("control/state/src", None),
     ("control/leader/src", None),
     ("tools/ubs-verify/src/core", Some(&["core", "limits"])),

@@ -5,9 +5,8 @@ use super::super::desire::slice_addresses;
 use super::super::model::{Attachment, HostId, Phase, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use super::snapshot::not_ready;
-use shardmap::map::VolumeMap;
-use shardmap::units::{Epoch, Life, MembershipSeq, ShardIndex, StoreId, VolumeId};
+use crate::query::{not_ready, shard_without};
+use shardmap::units::{Epoch, Life, MembershipSeq, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
@@ -268,10 +267,4 @@ pub(super) fn no_stranger(volume: &Volume, isr: &BTreeSet<StoreId>) -> Result<()
             "name stores of the volume's stride set only",
         )),
     }
-}
-
-/// A shard of which none of these stores holds a replica.
-pub(crate) fn shard_without(map: &VolumeMap, stores: &BTreeSet<StoreId>) -> Option<ShardIndex> {
-    map.round_there()
-        .find(|shard| !map.stores_of(*shard).any(|s| stores.contains(&s)))
 }

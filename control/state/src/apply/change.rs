@@ -15,9 +15,9 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::clone::{Deletion, origin_is_not_in_trash};
 use super::cluster::check_labels_of;
-use super::snapshot::not_ready;
 use super::snapshot_owner::has_needed_snapshots;
 use super::volume::{check_free_name, check_min_in_sync};
+use crate::query::not_ready;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 

@@ -6,12 +6,10 @@
 //! ```
 
 use super::super::command::{Change, Reply, VolumeNews};
-use super::super::model::{Phase, State, Volume};
-use super::super::refusal::{Refusal, RefusalCode};
+use super::super::model::{Phase, Volume};
+use super::super::refusal::Refusal;
 use super::Step;
-use super::attach::shard_without;
-use super::reseat::{has_clones_on, may_take};
-use super::snapshot::not_ready;
+use crate::query::{may_place_again, may_start_without, may_take};
 use shardmap::level::Level;
 use shardmap::units::{StoreId, VolumeId};
 
@@ -100,33 +98,6 @@ fn leave_in_sync_set(volume: &mut Volume, store: StoreId) {
     volume.isr.remove(&store);
     volume.set_back.remove(&store);
     volume.seq.0 += 1;
-}
-
-/// Whether a slice of a new volume is known to be empty, and may be on any store.
-pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Result<(), Refusal> {
-    let volume = &state.volumes[&id];
-    let is_bound = volume.clone_of.is_some() || has_clones_on(state, id, from);
-    match volume.verified && !is_bound {
-        true => Ok(()),
-        false => Err(not_ready(volume)),
-    }
-}
-
-/// Whether every shard of a new volume has an in-sync replica without this store.
-pub(crate) fn may_start_without(volume: &Volume, store: StoreId) -> Result<(), Refusal> {
-    let mut others = &volume.isr - &volume.set_back;
-    others.remove(&store);
-    if !volume.verified || shard_without(&volume.map, &others).is_none() {
-        return Ok(());
-    }
-    Err(Refusal::new(
-        RefusalCode::LastReplica,
-        format!(
-            "{store} has the only replica of some data of volume {}",
-            volume.name
-        ),
-        "bring the store back, add another store, or delete the volume",
-    ))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::super::command::{Change, Reply, VolumeNews};
 use super::super::model::{HostId, Phase};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use super::snapshot::not_ready;
+use crate::query::not_ready;
 use shardmap::device::{SectorSize, Via};
 use shardmap::units::VolumeId;
 

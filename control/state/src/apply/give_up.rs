@@ -4,7 +4,7 @@ use super::super::command::{Change, Reply, Subject};
 use super::super::model::{Phase, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use super::attach::shard_without;
+use crate::query::shard_without;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 

@@ -11,11 +11,8 @@ use super::super::marks::SliceMark;
 use super::super::model::Phase;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use super::attach::shard_without;
-use super::reseat::bytes_at;
-use super::snapshot::not_ready;
-use super::view::not_a_view;
 use super::volume::check_size;
+use crate::query::{bytes_at, not_a_view, not_ready, shard_without};
 use shardmap::map::VolumeMap;
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId, in_units};
 

@@ -4,7 +4,7 @@ use super::super::command::{Change, Reply};
 use super::super::model::Phase;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use super::attach::shard_without;
+use crate::query::shard_without;
 use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;

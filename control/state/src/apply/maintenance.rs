@@ -9,75 +9,12 @@
 
 use super::super::command::{Change, Reply};
 use super::super::marks::{SliceMark, VolumeMark};
-use super::super::model::{Maintenance, Phase, State, Volume};
+use super::super::model::Maintenance;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use shardmap::level::Level;
+use crate::query::{maintenance_of, resilver_candidates, wanted_maintenance};
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
-
-/// Whether a storaged may have the volume: nobody else does, or can.
-fn is_eligible(state: &State, volume: &Volume) -> bool {
-    let idle = match volume.phase {
-        Phase::Ready => volume.desired.is_none() && volume.attachment.is_none(),
-        Phase::RollingBack => true,
-        Phase::Creating | Phase::Deleting => false,
-    };
-    let is_sure = volume.verified || state.level() >= Level(12);
-    idle && is_sure && !volume.open_access
-}
-
-/// Servers with an in-sync store of the volume: one of them reads at least that part without the
-/// network.
-fn candidates(state: &State, volume: &Volume) -> BTreeSet<ServerId> {
-    let server_of = |store: &StoreId| state.store(*store).map(|s| s.server);
-    volume.isr.iter().filter_map(server_of).collect()
-}
-
-/// What is wanted of the storageds for a volume, given what was. One that is at work stays until it
-/// lets go.
-pub(crate) fn maintenance_of(
-    state: &State,
-    index: u64,
-    (id, volume): (VolumeId, &Volume),
-) -> Option<Maintenance> {
-    let blank = volume.maintenance.is_some_and(|m| m.blank);
-    wanted_of(state, index, (id, volume), blank)
-}
-
-/// The same, if a slice is known to be `blank`, or not.
-fn wanted_of(
-    state: &State,
-    index: u64,
-    (id, volume): (VolumeId, &Volume),
-    blank: bool,
-) -> Option<Maintenance> {
-    let before = volume.maintenance;
-    let known = |server| state.servers.contains_key(&server);
-    let at_work = before.is_some_and(|m| m.epoch.is_some() && known(m.server));
-    let whole = volume.verified
-        && volume.out_of_sync().next().is_none()
-        && volume.leaving.is_empty()
-        && volume.set_back.is_empty()
-        && !volume.has_unfinished_snapshot()
-        && volume.rollback.is_none();
-    if !is_eligible(state, volume) || (whole && !at_work && !blank) {
-        return None;
-    }
-    let candidates = candidates(state, volume);
-    if let Some(before) = before.filter(|m| at_work || candidates.contains(&m.server)) {
-        return Some(Maintenance { blank, ..before });
-    }
-    // By volume, so that the work spreads.
-    let spread = u128::from_le_bytes(id.0) % u128::try_from(candidates.len().max(1)).ok()?;
-    let chosen = candidates.into_iter().nth(usize::try_from(spread).ok()?)?;
-    Some(Maintenance {
-        server: chosen,
-        epoch: None,
-        due_index: index,
-        blank,
-    })
-}
 
 impl Step<'_> {
     /// The volume was changed: [`Self::review_touched`] looks at it.
@@ -171,7 +108,7 @@ impl Step<'_> {
         let counts = slice.confirmed && volume.isr.contains(&slice.store);
         let news = counts && !volume.maintenance.is_some_and(seen);
         let is_told = volume.set_back.contains(&slice.store);
-        let wanted = wanted_of(self.state, due_index, (id, volume), true);
+        let wanted = wanted_maintenance(self.state, due_index, (id, volume), true);
         if let Some(wanted) = wanted.filter(|_| news) {
             if !is_told {
                 self.say(Change::SliceBlank(id, store));
@@ -191,7 +128,7 @@ impl Step<'_> {
     pub(super) fn look_again(&mut self, id: VolumeId) {
         let due_index = self.turn();
         let volume = &self.state.volumes[&id];
-        if let Some(wanted) = wanted_of(self.state, due_index, (id, volume), true) {
+        if let Some(wanted) = wanted_maintenance(self.state, due_index, (id, volume), true) {
             let again = Maintenance {
                 due_index,
                 ..wanted
@@ -253,7 +190,7 @@ impl Step<'_> {
         let Some(before) = volume.maintenance.filter(|m| m.server != server) else {
             return Ok(Reply::Done);
         };
-        if !candidates(self.state, volume).contains(&server) {
+        if !resilver_candidates(self.state, volume).contains(&server) {
             return Err(Refusal::invalid(
                 format!(
                     "{} has no in-sync store of volume {}",

@@ -13,8 +13,9 @@ use super::super::command::{Change, Reply, RollbackFate};
 use super::super::model::{HostId, Origin, Phase, Rollback, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
-use super::snapshot::{may_keep_another, not_ready};
+use super::snapshot::may_keep_another;
 use super::view::complete_snapshot;
+use crate::query::not_ready;
 use shardmap::units::{Epoch, Generation, VolumeId};
 
 impl Step<'_> {

@@ -17,8 +17,9 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::arrival::not_arriving;
 use super::rollback::not_rolled_back_to;
-use super::view::{not_a_view, not_shown};
+use super::view::not_shown;
 use super::{Step, check_name};
+use crate::query::{not_a_view, not_ready};
 use shardmap::generations::{SNAPSHOTS_MAX, SnapshotState};
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, VolumeId};
@@ -230,22 +231,6 @@ fn may_snapshot(state: &State, volume: &Volume, name: &str) -> Result<(), Refusa
         return Err(not_ready(volume));
     }
     may_keep_another(state, volume, name)
-}
-
-/// Why a volume that is not ready cannot be had.
-pub(super) fn not_ready(volume: &Volume) -> Refusal {
-    let of = &volume.name;
-    let (why, remedy) = match volume.phase {
-        Phase::Creating => ("still waits for slices", "says which stores are missing"),
-        Phase::RollingBack => ("is being rolled back", "says how far it is"),
-        Phase::Deleting => ("is being deleted", "says what that waits for"),
-        Phase::Ready => unreachable!("volume {of} is ready"),
-    };
-    Refusal::new(
-        RefusalCode::NotReady,
-        format!("volume {of} {why}"),
-        format!("`ubsctl volume explain {of}` {remedy}"),
-    )
 }
 
 /// Whether the volume can have another snapshot, of this name, wherever it is in its life.

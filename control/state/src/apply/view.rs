@@ -118,16 +118,5 @@ pub(super) fn not_shown(
     ))
 }
 
-/// Refuses what makes no sense for a view.
-pub(super) fn not_a_view(volume: &Volume, what: &str) -> Result<(), Refusal> {
-    if volume.origin.is_none() {
-        return Ok(());
-    }
-    Err(Refusal::invalid(
-        format!("{} is a view of a snapshot and {what}", volume.name),
-        "name the volume that the snapshot is of",
-    ))
-}
-
 #[cfg(test)]
 mod test;

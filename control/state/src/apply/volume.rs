@@ -10,9 +10,9 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::clone::{Deletion, has_no_clones};
 use super::device::check_sector_size;
-use super::reseat::{bytes_at, domain_of};
 use super::view::not_shown;
 use super::{Step, check_name, check_room};
+use crate::query::{bytes_at, domain_of, no_such_label};
 use shardmap::device::Via;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
@@ -231,26 +231,6 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
             ),
         ),
     }
-}
-
-/// If it is a label that no server has: it may be misspelt.
-pub(crate) fn no_such_label(state: &State, domain: &Domain, sentence: &str) -> Option<Refusal> {
-    let Domain::Label(key) = domain else {
-        return None;
-    };
-    let labels = state.servers.values().flat_map(|s| s.labels.keys());
-    let labels: BTreeSet<&String> = labels.collect();
-    if labels.contains(key) {
-        return None;
-    }
-    let labels: String = labels.iter().map(|label| format!(", `{label}`")).collect();
-    Some(Refusal::new(
-        RefusalCode::TooFewServers,
-        format!("{sentence}: no server has the label `{key}`"),
-        format!(
-            "use --domain with `store`, `server`{labels}, or set `labels.{key}` in the storaged.toml of the servers"
-        ),
-    ))
 }
 
 fn candidates(state: &State, domain: &Domain, avoid: &BTreeSet<StoreId>) -> Vec<Candidate> {

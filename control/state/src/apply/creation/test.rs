@@ -2,7 +2,7 @@
 
 use crate::apply::clone::test::create;
 use crate::desire::slices_of_server;
-use crate::moves::{Move, Seen, Step, moves};
+use crate::placement::moves::{Move, Seen, Step, moves};
 use crate::test::{Cluster0, VOL, asks, server, store, stores, volume};
 use crate::{Command, NewVolume, Phase, RefusalCode, Reply, VolumeChange};
 use shardmap::level::Level;

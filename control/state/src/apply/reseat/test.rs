@@ -5,7 +5,7 @@ mod world;
 
 use super::super::clone::test::create;
 use crate::desire::{slice_addresses, slices_of_server};
-use crate::moves::{Move, Seen, Step, moves};
+use crate::placement::moves::{Move, Seen, Step, moves};
 use crate::test::{Cluster0, VOL, server, store, stores};
 use crate::*;
 use shardmap::grant::Found;

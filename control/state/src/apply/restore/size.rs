@@ -1,12 +1,11 @@
 //! Takes the size of a restored volume from its slices (rule T12).
 
 use crate::apply::Step;
-use crate::apply::attach::shard_without;
-use crate::apply::reseat::bytes_at;
 use crate::apply::volume::check_size;
 use crate::command::Change;
 use crate::limits::VOLUME_BYTES_MAX;
 use crate::model::Volume;
+use crate::query::{bytes_at, shard_without};
 use crate::refusal::Refusal;
 use shardmap::map::VolumeMap;
 use shardmap::units::{BLOCK_BYTES, VolumeId};

@@ -3,7 +3,7 @@
 
 use super::super::super::clone::test::create;
 use crate::desire::{DesiredSlice, slice_addresses, slices_of_server};
-use crate::moves::{Seen, moves};
+use crate::placement::moves::{Seen, moves};
 use crate::test::{Cluster0, VOL, asks, server, store, volume};
 use crate::*;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};

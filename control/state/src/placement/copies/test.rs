@@ -1,7 +1,7 @@
 //! Volumes get other numbers of replicas, and other failure domains, without ever having fewer copies.
 
-use crate::apply::reseat::domain_of;
-use crate::moves::{Move, Seen, Step, moves};
+use crate::placement::moves::{Move, Seen, Step, moves};
+use crate::query::domain_of;
 use crate::test::{Cluster0, VOL, server, store, stores, volume};
 use crate::{
     Command, Copies, Domain, NewSpaceLimits, NewVolume, Origin, RefusalCode, Reply, Standing,

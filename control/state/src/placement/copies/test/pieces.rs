@@ -1,7 +1,7 @@
 //! In a small cluster, whose volumes lie on all servers, a server is left in pieces.
 
 use super::{cloned, copies, in_sync, lab, settle, settle_for};
-use crate::moves::{Fill, Move, Seen, Step, moves};
+use crate::placement::moves::{Fill, Move, Seen, Step, moves};
 use crate::test::{Cluster0, VOL, server, store, stores};
 use crate::{Command, Domain, Standing, VolumeChange};
 use shardmap::units::{ServerId, StoreId};

@@ -1,8 +1,8 @@
 //! How much of a volume a store holds.
 
 use super::Seen;
-use crate::apply::reseat::part_bytes;
 use crate::model::{State, Volume};
+use crate::query::part_bytes;
 use shardmap::map::Place;
 use shardmap::units::{Nsid, StoreId};
 use std::cell::RefCell;

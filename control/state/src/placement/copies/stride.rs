@@ -1,9 +1,9 @@
 //! Over how many stores a volume can be spread.
 
 use super::family;
-use crate::apply::reseat::domain_of;
 use crate::command::Copies;
 use crate::model::{Standing, State, Volume};
+use crate::query::domain_of;
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::map::SEATS_MAX;
 use shardmap::placement::STRIDE_MAX;

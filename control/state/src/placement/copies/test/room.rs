@@ -1,7 +1,7 @@
 //! Stores have room for what moves there, and for the clones that follow it.
 
 use super::{cloned, cloned_as, copies, lab_of, settle, settle_for};
-use crate::moves::{Fill, Seen, Step, moves};
+use crate::placement::moves::{Fill, Seen, Step, moves};
 use crate::test::{Cluster0, VOL, server, store, stores, volume};
 use crate::{Command, Domain, NewSpaceLimits, NewVolume, Reply, Standing, VolumeChange};
 use shardmap::units::{ServerId, StoreId, VolumeId};

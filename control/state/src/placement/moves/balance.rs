@@ -5,8 +5,8 @@
 
 use super::held::Held;
 use super::{Seen, is_moving};
-use crate::apply::reseat::{may_move, may_take, part_bytes};
 use crate::model::{Standing, State, Store, Volume};
+use crate::query::{may_move, may_take, part_bytes};
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
 use std::cmp::Reverse;

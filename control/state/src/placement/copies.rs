@@ -2,12 +2,11 @@
 //!
 //! Only what is wanted is stored. What comes and goes follows from that and from who is in sync, each time anew.
 
-use super::apply::no_such_label;
-use super::apply::reseat::{domain_of, may_move};
-use super::command::Copies;
-use super::marks::VolumeMark;
-use super::model::{Domain, Phase, Standing, State, Volume};
-use super::refusal::{Refusal, RefusalCode};
+use crate::command::Copies;
+use crate::marks::VolumeMark;
+use crate::model::{Domain, Phase, Standing, State, Volume};
+use crate::query::{domain_of, may_move, no_such_label};
+use crate::refusal::{Refusal, RefusalCode};
 use shardmap::layer::Layer;
 use shardmap::level::Level;
 use shardmap::map::Place;

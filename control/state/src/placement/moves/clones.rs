@@ -1,9 +1,9 @@
 //! Clones follow what they look through to: which ones, and where.
 
 use super::{Seen, is_unwanted, misplaced};
-use crate::apply::reseat::{clones_on, successor};
-use crate::copies::family;
 use crate::model::{State, Volume};
+use crate::placement::copies::family;
+use crate::query::{clones_on, successor};
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};

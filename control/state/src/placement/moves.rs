@@ -13,10 +13,10 @@ mod planner;
 mod room;
 mod spare;
 
-use super::apply::reseat::{coming_for, has_clones_on, newcomers, successor};
-use super::command::{Copies, VolumeChange};
-use super::model::{Domain, Phase, Standing, State, Volume};
-use super::refusal::Refusal;
+use crate::command::{Copies, VolumeChange};
+use crate::model::{Domain, Phase, Standing, State, Volume};
+use crate::query::{coming_for, has_clones_on, newcomers, successor};
+use crate::refusal::Refusal;
 use clones::{Awaited, deserted};
 use pieces::Pieces;
 use planner::Planner;

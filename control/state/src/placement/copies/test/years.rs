@@ -2,8 +2,8 @@
 //! while things move. Whenever nothing goes on, somebody is told why, and with enough servers everything is as it should be.
 
 use super::{change, clear_away, cloned_as, lab};
-use crate::apply::reseat::successor;
-use crate::moves::{Move, Seen, Step, moves};
+use crate::placement::moves::{Move, Seen, Step, moves};
+use crate::query::successor;
 use crate::test::{Cluster0, asks, server, store};
 use crate::{Command, Domain, Origin, Reply, Standing, Volume};
 use proptest::prelude::*;

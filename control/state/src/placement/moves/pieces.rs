@@ -3,8 +3,8 @@
 //! Five servers have three replicas of a volume that lies on all of them: each has some of the shards of each other one, and
 //! yet every shard has two servers without it.
 
-use crate::apply::reseat::{beside, domain_of, successor};
 use crate::model::{Domain, Standing, State, Volume};
+use crate::query::{beside, domain_of, successor};
 use shardmap::layer::Layer;
 use shardmap::map::Place;
 use shardmap::units::StoreId;

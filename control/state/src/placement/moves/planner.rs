@@ -6,12 +6,11 @@ use super::creation::has_failed;
 use super::held::Held;
 use super::room::{Need, Room, no_place, no_room_beside};
 use super::{Move, Part, Seen, Step, is_moving, is_unwanted, misplaced};
-use crate::apply::creation::{may_place_again, may_start_without};
-use crate::apply::reseat::{
-    beside, coming_for, domain_of, free_seat, has_clones_on, may_move, may_take, newcomers,
-    no_seat, part_bytes, successor,
-};
 use crate::model::{Domain, Standing, State, Store, Volume};
+use crate::query::{
+    beside, coming_for, domain_of, free_seat, has_clones_on, may_move, may_place_again,
+    may_start_without, may_take, newcomers, no_seat, part_bytes, successor,
+};
 use crate::refusal::Refusal;
 use shardmap::canary::{Mechanism, stands};
 use shardmap::map::{NOBODY, Place};

@@ -1,0 +1,197 @@
+//! Whether a volume may move, and to which stores. The planner and the state machine use the same checks.
+
+use super::{beside, has_clones_on, shard_without};
+use crate::model::{Domain, Phase, Standing, State, Volume};
+use crate::refusal::{Refusal, RefusalCode};
+use shardmap::map::Place;
+use shardmap::units::{StoreId, VolumeId};
+use std::collections::BTreeSet;
+
+pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
+    let volume = &state.volumes[&id];
+    let name = &volume.name;
+    not_a_view(volume, "has no stores of its own")?;
+    if volume.phase != Phase::Ready {
+        return Err(not_ready(volume));
+    }
+    let why = if volume.open_access {
+        "is open to standard NVMe hosts, which write to one store only"
+    } else if !volume.verified {
+        "was restored from a backup and is not verified"
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(
+        RefusalCode::NotReady,
+        format!("volume {name} {why}, and cannot move"),
+        format!("`ubsctl volume explain {name}` says more"),
+    ))
+}
+
+/// The volume, if it is there and [may move](may_move).
+pub(crate) fn movable(state: &State, id: VolumeId) -> Result<&Volume, Refusal> {
+    let volume = state.volumes.get(&id);
+    let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
+    may_move(state, id).map(|()| volume)
+}
+
+/// Whether a store can have a place, if these do not count any more.
+pub(crate) fn may_take(
+    state: &State,
+    volume: &Volume,
+    (place, gone): (Place, &[StoreId]),
+    to: StoreId,
+) -> Result<(), Refusal> {
+    let Some(store) = state.store(to) else {
+        return Err(Refusal::not_found("store", to));
+    };
+    let (name, of) = (state.store_name(to), &volume.name);
+    let standing = state.standing_of(store);
+    if standing != Standing::Active {
+        return Err(Refusal::invalid(
+            format!("{name} takes nothing new"),
+            "uncordon it, or name another store",
+        ));
+    }
+    if let Some(of) = volume.clone_of.and_then(|o| state.volumes.get(&o.volume)) {
+        if is_whole_on(of, place, to) {
+            return Ok(());
+        }
+        return Err(Refusal::invalid(
+            format!(
+                "{name} does not have what volume {of_name} begins with, of {}",
+                of.name,
+                of_name = volume.name
+            ),
+            format!("let {} move there first", of.name),
+        ));
+    }
+    let domain = state.domain_of(volume);
+    let domain = domain.ok_or_else(|| Refusal::not_found("set", volume.set))?;
+    let ours = domain_of(state, domain, to);
+    let mut others = beside(volume, place, gone);
+    match others.find(|store| ours.is_none() || domain_of(state, domain, *store) == ours) {
+        None => Ok(()),
+        Some(other) => Err(Refusal::invalid(
+            format!(
+                "{name} and {} would be in one failure domain of volume {of} ({domain})",
+                state.store_name(other)
+            ),
+            "name a store of another one",
+        )),
+    }
+}
+
+/// What must differ between the stores of a volume, for one of them; `None`: it has no such label.
+pub(crate) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Option<String> {
+    let server = state.store(store)?.server;
+    match domain {
+        Domain::Store => Some(store.disk().to_string()),
+        Domain::Server => Some(server.to_string()),
+        Domain::Label(key) => state.servers.get(&server)?.labels.get(key).cloned(),
+    }
+}
+
+/// Whether what a clone looks through to is whole on a store, for the shards of a place.
+fn is_whole_on(of: &Volume, place: Place, to: StoreId) -> bool {
+    let mut there = of.map.stores_at(place).filter(|s| s.disk() == to.disk());
+    there.any(|store| of.isr.contains(&store) && !of.leaving.contains(&store))
+}
+
+pub(crate) fn no_seat(volume: &Volume) -> Refusal {
+    let now = volume.map.stride();
+    let before = volume.strides().into_iter().find(|other| *other != now);
+    let back = before.map(|stride| {
+        format!(
+            ", or go back with `ubsctl volume set {} --stride {stride}`",
+            volume.name
+        )
+    });
+    Refusal::new(
+        RefusalCode::Limit,
+        format!(
+            "volume {} lies on {} stores, and has no seat for another one now",
+            volume.name,
+            volume.map.stride()
+        ),
+        format!(
+            "wait until stores that it has left have removed what they had of it, or remove those that are gone for good \
+             (`ubsctl store rm`){}",
+            back.unwrap_or_default()
+        ),
+    )
+}
+
+/// Whether a slice of a new volume is known to be empty, and may be on any store.
+pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Result<(), Refusal> {
+    let volume = &state.volumes[&id];
+    let is_bound = volume.clone_of.is_some() || has_clones_on(state, id, from);
+    match volume.verified && !is_bound {
+        true => Ok(()),
+        false => Err(not_ready(volume)),
+    }
+}
+
+/// Whether every shard of a new volume has an in-sync replica without this store.
+pub(crate) fn may_start_without(volume: &Volume, store: StoreId) -> Result<(), Refusal> {
+    let mut others = &volume.isr - &volume.set_back;
+    others.remove(&store);
+    if !volume.verified || shard_without(&volume.map, &others).is_none() {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        RefusalCode::LastReplica,
+        format!(
+            "{store} has the only replica of some data of volume {}",
+            volume.name
+        ),
+        "bring the store back, add another store, or delete the volume",
+    ))
+}
+
+/// If it is a label that no server has: it may be misspelt.
+pub(crate) fn no_such_label(state: &State, domain: &Domain, sentence: &str) -> Option<Refusal> {
+    let Domain::Label(key) = domain else {
+        return None;
+    };
+    let labels = state.servers.values().flat_map(|s| s.labels.keys());
+    let labels: BTreeSet<&String> = labels.collect();
+    if labels.contains(key) {
+        return None;
+    }
+    let labels: String = labels.iter().map(|label| format!(", `{label}`")).collect();
+    Some(Refusal::new(
+        RefusalCode::TooFewServers,
+        format!("{sentence}: no server has the label `{key}`"),
+        format!(
+            "use --domain with `store`, `server`{labels}, or set `labels.{key}` in the storaged.toml of the servers"
+        ),
+    ))
+}
+
+/// Why a volume that is not ready cannot be had.
+pub(crate) fn not_ready(volume: &Volume) -> Refusal {
+    let of = &volume.name;
+    let (why, remedy) = match volume.phase {
+        Phase::Creating => ("still waits for slices", "says which stores are missing"),
+        Phase::RollingBack => ("is being rolled back", "says how far it is"),
+        Phase::Deleting => ("is being deleted", "says what that waits for"),
+        Phase::Ready => unreachable!("volume {of} is ready"),
+    };
+    Refusal::new(
+        RefusalCode::NotReady,
+        format!("volume {of} {why}"),
+        format!("`ubsctl volume explain {of}` {remedy}"),
+    )
+}
+
+/// Refuses what makes no sense for a view.
+pub(crate) fn not_a_view(volume: &Volume, what: &str) -> Result<(), Refusal> {
+    if volume.origin.is_none() {
+        return Ok(());
+    }
+    Err(Refusal::invalid(
+        format!("{} is a view of a snapshot and {what}", volume.name),
+        "name the volume that the snapshot is of",
+    ))
+}
