@@ -21,8 +21,7 @@ use ubs_verify::Oracle;
 
 /// Makes the user's chance of clones another one than the world's.
 const CLONE_SEED: u64 = 0x636c_6f6e_6573_0000;
-/// Seeds in which clones are made, modulo 16, if there are snapshots and metad is not restored: a backup may
-/// be older than a clone, whose slices are then strangers.
+/// Seeds in which clones are made, modulo 16, if there are snapshots.
 const CLONE_SEEDS: [u64; 4] = [7, 10, 13, 15];
 /// Clones at a time, at most.
 const CLONES_MAX: usize = 3;
@@ -89,11 +88,15 @@ impl Clones {
 
 impl Sim {
     fn has_clones(&self) -> bool {
-        self.clones.visits.is_some() && self.backups.is_none() && self.recorder.is_none()
+        self.clones.visits.is_some() && self.recorder.is_none()
     }
 
     /// Before there are volumes.
     pub(crate) fn allow_clones(&mut self) {
+        if self.backups.is_some() {
+            // Their oracle does not follow the snapshots that a restore renames or brings back.
+            self.clones.lines = None;
+        }
         if self.has_clones() || self.has_neighbours() {
             let limits = Command::SetSpaceLimits(NewSpaceLimits {
                 overcommit_percent: Some(OVERCOMMIT_PERCENT),
@@ -189,7 +192,7 @@ impl Sim {
         }
         let reply = self.tell_metad(Command::DeleteVolume {
             volume: id,
-            with_snapshots: self.clones.lines.is_some(),
+            with_snapshots: self.clones.lines.is_some() || self.backups.is_some(),
         });
         if reply != Reply::Done {
             return self.find(format!("a clone is not deleted: {reply:?}"));
@@ -248,6 +251,9 @@ impl Sim {
 
     fn look_at_clone(&self, id: VolumeId, clone: &Clone) -> Result<(), String> {
         let volume = &self.metad.state.volumes[&id];
+        if !volume.verified {
+            return Ok(()); // the recorded in-sync set may be outdated, and is not used
+        }
         let blocks: BTreeSet<u64> = self.log.touched().chain(clone.oracle.touched()).collect();
         for block in blocks {
             for (store, nsid) in replicas_of(volume, block) {
@@ -275,6 +281,7 @@ impl Sim {
     fn is_whole_clone(&self, volume: &Volume) -> bool {
         let mut parts = volume.parts();
         volume.phase == Phase::Ready
+            && volume.verified
             && volume.out_of_sync().next().is_none()
             && parts.all(|(_, store, nsid)| self.slice_facts(store, nsid) == Some(false))
     }

@@ -115,7 +115,7 @@ impl Sim {
     fn end_death(&mut self, bay: Bay, then: Then) {
         let others_serve = u64::from(self.serving(bay.server) > 0);
         match then {
-            Then::Replaced if !self.recorded().verified || self.membership_is_asked_for() => {
+            Then::Replaced if !self.all_are_verified() || self.membership_is_asked_for() => {
                 return; // nobody knows who else has what it had; it stays dead until the next look
             }
             Then::Replaced if self.is_spare(bay) => {

@@ -200,6 +200,7 @@ impl Sim {
             self.unspoil_last_copies();
         }
         self.record_applied(&reply, &changes);
+        self.check_verification(&changes);
         let verified = |c: &Change| matches!(c, Change::MembershipVerified { volume: VOLUME, .. });
         if changes.iter().any(verified) {
             self.on_generations_found();

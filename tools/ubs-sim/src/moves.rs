@@ -30,8 +30,6 @@ const LOOKS: u32 = 60;
 /// The operator.
 pub(crate) struct Moves {
     prng: Prng,
-    /// A metad that was restored does not know where the volume went, so it stays then.
-    pub(crate) stays: bool,
     /// The stores that are to be empty, if this operator drains.
     drained: Option<BTreeSet<StoreId>>,
 }
@@ -42,7 +40,6 @@ impl Moves {
         let drains = Prng::new(seed ^ DRAIN_SEED).chance(1, DRAINS_ONE_IN);
         prng.chance(1, ONE_IN).then_some(Self {
             prng,
-            stays: false,
             drained: drains.then(BTreeSet::new),
         })
     }
@@ -51,17 +48,13 @@ impl Moves {
 impl Sim {
     /// Whether volumes move from store to store.
     pub(crate) fn has_moves(&self) -> bool {
-        self.moves.as_ref().is_some_and(|moves| !moves.stays)
+        self.moves.is_some()
     }
 
     pub(crate) fn begin_moves(&mut self) {
         let Some(moves) = &mut self.moves else {
             return;
         };
-        moves.stays = self.backups.is_some();
-        if moves.stays {
-            return;
-        }
         let replace_after_s = Some(moves.prng.within(REPLACE_AFTER_S.0, REPLACE_AFTER_S.1));
         self.tell_metad(Command::SetSpaceLimits(NewSpaceLimits {
             replace_after_s,

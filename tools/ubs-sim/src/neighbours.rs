@@ -32,7 +32,7 @@ use volume::{HostBuffer, HostFault, VolumeEvent};
 
 /// Makes the chance of neighbours another one than the world's.
 const NEIGHBOUR_SEED: u64 = 0x6e65_6967_6862_0000;
-/// Seeds with a few neighbours, modulo 16, if metad is not restored.
+/// Seeds with a few neighbours, modulo 16.
 const NEIGHBOUR_SEEDS: [u64; 3] = [1, 3, 11];
 const FEW: (u64, u64) = (1, 3);
 /// The same with so many that one host has them all, mostly.
@@ -178,10 +178,14 @@ pub(crate) fn subject_of(event: &VolumeEvent) -> VolumeId {
 
 impl Sim {
     pub(crate) fn has_neighbours(&self) -> bool {
-        self.neighbours.count > 0 && self.backups.is_none() && self.recorder.is_none()
+        self.neighbours.count > 0 && self.recorder.is_none()
     }
 
     pub(crate) fn make_neighbours(&mut self) {
+        if self.backups.is_some() {
+            // Their oracle does not follow the snapshots that a restore renames or brings back.
+            (self.neighbours.groups, self.neighbours.offspring) = (None, None);
+        }
         if self.has_neighbours() {
             self.allow_sparse();
             (0..self.neighbours.count).for_each(|_| self.make_neighbour());
@@ -561,7 +565,7 @@ impl Sim {
             self.prove_equal(&record, blocks);
         }
         self.prove_parts_of(volume);
-        let with_snapshots = false;
+        let with_snapshots = self.backups.is_some(); // a restore may have added some
         self.tell_metad(Command::DeleteVolume {
             volume,
             with_snapshots,

@@ -207,6 +207,11 @@ rare! {
     FoundAsInBackup = "restored membership confirmed by the stores", true;
     /// They knew of a newer one.
     FoundNewer = "newer membership than restored found on the stores", true;
+    GrowthLost = "a restore lost the growth of a volume", true;
+    MoveLost = "a restore lost the removal of a replica", true;
+    UntrashLost = "a restore put a volume that is in use back into the trash", true;
+    DeletionLost = "a restore brought back a deleted volume", true;
+    CloneRestored = "a restore with clones", true;
     /// A source was lost while copies of it waited in the target's disk.
     ChoiceAbandoned = "source lost while its copies waited in a disk", true;
     /// All older members were lost when it had joined, and metad then came back as it had been before.

@@ -2,19 +2,25 @@
 //! lineage. The stores know better, and must be asked before anything is served: also which snapshots were made
 //! and deleted since.
 //!
-//! Restored is only what docs/replication.md says can be: every in-sync store has its medium.
+//! metad is restored only when the manual says that it recovers without the operator declaring a store lost: the backup
+//! knows every slice, and the stores can tell the newest membership of every volume.
+
+mod lost_commands;
 
 use crate::metad::VOLUME;
 use crate::rare::Rare;
 use crate::sim::{Sim, Task};
-use control_state::{Command, Reply, RollbackFate, State};
+use control_state::{Command, Phase, Reply, RollbackFate, State, Volume};
 use reactor::sim::Prng;
-use shardmap::units::{Nsid, StoreId};
+use shardmap::units::{Nsid, StoreId, VolumeId};
+use std::collections::BTreeMap;
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// Pause before a backup is made, and its age when metad is restored from it, at least and at most.
 const PAUSE_NS: (u64, u64) = (10 * SECOND_NS, 150 * SECOND_NS);
 const AGE_NS: (u64, u64) = (SECOND_NS / 10, 60 * SECOND_NS);
+/// The age of a backup that replaces one that lacked a slice.
+const SHORT_AGE_NS: (u64, u64) = (SECOND_NS / 10, 8 * SECOND_NS);
 /// Pause before it is looked again whether metad can be restored now.
 const AGAIN_NS: u64 = SECOND_NS / 2;
 /// For so long nobody wants the volume after that, at least and at most.
@@ -33,6 +39,8 @@ pub(crate) struct Backups {
     kept: Option<Backup>,
     /// The newest history that there was.
     lineage: u16,
+    /// The size of each volume just before the last restore, in blocks.
+    sizes: BTreeMap<VolumeId, u64>,
 }
 
 impl Backups {
@@ -43,6 +51,7 @@ impl Backups {
             chance,
             kept: None,
             lineage: 1,
+            sizes: BTreeMap::new(),
         })
     }
 }
@@ -60,12 +69,17 @@ impl Sim {
         if self.calm {
             return;
         }
-        self.back_up();
-        let Some(backups) = &mut self.backups else {
-            return;
-        };
-        let age = backups.chance.within(AGE_NS.0, AGE_NS.1);
-        self.schedule(age, Task::Restore);
+        self.back_up_for_restore(AGE_NS);
+    }
+
+    fn backups(&mut self) -> &mut Backups {
+        self.backups.as_mut().expect("metad has backups")
+    }
+
+    fn back_up_for_restore(&mut self, age_ns: (u64, u64)) {
+        self.back_up_amid_commands();
+        let age_ns = self.backups().chance.within(age_ns.0, age_ns.1);
+        self.schedule(age_ns, Task::Restore);
     }
 
     pub(crate) fn back_up(&mut self) {
@@ -83,10 +97,17 @@ impl Sim {
         if self.calm {
             return;
         }
-        if self.backups.as_ref().is_none_or(|b| b.kept.is_none()) {
+        let Some(backup) = self.backups.as_ref().and_then(|b| b.kept.as_ref()) else {
             return; // metad was restored from it earlier
+        };
+        let state = &self.metad.state;
+        let is_known = |nsid: &Nsid| backup.state.slices.contains_key(nsid);
+        if !state.slices.keys().all(is_known) {
+            return self.back_up_for_restore(SHORT_AGE_NS);
         }
-        if !self.stores_can_tell() {
+        let can_tell =
+            |(id, volume): (&VolumeId, _)| self.stores_can_tell(*id, volume, &backup.state);
+        if !state.volumes.iter().all(can_tell) {
             return self.schedule(AGAIN_NS, Task::Restore);
         }
         self.restore();
@@ -99,17 +120,32 @@ impl Sim {
         kept.is_some_and(|b| !b.state.volumes[&VOLUME].isr.contains(&member))
     }
 
-    /// Whether the newest membership can be found on the stores. If a medium was lost once, all that are in
-    /// sync must have theirs, and be stamped as what they are.
-    fn stores_can_tell(&self) -> bool {
-        let volume = self.recorded();
+    /// Whether the newest membership of a volume can be found on its stores. If a slice that an older membership names
+    /// may be blank or missing, all in-sync slices must be intact, and stamped unless the backup has the same membership.
+    fn stores_can_tell(&self, id: VolumeId, volume: &Volume, backup: &State) -> bool {
+        if volume.phase == Phase::Deleting {
+            return true;
+        }
+        let is_in_backup = backup.volumes.get(&id).is_some_and(|v| v.seq == volume.seq);
         let stamped = |(_, store, nsid): (u16, StoreId, Nsid)| {
             let slice = self.with_store(store, |it| it.slice(nsid)).flatten();
-            let of_now = slice.is_some_and(|s| s.stamp.seq == volume.seq && !s.incomplete);
+            let intact = slice.filter(|slice| !slice.incomplete);
+            let of_now = intact.is_some_and(|s| s.stamp.seq == volume.seq || is_in_backup);
             !volume.isr.contains(&store) || of_now
         };
-        let told = volume.parts().all(stamped);
-        volume.verified && (self.wiped.is_none() || told)
+        let is_created = |nsid: &Nsid| self.metad.state.slices[nsid].confirmed;
+        // Only the host of the main volume is sure to notice soon that a dead disk was replaced.
+        let may_be_blank = self.wiped.is_some()
+            || self.has_moves()
+            || !volume.slices.iter().all(is_created)
+            || id != VOLUME && self.racks.has_several();
+        let is_settled = volume.verified && volume.phase != Phase::Creating;
+        is_settled && (!may_be_blank || volume.parts().all(stamped))
+    }
+
+    pub(crate) fn all_are_verified(&self) -> bool {
+        let mut volumes = self.metad.state.volumes.values();
+        volumes.all(|volume| volume.verified || volume.phase == Phase::Deleting)
     }
 
     /// metad's state is put back and a new lineage begins, in which nobody has the volume. Sometimes the
@@ -131,6 +167,10 @@ impl Sim {
         if forgets && self.recorded().rollback.is_some() {
             self.on_rollback_change(RollbackFate::Abandoned);
         }
+        if self.clones.visits.is_some() {
+            self.end_visit();
+        }
+        self.note_what_is_lost(&backup.state);
         (self.metad.state, self.metad.index) = (backup.state, backup.index);
         self.record_restore();
         self.begin_term();
@@ -138,6 +178,7 @@ impl Sim {
         if begun != Reply::Done {
             return self.find(format!("lineage {lineage} does not begin: {begun:?}"));
         }
+        self.repeat_deletions();
         if detaches || self.recorded().desired.is_none() {
             self.leave_for(idle_ns);
         }

@@ -138,6 +138,7 @@ fn live(sim: &mut Sim) {
     sim.set_back_later();
     sim.run_for(TROUBLE_S);
     sim.heal();
+    sim.prove_restore_is_complete();
     sim.prove_trash_expires();
     sim.prove_neighbours();
     sim.prove_nothing_is_spoiled();

@@ -229,8 +229,16 @@ impl Sim {
             let has_moved = matches!(ask.command, Command::RegisterStore(_))
                 && refusal.code == RefusalCode::StillUsed;
             self.rare.add(Rare::SetBackDeferred, is_set_back.into());
+            // These may describe a history that metad has lost, or find the volume in the trash or larger already.
+            let is_outdated = self.metad.state.restored_unix_ms() > 0
+                && matches!(
+                    ask.command,
+                    Command::ConfirmSlice { .. }
+                        | Command::ConfirmSliceGone { .. }
+                        | Command::GrowVolume { .. }
+                );
             // That is the answer to a repeated word of a slice whose volume is gone.
-            if refusal.code != RefusalCode::NotFound && !is_set_back && !has_moved {
+            if refusal.code != RefusalCode::NotFound && !is_outdated && !is_set_back && !has_moved {
                 let command = &ask.command;
                 return self.find(format!("server {index}: {command:?}: {refusal}"));
             }

@@ -135,6 +135,8 @@ pub(crate) enum Task {
     Replicas(Party, u32),
     Backup,
     Restore,
+    /// The operator checks on a cluster whose metad was restored.
+    AfterRestore,
     /// A disk may be set back to an older image.
     SetBack,
     Grow,
@@ -540,6 +542,7 @@ impl Sim {
             Task::User => self.on_user(),
             Task::Backup => self.on_backup(),
             Task::Restore => self.on_restore(),
+            Task::AfterRestore => self.after_restore(),
             Task::UserActs => self.use_snapshots(),
             Task::Rot => self.on_rot(),
             Task::Jump => self.on_jump(),
@@ -605,6 +608,7 @@ impl Sim {
             | Task::Replicas(..)
             | Task::Backup
             | Task::Restore
+            | Task::AfterRestore
             | Task::SetBack
             | Task::Grow
             | Task::Move

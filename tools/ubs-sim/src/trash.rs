@@ -12,6 +12,11 @@ impl Sim {
         let Command::DeleteVolume { volume, .. } = command else {
             return;
         };
+        if self.is_in_use(*volume) {
+            return self.find(format!(
+                "the leader deletes volume {volume}, which is in use"
+            ));
+        }
         let volume = self.metad.state.volumes.get(volume);
         let Some(volume) = volume.filter(|volume| volume.phase != Phase::Deleting) else {
             return;

@@ -8,10 +8,13 @@ use crate::rare::Rare;
 use crate::run::runs_of;
 use crate::sim::{Item, Sim, Task};
 use crate::workload::{InFlight, Kind, judge, request_of};
+use control_api::{Report, ReportContents, Reporter};
+use control_leader::{Connection, Program};
 use control_state::{Command, HostId, NewHost, Reply};
 use host::Notice;
 use reactor::sim::{NodeId, Prng, SimWorld};
 use shardmap::grant::MembershipRequest;
+use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, VolumeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -96,8 +99,33 @@ impl Sim {
         self.visits().host = Some(host);
     }
 
+    /// A restored metad verifies no detached volume before every host has said that it does not use it.
+    pub(crate) fn report_for_visitor(&mut self) {
+        let Some(host) = self.clones.visits.as_ref().and_then(|visits| visits.host) else {
+            return;
+        };
+        let report = Report {
+            from: Reporter::Host(host),
+            run: VISITOR,
+            client: None,
+            turn: 1,
+            contents: Some(ReportContents::default()),
+        };
+        let program = &Rc::new(Program::new("clientd/sim".into(), Level::NEWEST.0));
+        let connection = Connection { id: 1, program };
+        let answer = self.with_leader(|leader, state, time| {
+            leader.on_report(state, time.now, connection, report)
+        });
+        if let Err(refusal) = answer {
+            self.find(format!("the visitor's report is refused: {refusal}"));
+        }
+    }
+
     /// Attaches a clone to write to it; perhaps the visitor is to die meanwhile.
     pub(crate) fn visit_a_clone(&mut self, clone: VolumeId) {
+        if !self.metad.state.volumes[&clone].verified {
+            return; // the visitor leaves the verification to a storaged
+        }
         let prng = &mut self.visits().prng;
         let changes = prng.within(REQUESTS.0, REQUESTS.1);
         let dies_ns = prng.within(DEATH_NS.0, DEATH_NS.1);

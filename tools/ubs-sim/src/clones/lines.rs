@@ -163,7 +163,8 @@ impl Sim {
             return;
         };
         let generation = generation_of(name);
-        if fate != SnapshotFate::Completed {
+        // The verification of a restored clone may begin a snapshot of its own.
+        if fate != SnapshotFate::Completed || name.starts_with("restored-") {
             return;
         }
         let now = clone.oracle.stamp();

@@ -307,6 +307,9 @@ impl Sim {
 
     /// metad has recorded all parts of one as complete, in one commit.
     pub(crate) fn on_group_complete(&mut self, name: &str) {
+        if name.starts_with("restored-") {
+            return; // the verification of a restored volume has begun it
+        }
         let groups = self.neighbours.groups_mut();
         let Some(mut group) = groups.all.remove(name) else {
             return self.find(format!("{name} is complete, and was given up or deleted"));

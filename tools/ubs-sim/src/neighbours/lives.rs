@@ -58,7 +58,7 @@ impl Sim {
     }
 
     /// By some shards or a few blocks.
-    pub(super) fn grow_neighbour(&mut self, volume: VolumeId) {
+    pub(crate) fn grow_neighbour(&mut self, volume: VolumeId) {
         let shard_bytes = self.plan.shard_bytes;
         let neighbour = self.neighbour(volume);
         if neighbour.growths >= GROWTHS_MAX {
@@ -82,7 +82,7 @@ impl Sim {
     pub(super) fn replace_neighbour(&mut self, volume: VolumeId) {
         let resilvered = self.is_resilvered(volume);
         self.tell_metad(Command::ForceDetach { volume });
-        let with_snapshots = self.neighbours.groups.is_some();
+        let with_snapshots = self.neighbours.groups.is_some() || self.backups.is_some();
         let prng = &mut self.neighbours.prng;
         let reply = if prng.chance(1, 2) {
             let keep_s = prng.within(1, RETENTION_S_MAX);

@@ -1,0 +1,191 @@
+//! The commands that a restore of metad loses, the operator who repeats them, and the oracles: no volume is truncated,
+//! and no volume that is in use is deleted.
+
+use super::SECOND_NS;
+use crate::metad::VOLUME;
+use crate::plan::index;
+use crate::rare::Rare;
+use crate::sim::{Sim, Task};
+use crate::trash::RETENTION_S_MAX;
+use control_state::{Change, Command, Phase, Reply, State, VolumeChange};
+use shardmap::units::VolumeId;
+
+/// How often the operator checks on a restored cluster.
+const CHECK_NS: u64 = 2 * SECOND_NS;
+/// The operator looks into the trash only when the original retention has long expired.
+const LOOKS_AT_TRASH_AFTER_MS: u64 = 2 * RETENTION_S_MAX * 1000;
+/// The time in which all volumes are verified. A storaged pauses for up to 300 s after a failure.
+const VERIFIED_S: u64 = 700;
+
+impl Sim {
+    /// Makes a backup. Often a neighbour is in the trash at just that moment, or grows just afterwards.
+    pub(super) fn back_up_amid_commands(&mut self) {
+        let volumes = self.metad.state.volumes.iter();
+        let ready = volumes.filter(|(id, v)| self.neighbours.has(**id) && v.phase == Phase::Ready);
+        let ready: Vec<VolumeId> = ready.map(|(id, _)| *id).collect();
+        if ready.is_empty() || !self.metad.up {
+            return self.back_up();
+        }
+        let chance = &mut self.backups().chance;
+        let volume = ready[index(chance, ready.len())];
+        let (trashes, grows) = (chance.chance(1, 3), chance.chance(1, 2));
+        let keep_s = chance.within(1, RETENTION_S_MAX);
+        if trashes {
+            self.back_up_in_trash(volume, keep_s);
+        } else {
+            self.back_up();
+        }
+        if grows {
+            self.grow_neighbour(volume);
+        }
+    }
+
+    /// The operator deletes a volume by mistake, and takes it back after the backup.
+    fn back_up_in_trash(&mut self, volume: VolumeId, keep_s: u64) {
+        let host = self.metad.state.volumes[&volume].desired;
+        self.tell_metad(Command::ForceDetach { volume });
+        let change = VolumeChange::Trash {
+            with_snapshots: true,
+            keep_s,
+        };
+        self.tell_metad(Command::ChangeVolume { volume, change }); // refused while a snapshot is pending
+        self.back_up();
+        self.take_out_of_trash(volume);
+        if let Some(host) = host {
+            self.tell_metad(Command::SetDesiredAttachment { volume, host });
+        }
+    }
+
+    fn take_out_of_trash(&mut self, volume: VolumeId) {
+        let change = VolumeChange::Restore(String::new());
+        self.must_be_done(Command::ChangeVolume { volume, change });
+    }
+
+    fn delete_for_good(&mut self, volume: VolumeId) {
+        self.must_be_done(Command::ForceDetach { volume });
+        self.must_be_done(Command::DeleteVolume {
+            volume,
+            with_snapshots: true,
+        });
+    }
+
+    fn must_be_done(&mut self, command: Command) {
+        let reply = self.tell_metad(command.clone());
+        if reply != Reply::Done {
+            self.find(format!("operator: {command:?}: {reply:?}"));
+        }
+    }
+
+    /// Whether the operator has not deleted the volume, whatever metad has recorded.
+    pub(crate) fn is_in_use(&self, id: VolumeId) -> bool {
+        id == VOLUME || self.neighbours.has(id) || self.clones.has(id)
+    }
+
+    /// Called just before the state is replaced with the backup.
+    pub(super) fn note_what_is_lost(&mut self, backup: &State) {
+        let state = &self.metad.state;
+        let sizes = state.volumes.iter().map(|(id, v)| (*id, v.map.size_blocks));
+        let sizes = sizes.collect();
+        for (id, then) in backup.volumes.iter() {
+            let now = state.volumes.get(id).filter(|_| self.is_in_use(*id));
+            let has_grown = now.is_some_and(|now| now.map.size_blocks > then.map.size_blocks);
+            let has_moved = now.is_some_and(|now| now.slices != then.slices);
+            let lost = [
+                (Rare::GrowthLost, has_grown),
+                (Rare::MoveLost, has_moved),
+                (Rare::UntrashLost, now.is_some() && then.trash.is_some()),
+                (Rare::DeletionLost, now.is_none() && !then.is_deleted()),
+                (Rare::CloneRestored, then.clone_of.is_some()),
+            ];
+            for (rare, is_lost) in lost {
+                self.rare.add(rare, is_lost.into());
+            }
+        }
+        self.backups().sizes = sizes;
+    }
+
+    /// The operator deletes again what the restored metad has brought back, and detaches the clones from their visitor.
+    pub(super) fn repeat_deletions(&mut self) {
+        let volumes = self.metad.state.volumes.iter();
+        let listed = volumes.filter(|(_, v)| v.phase != Phase::Deleting);
+        for volume in listed.map(|(id, _)| *id).collect::<Vec<_>>() {
+            if !self.is_in_use(volume) {
+                self.delete_for_good(volume);
+            } else if self.clones.has(volume) {
+                self.must_be_done(Command::ForceDetach { volume });
+            }
+        }
+        self.schedule(CHECK_NS, Task::AfterRestore);
+    }
+
+    /// The volumes that `ubsctl doctor` lists as being in the trash since before the restore.
+    fn postponed_deletions(&self) -> Vec<VolumeId> {
+        let state = &self.metad.state;
+        let volumes = state.volumes.iter();
+        let postponed = volumes.filter(|(_, v)| {
+            let since = v.trash.map(|trash| trash.since_unix_ms);
+            v.phase != Phase::Deleting && since.is_some_and(|at| at <= state.restored_unix_ms())
+        });
+        postponed.map(|(id, _)| *id).collect()
+    }
+
+    fn restore_is_complete(&self) -> bool {
+        self.all_are_verified() && self.postponed_deletions().is_empty()
+    }
+
+    pub(crate) fn after_restore(&mut self) {
+        if self.restore_is_complete() {
+            return;
+        }
+        self.schedule(CHECK_NS, Task::AfterRestore);
+        if !self.metad.up {
+            return;
+        }
+        self.report_for_visitor();
+        if self.time().unix_ms < self.metad.state.restored_unix_ms() + LOOKS_AT_TRASH_AFTER_MS {
+            return;
+        }
+        for volume in self.postponed_deletions() {
+            if self.is_in_use(volume) {
+                self.take_out_of_trash(volume);
+            } else {
+                self.delete_for_good(volume);
+            }
+        }
+    }
+
+    /// Checks a command that has verified a volume: the volume has its size, and nothing in use was deleted with it.
+    pub(crate) fn check_verification(&mut self, changes: &[Change]) {
+        let Some(id) = changes.iter().find_map(|change| {
+            let Change::MembershipVerified { volume, .. } = change else {
+                return None;
+            };
+            Some(*volume)
+        }) else {
+            return;
+        };
+        let size = self.metad.state.volumes[&id].map.size_blocks;
+        let before = self.backups().sizes.get(&id).copied().unwrap_or(0);
+        if size < before {
+            self.find(format!(
+                "volume {id} had {before} blocks before metad was restored, and is verified with {size}"
+            ));
+        }
+        for change in changes {
+            if let Change::VolumeDeleting(deleted) = change
+                && self.is_in_use(*deleted)
+            {
+                self.find(format!(
+                    "the verification of volume {id} deletes volume {deleted}, which is in use"
+                ));
+            }
+        }
+    }
+
+    pub(crate) fn prove_restore_is_complete(&mut self) {
+        if self.backups.is_some() {
+            let what = "all volumes are verified after the restore";
+            self.must(VERIFIED_S, what, Self::restore_is_complete);
+        }
+    }
+}
