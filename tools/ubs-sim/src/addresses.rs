@@ -37,7 +37,8 @@ impl Sim {
             ));
             self.rare.note(Rare::ServerReaddressed);
         }
-        if trades {
+        // A disk in another rack would break the rule of its volumes without a fault of metad.
+        if trades && self.losses.is_none() {
             self.trade_disks(server);
         }
     }

@@ -57,7 +57,7 @@ impl Sim {
     fn kill_disk(&mut self, bay: Bay) {
         let may_be_lost = self.may_lose_a_medium();
         let then = match self.bay_chance.below(3) {
-            0 => Then::Moves,
+            0 if self.losses.is_none() => Then::Moves,
             1 if may_be_lost => Then::Replaced,
             _ => Then::Revives,
         };

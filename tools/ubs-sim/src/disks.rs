@@ -1,6 +1,7 @@
 //! The disks of storage servers: each holds a store, and has troubles of its own.
 
 use crate::deaths::Death;
+use crate::losses::Losses;
 use crate::plan::{DEVICE_BYTES, Plan, index};
 use crate::sim::Sim;
 use control_state::Domain;
@@ -44,7 +45,10 @@ pub(crate) struct Racks {
 
 impl Racks {
     /// Most servers have one disk each.
-    pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Self {
+    pub(crate) fn draw(seed: u64, plan: &mut Plan, losses: Option<&mut Losses>) -> Self {
+        if let Some(losses) = losses {
+            return losses.draw_disks();
+        }
         let mut prng = Prng::new(seed ^ RACK_SEED);
         if plan.servers > SERVERS_MAX || !prng.chance(1, SEVERAL_IN) {
             return Self {

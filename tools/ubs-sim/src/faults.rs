@@ -622,6 +622,7 @@ impl Sim {
         let mut volumes = self.metad.state.volumes.values();
         // Until its membership is verified, nobody knows who is in sync.
         volumes.all(has_two_copies)
+            && self.losses.is_none()
             && volume.verified
             && whole
             && self.clones_are_whole()

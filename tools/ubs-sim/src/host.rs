@@ -99,7 +99,7 @@ impl App for Client {
 #[derive(Default)]
 pub(crate) struct Host {
     pub(crate) node: NodeId,
-    uuid: Uuid,
+    pub(crate) uuid: Uuid,
     pub(crate) life: u32,
     pub(crate) app: Option<Rc<RefCell<Client>>>,
     pub(crate) id: Option<HostId>,
@@ -235,7 +235,7 @@ impl Host {
 
 impl Sim {
     pub(crate) fn boot_host(&mut self, index: usize) {
-        if self.hosts[index].is_up() {
+        if self.hosts[index].is_up() || self.host_is_lost(index) {
             return;
         }
         let (ahead_ns, fast_ppm) = self.draw_clock();

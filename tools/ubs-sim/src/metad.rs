@@ -195,7 +195,9 @@ impl Sim {
                 .map(|v| v.leaving.len())
         };
         let before = leaving(self);
+        let minted = self.metad.state.minted.nsid;
         let (reply, changes) = self.metad.apply(now_ns, client, sequence, command);
+        self.check_failure_domains(minted);
         if leaving(self) > before {
             self.unspoil_last_copies();
         }

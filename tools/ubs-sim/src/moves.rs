@@ -48,7 +48,7 @@ impl Moves {
 impl Sim {
     /// Whether volumes move from store to store.
     pub(crate) fn has_moves(&self) -> bool {
-        self.moves.is_some()
+        self.moves.is_some() || self.losses.is_some()
     }
 
     pub(crate) fn begin_moves(&mut self) {
@@ -175,9 +175,12 @@ impl Sim {
         comes
     }
 
-    fn say_how_it_is(&mut self, volume: VolumeId) {
+    pub(crate) fn say_how_it_is(&mut self, volume: VolumeId) {
         let record = format!("{:?}", self.metad.state.volumes[&volume]);
         self.say(format_args!("metad has {record}"));
+        for planned in self.plan_of_moves() {
+            self.say(format_args!("the leader lists {planned:?}"));
+        }
         for index in 0..self.hosts.len() {
             let app = self.hosts[index].app.clone();
             if let Some(status) = app.and_then(|app| app.borrow().volumes().status(volume)) {

@@ -5,6 +5,7 @@
 
 mod groups;
 mod lives;
+mod mixed;
 mod offspring;
 mod restored;
 mod sectors;
@@ -18,6 +19,7 @@ use crate::sim::{Sim, Task};
 use crate::workload::{InFlight, Kind, judge, request_of};
 use control_state::{Command, HostId};
 use groups::Groups;
+use mixed::Mixed;
 use offspring::Offspring;
 use reactor::sim::Prng;
 use restored::Restored;
@@ -102,6 +104,8 @@ pub(crate) struct Neighbours {
     restored: Option<Restored>,
     /// They have 512-byte sectors, and their requests and oracles count those instead of blocks.
     in_sectors: bool,
+    /// If they differ in replicas and failure domains.
+    mixed: Option<Mixed>,
 }
 
 /// Of the so many-th that is made.
@@ -138,6 +142,7 @@ impl Neighbours {
             groups,
             sparse: Sparse::draw(seed).filter(|_| in_blocks),
             in_sectors,
+            mixed: None,
         }
     }
 
@@ -216,6 +221,7 @@ impl Sim {
             return self.neighbours_later();
         }
         let id = self.neighbours.any();
+        self.maybe_change_replicas(id);
         let wanted = self.metad.state.volumes[&id].desired.is_some();
         let odds = if wanted { 40 } else { 4 };
         let prng = &mut self.neighbours.prng;
@@ -226,11 +232,11 @@ impl Sim {
         );
         if !(grows || ends || moves) {
             self.work_with_neighbour(id);
-        } else if !self.metad.up {
+        } else if !self.metad.up || self.is_abandoned(id) {
             // The operator waits.
         } else if grows {
             self.grow_neighbour(id);
-        } else if ends && self.set_backs.is_none() {
+        } else if ends && self.set_backs.is_none() && !self.must_be_kept(id) {
             // A disk that is set back would have it again, and keep it: nobody removes what metad does not know.
             self.replace_neighbour(id);
         } else {

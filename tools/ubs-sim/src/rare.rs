@@ -263,6 +263,24 @@ rare! {
     HealRaced = "spoiled block written over while it was to be healed", true;
     /// Another replica had something else than what was written.
     HealRefused = "another replica's content refused for healing", false;
+    ServerLost = "server lost for good", true;
+    /// Each of its outages was shorter than `--replace-after`.
+    LostServerFlapped = "lost server reported for a moment", true;
+    HostLost = "host lost for good", true;
+    LeaderChangedAfterLoss = "leader changed after a permanent loss", true;
+    /// A one-replica volume lost its data, and was reported as unavailable while all others were repaired.
+    OnlyReplicaLost = "only replica of a volume lost for good", true;
+    DetachedFromLostHost = "volume detached from a lost host and repaired", true;
+    /// The server had not created its slice yet.
+    LostDuringCreation = "server lost for good while a volume was created", true;
+    LostDuringGrowth = "server lost for good while a volume was grown", true;
+    CutDuringCreation = "power cut while a volume was created", true;
+    CutDuringGrowth = "power cut while a volume was grown", true;
+    CreatedByRack = "replica of a new volume placed by rack", true;
+    MovedByRack = "replica moved, replaced or added by rack", true;
+    /// A replica was missing when the reported health was checked.
+    ReportedDegraded = "volume correctly reported as degraded", true;
+    ReportedUnavailable = "volume without a replica reported as unavailable", true;
     AnswerLost = "answer of metad lost", true;
     /// A command reached metad more than once.
     AskedAgain = "metad asked again", true;

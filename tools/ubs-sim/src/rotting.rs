@@ -170,7 +170,7 @@ impl Sim {
         let volume = self.recorded().clone();
         let touched = self.oracle.touched();
         let unsure = !volume.verified || self.membership_is_asked_for() || self.has_dead_disks();
-        if unsure || touched.is_empty() {
+        if unsure || touched.is_empty() || self.losses.is_some() {
             return None;
         }
         let snapshots: Vec<_> = volume.generations().complete().collect();

@@ -79,7 +79,7 @@ pub(crate) fn run(seed: u64, show: bool) -> Outcome {
 /// What happened to one block of a seed's volume, for the models, and why the telling ends.
 /// `Err`: what was found until then.
 pub(crate) fn record(seed: u64, how: &Record) -> Result<(Vec<String>, &'static str), String> {
-    let mut sim = Sim::new(seed, false);
+    let mut sim = Sim::for_models(seed);
     // Around a place that is written often, and where regions and shards meet.
     let plan = &sim.plan;
     let spot = plan.hot[plan.hot.len().min(4) - 1];
@@ -136,6 +136,8 @@ fn live(sim: &mut Sim) {
     sim.neighbours_later();
     sim.groups_later();
     sim.set_back_later();
+    sim.begin_losses();
+    sim.check_health_later();
     sim.run_for(TROUBLE_S);
     sim.heal();
     sim.prove_restore_is_complete();
@@ -250,6 +252,7 @@ impl Sim {
         self.run_for(NOTICE_S);
         // A storaged that has failed pauses, for up to 300 s.
         self.prove_rollback_ends(2 * HEAL_S + self.plan.copies_s() * (1 + self.snapshot_count()));
+        self.prove_recovery_from_losses();
         if self.plan.heals_alone && self.recorded().verified {
             self.prove_health_with_nobody();
         }

@@ -50,6 +50,8 @@ pub(crate) struct Server {
     /// It answers on the network.
     pub(crate) listening: bool,
     pub(crate) stopping: bool,
+    /// Since when its process has not been running.
+    pub(crate) down_since_ns: Option<u64>,
     /// Volumes that it brings up to date.
     pub(crate) upkeep: Upkeep,
     pub(crate) reporting: Reporting,
@@ -148,13 +150,14 @@ impl Sim {
 
     /// Starts storaged, if it does not run.
     pub(crate) fn boot_server(&mut self, index: usize) {
-        if self.servers[index].is_up() {
+        if self.servers[index].is_up() || self.server_is_lost(index) {
             return;
         }
         let (ahead_ns, fast_ppm) = self.draw_clock();
         self.draw_address(index);
         let server = &mut self.servers[index];
         server.life += 1;
+        server.down_since_ns = None;
         (server.looking, server.listening, server.stopping) = (false, false, false);
         (server.due_ns, server.upkeep) = (None, Upkeep::default());
         server.bringing.clear();
@@ -267,6 +270,7 @@ impl Sim {
             (reactor.app, reactor.orders) = (None, None);
         }
         server.control = None;
+        server.down_since_ns.get_or_insert(self.world.now_ns());
         (server.listening, server.stopping) = (false, false);
         if !in_order {
             bays.into_iter().for_each(|bay| self.store_is_lost(bay));

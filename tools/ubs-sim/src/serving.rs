@@ -202,7 +202,7 @@ impl Sim {
             name: format!("s{}", uuid.as_u128() & 0xff),
             address,
             subsystem_nqn: storaged::subsystem_nqn(uuid),
-            labels: [].into(),
+            labels: self.labels_of(index),
         }
     }
 

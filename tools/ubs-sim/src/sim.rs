@@ -9,6 +9,7 @@ use crate::growth::Growths;
 use crate::host::Host;
 use crate::leader::Leadership;
 use crate::log::Log;
+use crate::losses::{LossTask, Losses};
 use crate::metad::{Ask, Metad, VOLUME, Why};
 use crate::moves::Moves;
 use crate::neighbours::Neighbours;
@@ -154,6 +155,9 @@ pub(crate) enum Task {
     Again(Box<Command>),
     /// The next scene of a script, if it is still that one's turn.
     Script(u64),
+    Loss(LossTask),
+    /// The health that the leader reports is compared with the truth.
+    CheckHealth,
 }
 
 pub(crate) enum Item {
@@ -236,6 +240,8 @@ pub(crate) struct Sim {
     pub(crate) rollbacks: Option<Rollbacks>,
     /// If disks are set back to older images.
     pub(crate) set_backs: Option<SetBacks>,
+    /// If servers and hosts are lost for good.
+    pub(crate) losses: Option<Losses>,
     /// When eras began, in the oracle's time.
     pub(crate) eras: BTreeMap<u32, u64>,
     pub(crate) next_op: u64,
@@ -261,11 +267,27 @@ pub(crate) struct Sim {
 
 impl Sim {
     pub(crate) fn new(seed: u64, show: bool) -> Self {
+        let mut sim = Self::draw(seed, Losses::draw, show);
+        if sim.losses.is_some() {
+            sim.neighbours = Neighbours::mixed(seed);
+            // Each of these could destroy the last copy, or assumes that every store returns.
+            (sim.backups, sim.set_backs, sim.moves) = (None, None, None);
+        }
+        sim
+    }
+
+    /// The models have no permanent losses.
+    pub(crate) fn for_models(seed: u64) -> Self {
+        Self::draw(seed, |_, _| None, false)
+    }
+
+    fn draw(seed: u64, draw_losses: fn(u64, &mut Plan) -> Option<Losses>, show: bool) -> Self {
         let mut config = SimConfig::seeded(seed);
         config.arena = ArenaConfig::of(BUFFERS);
         let mut world = SimWorld::new(config);
         let mut plan = Plan::of(seed, &mut world.fork_prng());
-        let racks = Racks::draw(seed, &mut plan);
+        let mut losses = draw_losses(seed, &mut plan);
+        let racks = Racks::draw(seed, &mut plan, losses.as_mut());
         // Of its own, so that clusters without snapshots are what they were without such a user.
         let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SEED));
         plan.snapshot_every_ms = snapshots.draw_pause_ms();
@@ -312,6 +334,7 @@ impl Sim {
             moves: Moves::draw(seed),
             rollbacks: Rollbacks::draw(seed),
             set_backs: SetBacks::draw(seed),
+            losses,
             upkept: Upkept::draw(seed),
             backups: Backups::draw(Prng::new(seed ^ BACKUP_SEED), scripts.restores()),
             scripts,
@@ -340,6 +363,9 @@ impl Sim {
         if self.racks.has_several() {
             self.say(format_args!("{racks}"));
         }
+        if let Some(losses) = self.losses.as_ref().map(|losses| format!("{losses:?}")) {
+            self.say(format_args!("{losses}"));
+        }
     }
 
     /// Starts everybody and makes the volume; false if that does not come to an end.
@@ -359,11 +385,7 @@ impl Sim {
             self.boot_server(index);
         }
         (0..self.hosts.len()).for_each(|host| self.boot_host(host));
-        let known = |s: &Self| {
-            let mut disks = s.servers.iter().flat_map(|server| &server.disks);
-            disks.all(|disk| disk.store.is_some()) && s.hosts.iter().all(|h| h.id.is_some())
-        };
-        if !self.run_to(60, known) {
+        if !self.run_to(60, Self::all_are_registered) {
             return false;
         }
         self.allow_clones();
@@ -373,6 +395,7 @@ impl Sim {
             self.find(format!("the volume is not made: {made:?}"));
             return false;
         }
+        self.check_failure_domains(0);
         self.make_neighbours();
         (0..self.servers.len()).for_each(|s| self.look_soon(Party::Server(s)));
         if !self.run_to(60, |s| s.recorded().phase == Phase::Ready) {
@@ -380,6 +403,11 @@ impl Sim {
         }
         self.give_volume_to(0, false);
         true
+    }
+
+    pub(crate) fn all_are_registered(&self) -> bool {
+        let mut disks = self.servers.iter().flat_map(|server| &server.disks);
+        disks.all(|disk| disk.store.is_some()) && self.hosts.iter().all(|h| h.id.is_some())
     }
 
     /// The volume of every seed.
@@ -557,6 +585,8 @@ impl Sim {
             Task::Neighbours => self.on_neighbours_time(),
             Task::Groups => self.on_groups_time(),
             Task::Again(command) => self.want_again(*command),
+            Task::Loss(task) => self.on_loss_task(task),
+            Task::CheckHealth => self.check_health(),
             Task::Script(of) => self.on_script(of),
             Task::Boot(Party::Operator) => unreachable!("people do not boot"),
         }
@@ -618,6 +648,8 @@ impl Sim {
             | Task::Neighbours
             | Task::Groups
             | Task::Again(_)
+            | Task::Loss(_)
+            | Task::CheckHealth
             | Task::Script(_) => {
                 return None;
             }

@@ -34,6 +34,7 @@ impl Sim {
             },
             ..like
         });
+        let new = self.neighbours.vary(new);
         let (create, oracle) = self.begin_with(new);
         let made = self.tell_metad(create);
         // While servers are away, the operator tries again.
@@ -45,6 +46,7 @@ impl Sim {
                 ..Neighbour::default()
             };
             self.neighbours.all.insert(id, neighbour);
+            self.interrupt_change(id, Rare::CutDuringCreation);
         } else if !waits {
             self.find(format!("a neighbour is not made: {made:?}"));
         }
@@ -73,6 +75,9 @@ impl Sim {
         self.say(format_args!("operator: a neighbour is to grow: {reply:?}"));
         if reply == Reply::Done && resilvered {
             self.rare.note(Rare::GrownInResilver);
+        }
+        if reply == Reply::Done {
+            self.interrupt_change(volume, Rare::CutDuringGrowth);
         }
         let clone = reply == Reply::Done && self.is_clone(volume);
         self.rare.add(Rare::CloneGrown, u64::from(clone));

@@ -1,0 +1,74 @@
+//! Checks in every seed that metad never gives a new replica to a failure domain that has another replica of the same
+//! shard. It looks at every new slice, so it covers creation, moves, replacement and added replicas alike.
+//!
+//! The rule is computed here and not by metad's functions, so that a fault in those is noticed.
+
+use crate::rare::Rare;
+use crate::sim::Sim;
+use control_state::{Domain, Phase, Slice, State, Volume};
+use shardmap::units::{Nsid, StoreId};
+
+/// The failure domain of a store under a rule. `None` if its server lacks the label.
+pub(crate) fn domain_of(state: &State, rule: &Domain, store: StoreId) -> Option<String> {
+    let server = state.stores.get(&store.disk())?.server;
+    match rule {
+        Domain::Store => Some(store.disk().to_string()),
+        Domain::Server => Some(server.to_string()),
+        Domain::Label(key) => state.servers[&server].labels.get(key).cloned(),
+    }
+}
+
+/// How a new slice breaks the rule, if it does. It may share a failure domain with the replica that it replaces, with
+/// replicas that are leaving, and with those of another stride, which are all replaced in the end.
+fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Option<String> {
+    let (map, store) = (&volume.map, slice.store);
+    let Some(ours) = domain_of(state, rule, store) else {
+        return Some(format!("{store} is in no failure domain"));
+    };
+    let place = map.place_of(slice.position);
+    let shards = map.round().filter(|shard| map.holds(place, *shard));
+    let places = shards.flat_map(|shard| map.places_of(shard));
+    let places = places.filter(|at| *at != place && at.layer.widening() == place.layer.widening());
+    let stores = places.flat_map(|at| map.stores_at(at));
+    let mut staying = stores.filter(|other| !volume.leaving.contains(other));
+    let other = staying.find(|other| domain_of(state, rule, *other).as_ref() == Some(&ours))?;
+    Some(format!("{store} and {other} are both in {ours}"))
+}
+
+impl Sim {
+    /// The rule that the operator has asked for. Only clusters with racks keep it outside of metad.
+    pub(crate) fn requested_domain(&self, volume: &Volume) -> Domain {
+        let requested = self.losses.as_ref().map(|_| {
+            let of_neighbour = self.neighbours.domain_of(&volume.name);
+            of_neighbour.unwrap_or(&self.racks.domain)
+        });
+        let rule = requested.or_else(|| self.metad.state.domain_of(volume));
+        rule.cloned().unwrap_or_default()
+    }
+
+    /// Checks the slices that the last command has created. `minted_before` is the last slice number before it.
+    pub(crate) fn check_failure_domains(&mut self, minted_before: u32) {
+        for nsid in (minted_before + 1..=self.metad.state.minted.nsid).map(Nsid) {
+            let state = &self.metad.state;
+            let Some(slice) = state.slices.get(&nsid) else {
+                continue;
+            };
+            let volume = &state.volumes[&slice.volume];
+            // A clone has no choice: it is placed on the stores of its parent, whose disks may have changed servers.
+            if volume.clone_of.is_some() {
+                continue;
+            }
+            let rule = self.requested_domain(volume);
+            let by_rack = matches!(rule, Domain::Label(_)) && volume.map.replicas() > 1;
+            let rare = match volume.phase {
+                Phase::Creating => Rare::CreatedByRack,
+                Phase::Ready | Phase::RollingBack | Phase::Deleting => Rare::MovedByRack,
+            };
+            self.rare.add(rare, by_rack.into());
+            if let Some(why) = violation(state, &rule, volume, slice) {
+                let name = &volume.name;
+                self.find(format!("volume {name} breaks its rule ({rule}): {why}"));
+            }
+        }
+    }
+}
