@@ -133,6 +133,14 @@ mechanisms! {
     /// Hazard: a volume stays `creating` for ever, because one of its stores failed before it created its slice.
     /// Model: `FPlaceAgain`.
     PlaceAgain = "place-again";
+    /// Hazard: the replicas of a store that is lost for good are never created elsewhere.
+    Replacement = "replacement";
+    /// Hazard: a store that returns for a moment before each timeout is never replaced.
+    OutageSum = "outage-sum";
+    /// Hazard: a move or a replacement puts two replicas of a shard into one failure domain.
+    FailureDomains = "failure-domains";
+    /// Hazard: a detached volume is reported as healthy although the server of an in-sync replica is down.
+    ReplicaLiveness = "replica-liveness";
 }
 
 #[cfg(not(debug_assertions))]

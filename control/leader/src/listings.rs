@@ -14,6 +14,7 @@ use control_state::{
     Backups, Host, HostId, NewVolume, Refusal, RefusalCode, Server, Slice, SliceMark, Store,
     Volume, VolumeMark,
 };
+use shardmap::canary::{Mechanism, stands};
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::placement::forecast;
@@ -308,7 +309,10 @@ impl LeaderView<'_> {
                 leaving: volume.leaving.contains(&slice.store),
                 joining: joining.contains(&slice.store),
                 layer: volume.map.place_of(slice.position).layer,
-                liveness: self.store_liveness(slice.store.disk(), store.server),
+                liveness: match stands(Mechanism::ReplicaLiveness) {
+                    true => self.store_liveness(slice.store.disk(), store.server),
+                    false => Liveness::Online,
+                },
                 full: self
                     .health
                     .reported_store(store.server, slice.store.disk())

@@ -8,6 +8,7 @@ use crate::events::Event;
 use crate::health::Health;
 use control_api::Reporter;
 use control_state::{Phase, SliceMark, Standing, State};
+use shardmap::canary::{Mechanism, stands};
 use shardmap::level::Level;
 use shardmap::units::{Moment, ServerId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,7 @@ pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Even
     let offline = LeaderView { state, health, now }.offline();
     health.outages.observe(now, &offline);
     health.outages.forget(now, |store, online_ns| {
-        has_recovered(state, store, online_ns)
+        has_recovered(state, store, online_ns) || !stands(Mechanism::OutageSum)
     });
     let replaced = LeaderView { state, health, now }.replaced();
     let began = health.note_replaced(&replaced);
@@ -68,7 +69,7 @@ impl LeaderView<'_> {
     /// The time left until each offline store is replaced. Stores that are never replaced are omitted.
     pub(crate) fn replaced_in_ns(&self) -> BTreeMap<StoreId, u64> {
         let after_ns = self.state.space_limits().replace_after_s * 1_000_000_000;
-        if after_ns == 0 || self.state.level() < Level(12) {
+        if after_ns == 0 || self.state.level() < Level(12) || !stands(Mechanism::Replacement) {
             return BTreeMap::new();
         }
         let offline = self

@@ -28,6 +28,8 @@ pub(crate) const REPLICAS_MAX: u8 = 3;
 /// The cluster's `--replace-after`. A new leader starts counting again, so with the longer values most stores are
 /// replaced only after the faults have ended. Temporary faults often exceed the shortest value.
 const REPLACE_AFTER_S: [u64; 5] = [5, 10, 20, 40, 60];
+/// The longest interval of the other seeds. With this many volumes, each fault is expensive to simulate.
+const FAULT_EVERY_MS: u64 = 10_000;
 /// The time before the first loss, and between two losses.
 const PAUSE_NS: (u64, u64) = (20 * SECOND_NS, 280 * SECOND_NS);
 /// The time before the next attempt, if no server may be lost now.
@@ -79,6 +81,7 @@ impl Losses {
         plan.servers = racks.len();
         plan.hosts = plan.hosts.max(2);
         plan.host_buffers = None;
+        plan.fault_every_ms = FAULT_EVERY_MS;
         plan.replicas = plan.replicas.clamp(2, REPLICAS_MAX);
         let stride = prng.within(plan.replicas.into(), rack_count as u64);
         plan.stride = u16::try_from(stride).expect("few racks");

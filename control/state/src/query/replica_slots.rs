@@ -2,6 +2,7 @@
 
 use crate::marks::SliceMark;
 use crate::model::{State, Volume};
+use shardmap::canary::{Mechanism, stands};
 use shardmap::map::{Place, SEATS_MAX, VolumeMap};
 use shardmap::placement::slice_bytes;
 use shardmap::units::{Nsid, ShardIndex, StoreId, VolumeId};
@@ -82,6 +83,7 @@ pub(crate) fn beside<'a>(
         let stays = !gone.contains(store) && !goes;
         stays && volume.map.are_apart(place, volume.map.place_of(*seat))
     });
+    let others = others.filter(|_| stands(Mechanism::FailureDomains));
     others.map(|(_, store)| store)
 }
 

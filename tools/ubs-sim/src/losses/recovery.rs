@@ -49,7 +49,6 @@ impl Sim {
         });
         self.losses().flap_every_s = None;
         self.delete_destroyed_volumes();
-        self.prove_trash_expires();
         self.remove_lost_machines();
         self.install_new_machines();
     }
@@ -228,6 +227,10 @@ impl Sim {
 
     /// `ubsctl store rm`, `server rm` and `host rm`.
     fn remove_lost_machines(&mut self) {
+        self.must_soon("the volumes in the trash expire", |sim| {
+            let mut volumes = sim.metad.state.volumes.values();
+            volumes.all(|volume| volume.trash.is_none() || volume.phase == Phase::Deleting)
+        });
         for index in self.losses().lost_servers.clone() {
             let disks = self.servers[index].disks.iter();
             let stores: Vec<StoreId> = disks.filter_map(|disk| disk.store).collect();
