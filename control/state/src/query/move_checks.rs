@@ -3,6 +3,7 @@
 use super::{beside, has_clones_on, shard_without};
 use crate::model::{Domain, Phase, Standing, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
+use shardmap::level::Level;
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -69,6 +70,14 @@ pub(crate) fn may_take(
     let domain = state.domain_of(volume);
     let domain = domain.ok_or_else(|| Refusal::not_found("set", volume.set))?;
     let ours = domain_of(state, domain, to);
+    if ours.is_none() && state.level() >= Level(13) {
+        return Err(Refusal::invalid(
+            format!(
+                "the server of {name} lacks the label that volume {of} is placed by ({domain})"
+            ),
+            "name another store, or set the label in that server's storaged.toml",
+        ));
+    }
     let mut others = beside(volume, place, gone);
     match others.find(|store| ours.is_none() || domain_of(state, domain, *store) == ours) {
         None => Ok(()),

@@ -750,3 +750,23 @@ fn nothing_of_a_restored_clone_is_removed_with_its_volume() {
     let stays = it.state.volumes[&clone].map.seat_of(StoreId(4));
     assert!(stays.is_some());
 }
+
+#[test]
+fn a_single_replica_does_not_move_to_a_server_without_the_label() {
+    let mut it = Cluster0::with_servers(1);
+    it.run(Command::CreateVolume(NewVolume {
+        replicas: 1,
+        domain: Domain::Label("rack".into()),
+        ..crate::fixtures::volume("v")
+    }));
+    it.confirm_all();
+    let Command::RegisterServer(labelled) = server(2) else {
+        unreachable!("it registers a server")
+    };
+    let labels = BTreeMap::new();
+    it.run(Command::RegisterServer(NewServer { labels, ..labelled }));
+    it.run(store(2, 2));
+    assert_eq!(it.refused(move_to(1, 2)), RefusalCode::Invalid);
+    it.run(server(2));
+    assert_eq!(it.run(move_to(1, 2)), Reply::Done);
+}
