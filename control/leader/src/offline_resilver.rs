@@ -78,7 +78,8 @@ impl LeaderView<'_> {
     }
 
     /// The stores that an offline resilver of this volume does not wait for: those that are being replaced, and unreachable
-    /// ones that the volume is leaving anyway.
+    /// ones that the volume is leaving anyway. A replaced store that keeps returning for a moment is not awaited either,
+    /// because every attempt might coincide with such a moment. It stays in sync if it answers.
     pub(crate) fn not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
         let leaving = self
             .state
@@ -90,6 +91,7 @@ impl LeaderView<'_> {
         unreachable
             .map(|store| store.disk())
             .chain(self.replaced())
+            .chain(self.health.outages.unstable())
             .collect()
     }
 

@@ -13,6 +13,8 @@ struct Outage {
     since: Moment,
     /// The total length of the outages that have ended.
     earlier_ns: u64,
+    /// The leader has begun to replace the store.
+    has_expired: bool,
 }
 
 #[derive(Debug, Default)]
@@ -26,6 +28,7 @@ impl Outages {
                 is_offline: true,
                 since: now,
                 earlier_ns: 0,
+                has_expired: false,
             });
         }
         for (store, outage) in &mut self.0 {
@@ -44,6 +47,22 @@ impl Outages {
         self.0.retain(|store, outage| {
             outage.is_offline || !has_recovered(*store, now.since_ns(outage.since))
         });
+    }
+
+    /// Records that these offline stores are being replaced.
+    pub(crate) fn expire(&mut self, replaced: &BTreeSet<StoreId>) {
+        for (store, outage) in &mut self.0 {
+            outage.has_expired |= replaced.contains(store);
+        }
+    }
+
+    /// The stores that have returned after their replacement began, and have not recovered yet.
+    pub(crate) fn unstable(&self) -> impl Iterator<Item = StoreId> + '_ {
+        let returned = self
+            .0
+            .iter()
+            .filter(|(_, outage)| outage.has_expired && !outage.is_offline);
+        returned.map(|(store, _)| *store)
     }
 
     /// The stores that are offline now, each with the total length of its outages in nanoseconds.

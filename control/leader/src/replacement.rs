@@ -30,6 +30,7 @@ pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Even
         has_recovered(state, store, online_ns) || !stands(Mechanism::OutageSum)
     });
     let replaced = LeaderView { state, health, now }.replaced();
+    health.outages.expire(&replaced);
     let began = health.note_replaced(&replaced);
     began.into_iter().map(Event::Replaced).collect()
 }
@@ -115,10 +116,12 @@ impl LeaderView<'_> {
 mod test {
     use crate::LeaderView;
     use crate::health::Health;
+    use control_api::{Report, ReportContents, Reporter};
     use control_state::fixtures::{Cluster0, VOL, asks, stores};
     use control_state::{Command, NewSpaceLimits, Standing, State};
     use shardmap::units::{Moment, ServerId, StoreId};
     use std::collections::BTreeSet;
+    use uuid::Uuid;
 
     const AFTER_S: u64 = 100;
 
@@ -199,6 +202,32 @@ mod test {
         }
         let health = &health;
         LeaderView { state, health, now }.replaced_in_ns()[&StoreId(2)] / 1_000_000_000
+    }
+
+    #[test]
+    fn an_offline_resilver_does_not_wait_for_a_replaced_store_that_returns_for_a_moment() {
+        let it = lab();
+        let (state, mut health) = (&it.state, Health::new(10_000, 30_000));
+        let mut not_awaited = |s: u64, reporting: &[u32]| {
+            let now = Moment(0).plus_ms(s * 1000);
+            for server in reporting {
+                let report = Report {
+                    from: Reporter::Server(ServerId(*server)),
+                    run: Uuid::from_u128(s.into()),
+                    client: None,
+                    turn: 1,
+                    contents: Some(ReportContents::default()),
+                };
+                health.on_report(now, 1, report);
+            }
+            super::track(&mut health, state, now);
+            let health = &health;
+            LeaderView { state, health, now }.not_awaited(VOL)
+        };
+        assert_eq!(not_awaited(10, &[1, 3]), stores(&[]));
+        assert_eq!(not_awaited(10 + AFTER_S, &[1, 3]), stores(&[2]));
+        assert_eq!(not_awaited(11 + AFTER_S, &[1, 2, 3]), stores(&[2]));
+        assert_eq!(not_awaited(11 + 2 * AFTER_S, &[1, 2, 3]), stores(&[]));
     }
 
     #[test]
