@@ -206,7 +206,7 @@ impl Sim {
         }
     }
 
-    /// Loses a server of a volume that is created or grown just now, or the server with the most one-replica volumes.
+    /// Creates or grows a volume, and loses that server of it which has the most one-replica volumes.
     fn choose_loss(&mut self) {
         let mut servers: Vec<usize> = (0..self.servers.len()).collect();
         servers.retain(|server| self.may_lose_server(*server));
@@ -215,8 +215,7 @@ impl Sim {
         }
         let racing = match self.losses().prng.below(4) {
             0 | 1 => self.create_extra_neighbour(),
-            2 => self.grow_any_neighbour(),
-            _ => None,
+            _ => self.grow_any_neighbour(),
         };
         let used = racing.map(|id| self.servers_of(id)).unwrap_or_default();
         let rank = |server: &usize| (used.contains(server), self.sole_replicas_on(*server));

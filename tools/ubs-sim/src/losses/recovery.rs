@@ -199,6 +199,7 @@ impl Sim {
     fn reboot_host(&mut self, host: usize) {
         self.say(format_args!("operator: reboots host {host}"));
         self.crash_host(host, true);
+        self.hosts[host].id = None; // until it has registered again
         self.schedule(super::SECOND_NS, Task::Boot(Party::Host(host)));
     }
 
