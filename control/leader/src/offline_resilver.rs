@@ -177,11 +177,15 @@ impl LeaderView<'_> {
     }
 
     /// Reassigns the volumes whose storaged is offline. A user waits for a pending snapshot, so such a volume is
-    /// reassigned as soon as its storaged is suspect.
+    /// reassigned as soon as its storaged is suspect. So is a volume on a server with a store that is being replaced: a
+    /// server that keeps restarting may never be silent for long enough to count as offline.
     pub(crate) fn reassign_resilvers(&self) -> Vec<Command> {
+        let replaced = self.replaced().into_iter();
+        let failing = replaced.filter_map(|store| Some(self.state.store(store)?.server));
+        let failing: BTreeSet<ServerId> = failing.collect();
         let reassigned = self.state.volumes.iter().filter_map(|(id, volume)| {
             let server = volume.maintenance?.server;
-            let threshold = if volume.has_unfinished_snapshot() {
+            let threshold = if volume.has_unfinished_snapshot() || failing.contains(&server) {
                 Liveness::Suspect
             } else {
                 Liveness::Offline

@@ -204,23 +204,52 @@ mod test {
         LeaderView { state, health, now }.replaced_in_ns()[&StoreId(2)] / 1_000_000_000
     }
 
+    /// These servers report, and the leader then checks for outages.
+    fn report(health: &mut Health, state: &State, now: Moment, servers: &[u32]) {
+        for server in servers {
+            let report = Report {
+                from: Reporter::Server(ServerId(*server)),
+                run: Uuid::from_u128(now.0.into()),
+                client: None,
+                turn: 1,
+                contents: Some(ReportContents::default()),
+            };
+            health.on_report(now, 1, report);
+        }
+        health.on_time(now);
+        super::track(health, state, now);
+    }
+
+    #[test]
+    fn an_offline_resilver_leaves_a_replaced_server_that_is_only_suspect() {
+        let mut it = lab();
+        let epoch = it.attach(1).epoch;
+        it.run(asks::set_isr(VOL, epoch, 1, stores(&[1, 2])));
+        it.run(Command::ForceDetach { volume: VOL });
+        let assign = |server| Command::AssignMaintenance {
+            volume: VOL,
+            server: ServerId(server),
+        };
+        it.run(assign(2));
+        let (state, mut health) = (&it.state, Health::new(10_000, 1_000_000));
+        let mut reassigned = |s: u64, servers: &[u32]| {
+            let now = Moment(0).plus_ms(s * 1000);
+            report(&mut health, state, now, servers);
+            let health = &health;
+            LeaderView { state, health, now }.reassign_resilvers()
+        };
+        assert_eq!(reassigned(0, &[1, 2, 3]), []);
+        assert_eq!(reassigned(10, &[1, 3]), []);
+        assert_eq!(reassigned(10 + AFTER_S, &[1, 3]), [assign(1)]);
+    }
+
     #[test]
     fn an_offline_resilver_does_not_wait_for_a_replaced_store_that_returns_for_a_moment() {
         let it = lab();
         let (state, mut health) = (&it.state, Health::new(10_000, 30_000));
         let mut not_awaited = |s: u64, reporting: &[u32]| {
             let now = Moment(0).plus_ms(s * 1000);
-            for server in reporting {
-                let report = Report {
-                    from: Reporter::Server(ServerId(*server)),
-                    run: Uuid::from_u128(s.into()),
-                    client: None,
-                    turn: 1,
-                    contents: Some(ReportContents::default()),
-                };
-                health.on_report(now, 1, report);
-            }
-            super::track(&mut health, state, now);
+            report(&mut health, state, now, reporting);
             let health = &health;
             LeaderView { state, health, now }.not_awaited(VOL)
         };
