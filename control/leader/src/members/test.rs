@@ -76,7 +76,7 @@ fn state(look: &Poll, member: u64) -> &MemberState {
 }
 
 #[test]
-fn who_is_well_is_left_alone() {
+fn healthy_members_need_no_step() {
     let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &three());
     assert_eq!(look.step, None);
     assert!(look.members.iter().all(|m| m.state == MemberState::Votes));
@@ -144,7 +144,11 @@ fn a_member_moves_with_its_directory_or_without() {
     let mut seen = three();
     wish(&mut seen, 3, "new:1");
     seen.answers.remove(&at(3));
-    assert_eq!(members.poll(Moment(0), &seen).step, None, "nobody is there");
+    assert_eq!(
+        members.poll(Moment(0), &seen).step,
+        None,
+        "no process answers"
+    );
     seen.answers
         .insert("new:1".into(), facts(3, Stage::Running, 0));
     let step = members.poll(Moment(0), &seen).step;
@@ -210,7 +214,7 @@ fn a_wish_of_long_ago_does_not_say_that_a_directory_is_lost() {
     let look = members.poll(Moment(0), &seen);
     assert_eq!(state(&look, 3), &MemberState::Empty(REJOIN_AFTER_MS));
 
-    // Now somebody says so, and it holds as long as nothing else is there.
+    // The operator now declares it lost. That holds until another directory answers there.
     members.on_request(3, Some(&empty));
     let look = members.poll(Moment(0), &seen);
     assert_eq!(state(&look, 3), &MemberState::Empty(0));
@@ -222,7 +226,7 @@ fn a_wish_of_long_ago_does_not_say_that_a_directory_is_lost() {
 }
 
 #[test]
-fn whoever_leaves_already_is_not_counted_on() {
+fn a_member_that_is_leaving_does_not_count_for_the_quorum() {
     let mut seen = three();
     for member in [1, 2] {
         assert_eq!(may_leave(&seen, member), Ok(()));
@@ -234,7 +238,7 @@ fn whoever_leaves_already_is_not_counted_on() {
 }
 
 #[test]
-fn whoever_leaves_must_not_be_needed() {
+fn a_member_is_not_removed_while_the_quorum_needs_it() {
     let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     wish(&mut seen, 3, "");
@@ -258,7 +262,7 @@ fn whoever_leaves_must_not_be_needed() {
     seen.nodes.remove(&3);
     assert_eq!(members.poll(Moment(0), &seen).step, Some(Step::HandOver));
 
-    // Whoever has left stays away, whatever configurations say, and comes back only empty.
+    // A removed member stays out, whatever the configuration says, and can return only with an empty directory.
     let look = members.poll(Moment(0), &seen);
     assert!(look.members.iter().all(|m| m.at.id != 3));
     wish(&mut seen, 3, &at(3));
@@ -283,7 +287,7 @@ fn strangers_are_named() {
 }
 
 #[test]
-fn whoever_has_parted_from_the_others_is_named_and_does_not_count() {
+fn a_diverged_member_is_reported_and_does_not_count() {
     let mut seen = three();
     let all = [1, 2, 3].into();
     seen.answers.remove(&at(2));
@@ -331,15 +335,15 @@ fn the_transfer_target_has_the_longest_log_and_enough_votes() {
 
 #[derive(Clone, Copy, Debug)]
 enum Happening {
-    /// The leader looks, and does what is next; or it dies before that is known to anybody.
+    /// The leader polls and takes the next step, or dies before any other member learns of it.
     Poll {
         dies: bool,
     },
     /// Time passes, and entries are written.
     Time,
-    /// Somebody else leads.
+    /// Another member becomes the leader.
     Elect(u64),
-    /// Somebody is away, or back.
+    /// A member goes offline, or returns.
     Switch(u64),
     /// A directory is lost, or the one of before turns up again.
     Lose(u64),

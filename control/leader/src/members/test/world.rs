@@ -1,5 +1,5 @@
 //! Members with directories that can be lost, and a log that is committed as Raft does it: by a majority of each set of
-//! voters. Consensus itself is taken for granted; who takes part in it is not.
+//! voters. Consensus itself is assumed to work; its membership is under test.
 
 use super::{CLUSTER, REJOIN_AFTER_MS};
 use crate::members::{LINEAGES_SKIPPED, lineage_after};
@@ -42,7 +42,7 @@ impl Machine {
         self.directory.life.map(|life| id_of(self.member, life))
     }
 
-    /// Adopted a moment ago: nobody keeps such a directory, or carries it elsewhere.
+    /// Just adopted. The operator neither saves nor moves such a directory.
     fn is_fresh(&self) -> bool {
         self.directory.life.is_some() && self.directory.has == 0
     }
@@ -77,7 +77,7 @@ pub(super) struct World {
     wishes: BTreeMap<u64, MemberWish>,
     /// The last entry, which is committed.
     last: u64,
-    /// The lineage that somebody has begun last; nobody looks after others.
+    /// The lineage that was started last. The operator ignores the others.
     history: History,
     /// In the bucket, with the newest lineage that it knows.
     image: Option<History>,
@@ -197,7 +197,7 @@ impl World {
         self.commit_as("entry", "");
     }
 
-    /// Everybody who is there gets what there is; who does not vote does by and by.
+    /// Replicates the log to every member that is online. Learners catch up gradually.
     fn commit_as(&mut self, what: &str, more: &str) {
         assert!(self.is_led());
         self.last += 1;
@@ -230,13 +230,13 @@ impl World {
         self.check();
     }
 
-    /// Of somebody who is there.
+    /// The status of a member that is online.
     fn directory(&mut self, id: u64) -> &mut Directory {
         let machine = self.machines.get_mut(&self.nodes[&id]);
         &mut machine.expect("it is there").directory
     }
 
-    /// What is committed is with somebody of every majority that there can be.
+    /// Every possible quorum contains a member that has the committed entries.
     pub(super) fn check(&self) {
         let lacks = |id: &&u64| {
             let machine = self.machines.values().find(|m| self.is_it(m, **id));
@@ -331,14 +331,17 @@ impl World {
         match step {
             Step::Adopt(at, life) => {
                 let machine = self.machines.get_mut(&at.address).expect("it answered");
-                assert_eq!(machine.directory.life, None, "only who is empty is adopted");
+                assert_eq!(
+                    machine.directory.life, None,
+                    "only an empty member is adopted"
+                );
                 machine.directory.life = Some(life);
                 machine.directory.lineage = self.history.lineage;
                 self.note("adopt", &format!("m |-> {}, ", at.id));
             }
             Step::HandOver => match transfer_target(seen, None) {
                 Ok(next) => self.elect_id(next),
-                // Somebody stops it, as the refusal says.
+                // The operator stops it, as the refusal advises.
                 Err(_) => self.elect_another(seen.us),
             },
             Step::AddLearner(id, at) => {
@@ -492,7 +495,7 @@ impl World {
         }
     }
 
-    /// Without a leader nobody can be told where a disk is now.
+    /// Without a leader, the operator cannot announce a disk's new address.
     fn swap_back(&mut self) {
         let lineage = self.history.lineage;
         // Of a member that has begun anew, the one that votes counts.
@@ -535,7 +538,7 @@ impl World {
         }
     }
 
-    /// Everybody is lost, and one begins with what the bucket has.
+    /// All members are lost, and one is restored from the bucket.
     pub(super) fn lose_all(&mut self, member: u64) {
         let Some(image) = self.image.clone() else {
             return;
@@ -620,14 +623,14 @@ impl World {
         }
     }
 
-    /// Everybody is there again, and people do what they are told.
+    /// All members are online again, and the operator follows the advice in the refusals.
     pub(super) fn settle(&mut self) {
         self.machines.values_mut().for_each(|m| m.is_up = true);
         if !self.is_led() {
             self.swap_back();
             (1..=MEMBERS).for_each(|member| self.elect(member));
         }
-        assert!(self.is_led(), "nobody leads: {self:#?}");
+        assert!(self.is_led(), "there is no leader: {self:#?}");
         for _ in 0..LOOKS_MAX {
             self.pass();
             let seen = self.seen();
@@ -656,7 +659,7 @@ impl World {
         assert_eq!(
             self.nodes.len(),
             wanted.len(),
-            "somebody is there twice: {self:#?}"
+            "a member is listed twice: {self:#?}"
         );
         let all: BTreeSet<u64> = self.nodes.keys().copied().collect();
         assert_eq!(self.voters, [all], "{self:#?}");
