@@ -123,6 +123,13 @@ mechanisms! {
     RestoredSize = "restored-size";
     /// Hazard: a restored metad deletes a volume that has left the trash since the metadata backup. Model: `FTrash`.
     RestoredTrash = "restored-trash";
+    /// Hazard: a server removes and confirms its pending slices again with every new list, so N deletions cost N² log
+    /// entries.
+    RemoveOnce = "remove-once";
+    /// Hazard: the leader writes a refused deletion to the log in every round while a clone keeps its parent in the trash.
+    ClonesExpireFirst = "clones-first";
+    /// Hazard: the leader deletes a volume that the operator has just restored from the trash.
+    ExpiryGuard = "expiry-guard";
     /// Hazard: a clientd takes over a device and trusts a store that restarted unseen.
     Remembered = "remembered";
     /// Hazard: the read-modify-write of a partial block undoes a concurrent write to other sectors of that block.

@@ -34,6 +34,7 @@ impl Leader {
         if let Command::ReportSetBack { store } = command {
             self.health.on_set_back(now, *store);
         }
+        self.expiry_guard.admit(state, now, command)?;
         let view = self.view(state, now);
         view.check(command)?;
         view.complete(command);

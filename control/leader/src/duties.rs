@@ -131,6 +131,7 @@ impl Leader {
 
     /// Records what became of the commands of the last tick.
     pub fn on_outcome(&mut self, now: Moment, outcome: Outcome) {
+        self.expiry_guard.end_tick();
         let has_advanced = std::mem::take(&mut self.timetable.has_advanced_moves);
         if has_advanced && outcome.committed && outcome.tick_ns < QUICK_PLAN_NS {
             self.timetable.moved_at = Some(now);
@@ -141,7 +142,11 @@ impl Leader {
         let Time { now, unix_ms } = time;
         match duty {
             Duty::ReassignResilvers => self.view(state, now).reassign_resilvers(),
-            Duty::ExpireTrash => self.view(state, now).expire_trash(unix_ms),
+            Duty::ExpireTrash => {
+                let mut commands = self.view(state, now).expire_trash(unix_ms);
+                self.expiry_guard.filter(state, now, &mut commands);
+                commands
+            }
             Duty::DropRetainedSnapshots => {
                 self.health.expire_resilvers(now);
                 self.view(state, now).drop_retained_snapshots()

@@ -17,6 +17,7 @@
 mod admission;
 mod duties;
 mod events;
+mod expiry_guard;
 mod health;
 mod listings;
 mod maintenance_mode;
@@ -41,6 +42,7 @@ use control_api::Report;
 use control_state::{Refusal, State};
 use duties::Timetable;
 use events::Event;
+use expiry_guard::ExpiryGuard;
 use health::Health;
 use members::Members;
 use shardmap::units::Moment;
@@ -90,6 +92,7 @@ pub struct Leader {
     health: Health,
     timetable: Timetable,
     members: Members,
+    expiry_guard: ExpiryGuard,
     /// The driver takes these after every call, so they do not accumulate.
     events: Vec<Event>,
 }
@@ -113,6 +116,7 @@ impl Leader {
             health,
             timetable: Timetable::new(now),
             members,
+            expiry_guard: ExpiryGuard::default(),
             events: Vec::new(),
         }
     }

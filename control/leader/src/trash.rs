@@ -3,6 +3,7 @@
 
 use crate::LeaderView;
 use control_state::{Command, Phase};
+use shardmap::canary::{Mechanism, stands};
 
 /// The most volumes that one round deletes.
 const DELETED_PER_ROUND: usize = 64;
@@ -18,6 +19,7 @@ impl LeaderView<'_> {
         let due = due.filter(|(id, _)| {
             let mut clones = self.state.clones_of(**id, None);
             clones.all(|clone| clone.phase == Phase::Deleting)
+                || !stands(Mechanism::ClonesExpireFirst)
         });
         let deletions = due.map(|(id, _)| Command::DeleteVolume {
             volume: *id,
