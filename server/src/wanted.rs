@@ -2,6 +2,7 @@
 
 use crate::event::{Bringing, Request, SliceEnd};
 use control_state::{Command, DesiredSlice};
+use shardmap::canary::{Mechanism, stands};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -252,7 +253,9 @@ impl Wanted {
             }
             SliceEnd::Removed => {
                 self.made.remove(&nsid);
-                self.removed.insert(nsid);
+                if stands(Mechanism::RemoveOnce) {
+                    self.removed.insert(nsid);
+                }
                 return vec![gone(slice.store, nsid)];
             }
             SliceEnd::Made {

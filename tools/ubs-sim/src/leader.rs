@@ -25,6 +25,8 @@ pub(crate) struct Leadership {
     policy: Leader,
     pub(crate) config: Config,
     pub(crate) heartbeat_ms: u64,
+    /// In one cluster of four, the log entries of a batch of volumes are counted.
+    pub(crate) has_batch: bool,
     pub(crate) prng: Prng,
     /// The commands of the last tick that are not committed yet.
     proposed: VecDeque<Command>,
@@ -46,10 +48,16 @@ impl Leadership {
             policy: Leader::new(config, Moment(0)),
             config,
             heartbeat_ms: HEARTBEAT_MS / divisor,
+            has_batch: prng.chance(1, 4),
             prng,
             proposed: VecDeque::new(),
             due_ns: None,
         }
+    }
+
+    /// Whether the leader has decided on commands that are not committed yet.
+    pub(crate) fn is_proposing(&self) -> bool {
+        !self.proposed.is_empty()
     }
 }
 

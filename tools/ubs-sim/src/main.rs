@@ -21,6 +21,7 @@ mod holding;
 mod host;
 mod leader;
 mod log;
+mod log_cost;
 mod losses;
 mod metad;
 mod moves;

@@ -39,6 +39,8 @@ rare! {
     RegistrationDeferred = "registration deferred by the leader", true;
     /// No other store served the newer data yet.
     SetBackDeferred = "report of a reverted store deferred by the leader", false;
+    BatchDeleted = "log entries of a batch of volumes counted", true;
+    ExpiryDelayed = "expiry delayed by a clone in the trash", true;
     TrashExpired = "volume expired in the trash", true;
     /// No store could take all that it had.
     Split = "moved off a store in pieces", true;

@@ -151,6 +151,7 @@ fn live(sim: &mut Sim) {
     sim.prove_nothing_is_lost_without_power();
     sim.prove_clones();
     sim.prove_space_comes_back();
+    sim.prove_log_is_quiet();
     sim.bays().into_iter().for_each(|bay| sim.note_counts(bay));
     (0..sim.servers.len()).for_each(|server| sim.note_healing(server));
 }

@@ -401,8 +401,9 @@ impl Sim {
         if !self.run_to(60, |s| s.recorded().phase == Phase::Ready) {
             return false;
         }
+        self.prove_log_cost_of_a_batch();
         self.give_volume_to(0, false);
-        true
+        self.found.is_none()
     }
 
     pub(crate) fn all_are_registered(&self) -> bool {
