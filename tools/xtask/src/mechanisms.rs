@@ -6,9 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Each table by the heading before it, with the models whose mechanisms it has.
-const TABLES: [(&str, &[&str]); 5] = [
+const TABLES: [(&str, &[&str]); 6] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Volumes that move", &["MetadShardDispatcher"]),
+    ("## The leader and its log", &[]),
     ("## Members of metad", &["MetadRaftRecover"]),
     ("## The ublk device", &["UblkDrv"]),
     ("## Generations in a store", &["MergeForward"]),
