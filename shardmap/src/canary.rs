@@ -130,6 +130,8 @@ mechanisms! {
     ClonesExpireFirst = "clones-first";
     /// Hazard: the leader deletes a volume that the operator has just restored from the trash.
     ExpiryGuard = "expiry-guard";
+    /// Hazard: a restored metad abandons a group snapshot that has completed since the metadata backup.
+    RestoredGroup = "restored-group";
     /// Hazard: a clientd takes over a device and trusts a store that restarted unseen.
     Remembered = "remembered";
     /// Hazard: the read-modify-write of a partial block undoes a concurrent write to other sectors of that block.

@@ -39,8 +39,8 @@ pub(crate) struct Backups {
     kept: Option<Backup>,
     /// The newest history that there was.
     lineage: u16,
-    /// The size of each volume just before the last restore, in blocks.
-    sizes: BTreeMap<VolumeId, u64>,
+    /// Each volume as it was just before the last restore.
+    before: BTreeMap<VolumeId, Volume>,
 }
 
 impl Backups {
@@ -51,7 +51,7 @@ impl Backups {
             chance,
             kept: None,
             lineage: 1,
-            sizes: BTreeMap::new(),
+            before: BTreeMap::new(),
         })
     }
 }

@@ -307,8 +307,8 @@ impl Sim {
 
     /// metad has recorded all parts of one as complete, in one commit.
     pub(crate) fn on_group_complete(&mut self, name: &str) {
-        if name.starts_with("restored-") {
-            return; // the verification of a restored volume has begun it
+        if self.backups.is_some() {
+            return; // `restore/lost_commands.rs` begins and checks these
         }
         let groups = self.neighbours.groups_mut();
         let Some(mut group) = groups.all.remove(name) else {

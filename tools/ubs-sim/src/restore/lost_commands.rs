@@ -1,5 +1,5 @@
 //! The commands that a restore of metad loses, the operator who repeats them, and the oracles: no volume is truncated,
-//! and no volume that is in use is deleted.
+//! no volume that is in use is deleted, and no complete group snapshot is lost.
 
 use super::SECOND_NS;
 use crate::metad::VOLUME;
@@ -7,7 +7,8 @@ use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Sim, Task};
 use crate::trash::RETENTION_S_MAX;
-use control_state::{Change, Command, Phase, Reply, State, VolumeChange};
+use control_state::{Change, Command, Phase, Reply, State, Volume, VolumeChange};
+use shardmap::generations::SnapshotState;
 use shardmap::units::VolumeId;
 
 /// How often the operator checks on a restored cluster.
@@ -16,9 +17,14 @@ const CHECK_NS: u64 = 2 * SECOND_NS;
 const LOOKS_AT_TRASH_AFTER_MS: u64 = 2 * RETENTION_S_MAX * 1000;
 /// The time in which all volumes are verified. A storaged pauses for up to 300 s after a failure.
 const VERIFIED_S: u64 = 700;
+/// The names of the group snapshots that are begun just before a backup start with this. They are never deleted.
+const GROUP_PREFIX: &str = "before-backup-";
+/// No such snapshot is begun once a volume has this many snapshots, because the stores are small.
+const SNAPSHOTS_MAX: usize = 3;
 
 impl Sim {
-    /// Makes a backup. Often a neighbour is in the trash at just that moment, or grows just afterwards.
+    /// Makes a backup. Often a neighbour is in the trash or has a pending group snapshot at just that moment, and often
+    /// it grows just afterwards.
     pub(super) fn back_up_amid_commands(&mut self) {
         let volumes = self.metad.state.volumes.iter();
         let ready = volumes.filter(|(id, v)| self.neighbours.has(**id) && v.phase == Phase::Ready);
@@ -30,13 +36,25 @@ impl Sim {
         let volume = ready[index(chance, ready.len())];
         let (trashes, grows) = (chance.chance(1, 3), chance.chance(1, 2));
         let keep_s = chance.within(1, RETENTION_S_MAX);
+        let other = ready[index(chance, ready.len())];
         if trashes {
             self.back_up_in_trash(volume, keep_s);
         } else {
+            self.begin_group_snapshot([volume, other]);
             self.back_up();
         }
         if grows {
             self.grow_neighbour(volume);
+        }
+    }
+
+    fn begin_group_snapshot(&mut self, pair: [VolumeId; 2]) {
+        let has_room = |id| self.metad.state.volumes[id].snapshots.len() < SNAPSHOTS_MAX;
+        if pair[0] != pair[1] && pair.iter().all(has_room) {
+            let name = format!("{GROUP_PREFIX}{}", self.time().unix_ms);
+            let volumes = pair.into();
+            let reply = self.tell_metad(Command::CreateSnapshot { volumes, name });
+            self.say(format_args!("operator: a group snapshot: {reply:?}"));
         }
     }
 
@@ -84,8 +102,8 @@ impl Sim {
     /// Called just before the state is replaced with the backup.
     pub(super) fn note_what_is_lost(&mut self, backup: &State) {
         let state = &self.metad.state;
-        let sizes = state.volumes.iter().map(|(id, v)| (*id, v.map.size_blocks));
-        let sizes = sizes.collect();
+        let before = state.volumes.iter().map(|(id, v)| (*id, v.clone()));
+        let before = before.collect();
         for (id, then) in backup.volumes.iter() {
             let now = state.volumes.get(id).filter(|_| self.is_in_use(*id));
             let has_grown = now.is_some_and(|now| now.map.size_blocks > then.map.size_blocks);
@@ -101,7 +119,7 @@ impl Sim {
                 self.rare.add(rare, is_lost.into());
             }
         }
-        self.backups().sizes = sizes;
+        self.backups().before = before;
     }
 
     /// The operator deletes again what the restored metad has brought back, and detaches the clones from their visitor.
@@ -154,7 +172,7 @@ impl Sim {
         }
     }
 
-    /// Checks a command that has verified a volume: the volume has its size, and nothing in use was deleted with it.
+    /// Checks a command that has verified a volume: the volume has lost nothing, and no volume in use was deleted.
     pub(crate) fn check_verification(&mut self, changes: &[Change]) {
         let Some(id) = changes.iter().find_map(|change| {
             let Change::MembershipVerified { volume, .. } = change else {
@@ -164,12 +182,10 @@ impl Sim {
         }) else {
             return;
         };
-        let size = self.metad.state.volumes[&id].map.size_blocks;
-        let before = self.backups().sizes.get(&id).copied().unwrap_or(0);
-        if size < before {
-            self.find(format!(
-                "volume {id} had {before} blocks before metad was restored, and is verified with {size}"
-            ));
+        let before = self.backups().before.get(&id).cloned();
+        let now = &self.metad.state.volumes[&id];
+        if let Some(loss) = before.and_then(|before| loss_between(&before, now)) {
+            self.find(format!("volume {id} is verified, and {loss}"));
         }
         for change in changes {
             if let Change::VolumeDeleting(deleted) = change
@@ -188,4 +204,18 @@ impl Sim {
             self.must(VERIFIED_S, what, Self::restore_is_complete);
         }
     }
+}
+
+/// What a volume had before a restore of metad, and lacks after its verification.
+fn loss_between(before: &Volume, now: &Volume) -> Option<String> {
+    let (had, has) = (before.map.size_blocks, now.map.size_blocks);
+    if has < had {
+        return Some(format!("has {has} of its {had} blocks"));
+    }
+    let (_, lost) = before.snapshots.iter().find(|(generation, snapshot)| {
+        let is_kept = now.snapshots.get(generation).is_some_and(|s| !s.abandoned);
+        let was_complete = snapshot.state == SnapshotState::Complete;
+        snapshot.name.starts_with(GROUP_PREFIX) && was_complete && !is_kept
+    })?;
+    Some(format!("has lost its snapshot {}", lost.name))
 }

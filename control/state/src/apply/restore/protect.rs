@@ -14,7 +14,9 @@ pub(super) fn from_deletion(state: &mut State, now_unix_ms: u64) {
             restart_retention(volume, now_unix_ms);
         }
     }
-    dissolve_groups(state);
+    if stands(Mechanism::RestoredGroup) {
+        dissolve_groups(state);
+    }
 }
 
 /// The volume may have left the trash and be in use (rule T13). A retired volume gets a retention even if it had
