@@ -189,10 +189,11 @@ impl Core {
         if !self.config.trim_blocks_io {
             return TRIMS_MAX;
         }
-        // Extents cannot be allocated until they are trimmed.
-        let is_short =
-            !self.parked.is_empty() || u64::from(self.space.free()) < self.reclaim.waiting;
-        usize::from(self.active_count == 0 || is_short)
+        // Extents cannot be allocated until they are trimmed. A resilver runs out first, because it may not use the reserve.
+        let is_short = u64::from(self.space.free_while_filled()) < self.reclaim.waiting;
+        // A busy store may have millions of holes left to punch, and a clean stop must not wait for them.
+        let is_due = matches!(self.phase, Phase::Serving) && (self.active_count == 0 || is_short);
+        usize::from(is_due || !self.parked.is_empty())
     }
 
     pub(super) fn start_trims(&mut self, out: &mut Outbox) {

@@ -572,27 +572,41 @@ fn free_extents_are_trimmed_when_nobody_wants_anything() {
     world.settle();
 }
 
-#[test]
-fn holes_are_punched_only_while_no_command_is_in_flight() {
-    let mut world = World::new(32 << 20, 1 << 20);
+/// A store on a file. Slice 1 has this many extents, and slice 2 has one.
+fn on_a_file(extents: u64) -> World {
+    let mut world = World::new(64 << 20, 1 << 20);
     world.trim_blocks_io = true;
     world.reopen();
     (1..3).for_each(|nsid| world.open_session(nsid));
-    world.ok(1, write(0, 16, true));
+    for extent in 0..extents {
+        world.ok(1, write(extent * 16, 16, true));
+    }
     world.ok(2, write(0, 16, true));
-    let trims = world.device.trims;
-    // A read is always in flight: each ends only after the next has begun.
+    world
+}
+
+/// Discards these extents of slice 1 while a read is always in flight: each ends only after the next has begun.
+fn discard_while_busy(world: &mut World, extents: &[u64]) {
     let read = |world: &mut World| world.submit(2, Command::Hash(range(0, 1), Generation(0)));
-    read(&mut world);
-    world.submit(1, zero(0, 16, true));
+    read(world);
+    for extent in extents {
+        world.submit(1, zero(extent * 16, 16, true));
+    }
     let flush = world.submit(1, Command::Flush);
     for _ in 0..20 {
-        read(&mut world);
+        read(world);
         while world.order.len() > 1 {
             world.complete(0);
         }
     }
     assert!(world.answers.contains_key(&flush));
+}
+
+#[test]
+fn holes_are_punched_only_while_no_command_is_in_flight() {
+    let mut world = on_a_file(1);
+    let trims = world.device.trims;
+    discard_while_busy(&mut world, &[0]);
     assert_eq!(
         (world.device.trims, world.core.reclaim.sorted()),
         (trims, 1)
@@ -602,6 +616,34 @@ fn holes_are_punched_only_while_no_command_is_in_flight() {
         (world.device.trims, pending(&world).as_str()),
         (trims + 1, "")
     );
+}
+
+#[test]
+fn a_clean_stop_does_not_wait_for_holes_to_be_punched() {
+    let mut world = on_a_file(5);
+    let trims = world.device.trims;
+    discard_while_busy(&mut world, &[0, 2, 4]);
+    assert_eq!(world.core.reclaim.sorted(), 3);
+    world.step(Event::Stop);
+    world.settle();
+    assert_eq!((world.stopped, world.device.trims), (true, trims));
+    world.reopen();
+    assert!(world.opened.as_ref().is_some_and(|facts| facts.clean));
+    world.check_space();
+}
+
+#[test]
+fn a_busy_store_punches_holes_before_it_refuses_a_resilver() {
+    let mut world = on_a_file(1);
+    let (spec, incomplete) = (spec(5, 1 << 20), true);
+    world.ok(5, Command::Local(Local::Create { spec, incomplete }));
+    world.open_session(5);
+    for extent in 0..u64::from(world.core.space.free_while_filled()) {
+        world.ok(5, write(extent * 16, 1, false));
+    }
+    assert_eq!(world.core.space.free_while_filled(), 0);
+    discard_while_busy(&mut world, &[0]);
+    assert_eq!(world.core.space.free_while_filled(), 1);
 }
 
 #[test]
