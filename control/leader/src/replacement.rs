@@ -21,6 +21,10 @@ const TOGETHER: u64 = 4;
 /// is shorter.
 const STABLE_S: u64 = 600;
 
+/// Earlier outages are forgotten after this long online even if a replica is still out of sync, for example because its
+/// volume cannot be repaired. Otherwise the next short outage would start a replacement at once.
+const FORGET_S: u64 = 24 * 3600;
+
 /// Records which stores are offline, and returns an event for each store whose replacement begins. The move planner then
 /// finds other stores for its replicas, and offline resilvers stop waiting for it.
 pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Event> {
@@ -39,6 +43,9 @@ pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Even
 fn has_recovered(state: &State, id: StoreId, online_ns: u64) -> bool {
     let store = state.stores.get(&id);
     if store.is_none_or(|store| state.standing_of(store) == Standing::Cordoned) {
+        return true;
+    }
+    if online_ns >= FORGET_S * 1_000_000_000 {
         return true;
     }
     let stable_s = state.space_limits().replace_after_s.min(STABLE_S);
@@ -269,6 +276,10 @@ mod test {
         assert_eq!(
             left_after_second_outage(&it.state, 9 * AFTER_S),
             AFTER_S - 60
+        );
+        assert_eq!(
+            left_after_second_outage(&it.state, super::FORGET_S),
+            AFTER_S
         );
     }
 }
