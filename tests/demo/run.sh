@@ -62,8 +62,6 @@ modprobe ublk_drv
 mkfs.ext4 -q -F /dev/disk/by-serial/demo
 mkdir -p /mnt/demo
 mount /dev/disk/by-serial/demo /mnt/demo
-# The demo also has to pass on a busy host.
-export UBS_DEV_HEARTBEAT_MS=2000
 TMPDIR=/mnt/demo DEMO_FRONT_END=ublk exec sh /usr/share/ubs/demo.sh /usr/share/ubs/tree.tar
 GUEST
     "$bin/vmtest" run --script "$work/in_vm.sh" --timeout 900 --mem 3G --disk 4G,serial=demo \

@@ -2,7 +2,7 @@
 set -eu
 # An emulated processor is 10 to 20 times slower than a real one. With the default timers, three idle members of metad
 # use half of one, and elections time out under load.
-export UBS_DEV_HEARTBEAT_MS=1000
+export UBS_DEV_HEARTBEAT_MS=2000
 
 say() { printf '== %s\n' "$*"; }
 fail() { printf 'FAILED: %s\n' "$*"; exit 1; }
