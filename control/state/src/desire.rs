@@ -200,7 +200,14 @@ fn backup_for(volume: &Volume, store: StoreId) -> String {
 fn parent_of(state: &State, volume: &Volume, store: StoreId) -> Option<SliceParent> {
     let origin = volume.clone_of?;
     let of = state.volumes.get(&origin.volume)?;
-    let theirs = volume.beside(store, of)?;
+    // After a drain was cancelled and restarted, the disk can have two slices of the origin. A clone of the one that is
+    // leaving would keep it from being deleted.
+    let stays = |theirs: &StoreId| {
+        theirs.disk() == store.disk() && of.isr.contains(theirs) && !of.leaving.contains(theirs)
+    };
+    let place = volume.map.place_of_store(store)?;
+    let staying = of.map.stores_at(place).find(stays);
+    let theirs = staying.or_else(|| volume.beside(store, of))?;
     let (.., nsid) = of.parts().find(|(_, other, _)| *other == theirs)?;
     Some(SliceParent {
         nsid,
