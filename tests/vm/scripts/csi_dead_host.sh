@@ -47,6 +47,11 @@ say "it comes back"
 kill -CONT "$other"
 ends $load 3 "the old host's load: IO errors"
 ubs-verify check "$new" --journal /tmp/j > /tmp/verify.out || { cat /tmp/verify.out; lose "the old host has written"; }
+# kubelet ends the old pod. Its mount would otherwise refer to the next device with the same number.
+export KUBE_NODE=/run/other.sock
+kube down "$volume" a --staged
+! mount | grep -q " $old " || lose "the old pod's device is still mounted"
+export KUBE_NODE=/run/clientd.sock
 kube down "$volume" b
 kube delete "$volume"
 kill_now "$there"
