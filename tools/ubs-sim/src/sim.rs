@@ -58,6 +58,12 @@ fn buffers_for(stores: usize) -> [u32; 3] {
     std::array::from_fn(|size| BUFFERS[size] + more[size])
 }
 
+fn world_of(seed: u64) -> SimWorld {
+    let mut config = SimConfig::seeded(seed);
+    config.arena = ArenaConfig::of(BUFFERS);
+    SimWorld::new(config)
+}
+
 fn servers_of(world: &mut SimWorld, racks: &Racks) -> Vec<Server> {
     let mut servers = Vec::new();
     for (number, sizes) in racks.sizes.iter().enumerate() {
@@ -282,9 +288,7 @@ impl Sim {
     }
 
     fn draw(seed: u64, draw_losses: fn(u64, &mut Plan) -> Option<Losses>, show: bool) -> Self {
-        let mut config = SimConfig::seeded(seed);
-        config.arena = ArenaConfig::of(BUFFERS);
-        let mut world = SimWorld::new(config);
+        let mut world = world_of(seed);
         let mut plan = Plan::of(seed, &mut world.fork_prng());
         let mut losses = draw_losses(seed, &mut plan);
         let racks = Racks::draw(seed, &mut plan, losses.as_mut());

@@ -92,20 +92,9 @@ fn a_reverted_replica_is_reported_and_can_be_accepted() {
         let again = succeeds(&it, &["volume", "accept-reverted", "single"]).await;
         assert!(again.contains("can be used as it is"), "{again}");
 
-        let snapshots = it
-            .metad
-            .client
-            .snapshots(Filter::default())
-            .await
-            .unwrap()
-            .list;
-        assert_eq!(
-            snapshots
-                .iter()
-                .map(|s| s.name.as_str())
-                .collect::<Vec<_>>(),
-            ["old"]
-        );
+        let snapshots = it.metad.client.snapshots(Filter::default()).await.unwrap();
+        let names: Vec<_> = snapshots.list.iter().map(|s| s.name.as_str()).collect();
+        assert_eq!(names, ["old"]);
         Client::attach(&it.metad, SINGLE, "h2").await.detach().await;
         for what in ["single", "single@old"] {
             assert!(export(&it, what, &dir.join(what)).await == before, "{what}");
