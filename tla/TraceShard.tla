@@ -90,6 +90,8 @@ Uncovers == Ev.h /\ ~Ev.c /\ Alive(E) /\ S \in cl[E].unf /\ S \notin cl'[E].unf
 Flush ==
   \/ \E x \in To({"F", "RF"}) : Del(x) /\ (Ev.h /\ S \in cl[E].on => Ev.c = (S \notin cl'[E].unf))
   \/ \E x \in To({"C"}) : m[S].v = x.v /\ Del(x)
+  \* A reconcile flushes every member first.  One that differs gets its copy afterwards.
+  \/ \E x \in To({"C"}) : m[S].v # x.v /\ Same
   \* about other things, or about nothing that the model counts
   \/ ~Covers /\ Same
 

@@ -81,7 +81,7 @@ const SOURCES: &[Source] = &[
         module: "TraceShard",
         runs: "clusters-of-three",
         maker: Maker::clusters(&[
-            "record", "--model", "shard", "119", "502", "550", "326", "46", "283", "1", "7",
+            "record", "--model", "shard", "119", "502", "550", "326", "46", "283", "1", "7", "53",
         ]),
         others: true,
         tampers: &[SHARD_TAMPERS, SHARD_CLUSTER_TAMPERS],
@@ -152,7 +152,9 @@ const SOURCES: &[Source] = &[
     Source {
         module: "TraceResilver",
         runs: "clusters-of-three",
-        maker: Maker::clusters(&["record", "46", "1", "15", "472", "498", "42", "7", "9"]),
+        maker: Maker::clusters(&[
+            "record", "46", "1", "15", "472", "498", "42", "7", "9", "20",
+        ]),
         others: true,
         tampers: &[RESILVER_TAMPERS, CLUSTER_TAMPERS],
     },
