@@ -573,7 +573,10 @@ fn generations_moved_back(before: &Volume, after: &Volume) -> Option<Generation>
         let then = before.snapshots.get(generation);
         let was_head = **generation == before.head;
         then.map_or(!was_head, |then| {
-            now.name != then.name || (then.state, now.state) == (Complete, Pending)
+            // A restore keeps the parts of a pending group snapshot under another name.
+            let is_recovered = then.state == Pending && now.name.starts_with("restored-");
+            let is_renamed = now.name != then.name && !is_recovered;
+            is_renamed || (then.state, now.state) == (Complete, Pending)
         })
     };
     let moved_back = after.snapshots.iter().find(moved_back);

@@ -4,6 +4,7 @@ use super::{Seen, is_unwanted, misplaced};
 use crate::model::{State, Volume};
 use crate::placement::copies::family;
 use crate::query::{clones_on, successor};
+use crate::refusal::Refusal;
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,6 +67,26 @@ pub(super) fn heir_of_clones(
     };
     let are_split = || came(from) < came(to) && clones_on(state, id, to).any(stays);
     (is_unwanted(from) || are_split()).then_some(to)
+}
+
+/// The error for a volume whose move between two draining stores has left some clones on each of them. A draining store
+/// takes no clone, and the volume cannot leave a store before its clones.
+pub(super) fn split_clones(
+    state: &State,
+    id: VolumeId,
+    from: StoreId,
+    to: StoreId,
+) -> Option<Refusal> {
+    let volume = &state.volumes[&id];
+    let has_own_clone =
+        |here, other| clones_on(state, id, here).any(|clone| volume.beside(other, clone).is_none());
+    (has_own_clone(from, to) && has_own_clone(to, from)).then(|| {
+        let (from, to) = (state.store_name(from), state.store_name(to));
+        Refusal::invalid(
+            format!("the clones of volume {} are split between {from} and {to}, which are both draining", volume.name),
+            format!("uncordon {from} until the clones have moved there, then drain it again"),
+        )
+    })
 }
 
 /// Clones that lie beside a part of a volume, and theirs: they follow it.

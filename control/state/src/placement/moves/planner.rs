@@ -1,7 +1,7 @@
 //! Where each part goes that is to move, and whether it can begin now.
 
 use super::balance::Shift;
-use super::clones::{clones_at, heir_of_clones};
+use super::clones::{clones_at, heir_of_clones, split_clones};
 use super::creation::has_failed;
 use super::held::Held;
 use super::room::{Need, Room, no_place, no_room_beside};
@@ -225,6 +225,10 @@ impl<'a> Planner<'a> {
             Some(to) if volume.isr.contains(&to) => {
                 if self.drained.contains(&to.disk()) && !volume.isr.contains(&from) {
                     return Step::Waits; // the other one goes, and somebody else comes for both
+                }
+                let are_drained = [from, to].iter().all(|s| self.drained.contains(&s.disk()));
+                if are_drained && let Some(refusal) = split_clones(state, id, from, to) {
+                    return Step::Stuck(refusal);
                 }
                 // Its clones leave a store first.
                 return match has_clones_on(state, id, from) {

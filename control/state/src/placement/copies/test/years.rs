@@ -268,6 +268,17 @@ impl Years {
         state.standing_of(&state.stores[&store.disk()]) == Standing::Active
     }
 
+    /// Does what the error about clones on two draining stores tells the operator to do.
+    fn reunite_split_clones(&mut self) {
+        let is_split = |m: &Move| matches!(&m.step, Step::Stuck(why) if why.to_string().contains("are split between"));
+        if let Some(split) = self.plan().into_iter().find(is_split) {
+            for standing in [Standing::Active, Standing::Draining] {
+                self.stand(split.from.disk(), standing);
+                self.rest();
+            }
+        }
+    }
+
     /// When servers are added as long as that is asked for, all are empty that are to be, and all volumes whole.
     fn end(&mut self) {
         self.rest();
@@ -283,6 +294,7 @@ impl Years {
             }
             self.add();
             self.rest();
+            self.reunite_split_clones();
         }
         let volumes = &self.it.state.volumes;
         assert!(self.plan().is_empty(), "something has no place{self}");
