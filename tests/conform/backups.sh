@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Backups of a volume of a real cluster, on loopback, without ublk: back up, change, back up, lose every daemon with all
-# that it had, bring the cluster and the volume back as docs/buckets.md says, compare. `s3.sh` runs it with a server and
+# that it had, bring the cluster and the volume back as docs/operating/buckets.md says, compare. `s3.sh` runs it with a server and
 # names the file of its bucket in UBS_TEST_BUCKET.
 #   tests/conform/backups.sh [PROGRAMS]      [default: target/debug]
 set -euo pipefail
@@ -108,7 +108,7 @@ ubsctl volume delete plain --yes --now --wait > /dev/null
 ubsctl backup prune data --bucket b --keep 2 > /dev/null
 [ "$(ubsctl backup ls data --bucket b -o name | wc -l)" = 2 ] || fail 'not two points are left'
 
-# One that is killed leaves a volume and a host, which docs/restore.md says how to remove.
+# One that is killed leaves a volume and a host, which docs/operating/restore.md says how to remove.
 "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore data --bucket b --to killed > /dev/null 2>&1 &
 begun() { ubsctl volume show restoring-killed -o json | grep -q '"attachedOn": "restore-'; }
 waits_for 'the restore to write' begun

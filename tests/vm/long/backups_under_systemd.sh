@@ -9,8 +9,8 @@
 # vm: file=deploy/systemd/ubs-backups.service:/etc/systemd/system/ubs-backups.service
 # vm: file=deploy/systemd/ublkstor.sysusers.conf:/usr/lib/sysusers.d/ublkstor.conf
 # vm: file=deploy/udev/61-ublkstor.rules:/usr/lib/udev/rules.d/61-ublkstor.rules
-# vm: file=docs/buckets.md:/usr/lib/ubs/manual/buckets.md file=docs/restore.md:/usr/lib/ubs/manual/restore.md
-# vm: file=docs/schedules.md:/usr/lib/ubs/manual/schedules.md
+# vm: file=docs/operating/buckets.md:/usr/lib/ubs/manual/buckets.md file=docs/operating/restore.md:/usr/lib/ubs/manual/restore.md
+# vm: file=docs/operating/schedules.md:/usr/lib/ubs/manual/schedules.md
 . /usr/lib/ubs/prelude.sh
 
 fail_with_logs() {
