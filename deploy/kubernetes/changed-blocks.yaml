@@ -1,7 +1,7 @@
-# Changed blocks for backup programs (the CSI SnapshotMetadata service), beside csi.yaml and with its configuration. It
-# needs the CRD SnapshotMetadataService of kubernetes-csi/external-snapshot-metadata, and a certificate for
-# ubs-csi-changes.ublkstor.svc in the secret ubs-csi-changes (keys tls.crt and tls.key).
-# To be set: the image, and caCert, the authority of the certificate in base64.
+# The CSI SnapshotMetadata service, which reports changed blocks to backup programs. Apply it after csi.yaml, whose
+# configuration it uses. It needs the CRD SnapshotMetadataService of kubernetes-csi/external-snapshot-metadata, and a
+# certificate for ubs-csi-changes.ublkstor.svc in the Secret ubs-csi-changes (keys tls.crt and tls.key).
+# Before you apply it, set the image, and set caCert to the certificate of the issuing CA in base64.
 apiVersion: cbt.storage.k8s.io/v1beta1
 kind: SnapshotMetadataService
 metadata:
@@ -40,7 +40,7 @@ spec:
         app: ubs-csi-changes
     spec:
       serviceAccountName: ubs-csi-changes
-      # metad and the storage servers trust their network.
+      # metad and the storage servers have no authentication and trust their network, so use the network of the host.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       containers:

@@ -1,5 +1,5 @@
-# Classes to begin with. docs/kubernetes.md has all parameters.
-# They bind at once: every node with a clientd reaches every storage server, wherever the pod comes to be.
+# Example classes. docs/kubernetes.md describes all parameters.
+# They bind immediately, because every node that runs clientd can reach every storage server.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -11,7 +11,7 @@ reclaimPolicy: Delete
 parameters:
   replicas: "3"
 ---
-# For databases that replicate by themselves.
+# For databases that do their own replication.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -24,7 +24,7 @@ parameters:
   replicas: "1"
   csi.storage.k8s.io/fstype: xfs
 ---
-# What leaves the node is encrypted, with the passphrase of the Secret ublkstor-key.
+# The node encrypts all data, with the passphrase in the Secret ublkstor-key.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -41,7 +41,7 @@ parameters:
   csi.storage.k8s.io/node-publish-secret-name: ublkstor-key
   csi.storage.k8s.io/node-publish-secret-namespace: ublkstor
 ---
-# A volume holds its IO rather than be written on one server alone. It can be changed while the volume is used.
+# Pauses IO while fewer than two replicas are in sync. It can be applied while the volume is in use.
 apiVersion: storage.k8s.io/v1
 kind: VolumeAttributesClass
 metadata:

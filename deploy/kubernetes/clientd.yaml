@@ -1,6 +1,6 @@
-# clientd as a pod, for nodes where nothing can be installed. Where packages can be, prefer the systemd unit: at a
-# shutdown that unmounts the pods' file systems before clientd ends, and Kubernetes does not.
-# To be set: the image (twice), and the members of metad.
+# Runs clientd as a pod, for nodes on which you cannot install packages. Prefer the systemd unit where possible: at
+# shutdown, systemd unmounts the pods' file systems before it stops clientd, and Kubernetes does not.
+# Before you apply it, set the image (in two places) and the addresses of metad.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -17,7 +17,7 @@ metadata:
   name: clientd
   namespace: ublkstor
 spec:
-  # IO waits while it is exchanged: drain the node, or delete its pod when that suits.
+  # IO pauses while clientd restarts, so a pod is updated only when you delete it. Drain the node first, or pick a quiet time.
   updateStrategy:
     type: OnDelete
   selector:
@@ -31,7 +31,7 @@ spec:
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       hostNetwork: true
-      # The ublk driver wants the process as the host numbers it.
+      # The ublk driver needs the process ID from the host's PID namespace.
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
       tolerations:
@@ -66,7 +66,7 @@ spec:
               mountPath: /run/ublkstor
             - name: dev
               mountPath: /dev
-      # Never /var/lib/kubelet: copies of its mounts would keep devices open.
+      # Do not mount /var/lib/kubelet: copies of its mounts would keep devices open.
       volumes:
         - name: config
           configMap:

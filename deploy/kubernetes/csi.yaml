@@ -1,5 +1,5 @@
-# The driver: volumes for claims. docs/kubernetes.md says how to begin.
-# To be set: the image (twice), and the members of metad.
+# The CSI driver. See the quick start in docs/kubernetes.md.
+# Before you apply it, set the image (in two places) and the addresses of metad.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -28,7 +28,7 @@ metadata:
 data:
   metad: 192.0.2.1:7700,192.0.2.2:7700,192.0.2.3:7700
 ---
-# The controller and its sidecars. One of the two pods leads; the other one takes over.
+# The controller and its sidecars. One of the two pods is the leader, and the other is a standby.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -46,7 +46,7 @@ spec:
     spec:
       serviceAccountName: ubs-csi-controller
       priorityClassName: system-cluster-critical
-      # metad and the storage servers trust their network.
+      # metad and the storage servers have no authentication and trust their network, so use the network of the host.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       affinity:
@@ -126,7 +126,7 @@ spec:
         - name: socket
           emptyDir: {}
 ---
-# The node program: on every node where clientd runs. No IO passes it, so it may be restarted at any time.
+# The node plugin, for every node that runs clientd. It is not in the IO path, so it can be restarted at any time.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -167,11 +167,11 @@ spec:
               mountPath: /csi
             - name: kubelet
               mountPath: /var/lib/kubelet
-              # What is mounted for pods must be seen by the host.
+              # The mounts for pods must be visible on the host.
               mountPropagation: Bidirectional
             - name: dev
               mountPath: /dev
-            # Here `mount` notes which file systems need clientd: systemd unmounts these first.
+            # `mount` records here which file systems need clientd, so that systemd unmounts them first.
             - name: mount
               mountPath: /run/mount
             - name: clientd
@@ -226,7 +226,7 @@ metadata:
   name: ubs-csi-controller
   namespace: ublkstor
 ---
-# What the sidecars ask the API server for.
+# The permissions that the sidecars need.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -291,7 +291,7 @@ subjects:
     name: ubs-csi-controller
     namespace: ublkstor
 ---
-# Who leads, and how much room there is.
+# The permissions for leader election and storage capacity tracking.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -1,4 +1,4 @@
-# A pod that writes to a volume, a snapshot of that, and a larger volume that begins with the snapshot.
+# A pod that writes to a volume, a snapshot of the volume, and a larger volume that is restored from the snapshot.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

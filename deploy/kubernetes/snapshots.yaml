@@ -1,4 +1,4 @@
-# Classes of snapshots. They need the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter.
+# The snapshot class. It needs the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:
