@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Backups of a volume of a real cluster, on loopback, without ublk: back up, change, back up, lose every daemon with all
-# that it had, bring the cluster and the volume back as docs/operating/buckets.md says, compare. `s3.sh` runs it with a server and
-# names the file of its bucket in UBS_TEST_BUCKET.
+# Tests backups with a real cluster on loopback, without ublk. It backs up a volume twice, deletes the data of every
+# daemon, restores metad and the volume as docs/operating/metadata-backups.md describes, and compares the data.
+# `s3.sh` starts an S3 server, and runs this script with the path of the bucket file in UBS_TEST_BUCKET.
 #   tests/conform/backups.sh [PROGRAMS]      [default: target/debug]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -34,26 +34,26 @@ load() { # load SEED SIZE
     "$programs/ubs-bench" volume --metad "$UBS_METAD" --volume data --rw randwrite --bs 16k --iodepth 8 --size "$2" \
         --runtime 0.5 --ramp-time 0 --seed "$1" > /dev/null
 }
-shown() { # what a snapshot shows, as the storageds have it
+shown() { # the digest of a snapshot, read from the storage servers
     rm -f "$work/stream" "$work/shown"
     ubsctl snapshot export "$1" --to "$work/stream" -o name > /dev/null
     ubsctl snapshot import --from "$work/stream" --to "$work/shown" -o name > /dev/null
     digest "$work/shown"
 }
-kept() { # what a point shows, as the bucket has it
+kept() { # the digest of a backup, read from the bucket
     rm -f "$work/kept"
     ubsctl backup export "$1" --bucket b --to "$work/kept" -o name > /dev/null
     digest "$work/kept"
 }
 
-# A prefix of its own: the bucket may have been used before.
+# Use a new prefix, because the bucket may have been used before.
 mkdir "$work/buckets"
 (umask 077 && sed "s|^prefix = \"|&backups-$$/|" "$UBS_TEST_BUCKET" > "$work/buckets/b.toml")
 touch "$work/ubsctl.toml"
 ubsctl dev up --dir "$work/dev" --programs "$programs" --metads 1 --no-clientd --store-bytes 512MiB > "$work/up"
 UBS_METAD=$(sed -n 's/.*UBS_METAD=//p' "$work/up" | head -1)
 export UBS_METAD
-# As an administrator gives metad its bucket: a line, a file, a restart.
+# Enable metadata backups as the operator would: add the bucket file and the key, and restart metad.
 mkdir "$work/dev/buckets"
 cp "$work/buckets/b.toml" "$work/dev/buckets/"
 sed -i '1i bucket = "b"' "$work/dev/metad1.toml"
@@ -80,9 +80,9 @@ two=$(shown data@backup-b-2)
 [ "$(ubsctl snapshot ls data -o name)" = data@backup-b-2 ] || fail 'the older snapshot was not given back'
 say "two points; $(field sentBytes < "$work/first") and $sent bytes were sent"
 
-# One that is cut off leaves nothing in the way of the next.
+# An interrupted backup does not block the next one.
 load 3 64MiB
-# Not the function: the program itself is to be killed, when it has begun to send.
+# Run the program directly, not through the function, so that the kill reaches it once the backup has started.
 "$programs/ubsctl" --config "$work/ubsctl.toml" backup create data --bucket b > /dev/null 2>&1 &
 while [ "$(ubsctl snapshot ls data -o name)" = data@backup-b-2 ]; do sleep 0.05; done
 kill -9 $!
@@ -108,7 +108,7 @@ ubsctl volume delete plain --yes --now --wait > /dev/null
 ubsctl backup prune data --bucket b --keep 2 > /dev/null
 [ "$(ubsctl backup ls data --bucket b -o name | wc -l)" = 2 ] || fail 'not two points are left'
 
-# One that is killed leaves a volume and a host, which docs/operating/restore.md says how to remove.
+# A killed restore leaves a volume and a host. Remove them as docs/operating/restore.md describes.
 "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore data --bucket b --to killed > /dev/null 2>&1 &
 begun() { ubsctl volume show restoring-killed -o json | grep -q '"attachedOn": "restore-'; }
 waits_for 'the restore to write' begun
@@ -118,7 +118,7 @@ ubsctl volume force-detach restoring-killed --yes > /dev/null && ubsctl volume d
 ubsctl host rm $(ubsctl host ls -o name | grep ^restore-) > /dev/null
 if ubsctl volume ls -o name | grep killed || ubsctl host ls -o name | grep ^restore-; then fail 'that is left'; fi
 
-# Nothing is left of any daemon's directory, and volumes with clones can be forgotten all the same.
+# Delete every daemon's directory. Volumes with clones must still be deletable afterwards.
 ubsctl snapshot create data@cloned > /dev/null
 ubsctl snapshot clone data@cloned data-cloned --wait > /dev/null
 cluster=$(ubsctl backup show data --bucket b -o json | field cluster)
@@ -130,11 +130,11 @@ for daemon in metad1 storaged1 storaged2 storaged3; do
 done
 restore_metad() { "$programs/metad" --config "$work/dev/metad1.toml" --restore dev "$@" > "$work/said" 2>&1; }
 value() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" "$work/buckets/b.toml"; }
-request() { # curl does not always say by itself what it signs
+request() { # some versions of curl do not add x-amz-content-sha256
     curl -fsS --aws-sigv4 "aws:amz:$(value region):s3" --user "$(value access_key_id):$(value secret_access_key)" \
         -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "$@"
 }
-# The newest image was cut off.
+# Make the newest metadata backup a truncated one.
 image=$(ubsctl meta images --bucket b -o name | sort | tail -n 1)
 images=$(value endpoint)/$(value bucket)/$(value prefix)/$cluster/meta
 request "$images/$image" -o "$work/image"
@@ -153,7 +153,7 @@ waits_for 'three new stores' three_stores
 ubsctl backup restore data --bucket b > /dev/null
 ubsctl snapshot create data@now > /dev/null
 [ "$(shown data@now)" = "$three" ] || fail 'the restored volume holds something else'
-# The points are those of another volume that was called so.
+# The backups belong to an earlier volume of the same name.
 refused 5 "$old" backup prune data --bucket b --keep 1
 refused 5 "$old" backup delete data@2 --bucket b --yes
 ubsctl backup restore "$old@2" --bucket b --to older > /dev/null
@@ -164,10 +164,10 @@ ubsctl backup create older --bucket b --keep 1 -o json > "$work/fourth"
 [ "$(field deleted < "$work/fourth")" = "['older@1']" ] || fail "the first was to go: $(cat "$work/fourth")"
 [ "$(kept older)" = "$two" ] || fail 'the point that stayed lacks what the first had'
 
-# The cluster says when; whoever runs makes what is due, and nothing twice.
+# The scheduler makes each backup that is due exactly once.
 ubsctl backup schedule older --bucket b --every 1h --keep 1 > /dev/null
 refused 2 'use 60 s or more' backup schedule older --bucket b --every 5s
-last() { # number of the last point of a volume, as the cluster knows it
+last() { # the number of a volume's last backup, as recorded in metad
     ubsctl backup schedule -o json | python3 -c 'import json, sys
 print(next(i["lastPoint"] for i in json.load(sys.stdin)["items"] if i["volume"] == sys.argv[1]))' "$1"
 }
@@ -179,7 +179,7 @@ ubsctl backup run --once > /dev/null
 ubsctl backup run --once > /dev/null
 [ "$(last data)" = 1 ] || fail "one backup of data was due: $(ubsctl backup schedule)"
 
-# Used at once, while it is restored: also by who copies it, and although each storage server dies meanwhile.
+# A snapshot can be exported during an instant restore, even if every storage server crashes meanwhile.
 rm "$work/dev/buckets/b.toml"
 refused 1 'buckets/b.toml' backup restore "$old@2" --bucket b --to again --instant
 cp "$work/buckets/b.toml" "$work/dev/buckets/"
@@ -194,14 +194,14 @@ waits_for 'all of a restored volume' has_all
 [ "$(shown again@now)" = "$two" ] || fail 'what was restored while it was used shows something else'
 [ "$(ubsctl snapshot ls again -o name)" = again@now ] || fail 'the snapshot that it was restored with is left'
 
-# Encrypted, and not to be read without the key.
+# An encrypted backup cannot be read without the key.
 (umask 077 && head -c 32 /dev/urandom > "$work/key" && { cat "$work/buckets/b.toml" && echo "key_file = \"$work/key\""; } > "$work/buckets/k.toml")
 ubsctl backup create older --bucket k > /dev/null
 refused 5 'names no key' backup verify older --bucket b
 rm "$work/kept" && ubsctl backup export older --bucket k --to "$work/kept" > /dev/null
 [ "$(digest "$work/kept")" = "$two" ] || fail 'the encrypted point shows something else'
 
-# Another volume of the same name has points of its own.
+# Another volume of the same name has its own backups.
 ubsctl backup create data --bucket b > /dev/null
 refused 2 'several volumes that were called data' backup show data --bucket b
 ubsctl backup show "$(ubsctl backup ls data --bucket b -o name | tail -1)" --bucket b > /dev/null

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Every member of metad and every storage server is lost with all that it had, while a host has a file system mounted. What
-# docs/operating/buckets.md says brings the cluster, the volume and its files back from an S3 bucket, onto the same host.
+# Every member of metad and every storage server loses all of its data, while a host has a file system mounted. The steps in
+# docs/operating/metadata-backups.md and restore.md restore the cluster and the volume from an S3 bucket, onto the same host.
 # vm: cluster tool=s3s-fs disk=1G,serial=bucket limit=1800
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
