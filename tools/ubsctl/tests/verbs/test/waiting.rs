@@ -1,4 +1,4 @@
-//! Who waits, and who has had enough of it.
+//! Commands that wait, and what they print when they are interrupted.
 
 use super::lab::Lab;
 use rustix::process::{Pid, Signal, kill_process};
@@ -9,29 +9,21 @@ use std::process::Stdio;
 fn an_interrupted_wait_says_that_the_work_goes_on() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
-    // Nobody plays a clientd on this host.
+    // No clientd runs on this host.
     let attach = ["volume", "attach", "v", "--on", "absent", "--wait"];
     let mut attach = lab.command(&attach);
-    let attach = attach.stderr(Stdio::piped()).spawn().unwrap();
-    lab.until(|| lab.json(&["volume", "show", "v"])["desiredOn"] == "absent");
-    let pid = Pid::from_child(&attach);
-    lab.until(|| catches_interrupts(attach.id()));
-    kill_process(pid, Signal::INT).unwrap();
-    let ended = attach.wait_with_output().unwrap();
-    let said = String::from_utf8(ended.stderr).unwrap();
-    assert_eq!(ended.status.code(), Some(4), "{said}");
-    assert!(
-        said.contains("not attached on absent yet: clientd on absent is not reporting to metad; see `ubsctl volume explain v`"),
-        "{said}"
-    );
-}
-
-/// Whether the process has a handler for SIGINT.
-fn catches_interrupts(pid: u32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    let caught = u64::from_str_radix(caught.unwrap().trim(), 16).unwrap();
-    caught & 1 << (Signal::INT.as_raw() - 1) != 0
+    let mut attach = attach.stderr(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(attach.stderr.take().unwrap()).lines();
+    let mut lines = lines.map(Result::unwrap);
+    // This line shows that ubsctl handles SIGINT and has learned why it waits.
+    let reason = "clientd on absent is not reporting to metad";
+    let waiting = format!("ubsctl: waiting for absent to attach volume v: {reason}");
+    assert!(lines.any(|line| line == waiting));
+    kill_process(Pid::from_child(&attach), Signal::INT).unwrap();
+    let said: String = lines.collect();
+    assert_eq!(attach.wait().unwrap().code(), Some(4), "{said}");
+    let expected = format!("not attached on absent yet: {reason}; see `ubsctl volume explain v`");
+    assert!(said.contains(&expected), "{said}");
 }
 
 #[test]
