@@ -14,6 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+/// metad's default for `raft.heartbeat_ms`.
+const DEFAULT_HEARTBEAT_MS: u64 = 250;
+
 /// What to do with it.
 #[derive(clap::Subcommand)]
 pub(crate) enum Verb {
@@ -238,6 +241,24 @@ fn first_stores(cluster: &Cluster) -> Vec<StoreFile> {
     stores.unwrap_or_default().store
 }
 
+/// The part of a member's configuration that `--heartbeat-ms` sets.
+#[derive(Deserialize)]
+struct MemberFile {
+    raft: RaftSection,
+}
+
+#[derive(Deserialize)]
+struct RaftSection {
+    heartbeat_ms: u64,
+}
+
+/// The heartbeat interval of the first member, if its configuration sets one.
+fn configured_heartbeat_ms(cluster: &Cluster) -> Option<u64> {
+    let first = cluster.daemons().iter().find(|d| d.kind == Kind::Metad)?;
+    let file = input::read_toml::<MemberFile>(&first.config).ok()?;
+    Some(file.raft.heartbeat_ms)
+}
+
 /// Adds storage servers like those that are there, if more are wanted.
 fn enlarge(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
     let Some(storageds) = up.storageds else {
@@ -297,6 +318,8 @@ fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
         stores.len() as u64,
         number,
     );
+    let heartbeat_ms = configured_heartbeat_ms(cluster).unwrap_or(DEFAULT_HEARTBEAT_MS);
+    tell("heartbeat-ms", up.heartbeat_ms, heartbeat_ms, number);
     let has_bytes = stores.first().map_or(0, |s| s.create_bytes);
     tell(
         "store-bytes",

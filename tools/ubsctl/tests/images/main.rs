@@ -7,6 +7,7 @@ mod test {
     mod attached;
     mod bad_input;
     mod cluster;
+    mod dev_up;
     mod failures;
     mod round_trips;
 }
