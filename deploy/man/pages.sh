@@ -23,17 +23,17 @@ for program in metad storaged clientd; do
 [files]
 .TP
 .I /etc/ublkstor/$program.toml
-Its configuration. \fB$program \-\-config\fR FILE \fB\-\-print\-config\fR shows all keys.
+The configuration file. \fB$program \-\-config\fR FILE \fB\-\-print\-config\fR shows all keys.
 .TP
 .I /var/lib/ublkstor/$program
-What it must keep. Without it, it is another one to the cluster.
+The persistent state. If it is lost, the daemon loses its identity in the cluster.
 
 [signals]
-SIGTERM and SIGINT stop it in order.
+SIGTERM and SIGINT stop the daemon cleanly.
 
 [exit status]
-0 stopped as asked; 1 cannot start or go on; 2 wrong command line or configuration;
-134 an own invariant was broken, and a restart is safe.
+0 stopped on request; 1 cannot start or continue; 2 invalid command line or configuration;
+134 an internal check failed, and a restart is safe.
 
 [see also]
 .BR ubsctl (1),
@@ -41,8 +41,13 @@ SIGTERM and SIGINT stop it in order.
 .BR storaged (8),
 .BR clientd (8)
 .PP
-.I /usr/share/doc/ublkstor\-tools/operations.md
-has every key, and what to do when something dies.
+The package ublkstor\-tools installs the manual in
+.IR /usr/share/doc/ublkstor\-tools/docs .
+There,
+.I reference/configuration.md
+describes every key, and
+.I operating/troubleshooting.md
+explains what to do after a failure.
 END
 done
 

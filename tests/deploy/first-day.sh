@@ -18,7 +18,7 @@ if [ -z "${DEBIAN:-}" ]; then
     mmdebstrap --variant=apt --include=systemd-sysv,udev,kmod,e2fsprogs,iproute2,ca-certificates,tzdata bookworm "$DEBIAN"
 fi
 
-files=(docs/operations.md:/usr/lib/ubs/operations.md)
+files=(docs/install.md:/usr/lib/ubs/install.md)
 mkdir "$work"/{packages,newer}
 # Not compressed: an emulated processor takes minutes to unpack them otherwise.
 for package in "${packages[@]}"; do

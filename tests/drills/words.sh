@@ -3,7 +3,7 @@
 # otherwise `ubs-bench`, which has the volume without a device. What an operator does is said in the manual's own words.
 set -eu
 work=${DRILL_DIR:?run tests/drills/run.sh}
-pages=${DRILL_PAGES:-docs}
+pages=${DRILL_PAGES:-docs/operating}
 dir=$work/cluster
 machine= load= gap=0 copies=3
 

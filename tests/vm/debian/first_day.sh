@@ -7,7 +7,7 @@
 . /usr/lib/ubs/prelude.sh
 
 manual() { # manual COMMAND: as it is typed there
-    grep -qF -- "$1" /usr/lib/ubs/operations.md || fail "the manual does not say: $1"
+    grep -qF -- "$1" /usr/lib/ubs/install.md || fail "the manual does not say: $1"
     say "$1"
     bash -c "$1" || { told; fail "$1"; }
 }
@@ -86,7 +86,7 @@ echo first > /mnt/day
 say "by fstab, over a reboot"
 umount /mnt
 mkdir /srv/data
-line=$(grep -m 1 '^/dev/ublkstor/data .* _netdev' /usr/lib/ubs/operations.md)
+line=$(grep -m 1 '^/dev/ublkstor/data .* _netdev' /usr/lib/ubs/install.md)
 echo "$line" | tee -a /etc/fstab
 systemctl daemon-reload
 mount /srv/data

@@ -1,7 +1,8 @@
 #!/bin/sh
 # The drills of tests/drills that are about disks and servers, with the volume's device under `ubs-verify`: a disk is lost and
 # replaced, a server is emptied and thrown away, five servers become three. UBS_TEST_DRILLS selects some of them.
-# vm: cluster limit=2400 file=docs/operations.md:/usr/lib/ubs/drills/operations.md
+# vm: cluster limit=2400 file=docs/operating/servers.md:/usr/lib/ubs/drills/servers.md
+# vm: file=docs/operating/snapshots.md:/usr/lib/ubs/drills/snapshots.md
 # vm: file=tests/drills/words.sh:/usr/lib/ubs/drills/words.sh
 # vm: file=tests/drills/disk.sh:/usr/lib/ubs/drills/disk.sh file=tests/drills/server.sh:/usr/lib/ubs/drills/server.sh
 # vm: file=tests/drills/small_cluster.sh:/usr/lib/ubs/drills/small_cluster.sh
