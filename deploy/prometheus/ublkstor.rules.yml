@@ -28,8 +28,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: metad at {{ $labels.instance }} knows no leader
-          description: Attached volumes go on, but nothing can be attached, created or degraded. Start a majority of the members.
+          summary: metad at {{ $labels.instance }} has no leader
+          description: Attached volumes continue to work, but nothing can be attached, created or degraded. Start a majority of the members.
 
       - alert: UblkstorMetadMemberMissing
         expr: count by (job) (ubs_metad_has_leader) < max by (job) (ubs_metad_members)
@@ -45,14 +45,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: the log of metad at {{ $labels.instance }} is {{ $value }} % full
-          description: Commands are refused from 75 % on. Is a member missing, or its disk full?
+          description: Commands are refused at 75 %. Check whether a member is offline or its disk is full.
 
       - alert: UblkstorMetadBucketLag
         expr: ubs_metad_bucket_lag_seconds > 60
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: metad at {{ $labels.instance }} has sent no image for {{ $value | humanizeDuration }}
+          summary: metad at {{ $labels.instance }} has uploaded no metadata backup for {{ $value | humanizeDuration }}
           description: "If all members were lost now, changes since then would be missing. `ubsctl events` says what is wrong with the bucket."
 
       - alert: UblkstorBackupLate
@@ -133,34 +133,34 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: store {{ $labels.store }} at {{ $labels.instance }} has {{ $value | humanizePercentage }} left
-          description: It is given no new volumes from 85 % on. Give its device more room and `ubsctl store grow`, or delete snapshots or volumes.
+          description: By default, a store receives no new volumes once it is 85 % full. Enlarge its device and run `ubsctl store grow`, or delete snapshots or volumes.
 
       - alert: UblkstorStoreFull
         expr: ubs_store_bytes{kind="free"} / ignoring(kind) ubs_store_bytes{kind="capacity"} < 0.03
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: store {{ $labels.store }} at {{ $labels.instance }} is full but for {{ $value | humanizePercentage }}
-          description: Volumes lose this replica when there is no room for a write.
+          summary: store {{ $labels.store }} at {{ $labels.instance }} is almost full, with {{ $value | humanizePercentage }} free
+          description: Volumes lose this replica when there is no space for a write.
 
       - alert: UblkstorStoreSpoiled
         expr: ubs_store_spoiled_blocks > 0
         for: 1h
         labels: {severity: critical}
         annotations:
-          summary: "store {{ $labels.store }} at {{ $labels.instance }}: {{ $value }} blocks are spoiled and not healed"
-          description: No other replica had them for an hour. `ubsctl store show` names them; overwrite or delete what they belong to, or restore a backup.
+          summary: "store {{ $labels.store }} at {{ $labels.instance }}: {{ $value }} blocks are corrupt and not repaired"
+          description: No other replica has supplied them for an hour. `ubsctl store show` lists them; overwrite or delete that data, or restore a backup.
 
       - alert: UblkstorDiskRots
         expr: sum without (kind) (increase(ubs_store_scrub_blocks_total{kind=~"rotten|unreadable"}[1d])) > 0
         labels: {severity: warning}
         annotations:
-          summary: the disk of store {{ $labels.store }} at {{ $labels.instance }} has lost blocks
-          description: They are healed from other replicas. Replace the disk if it goes on.
+          summary: the disk of store {{ $labels.store }} at {{ $labels.instance }} has corrupt or unreadable blocks
+          description: They are repaired from other replicas. Replace the disk if this continues.
 
       - alert: UblkstorProtocolBreached
         expr: increase(ubs_target_events_total{kind="breaches"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: storaged at {{ $labels.instance }} has ended connections that broke the protocol
-          description: Its log says which. Something else connects there, or the network spoils data.
+          summary: storaged at {{ $labels.instance }} has closed connections that violated the protocol
+          description: Its log names them. Either another program connects to that port, or the network corrupts data.
