@@ -330,7 +330,7 @@ fn coded(cell: &str, digits: usize) -> Option<u16> {
 
 #[test]
 fn the_manual_has_the_same_opcodes_and_statuses() {
-    let manual = include_str!("../../../docs/protocol.md");
+    let manual = include_str!("../../../docs/internals/protocol.md");
     let (mut opcodes, mut statuses) = (Vec::new(), 0);
     for row in manual.lines() {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();

@@ -1,4 +1,4 @@
-//! The tables of mechanisms in `docs/mechanisms.md` speak of things that exist, and have all that a model
+//! The tables of mechanisms in `docs/internals/mechanisms.md` speak of things that exist, and have all that a model
 //! or the simulator switches off.
 
 use std::collections::BTreeSet;
@@ -152,7 +152,7 @@ fn constants(models: &[&str]) -> String {
 
 #[test]
 fn every_row_of_the_tables_of_mechanisms_names_what_exists() {
-    let text = read("docs/mechanisms.md");
+    let text = read("docs/internals/mechanisms.md");
     let (checks, listed) = (read("tla/checks.txt"), read("shardmap/src/canary.rs"));
     let (checks, canaries, tests) = (configurations(&checks), canaries(&listed), tests());
     let mut wrong = Vec::new();
@@ -190,12 +190,12 @@ fn every_row_of_the_tables_of_mechanisms_names_what_exists() {
             }
         }
     }
-    assert!(wrong.is_empty(), "docs/mechanisms.md: {wrong:#?}");
+    assert!(wrong.is_empty(), "docs/internals/mechanisms.md: {wrong:#?}");
 }
 
 #[test]
 fn every_mechanism_that_can_be_switched_off_has_a_row() {
-    let text = read("docs/mechanisms.md");
+    let text = read("docs/internals/mechanisms.md");
     let (checks, listed) = (read("tla/checks.txt"), read("shardmap/src/canary.rs"));
     let tables = TABLES.map(|(heading, models)| (models, rows(&text, heading)));
     let mut missing = Vec::new();
@@ -221,7 +221,7 @@ fn every_mechanism_that_can_be_switched_off_has_a_row() {
     }
     assert!(
         missing.is_empty(),
-        "docs/mechanisms.md has no row for {missing:#?}"
+        "docs/internals/mechanisms.md has no row for {missing:#?}"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Rules of `docs/replication.md` have a letter and a number, and source and documents name them by that.
+//! Rules of `docs/internals/replication.md` have a letter and a number, and source and documents name them by that.
 
 use crate::mechanisms::{files, read};
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ fn cited(text: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn rules_that_are_cited_exist() {
-    let text = read("docs/replication.md");
+    let text = read("docs/internals/replication.md");
     let rules = text
         .lines()
         .filter_map(|line| line.strip_prefix("**")?.split_once(".**"));
