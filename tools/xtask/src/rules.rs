@@ -1,8 +1,11 @@
-//! Rules of `docs/internals/replication.md` have a letter and a number, and source and documents name them by that.
+//! Checks that every replication rule which the source or the manual cites, by letter and number, exists.
 
 use crate::mechanisms::{files, read};
 use std::collections::BTreeSet;
 use std::fs;
+
+/// The pages `docs/internals/replication-TOPIC.md` that define the rules.
+const TOPICS: [&str; 4] = ["io", "failures", "snapshots", "moves"];
 
 /// What looks like the name of a rule: a capital letter and a number.
 fn names(text: &str) -> impl Iterator<Item = &str> {
@@ -27,7 +30,8 @@ fn cited(text: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn rules_that_are_cited_exist() {
-    let text = read("docs/internals/replication.md");
+    let pages = TOPICS.map(|topic| read(&format!("docs/internals/replication-{topic}.md")));
+    let text = pages.concat();
     let rules = text
         .lines()
         .filter_map(|line| line.strip_prefix("**")?.split_once(".**"));
