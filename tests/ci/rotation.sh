@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests how CI selects, limits and reports the deep tests, and that docs/internals/testing.md states their coverage correctly.
+# Tests how CI selects, limits and reports the deep tests, and that docs/internals/ci.md states their coverage correctly.
 set -uo pipefail
 export LC_ALL=C
 cd "$(dirname "$0")/../.." || exit
@@ -55,7 +55,7 @@ same "every group twice" "$(counted 'G.*G')" "$(coverage 3 7 2)"
 same "fewer runs than groups" 0.0 "$(coverage 4 3 1)"
 for runs in 10 15 20; do
     row="| $runs | $(coverage "$groups" $runs 1) % | $(coverage "$groups" $runs 2) % |"
-    grep -qF "$row" docs/internals/testing.md || error "docs/internals/testing.md lacks the row: $row"
+    grep -qF "$row" docs/internals/ci.md || error "docs/internals/ci.md lacks the row: $row"
 done
 
 # Only a command that ends by itself with exit code 0 counts as passed.
