@@ -1,5 +1,5 @@
-//! The tables of mechanisms in `docs/internals/mechanisms.md` speak of things that exist, and have all that a model
-//! or the simulator switches off.
+//! Checks that every name in the tables of `docs/internals/mechanisms.md` exists, and that every mechanism
+//! which a model or the simulator disables has a row.
 
 use std::collections::BTreeSet;
 use std::fs;
