@@ -1,18 +1,21 @@
-//! What runs on a reactor.
+//! The `App` trait: the callbacks through which a reactor's event loop drives a program.
 
 use crate::driver::{Completion, Driver};
 
-/// A program's data-path half: wiring that routes completions to the shells by [`crate::Token`].
+/// The data path of a program. It routes each completion to a shell according to its
+/// [`crate::Token`].
 ///
 /// The same `App` runs under every driver. It is called from one thread only and never re-entered.
 pub trait App {
-    /// One completion. New work is submitted through `io`.
+    /// Handles one completion. The app submits new work through `io`.
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion);
 
-    /// All completions of this turn are handled: the place to send what the sockets have gathered,
-    /// one `Op::Send` each, so that a batch of replies costs one call.
+    /// Runs at the end of a turn (one iteration of the event loop), after all its completions. The
+    /// app sends the data queued for each socket here, in one `Op::Send` per socket, so that a
+    /// batch of replies costs one call.
     fn on_turn_end(&mut self, io: &mut dyn Driver);
 
-    /// True once the app wants its loop to end. In-flight ops are then drained by the driver.
+    /// Returns true once the app wants its event loop to end. The driver then drains the ops in
+    /// flight.
     fn is_finished(&self) -> bool;
 }

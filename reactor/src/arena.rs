@@ -1,12 +1,13 @@
-//! The buffer arena: one mapping per reactor, cut into slots, registered with the ring once.
+//! The IO buffer pool (arena): one memory mapping per reactor, divided into fixed-size slots and registered with
+//! io_uring once.
 //!
-//! A slot is reached through *windows*. A [`BufMut`] is the only way to its bytes; windows of one
-//! slot come from splitting and never overlap. Freezing turns a `BufMut` into a [`Buf`], whose
-//! clones share read-only bytes: one stable copy of a payload feeds sends to many replicas. An op
-//! owns its windows until its completion, so nobody can look at bytes that the kernel is writing
-//! or change bytes that it is reading. A slot is free again when its last window is dropped.
+//! Code accesses a slot through *windows*, which are reference-counted byte ranges of it. A [`BufMut`] has exclusive
+//! access to its bytes; the exclusive windows of a slot are made by splitting and never overlap. Freezing turns a
+//! `BufMut` into a [`Buf`], whose clones share read-only bytes, so one stable copy of a payload can be sent to many
+//! replicas. An op owns its windows until it completes, so the program cannot read bytes that the kernel is writing or
+//! change bytes that the kernel is reading. A slot becomes free when its last window is dropped.
 //!
-//! Windows hold an `Rc` of the arena: they stay on the reactor's thread.
+//! Windows hold an `Rc` of the arena, so they cannot leave the reactor's thread.
 
 use crate::error::{Errno, SetupError};
 use std::cell::{Cell, RefCell};
@@ -19,9 +20,9 @@ pub const SLOT_BYTES: [u32; 3] = [4 * 1024, 16 * 1024, 128 * 1024];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArenaConfig {
-    /// Counts, in the order of [`SLOT_BYTES`].
+    /// The number of slots of each size, in the order of [`SLOT_BYTES`].
     pub slot_counts: [u32; 3],
-    /// Try huge pages first; normal pages otherwise (which is reported).
+    /// Try huge pages first, and fall back to normal pages. The arena's `Debug` output shows which it got.
     pub huge_pages: bool,
 }
 
@@ -36,7 +37,7 @@ impl Default for ArenaConfig {
 }
 
 impl ArenaConfig {
-    /// On normal pages.
+    /// Returns a configuration with the given slot counts that uses normal pages.
     pub const fn of(slot_counts: [u32; 3]) -> Self {
         Self {
             slot_counts,
@@ -55,7 +56,7 @@ impl ArenaConfig {
 
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
-/// The mapping itself; unmapped when the last window and the last `Arena` are gone.
+/// The arena's memory mapping. It is unmapped when the last window and the last `Arena` are dropped.
 struct Mapping {
     base: NonNull<u8>,
     len_bytes: usize,
@@ -81,19 +82,19 @@ impl Mapping {
                 return Ok(mapping);
             }
         }
-        // Resident, so registration cannot fault later.
+        // Populate the pages now, so that registration cannot fault later.
         Self::map(wanted, libc::MAP_POPULATE)
     }
 
-    /// For a ring that registers nothing: pages come as they are touched.
+    /// Maps memory that is never registered with a ring. Pages are allocated on first access.
     fn simulated(config: &ArenaConfig) -> Result<Self, SetupError> {
         Self::map(config.len_bytes().max(u64::from(SLOT_BYTES[0])), 0)
     }
 
     fn map(len: u64, extra: i32) -> Result<Self, SetupError> {
         let len_bytes = usize::try_from(len).expect("64-bit host");
-        // SAFETY: a fresh anonymous mapping at an address of the kernel's choice; no memory of
-        // ours is concerned.
+        // SAFETY: this creates an anonymous mapping at an address that the kernel chooses, so it affects no existing
+        // memory.
         let at = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -134,10 +135,11 @@ struct Inner {
     mapping: Mapping,
     classes: [Class; SLOT_BYTES.len()],
     free: [RefCell<Vec<u32>>; SLOT_BYTES.len()],
-    /// Windows per slot; zero means the slot is on its free list.
+    /// The number of windows of each slot. Zero means that the slot is on its free list.
     windows: Box<[Cell<u32>]>,
     in_use_bytes: Cell<u64>,
-    /// By size: slots that guests leave alone, and slots that guests have.
+    /// Per size class: the number of slots that guests may not use, and the number that guests hold. See
+    /// `Arena::take_as_guest`.
     reserved: [Cell<u32>; SLOT_BYTES.len()],
     with_guests: [Cell<u32>; SLOT_BYTES.len()],
     is_guest: Box<[Cell<bool>]>,
@@ -191,13 +193,13 @@ impl Inner {
     }
 }
 
-/// The smallest size that fits.
+/// Returns the smallest size class that holds `len_bytes`.
 fn class_for(len_bytes: u32) -> usize {
     let class = SLOT_BYTES.iter().position(|bytes| *bytes >= len_bytes);
     class.expect("arena: no slot is so large")
 }
 
-/// The arena. Cloning shares it.
+/// A reactor's buffer pool. Clones share the same pool.
 #[derive(Clone)]
 pub struct Arena(Rc<Inner>);
 
@@ -216,7 +218,7 @@ impl Arena {
         Ok(Self::cut(config, Mapping::new(config)?))
     }
 
-    /// The same for a simulated process, which lives for seconds and touches little of it.
+    /// Creates an arena for a simulated process, which runs for seconds and touches few of its pages.
     pub(crate) fn simulated(config: &ArenaConfig) -> Result<Self, SetupError> {
         Ok(Self::cut(config, Mapping::simulated(config)?))
     }
@@ -257,9 +259,11 @@ impl Arena {
         }))
     }
 
-    /// Sets slots of each size apart from what [`Self::take_as_guest`] may have, instead of those that were
-    /// before. What there is too few of in one size is set apart in the next.
-    /// `Err`: how many of the largest there would have to be; nothing has changed then.
+    /// Reserves slots of each size that [`Self::take_as_guest`] may not allocate, replacing the previous reservation.
+    /// If a size has too few slots, the remainder is reserved in the next larger size.
+    ///
+    /// If the arena is too small, nothing changes, and the error is the number of slots of the largest size that it
+    /// would need.
     pub fn reserve(&self, slots: [u32; SLOT_BYTES.len()]) -> Result<(), u32> {
         let mut carried = 0;
         let mut reserved = [0; SLOT_BYTES.len()];
@@ -271,7 +275,7 @@ impl Arena {
         let last = SLOT_BYTES.len() - 1;
         let wanted = reserved[last] + carried;
         if wanted >= self.0.count(last) {
-            return Err(wanted + 1); // one at least is for guests
+            return Err(wanted + 1); // guests need at least one
         }
         for (cell, count) in self.0.reserved.iter().zip(reserved) {
             cell.set(count);
@@ -279,16 +283,18 @@ impl Arena {
         Ok(())
     }
 
-    /// A window of `len_bytes` in a slot of the smallest size that fits and is free. `None` means
-    /// backpressure: try again when a window was dropped.
+    /// Allocates a window of `len_bytes` in the smallest free slot that fits. `None` means backpressure: the caller
+    /// retries after a window has been dropped.
     ///
     /// Panics if `len_bytes` is zero or larger than the largest slot.
     pub fn take(&self, len_bytes: u32) -> Option<BufMut> {
         self.take_of(len_bytes, false)
     }
 
-    /// The same for those whose requests may wait for what others need buffers for: what
-    /// [`Self::reserve`] has set apart is not for them.
+    /// Allocates like `take`, but never uses the slots that [`Self::reserve`] has reserved.
+    ///
+    /// A *guest*, such as a front end, holds its buffer while it waits for other work that also needs buffers. The
+    /// reservation keeps guests from starving that work.
     pub fn take_as_guest(&self, len_bytes: u32) -> Option<BufMut> {
         self.take_of(len_bytes, true)
     }
@@ -320,14 +326,14 @@ impl Arena {
         None
     }
 
-    /// How many slots there are of the smallest size that fits, in use or not.
+    /// Returns the total number of slots, used or free, of the smallest size that holds `len_bytes`.
     ///
     /// Panics if `len_bytes` is larger than the largest slot.
     pub fn slot_count(&self, len_bytes: u32) -> u32 {
         self.0.count(class_for(len_bytes))
     }
 
-    /// How many of them guests may have, all together.
+    /// Returns how many slots of that size all guests together may hold.
     ///
     /// Panics if `len_bytes` is larger than the largest slot.
     pub fn guest_slot_count(&self, len_bytes: u32) -> u32 {
@@ -339,7 +345,7 @@ impl Arena {
         self.0.in_use_bytes.get()
     }
 
-    /// The whole mapping, for registration with a ring.
+    /// Returns the whole mapping, for registration with a ring.
     pub fn as_iovec(&self) -> libc::iovec {
         libc::iovec {
             iov_base: self.0.mapping.base.as_ptr().cast(),
@@ -348,8 +354,8 @@ impl Arena {
     }
 }
 
-/// A part of a slot. Private: whether its bytes are exclusive or shared is what the two public
-/// types say.
+/// A byte range of a slot. The public types `BufMut` and `Buf` wrap it and determine whether its bytes are exclusive or
+/// shared.
 struct Window {
     arena: Rc<Inner>,
     slot: u32,
@@ -383,15 +389,15 @@ impl Window {
     }
 
     fn bytes(&self) -> &[u8] {
-        // SAFETY: the range is mapped and initialised (anonymous memory is zeroed) for as long as
-        // `arena` lives. No one writes to it while the borrow lasts: a `BufMut` is the only window
-        // over its range and is borrowed here; ranges of `Buf`s are written by nobody; ops own
-        // their windows, so the kernel does not write to a window that can be borrowed.
+        // SAFETY: the range is mapped and initialised (anonymous memory is zeroed) for as long as `arena` lives. It is
+        // not written while the borrow lasts: a `BufMut` is the only window over its range and is borrowed here; the
+        // range of a `Buf` is never written; and ops own their windows, so the kernel does not write to a window that
+        // can be borrowed.
         unsafe { std::slice::from_raw_parts(self.as_ptr(), self.len_bytes as usize) }
     }
 }
 
-/// Exclusive window: read, write, hand to a receive or a read.
+/// An exclusive window. Its owner may read it, write it, or pass it to a receive or read op.
 pub struct BufMut(Window);
 
 impl fmt::Debug for BufMut {
@@ -405,7 +411,7 @@ impl fmt::Debug for BufMut {
 }
 
 impl BufMut {
-    /// Length in bytes. A window may be empty after splitting.
+    /// Returns the length in bytes. A window may be empty after splitting.
     pub fn len_bytes(&self) -> u32 {
         self.0.len_bytes
     }
@@ -433,7 +439,7 @@ impl BufMut {
         BufMut(head)
     }
 
-    /// Grows by the window that directly follows in the same slot. Panics if `next` does not.
+    /// Appends `next` to this window. Panics unless `next` directly follows it in the same slot.
     pub fn join(&mut self, next: BufMut) {
         assert!(Rc::ptr_eq(&self.0.arena, &next.0.arena) && self.0.slot == next.0.slot);
         assert_eq!(
@@ -444,18 +450,18 @@ impl BufMut {
         self.0.len_bytes += next.0.len_bytes;
     }
 
-    /// Ends exclusive access: from here on the bytes never change.
+    /// Converts this into a shared window, whose bytes cannot change.
     pub fn freeze(self) -> Buf {
         Buf(self.0)
     }
 
-    /// Start of the window, for the kernel. Only drivers need it.
+    /// Returns the address of the window, for the kernel. Only drivers need it.
     pub fn as_mut_ptr(&mut self) -> *mut u8 {
         self.0.as_ptr()
     }
 }
 
-/// Shared window: read, clone, hand to sends and writes.
+/// A shared, read-only window. Its owner may clone it and pass it to send and write ops.
 pub struct Buf(Window);
 
 impl fmt::Debug for Buf {
@@ -487,15 +493,14 @@ impl Buf {
         self.0.bytes()
     }
 
-    /// A window over `[start, start + len_bytes)` of this one. Panics if it passes the end.
+    /// Returns a window over `[start, start + len_bytes)` of this one. Panics if the range is out of bounds.
     pub fn slice(&self, start: u32, len_bytes: u32) -> Buf {
         let end = start.checked_add(len_bytes).expect("slice length");
         assert!(end <= self.0.len_bytes);
         Self(self.0.sibling(self.0.start + start, len_bytes))
     }
 
-    /// Exclusive access again, if no other window of the slot is alive.
-    /// Gives the window back if its slot is shared.
+    /// Regains exclusive access if this is the only window of its slot. Otherwise returns the window as the error.
     pub fn try_unfreeze(self) -> Result<BufMut, Buf> {
         if self.0.arena.windows[self.0.slot as usize].get() == 1 {
             Ok(BufMut(self.0))
@@ -504,9 +509,8 @@ impl Buf {
         }
     }
 
-    /// Exclusive access to the whole slot, if no other window of it is alive: a slot that is cut
-    /// up again and again need not go back to the arena in between.
-    /// Gives the window back if its slot is shared.
+    /// Regains exclusive access to the whole slot if this is its only window. Otherwise returns the window as the
+    /// error. This lets a caller reuse a slot without returning it to the arena.
     pub fn try_reclaim(self) -> Result<BufMut, Buf> {
         let BufMut(mut window) = self.try_unfreeze()?;
         window.start = 0;
@@ -514,7 +518,7 @@ impl Buf {
         Ok(BufMut(window))
     }
 
-    /// Start of the window, for the kernel. Only drivers need it.
+    /// Returns the address of the window, for the kernel. Only drivers need it.
     pub fn as_ptr(&self) -> *const u8 {
         self.0.as_ptr()
     }
@@ -542,7 +546,7 @@ mod test {
     }
 
     #[test]
-    fn an_exhausted_class_borrows_from_the_next_and_then_says_no() {
+    fn an_exhausted_size_class_falls_back_to_larger_ones_until_all_are_exhausted() {
         let arena = arena(1);
         let taken: Vec<_> = (0..3).map(|_| arena.take(100).unwrap()).collect();
         assert!(arena.take(100).is_none());
@@ -551,7 +555,7 @@ mod test {
     }
 
     #[test]
-    fn guests_leave_alone_what_is_reserved_whoever_came_first() {
+    fn guests_never_get_reserved_slots_in_any_allocation_order() {
         let arena = Arena::new(&ArenaConfig::of([1, 1, 4])).unwrap();
         assert_eq!(arena.reserve([1, 0, 4]), Err(5));
         assert_eq!(arena.reserve([1, 2, 1]), Ok(()), "one of 16 KiB is carried");
@@ -588,7 +592,7 @@ mod test {
     }
 
     #[test]
-    fn a_slot_is_reclaimed_whole_by_its_last_window() {
+    fn the_last_window_of_a_slot_can_reclaim_the_whole_slot() {
         let arena = arena(1);
         let mut rest = arena.take(100).unwrap();
         let first = rest.split_to(10).freeze();

@@ -1,5 +1,5 @@
-//! Random use under both drivers: whatever is submitted, cancelled and closed in whatever order,
-//! every op completes exactly once and gives its buffers back.
+//! A randomized stress test of both drivers. It submits, cancels and closes in random order, and
+//! checks that every op completes exactly once and returns its buffers.
 
 use crate::sim::{Prng, SimConfig, SimWorld};
 use crate::*;
@@ -9,7 +9,7 @@ use std::path::Path;
 
 const ACTIONS: u32 = 1000;
 const FILE_BYTES: u64 = 1 << 20;
-/// The token of the timer that keeps things going.
+/// The token value of the timer that triggers the next batch of actions.
 const TICK: u64 = u64::MAX;
 
 struct Socket {
@@ -25,12 +25,12 @@ struct Chaos {
     to: SocketAddr,
     file: Handle,
     sockets: Vec<Socket>,
-    /// Submitted and not completed.
+    /// Ops that were submitted and have not completed.
     live: BTreeMap<u64, OpId>,
     submitted: u64,
     actions_left: u32,
     closing: bool,
-    /// How ops ended: well, cancelled, otherwise.
+    /// The number of ops that succeeded, were cancelled, and failed.
     ends: [u32; 3],
 }
 
@@ -264,7 +264,7 @@ impl App for Chaos {
 impl Chaos {
     fn check(&self) {
         assert_eq!(self.arena.in_use_bytes(), 0);
-        // The run was worth something.
+        // Check that the run did enough work and saw every kind of outcome.
         assert!(
             self.submitted > 300 && self.ends.iter().all(|n| *n > 0),
             "{:?}",
@@ -302,7 +302,7 @@ fn every_op_completes_once_under_uring() {
 }
 
 #[test]
-fn every_op_completes_once_where_files_are_not_registered() {
+fn every_op_completes_once_without_registered_files() {
     under_uring(7, false);
 }
 

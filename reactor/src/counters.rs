@@ -1,31 +1,32 @@
-//! What a reactor did, for benchmarks, metrics and tests.
+//! Activity counters of a reactor, for benchmarks, metrics and tests.
 
 use std::ops::Add;
 
-/// Totals since the driver was made. All grow only.
+/// Totals since the driver was created. They never decrease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     pub turns: u64,
     /// `io_uring_enter` calls.
     pub enters: u64,
-    /// Calls among them that were allowed to sleep.
+    /// `io_uring_enter` calls that were allowed to sleep.
     pub sleeps: u64,
     /// Submission queue entries handed to the kernel.
     pub sqes: u64,
-    /// Completion queue entries taken.
+    /// Completion queue entries reaped.
     pub cqes: u64,
-    /// Completions that named no op in flight (expected only after giving up at shutdown).
+    /// Completions that matched no op in flight. These are expected only for ops abandoned at
+    /// shutdown.
     pub stale_cqes: u64,
     /// Wake-ups by a doorbell's eventfd.
     pub wakeups: u64,
     pub ops: u64,
-    /// Ops that the kernel completed in part and that were continued.
+    /// Ops that the kernel completed partially and that were resubmitted for the remainder.
     pub continued: u64,
     /// Times the submission queue was full and an extra submit was needed.
     pub queue_full: u64,
 }
 
-/// What several of them did.
+/// Sums the counters of several reactors.
 impl Add for Counters {
     type Output = Self;
 

@@ -1,4 +1,4 @@
-//! The contract between shells and drivers: handles, ops, completions.
+//! The `Driver` trait and its types: the asynchronous IO interface that shells use, with handles, ops and completions.
 
 use crate::arena::{Arena, Buf, BufMut};
 use crate::counters::Counters;
@@ -8,19 +8,19 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Whom a completion concerns. Chosen by the submitter, returned untouched.
+/// Identifies the owner of a completion. The submitter chooses it, and the driver returns it unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token {
-    /// Which shell of the program (a constant of its wiring).
+    /// The shell that owns the completion. Each program assigns these numbers as constants.
     pub room: u8,
-    /// Which connection, store or device within the shell.
+    /// The connection, store or device within that shell.
     pub index: u32,
-    /// The shell's own note: a command slot, a turn, a purpose.
+    /// A value for the shell's own use, such as a command slot, a slot generation or a purpose.
     pub value: u64,
 }
 
 impl Token {
-    /// For a shell that submits one kind of thing.
+    /// Returns a token for a shell that needs neither an index nor a value.
     pub const fn of(room: u8) -> Self {
         Self {
             room,
@@ -30,12 +30,12 @@ impl Token {
     }
 }
 
-/// An open socket, listener, file or device of this driver. Stale handles are told from fresh ones.
+/// An open socket, listener, file or device of this driver. The driver detects stale handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Handle {
     /// Slot in the driver's table.
     pub index: u32,
-    /// How often the slot was reused before.
+    /// The slot's generation: how many times it has been reused.
     pub turn: u32,
 }
 
@@ -44,7 +44,7 @@ pub struct Handle {
 pub struct OpId {
     /// Slot in the op slab.
     pub index: u32,
-    /// How often the slot was reused before.
+    /// The slot's generation: how many times it has been reused.
     pub turn: u32,
 }
 
@@ -52,7 +52,7 @@ pub struct OpId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimerId(pub u64);
 
-/// One operation. It owns its buffers until its completion gives them back.
+/// An asynchronous IO operation. It owns its buffers until its completion returns them.
 #[derive(Debug)]
 pub enum Op {
     /// Accept one connection; completes with [`Done::Socket`].
@@ -60,19 +60,18 @@ pub enum Op {
         /// From [`Driver::listen`] or [`Driver::adopt`].
         listener: Handle,
     },
-    /// Connect a TCP socket (no delay, close on exec); completes with [`Done::Socket`].
+    /// Connect a TCP socket with `TCP_NODELAY` and close-on-exec; completes with [`Done::Socket`].
     Connect { to: SocketAddr },
     /// Receive at least one byte, filling `into` in order; zero bytes mean end of stream.
     Recv {
         socket: Handle,
-        /// First window, then the second if there is one. The sum of their lengths is the most
-        /// that is received.
+        /// One or two windows, filled in order. Their total length limits how much is received.
         into: (BufMut, Option<BufMut>),
     },
     /// Send all parts in order, completely, or fail. At most one send per socket is in flight.
     Send {
         socket: Handle,
-        /// At most [`SEND_PARTS_MAX`] windows. Handed back so that the vector can be used again.
+        /// At most [`SEND_PARTS_MAX`] windows. The completion returns the vector for reuse.
         parts: Vec<Buf>,
     },
     /// Read `into.len_bytes()` at the offset. A short count means end of file.
@@ -90,34 +89,34 @@ pub enum Op {
     },
     /// Make all completed writes durable (`fdatasync`).
     Flush { file: Handle },
-    /// Tell the device that the range holds nothing of interest; its content is then undefined.
+    /// Tell the device that the range is no longer needed. Its content is undefined afterwards.
     Discard {
         file: Handle,
         offset_bytes: u64,
         len_bytes: u64,
     },
-    /// Pass a 16-byte command to a device's driver (`IORING_OP_URING_CMD`); completes with
-    /// [`Done::Value`]. Stays in flight as long as the device likes.
+    /// Pass a 16-byte command to a device's driver (`IORING_OP_URING_CMD`); completes with [`Done::Value`]. The device
+    /// may keep the command in flight indefinitely.
     Command {
         /// An adopted device.
         file: Handle,
         command: u32,
-        /// Its payload, as laid out by the device.
+        /// The command's payload, in the layout that the device defines.
         payload: [u8; 16],
     },
-    /// Cancel what is in flight on the handle, wait for it to complete, and close. A socket with
-    /// `reset` is closed with RST (no linger): its peer learns at once. Device commands cannot be
-    /// cancelled: the close of a device waits until the device has ended them.
+    /// Cancel the ops in flight on the handle, wait for them to complete, and close the handle. With `reset`, a socket
+    /// is closed with RST (no linger), so its peer notices immediately. Device commands cannot be cancelled, so closing
+    /// a device waits until the device has completed them.
     Close {
         /// Any handle of this driver; invalid afterwards.
         handle: Handle,
-        /// Abort a TCP connection instead of closing it in order.
+        /// Abort a TCP connection instead of closing it gracefully.
         reset: bool,
     },
 }
 
 impl Op {
-    /// Close in order.
+    /// Returns an op that closes the handle gracefully.
     pub const fn close(handle: Handle) -> Self {
         Self::Close {
             handle,
@@ -125,7 +124,7 @@ impl Op {
         }
     }
 
-    /// Close with RST.
+    /// Returns an op that closes the handle with a TCP reset.
     pub const fn reset(handle: Handle) -> Self {
         Self::Close {
             handle,
@@ -148,7 +147,7 @@ pub(crate) fn handle_of(op: &Op) -> Option<Handle> {
     }
 }
 
-/// How many bytes a send or a file op is to move.
+/// Returns the number of bytes that an op is asked to transfer.
 pub(crate) fn total_bytes(op: &Op) -> u32 {
     match op {
         Op::Send { parts, .. } => parts.iter().map(Buf::len_bytes).sum(),
@@ -167,12 +166,12 @@ pub(crate) fn total_bytes(op: &Op) -> u32 {
     }
 }
 
-/// Most windows one [`Op::Send`] may carry.
+/// The maximum number of windows in one [`Op::Send`].
 pub const SEND_PARTS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Done {
-    /// Bytes moved (receive, send, read, write).
+    /// The number of bytes transferred (receive, send, read, write).
     Bytes(u32),
     /// A new socket (accept, connect) and its remote address.
     Socket { handle: Handle, peer: SocketAddr },
@@ -190,15 +189,15 @@ pub struct Completion {
 
 #[derive(Debug)]
 pub enum Event {
-    /// A submitted op ended; here it is back, with its buffers.
+    /// A submitted op has completed. The event returns the op with its buffers.
     Op {
         /// The op as it was submitted (buffer contents may have changed).
         op: Op,
         result: Result<Done, Errno>,
     },
-    /// A timer reached its moment. Never delivered after its `disarm` returned.
+    /// A timer has expired. It is never delivered after `disarm` has returned.
     Timer(TimerId),
-    /// A [`Doorbell`] was rung at least once since the last time.
+    /// A [`Doorbell`] was rung at least once since its previous event.
     Rung,
 }
 
@@ -210,48 +209,48 @@ pub enum FileKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenFile {
-    /// Refuse if anyone else holds it (`O_EXCL` on devices, a lock on files), so that commands of a
-    /// killed predecessor have drained before we begin. A holder that is about to let go is waited
-    /// for, up to 0.2 s.
+    /// Fail if the file is already held (`O_EXCL` on devices, a lock on files). This ensures that the IO of a killed
+    /// predecessor has drained before this process starts its own. The driver waits up to 0.2 s for the holder to
+    /// release the file.
     pub exclusive: bool,
     pub writable: bool,
     /// Bypass the page cache (`O_DIRECT`). Offsets, lengths and memory are then 4 KiB-aligned.
     pub direct: bool,
-    /// Create a regular file of this size if nothing is there.
+    /// Create a regular file of this size if the path does not exist.
     pub create_bytes: Option<u64>,
 }
 
-/// What the driver found out about an opened file.
+/// The properties of an opened file or block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileFacts {
     pub kind: FileKind,
     pub size_bytes: u64,
-    /// Whether completed writes may be lost without a flush. False only if the device says so.
+    /// Whether completed writes may be lost without a flush. False only if the device reports a write-through cache.
     pub volatile_cache: bool,
     pub can_discard: bool,
-    /// Whether that may be writing zeroes, as on block devices before Linux 6.12.
+    /// Whether a discard may be carried out by writing zeroes, as on block devices before Linux 6.12.
     pub discard_may_write: bool,
-    /// Whether it really is open with `O_DIRECT` (some file systems refuse it).
+    /// Whether the file is actually open with `O_DIRECT`, which some file systems reject.
     pub direct: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hangup {
     None,
-    /// The peer sends no more, and may still receive. On TCP an orderly close looks like this too.
+    /// The peer has stopped sending but may still receive. On TCP, a graceful close also looks like this.
     Half,
     Full,
 }
 
 /// Wakes a reactor from another thread.
 ///
-/// Ringing is cheap while the reactor is awake and one system call while it sleeps. Data travels
-/// beside it, in a bounded queue that both sides share.
+/// Ringing is cheap while the reactor is awake and costs one system call while it sleeps. The doorbell carries no data;
+/// the two threads pass that through a shared bounded queue.
 #[derive(Clone)]
 pub struct Doorbell(Arc<dyn Fn() + Send + Sync>);
 
 impl Doorbell {
-    /// A bell that does `ring` when rung: drivers make theirs so, and tests may too.
+    /// Creates a doorbell that calls `ring` when it is rung. Drivers and tests use this.
     pub fn new(ring: impl Fn() + Send + Sync + 'static) -> Self {
         Self(Arc::new(ring))
     }
@@ -268,28 +267,28 @@ impl std::fmt::Debug for Doorbell {
     }
 }
 
-/// What a shell may ask of the world. One implementation per driver.
+/// The interface through which a shell performs IO and sets timers. `UringDriver` and `SimDriver` implement it.
 pub trait Driver {
-    /// Monotonic nanoseconds since an arbitrary start, sampled once per turn.
+    /// Returns monotonic nanoseconds since an arbitrary start. The clock is sampled once per event loop iteration.
     fn now_ns(&self) -> u64;
 
-    /// What was done so far. A driver without a ring counts the ops only.
+    /// Returns the activity counters. A driver without a ring counts only ops.
     fn counters(&self) -> Counters;
 
     fn arena(&self) -> &Arena;
 
-    /// Starts an op. Owners bound what they have in flight; the slab holds their sum, so a full
-    /// slab is a bug of ours and panics.
+    /// Starts an op. Each shell bounds its own ops in flight, and the op table is sized for the sum of those bounds. A
+    /// full table is therefore a bug, and this panics.
     fn submit(&mut self, token: Token, op: Op) -> OpId;
 
-    /// Asks for an early end. The op still completes exactly once, with
-    /// [`Errno::CANCELED`] or with whatever it had done by then. A stale id is ignored.
+    /// Requests cancellation of an op. The op still completes exactly once, with [`Errno::CANCELED`] or with the result
+    /// that it had already reached. A stale id is ignored.
     fn cancel(&mut self, op: OpId);
 
-    /// Asks for [`Event::Timer`] at or soon after a moment.
+    /// Arms a timer that delivers [`Event::Timer`] at or soon after `at_ns`.
     fn arm(&mut self, token: Token, at_ns: u64) -> TimerId;
 
-    /// Forgets a timer. A stale id is ignored.
+    /// Cancels a timer. A stale id is ignored.
     fn disarm(&mut self, timer: TimerId);
 
     /// Opens a listening TCP socket. Port 0 picks one; see [`Driver::local_addr`].
@@ -300,22 +299,23 @@ pub trait Driver {
     /// Opens a backing file or block device.
     fn open(&mut self, path: &Path, how: OpenFile) -> Result<(Handle, FileFacts), SetupError>;
 
-    /// The size of an open file or block device now, in bytes.
+    /// Returns the current size of an open file or block device, in bytes.
     fn size_bytes(&self, file: Handle) -> Result<u64, Errno>;
 
     /// Takes over an open descriptor: the ublk character device, or a listening socket.
     fn adopt(&mut self, fd: OwnedFd) -> Result<Handle, SetupError>;
 
-    /// The process that connected a Unix socket. `None` for other sockets.
+    /// Returns the ID of the process that connected a Unix socket, or `None` for other sockets.
     fn peer_pid(&self, _socket: Handle) -> Option<u32> {
         None
     }
 
-    /// How far the peer is known to have closed the connection, even if data that it sent earlier is still unread.
+    /// Returns whether the peer has half or fully closed the connection, even if data that it sent earlier is still
+    /// unread.
     fn peer_hangup(&self, _socket: Handle) -> Hangup {
         Hangup::None
     }
 
-    /// A bell whose ringing is delivered as [`Event::Rung`] under `token`.
+    /// Creates a doorbell. Ringing it delivers [`Event::Rung`] with `token`.
     fn doorbell(&mut self, token: Token) -> Result<Doorbell, SetupError>;
 }

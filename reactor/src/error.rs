@@ -1,4 +1,4 @@
-//! The kernel's refusals, typed at the edge.
+//! Error types for failed system calls and for reactor setup.
 
 use std::fmt;
 
@@ -11,23 +11,23 @@ impl Errno {
     pub const CANCELED: Self = Self(libc::ECANCELED);
     pub const CONNECTION_RESET: Self = Self(libc::ECONNRESET);
     pub const CONNECTION_REFUSED: Self = Self(libc::ECONNREFUSED);
-    /// The medium failed.
+    /// An IO error of the storage medium (`EIO`).
     pub const IO: Self = Self(libc::EIO);
     /// The file system or device is full.
     pub const NO_SPACE: Self = Self(libc::ENOSPC);
     /// The operation is not supported by this file or driver.
     pub const NOT_SUPPORTED: Self = Self(libc::EOPNOTSUPP);
-    /// The handle is not open (any more).
+    /// The handle is not open, or has been closed.
     pub const BAD_HANDLE: Self = Self(libc::EBADF);
-    /// No more handles: the driver's limit or the process's.
+    /// The driver's limit on handles or the process's limit on descriptors was reached.
     pub const TOO_MANY_HANDLES: Self = Self(libc::EMFILE);
 
-    /// That of the last failed libc call of this thread.
+    /// Returns the error number of this thread's last failed libc call.
     pub(crate) fn last() -> Self {
         Self::of(&std::io::Error::last_os_error())
     }
 
-    /// That of an error which came from the kernel.
+    /// Returns the error number of an OS error, or `EIO` if it has none.
     pub(crate) fn of(error: &std::io::Error) -> Self {
         Self(error.raw_os_error().unwrap_or(libc::EIO))
     }
@@ -53,8 +53,8 @@ impl fmt::Debug for Errno {
 
 impl std::error::Error for Errno {}
 
-/// Why a reactor, a listener or a file could not be set up. Each text names the value found and
-/// what the operator can do about it.
+/// An error in setting up a reactor, a listener or a file. Each message names the value that was
+/// found and what the operator can do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error(
@@ -62,7 +62,7 @@ pub enum SetupError {
          `sysctl -w kernel.io_uring_disabled=0`"
     )]
     Disabled { value: String },
-    /// The sysctl allows rings and the call is refused all the same.
+    /// The sysctl allows io_uring, but the system call is still refused.
     #[error(
         "io_uring is refused ({errno}) although kernel.io_uring_disabled = 0: a seccomp filter of \
          the container or unit forbids it; allow io_uring_setup, io_uring_enter and \
@@ -87,7 +87,8 @@ pub enum SetupError {
     },
     #[error("{what}: {errno}")]
     Call {
-        /// What was tried, with its argument ("listen on 127.0.0.1:4420", "open /dev/sdb").
+        /// The operation that failed, with its argument ("listen on 127.0.0.1:4420", "open
+        /// /dev/sdb").
         what: String,
         errno: Errno,
     },

@@ -1,16 +1,19 @@
-//! Completion-driven IO: one thread, one ring, one arena.
+//! The event loop of the data path: completion-based IO with one thread, one io_uring and one
+//! buffer arena.
 //!
-//! The reactor moves bytes, descriptors and tokens; it knows nothing of blocks, shards or volumes.
-//! A shell [`submit`](Driver::submit)s an [`Op`] that owns every buffer the kernel may touch, and
-//! gets the same `Op` back in exactly one [`Completion`]. Drivers differ in how they do it
-//! (`uring`: the kernel's completion queue; `sim`: a seeded world under virtual time) and not in
-//! what they promise:
+//! The reactor deals in bytes, descriptors and tokens; it knows nothing about blocks, shards or
+//! volumes. A shell [`submit`](Driver::submit)s an [`Op`] that owns every buffer the kernel may
+//! touch, and gets the same `Op` back in exactly one [`Completion`]. One iteration of the loop is
+//! called a *turn*.
 //!
-//! * every submitted op completes exactly once, also after [`cancel`](Driver::cancel) and during
+//! There are two drivers: `uring` uses the kernel's io_uring, and `sim` is a deterministic
+//! simulation in virtual time. Both give the same guarantees:
+//!
+//! * every submitted op completes exactly once, even after [`cancel`](Driver::cancel) and during
 //!   shutdown;
 //! * no completion is delivered from inside a call to the driver;
 //! * [`Op::Close`] completes after every other op on its handle has completed;
-//! * nothing runs while nothing happens: no tick, no poll.
+//! * an idle reactor does no work: there is no periodic tick and no polling.
 #![allow(
     unsafe_code,
     reason = "it owns the memory that the kernel sees; nowhere else but in ublk's mapping"

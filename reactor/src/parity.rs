@@ -1,4 +1,5 @@
-//! One scripted program under both drivers: what each of its actors experiences must be the same.
+//! A parity test of the two drivers. It runs one scripted program under each, and checks that every
+//! actor in the program sees the same results.
 
 use crate::*;
 use std::collections::BTreeMap;
@@ -10,11 +11,11 @@ const DISK: u8 = 3;
 const CLOCK: u8 = 4;
 const VISITOR: u8 = 5;
 
-/// Bytes that travel to the server and back.
+/// The number of bytes that the client sends and the server echoes.
 const ECHO_BYTES: usize = 300_000;
 const PIECE_BYTES: usize = 100_000;
 
-/// Actors that do not wait for each other, one room each.
+/// A set of independent actors, each with its own `Token::room`.
 struct Script {
     log: BTreeMap<u8, Vec<String>>,
     path: PathBuf,
@@ -98,7 +99,8 @@ impl Script {
         self.log.entry(room).or_default().push(line);
     }
 
-    /// Accept, echo until the stream ends, close, close the listener.
+    /// Runs the server: accepts a connection, echoes until the stream ends, closes it, and starts
+    /// `visit`.
     fn on_server(&mut self, io: &mut dyn Driver, op: Op, result: Result<Done, Errno>) {
         match (op, result) {
             (Op::Accept { .. }, result) => {
@@ -152,7 +154,8 @@ impl Script {
         );
     }
 
-    /// Connect, send all in pieces while receiving it back, compare, close.
+    /// Runs the client: connects, sends the payload in pieces while receiving the echo, compares
+    /// the two, and closes.
     fn on_client(&mut self, io: &mut dyn Driver, op: Op, result: Result<Done, Errno>) {
         match (op, result) {
             (Op::Connect { .. }, result) => {
@@ -219,7 +222,8 @@ impl Script {
         );
     }
 
-    /// After the echo: what a closed listener, an aborted peer and a cancelled receive look like.
+    /// Starts the steps after the echo, which record the results of a cancelled receive, a reset
+    /// connection and a closed listener.
     fn visit(&mut self, io: &mut dyn Driver) {
         let listener = self.listener.unwrap();
         let to = io.local_addr(listener).unwrap();
@@ -272,7 +276,7 @@ impl Script {
                 io.submit(token(VISITOR, 6), Op::Accept { listener });
                 let close = Op::close(listener);
                 io.submit(token(VISITOR, 7), close);
-                // Answered at once, and only noted.
+                // This accept fails immediately, and its result is only logged.
                 io.submit(token(VISITOR, 8), Op::Accept { listener });
             }
             7 => self.open_actors -= 1,
@@ -280,7 +284,8 @@ impl Script {
         }
     }
 
-    /// Create, write, flush, read, read past the end, discard, close, use after close.
+    /// Submits the next disk step: create, write, flush, read, read past the end, discard, close,
+    /// use after close.
     fn next_disk(&mut self, io: &mut dyn Driver) {
         let step = self.disk_step;
         self.disk_step += 1;
@@ -418,7 +423,7 @@ fn under_sim(seed: u64) -> BTreeMap<u8, Vec<String>> {
 }
 
 #[test]
-fn a_program_experiences_the_same_under_uring_and_in_every_simulated_world() {
+fn a_program_sees_the_same_results_under_uring_and_in_every_simulated_world() {
     let real = under_uring();
     assert_eq!(real[&CLOCK], ["timer 2", "timer 4", "timer 1"]);
     assert!(real[&CLIENT].contains(&"echo complete".to_owned()));

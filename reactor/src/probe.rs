@@ -1,17 +1,17 @@
-//! What the running kernel can do, found out by asking it, and what to say when it cannot.
+//! Detection of the running kernel's io_uring features, and the error messages for missing ones.
 
 use crate::error::{Errno, SetupError};
 use io_uring::{IoUring, Probe, opcode};
 use std::fmt;
 
-/// One thing a kernel may have.
+/// An io_uring feature that a kernel may support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Feature {
     pub name: &'static str,
-    /// First Linux version that has it.
+    /// The first Linux version that has it.
     pub since: &'static str,
     pub present: bool,
-    /// What its absence means. "required": the driver does not start.
+    /// The consequence if it is missing. "required" means that the driver does not start.
     pub when_absent: &'static str,
 }
 
@@ -25,18 +25,19 @@ pub struct Features {
 }
 
 const REQUIRED: &str = "required";
-/// Files leave the registered table as soon as their own requests are done (and not when all
-/// requests of that time are done). It came with 6.13; the first bit that proves it is 6.15's.
+/// The kernel releases a file from the registered table as soon as that file's requests complete,
+/// instead of waiting for all requests that were in flight at the time. Linux 6.13 introduced this,
+/// but the first feature bit that implies it is from 6.15.
 pub(crate) const PROMPT_FILES: &str = "prompt file release";
-/// Enters name the ring by the task's registered slot.
+/// `io_uring_enter` refers to the ring by its registered slot instead of its descriptor.
 pub(crate) const REGISTERED_RING: &str = "registered ring";
-/// Ops name files by registered slot.
+/// Ops refer to files by registered slot instead of by descriptor.
 pub(crate) const FIXED_FILES: &str = "registered files";
 /// `BLOCK_URING_CMD_DISCARD`.
 pub(crate) const BLOCK_DISCARD: &str = "block discard command";
 
 impl Features {
-    /// Whether the feature of that name is present. Panics on a name that is not in the table.
+    /// Returns whether the named feature is present. Panics if the name is not in the table.
     pub fn has(&self, name: &str) -> bool {
         let found = self.all.iter().find(|feature| feature.name == name);
         found
@@ -51,7 +52,7 @@ impl Features {
             .present = present;
     }
 
-    /// Fails with the first required feature that is absent.
+    /// Returns an error for the first required feature that is missing.
     pub(crate) fn require(&self) -> Result<(), SetupError> {
         match self
             .all
@@ -83,8 +84,9 @@ impl fmt::Display for Features {
     }
 }
 
-/// Makes a ring with the flags that the reactor wants, dropping the optional ones a kernel refuses.
-/// `flag_work`: a flag in the ring says when there is deferred work, for those who look.
+/// Creates a ring with the reactor's setup flags, omitting the optional ones that the kernel
+/// rejects. With `flag_work`, the kernel sets a flag in the ring when it has deferred work, which
+/// busy polling needs.
 pub(crate) fn set_up(
     sq_entries: u32,
     cq_entries: u32,
@@ -157,7 +159,7 @@ fn setup_error(errno: Errno, disabled: Option<String>, found: String) -> SetupEr
     }
 }
 
-/// What a refused registration of `needed_bytes` of buffers means.
+/// Explains why registering `needed_bytes` of buffers failed.
 pub(crate) fn buffer_error(errno: Errno, needed_bytes: u64) -> SetupError {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
     memlock_error(errno, limit, needed_bytes)
@@ -165,7 +167,8 @@ pub(crate) fn buffer_error(errno: Errno, needed_bytes: u64) -> SetupError {
 
 fn memlock_error(errno: Errno, limit: Option<u64>, needed_bytes: u64) -> SetupError {
     match limit {
-        // Locked memory is counted per user, so a limit above what we need may be used up already.
+        // Locked memory is counted per user, so other processes may have used up a limit that looks
+        // sufficient.
         Some(limit_bytes) if errno.0 == libc::ENOMEM => SetupError::MemlockTooLow {
             limit_bytes,
             needed_bytes,
@@ -177,7 +180,7 @@ fn memlock_error(errno: Errno, limit: Option<u64>, needed_bytes: u64) -> SetupEr
     }
 }
 
-/// Every row of the report: name, first version, what its absence means.
+/// The rows of the feature report: name, first Linux version, and consequence if missing.
 const ROWS: [(&str, &str, &str); 13] = [
     ("deferred task work", "6.1", REQUIRED),
     ("enter with a deadline", "5.11", REQUIRED),
@@ -214,8 +217,8 @@ const ROWS: [(&str, &str, &str); 13] = [
     ("vectored fixed IO", "6.15", "not used yet"),
 ];
 
-/// Asks the kernel about everything that can be asked without trying. What only a trial shows is
-/// absent until [`Features::set`].
+/// Queries the kernel for the features that it advertises. Features that can only be detected by
+/// trying them are reported as absent until [`Features::set`] records the result.
 pub(crate) fn features(ring: &IoUring) -> Features {
     let params = ring.params();
     let mut probe = Probe::new();
@@ -226,7 +229,8 @@ pub(crate) fn features(ring: &IoUring) -> Features {
         "enter with a deadline" => params.is_feature_ext_arg(),
         "no lost completions" => params.is_feature_nodrop(),
         "send and receive" => op(opcode::SendMsg::CODE) && op(opcode::Recv::CODE),
-        // Also the age of cancelling all requests of one file, for which there is no bit.
+        // This also stands for cancelling all requests of one file, which came in the same release
+        // and has no feature bit.
         "driver commands" => op(opcode::UringCmd16::CODE),
         "sleep is not iowait" | PROMPT_FILES => params.is_feature_no_iowait(),
         "minimum wait" | BLOCK_DISCARD => params.is_feature_min_timeout(),
@@ -279,7 +283,7 @@ mod test {
     }
 
     #[test]
-    fn an_old_kernel_is_told_what_it_lacks() {
+    fn the_error_for_an_old_kernel_names_the_missing_feature() {
         assert_eq!(
             text(libc::EINVAL, None),
             "the kernel is too old: deferred task work needs Linux 6.1, this is 5.15.0-test; \
@@ -304,7 +308,7 @@ mod test {
     }
 
     #[test]
-    fn a_missing_required_feature_stops_the_start() {
+    fn a_missing_required_feature_prevents_startup() {
         let ring = set_up(8, 16, false).unwrap();
         let mut features = features(&ring);
         assert!(features.require().is_ok());

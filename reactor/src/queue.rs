@@ -1,14 +1,16 @@
-//! A bounded way into a reactor from other threads: a queue and the bell that announces it.
+//! `Mailbox`: a bounded queue with a doorbell, through which other threads send messages to a
+//! reactor.
 
 use crate::driver::Doorbell;
 use crossbeam::queue::ArrayQueue;
 use std::fmt;
 use std::sync::Arc;
 
-/// A bounded queue whose senders ring a reactor. Clones share it; any thread may send.
+/// A bounded queue that wakes a reactor for each message. Clones share the queue, and any thread
+/// may send.
 ///
-/// The receiving app empties it with [`Mailbox::recv`] until `None` at each [`crate::Event::Rung`]
-/// of the bell: one ring may stand for many messages.
+/// On each [`crate::Event::Rung`] of the doorbell, the receiving app must call [`Mailbox::recv`]
+/// until it returns `None`, because one event may stand for many messages.
 pub struct Mailbox<T> {
     queue: Arc<ArrayQueue<T>>,
     bell: Doorbell,
@@ -35,8 +37,8 @@ impl<T> fmt::Debug for Mailbox<T> {
 }
 
 impl<T> Mailbox<T> {
-    /// A mailbox for at most `messages_max` messages, announced by `bell` (from
-    /// [`crate::Driver::doorbell`] of the receiving reactor). Panics if `messages_max` is zero.
+    /// Creates a mailbox for at most `messages_max` messages. `bell` comes from
+    /// [`crate::Driver::doorbell`] of the receiving reactor. Panics if `messages_max` is zero.
     pub fn new(messages_max: usize, bell: Doorbell) -> Self {
         Self {
             queue: Arc::new(ArrayQueue::new(messages_max)),
@@ -44,16 +46,17 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Puts a message in and rings.
-    /// Gives it back if the mailbox is full: the receiver is behind, try later.
+    /// Enqueues a message and rings the doorbell. If the mailbox is full, returns the message as
+    /// the error, and the sender should retry later.
     pub fn send(&self, message: T) -> Result<(), T> {
-        // A full box was rung for and not emptied yet; no ring is owed for what did not go in.
+        // A full mailbox needs no further wake-up: the queued messages have already rung the
+        // doorbell.
         self.queue.push(message)?;
         self.bell.ring();
         Ok(())
     }
 
-    /// The oldest message, if there is one.
+    /// Removes and returns the oldest message, if any.
     pub fn recv(&self) -> Option<T> {
         self.queue.pop()
     }
@@ -74,7 +77,7 @@ mod test {
     use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
     #[test]
-    fn a_full_mailbox_gives_the_message_back_and_does_not_ring() {
+    fn a_full_mailbox_returns_the_message_and_does_not_ring() {
         let rings = Arc::new(AtomicU32::new(0));
         let counted = rings.clone();
         let bell = Doorbell::new(move || {
@@ -117,7 +120,7 @@ mod test {
     }
 
     #[test]
-    fn every_message_arrives_in_its_senders_order_at_a_reactor_that_sleeps_between() {
+    fn messages_reach_a_sleeping_reactor_in_the_order_of_each_sender() {
         let arena = ArenaConfig::of([1, 0, 0]);
         let mut io = crate::uring::test::driver(UringConfig {
             arena,

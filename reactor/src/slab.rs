@@ -1,18 +1,20 @@
-//! A fixed table of things in flight, addressed by index and turn.
+//! A generational slab: a bounded table of ops, handles or timers, addressed by slot index and
+//! generation (`turn`).
 //!
-//! A slot's turn grows each time the slot is emptied, so an id kept too long (a late completion, a
-//! cancel that crossed its completion) finds nothing instead of a stranger.
+//! A slot's generation increases each time the slot is emptied. A stale key, such as that of a late
+//! completion or of a cancel that raced with its completion, therefore finds nothing instead of the
+//! slot's next entry.
 
-/// Slot and turn: the name of one thing for as long as it is in the slab.
+/// A slot index and generation, which identify an entry for as long as it is in the slab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) index: u32,
-    /// How often the slot was reused before.
+    /// The slot's generation: how many times it has been reused.
     pub(crate) turn: u32,
 }
 
 impl Key {
-    /// As it travels in a completion's `user_data`.
+    /// Encodes the key for the `user_data` field of an io_uring request.
     pub(crate) const fn to_u64(self) -> u64 {
         (self.turn as u64) << 32 | self.index as u64
     }
@@ -35,7 +37,7 @@ struct Slot<T> {
     thing: Option<T>,
 }
 
-/// The table. Slots are allocated on first use, up to the limit.
+/// A generational slab. Slots are allocated on first use, up to the limit.
 pub(crate) struct Slab<T> {
     slots: Vec<Slot<T>>,
     free: Vec<u32>,
@@ -55,7 +57,7 @@ impl<T> Slab<T> {
         self.slots.len() - self.free.len()
     }
 
-    /// Puts a thing in; gives it back if the slab is full.
+    /// Inserts a value. If the slab is full, returns the value as the error.
     pub(crate) fn insert(&mut self, thing: T) -> Result<Key, T> {
         let index = match self.free.pop() {
             Some(index) => index,
@@ -98,7 +100,7 @@ impl<T> Slab<T> {
         self.slot_mut(key)?.thing.as_mut()
     }
 
-    /// Takes a thing out. `None`: the key is stale or foreign.
+    /// Removes a value. Returns `None` if the key is stale or unknown.
     pub(crate) fn remove(&mut self, key: Key) -> Option<T> {
         let slot = self.slot_mut(key)?;
         let thing = slot.thing.take()?;
@@ -107,7 +109,7 @@ impl<T> Slab<T> {
         Some(thing)
     }
 
-    /// All keys in use, by ascending slot.
+    /// Returns all keys in use, in slot order.
     pub(crate) fn keys(&self) -> Vec<Key> {
         self.iter().map(|(key, _)| key).collect()
     }
@@ -132,7 +134,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_key_finds_nothing_once_its_thing_is_gone() {
+    fn a_key_is_stale_once_its_entry_is_removed() {
         let mut slab = Slab::new(1);
         let first = slab.insert('a').unwrap();
         assert_eq!(slab.insert('b'), Err('b'));
@@ -144,7 +146,7 @@ mod test {
     }
 
     #[test]
-    fn a_key_survives_its_trip_through_the_kernel() {
+    fn a_key_survives_a_round_trip_through_user_data() {
         let key = Key {
             index: 7,
             turn: u32::MAX,
@@ -155,7 +157,7 @@ mod test {
     }
 
     #[test]
-    fn turns_wrap_without_confusing_neighbours() {
+    fn a_generation_wraps_without_affecting_other_slots() {
         let mut slab = Slab::new(2);
         let a = slab.insert(1).unwrap();
         let b = slab.insert(2).unwrap();

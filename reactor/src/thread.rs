@@ -1,5 +1,5 @@
-//! A reactor as a unit: a thread with a ring, an arena and an app of its own, and the way in. A program may have several;
-//! nothing is shared between them, and nothing is handed from one to another.
+//! Runs a reactor on a dedicated thread, with its own ring, arena, app and mailbox. A program may run several reactors;
+//! they share nothing and pass nothing to each other.
 
 use crate::app::App;
 use crate::driver::{Driver, Token};
@@ -9,26 +9,26 @@ use crate::uring::{UringConfig, UringDriver};
 use std::sync::mpsc;
 use std::thread::{Builder, JoinHandle};
 
-/// A reactor that runs on a thread of its own.
+/// A reactor that runs on a dedicated thread.
 #[derive(Debug)]
 pub struct ReactorThread<M> {
-    /// The way in.
+    /// Sends messages to the reactor's app.
     pub mailbox: Mailbox<M>,
-    /// Ends when the app is finished.
+    /// The reactor's thread, which exits when the app is finished.
     pub thread: JoinHandle<()>,
 }
 
-/// The way into an app: how many messages may wait, and the token of the bell that announces them.
+/// The configuration of a reactor's mailbox.
 #[derive(Clone, Copy, Debug)]
 pub struct Entrance {
-    /// Of the bell.
+    /// The token with which the mailbox's doorbell is delivered.
     pub token: Token,
-    /// More are given back to who sends them.
+    /// The mailbox's capacity. Sending to a full mailbox returns the message to the sender.
     pub messages_max: usize,
 }
 
 impl<M: Send + 'static> ReactorThread<M> {
-    /// Starts the thread, and has `make` make the app there.
+    /// Starts the thread and calls `make` on it to build the app.
     pub fn start<A: App>(
         name: &str,
         config: UringConfig,
@@ -69,7 +69,7 @@ mod test {
 
     const TOKEN: Token = Token::of(1);
 
-    /// Says on which thread it was asked, and ends.
+    /// Replies with the ID of the thread that it runs on, and then finishes.
     struct Once {
         mailbox: Mailbox<mpsc::Sender<ThreadId>>,
         over: bool,
@@ -99,7 +99,7 @@ mod test {
     }
 
     #[test]
-    fn two_of_them_run_on_threads_of_their_own() {
+    fn two_reactors_run_on_separate_threads() {
         let entrance = Entrance {
             token: TOKEN,
             messages_max: 4,
@@ -124,7 +124,7 @@ mod test {
     }
 
     #[test]
-    fn one_that_cannot_start_says_why() {
+    fn a_reactor_that_cannot_start_returns_an_error() {
         let entrance = Entrance {
             token: TOKEN,
             messages_max: 4,

@@ -1,4 +1,5 @@
-//! Deadlines, kept in order. Nothing is armed in the kernel: a driver sleeps until the first one.
+//! A driver's timers, ordered by deadline. No kernel timer is armed: the driver sleeps until the
+//! earliest deadline.
 
 use crate::driver::{TimerId, Token};
 use crate::slab::{Key, Slab};
@@ -10,7 +11,8 @@ struct Armed {
     token: Token,
 }
 
-/// The timers of one driver. Equal moments fire in the order in which they were armed.
+/// The timers of one driver. Timers with equal deadlines fire in the order in which they were
+/// armed.
 pub(crate) struct Timers {
     armed: Slab<Armed>,
     order: BTreeMap<(u64, u64), Key>,
@@ -26,7 +28,8 @@ impl Timers {
         }
     }
 
-    /// Panics if the owner arms more than the limit: timers are bounded by what is in flight.
+    /// Arms a timer. Panics if the limit is exceeded, which is a bug because the work in flight
+    /// bounds the number of timers.
     pub(crate) fn arm(&mut self, token: Token, at_ns: u64) -> TimerId {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
@@ -52,8 +55,8 @@ impl Timers {
         self.order.first_key_value().map(|((at_ns, _), _)| *at_ns)
     }
 
-    /// The next timer that is due at `now_ns`. One at a time, so that a handler's `disarm` of the
-    /// next one still counts.
+    /// Removes and returns the next timer that is due at `now_ns`. Timers are popped one at a time,
+    /// so that a handler can still `disarm` the next one.
     pub(crate) fn pop_due(&mut self, now_ns: u64) -> Option<(TimerId, Token)> {
         let first = self.order.first_entry()?;
         if first.key().0 > now_ns {
@@ -84,7 +87,7 @@ mod test {
     }
 
     #[test]
-    fn timers_fire_by_moment_and_then_by_arming() {
+    fn timers_fire_by_deadline_and_then_in_arming_order() {
         let mut timers = Timers::new(8);
         for (value, at_ns) in [(0, 30), (1, 10), (2, 10), (3, 20)] {
             timers.arm(token(value), at_ns);
@@ -97,7 +100,7 @@ mod test {
     }
 
     #[test]
-    fn a_disarmed_timer_never_fires_and_its_id_stays_dead() {
+    fn a_disarmed_timer_never_fires_and_its_id_stays_stale() {
         let mut timers = Timers::new(1);
         let first = timers.arm(token(1), 5);
         timers.disarm(first);

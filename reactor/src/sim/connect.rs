@@ -1,4 +1,4 @@
-//! How simulated connections come to be.
+//! Simulated TCP connection setup: connect, the listen backlog and accept.
 
 use super::net::{End, Link, LinkEnd, Side};
 use super::state::{Action, Place, SimHandle, State, slot};
@@ -7,13 +7,13 @@ use crate::error::Errno;
 use crate::slab::Key;
 use std::net::SocketAddr;
 
-/// Connections that wait for an accept.
+/// The maximum number of connections that wait to be accepted.
 const BACKLOG: usize = 1024;
-/// How long a connection request to a dark node takes to fail, in nanoseconds.
+/// The timeout of a connection attempt to a powered-off node, in nanoseconds.
 const CONNECT_TIMEOUT_NS: u64 = 130_000_000_000;
 
 impl State {
-    /// Asks for a connection; the answer decides the op.
+    /// Sends a SYN. Its answer determines the result of the op.
     pub(super) fn connect(&mut self, node: usize, key: Key, to: SocketAddr) {
         let ip = if to.ip().is_loopback() {
             to.ip()
@@ -113,7 +113,7 @@ impl State {
                 end: End::Near,
             })
         }) {
-            // What the far end sends meanwhile arrives behind the answer.
+            // Data that the accepting end sends in the meantime arrives after the answer.
             side.last_arrival_ns = at_ns;
         }
         self.schedule(

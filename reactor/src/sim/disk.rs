@@ -1,4 +1,4 @@
-//! A simulated backing: what reads see, what survives a power cut, and what goes wrong.
+//! A simulated disk with a volatile write cache, power loss, torn writes and fault injection.
 
 use super::prng::Prng;
 use crate::driver::{FileFacts, FileKind};
@@ -9,16 +9,15 @@ use std::ops::Range;
 use std::rc::Rc;
 
 const PAGE_BYTES: usize = 4096;
-/// What a device writes or does not write as one, in bytes, unless told otherwise: a write torn by
-/// a power cut is torn between sectors.
+/// The default unit of atomic writes, in bytes. A power cut tears a write only at sector boundaries.
 pub const SECTOR_BYTES: usize = 512;
 
-/// Sparse bytes; what was never written reads as zero. Copies share their pages until one is written.
+/// A sparse byte array in which unwritten ranges read as zero. Clones share pages copy-on-write.
 #[derive(Clone, Default)]
 struct Pages(BTreeMap<u64, Rc<[u8; PAGE_BYTES]>>);
 
 impl Pages {
-    /// Calls `f(page, range in page, range in the whole)` for each page the range touches.
+    /// Yields `(page, range in the page, range in the buffer)` for each page that the range touches.
     fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>, Range<usize>)> {
         let mut done = 0;
         std::iter::from_fn(move || {
@@ -64,7 +63,7 @@ impl Pages {
     }
 }
 
-/// What was on a disk at some moment.
+/// A point-in-time copy of a disk's content.
 #[derive(Clone)]
 pub struct Image(Pages);
 
@@ -74,9 +73,9 @@ impl std::fmt::Debug for Image {
     }
 }
 
-/// What changed since the medium was last made durable.
+/// A change that no flush has covered yet.
 enum Change {
-    /// Bytes, and whether they were promised durable on completion.
+    /// The written bytes, and whether the write had to be durable on completion.
     Write {
         bytes: Vec<u8>,
         durable: bool,
@@ -102,25 +101,25 @@ pub enum FaultKind {
     Flush,
 }
 
-/// An error that is waiting to happen.
+/// An injected IO error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     pub kind: FaultKind,
     pub range_bytes: Range<u64>,
     pub errno: Errno,
-    /// How many more ops it strikes.
+    /// The number of ops that it will still fail.
     pub times: u32,
 }
 
-/// A page that a write left torn when it failed.
+/// A page that a failed write left torn.
 struct Tear {
     offset_bytes: u64,
-    /// What reads saw before, and what would have survived a power cut.
+    /// The page's content before the write: as reads saw it, and as it would have survived a power cut.
     before: [Vec<u8>; 2],
 }
 
 impl Tear {
-    /// Part of what was there before has become durable.
+    /// Records that part of the page's earlier content has become durable.
     fn flushed(&mut self, offset_bytes: u64, bytes: &[u8]) {
         let durable = &mut self.before[1];
         let end = self.offset_bytes + durable.len() as u64;
@@ -136,14 +135,14 @@ impl Tear {
     }
 }
 
-/// One backing of a node. It outlives the node's processes.
+/// A backing file or block device of a node. It outlives the node's processes.
 pub struct Disk {
     kind: FileKind,
     size_bytes: u64,
     /// Completed writes may be lost without a flush.
     volatile_cache: bool,
     sector_bytes: usize,
-    /// A write that fails may leave parts of it.
+    /// Whether a failed write may be partly applied.
     tears_failed_writes: bool,
     tears: Vec<Tear>,
     now: Pages,
@@ -151,17 +150,17 @@ pub struct Disk {
     log: Vec<Entry>,
     next_sequence: u64,
     faults: Vec<Fault>,
-    /// Ops do not come back until this ends.
+    /// While this is set, ops on the disk do not complete.
     pub(super) stuck: bool,
-    /// What waits for that: life of the node, and the op.
+    /// The ops that wait on the stuck disk, each with the incarnation of the node that submitted it.
     pub(super) waiting: Vec<(u32, Key)>,
-    /// How long an op takes, if not as long as usual.
+    /// The latency range of an op, if it differs from the default.
     pub(super) delay_ns: Option<(u64, u64)>,
-    /// One op in so many takes that long instead, and later ones pass it.
+    /// `(n, latency range)`: one op in `n` has this latency instead, and later ops overtake it.
     pub(super) laggards: Option<(u64, (u64, u64))>,
-    /// Every write takes that long instead, and other ops pass it.
+    /// The latency range of writes, if they are slowed down. Other ops overtake them.
     pub(super) slow_writes_ns: Option<(u64, u64)>,
-    /// Who has it exclusively.
+    /// Whether the disk is open exclusively.
     pub(super) locked: bool,
 }
 
@@ -214,24 +213,24 @@ impl Disk {
         self.size_bytes
     }
 
-    /// Whoever runs the machine makes it larger, durably.
+    /// Grows the disk durably, as an operator would.
     pub fn enlarge(&mut self, size_bytes: u64) {
         assert!(size_bytes >= self.size_bytes);
         self.size_bytes = size_bytes;
     }
 
-    /// What the device writes or does not write as one, in bytes.
+    /// Sets the unit of atomic writes, in bytes.
     pub fn set_sector_bytes(&mut self, sector_bytes: usize) {
         assert!(sector_bytes > 0);
         self.sector_bytes = sector_bytes;
     }
 
-    /// From now on a write that fails may leave parts of it, torn at any sector of 512 bytes.
+    /// Allows failed writes to be partly applied from now on, torn at 512-byte sector boundaries.
     pub fn tear_failed_writes(&mut self) {
         self.tears_failed_writes = true;
     }
 
-    /// Writes at once, durably, without faults: how a disk gets its content before it is used.
+    /// Writes immediately and durably, ignoring injected faults. Tests use it to set a disk's initial content.
     pub fn imprint(&mut self, offset_bytes: u64, bytes: &[u8]) {
         assert!(offset_bytes + bytes.len() as u64 <= self.size_bytes);
         self.mend(offset_bytes, bytes.len() as u64);
@@ -239,19 +238,19 @@ impl Disk {
         self.durable.write(offset_bytes, bytes);
     }
 
-    /// What reads give now.
+    /// Returns a copy of the content that reads currently see.
     pub fn image(&self) -> Image {
         Image(self.now.clone())
     }
 
-    /// Gives it the content that it, or another one, had then.
+    /// Reverts the disk to an image taken earlier from this or another disk.
     pub fn set_back(&mut self, image: &Image) {
         (self.now, self.durable) = (image.0.clone(), image.0.clone());
         self.log.clear();
         self.tears.clear();
     }
 
-    /// Forgets the errors that have not happened yet.
+    /// Clears all pending injected faults.
     pub fn forgive(&mut self) {
         self.faults.clear();
     }
@@ -264,7 +263,7 @@ impl Disk {
         self.faults.push(fault);
     }
 
-    /// Flips one bit of a stored byte: rot that no one is told about.
+    /// Flips one bit of a stored byte, to simulate silent corruption (bit rot).
     pub fn rot(&mut self, offset_bytes: u64) {
         for pages in [&mut self.now, &mut self.durable] {
             let mut byte = [0];
@@ -273,17 +272,17 @@ impl Disk {
         }
     }
 
-    /// What a read would give now, whatever faults wait.
+    /// Reads the current content, ignoring injected faults.
     pub fn peek(&self, offset_bytes: u64, into: &mut [u8]) {
         self.now.read(offset_bytes, into);
     }
 
-    /// What a read would give after a power cut that lost all it may lose.
+    /// Reads the content that would remain if a power cut lost all unflushed changes.
     pub fn peek_durable(&self, offset_bytes: u64, into: &mut [u8]) {
         self.durable.read(offset_bytes, into);
     }
 
-    /// Writes whose durability nobody has asked for yet.
+    /// Returns the number of changes that no flush has covered yet.
     pub fn unflushed_count(&self) -> usize {
         self.log.len()
     }
@@ -303,7 +302,7 @@ impl Disk {
         }
     }
 
-    /// Reads; fewer bytes at the end of the disk.
+    /// Reads into `into` and returns the byte count, which is short at the end of the disk.
     pub(super) fn read(&mut self, offset: u64, into: &mut [u8]) -> Result<u32, Errno> {
         self.strike(FaultKind::Read, offset, into.len() as u64)?;
         let left = self.size_bytes.saturating_sub(offset);
@@ -334,7 +333,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Some sectors of a write that fails are written all the same, durably.
+    /// Applies a random subset of a failed write's sectors, durably.
     fn tear(&mut self, offset: u64, from: &[u8], prng: &mut Prng) {
         for (page, at) in from.chunks(PAGE_BYTES).zip((offset..).step_by(PAGE_BYTES)) {
             let content = |pages: &Pages| {
@@ -356,17 +355,17 @@ impl Disk {
         }
     }
 
-    /// Whether a failed write has left this page torn, and nothing was written there since.
+    /// Returns whether a failed write left this page torn and it has not been overwritten since.
     pub fn is_torn(&self, offset_bytes: u64) -> bool {
         self.tears.iter().any(|t| t.offset_bytes == offset_bytes)
     }
 
-    /// What failed writes have left turns out not to have landed, except in pages to `keep` (by offset
-    /// in bytes), which stay torn, and where something else was written since.
+    /// Undoes the partial effects of failed writes. Pages for whose byte offset `keep` returns true stay torn, and
+    /// pages that were overwritten since are not changed.
     pub fn untear(&mut self, mut keep: impl FnMut(u64) -> bool) {
         let tears = std::mem::take(&mut self.tears).into_iter();
         let (kept, gone): (_, Vec<Tear>) = tears.partition(|tear| keep(tear.offset_bytes));
-        // One place may be torn more than once.
+        // A page may have been torn more than once, so undo in reverse order.
         for tear in gone.into_iter().rev() {
             let [now, durable] = &tear.before;
             self.now.write(tear.offset_bytes, now);
@@ -375,7 +374,7 @@ impl Disk {
         self.tears = kept;
     }
 
-    /// Something else is written there, even if it is the same.
+    /// Removes the tear records of a range that is being overwritten, even if the new bytes are identical.
     fn mend(&mut self, offset: u64, len: u64) {
         let apart = |t: &Tear| {
             let end = t.offset_bytes + t.before[0].len() as u64;
@@ -384,15 +383,15 @@ impl Disk {
         self.tears.retain(apart);
     }
 
-    /// Writes without faults or limits.
+    /// Writes without checking for injected faults or the end of the disk.
     fn put(&mut self, offset: u64, from: &[u8], durable: bool) {
         self.mend(offset, from.len() as u64);
         self.now.write(offset, from);
         if durable || !self.volatile_cache {
             self.durable.write(offset, from);
         }
-        // A durable write is logged too, behind older volatile ones that it overlaps: replaying the
-        // log in order must not bring the older bytes back.
+        // Durable writes are logged too. Otherwise, replaying an older volatile write to the same range would bring
+        // back the older bytes.
         if self.volatile_cache {
             self.log(
                 offset,
@@ -413,7 +412,7 @@ impl Disk {
         self.next_sequence += 1;
     }
 
-    /// Zeroes the range or leaves it: what a discarded range holds is nobody's business.
+    /// Zeroes the range or leaves it unchanged, because the content of a discarded range is undefined.
     pub(super) fn discard(&mut self, at: u64, len: u64, prng: &mut Prng) -> Result<(), Errno> {
         self.strike(FaultKind::Write, at, len)?;
         let end = at
@@ -433,12 +432,12 @@ impl Disk {
         Ok(())
     }
 
-    /// Remembers which changes a flush submitted now must cover.
+    /// Returns the log position up to which a flush submitted now must make changes durable.
     pub(super) fn flush_mark(&self) -> u64 {
         self.next_sequence
     }
 
-    /// Makes durable what was complete at the mark, and no more.
+    /// Makes durable exactly the changes that had completed before `mark`.
     pub(super) fn flush(&mut self, mark: u64) -> Result<(), Errno> {
         self.strike(FaultKind::Flush, 0, 0)?;
         let covered = self.log.partition_point(|entry| entry.sequence < mark);
@@ -446,7 +445,7 @@ impl Disk {
             match entry.change {
                 Change::Write { bytes, .. } => {
                     self.durable.write(entry.offset_bytes, &bytes);
-                    // Whatever was written there since has ended the tear.
+                    // This entry is older than the tear, because a later write would have removed the tear record.
                     let tears = self.tears.iter_mut();
                     tears.for_each(|tear| tear.flushed(entry.offset_bytes, &bytes));
                 }
@@ -464,14 +463,14 @@ impl Disk {
         Ok(())
     }
 
-    /// A write that was on its way when its process died: it arrives whole or not at all.
+    /// Handles a write that was in flight when its process died: it is applied completely or not at all.
     pub(super) fn write_of_the_dead(&mut self, at: u64, from: &[u8], prng: &mut Prng) {
         if prng.chance(1, 2) && at + from.len() as u64 <= self.size_bytes {
             self.put(at, from, false);
         }
     }
 
-    /// The power goes: each change not yet made durable is kept, lost or torn between sectors.
+    /// Simulates a power cut: each change that is not yet durable is kept, lost or torn at sector boundaries.
     pub(super) fn power_cut(&mut self, prng: &mut Prng) {
         for entry in std::mem::take(&mut self.log) {
             let luck = prng.below(4);
@@ -513,7 +512,7 @@ mod test {
     }
 
     #[test]
-    fn bytes_cross_pages_and_unwritten_ones_are_zero() {
+    fn writes_span_pages_and_unwritten_bytes_read_as_zero() {
         let mut disk = disk();
         let bytes: Vec<u8> = (0..=255).cycle().take(10_000).collect();
         disk.write(100, &bytes, false, &mut Prng::new(1)).unwrap();
@@ -544,7 +543,7 @@ mod test {
     }
 
     #[test]
-    fn what_was_not_flushed_is_sometimes_kept_lost_or_torn() {
+    fn an_unflushed_write_is_kept_lost_or_torn_by_a_power_cut() {
         let mut outcomes = [0u32; 3];
         for seed in 0..200 {
             let mut disk = disk();
@@ -575,7 +574,7 @@ mod test {
     }
 
     #[test]
-    fn faults_strike_their_range_their_kind_and_so_often() {
+    fn an_injected_fault_applies_only_to_its_range_kind_and_count() {
         let mut disk = disk();
         let fault = |kind| Fault {
             kind,
@@ -596,7 +595,7 @@ mod test {
     }
 
     #[test]
-    fn a_device_has_an_end() {
+    fn io_beyond_the_end_of_a_device_is_short_or_fails() {
         let mut disk = disk();
         assert_eq!(
             disk.write((1 << 20) - 512, &[1; 1024], false, &mut Prng::new(1)),
@@ -611,7 +610,7 @@ mod test {
     }
 
     #[test]
-    fn a_write_that_fails_leaves_nothing_or_parts_of_it_if_told_so() {
+    fn a_failed_write_is_partly_applied_only_if_tearing_is_enabled() {
         let fault = Fault {
             kind: FaultKind::Write,
             range_bytes: 0..8192,
@@ -639,7 +638,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_flushed_below_a_torn_write_stays_when_that_has_not_landed() {
+    fn undoing_a_torn_write_keeps_the_flushed_data_beneath_it() {
         for seed in 0..20 {
             let mut disk = disk();
             disk.tear_failed_writes();

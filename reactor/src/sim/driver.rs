@@ -1,4 +1,4 @@
-//! What a node's app sees of the simulated world.
+//! `SimDriver`: the `Driver` implementation through which a node's app uses the simulated world.
 
 use super::disk::Disk;
 use super::state::{Action, Place, SimHandle, SimOp, State, slot};
@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// The driver of one life of one node.
+/// The driver of one simulated process. Each boot of a node creates a new one.
 pub struct SimDriver {
     pub(super) state: Rc<RefCell<State>>,
     pub(super) node: usize,
@@ -52,7 +52,7 @@ fn fits(op: &Op, place: &Place) -> bool {
 }
 
 impl State {
-    /// Starts an op; an error decides it at once.
+    /// Starts an op. If this returns an error, the op completes with that error.
     fn start(&mut self, node: usize, key: Key) -> Result<(), Errno> {
         let it = &mut self.nodes[node];
         let op = it.ops.get_mut(key).expect("just inserted");

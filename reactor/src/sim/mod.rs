@@ -1,8 +1,9 @@
-//! The `sim` driver: many nodes, their network and their disks in one thread, under virtual time.
+//! The `sim` driver: a deterministic simulation of many nodes, their network and their disks, in one thread and in
+//! virtual time.
 //!
-//! A seed is a run: every delay, every cut of a stream, every loss at a power cut comes from one
-//! generator, and what happens at the same moment happens in the order in which it was decided.
-//! Nothing here reads a clock. Nodes run the same apps as under `uring`.
+//! A seed determines the whole run. Every delay, every split of a TCP stream and every loss at a power cut comes from
+//! one random number generator, and simultaneous events run in the order in which they were scheduled. The simulation
+//! never reads a real clock. Nodes run the same apps as under `uring`.
 
 mod connect;
 mod disk;
@@ -27,29 +28,30 @@ pub use disk::{Disk, Fault, FaultKind, Image, SECTOR_BYTES};
 pub use driver::SimDriver;
 pub use prng::Prng;
 
-/// Sizes and delays of a world. Delays are ranges `(least, most)` in nanoseconds.
+/// The limits and latencies of a simulated world. A latency is a range `(min, max)` in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SimConfig {
-    /// Where all chance comes from.
+    /// The seed of all randomness in the run.
     pub seed: u64,
-    /// One arena per life of a node.
+    /// The arena that each simulated process gets.
     pub arena: ArenaConfig,
-    /// Most ops in flight per node.
+    /// The maximum number of ops in flight per node.
     pub ops_max: u32,
-    /// Most handles per node.
+    /// The maximum number of handles per node.
     pub handles_max: u32,
-    /// Most timers per node.
+    /// The maximum number of timers per node.
     pub timers_max: u32,
-    /// One way through the network.
+    /// The one-way network latency.
     pub net_ns: (u64, u64),
-    /// One file op.
+    /// The latency of a file op.
     pub disk_ns: (u64, u64),
-    /// From something being ready to the node's looking at it: what is ready by then is one turn.
+    /// The delay until a node handles a ready completion. It handles everything that is ready by then in one event loop
+    /// iteration.
     pub turn_ns: (u64, u64),
 }
 
 impl SimConfig {
-    /// The usual sizes and delays.
+    /// Returns the default limits and latencies with the given seed.
     pub const fn seeded(seed: u64) -> Self {
         Self {
             seed,
@@ -97,30 +99,30 @@ impl SimWorld {
         }
     }
 
-    /// Adds a machine, with nothing running on it.
+    /// Adds a machine with no running process.
     pub fn add_node(&mut self) -> NodeId {
         self.processes.push(None);
         NodeId(self.state.borrow_mut().add_node())
     }
 
-    /// The address of a machine. Loopback addresses reach the machine itself.
+    /// Returns the IP address of a machine. A loopback address reaches the sender's own machine.
     pub fn ip(&self, node: NodeId) -> IpAddr {
         assert!(node.0 < self.processes.len());
         State::ip(node.0)
     }
 
-    /// Virtual nanoseconds since the beginning of the world.
+    /// Returns the virtual time since the start of the simulation, in nanoseconds.
     pub fn now_ns(&self) -> u64 {
         self.state.borrow().now_ns
     }
 
-    /// A generator for the harness's own choices, forked from the world's.
+    /// Forks a random number generator for the test harness from the world's generator.
     pub fn fork_prng(&mut self) -> Prng {
         self.state.borrow_mut().prng.fork()
     }
 
-    /// Starts a process on a node (switching it on if it was dark): `make` builds its app, which
-    /// the world then drives. Panics if one is running there.
+    /// Starts a process on a node, and powers the node on if necessary. `make` builds the app, which the world then
+    /// drives. Panics if the node already runs a process.
     pub fn boot<A: App + 'static>(
         &mut self,
         node: NodeId,
@@ -151,7 +153,7 @@ impl SimWorld {
         app
     }
 
-    /// Processes that are started on the node from now on have this arena.
+    /// Sets the arena for processes that start on this node from now on.
     pub fn set_arena(&mut self, node: NodeId, arena: ArenaConfig) {
         self.state.borrow_mut().nodes[node.0].arena = Some(arena);
     }
@@ -160,8 +162,8 @@ impl SimWorld {
         self.processes[node.0].is_some()
     }
 
-    /// Lets the harness act as a part of the node's program: `act` gets its driver, then the app
-    /// ends its turn. Panics if nothing is running there.
+    /// Runs `act` with the node's driver, as if it were part of the node's program, and then calls the app's
+    /// `on_turn_end`. Panics if the node runs no process.
     pub fn on<R>(&mut self, node: NodeId, act: impl FnOnce(&mut dyn Driver) -> R) -> R {
         let process = self.processes[node.0]
             .as_mut()
@@ -172,14 +174,14 @@ impl SimWorld {
         result
     }
 
-    /// Kills the process (`kill -9`). Its kernel closes its sockets; what it wrote is in the
-    /// volatile caches; writes in flight arrive or do not.
+    /// Kills the process (`kill -9`). The kernel closes its sockets, its completed writes stay in the volatile caches,
+    /// and each write in flight may or may not be applied.
     pub fn crash(&mut self, node: NodeId) {
         self.processes[node.0] = None;
         self.state.borrow_mut().end_life(node.0, false);
     }
 
-    /// Cuts the power: peers hear nothing, volatile caches are lost or torn.
+    /// Cuts the power. Peers get no notification, and writes in volatile caches may be lost or torn.
     pub fn power_cut(&mut self, node: NodeId) {
         self.processes[node.0] = None;
         let mut state = self.state.borrow_mut();
@@ -191,7 +193,7 @@ impl SimWorld {
         }
     }
 
-    /// Puts a disk into a machine. Panics if the path is taken.
+    /// Adds a disk to a machine. Panics if the path is already in use.
     pub fn add_disk(&mut self, node: NodeId, path: &Path, kind: FileKind, size_bytes: u64) {
         let disk = Disk::new(kind, size_bytes, true);
         let mut state = self.state.borrow_mut();
@@ -199,7 +201,7 @@ impl SimWorld {
         assert!(old.is_none(), "sim: {} is taken", path.display());
     }
 
-    /// A disk or file of a machine, to look at or to hurt. Panics if there is none.
+    /// Returns a disk or file of a machine, for inspection or fault injection. Panics if it does not exist.
     pub fn disk(&self, node: NodeId, path: &Path) -> RefMut<'_, Disk> {
         RefMut::map(self.state.borrow_mut(), |state| {
             let disk = state.nodes[node.0].disks.get_mut(path);
@@ -207,7 +209,7 @@ impl SimWorld {
         })
     }
 
-    /// The same, only to look at.
+    /// Returns a disk or file of a machine, read-only. Panics if it does not exist.
     pub fn disk_ref(&self, node: NodeId, path: &Path) -> Ref<'_, Disk> {
         Ref::map(self.state.borrow(), |state| {
             let disk = state.nodes[node.0].disks.get(path);
@@ -215,7 +217,7 @@ impl SimWorld {
         })
     }
 
-    /// While stuck, ops on the disk do not come back.
+    /// Makes a disk hang or resume. Ops on a stuck disk do not complete.
     pub fn set_stuck(&mut self, node: NodeId, path: &Path, stuck: bool) {
         let mut disk = self.disk(node, path);
         disk.stuck = stuck;
@@ -233,13 +235,13 @@ impl SimWorld {
         }
     }
 
-    /// How long each op on the disk takes from now on (`None`: as usual), in nanoseconds.
+    /// Sets the latency range of ops on the disk, in nanoseconds. `None` restores the default.
     pub fn set_disk_delay(&mut self, node: NodeId, path: &Path, delay_ns: Option<(u64, u64)>) {
         self.disk(node, path).delay_ns = delay_ns;
     }
 
-    /// One op in `one_in` takes as long as `delay_ns` from now on, in nanoseconds, and what is
-    /// submitted after it passes it (`None`: none does): a device that tries again inside.
+    /// Simulates a device that retries internally. With `(one_in, delay_ns)`, one op in `one_in` takes `delay_ns`
+    /// nanoseconds, and later ops overtake it. `None` turns this off.
     pub fn set_disk_laggards(
         &mut self,
         node: NodeId,
@@ -250,19 +252,19 @@ impl SimWorld {
         self.disk(node, path).laggards = laggards;
     }
 
-    /// How long each write to the disk takes from now on (`None`: as usual), in nanoseconds; what else is
-    /// submitted after it passes it.
+    /// Sets the latency range of writes to the disk, in nanoseconds. Other ops that are submitted later overtake them.
+    /// `None` restores the default.
     pub fn set_slow_writes(&mut self, node: NodeId, path: &Path, delay_ns: Option<(u64, u64)>) {
         self.disk(node, path).slow_writes_ns = delay_ns;
     }
 
-    /// How long one way through the network takes from now on, in nanoseconds.
+    /// Sets the range of the one-way network latency, in nanoseconds.
     pub fn set_net_delay(&mut self, net_ns: (u64, u64)) {
         self.state.borrow_mut().config.net_ns = net_ns;
     }
 
-    /// Stops the process on a node (`SIGSTOP`): it does nothing and its timers do not fire, while
-    /// its kernel goes on receiving and performing what was submitted.
+    /// Suspends the process on a node (`SIGSTOP`). It does not run and its timers do not fire, but the kernel keeps
+    /// receiving data and performing the ops already submitted.
     pub fn stop(&mut self, node: NodeId) {
         assert!(self.is_running(node));
         self.state.borrow_mut().nodes[node.0].stopped = true;
@@ -272,15 +274,15 @@ impl SimWorld {
         self.state.borrow().nodes[node.0].stopped
     }
 
-    /// Lets a stopped process go on (`SIGCONT`): it finds what came meanwhile.
+    /// Resumes a suspended process (`SIGCONT`), which then handles the events that arrived in the meantime.
     pub fn go_on(&mut self, node: NodeId) {
         let mut state = self.state.borrow_mut();
         state.nodes[node.0].stopped = false;
         state.wake(node.0);
     }
 
-    /// Sets the clock of a node: so far ahead of the world's, and so much faster (parts per
-    /// million). Panics if a process runs there, whose timers would be wrong.
+    /// Sets a node's clock to be `ahead_ns` ahead of the world's and to run `fast_ppm` parts per million faster. Panics
+    /// if the node runs a process, because its timers would be wrong.
     pub fn set_clock(&mut self, node: NodeId, ahead_ns: u64, fast_ppm: u32) {
         assert!(
             !self.is_running(node),
@@ -294,19 +296,19 @@ impl SimWorld {
         };
     }
 
-    /// The clock of a node jumps ahead, as that of a virtual machine that was paused or moved: timers that are
-    /// due by it fire.
+    /// Moves a node's clock forward, as when a virtual machine was paused or migrated. Timers that are due by the new
+    /// time fire.
     pub fn jump_clock(&mut self, node: NodeId, by_ns: u64) {
         self.state.borrow_mut().nodes[node.0].clock.jumped_ns += by_ns;
     }
 
-    /// Nothing passes between the two until [`SimWorld::heal`]; then what waited arrives.
+    /// Blocks all traffic between two nodes until [`SimWorld::heal`], which delivers the held traffic.
     pub fn partition(&mut self, a: NodeId, b: NodeId) {
         self.partition_one_way(a, b);
         self.partition_one_way(b, a);
     }
 
-    /// Nothing passes from one to the other until [`SimWorld::heal`]; what the other sends does.
+    /// Blocks traffic from `from` to `to` until [`SimWorld::heal`]. The opposite direction still works.
     pub fn partition_one_way(&mut self, from: NodeId, to: NodeId) {
         self.state.borrow_mut().partitions.insert((from.0, to.0));
     }
@@ -321,19 +323,19 @@ impl SimWorld {
             .into_iter()
             .partition(|((from, to), _)| pair(*from, *to) == pair(a.0, b.0));
         state.held = held;
-        // At once and in order: what was sent later is still on its way.
+        // Deliver immediately and in order, so that the held traffic arrives before anything sent later.
         let free: Vec<(_, Action)> = free;
         for (_, action) in free {
             Self::apply(&mut state, action);
         }
     }
 
-    /// Aborts every connection between the two.
+    /// Resets every connection between two nodes.
     pub fn reset_between(&mut self, a: NodeId, b: NodeId) {
         self.state.borrow_mut().reset_between(pair(a.0, b.0));
     }
 
-    /// Keeps a line per delivered completion from now on.
+    /// Starts recording a transcript with one line per delivered completion.
     pub fn record(&mut self) {
         self.transcript.get_or_insert_default();
     }
@@ -342,12 +344,12 @@ impl SimWorld {
         self.transcript.as_deref().unwrap_or_default()
     }
 
-    /// Lets the next thing happen. False: nothing will ever happen by itself.
+    /// Runs the next event. Returns false if no event is scheduled.
     pub fn step(&mut self) -> bool {
         self.step_until(u64::MAX)
     }
 
-    /// Lets time pass up to that moment.
+    /// Runs all events up to `at_ns` and advances the time to it.
     pub fn run_until(&mut self, at_ns: u64) {
         while self.step_until(at_ns) {}
         let mut state = self.state.borrow_mut();
@@ -358,7 +360,7 @@ impl SimWorld {
         self.run_until(self.now_ns().saturating_add(ns));
     }
 
-    /// Lets things happen until `done`; false if that much time passed first.
+    /// Runs events until `done` returns true. Returns false if `within_ns` passes first.
     pub fn run_to(&mut self, within_ns: u64, mut done: impl FnMut(&mut Self) -> bool) -> bool {
         let limit_ns = self.now_ns().saturating_add(within_ns);
         loop {
@@ -394,7 +396,7 @@ impl SimWorld {
         true
     }
 
-    /// Performs an action; returns the node whose turn it is, if that is what it was.
+    /// Performs an action. For `Action::Turn`, returns the node that must run next.
     fn apply(state: &mut State, action: Action) -> Option<usize> {
         let action = match action {
             Action::Arrive { end, .. } | Action::Fin { end } | Action::Reset { end } => {
@@ -440,7 +442,7 @@ impl SimWorld {
         None
     }
 
-    /// One turn of a node: what is ready, then bells, then timers.
+    /// Runs one event loop iteration of a node: delivers completed ops, then doorbells, then timers.
     fn turn(&mut self, node: NodeId) {
         let ready = {
             let mut state = self.state.borrow_mut();
@@ -488,7 +490,7 @@ impl SimWorld {
         app.on_completion(&mut process.driver, Completion { token, event });
     }
 
-    /// A finished app gets its ops back, then its process ends.
+    /// Drains the ops of a finished app, and ends its process once all have completed.
     fn end_if_finished(&mut self, node: NodeId) {
         let Some(process) = &self.processes[node.0] else {
             return;
@@ -507,7 +509,7 @@ impl SimWorld {
     }
 }
 
-/// A completion in words, without buffer contents.
+/// Formats a completion for the transcript, without buffer contents.
 fn summary(token: Token, event: &Event) -> String {
     let Token { room, index, value } = token;
     let what = match event {

@@ -1,4 +1,4 @@
-//! Simulated TCP: two ordered byte streams per link, cut at random places, delayed, aborted.
+//! Simulated TCP: two ordered byte streams per link, with random segmentation, latency and resets.
 
 use super::state::{Action, State};
 use crate::driver::{Done, Op, total_bytes};
@@ -7,9 +7,10 @@ use crate::slab::Key;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-/// Bytes that may be on their way or unread in one direction: the socket buffers of both ends.
+/// The maximum number of bytes in transit or unread in one direction. It models the socket buffers
+/// of both ends.
 const WINDOW_BYTES: usize = 256 * 1024;
-/// Most bytes that arrive at once.
+/// The maximum number of bytes that arrive together.
 const SEGMENT_BYTES: usize = 64 * 1024;
 /// One of the two ends of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +21,7 @@ pub(super) enum End {
     Far,
 }
 
-/// An end, named from outside.
+/// Identifies one end of a particular link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LinkEnd {
     pub(super) link: u64,
@@ -43,9 +44,9 @@ impl LinkEnd {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Life {
     Open,
-    /// Closed by its process or kernel: what arrives is answered with a reset.
+    /// Closed by its process or kernel. Incoming data is answered with a reset.
     Closed,
-    /// Its node lost power: what arrives is answered only once the node is up again.
+    /// Its node lost power. Incoming data gets no answer until the node is up again.
     Lost,
 }
 
@@ -53,13 +54,13 @@ pub(super) struct Side {
     node: usize,
     life: Life,
     arrived: VecDeque<u8>,
-    /// Sent by the other side and not arrived.
+    /// Bytes that the other side has sent and that are still in transit.
     on_wire_bytes: usize,
     end_of_stream: bool,
-    /// Aborted; the first op after it is told why.
+    /// Set once the connection is reset. The inner error is reported to the next op only.
     aborted: Option<Option<Errno>>,
     recvs: VecDeque<Key>,
-    /// To be sent, and the send that waits for it.
+    /// The bytes that wait to be sent, and the send op that they belong to.
     queued: VecDeque<u8>,
     sending: Option<Key>,
     pub(super) last_arrival_ns: u64,
@@ -107,13 +108,13 @@ impl State {
         self.draw(self.config.net_ns)
     }
 
-    /// The nodes of a link, smaller first.
+    /// Returns the two nodes of a link, lower index first.
     fn nodes_of(&self, link: u64) -> Option<(usize, usize)> {
         let link = self.links.get(&link)?;
         Some(pair(link.near.node, link.far.node))
     }
 
-    /// The way to an end: from which node to which.
+    /// Returns the source and destination nodes of the traffic towards an end.
     fn way_to(&self, end: LinkEnd) -> Option<(usize, usize)> {
         let link = self.links.get(&end.link)?;
         Some(match end.end {
@@ -186,7 +187,7 @@ impl State {
         }
     }
 
-    /// How much of `most` bytes travels together: a few bytes, some or all.
+    /// Chooses how many of `most` bytes travel together: a few, a random share, or all.
     fn cut(&mut self, most: usize) -> usize {
         let most = most as u64;
         let cut = match self.prng.below(4) {
@@ -205,7 +206,7 @@ impl State {
         self.serve_recvs(end);
     }
 
-    /// Gives waiting receives what has arrived.
+    /// Completes waiting receives with the data that has arrived.
     fn serve_recvs(&mut self, end: LinkEnd) {
         loop {
             let Some(side) = self.side(end) else { return };
@@ -231,9 +232,9 @@ impl State {
         }
     }
 
-    /// Moves bytes into the windows of a receive; returns how many and what is left.
+    /// Copies bytes into the windows of a receive. Returns the count and the remaining bytes.
     fn fill(&mut self, node: usize, key: Key, mut bytes: VecDeque<u8>) -> (u32, VecDeque<u8>) {
-        // A receive may also come back early: the kernel owes one byte, no more.
+        // A receive may return fewer bytes than are available: the kernel guarantees only one.
         let most = if self.prng.chance(1, 8) {
             self.cut(bytes.len())
         } else {
@@ -259,7 +260,7 @@ impl State {
         (u32::try_from(count).expect("two windows"), bytes)
     }
 
-    /// A cancelled receive or send leaves its link.
+    /// Removes a cancelled receive or send from its link.
     pub(super) fn forget_on_link(&mut self, end: LinkEnd, key: Key) {
         let side = self.side(end).expect("sim: an open socket has its link");
         side.recvs.retain(|waiting| *waiting != key);
@@ -269,7 +270,8 @@ impl State {
         }
     }
 
-    /// True if the action was kept back by a partition.
+    /// Holds the action back and returns `None` if a partition blocks it. Otherwise returns the
+    /// action.
     pub(super) fn hold(&mut self, end: LinkEnd, action: Action) -> Option<Action> {
         match self.way_to(end) {
             Some(way) if self.partitions.contains(&way) => {
@@ -318,7 +320,8 @@ impl State {
         side.arrived.clear();
         side.queued.clear();
         let sending = side.sending.take();
-        // Both kinds of op that wait are told; later ones see the end of the stream.
+        // A waiting send fails now. The error is also kept for the waiting or next op, after which
+        // receives see the end of the stream.
         side.aborted = Some(Some(Errno::CONNECTION_RESET));
         let node = side.node;
         if let Some(key) = sending {
@@ -338,7 +341,8 @@ impl State {
         self.schedule(at_ns, Action::Reset { end: from.other() });
     }
 
-    /// Closes an end: in order, or by abort if that was asked for or unread bytes are thrown away.
+    /// Closes one end of a link. The close is a reset if `reset` is set or unread bytes are
+    /// discarded, and graceful otherwise.
     pub(super) fn close_end(&mut self, end: LinkEnd, reset: bool) {
         let Some(side) = self.side(end).filter(|side| side.life == Life::Open) else {
             return;
@@ -351,7 +355,7 @@ impl State {
         let abort = reset || !side.arrived.is_empty();
         side.arrived.clear();
         if already {
-            // The other end aborted first and knows.
+            // The connection is already reset, so the peer needs no notification.
         } else if abort {
             self.send_reset(end);
         } else {
@@ -365,7 +369,7 @@ impl State {
         self.forget_closed(end.link);
     }
 
-    /// The node of an end lost power.
+    /// Marks an end as lost because its node lost power.
     pub(super) fn lose_end(&mut self, end: LinkEnd) {
         if let Some(side) = self.side(end).filter(|side| side.life == Life::Open) {
             side.life = Life::Lost;
@@ -376,8 +380,8 @@ impl State {
         self.forget_closed(end.link);
     }
 
-    /// A node is up again and knows nothing of its old connections: what peers still send to them
-    /// is answered with a reset.
+    /// Resets the old connections of a rebooted node on which peers have data in transit, because
+    /// the node no longer knows those connections.
     pub(super) fn disown_lost(&mut self, node: usize) {
         let all = self
             .links
@@ -391,7 +395,7 @@ impl State {
         }
     }
 
-    /// Aborts every connection between two nodes, as a middle box that forgot them would.
+    /// Resets every connection between two nodes, as a middlebox that lost its state would.
     pub(super) fn reset_between(&mut self, nodes: (usize, usize)) {
         let all = self.links.keys().copied();
         let links: Vec<u64> = all
@@ -421,7 +425,7 @@ impl State {
     }
 }
 
-/// Moves as many bytes as fit.
+/// Fills `into` with bytes removed from the front of `from`.
 fn take_front(from: &mut VecDeque<u8>, into: &mut [u8]) {
     let (first, second) = from.as_slices();
     let head = first.len().min(into.len());
@@ -431,7 +435,7 @@ fn take_front(from: &mut VecDeque<u8>, into: &mut [u8]) {
     from.drain(..into.len());
 }
 
-/// Two nodes, smaller first.
+/// Returns two node indexes in ascending order.
 pub(super) fn pair(a: usize, b: usize) -> (usize, usize) {
     (a.min(b), a.max(b))
 }

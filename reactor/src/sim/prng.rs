@@ -1,7 +1,7 @@
-//! The only source of chance in a simulated world.
+//! The pseudorandom number generator that is the only source of randomness in a simulation.
 
-/// A seeded generator (SplitMix64: a Weyl sequence through a 64-bit finaliser). Same seed, same
-/// numbers, on every machine and release.
+/// A seeded generator (SplitMix64: a Weyl sequence through a 64-bit finaliser). A seed produces the
+/// same numbers on every machine and in every release.
 #[derive(Clone, Debug)]
 pub struct Prng(u64);
 
@@ -18,14 +18,14 @@ impl Prng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number in `[0, bound)`. Panics if `bound` is zero.
+    /// Returns a number in `[0, bound)`. Panics if `bound` is zero.
     pub const fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0);
         // The bias is below 2^-32 for every bound in use here.
         self.next_u64() % bound
     }
 
-    /// A number in `[low, high]`. Panics if the range is empty.
+    /// Returns a number in `[low, high]`. Panics if the range is empty.
     pub const fn within(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high);
         if low == 0 && high == u64::MAX {
@@ -38,7 +38,7 @@ impl Prng {
         self.below(of) < hits
     }
 
-    /// A generator of its own for a part of the world, so that parts do not disturb each other.
+    /// Derives an independent generator, so that one component's draws do not affect another's.
     pub const fn fork(&mut self) -> Self {
         Self::new(self.next_u64())
     }
@@ -49,7 +49,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_sequence() {
+    fn the_seed_determines_the_sequence() {
         let draw = |seed| {
             let mut prng = Prng::new(seed);
             [
@@ -66,7 +66,7 @@ mod test {
     }
 
     #[test]
-    fn bounds_are_kept_and_reached() {
+    fn draws_stay_within_their_bounds_and_cover_them() {
         let mut prng = Prng::new(7);
         let mut seen = [0u32; 4];
         for _ in 0..1000 {

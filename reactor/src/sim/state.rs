@@ -1,4 +1,4 @@
-//! The world behind the drivers: nodes, what they have in flight, and what will happen when.
+//! The state that all simulated drivers share: the nodes, their ops in flight, and the queue of scheduled events.
 
 use super::SimConfig;
 use super::disk::Disk;
@@ -15,10 +15,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// Something that will happen at a moment.
+/// A scheduled event of the simulation.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// A node looks at what it has got.
+    /// A node runs one iteration of its event loop.
     Turn {
         node: usize,
         life: u32,
@@ -47,7 +47,7 @@ pub(super) enum Action {
         end: LinkEnd,
         bytes: Vec<u8>,
     },
-    /// The other end has closed in order.
+    /// The other end has closed gracefully.
     Fin {
         end: LinkEnd,
     },
@@ -59,11 +59,11 @@ pub(super) enum Action {
 pub(super) struct SimOp {
     pub(super) token: Token,
     pub(super) op: Op,
-    /// It counts among the ops in flight on its handle.
+    /// Whether the op is included in its handle's `in_flight` count.
     pub(super) counted: bool,
-    /// Its result waits for delivery.
+    /// Whether its result is determined and waits for delivery.
     pub(super) decided: bool,
-    /// For a flush: what it must cover.
+    /// For a flush: the position in the disk's log up to which it makes changes durable.
     pub(super) mark: u64,
 }
 
@@ -80,19 +80,19 @@ pub(super) enum Place {
 pub(super) struct SimHandle {
     pub(super) place: Place,
     pub(super) local: Option<SocketAddr>,
-    /// Ops on it that were not delivered yet.
+    /// The number of ops on this handle whose completions have not been delivered.
     pub(super) in_flight: u32,
     pub(super) closing: Option<Key>,
     pub(super) exclusive: bool,
 }
 
-/// How a node's clock goes: from another beginning and at another rate than the world's. Timers are kept in the
-/// world's time, as it would be if the jumps had been time that passed.
+/// A node's clock, with an offset and a drift relative to the world's time. Timer deadlines are stored in world time
+/// plus `jumped_ns`, as if the jumps were elapsed time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Clock {
     pub(super) ahead_ns: u64,
     pub(super) fast_ppm: u32,
-    /// By how much it has jumped ahead, in the world's time.
+    /// The sum of all forward jumps, in world time.
     pub(super) jumped_ns: u64,
 }
 
@@ -103,13 +103,13 @@ impl Clock {
         MILLION + u128::from(self.fast_ppm)
     }
 
-    /// What the node's clock shows at that moment of the world.
+    /// Converts world time to the node's local time.
     pub(super) fn local_ns(self, world_ns: u64) -> u64 {
         let shown = u128::from(world_ns + self.jumped_ns) * self.rate() / MILLION;
         self.ahead_ns + u64::try_from(shown).expect("a few hours")
     }
 
-    /// The first moment at which the node's clock shows that, as timers have it.
+    /// Converts local time to a timer deadline: the earliest one at which the node's clock shows `local_ns`.
     pub(super) fn timer_ns(self, local_ns: u64) -> u64 {
         let shown = u128::from(local_ns.saturating_sub(self.ahead_ns));
         u64::try_from((shown * MILLION).div_ceil(self.rate())).unwrap_or(u64::MAX)
@@ -118,12 +118,12 @@ impl Clock {
 
 pub(super) struct Node {
     pub(super) running: bool,
-    /// Its power is off: it does not even refuse.
+    /// The node is powered off, so it does not even refuse connections.
     pub(super) dark: bool,
-    /// Its process is stopped (`SIGSTOP`); its kernel goes on.
+    /// Its process is suspended (`SIGSTOP`), while its kernel keeps running.
     pub(super) stopped: bool,
     pub(super) clock: Clock,
-    /// Of its processes, if not that of the world.
+    /// The arena for its processes, if it differs from the world's default.
     pub(super) arena: Option<ArenaConfig>,
     pub(super) life: u32,
     pub(super) ops: Slab<SimOp>,
@@ -134,7 +134,7 @@ pub(super) struct Node {
     pub(super) turn_scheduled: bool,
     pub(super) draining: bool,
     pub(super) next_port: u16,
-    /// Backings; they outlive processes.
+    /// Its backing files and devices, which outlive its processes.
     pub(super) disks: BTreeMap<PathBuf, Disk>,
 }
 
@@ -147,7 +147,7 @@ pub(super) struct State {
     pub(super) nodes: Vec<Node>,
     pub(super) links: BTreeMap<u64, Link>,
     pub(super) next_link: u64,
-    /// From which node nothing reaches which other one, and what waits on the way.
+    /// The blocked directions `(from, to)`. `held` has the traffic that waits on them.
     pub(super) partitions: BTreeSet<(usize, usize)>,
     pub(super) held: Vec<((usize, usize), Action)>,
 }
@@ -196,7 +196,7 @@ impl State {
         ))
     }
 
-    /// The node that an address reaches from `from`.
+    /// Returns the node that `ip` refers to when the node `from` uses it.
     pub(super) fn node_at(&self, from: usize, ip: IpAddr) -> Option<usize> {
         if ip.is_loopback() {
             return Some(from);
@@ -215,7 +215,7 @@ impl State {
         self.prng.within(range.0, range.1)
     }
 
-    /// Sees to it that the node looks at its ready ops soon.
+    /// Schedules an event loop iteration for the node, unless it is not running or has one scheduled.
     pub(super) fn wake(&mut self, node: usize) {
         let it = &mut self.nodes[node];
         if it.running && !it.turn_scheduled && !it.stopped {
@@ -226,7 +226,7 @@ impl State {
         }
     }
 
-    /// Decides an op's result; its delivery comes with the node's next turn.
+    /// Sets an op's result. The node's next event loop iteration delivers it.
     pub(super) fn decide(&mut self, node: usize, key: Key, result: Result<Done, Errno>) {
         let it = &mut self.nodes[node];
         let op = it
@@ -243,12 +243,12 @@ impl State {
         self.nodes[node].running && self.nodes[node].life == life
     }
 
-    /// The op, unless its result is decided or it is gone.
+    /// Returns the op if it still exists and has no result yet.
     pub(super) fn undecided(&mut self, node: usize, key: Key) -> Option<&mut SimOp> {
         self.nodes[node].ops.get_mut(key).filter(|op| !op.decided)
     }
 
-    /// Takes the next ready op out, and finishes a close that waited for it.
+    /// Removes the next completed op, and finishes a close that was waiting for it.
     pub(super) fn pop_ready(&mut self, node: usize) -> Option<(SimOp, Result<Done, Errno>)> {
         let it = &mut self.nodes[node];
         let (key, result) = it.ready.pop_front()?;
@@ -311,7 +311,7 @@ impl State {
         self.decide(node, key, Ok(Done::Nothing));
     }
 
-    /// What the kernel does with a descriptor that is gone.
+    /// Releases a closed descriptor's resources, as the kernel would.
     fn release(&mut self, node: usize, open: SimHandle) {
         match open.place {
             Place::Listener { backlog, .. } => {
@@ -336,7 +336,7 @@ impl State {
         }
     }
 
-    /// Ends what can be ended early; file ops are performed all the same.
+    /// Cancels a network op. File ops cannot be cancelled and run to completion.
     pub(super) fn cancel(&mut self, node: usize, key: Key) {
         let Some(op) = self.undecided(node, key) else {
             return;
@@ -369,7 +369,7 @@ impl State {
         self.decide(node, key, Err(Errno::CANCELED));
     }
 
-    /// Everything that can be cancelled is; the rest comes back by itself.
+    /// Cancels every op that can be cancelled. The others complete normally.
     pub(super) fn drain(&mut self, node: usize) {
         self.nodes[node].draining = true;
         for key in self.nodes[node].ops.keys() {
@@ -377,7 +377,7 @@ impl State {
         }
     }
 
-    /// The process is gone: the kernel closes what it had open.
+    /// Cleans up after a process has ended, as the kernel would. With `quietly` (a power cut), peers are not notified.
     pub(super) fn end_life(&mut self, node: usize, quietly: bool) {
         let it = &mut self.nodes[node];
         it.running = false;
@@ -426,7 +426,7 @@ impl State {
         }
     }
 
-    /// Bells that threads or the harness have rung since.
+    /// Wakes the nodes whose doorbells were rung by other threads or by the harness.
     pub(super) fn notice_bells(&mut self) {
         for node in 0..self.nodes.len() {
             if self.nodes[node]
@@ -451,7 +451,7 @@ impl State {
         node.timers.pop_due(self.now_ns + node.clock.jumped_ns)
     }
 
-    /// When something happens next, and whether it is a timer (of that node).
+    /// Returns the time of the next event and, if it is a timer, the node that owns it.
     pub(super) fn next(&self) -> Option<(u64, Option<usize>)> {
         let agenda = self
             .agenda

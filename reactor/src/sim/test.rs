@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 const PORT: u16 = 4420;
 const SECOND: u64 = 1_000_000_000;
 
-/// Echoes everything, on any number of connections.
+/// An echo server for any number of connections.
 struct Server;
 
 impl Server {
@@ -51,7 +51,7 @@ impl App for Server {
     }
 }
 
-/// Keeps what arrives; the test acts through [`SimWorld::on`].
+/// Collects completions. The test submits ops through [`SimWorld::on`].
 #[derive(Default)]
 struct Inbox {
     arrived: Vec<Completion>,
@@ -194,7 +194,7 @@ impl Bench {
     }
 }
 
-/// A bench beside a machine that runs the echo server.
+/// Returns a test bench and a second machine that runs the echo server.
 fn with_server(seed: u64) -> (Bench, NodeId) {
     let mut bench = Bench::new(seed);
     let server = bench.world.add_node();
@@ -252,7 +252,7 @@ fn transcript(seed: u64) -> Vec<String> {
 }
 
 #[test]
-fn a_seed_is_a_run_and_another_seed_another() {
+fn the_seed_determines_the_run() {
     for seed in 0..5 {
         let first = transcript(seed);
         assert!(first.len() > 40);
@@ -262,7 +262,7 @@ fn a_seed_is_a_run_and_another_seed_another() {
 }
 
 #[test]
-fn a_stream_is_cut_anywhere_and_arrives_whole() {
+fn a_randomly_segmented_stream_arrives_intact() {
     for seed in 0..20 {
         let (mut bench, server) = with_server(seed);
         let socket = bench.connect(server).unwrap();
@@ -272,7 +272,7 @@ fn a_stream_is_cut_anywhere_and_arrives_whole() {
 }
 
 #[test]
-fn a_killed_peer_ends_its_connections_and_a_new_one_listens_again() {
+fn killing_a_peer_closes_its_connections_and_its_restart_accepts_new_ones() {
     let (mut bench, server) = with_server(1);
     let socket = bench.connect(server).unwrap();
     echo(&mut bench, socket, b"hello");
@@ -282,7 +282,7 @@ fn a_killed_peer_ends_its_connections_and_a_new_one_listens_again() {
         bench.result_within(5, SECOND).unwrap().1,
         Ok(Done::Bytes(0))
     );
-    // What is sent to nobody is answered with a reset.
+    // Data sent to a closed socket is answered with a reset.
     bench.send(6, socket, b"anyone?");
     bench.result_within(6, SECOND).unwrap().1.unwrap();
     bench.world.run_for(SECOND);
@@ -298,7 +298,7 @@ fn a_killed_peer_ends_its_connections_and_a_new_one_listens_again() {
 }
 
 #[test]
-fn a_peer_without_power_is_silent_until_it_is_back() {
+fn a_powered_off_peer_is_silent_until_it_reboots() {
     let (mut bench, server) = with_server(2);
     let socket = bench.connect(server).unwrap();
     bench.recv(5, socket);
@@ -320,7 +320,7 @@ fn a_peer_without_power_is_silent_until_it_is_back() {
 }
 
 #[test]
-fn a_partition_delays_and_loses_nothing() {
+fn a_partition_delays_data_without_losing_it() {
     let (mut bench, server) = with_server(3);
     let socket = bench.connect(server).unwrap();
     bench.world.partition(bench.node, server);
@@ -345,7 +345,7 @@ fn a_partition_delays_and_loses_nothing() {
 }
 
 #[test]
-fn a_reset_connection_fails_what_waits_on_it() {
+fn a_connection_reset_fails_the_pending_ops() {
     let (mut bench, server) = with_server(4);
     let socket = bench.connect(server).unwrap();
     bench.recv(5, socket);
@@ -359,7 +359,7 @@ fn a_reset_connection_fails_what_waits_on_it() {
 }
 
 #[test]
-fn a_full_window_holds_the_sender_back() {
+fn a_full_window_blocks_the_sender() {
     let mut bench = Bench::new(5);
     let other = bench.world.add_node();
     let far = bench.world.boot(other, |io| {
@@ -440,7 +440,7 @@ fn flushed_bytes_survive_a_power_cut_and_a_crash_loses_nothing_complete() {
 }
 
 #[test]
-fn a_write_in_flight_at_a_crash_arrives_or_does_not() {
+fn a_write_in_flight_at_a_crash_is_applied_completely_or_not_at_all() {
     let mut outcomes = [0; 2];
     for seed in 0..40 {
         let mut bench = Bench::new(seed);
@@ -466,7 +466,7 @@ fn a_write_in_flight_at_a_crash_arrives_or_does_not() {
 }
 
 #[test]
-fn a_sick_disk_fails_or_hangs_as_told() {
+fn injected_disk_faults_fail_corrupt_or_hang_io() {
     let mut bench = Bench::new(6);
     let file = bench.open();
     let path = Path::new("/d");
@@ -488,7 +488,7 @@ fn a_sick_disk_fails_or_hangs_as_told() {
 }
 
 #[test]
-fn a_finished_app_gets_its_ops_back_and_its_node_stops() {
+fn a_finished_app_is_drained_and_its_node_stops() {
     let (mut bench, server) = with_server(7);
     let socket = bench.connect(server).unwrap();
     let file = bench.open();
@@ -507,9 +507,9 @@ fn a_finished_app_gets_its_ops_back_and_its_node_stops() {
     assert_eq!(results.collect::<Vec<_>>(), expected);
 }
 
-/// Timers fire that are due by the clock, and others no later than it says.
+/// Timers that the jump makes due fire immediately, and the others fire on time by the new clock.
 #[test]
-fn a_clock_that_jumps_brings_timers_with_it() {
+fn timers_follow_a_clock_jump() {
     let mut bench = Bench::new(3);
     let began = bench.world.on(bench.node, |io| {
         let now = io.now_ns();
@@ -533,7 +533,7 @@ fn a_clock_that_jumps_brings_timers_with_it() {
 }
 
 #[test]
-fn bells_ring_across_the_harness() {
+fn a_doorbell_rung_from_another_thread_wakes_a_simulated_node() {
     let mut bench = Bench::new(8);
     let bell = bench
         .world

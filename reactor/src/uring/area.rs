@@ -1,5 +1,5 @@
-//! Memory beside the buffers that the kernel reads while an op is in flight: message headers,
-//! vectors, addresses.
+//! Per-op scratch memory that the kernel reads while an op is in flight: the `msghdr`, its iovecs
+//! and the socket address.
 
 use crate::driver::SEND_PARTS_MAX;
 use rustix::net::SocketAddrAny;
@@ -7,7 +7,7 @@ use rustix::net::addr::SocketAddrArg;
 use std::net::SocketAddr;
 use std::ptr::NonNull;
 
-/// A pair of address and length, as vectors want it.
+/// The address and length of one iovec.
 pub(super) type Part = (*const u8, u32);
 
 struct Area {
@@ -16,13 +16,14 @@ struct Area {
     address: Option<SocketAddrAny>,
 }
 
-/// One area on loan to one op. It is reached by raw pointer only, because the kernel reads it too.
+/// An area lent to one op. It is accessed only through a raw pointer, because the kernel reads it
+/// too.
 #[derive(Debug)]
 pub(super) struct AreaLoan(NonNull<Area>);
 
 impl AreaLoan {
-    /// Fills the vectors with `parts` after their first `skip_bytes`, and the header with the
-    /// vectors. Panics if there are more than [`SEND_PARTS_MAX`] parts.
+    /// Fills the iovecs with `parts`, skipping the first `skip_bytes`, and returns the message
+    /// header that points to them. Panics if there are more than [`SEND_PARTS_MAX`] parts.
     pub(super) fn fill(
         &mut self,
         parts: impl Iterator<Item = Part>,
@@ -58,7 +59,7 @@ impl AreaLoan {
         message
     }
 
-    /// Keeps an address; returns it as the kernel wants it.
+    /// Stores a socket address and returns the pointer and length to pass to the kernel.
     pub(super) fn keep_address(
         &mut self,
         address: SocketAddr,
@@ -70,7 +71,7 @@ impl AreaLoan {
     }
 }
 
-/// Areas that were used before, for the next op.
+/// A free list of areas, which later ops reuse.
 pub(super) struct AreaPool {
     free: Vec<AreaLoan>,
 }
@@ -96,7 +97,7 @@ impl AreaPool {
         })
     }
 
-    /// Takes an area back, once the kernel is done with it.
+    /// Returns an area to the pool. The kernel must have finished using it.
     pub(super) fn give_back(&mut self, loan: AreaLoan) {
         self.free.push(loan);
     }
@@ -105,9 +106,9 @@ impl AreaPool {
 impl Drop for AreaPool {
     fn drop(&mut self) {
         for loan in self.free.drain(..) {
-            // SAFETY: the pointer came from `Box::leak` in `take`; a loan in the free list is the
-            // only one for its area, and no op has it. Loans of ops in flight are not here: if the
-            // driver cannot drain them, their areas leak, as they must.
+            // SAFETY: the pointer came from `Box::leak` in `take`. A loan in the free list is the
+            // only one for its area, and no op uses it. Loans of ops in flight are not in the list:
+            // if the driver cannot drain those ops, their areas must leak.
             drop(unsafe { Box::from_raw(loan.0.as_ptr()) });
         }
     }
@@ -124,7 +125,7 @@ mod test {
         let (a, b, c) = ([0u8; 10], [0u8; 5], [0u8; 7]);
         let parts = [(a.as_ptr(), 10), (b.as_ptr(), 5), (c.as_ptr(), 7)];
         let message = loan.fill(parts.into_iter(), 12);
-        // SAFETY: `fill` returned a pointer into the live area, which nobody else uses here.
+        // SAFETY: `fill` returned a pointer into the live area, which only this test uses.
         let message = unsafe { &*message };
         let (vectors, count) = (message.msg_iov, message.msg_iovlen);
         assert_eq!(count, 2);

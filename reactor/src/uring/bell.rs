@@ -1,17 +1,21 @@
-//! Waking a sleeping reactor from another thread, without a system call while it is awake.
+//! Doorbells: waking a sleeping reactor from another thread, with no system call if it is awake.
 //!
-//! # Why no ring is lost
-//! A ringer stores `rung` and then loads `parked`. The reactor, before it sleeps, stores `parked`
-//! and then loads `rung`. All four are sequentially consistent, so in their one total order either
-//! the ringer's load comes after the reactor's store (the ringer sees `parked` and writes the
-//! eventfd, whose read is always armed on the ring, so the sleep ends) or the reactor's load comes
-//! after the ringer's store (the reactor sees `rung` and does not sleep). Of several ringers that
-//! see `parked`, the one whose swap clears it writes; the write ends the sleep for all of them, and
-//! awake the reactor looks at every `rung`.
+//! # Why no wake-up is lost
+//! The ringing thread stores `rung` and then loads `parked`. Before it sleeps, the reactor stores
+//! `parked` and then loads `rung`. All four accesses are sequentially consistent, so at least one
+//! of the following holds in their total order:
 //!
-//! What a ringer put into its queue before ringing is visible after `Rung`: the reactor's swap of
-//! `rung` reads the ringer's store or a later one of the same modification order (each of them a
-//! read-modify-write, so they form one release sequence).
+//! * The ringing thread's load follows the reactor's store. The thread sees `parked` and writes to
+//!   the eventfd, which the ring always polls, so the sleep ends.
+//! * The reactor's load follows the ringing thread's store. The reactor sees `rung` and does not
+//!   sleep.
+//!
+//! If several threads see `parked`, the one whose swap clears it writes to the eventfd. That write
+//! is enough for all of them, because the reactor checks every `rung` once it is awake.
+//!
+//! Messages that a thread enqueued before ringing are visible when `Rung` is delivered. The
+//! reactor's swap of `rung` reads that thread's store or a later one in the same modification
+//! order, and all of these are read-modify-writes, so they form one release sequence.
 
 use crate::driver::{Doorbell, Token};
 use rustix::event::{EventfdFlags, eventfd};
@@ -19,7 +23,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-/// Shared with the ringers; one per reactor.
+/// The wake-up state that a reactor shares with the threads that ring it.
 pub(super) struct Waker {
     parked: AtomicBool,
     event: OwnedFd,
@@ -28,14 +32,15 @@ pub(super) struct Waker {
 impl Waker {
     fn wake_if_parked(&self) {
         if self.parked.load(SeqCst) && self.parked.swap(false, SeqCst) {
-            // EAGAIN would mean that the counter is full of wakes not yet read: also a wake.
+            // EAGAIN would mean that the counter is full of unread wake-ups, so the reactor would
+            // still wake.
             let written = rustix::io::write(&self.event, &ONE);
             debug_assert!(written.is_ok(), "ring the eventfd: {written:?}");
         }
     }
 }
 
-/// One wake, as an eventfd takes it: eight bytes in the host's order.
+/// The value 1 in the format that an eventfd expects: eight bytes in host order.
 #[allow(
     clippy::host_endian_bytes,
     reason = "eventfd(2) is defined in host order"
@@ -48,7 +53,7 @@ struct Bell {
 }
 
 impl Bell {
-    /// Nobody can ring it any more, and its last ring was delivered.
+    /// Returns true if all `Doorbell` clones are dropped and no event is pending.
     fn is_abandoned(&mut self) -> bool {
         Arc::get_mut(&mut self.rung).is_some_and(|rung| !*rung.get_mut())
     }
@@ -90,7 +95,8 @@ impl Bells {
         })
     }
 
-    /// Before sleeping: from here on ringers wake us. False: somebody rang, do not sleep.
+    /// Announces that the reactor is about to sleep, so that ringing writes to the eventfd. Returns
+    /// false if a doorbell was already rung, in which case the reactor must not sleep.
     pub(super) fn park(&self) -> bool {
         self.waker.parked.store(true, SeqCst);
         !self.any_rung()
@@ -100,7 +106,7 @@ impl Bells {
         self.bells.iter().any(|bell| bell.rung.load(SeqCst))
     }
 
-    /// After sleeping: from here on ringing costs nothing.
+    /// Announces that the reactor is awake, so that ringing needs no system call.
     pub(super) fn unpark(&self) {
         self.waker.parked.store(false, SeqCst);
     }
@@ -109,11 +115,11 @@ impl Bells {
         self.bells.len()
     }
 
-    /// Whether the bell was rung since the last time; whose it is.
+    /// Clears a doorbell and returns its token if it was rung since the last call.
     pub(super) fn take(&self, index: usize) -> Option<Token> {
         let bell = &self.bells[index];
-        // The load spares an awake reactor the locked instruction for bells that did not ring. It
-        // may miss a ring of this instant; `park` will not.
+        // The load avoids a locked instruction for doorbells that were not rung. It may miss a
+        // concurrent ring, but `park` will see that one.
         (bell.rung.load(SeqCst) && bell.rung.swap(false, SeqCst)).then_some(bell.token)
     }
 
@@ -135,7 +141,7 @@ mod test {
     }
 
     #[test]
-    fn the_place_of_a_bell_that_nobody_has_is_used_again() {
+    fn the_slot_of_a_dropped_doorbell_is_reused() {
         let mut bells = Bells::new().unwrap();
         let kept = bells.add(token(0));
         for index in 1..100 {
@@ -147,7 +153,7 @@ mod test {
     }
 
     #[test]
-    fn a_ring_is_delivered_although_nobody_has_the_bell_any_more() {
+    fn a_ring_is_delivered_after_its_doorbell_is_dropped() {
         let mut bells = Bells::new().unwrap();
         bells.add(token(1)).ring();
         let _other = bells.add(token(2));

@@ -1,4 +1,4 @@
-//! Opening backings, and what there is to know about them.
+//! Opens and creates backing files and block devices, and detects their size, write cache and discard support.
 
 use crate::driver::{FileFacts, FileKind, OpenFile};
 use crate::error::{Errno, SetupError};
@@ -45,15 +45,15 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileFacts), S
             size_bytes,
             volatile_cache,
             can_discard,
-            discard_may_write: false, // the ring knows
+            discard_may_write: false, // set by the driver
             direct,
         },
     ))
 }
 
-/// A file in memory is moved by copying, and nothing is waited for; but tmpfs does not say so, and each of its
-/// requests would take a trip through a worker thread of the kernel. This flag, which means nothing else for a file,
-/// says it in its stead.
+/// Sets `O_NONBLOCK` on a tmpfs file. IO on tmpfs is a memory copy that does not block, but tmpfs does not advertise
+/// this, so io_uring would pass every request to a kernel worker thread. The flag prevents that and has no other effect
+/// on a regular file.
 fn never_wait(fd: &OwnedFd) -> Result<(), Os> {
     const TMPFS: i64 = 0x0102_1994;
     if fs::fstatfs(fd)?.f_type == TMPFS {
@@ -62,7 +62,7 @@ fn never_wait(fd: &OwnedFd) -> Result<(), Os> {
     Ok(())
 }
 
-/// Of a file or block device, in bytes. Positions of descriptors mean nothing here.
+/// Returns the size of a file or block device, in bytes. It moves the file position, which no op uses.
 pub(super) fn size(fd: BorrowedFd<'_>) -> Result<u64, Os> {
     fs::seek(fd, SeekFrom::End(0))
 }
@@ -74,9 +74,9 @@ fn call(what: &str, path: &Path, errno: Os) -> SetupError {
     }
 }
 
-/// Tries for a moment to get what somebody else still has. A file is really released a little
-/// after its close, when the last worker thread of the kernel has let go of its last command, or
-/// when a child process between `fork` and `exec` has shed its copies of our descriptors.
+/// Retries for about 0.2 s while a file is busy. A file can stay held briefly after it is closed: until the kernel's
+/// worker threads have released its last request, or until a child process between `fork` and `exec` has closed its
+/// copies of our descriptors.
 fn patiently<T>(mut attempt: impl FnMut() -> Result<T, Os>) -> Result<T, Os> {
     const TRIES: u32 = 100;
     const PAUSE: Duration = Duration::from_millis(2);
@@ -89,7 +89,7 @@ fn patiently<T>(mut attempt: impl FnMut() -> Result<T, Os>) -> Result<T, Os> {
     attempt()
 }
 
-/// Opens; creates if that was asked for and nothing is there. Says whether `O_DIRECT` is in force.
+/// Opens a file, or creates it if it is missing and `how` asks for that. Also returns whether `O_DIRECT` is in effect.
 fn open_or_create(path: &Path, how: OpenFile) -> Result<(OwnedFd, bool), SetupError> {
     let access = if how.writable {
         OFlags::RDWR
@@ -118,7 +118,7 @@ fn open_or_create(path: &Path, how: OpenFile) -> Result<(OwnedFd, bool), SetupEr
     }
 }
 
-/// Tries `O_DIRECT` first; some file systems refuse it.
+/// Opens a file with `O_DIRECT` if requested, and without it if the file system rejects the flag.
 fn open_direct(path: &Path, flags: OFlags, direct: bool) -> Result<(OwnedFd, bool), Os> {
     let flags = flags | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
@@ -132,8 +132,8 @@ fn open_direct(path: &Path, flags: OFlags, direct: bool) -> Result<(OwnedFd, boo
     fs::open(path, flags, mode).map(|fd| (fd, false))
 }
 
-/// Creates a file with its space allocated, so that running full is found out now, and durable in
-/// its folder.
+/// Creates a file and makes its directory entry durable. The space is preallocated, so that a lack of space is detected
+/// now.
 fn create(path: &Path, bytes: u64, direct: bool) -> Result<(OwnedFd, bool), SetupError> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let fd = fs::open(path, flags, Mode::RUSR | Mode::WUSR).map_err(|e| call("create", path, e))?;
@@ -158,13 +158,13 @@ fn create(path: &Path, bytes: u64, direct: bool) -> Result<(OwnedFd, bool), Setu
     open_direct(path, OFlags::RDWR, direct).map_err(|e| call("open", path, e))
 }
 
-/// Whether holes can be punched: tried beyond the end, where it changes nothing.
+/// Returns whether the file supports hole punching. The probe is beyond the end of the file, so it changes nothing.
 fn can_punch(fd: &OwnedFd, size_bytes: u64) -> bool {
     let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fs::fallocate(fd.as_fd(), mode, size_bytes.next_multiple_of(4096), 4096).is_ok()
 }
 
-/// The request queue's folder of a disk; a partition's queue is its disk's.
+/// Returns the sysfs directory of a device's request queue. A partition uses the queue of its disk.
 fn queue_folder(device: u64) -> PathBuf {
     let base = format!("/sys/dev/block/{}:{}", fs::major(device), fs::minor(device));
     let own = PathBuf::from(&base).join("queue");
@@ -175,7 +175,7 @@ fn queue_folder(device: u64) -> PathBuf {
     }
 }
 
-/// Only a device that says so has no volatile cache.
+/// Assumes a volatile write cache unless the device reports "write through".
 fn has_volatile_cache(queue: &Path) -> bool {
     queue_value(queue, "write_cache").as_deref() != Some("write through")
 }
@@ -198,7 +198,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_file_that_is_about_to_be_released_is_waited_for_but_not_for_ever() {
+    fn a_busy_file_is_retried_a_limited_number_of_times() {
         let mut tries = 0;
         let released = patiently(|| {
             tries += 1;

@@ -1,4 +1,5 @@
-//! An op on its way through the kernel: how it becomes an SQE, and what its CQE means.
+//! The state of an op in flight: how it is encoded as a submission queue entry (SQE), and how its
+//! completion queue entry (CQE) is interpreted.
 
 use super::area::{AreaLoan, AreaPool, Part};
 use super::handles::Target;
@@ -11,14 +12,14 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 /// `BLOCK_URING_CMD_DISCARD`, `_IO(0x12, 0)`.
 const BLOCK_DISCARD: u32 = 0x1200;
-/// Direct IO moves multiples of this except at the end of a file.
+/// Direct IO transfers multiples of this size, except at the end of a file.
 const SECTOR_BYTES: u32 = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// The kernel has it and will answer.
+    /// The op is submitted to the kernel, which will complete it.
     Kernel,
-    /// Its result is decided and waits for delivery.
+    /// Its result is determined and waits for delivery.
     Ready,
     /// A close that waits for the other ops on its handle.
     Closing,
@@ -29,35 +30,36 @@ pub(super) struct Flight {
     pub(super) token: Token,
     pub(super) op: Op,
     pub(super) place: Place,
-    /// An end was asked for: a partial result is not continued.
+    /// Cancellation was requested, so a partial transfer is not continued.
     pub(super) stopping: bool,
-    /// What earlier rounds have moved.
+    /// The bytes that earlier partial completions have transferred.
     pub(super) moved_bytes: u32,
-    /// Direct IO: a count that is no multiple of a sector is the end of the file.
+    /// The op uses direct IO, so a count that is not a multiple of a sector means end of file.
     pub(super) direct: bool,
-    /// A discard goes to the block layer as a command of its own.
+    /// The op is a discard that uses the block layer's discard command instead of fallocate.
     pub(super) discard_command: bool,
     pub(super) area: Option<AreaLoan>,
     pub(super) connecting: Option<OwnedFd>,
 }
 
-/// What is to be done after a CQE.
+/// The next step for an op after one of its CQEs.
 #[derive(Debug)]
 pub(super) enum Verdict {
     /// The op is done.
     End(Result<Done, Errno>),
-    /// A part is done or nothing happened yet: submit the rest.
+    /// The op was interrupted or only partly done. Submit the remainder.
     Again,
-    /// A new connection: make a handle of it.
+    /// A connection was accepted and needs a handle.
     Accepted(OwnedFd),
     /// The socket in `connecting` is connected.
     Connected,
-    /// This device does not know the discard command: use fallocate from now on.
+    /// The device does not support the discard command. Use fallocate from now on.
     DiscardByFallocate,
 }
 
 impl Target {
-    /// The registered buffer to name the window by, if the file takes one.
+    /// Returns the index of the registered buffer for a window, if this file may use registered
+    /// buffers.
     fn buffer(self, arena_base: usize, at: *const u8, len_bytes: u32) -> Option<u16> {
         if self.fixed_memory {
             fixed_buffer(arena_base, at, len_bytes)
@@ -67,7 +69,7 @@ impl Target {
     }
 }
 
-/// The registered buffer that holds the window, if one holds all of it.
+/// Returns the index of the registered buffer that contains the whole window, if there is one.
 fn fixed_buffer(arena_base: usize, at: *const u8, len_bytes: u32) -> Option<u16> {
     let offset = at
         .addr()
@@ -80,8 +82,9 @@ fn fixed_buffer(arena_base: usize, at: *const u8, len_bytes: u32) -> Option<u16>
 }
 
 impl Flight {
-    /// The next SQE of the op, without `user_data`. Everything it points to is owned by `self`: the
-    /// windows in `op` (whose slots stay mapped and in place while they live) and `area`.
+    /// Builds the op's next SQE, without `user_data`. `self` owns everything that the SQE points
+    /// to: `area`, and the windows in `op`, whose slots stay mapped at the same address while they
+    /// exist.
     pub(super) fn sqe(
         &mut self,
         target: Target,
@@ -157,7 +160,7 @@ impl Flight {
             return self.judge_errno(Errno(-result));
         };
         match &self.op {
-            // SAFETY: a successful accept returns a descriptor that nobody else knows.
+            // SAFETY: a successful accept returns a new descriptor that has no other owner.
             Op::Accept { .. } => Verdict::Accepted(unsafe { owned(result) }),
             Op::Connect { .. } => Verdict::Connected,
             Op::Recv { .. } => Verdict::End(Ok(Done::Bytes(count))),
@@ -197,7 +200,8 @@ impl Flight {
         if self.discard_command && unknown {
             return Verdict::DiscardByFallocate;
         }
-        // A worker that is told to stop sees it as a signal; so does one that was told by mistake.
+        // A kernel worker sees a cancellation as a signal (EINTR). If this op was not cancelled,
+        // the signal was spurious.
         match (errno.0, self.stopping) {
             (libc::EINTR, true) => Verdict::End(Err(Errno::CANCELED)),
             (libc::EINTR, false) => Verdict::Again,
@@ -207,10 +211,10 @@ impl Flight {
 }
 
 /// # Safety
-/// `fd` is an open descriptor that nobody else owns.
+/// `fd` must be an open descriptor that has no other owner.
 unsafe fn owned(fd: i32) -> OwnedFd {
     use std::os::fd::FromRawFd;
-    // SAFETY: the caller's condition is that of the callee.
+    // SAFETY: the caller guarantees what `from_raw_fd` requires.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
@@ -352,7 +356,7 @@ mod test {
     }
 
     #[test]
-    fn a_short_count_is_continued_until_all_is_moved() {
+    fn a_short_transfer_is_continued_until_complete() {
         let mut write = write();
         assert!(matches!(write.judge(1000), Verdict::Again));
         assert_eq!(write.moved_bytes, 1000);
@@ -360,7 +364,7 @@ mod test {
     }
 
     #[test]
-    fn a_write_that_moves_nothing_has_failed() {
+    fn a_write_that_transfers_nothing_fails() {
         assert_eq!(ended(write().judge(0)), Err(Errno::IO));
     }
 
@@ -369,7 +373,7 @@ mod test {
         let mut buffered = read();
         assert!(matches!(buffered.judge(1000), Verdict::Again));
         assert_eq!(ended(buffered.judge(0)), Ok(Done::Bytes(1000)));
-        // Asking for the rest of an odd count would be refused as misaligned.
+        // A direct read of the remainder after an unaligned count would be rejected as misaligned.
         let mut direct = read();
         direct.direct = true;
         assert_eq!(ended(direct.judge(1000)), Ok(Done::Bytes(1000)));
@@ -379,7 +383,7 @@ mod test {
     }
 
     #[test]
-    fn an_op_that_is_to_stop_is_neither_continued_nor_repeated() {
+    fn a_cancelled_op_is_neither_continued_nor_retried() {
         let mut stopped = write();
         stopped.stopping = true;
         assert_eq!(ended(stopped.judge(1000)), Err(Errno::CANCELED));

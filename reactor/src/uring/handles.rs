@@ -5,7 +5,7 @@ use crate::slab::{Key, Slab};
 use io_uring::{squeue, types};
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// What sort of thing a handle is, as far as the driver treats them differently.
+/// The kinds of handle that the driver treats differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Listener,
@@ -17,7 +17,7 @@ pub(super) enum Kind {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Closing {
-    /// The `Op::Close` that completes when the last op is back.
+    /// The `Op::Close` that completes after the last op on the handle.
     pub(super) op: Key,
     pub(super) reset: bool,
 }
@@ -25,23 +25,24 @@ pub(super) struct Closing {
 pub(super) struct Open {
     pub(super) fd: OwnedFd,
     pub(super) kind: Kind,
-    /// Whether the registered file table has it, in the slot of the handle's index.
+    /// Whether the descriptor is in the registered file table, at the handle's index.
     pub(super) fixed: bool,
-    /// Ops on it that the kernel has.
+    /// The number of ops on this handle that are submitted to the kernel.
     pub(super) in_kernel: u32,
-    /// At most one send is in flight per socket: two would interleave when one is short.
+    /// Whether a send is in flight. A socket allows only one, because two would interleave after a
+    /// short send.
     pub(super) sending: bool,
     pub(super) closing: Option<Closing>,
 }
 
-/// How an SQE names a file.
+/// How an SQE refers to a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
-    /// Descriptor, or slot of the file table.
+    /// A descriptor, or a slot of the registered file table.
     pub(super) fd: types::Fd,
     pub(super) fixed: bool,
-    /// Whether the arena may be named by its registration. Drivers of adopted devices may insist
-    /// on user memory: ublk copies payloads to and from nothing else.
+    /// Whether ops may use registered buffers. The driver of an adopted device may require plain
+    /// user memory, as ublk does for copying payloads.
     pub(super) fixed_memory: bool,
 }
 
@@ -82,7 +83,7 @@ impl Handles {
         self.0.get_mut(key(handle))
     }
 
-    /// How to name the file in an SQE.
+    /// Returns how an SQE must refer to the handle's file.
     pub(super) fn target(&self, handle: Handle) -> Option<Target> {
         let open = self.get(handle)?;
         let number = if open.fixed {

@@ -1,8 +1,8 @@
-//! The `uring` driver: ops become SQEs, CQEs become completions.
+//! The `uring` driver, which performs ops with Linux io_uring.
 //!
-//! One `io_uring_enter` per turn submits what the last turn queued, sleeps until something
-//! completes or the nearest timer is due, and runs the kernel's deferred work. Ops live in a slab
-//! from submission to their last CQE, and own whatever memory the kernel may touch meanwhile.
+//! Each iteration of the event loop (a *turn*) calls `io_uring_enter` once. That call submits what the previous
+//! iteration queued, sleeps until an op completes or the earliest timer is due, and runs the kernel's deferred work. An
+//! op stays in a slab from submission until its last CQE, and owns all memory that the kernel may access in that time.
 
 mod area;
 mod bell;
@@ -41,7 +41,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::Instant;
 
-/// `user_data` of cancel requests, whose own results say nothing we need.
+/// The `user_data` of cancel requests, whose own results are ignored.
 const CANCEL_TAG: u64 = Key {
     index: u32::MAX,
     turn: 0,
@@ -56,25 +56,24 @@ const BELL_TAG: u64 = Key {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UringConfig {
-    /// Entries of the submission queue (one turn's submissions; more cost an extra call).
+    /// The size of the submission queue. An iteration that submits more needs an extra system call.
     pub sq_entries: u32,
-    /// Most ops in flight. Owners' own bounds must add up to less.
+    /// The maximum number of ops in flight. The limits of all shells must add up to less.
     pub ops_max: u32,
     pub handles_max: u32,
     pub timers_max: u32,
-    /// How long to look for completions before sleeping, in microseconds, while that pays. Zero: sleep
-    /// at once. An idle reactor sleeps either way.
+    /// How long to busy-poll for completions before sleeping, in microseconds, for as long as polling is effective.
+    /// Zero disables polling. An idle reactor sleeps in either case.
     pub spin_us: u32,
-    /// Name files by registered slot where the kernel is up to it. Off, every kernel is used like
-    /// one before 6.15.
+    /// Use registered files if the kernel is recent enough. If false, the driver behaves as on kernels before 6.15.
     pub registered_files: bool,
     pub arena: ArenaConfig,
-    /// How long to wait at shutdown for cancelled ops to come back, in milliseconds.
+    /// How long to wait at shutdown for cancelled ops to complete, in milliseconds.
     pub drain_ms: u32,
 }
 
 impl Default for UringConfig {
-    /// A data thread of a daemon.
+    /// Returns the configuration for a daemon's data thread.
     fn default() -> Self {
         Self {
             sq_entries: 512,
@@ -89,9 +88,9 @@ impl Default for UringConfig {
     }
 }
 
-/// The driver. Stays on the thread that made it.
+/// The io_uring driver. It must stay on the thread that created it.
 pub struct UringDriver {
-    // Dropped first: the ring must not outlive what its registrations point to.
+    // Declared first so that it is dropped first: the ring must not outlive the registered memory and files.
     ring: Ring,
     handles: Handles,
     ops: Slab<Flight>,
@@ -101,7 +100,7 @@ pub struct UringDriver {
     timers: Timers,
     bells: Bells,
     bell_armed: bool,
-    /// Ops whose results are decided, in the order of delivery.
+    /// Ops whose results are determined, in delivery order.
     ready: VecDeque<(Key, Result<Done, Errno>)>,
     origin: Instant,
     now_ns: u64,
@@ -127,10 +126,10 @@ impl std::fmt::Debug for UringDriver {
 }
 
 impl UringDriver {
-    /// Probes the kernel, makes the ring, maps and registers the arena.
+    /// Probes the kernel, creates the ring, and maps and registers the arena.
     pub fn new(config: UringConfig) -> Result<Self, SetupError> {
-        // Each op has at most one CQE outstanding and one cancel, so the queue cannot overflow
-        // (and if it did, the kernel keeps the rest).
+        // Each op has at most two CQEs outstanding, its own and its cancel's, so the queue cannot overflow. If it did,
+        // the kernel would keep the excess entries.
         let cq_entries = config.ops_max.saturating_mul(2).next_power_of_two();
         let mut ring = Ring::new(
             config.sq_entries,
@@ -170,18 +169,18 @@ impl UringDriver {
         })
     }
 
-    /// What the kernel can do, for the start-up log and `doctor`.
+    /// Returns the kernel's io_uring features, for the startup log and `doctor`.
     pub fn features(&self) -> &Features {
         &self.ring.features
     }
 
-    /// Set if the arena could not be locked in memory. The driver works, but disk IO uses more CPU.
+    /// Returns the error if the arena could not be locked in memory. The driver still works, but disk IO uses more CPU.
     pub const fn memlock_shortage(&self) -> Option<&SetupError> {
         self.ring.memlock_shortage.as_ref()
     }
 
-    /// Turns until the app is finished; then cancels what is in flight, delivers its completions
-    /// and returns. Ops submitted meanwhile end at once with [`Errno::CANCELED`].
+    /// Runs the event loop until the app is finished, then cancels the ops in flight, delivers their completions and
+    /// returns. Ops submitted during that drain fail immediately with [`Errno::CANCELED`].
     pub fn run(&mut self, app: &mut (impl App + ?Sized)) {
         while !app.is_finished() {
             self.turn(app);
@@ -189,7 +188,7 @@ impl UringDriver {
         self.drain(app);
     }
 
-    /// One turn: sleeps until something happens, then delivers it.
+    /// Runs one iteration of the event loop: sleeps until there are events, then delivers them.
     pub fn turn(&mut self, app: &mut (impl App + ?Sized)) {
         self.turn_within(app, None);
     }
@@ -204,8 +203,8 @@ impl UringDriver {
                 app.on_completion(self, completion);
             }
         }
-        // Only what is there now: a result decided by these handlers waits for the next turn, so
-        // that an app which answers every failure with a new attempt cannot starve the ring.
+        // Deliver only the results that are queued now. Results that these handlers add wait for the next iteration, so
+        // that an app that retries every failure cannot starve the ring.
         for _ in 0..self.ready.len() {
             let (key, result) = self.ready.pop_front().expect("counted");
             let completion = self.retire(key, result);
@@ -292,7 +291,7 @@ impl Driver for UringDriver {
     }
 
     fn arm(&mut self, token: Token, at_ns: u64) -> TimerId {
-        // Never in the past: a timer armed by a timer waits for the next turn.
+        // Keep the deadline in the future, so that a timer armed by a timer handler waits for the next iteration.
         self.timers.arm(token, at_ns.max(self.now_ns + 1))
     }
 

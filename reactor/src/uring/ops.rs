@@ -1,4 +1,5 @@
-//! From submission to completion: ops meet the kernel, handles are opened and closed.
+//! The lifecycle of an op in the `uring` driver: submission, completion and cancellation, and the
+//! opening and closing of handles.
 
 use super::flight::{Place, Verdict};
 use super::handles::{self, Closing, Kind, Open, Target};
@@ -92,7 +93,8 @@ impl UringDriver {
         })
     }
 
-    /// Takes an op out of the slab and makes its completion. Finishes a close that waited for it.
+    /// Removes an op from the slab and builds its completion. Finishes a close that was waiting for
+    /// it.
     pub(super) fn retire(&mut self, key: Key, result: Result<Done, Errno>) -> Completion {
         let flight = self.ops.remove(key).expect("an op is retired once");
         if let Some(area) = flight.area {
@@ -122,7 +124,7 @@ impl UringDriver {
         }
     }
 
-    /// Nothing is in flight on the handle: close it, let its `Op::Close` complete.
+    /// Closes a handle that has no ops in flight, and completes its `Op::Close`.
     fn finish_close(&mut self, handle: Handle) {
         let open = self
             .handles
@@ -153,7 +155,7 @@ impl UringDriver {
         self.ready.push_back((key, result));
     }
 
-    /// Gives a new op to the kernel; an error decides it here.
+    /// Queues a new op for the kernel. If this returns an error, the op completes with that error.
     pub(super) fn start(&mut self, key: Key) -> Result<(), Errno> {
         let flight = self.ops.get_mut(key).expect("just inserted");
         if let Op::Close { handle, reset } = flight.op {
@@ -195,7 +197,7 @@ impl UringDriver {
         Ok(())
     }
 
-    /// Queues the SQE for the op's first or next round.
+    /// Queues the SQE for an op, or for its remainder after a partial completion.
     fn push_flight(&mut self, key: Key) {
         let flight = self.ops.get_mut(key).expect("in flight");
         flight.place = Place::Kernel;
@@ -214,10 +216,10 @@ impl UringDriver {
         let entry = flight
             .sqe(target, &mut self.areas, self.arena_base)
             .user_data(key.to_u64());
-        // SAFETY: the entry points into windows and an area that `flight` owns. The slab keeps it
-        // until the CQE with this key was judged final, or leaks it (see `shutdown`); windows stay
-        // where they are in the mapping when the slab moves its entries. A `BufMut` is the only
-        // window over its bytes and `Buf`s are written by nobody, so nothing aliases.
+        // SAFETY: the entry points into windows and an area that `flight` owns. The slab keeps
+        // `flight` until its final CQE has been handled, or leaks it (see `shutdown`). Windows stay
+        // at the same address in the mapping when the slab moves its entries. A `BufMut` is the
+        // only window over its bytes and a `Buf` is never written, so nothing aliases.
         unsafe { self.ring.push(&entry) };
     }
 
@@ -243,7 +245,7 @@ impl UringDriver {
         Ok(())
     }
 
-    /// Marks everything in flight on the handle, so that partial results are not continued.
+    /// Marks every op on the handle as stopping, so that partial transfers are not continued.
     fn stop_all_on(&mut self, handle: Handle) {
         for key in self.ops.keys() {
             let flight = self.ops.get_mut(key).expect("listed");

@@ -1,4 +1,4 @@
-//! The ring itself: set-up, registration, push, enter, reap. Knows nothing of ops.
+//! A low-level wrapper of io_uring: setup, registration, submission and reaping. It does not know about ops.
 
 use crate::arena::Arena;
 use crate::counters::Counters;
@@ -8,7 +8,7 @@ use io_uring::{IoUring, cqueue, squeue};
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, RawFd};
 
-/// Largest registered buffer the kernel takes, in bytes; a larger arena is registered in pieces.
+/// The largest buffer that the kernel can register, in bytes. A larger arena is registered in pieces.
 pub(super) const FIXED_BUFFER_BYTES: usize = 1 << 30;
 
 const ENTER_GETEVENTS: u32 = 1 << 0;
@@ -18,7 +18,7 @@ const ENTER_NO_IOWAIT: u32 = 1 << 7;
 const REGISTER_RING_FDS: u32 = 20;
 const UNREGISTER_RING_FDS: u32 = 21;
 
-/// `struct io_uring_rsrc_update`, as ring registration takes it.
+/// `struct io_uring_rsrc_update`, the argument for registering a ring.
 #[repr(C)]
 struct RingUpdate {
     offset: u32,
@@ -42,14 +42,14 @@ struct Timespec {
     nanoseconds: i64,
 }
 
-/// How long an enter may sleep.
+/// How long `io_uring_enter` may sleep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
     /// Not at all.
     No,
     /// Until something completes.
     Forever,
-    /// Until something completes, at most so many nanoseconds.
+    /// Until something completes, but at most this many nanoseconds.
     AtMost(u64),
 }
 
@@ -58,7 +58,7 @@ pub(super) enum Wait {
 pub(super) struct Cqe {
     pub(super) user_data: u64,
     pub(super) result: i32,
-    /// Others with the same `user_data` follow.
+    /// More completions with the same `user_data` will follow.
     pub(super) more: bool,
 }
 
@@ -72,9 +72,9 @@ pub(super) struct Ring {
     /// Completions taken from the queue and not yet handled.
     pub(super) arrived: VecDeque<Cqe>,
     fixed_files: bool,
-    /// The arena is registered.
+    /// Whether the arena is registered.
     buffers: bool,
-    /// Why it is not.
+    /// The reason why the arena is not registered.
     pub(super) memlock_shortage: Option<SetupError>,
 }
 
@@ -106,7 +106,8 @@ impl Ring {
         Ok(this)
     }
 
-    /// Saves the lookup of the ring's descriptor in each enter. Failure only costs that.
+    /// Registers the ring's descriptor, which saves a lookup in each `io_uring_enter`. If this fails, only that
+    /// optimization is lost.
     fn register_ring_fd(&mut self) {
         let fd = self.ring.as_raw_fd();
         let data = u64::try_from(fd).expect("descriptors are not negative");
@@ -168,9 +169,9 @@ impl Ring {
         self.buffers
     }
 
-    /// Makes the table of registered files, if files leave it promptly (see [`Features`]). It has
-    /// no more slots than the process may open files: the kernel refuses that, and handles beyond
-    /// it go by descriptor.
+    /// Creates the registered file table, if the kernel releases registered files promptly (see [`Features`]). The
+    /// kernel rejects a table larger than the process's open file limit, so the size is capped, and handles beyond the
+    /// table use plain descriptors.
     pub(super) fn register_files(&mut self, count: u32) {
         use rustix::process::{Resource, getrlimit};
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -180,7 +181,7 @@ impl Ring {
         self.features.set(probe::FIXED_FILES, self.fixed_files);
     }
 
-    /// Puts a descriptor into the file table; true if ops may use the slot.
+    /// Adds a descriptor to the registered file table. Returns true if ops may use the slot.
     pub(super) fn fix_file(&mut self, slot: u32, fd: RawFd) -> bool {
         self.fixed_files
             && self
@@ -190,7 +191,7 @@ impl Ring {
                 .is_ok()
     }
 
-    /// Takes a descriptor out of the file table.
+    /// Removes a descriptor from the registered file table.
     pub(super) fn unfix_file(&mut self, slot: u32) {
         let gone = self.ring.submitter().register_files_update(slot, &[-1]);
         assert!(
@@ -199,26 +200,26 @@ impl Ring {
         );
     }
 
-    /// Queues one entry; submits what is queued if there is no room.
+    /// Queues one entry. If the submission queue is full, submits the queued entries first.
     ///
     /// # Safety
-    /// Memory that the entry points to stays valid, and unaliased as the operation demands, until
-    /// the completion with its `user_data` was reaped.
+    /// The memory that the entry points to must stay valid, and unaliased as the operation requires, until the
+    /// completion with its `user_data` has been reaped.
     pub(super) unsafe fn push(&mut self, entry: &squeue::Entry) {
         loop {
-            // SAFETY: forwarded to the caller of this function, same condition.
+            // SAFETY: the caller of this function guarantees the same condition.
             let pushed = unsafe { self.ring.submission().push(entry) };
             if pushed.is_ok() {
                 return;
             }
             self.counters.queue_full += 1;
             self.enter(Wait::No);
-            // A kernel that refuses entries until completions were taken (EBUSY) is satisfied so.
+            // The kernel may refuse new entries (EBUSY) until completions have been reaped.
             self.reap();
         }
     }
 
-    /// Submits everything queued, waits as told, runs the kernel's deferred work.
+    /// Submits all queued entries, waits according to `wait`, and runs the kernel's deferred work.
     pub(super) fn enter(&mut self, wait: Wait) {
         let queued = u32::try_from(self.ring.submission().len()).expect("ring sizes are u32");
         let timespec = match wait {
@@ -239,10 +240,9 @@ impl Ring {
         let want = u32::from(wait != Wait::No);
         self.counters.enters += 1;
         self.counters.sleeps += u64::from(want);
-        // SAFETY: `enter_fd` is this ring's descriptor or its registered index, as `enter_flags`
-        // say. With EXT_ARG the kernel reads `size` bytes of an io_uring_getevents_arg and the
-        // timespec it points to; both live on this stack frame. What the queued entries point to
-        // is vouched for by the callers of `push`.
+        // SAFETY: `enter_fd` is this ring's descriptor or its registered index, as `enter_flags` say. With EXT_ARG the
+        // kernel reads `size` bytes of an io_uring_getevents_arg and the timespec it points to; both live on this stack
+        // frame. The callers of `push` guarantee that the memory of the queued entries is valid.
         let done = unsafe {
             libc::syscall(
                 libc::SYS_io_uring_enter,
@@ -258,7 +258,7 @@ impl Ring {
         self.counters.sqes += u64::from(queued) - left as u64;
         if done < 0 {
             let errno = Errno::last();
-            // ETIME: the deadline. EINTR: a signal. EAGAIN, EBUSY: come again after completions.
+            // ETIME is the timeout and EINTR a signal. EAGAIN and EBUSY mean retry after reaping completions.
             let expected = [libc::ETIME, libc::EINTR, libc::EAGAIN, libc::EBUSY];
             assert!(
                 expected.contains(&errno.0),
@@ -267,7 +267,7 @@ impl Ring {
         }
     }
 
-    /// Whether an enter or a reap would bring something now. Needs the work flag asked for at set-up.
+    /// Returns whether completions or deferred work are pending. The ring must have been created with `flag_work`.
     pub(super) fn has_work(&mut self) -> bool {
         !self.ring.completion().is_empty() || {
             let queue = self.ring.submission();
@@ -288,8 +288,9 @@ impl Ring {
 }
 
 impl Drop for Ring {
-    /// The kernel takes a closed ring apart later, in a worker. What others may wait for (locks and
-    /// claims of files, pinned memory) is let go here, and so is the task's hold on the ring.
+    /// Releases the registered files, the pinned memory and the task's registration of the ring. The kernel tears down
+    /// a closed ring later, in a worker, and other processes may be waiting for the memory or for the files' locks and
+    /// exclusive claims.
     fn drop(&mut self) {
         if self.fixed_files && self.ring.submitter().unregister_files().is_err() {
             tracing::warn!("uring: files stay open until the kernel has taken the ring apart");

@@ -1,4 +1,5 @@
-//! Ending with ops in flight. The kernel must be done with our memory before it is freed.
+//! Shutdown of the `uring` driver with ops in flight. The kernel must have finished with their
+//! memory before it is freed.
 
 use super::UringDriver;
 use super::flight::{Flight, Place};
@@ -7,11 +8,12 @@ use crate::driver::Op;
 use crate::error::Errno;
 use crate::slab::{Key, Slab};
 
-/// How long one wait of a drain lasts before cancels are repeated, in nanoseconds.
+/// How long a drain waits before it repeats its cancel requests, in nanoseconds.
 const ROUND_NS: u64 = 50_000_000;
 
-/// Whether the kernel may still touch memory or descriptors of ours for this op. A device command
-/// carries its payload in the SQE, and a device may keep it for ever: it ends with the ring.
+/// Returns whether the kernel may still access our memory or descriptors for this op. Device
+/// commands are excluded: their payload is in the SQE, and a device may keep them until the ring is
+/// closed.
 fn must_return(flight: &Flight) -> bool {
     flight.place == Place::Kernel && !matches!(flight.op, Op::Command { .. })
 }
@@ -35,7 +37,7 @@ impl UringDriver {
                 app.on_completion(self, completion);
             }
         }
-        // Closes that waited for those commands only.
+        // Complete the closes that were waiting only for those commands.
         while let Some((key, result)) = self.ready.pop_front() {
             let completion = self.retire(key, result);
             app.on_completion(self, completion);
@@ -79,8 +81,8 @@ impl Drop for UringDriver {
             }
         }
         if self.waits_for_kernel() {
-            // Freeing would let the kernel write into memory that means something else by then.
-            // The windows keep the arena mapped; areas on loan are never freed.
+            // If the ops were freed, the kernel could write into memory that has been reused. The
+            // leaked windows keep the arena mapped, and lent areas are never freed.
             tracing::error!(
                 ops = self.ops.len(),
                 "uring: leaking ops that the kernel still has"

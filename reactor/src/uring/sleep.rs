@@ -1,4 +1,4 @@
-//! When to sleep, for how long, and whether to look around first.
+//! How the event loop waits: the sleep timeout, and the optional busy polling before it sleeps.
 
 use super::ring::Wait;
 use super::{BELL_TAG, UringDriver};
@@ -33,8 +33,8 @@ impl UringDriver {
         self.bells.unpark();
     }
 
-    /// Looks for completions without sleeping. True: there is something to collect. The kernel sets
-    /// a flag in the ring when it has deferred work for us, so looking is one load.
+    /// Busy-polls for completions, and returns true if there is something to handle. The kernel
+    /// sets a flag in the ring when it has deferred work, so polling needs no system call.
     fn look(&mut self, start_ns: u64, wait: Wait) -> bool {
         let Some(spin_ns) = self.spin.begin() else {
             return false;
@@ -46,7 +46,7 @@ impl UringDriver {
         };
         let found = loop {
             if self.ring.has_work() {
-                // Runs the deferred work; what is in the queue already stays there.
+                // Run the deferred work. Completions that are already queued stay in the queue.
                 self.ring.enter(Wait::No);
                 break true;
             }
@@ -76,7 +76,8 @@ impl UringDriver {
         }
     }
 
-    /// The doorbells' poll ends only if the completion queue overflowed; then it is armed again.
+    /// Arms the multishot poll on the doorbells' eventfd, unless it is armed. The poll ends only if
+    /// the completion queue overflows.
     fn arm_bell(&mut self) {
         if self.bell_armed || self.bells.len() == 0 {
             return;

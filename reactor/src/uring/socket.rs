@@ -30,7 +30,8 @@ pub(super) fn for_connect(to: &SocketAddr) -> Result<OwnedFd, Errno> {
     Ok(fd)
 }
 
-/// What an accepted socket needs. The peer may be gone already, which shows at the first receive.
+/// Configures an accepted socket and returns its peer's address. If the peer has already disconnected, the first
+/// receive reports that.
 pub(super) fn accepted(fd: BorrowedFd<'_>) -> SocketAddr {
     let nodelay = sockopt::set_tcp_nodelay(fd, true);
     let is_unix = nodelay == Err(rustix::io::Errno::OPNOTSUPP);
@@ -61,7 +62,7 @@ pub(super) fn local_addr(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
 }
 
 pub(super) fn peer_pid(fd: BorrowedFd<'_>) -> Option<u32> {
-    // Not rustix's call: its result type cannot hold the pid 0 of a TCP peer or of a peer in another PID namespace.
+    // Use libc, because rustix's result type cannot hold the pid 0 of a TCP peer or of a peer in another PID namespace.
     let mut peer = libc::ucred {
         pid: 0,
         uid: 0,

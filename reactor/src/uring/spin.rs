@@ -1,22 +1,24 @@
-//! Whether looking for completions before sleeping is worth a try.
+//! Adaptive busy polling: decides whether to poll for completions before sleeping.
 //!
-//! It is while answers come about as fast as a sleeper wakes, and nobody else wants the processor.
-//! Both are learnt from what came of it: a look in vain makes the next ones rarer, down to one in
-//! [`REST_WAITS_MAX`] waits, and one that paid makes them more frequent again.
+//! Polling helps while completions arrive within about the time that a sleeping thread needs to
+//! wake, and no other thread needs the CPU. Both conditions are inferred from earlier polls. An
+//! unsuccessful poll makes polling less frequent, down to one in [`REST_WAITS_MAX`] waits, and a
+//! successful poll makes it more frequent again.
 
-/// Most waits without a look after one that was in vain.
+/// The maximum number of waits that skip polling after an unsuccessful poll.
 const REST_WAITS_MAX: u32 = 1024;
 
-/// What the last looks have taught.
+/// The state of adaptive busy polling.
 #[derive(Debug)]
 pub(super) struct Spin {
-    /// How long a look may take. Zero: there are none.
+    /// The maximum duration of a poll. Zero disables polling.
     spin_ns: u64,
-    /// How long the last wait took, looking and sleeping.
+    /// The duration of the last wait, including both polling and sleeping.
     waited_ns: u64,
-    /// Waits to come without a look.
+    /// The number of upcoming waits that skip polling.
     rest_waits: u32,
-    /// How many there are after the next look in vain, but for one.
+    /// The backoff level. An unsuccessful poll roughly doubles it and copies it to `rest_waits`; a
+    /// successful poll decrements it.
     doubt: u32,
 }
 
@@ -30,7 +32,8 @@ impl Spin {
         }
     }
 
-    /// How long to look this time. After a long wait not at all: an idle reactor sleeps at once.
+    /// Returns how long to poll in this wait, or `None` to sleep immediately. There is no poll
+    /// after a long wait, so an idle reactor does not spin.
     pub(super) fn begin(&mut self) -> Option<u64> {
         if self.spin_ns == 0 || self.waited_ns > 2 * self.spin_ns {
             return None;
@@ -42,8 +45,8 @@ impl Spin {
         Some(self.spin_ns)
     }
 
-    /// A look found something or not, after so long. One that took longer than it may was
-    /// interrupted by somebody who wants the processor, so it was in vain too.
+    /// Records the outcome of a poll. A poll that exceeded its time limit was preempted by another
+    /// thread that needs the CPU, so it counts as unsuccessful.
     pub(super) fn looked(&mut self, found: bool, took_ns: u64) {
         if found && took_ns <= self.spin_ns {
             self.doubt = self.doubt.saturating_sub(1);
@@ -62,7 +65,8 @@ impl Spin {
 mod test {
     use super::*;
 
-    /// Looks in so many waits, of which each that is begun ends as told.
+    /// Simulates `waits` waits and returns how many of them polled. `ends` gives each poll's
+    /// outcome.
     fn looks(spin: &mut Spin, waits: u32, mut ends: impl FnMut(u32) -> (bool, u64)) -> u32 {
         let mut looks = 0;
         for _ in 0..waits {
@@ -77,7 +81,7 @@ mod test {
     }
 
     #[test]
-    fn after_a_long_wait_there_is_no_look() {
+    fn there_is_no_polling_after_a_long_wait() {
         let mut spin = Spin::new(20);
         assert_eq!(spin.begin(), None, "nothing is known yet");
         spin.waited(40_000);
@@ -90,15 +94,15 @@ mod test {
     }
 
     #[test]
-    fn looks_that_pay_go_on_and_others_become_rare() {
+    fn successful_polling_continues_and_unsuccessful_polling_backs_off() {
         let mut spin = Spin::new(20);
         spin.waited(0);
         assert_eq!(looks(&mut spin, 10_000, |_| (true, 9_000)), 10_000);
-        // One in ten in vain is worth it.
+        // Polling continues if only one poll in ten is unsuccessful.
         let most = looks(&mut spin, 10_000, |look| (look % 10 != 0, 9_000));
         assert!(most > 5_000, "{most}");
         assert!(looks(&mut spin, 10_000, |_| (false, 20_000)) < 30);
-        // Found, but only after somebody else had the processor.
+        // These polls find a completion, but only after being preempted.
         assert!(looks(&mut spin, 10_000, |_| (true, 3_000_000)) < 30);
         assert!(
             looks(&mut spin, 10_000, |_| (true, 9_000)) > 1_000,

@@ -1,4 +1,4 @@
-//! The driver against the running kernel.
+//! Tests of the `uring` driver against the running kernel.
 
 mod bells;
 mod devices;
@@ -11,7 +11,7 @@ use super::*;
 use crate::arena::{Buf, BufMut};
 use crate::driver::SEND_PARTS_MAX;
 
-/// Takes what comes; tests wait for what they expect.
+/// Collects all completions, so that tests can wait for specific ones.
 #[derive(Default)]
 pub(super) struct Inbox {
     pub(super) arrived: VecDeque<Completion>,
@@ -42,7 +42,8 @@ pub(super) struct Bench {
     pub(super) inbox: Inbox,
 }
 
-/// Small enough for an unprivileged user's locked-memory limit, several times over.
+/// Returns a configuration small enough that several drivers fit into an unprivileged user's
+/// locked-memory limit.
 pub(super) fn config() -> UringConfig {
     UringConfig {
         sq_entries: 32,
@@ -76,7 +77,8 @@ impl Bench {
         }
     }
 
-    /// Turns until the completion of that token arrives; others stay for later.
+    /// Runs the event loop until the completion with this token value arrives. Other completions
+    /// stay in the inbox.
     pub(super) fn wait(&mut self, value: u64) -> Event {
         loop {
             let found = self
@@ -98,7 +100,7 @@ impl Bench {
         }
     }
 
-    /// Submits and waits.
+    /// Submits an op and waits for its completion.
     pub(super) fn run(&mut self, op: Op) -> (Op, Result<Done, Errno>) {
         const VALUE: u64 = u64::MAX;
         self.io.submit(token(VALUE), op);
@@ -116,7 +118,7 @@ impl Bench {
         window
     }
 
-    /// A connected pair: (the connecting end, the accepting end).
+    /// Returns a connected pair of sockets: the connecting end and the accepting end.
     pub(super) fn pair(&mut self) -> (Handle, Handle) {
         let listener = self.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let to = self.io.local_addr(listener).unwrap();

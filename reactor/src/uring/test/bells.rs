@@ -2,7 +2,7 @@ use super::*;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// Counts what ringers have announced; finished when all is seen.
+/// Reads a shared counter on each doorbell event, and finishes when it reaches `wanted`.
 struct Counter {
     shared: Arc<AtomicU64>,
     seen: u64,
@@ -23,12 +23,12 @@ impl App for Counter {
 }
 
 #[test]
-fn no_ring_is_lost_between_threads_and_sleep() {
+fn no_wakeup_is_lost_when_the_reactor_sleeps() {
     every_ring_counts(0);
 }
 
 #[test]
-fn no_ring_is_lost_between_threads_spinning_and_sleep() {
+fn no_wakeup_is_lost_when_the_reactor_spins_and_sleeps() {
     every_ring_counts(30);
 }
 
@@ -48,7 +48,7 @@ fn every_ring_counts(spin_us: u32) {
                 for i in 0..RINGS {
                     shared.fetch_add(1, SeqCst);
                     bell.ring();
-                    // Vary the distance, so that some rings meet a reactor about to sleep.
+                    // Vary the interval, so that some calls race with the reactor going to sleep.
                     for _ in 0..(i * 7 + thread * 13) % 300 {
                         std::hint::spin_loop();
                     }
@@ -62,7 +62,7 @@ fn every_ring_counts(spin_us: u32) {
         wanted: THREADS * RINGS,
         rings: 0,
     };
-    // Nothing else would wake it: a lost ring hangs here.
+    // Nothing else wakes the reactor, so a lost wake-up hangs the test here.
     io.run(&mut app);
     for thread in threads {
         thread.join().unwrap();
@@ -102,7 +102,7 @@ fn ringing_an_awake_reactor_makes_no_system_call() {
 }
 
 #[test]
-fn bells_are_told_apart() {
+fn each_doorbell_is_delivered_with_its_own_token() {
     let mut bench = Bench::new();
     let first = bench.io.doorbell(token(1)).unwrap();
     let second = bench.io.doorbell(token(2)).unwrap();

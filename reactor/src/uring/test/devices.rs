@@ -9,14 +9,15 @@ const RW: OpenFile = OpenFile {
     create_bytes: None,
 };
 
-/// A block device over a file, for as long as it lives.
+/// A loop device backed by a temporary file. It is detached on drop.
 struct Loop {
     path: PathBuf,
     _folder: tempfile::TempDir,
 }
 
 impl Loop {
-    /// `None` where the machine does not let us, with the reason printed.
+    /// Creates the device. If the machine does not allow that, prints the reason and returns
+    /// `None`.
     fn new(bytes: u64) -> Option<Self> {
         let binary = std::env::current_exe().unwrap();
         let folder = tempfile::tempdir_in(binary.parent().unwrap()).unwrap();
@@ -109,7 +110,7 @@ fn through_a_block_device(fallocate: bool) {
     };
     let mut bench = Bench::new();
     if fallocate {
-        // As on a kernel without the command.
+        // Behave as on a kernel without the discard command.
         bench.io.ring.features.set(probe::BLOCK_DISCARD, false);
     }
     let (file, facts) = bench.io.open(&device.path, RW).unwrap();
@@ -127,7 +128,7 @@ fn through_a_block_device(fallocate: bool) {
     );
 
     write_discard_read(&mut bench, file, facts);
-    // The claim ends with the close.
+    // Closing the device releases the exclusive claim.
     bench.run(Op::close(file)).1.unwrap();
     let (file, _) = other.io.open(&device.path, RW).unwrap();
     other.run(Op::close(file)).1.unwrap();

@@ -8,7 +8,8 @@ const RW: OpenFile = OpenFile {
     create_bytes: None,
 };
 
-/// A folder beside the test binary: on a real file system, where the usual one may be a tmpfs.
+/// Creates a directory next to the test binary, because the default temporary directory may be on a
+/// tmpfs.
 fn folder() -> tempfile::TempDir {
     let binary = std::env::current_exe().unwrap();
     tempfile::tempdir_in(binary.parent().unwrap()).unwrap()
@@ -75,7 +76,7 @@ fn what_was_written_is_read_back_from_another_open() {
             &path,
             OpenFile {
                 writable: false,
-                exclusive: false, // the kernel may hold the closed one a little longer
+                exclusive: false, // the kernel may hold the lock a little longer
                 ..RW
             },
         )
@@ -113,7 +114,7 @@ fn reads_past_the_end_are_short() {
 }
 
 #[test]
-fn many_file_ops_in_flight_end_each_with_its_own_bytes() {
+fn concurrent_file_ops_each_transfer_their_own_bytes() {
     let folder = folder();
     let mut bench = Bench::new();
     let (file, _) = create(&mut bench, &folder, 1 << 20);
@@ -156,7 +157,8 @@ fn many_file_ops_in_flight_end_each_with_its_own_bytes() {
     }
 }
 
-/// Whether the kernel has given this thread a worker for what it would have had to wait for.
+/// Returns whether the kernel has started an io_uring worker for this thread, which it does for
+/// blocking requests.
 fn has_worker() -> bool {
     let name = format!("iou-wrk-{}", rustix::thread::gettid().as_raw_nonzero());
     let tasks = std::fs::read_dir("/proc/self/task").unwrap();
@@ -165,7 +167,7 @@ fn has_worker() -> bool {
 }
 
 #[test]
-fn a_file_in_memory_needs_no_worker() {
+fn io_on_a_tmpfs_file_needs_no_kernel_worker() {
     let folder = tempfile::tempdir_in("/dev/shm").unwrap();
     let mut bench = Bench::new();
     let (file, _) = create(&mut bench, &folder, 1 << 20);
@@ -210,12 +212,12 @@ fn an_exclusive_file_is_refused_to_a_second_owner_until_it_is_closed() {
     let (_, facts) = other.io.open(&path, RW).unwrap();
     assert!(facts.can_discard);
     drop(other);
-    // The lock went with the driver, not some time later with its ring.
+    // Dropping the driver released the lock immediately, before the kernel tore down the ring.
     bench.io.open(&path, RW).unwrap();
 }
 
 #[test]
-fn what_cannot_be_opened_is_named() {
+fn open_errors_name_the_failed_step() {
     let folder = folder();
     let mut bench = Bench::new();
     let missing = folder.path().join("missing");
@@ -255,7 +257,7 @@ fn an_adopted_device_is_not_given_registered_memory() {
 }
 
 #[test]
-fn a_command_to_a_file_that_knows_none_is_an_error() {
+fn a_command_to_a_file_without_command_support_fails() {
     let mut bench = Bench::new();
     let device = std::fs::File::open("/dev/zero").unwrap();
     let file = bench.io.adopt(device.into()).unwrap();
@@ -270,7 +272,7 @@ fn a_command_to_a_file_that_knows_none_is_an_error() {
 }
 
 #[test]
-fn the_report_says_what_this_kernel_has() {
+fn the_running_kernel_has_all_required_features() {
     let bench = Bench::new();
     println!("{}", bench.io.features());
     assert!(bench.io.features().require().is_ok());

@@ -1,6 +1,6 @@
 use super::*;
 
-/// Resubmits whatever ends, and counts.
+/// Records each result and resubmits the op, until it has 20 results.
 struct Stubborn {
     ended: Vec<Result<Done, Errno>>,
     finished: bool,
@@ -22,7 +22,7 @@ impl App for Stubborn {
 }
 
 #[test]
-fn the_end_of_the_loop_delivers_every_op_once() {
+fn shutdown_completes_every_op_once() {
     let mut bench = Bench::new();
     let (near, far) = bench.pair();
     for socket in [near, far, near] {
@@ -42,7 +42,7 @@ fn the_end_of_the_loop_delivers_every_op_once() {
 }
 
 #[test]
-fn an_app_that_resubmits_while_draining_gets_its_ops_back_at_once() {
+fn ops_submitted_while_draining_are_cancelled_immediately() {
     let mut bench = Bench::new();
     let (near, _far) = bench.pair();
     let into = (bench.window(100, |_| {}), None);
@@ -83,7 +83,7 @@ fn a_close_during_the_drain_still_closes() {
 }
 
 #[test]
-fn a_driver_dropped_with_ops_in_flight_takes_its_memory_back_first() {
+fn dropping_a_driver_drains_its_ops_and_frees_their_buffers() {
     let mut bench = Bench::new();
     let arena = bench.io.arena().clone();
     let (near, far) = bench.pair();
@@ -105,7 +105,7 @@ fn a_driver_dropped_with_ops_in_flight_takes_its_memory_back_first() {
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     bench.io.submit(token(10), Op::Accept { listener });
     bench.io.arm(token(11), bench.io.now_ns() + 1_000_000);
-    bench.wait(11); // all of it is in the kernel now
+    bench.wait(11); // all ops have reached the kernel now
     let _ = far;
     assert!(arena.in_use_bytes() > 0);
     drop(bench);
@@ -114,7 +114,7 @@ fn a_driver_dropped_with_ops_in_flight_takes_its_memory_back_first() {
 
 #[test]
 fn one_thread_may_make_and_drop_many_drivers() {
-    // A task has 16 places for registered rings.
+    // A task has 16 slots for registered rings.
     for _ in 0..40 {
         let bench = Bench::new();
         assert!(bench.io.features().has("registered ring"));

@@ -46,12 +46,12 @@ fn drain(bench: &mut Bench, socket: Handle, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn big_sends_of_many_parts_arrive_whole_and_in_order() {
+fn large_multipart_sends_arrive_intact_and_in_order() {
     let mut bench = Bench::new();
     let (near, far) = bench.pair();
     let mut expected = Vec::new();
     for round in 0..40 {
-        // More than the socket's buffers hold, so sends stop half-way until the far end reads.
+        // The data exceeds the socket buffers, so each send stalls until the peer reads.
         let sizes: [usize; 4] = [1 + round % 72, 128 * 1024 - round, 4095, 16 * 1024];
         let bytes: Vec<_> = sizes.iter().map(|len| pattern(*len, round)).collect();
         let parts = bytes.iter().map(|b| bench.buf(b)).collect();
@@ -68,7 +68,7 @@ fn big_sends_of_many_parts_arrive_whole_and_in_order() {
 }
 
 #[test]
-fn answers_that_come_soon_are_met_awake_if_spinning_is_allowed() {
+fn busy_polling_collects_quick_completions_without_sleeping() {
     let mut bench = Bench::with(UringConfig {
         spin_us: 1_000_000,
         ..config()
@@ -83,12 +83,12 @@ fn answers_that_come_soon_are_met_awake_if_spinning_is_allowed() {
         bench.result(2).1.unwrap();
     }
     let counters = bench.io.counters();
-    // Only the very first wait was not preceded by a short one.
+    // Only the first wait may sleep, because every other one follows a short wait.
     assert!(counters.sleeps <= 1, "{counters:?}");
 }
 
 #[test]
-fn a_single_part_and_the_most_parts_both_go_out() {
+fn sends_with_one_part_and_with_the_maximum_number_of_parts_work() {
     let mut bench = Bench::new();
     let (near, far) = bench.pair();
     bench
@@ -106,7 +106,7 @@ fn a_single_part_and_the_most_parts_both_go_out() {
 }
 
 #[test]
-fn many_connections_do_not_mix() {
+fn data_of_concurrent_connections_is_not_mixed() {
     let mut bench = Bench::new();
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = bench.io.local_addr(listener).unwrap();
@@ -156,7 +156,7 @@ fn a_batch_of_ops_costs_few_enters() {
 }
 
 #[test]
-fn a_cancelled_receive_gives_its_window_back_and_spares_the_connection() {
+fn a_cancelled_receive_returns_its_buffer_and_leaves_the_connection_usable() {
     let mut bench = Bench::new();
     let (near, far) = bench.pair();
     let op = bench
@@ -179,7 +179,7 @@ fn a_cancelled_half_done_send_fails_and_is_not_continued() {
     let mut bench = Bench::new();
     let (near, far) = bench.pair();
     let big = bench.buf(&pattern(128 * 1024, 1));
-    // Nobody reads: 32 MiB do not fit anywhere.
+    // The peer does not read, and the socket buffers cannot hold 32 MiB.
     let mut last = None;
     for value in 0..5 {
         let parts = vec![big.clone(); SEND_PARTS_MAX];
@@ -241,7 +241,7 @@ fn a_closed_connection_ends_the_peers_stream() {
 }
 
 #[test]
-fn a_reset_connection_tells_the_peer_at_once() {
+fn a_reset_reaches_the_peer_immediately() {
     let mut bench = Bench::new();
     let (near, far) = bench.pair();
     bench
@@ -257,7 +257,7 @@ fn a_reset_connection_tells_the_peer_at_once() {
 }
 
 #[test]
-fn nobody_listening_is_a_refusal() {
+fn connecting_to_a_port_without_a_listener_is_refused() {
     let mut bench = Bench::new();
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = bench.io.local_addr(listener).unwrap();
@@ -270,7 +270,7 @@ fn nobody_listening_is_a_refusal() {
 }
 
 #[test]
-fn a_stale_handle_is_told_from_its_successor() {
+fn a_stale_handle_is_rejected() {
     let mut bench = Bench::new();
     let (near, far) = bench.pair();
     bench.run(Op::close(near)).1.unwrap();
@@ -284,7 +284,7 @@ fn a_stale_handle_is_told_from_its_successor() {
 }
 
 #[test]
-fn more_connections_than_handles_are_refused_and_cost_nothing_else() {
+fn connections_beyond_the_handle_limit_are_refused() {
     let mut bench = Bench::with(UringConfig {
         handles_max: 2,
         ..config()
@@ -299,7 +299,7 @@ fn more_connections_than_handles_are_refused_and_cost_nothing_else() {
 }
 
 #[test]
-fn an_address_in_use_is_named() {
+fn the_error_for_an_address_in_use_names_the_address() {
     let mut bench = Bench::new();
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let at = bench.io.local_addr(listener).unwrap();

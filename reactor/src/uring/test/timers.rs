@@ -21,7 +21,7 @@ fn timers_fire_in_order_and_not_early() {
 }
 
 #[test]
-fn a_timer_disarmed_by_the_one_before_it_stays_silent() {
+fn a_timer_disarmed_by_an_earlier_timer_does_not_fire() {
     struct Disarmer {
         victim: TimerId,
         fired: Vec<u64>,
@@ -74,7 +74,7 @@ fn an_idle_reactor_sleeps_in_one_enter_until_its_only_timer() {
 }
 
 #[test]
-fn an_idle_reactor_that_may_spin_sleeps_all_the_same() {
+fn an_idle_reactor_sleeps_even_if_busy_polling_is_enabled() {
     let bench = Bench::with(UringConfig {
         spin_us: 15,
         ..config()
@@ -87,7 +87,7 @@ fn sleeps_once(mut bench: Bench) {
     let listener = bench.io.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     bench.io.submit(token(2), Op::Accept { listener });
     let (_near, far) = bench.pair();
-    // A long wait before, so that nobody hopes for a short one.
+    // Start with a long wait, so that the driver does not busy-poll in the next one.
     bench.io.arm(token(8), bench.io.now_ns() + 50_000_000);
     bench.wait(8);
     bench.io.submit(
