@@ -1,9 +1,10 @@
-//! Says what the ublk driver of this host can: one line, or why it cannot be used.
+//! Prints the features of this host's ublk driver on one line, or the reason why the driver cannot
+//! be used.
 
 use std::process::ExitCode;
 use ublk::{Control, uapi};
 
-/// The flags we use, in the order of their bits.
+/// The feature flags that this crate uses, in bit order.
 const NAMES: &[(u64, &str)] = &[
     (uapi::F_USER_RECOVERY, "USER_RECOVERY"),
     (uapi::F_USER_RECOVERY_REISSUE, "USER_RECOVERY_REISSUE"),

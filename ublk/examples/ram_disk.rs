@@ -1,15 +1,16 @@
-//! A block device in memory: `/dev/ublkbN` served by this crate on the reactor's uring driver.
+//! An example RAM disk: this crate serves `/dev/ublkbN` from memory, on the reactor's uring driver.
 //!
 //! ```text
 //! ram_disk [--size-mib 64] [--file /dev/shm/ublk-ram] [--id N | --recover N]
 //!          [--queues 1] [--depth 128] [--delay-us 0] [--large-slots 64] [--protect]
 //! ```
 //!
-//! Prints `live /dev/ublkbN` and serves until SIGTERM or SIGINT, which stops and deletes the device
-//! unless it is in use. SIGUSR1 doubles its size. After a kill -9 the content is still in the file
-//! and the device still in the kernel: `--recover N` serves on. `--delay-us` holds every answer back
-//! for so long; `--large-slots` is the number of 128 KiB buffers; `--protect` does what a daemon
-//! does for its own protection.
+//! The program prints `live /dev/ublkbN` and serves requests. SIGTERM or SIGINT stops and deletes the device unless it
+//! is in use. SIGUSR1 doubles its size. After a kill -9, the content stays in the file and the device stays in the
+//! kernel, and `--recover N` resumes serving it.
+//!
+//! `--delay-us` delays every request. `--large-slots` is the number of 128 KiB buffers. `--protect` calls
+//! `protect_process`, as a daemon does.
 
 use reactor::uring::{UringConfig, UringDriver};
 use reactor::{App, ArenaConfig, Buf, Completion, Driver, Event, TimerId, Token};
@@ -104,7 +105,7 @@ struct RamDisk {
     device: Device,
     content: File,
     delay_ns: u64,
-    /// Answers held back, by their timers.
+    /// Delayed requests, by timer ID.
     held: BTreeMap<u64, (TagIndex, RequestOp)>,
     counters: Counters,
     wishes: Arc<Wishes>,
@@ -182,7 +183,7 @@ impl RamDisk {
                 UblkEvent::Failed { error, must_exit } => {
                     say(&format!("failed: {error}"));
                     if must_exit {
-                        std::process::exit(1); // draining would wait for fetches that never return
+                        std::process::exit(1); // a drain would wait for fetches that never complete
                     }
                     self.ended = Some(ExitCode::FAILURE);
                 }

@@ -1,5 +1,6 @@
-//! Runs the real tag and life machines between a played driver and a played volume, and prints what
-//! happened for `tla/TraceUblkDrv.tla`: one TLA+ record a line, runs separated by an empty line.
+//! Generates traces for validation against `tla/TraceUblkDrv.tla`. It runs the real tag and device
+//! lifecycle state machines between a simulated kernel driver and a simulated volume. The output
+//! has one TLA+ record per line, with an empty line between runs.
 //!
 //! `tag_trace FIRST_SEED RUNS`
 

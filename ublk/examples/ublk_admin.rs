@@ -1,6 +1,7 @@
 //! Device control without a daemon: `ublk_admin list | stop N [force] | delete N | begin N`.
 //!
-//! `begin` starts a recovery and leaves it at that, as a successor does that dies too early.
+//! `begin` starts a recovery without finishing it, to simulate a new daemon that dies during
+//! recovery.
 
 use std::process::ExitCode;
 use ublk::{Control, ControlError};

@@ -1,8 +1,9 @@
-//! Device control: blocking commands on `/dev/ublk-control`.
+//! The ublk control interface: blocking commands on `/dev/ublk-control` that add, start, stop, resize and delete
+//! devices.
 //!
-//! Never call this from a reactor thread: `START_DEV` and `END_USER_RECOVERY` wait for fetches that
-//! the reactor issues, `STOP_DEV` for requests that it serves. [`crate::Device`] uses a helper
-//! thread; tools without a reactor may call directly.
+//! Never call this from a reactor thread. `START_DEV` and `END_USER_RECOVERY` wait for fetches that the reactor issues,
+//! and `STOP_DEV` waits for requests that it serves. [`crate::Device`] uses a helper thread; tools without a reactor
+//! may call it directly.
 
 use crate::error::{ControlError, DeviceName};
 use crate::limits::{
@@ -56,8 +57,9 @@ impl Command {
         }
     }
 
-    /// How long the driver may take. `None`: for as long as others take: a start waits for the
-    /// daemon and reads partitions through it, a stop waits for requests, a delete for closes.
+    /// Returns the command's timeout, or `None` if the command waits for other processes. A start waits for the daemon
+    /// and reads the partition table through it, a stop waits for requests to complete, and a delete waits for the
+    /// device to be closed.
     const fn patience(self) -> Option<Duration> {
         match self {
             Self::StartDev
@@ -102,14 +104,14 @@ pub struct DeviceSpec {
     pub size_blocks: u64,
     /// The logical sector size: 512 or 4096. The physical sector size is always 4096.
     pub sector_bytes: u32,
-    /// Queues. The kernel lowers it to the number of CPUs.
+    /// The number of queues. The kernel caps it at the number of CPUs.
     pub queue_count: u16,
     pub queue_depth: u16,
     pub read_only: bool,
-    /// No read or write crosses a multiple of this many blocks (a shard); `None` for no such rule.
+    /// No read or write crosses a multiple of this many blocks (the shard size). `None` sets no boundary.
     pub boundary_blocks: Option<u32>,
-    /// A number of the owner's choice that the kernel keeps with the device, so that a restarted
-    /// daemon can tell its device from a stranger's that got the same number.
+    /// An identifier that the owner chooses and the kernel stores with the device. A restarted daemon uses it to
+    /// distinguish its device from another program's device with the same number.
     pub mark: u64,
 }
 
@@ -135,7 +137,7 @@ pub struct DeviceInfo {
     pub daemon_pid: Option<i32>,
     /// As given in [`DeviceSpec::mark`].
     pub mark: u64,
-    /// Feature flags (`uapi::F_*`) that are in force.
+    /// The feature flags (`uapi::F_*`) that are in effect.
     pub flags: u64,
 }
 
@@ -158,17 +160,17 @@ impl From<DevInfo> for DeviceInfo {
     }
 }
 
-/// `/dev/ublkbN`.
+/// Returns the path of the block device, `/dev/ublkbN`.
 pub fn block_path(device: u32) -> PathBuf {
     PathBuf::from(format!("/dev/ublkb{device}"))
 }
 
-/// `/dev/ublkcN`.
+/// Returns the path of the character device, `/dev/ublkcN`.
 pub fn char_path(device: u32) -> PathBuf {
     PathBuf::from(format!("/dev/ublkc{device}"))
 }
 
-/// Features without which no device of ours can be.
+/// The features that the driver must support.
 const NEEDED: [(u64, &str); 4] = [
     (uapi::F_CMD_IOCTL_ENCODE, "CMD_IOCTL_ENCODE"),
     (uapi::F_USER_COPY, "USER_COPY"),
@@ -176,7 +178,7 @@ const NEEDED: [(u64, &str); 4] = [
     (uapi::F_USER_RECOVERY_REISSUE, "USER_RECOVERY_REISSUE"),
 ];
 
-/// Features that are asked for where the driver has them.
+/// Optional features, which are enabled if the driver supports them.
 const WANTED: u64 = uapi::F_UPDATE_SIZE | uapi::F_SAFE_STOP_DEV;
 
 /// An open `/dev/ublk-control`.
@@ -187,7 +189,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Opens the driver's control device and asks what it can.
+    /// Opens the driver's control device and checks its features.
     pub fn open() -> Result<Self, ControlError> {
         let path = Path::new("/dev/ublk-control");
         let device = OpenOptions::new()
@@ -219,7 +221,7 @@ impl Control {
         }
     }
 
-    /// The driver's feature flags (`uapi::F_*`).
+    /// Returns the driver's feature flags (`uapi::F_*`).
     pub fn features(&self) -> u64 {
         self.features
     }
@@ -229,9 +231,8 @@ impl Control {
         features_of(answer)
     }
 
-    /// Creates a device with its parameters set. It has no `/dev/ublkbN` before
-    /// [`Control::start`].
-    /// If this fails, nothing is left behind.
+    /// Creates a device and sets its parameters. `/dev/ublkbN` appears only with [`Control::start`]. A failure leaves
+    /// no device behind.
     pub fn add(&mut self, spec: &DeviceSpec) -> Result<DeviceInfo, ControlError> {
         let id = spec.wanted_id.unwrap_or(uapi::ANY_DEVICE);
         let wanted = DevInfo {
@@ -259,7 +260,7 @@ impl Control {
         Ok(info.into())
     }
 
-    /// Makes `/dev/ublkbN` appear. Returns when all tags were fetched and partitions were read.
+    /// Creates `/dev/ublkbN`. Returns once all tags have been fetched and the partition table has been read.
     pub fn start(&mut self, device: u32) -> Result<(), ControlError> {
         let pid = u64::from(std::process::id());
         self.run(Command::StartDev, device, pid, Vec::new())
@@ -268,9 +269,9 @@ impl Control {
 
     /// Removes `/dev/ublkbN` and aborts all fetches.
     ///
-    /// With `force`, whoever uses it gets IO errors, and what they have not flushed is lost.
-    /// Without, it refuses while the disk is used: by anybody where the driver can tell (Linux
-    /// 7.0), by a mount, a device mapping, a RAID or swap otherwise.
+    /// With `force`, processes that use the disk get IO errors and lose their unflushed writes. Without it, the stop is
+    /// refused while the disk is in use. From Linux 7.0, any open descriptor counts as use; older kernels detect only a
+    /// mount, a device mapping, a RAID or swap.
     pub fn stop(&mut self, device: u32, force: bool) -> Result<(), ControlError> {
         if force {
             return self.run(Command::StopDev, device, 0, Vec::new()).map(drop);
@@ -306,7 +307,7 @@ impl Control {
         self.run(Command::StopDev, device, 0, Vec::new()).map(drop)
     }
 
-    /// Removes a device. Returns when the last descriptor and mapping of it are gone.
+    /// Deletes a device. Returns once its last descriptor and mapping are closed.
     pub fn delete(&mut self, device: u32) -> Result<(), ControlError> {
         self.run(Command::DelDev, device, 0, Vec::new()).map(drop)
     }
@@ -319,7 +320,7 @@ impl Control {
             .into())
     }
 
-    /// The size of a device, in blocks of 4 KiB.
+    /// Returns the size of a device, in blocks of 4 KiB.
     pub fn size_blocks(&mut self, device: u32) -> Result<u64, ControlError> {
         let len_bytes = u32::try_from(size_of::<Params>()).expect("80");
         let room = Params {
@@ -354,13 +355,13 @@ impl Control {
             .map(drop)
     }
 
-    /// All ublk devices of this host, ascending, whoever made them.
+    /// Lists all ublk devices on this host in ascending order, including those of other programs.
     pub fn list(&mut self) -> Result<Vec<DeviceInfo>, ControlError> {
         let mut devices = Vec::new();
         for id in device_ids(Path::new("/sys/class/ublk-char")) {
             match self.info(id) {
                 Ok(info) => devices.push(info),
-                Err(e) if is_refusal(&e, libc::ENODEV) => {} // gone meanwhile
+                Err(e) if is_refusal(&e, libc::ENODEV) => {} // deleted in the meantime
                 Err(e) => return Err(e),
             }
         }
@@ -399,7 +400,7 @@ impl Control {
     }
 }
 
-/// Opens `/dev/ublkcN`, which may take udev a moment to make.
+/// Opens `/dev/ublkcN`, retrying while udev has not created it yet or it is busy.
 pub fn open_char_device(device: u32) -> Result<OwnedFd, ControlError> {
     let path = char_path(device);
     let open = || {
@@ -426,8 +427,8 @@ pub fn open_char_device(device: u32) -> Result<OwnedFd, ControlError> {
     retry(Duration::from_millis(NODE_WAIT_MS), open, transient).map(OwnedFd::from)
 }
 
-/// Before Linux 6.5 there is no such command, and USER_COPY neither: the driver looks for a device of that number
-/// first, and finds none.
+/// Decodes the result of `GET_FEATURES`. Kernels before 6.5 have neither this command nor USER_COPY. They look up the
+/// device number first and fail because there is no such device, which is treated as having no features.
 fn features_of(answer: Result<Vec<u8>, ControlError>) -> Result<u64, ControlError> {
     match answer {
         Ok(bytes) => Ok(u64::read_from_bytes(&bytes).expect("eight bytes")),
@@ -473,7 +474,7 @@ fn params(spec: &DeviceSpec) -> Params {
     }
 }
 
-/// Most queues that the driver gives a device of this machine: one for each CPU that there can be.
+/// Returns the maximum number of queues that the driver allows on this machine: one per possible CPU.
 pub fn queues_max() -> u16 {
     let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible");
     possible
@@ -482,7 +483,7 @@ pub fn queues_max() -> u16 {
         .map_or(u16::MAX, |last| last.saturating_add(1))
 }
 
-/// The last of a list such as `0-3,8-11`.
+/// Returns the last number in a CPU list such as `0-3,8-11`.
 fn last_cpu(cpus: &str) -> Option<u16> {
     cpus.trim().rsplit([',', '-']).next()?.parse().ok()
 }
@@ -505,7 +506,7 @@ fn errno_of(error: &std::io::Error) -> Errno {
     Errno(error.raw_os_error().unwrap_or(libc::EIO))
 }
 
-/// Tries until it works, fails for good, or the patience is used up.
+/// Repeats `attempt` until it succeeds, fails permanently, or the timeout `patience` expires.
 fn retry<T>(
     patience: Duration,
     mut attempt: impl FnMut() -> Result<T, ControlError>,
@@ -596,7 +597,7 @@ mod test {
     }
 
     #[test]
-    fn a_driver_that_cannot_tell_its_features_has_none_of_them() {
+    fn a_driver_without_the_feature_query_has_no_features() {
         let refused = |code| ControlError::Refused {
             command: Command::GetFeatures,
             device: DeviceName(uapi::ANY_DEVICE),

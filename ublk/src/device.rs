@@ -1,12 +1,13 @@
-//! A device on a reactor: the shell around [`Tags`] and [`Life`].
+//! `Device`: a ublk block device on a reactor. It is the shell that performs the IO for the state machines [`Tags`] and
+//! [`Life`], and makes no decisions itself.
 //!
-//! It decides nothing. Requests go out as [`UblkEvent::Request`] from the moment the device is being
-//! fetched, which is *before* [`UblkEvent::Live`]: the kernel reads partition tables during the
-//! start and waits for them. Each request is answered once, by [`Device::complete`].
+//! The device emits [`UblkEvent::Request`] as soon as its tags are fetched, which is *before* [`UblkEvent::Live`],
+//! because the kernel reads the partition table during the start and waits for the result. The owner completes each
+//! request exactly once, with [`Device::complete`].
 //!
-//! To leave a device to the next process (a restart for an upgrade), do not stop it: end the process
-//! without draining the reactor. The kernel keeps the disk and its requests for
-//! [`Device::recover`]. Only the end of the process takes fetches back without a stop.
+//! To hand a device over to the next process, as in a restart for an upgrade, do not stop it. Exit the process without
+//! draining the reactor. The kernel keeps the disk and its requests for [`Device::recover`]. Fetches end only when the
+//! device stops or the process exits.
 
 mod serving;
 
@@ -31,7 +32,7 @@ pub enum RequestOp {
     Read {
         offset_bytes: u64,
         len_bytes: u32,
-        /// To be filled, frozen, and given to [`Device::complete`].
+        /// The owner fills this buffer, freezes it, and passes it to [`Device::complete`].
         into: BufMut,
     },
     /// Write `data`, a stable copy of the application's bytes.
@@ -41,7 +42,7 @@ pub enum RequestOp {
         fua: bool,
         data: Buf,
     },
-    /// Make all writes durable that were answered before this was handed out.
+    /// Make durable all writes that completed before this request was emitted.
     Flush,
     Discard {
         offset_bytes: u64,
@@ -57,18 +58,18 @@ pub enum RequestOp {
 
 #[derive(Debug)]
 pub enum UblkEvent {
-    /// A request; answer it with [`Device::complete`].
+    /// A block IO request. The owner must complete it with [`Device::complete`].
     Request {
         tag: TagIndex,
         op: RequestOp,
     },
     Live {
-        /// The N of `/dev/ublkbN`: remember it for [`Device::recover`].
+        /// The N of `/dev/ublkbN`. The owner keeps it for [`Device::recover`].
         device: u32,
         /// `/dev/ublkbN`.
         path: PathBuf,
     },
-    /// A stop was refused, mostly because the disk is in use; the device serves on.
+    /// A stop was refused, usually because the disk is in use. The device keeps serving requests.
     StopRefused {
         error: ControlError,
     },
@@ -78,11 +79,11 @@ pub enum UblkEvent {
     GrowFailed {
         error: ControlError,
     },
-    /// The device is gone: by [`Device::stop`], or because somebody else stopped it.
+    /// The device was removed, by [`Device::stop`] or because another process stopped it.
     Stopped,
     Failed {
         error: DeviceError,
-        /// The kernel still holds tags: the process has to exit, and its successor to recover.
+        /// The kernel still holds tags, so this process must exit and the next one must recover the device.
         must_exit: bool,
     },
 }
@@ -109,18 +110,18 @@ pub struct Device {
     answers: Receiver<Answer>,
     answer_to: Sender<Answer>,
     bell: Doorbell,
-    /// How control work is started; tests do it themselves.
+    /// Starts a control job. Tests replace it and supply the results themselves.
     start_job: fn(Job, Sender<Answer>, Doorbell),
-    /// One growth at a time.
+    /// Whether a resize is in progress. Only one may run at a time.
     is_growing: bool,
-    /// A stop, with or without force, that waits for the end of a growth: Linux 6.16 to 6.18 can crash if both
-    /// are under way.
+    /// The `force` flag of a stop that is deferred until the resize ends. Linux 6.16 to 6.18 can crash if a stop and a
+    /// resize run concurrently.
     stop_after_growth: Option<bool>,
     tag_effects: Vec<TagEffect>,
 }
 
 impl Device {
-    /// Begins to make a new device. [`UblkEvent::Live`] or [`UblkEvent::Failed`] follows.
+    /// Starts creating a device. [`UblkEvent::Live`] or [`UblkEvent::Failed`] follows.
     pub fn create(io: &mut dyn Driver, config: DeviceConfig) -> Result<Self, DeviceError> {
         check(&config.spec)?;
         let device = Self::new(io, config.room, config.index, Origin::Created)?;
@@ -128,9 +129,9 @@ impl Device {
         Ok(device)
     }
 
-    /// Begins to take over the device of a dead process; `mark` is that of its
-    /// [`DeviceSpec::mark`]. [`UblkEvent::Live`] or [`UblkEvent::Failed`] follows. Requests that the
-    /// dead process had in hand come again: a write may run twice.
+    /// Starts recovering the device of a dead process. `mark` must equal the device's [`DeviceSpec::mark`].
+    /// [`UblkEvent::Live`] or [`UblkEvent::Failed`] follows. The kernel reissues the requests that the dead process had
+    /// not completed, so a write may run twice.
     pub fn recover(
         io: &mut dyn Driver,
         room: u8,
@@ -166,7 +167,7 @@ impl Device {
         })
     }
 
-    /// The N of `/dev/ublkbN`, once it is known.
+    /// Returns the N of `/dev/ublkbN`, once it is known.
     pub fn id(&self) -> Option<u32> {
         self.info.map(|info| info.id)
     }
@@ -175,15 +176,14 @@ impl Device {
         self.life.phase()
     }
 
-    /// Size in blocks; zero before it is known.
+    /// Returns the size in blocks, or zero while it is unknown.
     pub fn size_blocks(&self) -> u64 {
         self.size_blocks
     }
 
-    /// Asks for the end: [`UblkEvent::Stopped`], [`UblkEvent::StopRefused`] or
-    /// [`UblkEvent::Failed`] follows. Requests keep coming until then and have to be answered.
-    /// Without `force` a disk in use stays; with it, its users get IO errors and lose what they have
-    /// not flushed.
+    /// Starts stopping and removing the device. [`UblkEvent::Stopped`], [`UblkEvent::StopRefused`] or
+    /// [`UblkEvent::Failed`] follows. Requests keep arriving until then and must be completed. Without `force`, a disk
+    /// that is in use is not stopped. With it, the disk's users get IO errors and lose their unflushed writes.
     pub fn stop(&mut self, io: &mut dyn Driver, force: bool, out: &mut Vec<UblkEvent>) {
         if self.is_growing {
             self.stop_after_growth = Some(self.stop_after_growth.unwrap_or(false) | force);
@@ -192,8 +192,8 @@ impl Device {
         }
     }
 
-    /// Asks for a larger disk: [`UblkEvent::Grown`] or [`UblkEvent::GrowFailed`] follows. The volume
-    /// must have the blocks already.
+    /// Starts growing the disk. [`UblkEvent::Grown`] or [`UblkEvent::GrowFailed`] follows. The volume must already have
+    /// the new size.
     pub fn grow(&mut self, size_blocks: u64) -> Result<(), DeviceError> {
         let refused = |rule| {
             let size_bytes = size_blocks.saturating_mul(u64::from(BLOCK_BYTES));
@@ -212,7 +212,7 @@ impl Device {
             return refused("it is growing already");
         }
         let device = self.id().expect("a live device has a number");
-        // The kernel may ask for new blocks before its answer to the helper was seen here.
+        // The kernel may request the new blocks before the helper thread's result arrives here.
         let mut effects = Vec::new();
         self.serving_mut()
             .tags
@@ -268,8 +268,8 @@ impl Device {
         }
     }
 
-    /// The turn ends: requests that wait for a buffer try again. Call it before the shells that
-    /// send, so that what they are given goes out in this turn.
+    /// Retries the requests that wait for a buffer, at the end of an event loop iteration. Call it before `on_turn_end`
+    /// of the shells that send, so that they send these requests in the same iteration.
     pub fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<UblkEvent>) {
         if self
             .serving
@@ -280,8 +280,8 @@ impl Device {
         }
     }
 
-    /// Answers a request. A read that went well brings its bytes in `data`; anything else needs
-    /// none. Panics on a tag that is not owed an answer, and on a read of another length.
+    /// Completes a request. A successful read must pass exactly the requested number of bytes in `data`; all other
+    /// requests need none. Panics if the tag has no outstanding request, or if a successful read has no data.
     pub fn complete(
         &mut self,
         io: &mut dyn Driver,
@@ -333,7 +333,8 @@ impl Device {
         self.live(io, event, out);
     }
 
-    /// Keeps the first failure, which is the one to report.
+    /// Records `error` unless an earlier failure is recorded, and returns `event`. The first failure is the one to
+    /// report.
     fn fail(&mut self, error: impl Into<DeviceError>, event: LifeEvent) -> LifeEvent {
         self.failure.get_or_insert(error.into());
         event
@@ -450,7 +451,7 @@ impl Device {
     }
 }
 
-/// Largest device: its size in bytes fits a signed 64-bit offset.
+/// The largest device size, in blocks. The limit comes from signed 64-bit byte offsets.
 const BLOCKS_MAX: u64 = 1 << (63 - 12);
 
 fn check(spec: &DeviceSpec) -> Result<(), DeviceError> {

@@ -1,4 +1,4 @@
-//! Why a device could not be made, kept or removed, in an operator's words.
+//! Errors in creating, serving or removing a ublk device, with remedies for the operator.
 
 use crate::control::Command;
 use reactor::{Errno, SetupError};
@@ -24,7 +24,7 @@ pub enum ControlError {
     )]
     NoRing {
         errno: Errno,
-        /// The sysctl's value, `?` if there is none.
+        /// The sysctl's value, or `?` if it cannot be read.
         disabled: String,
     },
     #[error("the kernel's ublk driver lacks {missing}; Linux 6.5 is the first to have it, upgrade")]
@@ -32,7 +32,7 @@ pub enum ControlError {
     #[error("ublk {command} of device {device}: {errno}{}", remedy(*.command, *.errno))]
     Refused {
         command: Command,
-        /// Which device; `new` if the driver was to choose.
+        /// The device number. It is shown as `new` if the driver was to choose one.
         device: DeviceName,
         errno: Errno,
     },
@@ -84,7 +84,7 @@ pub enum ControlError {
     },
 }
 
-/// A device number for texts.
+/// A device number, formatted for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceName(pub u32);
 
@@ -98,7 +98,7 @@ impl std::fmt::Display for DeviceName {
     }
 }
 
-/// What an operator can do about a refusal; starts with `; ` or is empty.
+/// Returns the operator's remedy for a refused command. The text is empty or starts with `; `.
 pub(crate) fn remedy(command: Command, errno: Errno) -> &'static str {
     match (command, errno.0) {
         (_, libc::EPERM) => "; run as root or with CAP_SYS_ADMIN",
@@ -123,7 +123,8 @@ pub(crate) fn remedy(command: Command, errno: Errno) -> &'static str {
     }
 }
 
-/// A device failed. What the kernel knows of it stays as it is unless the text says otherwise.
+/// A failure of a device. The device's state in the kernel is unchanged unless the message says
+/// otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     #[error(transparent)]
@@ -138,8 +139,8 @@ pub enum DeviceError {
         value: u64,
         rule: &'static str,
     },
-    /// The driver refused a per-IO command. Requests of this tag would hang: the process has to
-    /// exit, and its successor recovers the device.
+    /// The driver refused a per-IO command. Requests on this tag would hang, so the process must
+    /// exit and the next one must recover the device.
     #[error(
         "the driver refused a command of queue {queue} tag {tag} of ublk device {device}: {errno}; \
          restart this daemon, it will take the device over without an IO error"

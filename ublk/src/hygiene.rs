@@ -1,7 +1,7 @@
-//! What a process must do before it serves a disk of its own host.
+//! Deadlock protection for a process that serves a block device to its own host.
 //!
-//! Such a process sits in the write-back path of every program on the host: if it waits for memory
-//! and the kernel waits for a write to free some, both wait for ever.
+//! Such a process is in the writeback path of every program on the host. If it waits for memory while the kernel waits
+//! for a write to free memory, the two deadlock.
 
 use crate::sys;
 use reactor::Errno;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// A protection could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum HygieneError {
-    /// Too late: threads that exist already would stay behind.
+    /// Other threads are already running, and they would not get the protections.
     #[error(
         "{threads} threads run already: protections have to be set up before the first thread \
          starts (a bug of this program)"
@@ -26,18 +26,18 @@ pub enum HygieneError {
     },
 }
 
-/// Prepares this process for serving block devices. Call it first thing in `main`: threads inherit
-/// what is set here, and threads that exist already do not get it.
+/// Prepares this process for serving block devices. Call it at the start of `main`, because only threads that start
+/// later inherit these settings.
 ///
-/// 1. `PR_SET_IO_FLUSHER`: allocations on our behalf never wait for write-back.
-/// 2. All memory is locked as it is touched, so that no page of ours has to be read back from a disk
-///    that may be our own.
-/// 3. A private mount namespace without the mounts that this process does not need. Otherwise it
-///    may be the last user of a file system on its own disk: its exit then unmounts that, which
-///    writes to a disk nobody serves any more. `needed` are paths that it will use, besides the
-///    root, `/dev`, `/proc`, `/sys`, `/etc` and `/usr`.
+/// 1. Sets `PR_SET_IO_FLUSHER`, so that this process's allocations never wait for writeback.
+/// 2. Locks each page in memory on first access, so that no page has to be read back from a disk that this process may
+///    be serving.
+/// 3. Enters a private mount namespace and detaches the mounts that this process does not need. Otherwise it could be
+///    the last user of a file system on its own disk. Its exit would then unmount that file system, which writes to a
+///    disk that is no longer served. `needed` lists the paths that it will use, besides the root, `/dev`, `/proc`,
+///    `/sys`, `/etc` and `/usr`.
 ///
-/// What came before a failed step stays in force.
+/// If a step fails, the earlier steps stay in effect.
 pub fn protect_process(needed: &[&Path]) -> Result<(), HygieneError> {
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
     if threads > 1 {
@@ -77,7 +77,7 @@ fn leave_mounts(needed: &[&Path]) -> Result<(), HygieneError> {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     for mount in mounts_to_leave(&table, needed) {
         match rustix::mount::unmount(&mount, UnmountFlags::DETACH) {
-            // Gone with the mount above it.
+            // INVAL and NOENT mean that it was already detached with its parent mount.
             Ok(()) | Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {}
             Err(e) => return Err(refused("leave a mount", e, remedy)),
         }
@@ -85,7 +85,7 @@ fn leave_mounts(needed: &[&Path]) -> Result<(), HygieneError> {
     Ok(())
 }
 
-/// Mount points of a `mountinfo` table that a process can do without, innermost first.
+/// Returns the mount points in a `mountinfo` table that the process does not need, innermost first.
 fn mounts_to_leave(table: &str, needed: &[&Path]) -> Vec<PathBuf> {
     let whole: [&Path; 5] = ["/dev", "/proc", "/sys", "/etc", "/usr"].map(Path::new);
     let points = table
@@ -101,7 +101,7 @@ fn mounts_to_leave(table: &str, needed: &[&Path]) -> Vec<PathBuf> {
     leave
 }
 
-/// Undoes the kernel's octal escapes of blanks and backslashes.
+/// Decodes the kernel's octal escapes of whitespace and backslashes.
 fn unescape(field: &str) -> PathBuf {
     let mut text = field.to_owned();
     for (code, plain) in [
@@ -142,7 +142,7 @@ mod test {
 ";
 
     #[test]
-    fn only_mounts_on_the_way_to_needed_paths_are_kept() {
+    fn only_mounts_that_contain_needed_paths_are_kept() {
         let needed = [
             Path::new("/var/lib/ublkstor/clientd"),
             Path::new("/run/ublkstor"),
@@ -155,7 +155,7 @@ mod test {
     }
 
     #[test]
-    fn without_needs_every_foreign_mount_is_left() {
+    fn without_needed_paths_all_non_system_mounts_are_detached() {
         let leave = mounts_to_leave(TABLE, &[]);
         assert!(leave.contains(&PathBuf::from("/var")) && leave.contains(&PathBuf::from("/run")));
         assert!(
@@ -166,7 +166,7 @@ mod test {
     }
 
     #[test]
-    fn it_refuses_to_run_beside_other_threads() {
+    fn protecting_the_process_fails_if_other_threads_run() {
         let (done, wait) = std::sync::mpsc::channel::<()>();
         let other = std::thread::spawn(move || wait.recv().is_err());
         assert!(matches!(

@@ -1,8 +1,8 @@
-//! Blocking control work, each piece on a short-lived thread of its own.
+//! Runs each blocking ublk control job on its own short-lived helper thread.
 //!
-//! `START_DEV` waits for the reactor and `STOP_DEV` for the volume, so neither may run on the
-//! reactor's thread; and a stop that hangs must not hold up another device, so there is no shared
-//! queue of work. An idle device has no thread here.
+//! `START_DEV` waits for the reactor and `STOP_DEV` waits for the volume, so neither may run on the
+//! reactor's thread. There is no shared work queue, because a hung stop must not block other
+//! devices. An idle device has no helper thread.
 
 use crate::control::{Control, DeviceInfo, DeviceSpec, DeviceState, open_char_device};
 use crate::error::ControlError;
@@ -22,7 +22,7 @@ pub(crate) enum Job {
     Grow { device: u32, size_blocks: u64 },
 }
 
-/// A device that is ready to be fetched from.
+/// A device whose tags are ready to be fetched.
 #[derive(Debug)]
 pub(crate) struct Prepared {
     pub(crate) info: DeviceInfo,
@@ -43,12 +43,12 @@ pub(crate) enum Answer {
 }
 
 impl Job {
-    /// Starts the work; its answer comes through `answers`, announced by `bell`.
+    /// Starts the job on a new thread, which sends the result to `answers` and rings `bell`.
     pub(crate) fn spawn(self, answers: Sender<Answer>, bell: Doorbell) {
         let refusal = (self.kind(), answers.clone(), bell.clone());
         let work = move || {
             let answer = self.run();
-            // Nobody listens any more if the device was dropped.
+            // The send fails if the device was dropped, and then the result is not needed.
             drop(answers.send(answer));
             bell.ring();
         };
@@ -63,7 +63,7 @@ impl Job {
         }
     }
 
-    /// How this work says that it failed.
+    /// Returns the function that wraps an error in this job's kind of `Answer`.
     fn kind(&self) -> fn(ControlError) -> Answer {
         match self {
             Self::Create(_) | Self::Recover { .. } => |e| Answer::Prepared(Err(e)),
@@ -132,7 +132,8 @@ fn recover(device: u32, mark: u64) -> Result<Prepared, ControlError> {
     })
 }
 
-/// Removes a device unless it waits for another daemon: then somebody quiesced it on purpose.
+/// Deletes a device if it is dead. A device that waits for another daemon is kept, because another
+/// process quiesced it deliberately.
 fn remove(device: u32) -> Result<(), ControlError> {
     let mut control = Control::open()?;
     let gone = |error: &ControlError| {

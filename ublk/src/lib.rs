@@ -1,8 +1,10 @@
-//! The volume as a real `/dev/ublkbN`.
+//! A ublk server, which exposes a volume as the Linux block device `/dev/ublkbN`.
 //!
-//! [`Device`] joins three parts: [`control`] (blocking commands, on helper threads), [`life`] and
-//! [`tag`] (what to do, without IO), and the reactor (per-IO commands and copies, on its one ring).
-//! libublk is not used at run time: ADR 0003 says why; its bindings hold [`uapi`] in place in a test.
+//! [`Device`] combines three parts: [`control`] runs blocking commands on helper threads, [`life`] and [`tag`] are
+//! state machines without IO, and the reactor runs the per-IO commands and payload copies on its ring. To follow the
+//! ublk request path, read `tag.rs` for the decisions and `device/serving.rs` for the IO.
+//!
+//! libublk is not used at run time (see ADR 0003). A test checks [`uapi`] against its bindings.
 
 pub mod control;
 pub mod device;

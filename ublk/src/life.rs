@@ -1,4 +1,5 @@
-//! The life of a device, from the first control command to the last.
+//! The lifecycle state machine of a ublk device, from creation or recovery to removal. It performs
+//! no IO.
 //!
 //! ```text
 //! Preparing ──► Starting ──► Live ──► Stopping ──► Closing ──► Removing ──► Gone
@@ -9,26 +10,26 @@
 //! any with fetches ─(they cannot be taken back)─► Stranded: the process has to exit
 //! ```
 //!
-//! One rule above all: a device that was *recovered* is never removed because of a failure here. It
-//! may hold requests of a file system; it waits for the next daemon.
+//! The main invariant is that a failure here never removes a *recovered* device. Such a device may
+//! hold a file system's requests, so it is left for the next daemon.
 
-/// Where a device is in its life.
+/// The phase of a device's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The helper adds the device, or begins its recovery.
+    /// The helper thread is adding the device or starting its recovery.
     Preparing,
-    /// Tags are being fetched; the helper waits in the start, or in the end of the recovery.
+    /// Tags are being fetched, while the helper thread waits in `START_DEV` or `END_USER_RECOVERY`.
     Starting,
     Live,
-    /// The helper waits in the stop.
+    /// The helper thread is waiting in the stop command.
     Stopping,
     /// `/dev/ublkcN` is being closed.
     Closing,
-    /// The helper removes the device.
+    /// The helper thread is deleting the device.
     Removing,
-    /// Nothing of ours is left.
+    /// This process holds no resources of the device any more.
     Gone,
-    /// Failed with fetches in the driver, which only the end of the process takes back.
+    /// The device failed while the driver holds fetches, which only a process exit can cancel.
     Stranded,
 }
 
@@ -42,43 +43,44 @@ pub enum Origin {
 pub enum LifeEvent {
     /// The device exists and `/dev/ublkcN` is open.
     Prepared,
-    /// It does not.
+    /// The device could not be created, recovered or opened.
     PrepareFailed,
     /// `/dev/ublkcN` is adopted and mapped.
     Opened,
     OpenFailed,
     Started,
     StartFailed,
-    /// The owner wants it gone.
+    /// The owner asked to stop and remove the device.
     StopAsked {
         force: bool,
     },
     StopDone,
-    /// The disk is still there: it is in use, or the driver refused.
+    /// The disk still exists, because it is in use or the driver refused the command.
     StopFailed,
-    /// The driver has given all tags back.
+    /// The driver has aborted the fetches of all tags.
     AllWithdrawn,
-    /// A tag is lost for good.
+    /// A tag has failed permanently.
     Broke,
     Closed,
-    /// The device is removed, or has become somebody else's.
+    /// The device was deleted, or was left for another daemon.
     Removed,
-    /// The device is still there.
+    /// The device could not be deleted.
     RemoveFailed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LifeEffect {
-    /// Adopt and map `/dev/ublkcN`: `Opened` or `OpenFailed` follows at once.
+    /// Adopt and map `/dev/ublkcN`. The shell must answer immediately with `Opened` or
+    /// `OpenFailed`.
     Open,
     Fetch,
-    /// Have the helper start the disk, or end its recovery.
+    /// Start the disk, or finish its recovery, on a helper thread.
     RunStart,
     RunStop {
         force: bool,
     },
     Close,
-    /// Have the helper remove the device, if it is dead.
+    /// Delete the device on a helper thread, if it is dead.
     RunRemove,
     Report(Report),
 }
@@ -86,10 +88,10 @@ pub enum LifeEffect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Report {
     Live,
-    /// The stop was refused; it serves on.
+    /// The stop was refused, and the device keeps serving requests.
     StopRefused,
     Stopped,
-    /// It failed; nothing of ours is left in the driver, unless the phase is `Stranded`.
+    /// The device failed. This process holds nothing in the driver unless the phase is `Stranded`.
     Failed,
 }
 
@@ -97,7 +99,7 @@ pub enum Report {
 pub struct Life {
     phase: Phase,
     origin: Origin,
-    /// A stop that was asked for too early.
+    /// The `force` flag of a stop that was requested before the device became live.
     stop_asked: Option<bool>,
     is_withdrawn: bool,
     has_stopped: bool,
@@ -124,7 +126,8 @@ impl Life {
         self.origin
     }
 
-    /// One event. What cannot happen in a phase panics; what comes late is ignored.
+    /// Handles one event. Ignores late events, and panics on an event that is impossible in the
+    /// current phase.
     pub fn step(&mut self, event: LifeEvent, out: &mut Vec<LifeEffect>) {
         use LifeEvent as E;
         match (self.phase, event) {
@@ -190,7 +193,7 @@ impl Life {
 
     fn on_started(&mut self, out: &mut Vec<LifeEffect>) {
         if self.is_withdrawn {
-            // Somebody stopped it the moment it started.
+            // Another process stopped the device just as it started.
             return self.close(out);
         }
         self.phase = Phase::Live;
@@ -215,7 +218,7 @@ impl Life {
         if self.has_failed {
             self.strand(out);
         } else if self.is_withdrawn {
-            // Whoever else stopped it has done so.
+            // Another process has already stopped the device.
             self.close(out);
         } else {
             self.phase = Phase::Live;
@@ -251,7 +254,7 @@ mod test {
     use LifeEffect as F;
     use LifeEvent as E;
 
-    /// Plays events and returns what was to be done, in order.
+    /// Applies the events and returns their effects, in order.
     fn play(life: &mut Life, events: &[LifeEvent]) -> Vec<LifeEffect> {
         let mut out = Vec::new();
         for event in events {
@@ -288,7 +291,7 @@ mod test {
     }
 
     #[test]
-    fn a_device_in_use_serves_on() {
+    fn a_device_in_use_keeps_serving_after_a_refused_stop() {
         let mut life = live(Origin::Created);
         let events = [E::StopAsked { force: false }, E::StopFailed];
         let done = play(&mut life, &events);
@@ -300,7 +303,7 @@ mod test {
     }
 
     #[test]
-    fn a_stop_that_comes_early_waits_for_the_start() {
+    fn an_early_stop_is_deferred_until_the_device_has_started() {
         let mut life = Life::new(Origin::Created);
         let early = [E::StopAsked { force: false }, E::Prepared, E::Opened];
         assert_eq!(play(&mut life, &early), [F::Open, F::Fetch, F::RunStart]);
@@ -342,14 +345,14 @@ mod test {
     }
 
     #[test]
-    fn a_device_stopped_by_somebody_else_is_closed_and_cleared_away() {
+    fn a_device_stopped_by_another_process_is_closed_and_removed() {
         let mut life = live(Origin::Created);
         let done = play(&mut life, &[E::AllWithdrawn, E::Closed, E::Removed]);
         assert_eq!(done, [F::Close, F::RunRemove, F::Report(Report::Stopped)]);
     }
 
     #[test]
-    fn a_stranded_device_does_nothing_more() {
+    fn a_stranded_device_ignores_further_events() {
         let mut life = live(Origin::Created);
         assert_eq!(play(&mut life, &[E::Broke]), [F::Report(Report::Failed)]);
         let late = [E::StopAsked { force: true }, E::AllWithdrawn, E::Broke];
@@ -358,7 +361,7 @@ mod test {
     }
 
     #[test]
-    fn asking_twice_stops_once() {
+    fn a_second_stop_request_is_ignored() {
         let mut life = live(Origin::Created);
         let twice = [E::StopAsked { force: false }, E::StopAsked { force: true }];
         assert_eq!(play(&mut life, &twice), [F::RunStop { force: false }]);

@@ -1,19 +1,22 @@
-//! How a volume's refusals reach the kernel.
+//! Maps a volume's errors to the result codes that the kernel's ublk driver expects.
 
 use reactor::Errno;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// No replica could do it, or data is damaged: the application sees an IO error.
+    /// No replica could serve the request, or the data is corrupt. The application sees an IO
+    /// error.
     Io,
-    /// The stores are full: thin volumes report it as such, and file systems know what it means.
+    /// The stores are full. This is reported as `ENOSPC`, as is usual for thin-provisioned volumes,
+    /// and file systems recognize it.
     NoSpace,
-    /// The volume cannot do this kind of request; the kernel falls back where it knows a way.
+    /// The volume does not support this kind of request. The kernel uses a fallback if it has one.
     NotSupported,
 }
 
 impl Fault {
-    /// The error number the driver is told (`errno_to_blk_status` turns it into a block status).
+    /// Returns the error number for the driver, whose `errno_to_blk_status` converts it to a block
+    /// status.
     pub const fn errno(self) -> Errno {
         match self {
             Self::Io => Errno(libc::EIO),
@@ -23,8 +26,8 @@ impl Fault {
     }
 }
 
-/// The result field of a commit. Only reads and writes count bytes; the driver ignores the count
-/// of everything else.
+/// Returns the result field of a commit: a byte count or a negative error number. The driver uses
+/// the count only for reads and writes.
 pub(crate) fn commit_result(outcome: Result<u32, Fault>) -> i32 {
     match outcome {
         Ok(len_bytes) => i32::try_from(len_bytes).expect("an IO is far below 2 GiB"),
@@ -37,7 +40,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn every_outcome_has_its_number() {
+    fn each_outcome_maps_to_its_commit_result() {
         let table = [
             (Ok(0), 0),
             (Ok(131_072), 131_072),

@@ -1,4 +1,5 @@
-//! The unsafe corner: control ring, fetches of a recovery that broke, descriptor mapping, `unshare`.
+//! All unsafe code of this crate: the control ring, the fetches that repair an interrupted recovery, the mapping of
+//! request descriptors, and `unshare`.
 
 use crate::uapi::{CtrlCmd, IO_FETCH_REQ, IoCmd, IoDesc, QUEUE_DEPTH_MAX};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
@@ -11,7 +12,7 @@ use std::ptr::NonNull;
 use std::time::Duration;
 use zerocopy::IntoBytes;
 
-/// A ring of 128-byte entries on `/dev/ublk-control`, one command at a time, blocking.
+/// An io_uring with 128-byte entries for `/dev/ublk-control`. It runs one blocking command at a time.
 pub(crate) struct ControlRing {
     /// Dropped before the descriptor it refers to.
     ring: IoUring<squeue::Entry128, cqueue::Entry>,
@@ -29,14 +30,15 @@ impl fmt::Debug for ControlRing {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallFault {
-    /// The driver, or the ring, said no.
+    /// The driver or the ring returned an error.
     Refused(Errno),
-    /// The driver has not answered in time. The command may still take effect.
+    /// The command timed out. It may still take effect.
     NoAnswer,
 }
 
-/// A ring without an index array where the kernel (6.6) knows that. The first ring that has one, and the end of the
-/// last one, make newer kernels patch the code of `io_uring_enter` under every other ring of the machine.
+/// Creates a ring, without an SQ index array if the kernel supports that (Linux 6.6). When the first ring with such an
+/// array is created or the last one is closed, newer kernels patch the code of `io_uring_enter` while all other rings
+/// on the machine are using it.
 fn small_ring<S: squeue::EntryMarker>(entries: u32) -> io::Result<IoUring<S, cqueue::Entry>> {
     match IoUring::builder().setup_no_sqarray().build(entries) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
@@ -55,8 +57,8 @@ impl ControlRing {
         })
     }
 
-    /// Runs one command whose buffer is `payload`; returns its result, and the buffer as the
-    /// driver left it. Without `patience` it waits for as long as the driver takes.
+    /// Runs one command with `payload` as its buffer. Returns the result and the buffer as the driver left it.
+    /// `patience` is the timeout; `None` waits indefinitely.
     pub(crate) fn call(
         &mut self,
         number: u32,
@@ -64,8 +66,7 @@ impl ControlRing {
         payload: Vec<u8>,
         patience: Option<Duration>,
     ) -> Result<(i32, Vec<u8>), CallFault> {
-        // The driver may use the buffer until the completion was seen. If that never happens, it
-        // is never freed.
+        // The driver may use the buffer until the command completes. If no completion is seen, the buffer is leaked.
         let mut payload = ManuallyDrop::new(payload);
         if !payload.is_empty() {
             command.buffer_len_bytes = u16::try_from(payload.len()).expect("buffers are small");
@@ -89,10 +90,9 @@ impl ControlRing {
             .cmd(inline)
             .build()
             .user_data(self.sequence);
-        // SAFETY: `push` asks that everything the entry refers to stays valid until its completion.
-        // The descriptor is a field of `self` and is dropped after the ring; the command itself is
-        // copied into the entry; the buffer behind its `addr` is not freed by `call` before the
-        // completion with this sequence number was seen, and not at all otherwise.
+        // SAFETY: `push` requires that everything the entry refers to stays valid until its completion. The descriptor
+        // is a field of `self` and is dropped after the ring. The command is copied into the entry. `call` frees the
+        // buffer at its `addr` only after it has seen the completion with this sequence number.
         let pushed = unsafe { self.ring.submission().push(&entry) };
         assert!(pushed.is_ok(), "control ring: one command at a time fits");
     }
@@ -106,7 +106,7 @@ impl ControlRing {
         };
         loop {
             let entered = self.ring.submitter().submit_with_args(1, &args);
-            // Completions of commands that were given up earlier are passed over.
+            // Skip the completions of earlier commands that timed out.
             if let Some(entry) = self
                 .ring
                 .completion()
@@ -146,8 +146,8 @@ impl Descriptors {
             |slots: u16| (usize::from(slots) * size_of::<IoDesc>()).next_multiple_of(page_bytes);
         let len_bytes = slots_bytes(depth);
         let offset_bytes = usize::from(queue) * slots_bytes(QUEUE_DEPTH_MAX);
-        // SAFETY: a new shared mapping at an address of the kernel's choice; no memory of ours is
-        // concerned, and the driver checks offset, length and protection against the queue.
+        // SAFETY: this creates a shared mapping at an address that the kernel chooses, so it affects no existing
+        // memory. The driver checks the offset, length and protection against the queue.
         let at = unsafe {
             rustix::mm::mmap(
                 std::ptr::null_mut(),
@@ -166,8 +166,7 @@ impl Descriptors {
         })
     }
 
-    /// What the tag's request is. Meaningful from the completion of the tag's fetch until its
-    /// commit.
+    /// Reads a tag's request descriptor. It is valid from the completion of the tag's fetch until its commit.
     pub(crate) fn load(&self, tag: u16) -> IoDesc {
         assert!(
             tag < self.depth,
@@ -187,15 +186,15 @@ impl Descriptors {
 
 impl Drop for Descriptors {
     fn drop(&mut self) {
-        // SAFETY: address and length are those of our one mmap, and `load` hands out copies, so
-        // nothing refers to the mapping any more.
+        // SAFETY: the address and length are those of the mmap in `map`, and `load` returns copies, so nothing refers
+        // to the mapping any more.
         let unmapped = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.len_bytes) };
         assert_eq!(unmapped, Ok(()), "ublk: munmap of our own mapping failed");
     }
 }
 
-/// Fetches every tag of a device once and lets go of them all: the ring, and with it the fetches,
-/// ends here, and so does the descriptor. What the driver says to each fetch does not matter.
+/// Fetches every tag of a device once, then closes the ring and the descriptor, which ends the fetches. Their results
+/// are ignored.
 pub(crate) fn fetch_and_let_go(device: OwnedFd, queue_count: u16, depth: u16) -> io::Result<()> {
     let mut ring: IoUring = small_ring(64)?;
     for (q_id, tag) in (0..queue_count).flat_map(|q| (0..depth).map(move |t| (q, t))) {
@@ -222,7 +221,7 @@ pub(crate) fn fetch_and_let_go(device: OwnedFd, queue_count: u16, depth: u16) ->
     Ok(())
 }
 
-/// Gives this thread, and all it will start, a mount namespace of its own.
+/// Moves this thread, and the threads that it starts later, into a new mount namespace.
 pub(crate) fn unshare_mounts() -> io::Result<()> {
     // SAFETY: only descriptor tables (`UnshareFlags::FILES`) make the call unsafe; they stay
     // shared.

@@ -1,4 +1,5 @@
-//! What happens to each tag of a device: the machine `UblkDrv`.
+//! The state machine of the ublk request path. It tracks each tag (request slot) of a device from fetch to commit, and
+//! is modelled in TLA+ as `UblkDrv`.
 //!
 //! ```text
 //!            Mapped            Offered (flush, discard, zeroes) ──────────────┐
@@ -11,20 +12,26 @@
 //!                           Withdrawn      │ Offered: as from Fetching
 //! ```
 //!
-//! Promises: the driver gets exactly one fetch per tag, and after it exactly one commit per request;
-//! no command is issued for a withdrawn tag; a request is handed out exactly once and its answer is
-//! committed even while the device is being stopped (the driver waits for it); requests that wait
-//! for a buffer get one in the order of their arrival. The caller owes: one event per command it
-//! was told to issue, one answer per request it was handed.
+//! The state machine guarantees that:
 //!
-//! No bytes here, and no time: a request may take for ever, because deadlines are the volume's.
+//! * the driver gets exactly one fetch per tag, and then exactly one commit per request;
+//! * no command is issued for a withdrawn tag;
+//! * each request is passed to the owner exactly once, and its result is committed even while the device is stopping,
+//!   because the driver waits for it;
+//! * requests that wait for a buffer get one in arrival order.
+//!
+//! The caller must report one event for each command that it is told to issue, and one result for each request that it
+//! is given.
+//!
+//! This module holds no payloads and has no timers. A request may take indefinitely long, because the volume is
+//! responsible for timeouts.
 
 use crate::limits::{BLOCK_SECTORS, IO_BYTES_MAX, RANGE_BYTES_MAX, SECTOR_BYTES};
 use crate::status::{Fault, commit_result};
 use crate::uapi::{self, IoDesc};
 use std::collections::VecDeque;
 
-/// Position of a tag among all tags of a device: queue × depth + tag.
+/// The index of a tag among all tags of a device: queue × depth + tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TagIndex(pub u32);
 
@@ -39,9 +46,9 @@ pub enum Request {
         len_bytes: u32,
         fua: bool,
     },
-    /// Make all writes durable that were answered before this was handed out.
+    /// Make durable all writes that completed before this request was passed to the owner.
     Flush,
-    /// The range holds nothing of interest.
+    /// The data in the range is no longer needed.
     Discard {
         offset_bytes: u64,
         len_bytes: u32,
@@ -56,7 +63,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Bytes of payload that travel with it.
+    /// Returns the length of the request's payload, in bytes.
     pub fn payload_bytes(self) -> u32 {
         match self {
             Self::Read { len_bytes, .. } | Self::Write { len_bytes, .. } => len_bytes,
@@ -67,37 +74,37 @@ impl Request {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TagState {
-    /// Never given to the driver.
+    /// No fetch has been issued for the tag yet.
     Unfetched,
-    /// The driver has it, for the first time: idle.
+    /// Idle: the first fetch is pending in the driver.
     Fetching,
     Wanting(Request),
-    /// The payload of a write is on its way into its buffer.
+    /// The payload of a write is being copied from the kernel into its buffer.
     CopyingIn(Request),
-    /// Handed out, not answered.
+    /// The owner has the request and has not completed it.
     Serving(Request),
-    /// The payload of a read is on its way to the kernel.
+    /// The payload of a read is being copied to the kernel.
     CopyingOut(Request),
-    /// The driver has it, with an answer to the request before: idle.
+    /// Idle: a commit of the previous request, which also fetches the next one, is pending in the driver.
     Committing,
-    /// The driver gave it back for good, or broke it.
+    /// The driver aborted the tag or refused its command. The tag is never used again.
     Withdrawn,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TagEvent {
-    /// The descriptor array is mapped: time to fetch.
+    /// The descriptor array is mapped, so the tags can be fetched.
     Mapped,
     /// A fetch or commit completed with a request.
     Offered {
         tag: TagIndex,
         desc: IoDesc,
     },
-    /// A fetch or commit completed with "going away".
+    /// A fetch or commit was aborted because the device is stopping.
     Withdrawn {
         tag: TagIndex,
     },
-    /// A fetch or commit was refused in a way it never should be.
+    /// A fetch or commit failed with an unexpected error.
     Refused {
         tag: TagIndex,
         /// Positive error number.
@@ -109,7 +116,7 @@ pub enum TagEvent {
     BufferDenied {
         tag: TagIndex,
     },
-    /// A write's payload arrived, or did not.
+    /// The copy of a write's payload has ended. `complete` says whether it succeeded.
     CopiedIn {
         tag: TagIndex,
         complete: bool,
@@ -118,14 +125,14 @@ pub enum TagEvent {
         tag: TagIndex,
         result: Result<(), Fault>,
     },
-    /// A read's payload reached the kernel, or did not.
+    /// The copy of a read's payload has ended. `complete` says whether it succeeded.
     CopiedOut {
         tag: TagIndex,
         complete: bool,
     },
-    /// Buffers may have become free.
+    /// An event loop iteration has ended, so buffers may have become free.
     TurnEnded,
-    /// The device grows: its new blocks may be asked for from now on.
+    /// The device is growing. Requests for its new blocks are valid from now on.
     Grown {
         size_blocks: u64,
     },
@@ -136,7 +143,7 @@ pub enum TagEffect {
     Fetch {
         tag: TagIndex,
     },
-    /// Try to get a buffer: `BufferTaken` or `BufferDenied` follows at once.
+    /// Try to allocate a buffer. The shell must answer immediately with `BufferTaken` or `BufferDenied`.
     TakeBuffer {
         tag: TagIndex,
         len_bytes: u32,
@@ -145,7 +152,7 @@ pub enum TagEffect {
     CopyIn {
         tag: TagIndex,
     },
-    /// Hand the request out, with its buffer if it has one.
+    /// Pass the request to the owner, with its buffer if it has one.
     Hand {
         tag: TagIndex,
         request: Request,
@@ -157,12 +164,12 @@ pub enum TagEffect {
     /// Drop the tag's buffer, if any, and issue a commit.
     Commit {
         tag: TagIndex,
-        /// Bytes, or a negative error number.
+        /// A byte count, or a negative error number.
         result: i32,
     },
-    /// The driver holds no tag any more and never will.
+    /// All tags are withdrawn, so no further request can arrive.
     AllWithdrawn,
-    /// A tag is lost for good: its requests would hang.
+    /// A tag has failed permanently, and its requests would hang.
     Broke {
         tag: TagIndex,
         /// Positive error number.
@@ -170,7 +177,7 @@ pub enum TagEffect {
     },
 }
 
-/// Most effects of one event other than [`TagEvent::Mapped`], which has one per tag.
+/// The maximum number of effects of one event, except for [`TagEvent::Mapped`], which has one per tag.
 pub const EFFECTS_PER_EVENT_MAX: usize = 2;
 
 #[derive(Debug)]
@@ -178,14 +185,14 @@ pub struct Tags {
     states: Box<[TagState]>,
     /// Tags in `Wanting`, oldest first.
     wanting: VecDeque<TagIndex>,
-    /// Whether the oldest has been denied a buffer since the last `TurnEnded`.
+    /// Whether the oldest waiting tag has been denied a buffer since the last `TurnEnded`.
     starved: bool,
     withdrawn_count: u32,
     size_blocks: u64,
 }
 
 impl Tags {
-    /// All tags of a device, none fetched.
+    /// Creates the state of a device's tags, all unfetched.
     pub fn new(count: u32, size_blocks: u64) -> Self {
         assert!(count > 0, "a device without tags");
         Self {
@@ -205,7 +212,7 @@ impl Tags {
         self.wanting.len()
     }
 
-    /// Whether some request was handed out and not answered.
+    /// Returns whether the owner has any request that it has not completed.
     pub fn is_serving(&self) -> bool {
         self.states
             .iter()
@@ -216,7 +223,7 @@ impl Tags {
         self.size_blocks
     }
 
-    /// One event. Total for what a truthful caller can tell; panics on what it cannot.
+    /// Handles one event. Panics if the event is impossible in the tag's state, which is a bug in the caller.
     pub fn step(&mut self, event: TagEvent, out: &mut Vec<TagEffect>) {
         let before = out.len();
         match event {
@@ -237,7 +244,7 @@ impl Tags {
                 self.ask_for_oldest(out);
             }
             TagEvent::Grown { size_blocks } => {
-                // Never down: a growth that the kernel refused may be followed by a smaller one.
+                // Never shrink. A resize that the kernel refused may be followed by a smaller one.
                 self.size_blocks = self.size_blocks.max(size_blocks);
             }
         }
@@ -403,8 +410,8 @@ impl Tags {
     }
 }
 
-/// What a descriptor asks for. The driver keeps to the device's limits; what does not is an error
-/// of the request, never a wrong access. The owner of the device checks alignment to its logical sectors.
+/// Decodes a request descriptor. The driver should respect the device's limits; a request that exceeds them fails and
+/// accesses no data. The owner of the device checks alignment to its logical sectors.
 fn parse(desc: IoDesc, size_blocks: u64) -> Result<Request, Fault> {
     let op = desc.op_flags & uapi::OP_MASK;
     if op == uapi::OP_FLUSH {

@@ -1,16 +1,16 @@
-//! The kernel's ublk interface (`include/uapi/linux/ublk_cmd.h`), as far as we speak it.
+//! The parts of the kernel's ublk interface (`include/uapi/linux/ublk_cmd.h`) that this crate uses.
 //!
-//! Structures are in the host's byte order: they are shared with the kernel of this machine and go
-//! nowhere else. `test` holds every size, offset and number against `libublk-rs-sys`.
+//! The structures are in host byte order, because they are shared only with the local kernel. The
+//! `test` module checks every size, offset and constant against `libublk-rs-sys`.
 
 use std::mem::{offset_of, size_of};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// What a control command carries in its submission entry.
+/// The payload of a control command's submission queue entry.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C)]
 pub struct CtrlCmd {
-    /// Device, or `u32::MAX` for "the next free one" in [`CMD_ADD_DEV`].
+    /// The device number, or `u32::MAX` for the next free one in [`CMD_ADD_DEV`].
     pub dev_id: u32,
     /// Queue, or [`NO_QUEUE`].
     pub queue_id: u16,
@@ -33,12 +33,12 @@ pub const NO_QUEUE: u16 = u16::MAX;
 /// `CtrlCmd::dev_id` that lets the kernel choose.
 pub const ANY_DEVICE: u32 = u32::MAX;
 
-/// A device as the kernel knows it: input and output of [`CMD_ADD_DEV`], output of
+/// The kernel's description of a device: input and output of [`CMD_ADD_DEV`], and output of
 /// [`CMD_GET_DEV_INFO`].
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C)]
 pub struct DevInfo {
-    /// Queues; the kernel lowers it to the number of CPUs.
+    /// The number of queues. The kernel caps it at the number of CPUs.
     pub nr_hw_queues: u16,
     pub queue_depth: u16,
     /// One of `STATE_*`.
@@ -50,13 +50,13 @@ pub struct DevInfo {
     /// The daemon's process id, -1 without one.
     pub ublksrv_pid: i32,
     pub pad1: u32,
-    /// `F_*`; the kernel clears what it does not know.
+    /// `F_*` flags. The kernel clears those that it does not support.
     pub flags: u64,
-    /// Ours to use; the kernel keeps it untouched.
+    /// For the server's own use. The kernel stores it unchanged.
     pub ublksrv_flags: u64,
-    /// Owner, stored by the kernel.
+    /// The owner's user ID, set by the kernel.
     pub owner_uid: u32,
-    /// Owner, stored by the kernel.
+    /// The owner's group ID, set by the kernel.
     pub owner_gid: u32,
     pub reserved1: u64,
     pub reserved2: u64,
@@ -64,7 +64,7 @@ pub struct DevInfo {
 
 const _: () = assert!(size_of::<DevInfo>() == 64 && offset_of!(DevInfo, flags) == 24);
 
-/// What a tag's request is; one per tag in the mapped descriptor array.
+/// A request descriptor. The mapped descriptor array has one per tag.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable,
 )]
@@ -82,7 +82,7 @@ pub struct IoDesc {
 
 const _: () = assert!(size_of::<IoDesc>() == 24 && offset_of!(IoDesc, start_sector) == 8);
 
-/// What a per-IO command carries in its submission entry.
+/// The payload of a per-IO command's submission queue entry.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C)]
 pub struct IoCmd {
@@ -133,12 +133,12 @@ pub struct ParamDiscard {
     pub reserved0: u16,
 }
 
-/// Parameters of a device: the first part of `struct ublk_params`, whose `len` tells the kernel
-/// where ours ends.
+/// The parameters of a device. This is a prefix of `struct ublk_params`, whose `len` tells the
+/// kernel how long the prefix is.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C)]
 pub struct Params {
-    /// Bytes of this structure.
+    /// The size of this structure, in bytes.
     pub len_bytes: u32,
     /// `PARAM_TYPE_*` of the parts that are set.
     pub types: u32,
@@ -177,33 +177,34 @@ const fn per_io(number: u32) -> u32 {
     ioc(IOC_READ | IOC_WRITE, number, size_of::<IoCmd>())
 }
 
-/// Read what the kernel knows of a device.
+/// Read a device's `DevInfo`.
 pub const CMD_GET_DEV_INFO: u32 = control(IOC_READ, 0x02);
 /// Create `/dev/ublkcN`.
 pub const CMD_ADD_DEV: u32 = control(IOC_READ | IOC_WRITE, 0x04);
-/// Remove a device; answers when the last descriptor and mapping of `/dev/ublkcN` are gone.
+/// Delete a device. Completes when the last descriptor and mapping of `/dev/ublkcN` are closed.
 pub const CMD_DEL_DEV: u32 = control(IOC_READ | IOC_WRITE, 0x05);
-/// Create `/dev/ublkbN`; answers when every tag was fetched and partitions were read.
+/// Create `/dev/ublkbN`. Completes when every tag has been fetched and the partition table has been
+/// read.
 pub const CMD_START_DEV: u32 = control(IOC_READ | IOC_WRITE, 0x06);
-/// Remove `/dev/ublkbN`, whoever uses it, and abort all fetches.
+/// Remove `/dev/ublkbN` even if it is in use, and abort all fetches.
 pub const CMD_STOP_DEV: u32 = control(IOC_READ | IOC_WRITE, 0x07);
 /// Set parameters, before the start.
 pub const CMD_SET_PARAMS: u32 = control(IOC_READ | IOC_WRITE, 0x08);
 pub const CMD_GET_PARAMS: u32 = control(IOC_READ, 0x09);
 /// Begin to replace a dead daemon.
 pub const CMD_START_USER_RECOVERY: u32 = control(IOC_READ | IOC_WRITE, 0x10);
-/// Finish replacing a dead daemon; answers when every tag was fetched.
+/// Finish replacing a dead daemon. Completes when every tag has been fetched.
 pub const CMD_END_USER_RECOVERY: u32 = control(IOC_READ | IOC_WRITE, 0x11);
 /// Read the driver's feature flags (Linux 6.5).
 pub const CMD_GET_FEATURES: u32 = control(IOC_READ, 0x13);
 /// Grow a live device (Linux 6.16).
 pub const CMD_UPDATE_SIZE: u32 = control(IOC_READ | IOC_WRITE, 0x15);
-/// Stop, but only if nobody has the device open (Linux 7.0).
+/// Stop the device only if no process has it open (Linux 7.0).
 pub const CMD_TRY_STOP_DEV: u32 = control(IOC_READ | IOC_WRITE, 0x17);
 
 /// Hand a tag to the kernel for the first time.
 pub const IO_FETCH_REQ: u32 = per_io(0x20);
-/// Answer a tag's request and hand the tag back.
+/// Complete a tag's request and fetch its next one.
 pub const IO_COMMIT_AND_FETCH_REQ: u32 = per_io(0x21);
 
 /// Result of a per-IO command: a request is in the descriptor array.
@@ -211,13 +212,13 @@ pub const IO_RES_OK: i32 = 0;
 /// Result of a per-IO command: the device is going away, do not fetch again (`-ENODEV`).
 pub const IO_RES_ABORT: i32 = -libc::ENODEV;
 
-/// Most tags of a queue the interface can express.
+/// The largest queue depth that the interface allows.
 pub const QUEUE_DEPTH_MAX: u16 = 4096;
 pub const QUEUES_MAX: u16 = 4096;
 
 /// `/dev/ublkcN` stays for the next daemon if this one dies.
 pub const F_USER_RECOVERY: u64 = 1 << 3;
-/// Requests handed to a dead daemon are handed to the next one.
+/// Requests that a dead daemon had not completed are reissued to the next one.
 pub const F_USER_RECOVERY_REISSUE: u64 = 1 << 4;
 /// Commands are encoded as ioctl numbers.
 pub const F_CMD_IOCTL_ENCODE: u64 = 1 << 6;
@@ -262,14 +263,15 @@ pub const PARAM_TYPE_BASIC: u32 = 1 << 0;
 /// [`Params::discard`] is set.
 pub const PARAM_TYPE_DISCARD: u32 = 1 << 1;
 
-/// Where payloads begin in the position space of `/dev/ublkcN`.
+/// The offset in `/dev/ublkcN` at which payloads begin.
 pub const USER_COPY_BASE: u64 = 0x8000_0000;
-/// Bits of the offset within one request's payload.
+/// The bit position of the tag in a payload offset. The lower bits are the offset within the
+/// payload.
 pub const USER_COPY_TAG_SHIFT: u32 = 25;
-/// Bits below the queue number.
+/// The bit position of the queue number in a payload offset.
 pub const USER_COPY_QUEUE_SHIFT: u32 = 41;
 
-/// Position of the first payload byte of a tag's request in `/dev/ublkcN`.
+/// Returns the offset of a tag's payload in `/dev/ublkcN`.
 pub const fn user_copy_position(queue: u16, tag: u16) -> u64 {
     USER_COPY_BASE
         + ((queue as u64) << USER_COPY_QUEUE_SHIFT)

@@ -1,4 +1,5 @@
-//! A driver, a volume of one block and a host, all played; a server made of the real machines.
+//! A simulated kernel driver, single-block volume and host, around a ublk server that uses the real
+//! state machines.
 
 use std::fmt::Write as _;
 use ublk::TagIndex;
@@ -141,7 +142,7 @@ impl World {
         self.trace.push(line + "]");
     }
 
-    /// Plays one random thing after the other that can happen.
+    /// Runs randomly chosen actions and returns the trace.
     pub(crate) fn run(mut self) -> Vec<String> {
         while self.step < STEPS {
             self.step += 1;
@@ -247,7 +248,8 @@ impl World {
         }
     }
 
-    /// Steps the tags, logs where the tag is now, and does what they say.
+    /// Passes an event to the tag state machine, logs the tag's new state, and performs the
+    /// effects.
     fn tell_tags(&mut self, action: &str, tag: u32, event: TagEvent) {
         let mut out = Vec::new();
         let server = self.server.as_mut().expect("there is one");
@@ -371,7 +373,7 @@ impl World {
         }
     }
 
-    /// Start, stop, kill: the rare things.
+    /// Performs one of the infrequent lifecycle actions: start, stop or kill.
     fn life_goes_on(&mut self) {
         let (kill, fail) = (
             self.below(10) == 0,
@@ -425,7 +427,7 @@ impl World {
 
     fn server_starts(&mut self) {
         if self.dev == Dev::None && self.stops > 0 {
-            return; // nobody wants it any more
+            return; // the owner has deleted the device
         }
         self.epochs += 1;
         self.log("server", "");
@@ -475,7 +477,8 @@ impl World {
         }
     }
 
-    /// Steps the life, logs a change of its phase, and does what it says.
+    /// Passes an event to the lifecycle state machine, logs any phase change, and performs the
+    /// effects.
     fn tell_life(&mut self, event: LifeEvent) {
         let mut out = Vec::new();
         let server = self.server.as_mut().expect("it lives");

@@ -1,4 +1,4 @@
-//! Taking over the device of a dead daemon.
+//! ublk user recovery: taking over a device after its daemon has died.
 
 use super::{Command, Control, DeviceInfo, DeviceState, is_refusal, open_char_device, retry};
 use crate::error::ControlError;
@@ -8,7 +8,7 @@ use reactor::Errno;
 use std::time::Duration;
 
 impl Control {
-    /// Begins to take over the device of a dead daemon; waits until the kernel has buried it.
+    /// Starts the recovery of a device whose daemon has died. Waits until the kernel has cleaned up after that daemon.
     pub fn start_recovery(&mut self, device: u32, mark: u64) -> Result<DeviceInfo, ControlError> {
         let info = self.info(device)?;
         if info.mark != mark {
@@ -53,7 +53,7 @@ impl Control {
         })
     }
 
-    /// Finishes taking over a device. Returns when all tags were fetched.
+    /// Finishes the recovery of a device. Returns once all tags have been fetched.
     pub fn end_recovery(&mut self, device: u32) -> Result<(), ControlError> {
         let pid = u64::from(std::process::id());
         self.run(Command::EndUserRecovery, device, pid, Vec::new())
@@ -61,13 +61,14 @@ impl Control {
     }
 }
 
-/// Makes a device recoverable again whose last recovery died half-way.
+/// Makes a device recoverable again after its previous recovery was interrupted.
 ///
-/// Drivers before Linux 6.16 forget a daemon only in `START_USER_RECOVERY`, and refuse that
-/// (`EINVAL`) unless all tags have been fetched since the last one. A successor that dies between the
-/// start of its recovery and its last fetch so leaves a device that nobody can map, recover or, without
-/// IO errors, remove. The way out: fetch what is left, on a thread and a ring of their own which end at
-/// once. Then all tags have been fetched, their daemon is dead, and recovery may start.
+/// Drivers before Linux 6.16 reset their daemon state only in `START_USER_RECOVERY`, and reject that command (`EINVAL`)
+/// unless all tags have been fetched since the previous one. If a new daemon dies between starting its recovery and its
+/// last fetch, the device therefore cannot be mapped or recovered, and cannot be removed without IO errors.
+///
+/// The workaround is to fetch the remaining tags on a temporary thread and ring, which end immediately. All tags have
+/// then been fetched by a daemon that is dead, so recovery can start.
 fn repair_broken_recovery(info: &DeviceInfo) -> Result<(), ControlError> {
     tracing::warn!(
         device = info.id,
@@ -76,7 +77,7 @@ fn repair_broken_recovery(info: &DeviceInfo) -> Result<(), ControlError> {
     let char_device = open_char_device(info.id)?;
     let (queue_count, depth) = (info.queue_count, info.queue_depth);
     let fetch = move || sys::fetch_and_let_go(char_device, queue_count, depth);
-    // The driver takes the thread for the daemon, so it has to be gone before recovery starts.
+    // The driver treats this thread as the daemon, so the thread must exit before recovery starts.
     let thread = std::thread::Builder::new()
         .name("ublk-repair".to_owned())
         .spawn(fetch);

@@ -1,4 +1,5 @@
-//! The half of a device that serves requests: what [`Tags`] wants, done on the reactor.
+//! The IO of the ublk request path. It performs the effects of [`Tags`] on the reactor: fetch and
+//! commit commands, buffer allocation and payload copies.
 
 use super::{Device, RequestOp, UblkEvent};
 use crate::error::DeviceError;
@@ -9,7 +10,8 @@ use crate::uapi::{self, IoCmd};
 use reactor::{Buf, BufMut, Done, Driver, Errno, Handle, Op};
 use zerocopy::IntoBytes;
 
-/// What a completion's `Token::value` is about: purpose in the high half, tag in the low.
+/// The kind of op that a completion belongs to. `Token::value` holds the purpose in its high 32
+/// bits and the tag in its low 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Command = 1,
@@ -41,7 +43,7 @@ impl Purpose {
     }
 }
 
-/// Bytes of a tag's request while they are here.
+/// The payload buffer of a tag's request, while the device holds it.
 #[derive(Debug, Default)]
 pub(super) enum Payload {
     #[default]
@@ -50,7 +52,7 @@ pub(super) enum Payload {
     Full(Buf),
 }
 
-/// What exists between open and close of `/dev/ublkcN`.
+/// The state that exists while `/dev/ublkcN` is open.
 #[derive(Debug)]
 pub(super) struct Serving {
     pub(super) handle: Handle,
@@ -261,7 +263,7 @@ impl Device {
         std::mem::take(&mut self.serving_mut().payloads[tag.0 as usize])
     }
 
-    /// Where a tag's payload is: the handle and the position.
+    /// Returns the handle and offset at which a tag's payload is read or written.
     pub(super) fn place(&self, tag: TagIndex) -> (Handle, u64) {
         let (queue, slot) = self.split(tag);
         let handle = self
@@ -272,7 +274,7 @@ impl Device {
         (handle, uapi::user_copy_position(queue, slot))
     }
 
-    /// Queue, and tag within it.
+    /// Splits a tag index into its queue and its tag within that queue.
     pub(super) fn split(&self, tag: TagIndex) -> (u16, u16) {
         let depth = u32::from(self.info.expect("a tag without a device").queue_depth);
         let narrow = |n| u16::try_from(n).expect("a tag of this device");

@@ -13,7 +13,7 @@ use zerocopy::IntoBytes;
 const DEPTH: u16 = 4;
 const FILE: Handle = Handle { index: 7, turn: 1 };
 
-/// A driver that remembers what it was asked and answers when the test says so.
+/// A mock reactor driver that records submitted ops. The test completes them.
 struct Bench {
     arena: Arena,
     asked: Vec<(Token, Op)>,
@@ -77,8 +77,8 @@ impl Driver for Bench {
     }
 }
 
-/// A device on the bench; a plain file with descriptors stands for `/dev/ublkcN`. Control work is
-/// answered by the test, never by the host's driver.
+/// A device on the mock driver. A regular file of request descriptors stands in for `/dev/ublkcN`.
+/// The test supplies the results of control jobs, so the host's ublk driver is never used.
 struct Rig {
     io: Bench,
     device: Device,
@@ -118,7 +118,7 @@ impl Rig {
         )
     }
 
-    /// A live device whose tags have these descriptors.
+    /// Returns a live device whose tags have the given descriptors.
     fn live(large_slots: u32, descs: &[IoDesc]) -> Self {
         let (mut rig, prepared) = Self::prepared(large_slots, descs, Origin::Created);
         rig.answer(prepared);
@@ -134,7 +134,7 @@ impl Rig {
         self.device.on_answer(&mut self.io, answer, &mut self.out);
     }
 
-    /// Completes the oldest op that is about this tag, and returns it as it was submitted.
+    /// Completes the oldest op of this tag with the result of `finish`.
     fn end(&mut self, tag: u32, finish: impl FnOnce(&mut Op) -> Result<Done, Errno>) {
         let about = |(token, _): &(Token, Op)| Purpose::split(token.value).1 == TagIndex(tag);
         let at = self
@@ -158,7 +158,7 @@ impl Rig {
         self.end(tag, |_| Ok(Done::Value(0)));
     }
 
-    /// The command that is in flight for a tag, with its result field.
+    /// Returns the command that is in flight for a tag, and its result field.
     fn command_of(&self, wanted: u32) -> (u32, i32) {
         let found = self.io.asked.iter().find_map(|(_, op)| {
             let Op::Command {
@@ -187,7 +187,7 @@ fn desc(op_flags: u32, first_block: u64, blocks: u32) -> IoDesc {
 }
 
 #[test]
-fn every_tag_is_fetched_and_nothing_else_is_asked_of_an_idle_reactor() {
+fn an_idle_device_submits_one_fetch_per_tag_and_nothing_else() {
     let rig = Rig::live(1, &[IoDesc::default(); 4]);
     assert_eq!(rig.io.asked.len(), usize::from(DEPTH));
     for tag in 0..u32::from(DEPTH) {
@@ -196,7 +196,7 @@ fn every_tag_is_fetched_and_nothing_else_is_asked_of_an_idle_reactor() {
 }
 
 #[test]
-fn a_write_arrives_with_a_copy_of_its_bytes_and_is_committed_with_their_count() {
+fn a_write_is_delivered_with_its_payload_and_committed_with_its_length() {
     let mut rig = Rig::live(
         1,
         &[desc(uapi::OP_WRITE | uapi::IO_F_FUA, 5, 2), desc(2, 0, 0)],
@@ -232,7 +232,7 @@ fn a_write_arrives_with_a_copy_of_its_bytes_and_is_committed_with_their_count() 
 }
 
 #[test]
-fn a_reads_bytes_go_to_its_own_place_before_the_commit() {
+fn a_read_copies_its_payload_to_its_tags_offset_before_the_commit() {
     let mut rig = Rig::live(1, &[desc(0, 0, 1), desc(uapi::OP_READ, 9, 1)]);
     rig.offer(1);
     let Some(UblkEvent::Request { tag, op }) = rig.out.pop() else {
@@ -316,7 +316,7 @@ fn a_refused_copy_fails_the_request_and_frees_the_buffer() {
 }
 
 #[test]
-fn requests_are_served_while_the_kernel_still_starts_the_disk() {
+fn requests_are_served_while_the_kernel_is_starting_the_disk() {
     let descs = [desc(uapi::OP_READ, 0, 1)];
     let (mut rig, prepared) = Rig::prepared(1, &descs, Origin::Created);
     rig.answer(prepared);
@@ -353,7 +353,7 @@ fn a_stopped_device_is_closed_after_its_last_tag_and_then_removed() {
 }
 
 #[test]
-fn a_stop_of_a_disk_in_use_is_refused_and_says_so() {
+fn stopping_a_disk_in_use_is_refused_with_the_reason() {
     let mut rig = Rig::live(1, &[IoDesc::default(); 4]);
     rig.device.stop(&mut rig.io, false, &mut rig.out);
     rig.answer(Answer::Stopped(Err(ControlError::InUse { device: 3 })));
@@ -365,7 +365,7 @@ fn a_stop_of_a_disk_in_use_is_refused_and_says_so() {
 }
 
 #[test]
-fn a_broken_tag_asks_for_a_restart() {
+fn a_broken_tag_requires_a_process_restart() {
     let mut rig = Rig::live(1, &[IoDesc::default(); 4]);
     rig.end(2, |_| Err(Errno(libc::EINVAL)));
     let Some(UblkEvent::Failed {
@@ -382,7 +382,7 @@ fn a_broken_tag_asks_for_a_restart() {
 }
 
 #[test]
-fn a_reactor_without_descriptors_fails_the_device_and_says_why() {
+fn a_reactor_that_cannot_adopt_descriptors_fails_the_device_with_the_reason() {
     let (mut rig, prepared) = Rig::prepared(1, &[IoDesc::default(); 4], Origin::Created);
     rig.io.can_adopt = false;
     rig.answer(prepared);
@@ -403,7 +403,7 @@ fn a_reactor_without_descriptors_fails_the_device_and_says_why() {
 }
 
 #[test]
-fn new_blocks_are_served_as_soon_as_growth_was_asked_for() {
+fn new_blocks_are_served_as_soon_as_a_resize_is_requested() {
     let mut rig = Rig::live(1, &[desc(uapi::OP_DISCARD, 1999, 1)]);
     rig.device.grow(2000).unwrap();
     rig.offer(0);
@@ -418,7 +418,7 @@ fn new_blocks_are_served_as_soon_as_growth_was_asked_for() {
 }
 
 #[test]
-fn a_refused_growth_may_be_followed_by_a_smaller_one() {
+fn a_refused_resize_may_be_followed_by_a_smaller_one() {
     let mut rig = Rig::live(1, &[IoDesc::default(); 4]);
     rig.device.grow(3000).unwrap();
     assert!(
@@ -438,9 +438,9 @@ fn a_refused_growth_may_be_followed_by_a_smaller_one() {
     rig.device.grow(2000).unwrap();
 }
 
-/// Linux 6.16 to 6.18 can crash if both are under way.
+/// Linux 6.16 to 6.18 can crash if a stop and a resize run concurrently.
 #[test]
-fn a_device_that_grows_is_stopped_when_it_has_grown() {
+fn a_stop_during_a_resize_waits_for_the_resize() {
     let mut rig = Rig::live(1, &[IoDesc::default(); 4]);
     rig.device.grow(2000).unwrap();
     rig.device.stop(&mut rig.io, false, &mut rig.out);
@@ -454,7 +454,7 @@ fn a_device_that_grows_is_stopped_when_it_has_grown() {
 }
 
 #[test]
-fn a_device_neither_shrinks_nor_grows_before_it_is_live() {
+fn a_device_never_shrinks_and_grows_only_when_live() {
     let mut rig = Rig::live(1, &[IoDesc::default(); 4]);
     assert!(
         rig.device

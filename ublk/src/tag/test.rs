@@ -135,7 +135,7 @@ fn a_failed_read_exposes_no_bytes() {
 }
 
 #[test]
-fn a_short_copy_is_an_io_error_and_the_write_is_never_handed_out() {
+fn a_short_copy_is_an_io_error_and_the_write_is_never_dispatched() {
     let mut rig = Rig::new(2);
     rig.offer(0, uapi::OP_WRITE);
     rig.step(TagEvent::BufferTaken { tag: T0 });
@@ -285,7 +285,7 @@ fn a_withdrawn_tag_is_never_fetched_again() {
 }
 
 #[test]
-fn a_request_in_hand_is_answered_although_the_device_is_going_away() {
+fn an_outstanding_request_is_committed_while_the_device_is_stopping() {
     let mut rig = Rig::new(2);
     rig.offer(0, uapi::OP_FLUSH);
     assert_eq!(rig.step(TagEvent::Withdrawn { tag: T1 }), []);
@@ -298,7 +298,7 @@ fn a_request_in_hand_is_answered_although_the_device_is_going_away() {
 }
 
 #[test]
-fn a_refused_command_is_reported_and_its_tag_is_gone() {
+fn a_refused_command_is_reported_and_its_tag_is_withdrawn() {
     let mut rig = Rig::new(2);
     let broke = TagEffect::Broke {
         tag: T0,
@@ -341,12 +341,12 @@ fn a_grown_device_serves_its_new_blocks() {
     assert_eq!(handed, [TagEffect::Hand { tag: T0, request }]);
 }
 
-/// A dull world: any tag may be offered, denied, copied, answered, at any moment that the machine
-/// allows, until the driver withdraws everything.
+/// A randomized environment. It offers requests, denies buffers, and completes copies and requests
+/// in any order that the state machine allows, until the driver withdraws all tags.
 struct World {
     rig: Rig,
     random: u64,
-    /// Events that the machine is owed.
+    /// Events that the environment has yet to deliver.
     pending: Vec<TagEvent>,
     offered: u32,
     committed: u32,
@@ -387,7 +387,7 @@ impl World {
         }
     }
 
-    /// Does what the machine wants; returns what follows at once.
+    /// Performs an effect, and returns the event that follows immediately, if any.
     fn obey(&mut self, effect: TagEffect) -> Option<TagEvent> {
         let goes_well = self.draw(8) > 0;
         match effect {
@@ -424,7 +424,7 @@ impl World {
 }
 
 #[test]
-fn whatever_the_order_each_offered_request_is_committed_exactly_once() {
+fn each_offered_request_is_committed_exactly_once_in_any_event_order() {
     for seed in 1..=200u64 {
         let mut world = World {
             rig: Rig::new(4),

@@ -70,7 +70,7 @@ fn control_structures_have_the_kernels_layout() {
 }
 
 #[test]
-fn our_parameters_are_the_beginning_of_the_kernels() {
+fn params_is_a_prefix_of_the_kernels_structure() {
     assert!(size_of::<Params>() <= size_of::<oracle::ublk_params>());
     assert_eq!(
         offset_of!(Params, len_bytes),
@@ -119,7 +119,7 @@ fn io_structures_have_the_kernels_layout() {
 }
 
 #[test]
-fn command_numbers_are_the_kernels() {
+fn command_numbers_match_the_kernel() {
     let pairs = [
         (CMD_GET_DEV_INFO, oracle::UBLK_U_CMD_GET_DEV_INFO),
         (CMD_ADD_DEV, oracle::UBLK_U_CMD_ADD_DEV),
@@ -148,7 +148,7 @@ fn command_numbers_are_the_kernels() {
 }
 
 #[test]
-fn flags_operations_and_states_are_the_kernels() {
+fn flags_operations_and_states_match_the_kernel() {
     let pairs: [(u64, u64); 24] = [
         (F_USER_RECOVERY, oracle::UBLK_F_USER_RECOVERY.into()),
         (
@@ -199,7 +199,7 @@ fn flags_operations_and_states_are_the_kernels() {
 }
 
 #[test]
-fn a_tags_payload_lies_where_the_kernel_looks_for_it() {
+fn payload_offsets_match_the_kernels_encoding() {
     assert_eq!(user_copy_position(0, 0), 0x8000_0000);
     assert_eq!(user_copy_position(0, 1), 0x8000_0000 + (1 << 25));
     assert_eq!(user_copy_position(1, 0), 0x8000_0000 + (1 << 41));
