@@ -1,12 +1,13 @@
-//! Writes, reads back and compares on a namespace of any NVMe/TCP target, with our initiator.
+//! Uses this crate's initiator to write, read back and verify data on a namespace of any NVMe/TCP
+//! target.
 //!
 //! `initiator_verify ADDR:PORT SUBSYSTEM-NQN NSID [seconds=N] [depth=N] [blocks=N] [seed=N]
 //! [hdgst] [ddgst] [loss]`
 //!
-//! The first `blocks` blocks of the namespace are overwritten. One line of JSON on standard
-//! output; exit code 1 if a block was wrong, a command failed or the association was lost. With
-//! `loss` the association must be lost before the time is over (someone kills the target), and
-//! every request must have come back.
+//! The program overwrites the first `blocks` blocks of the namespace and prints one line of JSON on
+//! standard output. The exit code is 1 if a block was wrong, a command failed or the association
+//! was lost. With `loss`, the caller must kill the target before the time is up, and the program
+//! checks that the association is lost and every request is returned.
 
 use nvmf::initiator::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Reply, Request};
 use nvmf::proto::identify::{IdentifyNamespace, cns};
@@ -20,9 +21,10 @@ use zerocopy::FromBytes;
 const ROOM_INITIATOR: u8 = 1;
 const ROOM_END: u8 = 2;
 const BLOCK_BYTES: usize = 4096;
-/// The space is worked on in cells: one request at a time each, so that no two overlap.
+/// The namespace is divided into cells of this many blocks. Each cell has at most one request in
+/// flight, so requests never overlap.
 const CELL_BLOCKS: u64 = 32;
-/// `user` of the Identify that comes first.
+/// The `user` value of the initial Identify request.
 const IDENTIFY: u64 = u64::MAX;
 
 struct Options {
@@ -78,9 +80,9 @@ fn options() -> Result<Options, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Connecting,
-    /// Random work until the time is over.
+    /// Random requests are issued until the time is up.
     Working,
-    /// Everything is read once more.
+    /// All blocks are read and verified once more.
     Checking,
     Ending,
     Over,
@@ -106,10 +108,10 @@ struct Verify {
     association: Option<AssociationId>,
     stage: Stage,
     random: u64,
-    /// Version last written, per block; `None` where the content is not known.
+    /// The last version written to each block, or `None` if its content is unknown.
     versions: Vec<Option<u64>>,
     version: u64,
-    /// Cells with a request in flight, and what its blocks hold if it succeeds.
+    /// The cells that have a request in flight, with the version that the request writes.
     busy: BTreeMap<u64, Option<u64>>,
     next_check: u64,
     events: Vec<InitiatorEvent>,
@@ -120,7 +122,8 @@ struct Verify {
     ended_ns: u64,
 }
 
-/// Content of a block: version 0 is zeroes, others tell address, version and place.
+/// Fills a block with its expected content. Version 0 is all zeroes. Other versions encode the LBA,
+/// the version and the offset in the block.
 fn fill(block: &mut [u8], lba: u64, version: u64) {
     if version == 0 {
         return block.fill(0);
@@ -300,12 +303,12 @@ impl Verify {
         self.versions[start..start + count].fill(version);
     }
 
-    /// A request for a free cell.
+    /// Builds a random request for an idle cell.
     fn request(&mut self, io: &dyn Driver, cell: u64) -> Option<(Request, Option<u64>)> {
         let nsid = self.options.nsid;
         let first = self.below(CELL_BLOCKS);
         let count = self.below(CELL_BLOCKS - first) + 1;
-        // Half of the requests are of one block.
+        // Make half of the requests a single block.
         let count = if self.below(2) == 0 { 1 } else { count };
         let slba = cell * CELL_BLOCKS + first;
         let blocks = u32::try_from(count).expect("at most 32");

@@ -1,7 +1,7 @@
-//! A target over memory, for trying hosts against: `ram_target [ADDRESS [MIB]]`.
+//! An in-memory NVMe/TCP target for testing hosts: `ram_target [ADDRESS [MIB]]`.
 //!
-//! Prints `listening on ADDRESS:PORT nqn NQN` and serves namespace 1 until it is killed. Data is
-//! kept in ordinary memory and lost at the end.
+//! It prints `listening on ADDRESS:PORT nqn NQN` and serves namespace 1 until it is killed. The
+//! data is lost when it exits.
 
 mod ram;
 

@@ -1,13 +1,18 @@
-//! The host side of NVMe/TCP on a reactor: associations to targets, commands over them.
+//! The NVMe/TCP initiator (host side). It connects to targets and sends them commands, on a reactor.
 //!
-//! Owns the sockets, the headers and the order of things. Promises: every request that
-//! [`Initiator::submit`] took comes back in exactly one [`InitiatorEvent::Done`], with its buffers;
-//! when an association is lost, after both its sockets are closed (no byte of a buffer moves any
-//! more) and before its one [`InitiatorEvent::Lost`]. Nothing is retried and nothing reconnects:
-//! the caller decides. The caller owes: completions of our room to [`Initiator::on_completion`],
-//! and [`Initiator::on_turn_end`] after each turn, which is when anything is sent.
+//! An *association* is the admin queue and the IO queue to one target, each on its own TCP connection. The initiator
+//! owns the sockets and the PDU headers, and guarantees that:
 //!
-//! An idle association sleeps but for one Keep Alive per half timeout.
+//! * every request that [`Initiator::submit`] accepts is returned, with its buffers, in exactly one
+//!   [`InitiatorEvent::Done`];
+//! * when an association is lost, its requests are returned after both sockets are closed, so the kernel no longer
+//!   accesses their buffers, and before its single [`InitiatorEvent::Lost`].
+//!
+//! The initiator never retries or reconnects; the caller decides on that. The caller must pass the initiator's
+//! completions to [`Initiator::on_completion`], and must call [`Initiator::on_turn_end`] after each event loop
+//! iteration, because that is when data is sent.
+//!
+//! An idle association wakes only to send one Keep Alive per half keep-alive timeout.
 
 use crate::proto::host::{Event as HostEvent, HostConfig, LostReason, QueueId};
 use crate::proto::pdu::Digests;
@@ -29,7 +34,7 @@ pub use errand::{Errand, ErrandFault};
 use receiver::Loans;
 pub use request::{Failure, Reply, Request};
 
-/// What all associations of an initiator share.
+/// The settings shared by all associations of an initiator.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub room: u8,
@@ -37,15 +42,15 @@ pub struct Config {
     pub host_id: [u8; 16],
     /// Keep-alive timeout in milliseconds; zero for none.
     pub kato_ms: u32,
-    /// Most IO commands in flight per association, `2..=256`.
+    /// The maximum number of IO commands in flight per association, `2..=256`.
     pub queue_depth: u16,
     pub header_digest: bool,
     pub data_digest: bool,
-    /// How long an IO command may take before the association is given up.
+    /// The timeout of an IO command. Exceeding it ends the association.
     pub command_deadline_ms: u32,
-    /// The same for admin commands, keep-alives included.
+    /// The timeout of an admin command, including Keep Alive. Exceeding it ends the association.
     pub admin_deadline_ms: u32,
-    /// How long an association may take to get ready.
+    /// How long an association may take to become ready.
     pub connect_timeout_ms: u32,
 }
 
@@ -84,12 +89,12 @@ impl Config {
     }
 }
 
-/// An association. Ids of lost ones are never valid again.
+/// Identifies an association. The ID of a lost association never becomes valid again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AssociationId {
     /// Slot in the initiator's table.
     pub index: u32,
-    /// How often the slot was reused before.
+    /// The slot's generation: how many times it has been reused.
     pub turn: u32,
 }
 
@@ -112,12 +117,12 @@ pub enum InitiatorEvent {
         request: Request,
         result: Result<Reply, Failure>,
     },
-    /// The association is over, and its id with it. All its requests have come back before.
+    /// The association has ended, and its ID is now invalid. All its requests have already been returned.
     Lost {
         association: AssociationId,
         reason: LostReason,
     },
-    /// The controller says that its namespaces are not what they were.
+    /// The controller reported that its namespaces have changed.
     NamespacesChanged { association: AssociationId },
 }
 
@@ -126,7 +131,8 @@ pub struct Counters {
     pub commands: u64,
     /// Requests that ended with a status other than success.
     pub failed_commands: u64,
-    /// Requests refused for lack of room, or before ready.
+    /// Requests that were refused because the queue was full, the arena was exhausted, or the association was not
+    /// ready.
     pub refused_commands: u64,
     pub pdus_sent: u64,
     pub pdus_received: u64,
@@ -135,7 +141,7 @@ pub struct Counters {
     pub receives: u64,
     pub sent_bytes: u64,
     pub received_bytes: u64,
-    /// Of these, copied through staging instead of received in place, in bytes.
+    /// The received bytes that were copied from the staging buffer instead of being received in place.
     pub staged_bytes: u64,
     pub wrong_digests: u64,
     pub breaches: u64,
@@ -149,7 +155,7 @@ struct Place {
     association: Option<Box<Association>>,
 }
 
-/// All associations of one reactor.
+/// An NVMe/TCP initiator, which holds all associations of one reactor.
 #[derive(Debug)]
 pub struct Initiator {
     config: Config,
@@ -162,7 +168,7 @@ pub struct Initiator {
 }
 
 impl Initiator {
-    /// An initiator without associations.
+    /// Creates an initiator with no associations.
     ///
     /// Panics if `queue_depth` is outside `2..=256`.
     pub fn new(config: Config) -> Self {
@@ -177,11 +183,11 @@ impl Initiator {
         }
     }
 
-    /// Begins an association: admin queue and one IO queue. Ends in [`InitiatorEvent::Ready`] or
-    /// [`InitiatorEvent::Lost`].
+    /// Starts an association with an admin queue and one IO queue. [`InitiatorEvent::Ready`] or
+    /// [`InitiatorEvent::Lost`] follows.
     ///
-    /// Panics if there are [`limits::ASSOCIATIONS_MAX`] already, or if a name is longer than an
-    /// NQN may be.
+    /// Panics if there are already [`limits::ASSOCIATIONS_MAX`] associations, or if a name exceeds the maximum length
+    /// of an NQN.
     pub fn connect(
         &mut self,
         io: &mut dyn Driver,
@@ -217,9 +223,11 @@ impl Initiator {
         id
     }
 
-    /// Starts a request. `user` comes back with it.
-    /// Gives the request back if the queue is full, the arena is exhausted, or the association is not ready (any more):
-    /// try again after a completion. Panics where the request breaks what its fields promise.
+    /// Submits a request. Its completion event carries `user`.
+    ///
+    /// Returns the request as the error if the queue is full, the arena is exhausted, or the association is not ready
+    /// or has ended. The caller may retry after a completion. Panics if the request violates the limits documented on
+    /// its fields.
     pub fn submit(
         &mut self,
         io: &mut dyn Driver,
@@ -230,7 +238,7 @@ impl Initiator {
         let Some(found) = find(&mut self.places, association) else {
             return Err(request);
         };
-        // Admission completes nothing, so no event can come of it.
+        // Submitting completes nothing, so it produces no event.
         let mut events = Vec::new();
         let mut world = World {
             events: &mut events,
@@ -248,8 +256,8 @@ impl Initiator {
         taken
     }
 
-    /// Ends an association at once (RST). Its requests come back, then [`InitiatorEvent::Lost`].
-    /// A stale id is ignored.
+    /// Aborts an association with a TCP reset. Its requests are returned, and then [`InitiatorEvent::Lost`] follows. A
+    /// stale ID is ignored.
     pub fn abort(&mut self, io: &mut dyn Driver, association: AssociationId) {
         if let Some(found) = find(&mut self.places, association) {
             let mut world = World {
@@ -261,7 +269,7 @@ impl Initiator {
         }
     }
 
-    /// A completion whose token has our room.
+    /// Handles a completion whose `Token::room` is the initiator's.
     pub fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -275,7 +283,7 @@ impl Initiator {
             turn,
         };
         let Some(association) = find(&mut self.places, id) else {
-            // Sockets are closed and the timer is disarmed before an association is forgotten.
+            // An association is removed only after its sockets are closed and its timer is disarmed.
             unreachable!("initiator: {event:?} for association {id}, which is over");
         };
         let was_dirty = association.dirty;
@@ -305,7 +313,7 @@ impl Initiator {
         }
     }
 
-    /// Sends what this turn has gathered: one send per connection that has something to say.
+    /// Sends the PDUs queued during this event loop iteration, with one send per connection.
     pub fn on_turn_end(&mut self, io: &mut dyn Driver) {
         for index in self.dirty.drain(..) {
             if let Some(association) = self.places[index as usize].association.as_mut()
@@ -316,18 +324,18 @@ impl Initiator {
         }
     }
 
-    /// What an association's controller is like, while it is ready.
+    /// Returns the capabilities of an association's controller, or `None` unless the association is ready.
     pub fn facts(&self, association: AssociationId) -> Option<&Facts> {
         self.get(association)?.host.facts()
     }
 
-    /// Whether an IO request would be taken now.
+    /// Returns whether the association's IO queue would accept a request now.
     pub fn has_room(&self, association: AssociationId) -> bool {
         self.get(association)
             .is_some_and(|found| found.host.has_room(QueueId::Io))
     }
 
-    /// How many requests would be taken now for a queue of an association.
+    /// Returns how many more requests a queue of the association would accept now.
     pub fn room(&self, association: AssociationId, queue: QueueId) -> usize {
         self.get(association)
             .map_or(0, |found| found.host.room(queue))
@@ -342,7 +350,7 @@ impl Initiator {
         &self.counters
     }
 
-    /// True if there is no association at all, ready or ending.
+    /// Returns true if the initiator has no associations in any state.
     pub fn is_idle(&self) -> bool {
         self.free.len() == self.places.len()
     }

@@ -1,4 +1,5 @@
-//! NVMe over TCP: the protocol as pure machines, and the two shells that give them sockets.
+//! NVMe over TCP, the protocol between clientd and storaged. `proto` has the codec and the state
+//! machines, which perform no IO. `initiator` and `target` run them over sockets on a reactor.
 
 pub mod initiator;
 pub mod proto;

@@ -1,4 +1,4 @@
-//! Our target over real sockets: with our initiator, and with a peer that misbehaves.
+//! Tests of the target over real sockets, with this crate's initiator and with a misbehaving peer.
 
 #[cfg(test)]
 #[path = "../examples/ram/mod.rs"]
@@ -61,7 +61,7 @@ mod test {
             Self::new([512, 64, 64], Digests::default())
         }
 
-        /// Turns until `done`; the watchdog panics if nothing happens.
+        /// Runs the event loop until `done` returns a value. A watchdog panics if nothing happens.
         fn until<T>(&mut self, mut done: impl FnMut(&mut Self) -> Option<T>) -> T {
             loop {
                 if let Some(result) = done(self) {
@@ -96,7 +96,8 @@ mod test {
             id
         }
 
-        /// The client must leave half of the arena: what it waits for may wait for that.
+        /// Returns whether the client may allocate. It must leave half of the shared arena to the target, which needs
+        /// buffers to complete the client's requests.
         fn client_may_take(&self) -> bool {
             let total_bytes = self.arena.len_bytes();
             self.io.arena().in_use_bytes() < total_bytes / 2
@@ -111,7 +112,7 @@ mod test {
 
         fn ask(&mut self, on: AssociationId, request: Request) -> Result<Reply, Failure> {
             assert!(self.try_submit(on, 0, request));
-            // What was submitted between turns leaves when one ends.
+            // Requests submitted outside the event loop are sent only by `on_turn_end`.
             self.inside.initiator.on_turn_end(&mut self.io);
             let event = self.event();
             let InitiatorEvent::Done { result, .. } = event else {
@@ -120,7 +121,7 @@ mod test {
             result
         }
 
-        /// Opens a socket, talks in a thread, and serves until the thread is done.
+        /// Connects a socket, runs `talk` on it in a thread, and serves until that thread is done.
         fn with_peer<T: Send + 'static>(
             &mut self,
             talk: impl FnOnce(TcpStream) -> T + Send + 'static,
@@ -163,7 +164,8 @@ mod test {
         Some(data.freeze())
     }
 
-    /// Writes every block in pieces of many sizes at full depth, reads all back in other pieces.
+    /// Writes every block with requests of many sizes at a high queue depth, then reads all blocks back with different
+    /// request boundaries.
     fn storm(world: &mut World, on: AssociationId) {
         let sizes = [1u32, 32, 3, 8, 16, 4, 5, 31];
         for (reading, skew) in [(false, 0), (true, 3)] {
@@ -242,7 +244,7 @@ mod test {
         }
     }
 
-    /// Keeps small writes outstanding on each association until so many are done.
+    /// Keeps `depth` small writes in flight, spread over the associations, until `writes` have completed.
     fn write_at_depth(world: &mut World, on: &[AssociationId], depth: u64, writes: u64) {
         let mut begun = 0;
         let mut done = 0;
@@ -282,7 +284,7 @@ mod test {
     }
 
     #[test]
-    fn busy_connections_share_what_staging_there_is() {
+    fn busy_connections_share_the_large_staging_slots() {
         // Of eight large slots two may be lent.
         let mut world = World::new([512, 96, 8], Digests::from_wire(3));
         let on: Vec<_> = (0..6).map(|_| world.connect()).collect();
@@ -306,7 +308,7 @@ mod test {
     }
 
     #[test]
-    fn what_was_lent_comes_back_from_connections_that_end_in_the_middle() {
+    fn a_borrowed_staging_slot_is_reclaimed_when_a_busy_connection_ends() {
         // One large slot may be lent.
         let mut world = World::new([512, 64, 4], Digests::default());
         for _ in 0..3 {
@@ -368,11 +370,12 @@ mod test {
     }
 
     #[test]
-    fn a_host_is_told_of_changed_namespaces() {
+    fn a_host_is_notified_of_changed_namespaces() {
         let mut world = World::plenty();
         let on = world.connect();
         for _ in 0..3 {
-            // Set-up, and each change, ends with the event request; a round trip on the same queue lets it arrive.
+            // The host sends an event request after setup and after each change. A round trip on the same queue ensures
+            // that it has arrived.
             assert!(world.ask(on, Request::Identify { nsid: 0, cns: 1 }).is_ok());
             let World { io, inside, .. } = &mut world;
             inside.target.namespaces_changed(io);
@@ -384,7 +387,7 @@ mod test {
     }
 
     #[test]
-    fn replies_to_an_association_that_went_are_dropped() {
+    fn replies_to_an_ended_association_are_dropped() {
         let mut world = World::plenty();
         let on = world.connect();
         world.inside.hold = true;
@@ -398,7 +401,7 @@ mod test {
         world.until(|world| world.inside.ram.associations.is_empty().then_some(()));
         world.until(|world| (world.inside.target.population() == (0, 0)).then_some(()));
         world.inside.hold = false;
-        // The same connection numbers are used again before the old answers come.
+        // The connection numbers are reused before the old replies are delivered.
         world.inside.events.clear();
         let again = world.inside.initiator.connect(&mut world.io, world.at, NQN);
         let ready = world.until(|world| {
@@ -412,7 +415,7 @@ mod test {
     }
 
     #[test]
-    fn a_target_that_stops_in_the_middle_returns_every_request_once() {
+    fn stopping_the_target_during_io_returns_every_request_once() {
         for admitted in [0, 1, 5, 20] {
             let mut world = World::plenty();
             let on = world.connect();
@@ -443,7 +446,7 @@ mod test {
                 LostReason::PeerClosed { .. } | LostReason::Socket { .. }
             );
             assert!(closed, "{reason:?}");
-            // Answers that come too late go nowhere.
+            // Late replies are dropped.
             world.inside.hold = false;
             world.stop();
         }
@@ -487,7 +490,7 @@ mod test {
     }
 
     #[test]
-    fn a_breach_is_answered_with_a_terminate_request_and_ends_only_its_connection() {
+    fn a_protocol_violation_gets_a_terminate_request_and_ends_only_its_connection() {
         let mut world = World::plenty();
         let on = world.connect();
         let flush = pdu(&Header::CapsuleCmd(Sqe::new(opcode::FLUSH, 1, 1)), &[]);
@@ -511,7 +514,7 @@ mod test {
             });
             assert_eq!((answer[0], answer[8], answer[10]), (3, fes, fei));
         }
-        // First PDU is no ICReq.
+        // The first PDU is not an ICReq.
         let answer = world.with_peer(move |mut stream| {
             stream.write_all(&flush).unwrap();
             let mut head = [0; 24];
@@ -532,7 +535,7 @@ mod test {
     }
 
     #[test]
-    fn connections_that_end_anywhere_leave_nothing_behind() {
+    fn connections_closed_at_any_point_leak_nothing() {
         let mut world = World::plenty();
         let on = world.connect();
         let bytes = [
@@ -555,10 +558,10 @@ mod test {
     }
 
     #[test]
-    fn a_host_that_does_not_read_is_not_heard_and_stops_nobody() {
+    fn a_host_that_does_not_read_is_backpressured_and_blocks_no_other_host() {
         let mut world = World::plenty();
         let on = world.connect();
-        // Identify data for thousands of commands, none of it read.
+        // Send thousands of Identify commands and read none of the replies.
         let identify = pdu(
             &Header::CapsuleCmd(
                 Sqe::new(6, 3, 0)

@@ -1,4 +1,4 @@
-//! Our target and our initiator under virtual time: what takes hours, and what takes luck.
+//! Tests of the target and the initiator in simulation, for behaviour that takes hours or depends on rare timing.
 
 #[cfg(test)]
 mod inside;
@@ -25,7 +25,7 @@ mod test {
         client: Rc<RefCell<Inside>>,
     }
 
-    /// A server and a client that is connected to it.
+    /// Returns a server and a client that is connected to it.
     fn pair(seed: u64) -> Pair {
         let mut world = SimWorld::new(SimConfig::seeded(seed));
         let nodes = (world.add_node(), world.add_node());
@@ -59,11 +59,12 @@ mod test {
     }
 
     #[test]
-    fn a_host_that_falls_silent_is_given_up_after_kato() {
+    fn a_silent_host_is_disconnected_after_kato() {
         let mut pair = pair(2);
         pair.world.run_for(60 * SECOND_NS);
         pair.world.partition(pair.nodes.0, pair.nodes.1);
-        // It was heard at most KATO/2 (7.5 s) ago, so it lives at least 7.5 s and at most 17 s more.
+        // The host's last Keep Alive was at most KATO/2 (7.5 s) ago, so the association lasts between 7.5 s and 17 s
+        // longer.
         pair.world.run_for(7 * SECOND_NS);
         assert_eq!(pair.server.borrow().target.population().1, 1);
         pair.world.run_for(11 * SECOND_NS);
@@ -80,10 +81,10 @@ mod test {
         assert_eq!(pair.server.borrow().target.population(), (0, 0));
     }
 
-    /// Staging is lent to a connection while it is busy. Taking it back harms no connection, whatever
-    /// it was doing, and leaves nothing that would wake an idle server.
+    /// A connection borrows a staging slot while it is busy. Reclaiming the slot must not harm the connection in any
+    /// state, or leave behind anything that wakes an idle server.
     #[test]
-    fn a_connection_that_falls_idle_gives_back_what_was_lent_to_it() {
+    fn an_idle_connection_returns_its_borrowed_staging_slot() {
         for seed in 0..20 {
             let mut pair = pair(seed);
             let association = ready(&pair);
@@ -91,7 +92,8 @@ mod test {
             let in_use = |pair: &mut Pair| pair.world.on(server, |io| io.arena().in_use_bytes());
             let idle_bytes = in_use(&mut pair);
             let mut most_bytes = 0;
-            // Writes every 0.3 s, then none: looks come while there is load and while there is none.
+            // Pause up to 0.3 s between bursts and then stop, so that the reclaim timer fires both under load and when
+            // idle.
             for round in 0..8 {
                 write_together(&mut pair, association, 64);
                 most_bytes = most_bytes.max(in_use(&mut pair));
@@ -117,7 +119,7 @@ mod test {
         }
     }
 
-    /// Submits so many writes of a block in one turn, and waits for all.
+    /// Submits `count` single-block writes in one event loop iteration, and waits for all of them.
     fn write_together(pair: &mut Pair, association: AssociationId, count: u64) {
         let client = pair.client.clone();
         pair.world.on(pair.nodes.1, |io| {
@@ -145,7 +147,7 @@ mod test {
         }
     }
 
-    /// Streams are cut differently with every seed; what is written must be read.
+    /// Each seed segments the TCP streams differently. Reads must always return the written data.
     #[test]
     fn data_survives_every_way_of_cutting_the_stream() {
         for seed in 0..40 {

@@ -1,5 +1,5 @@
-//! A backend over memory: one namespace, every command carried out as it is admitted. Shared by
-//! the example and the tests over sockets.
+//! An in-memory target backend with one namespace, which executes each command as it is admitted.
+//! The example and the integration tests share it.
 
 use nvmf::target::{
     AssociationId, Command, CommandKind, NamespaceFacts, Namespaces, Reply, ReplyData, Status,
@@ -9,13 +9,13 @@ use reactor::Driver;
 pub(crate) const NSID: u32 = 1;
 const BLOCK_BYTES: usize = 4096;
 
-/// The backend. Answers gather in `replies`, for the program to pass on.
+/// The backend. It collects replies in `replies`, and the program passes them to the target.
 pub(crate) struct Ram {
     memory: Vec<u8>,
     marks: Vec<u8>,
-    /// Answers that the target has not got yet.
+    /// Replies that have not been passed to the target yet.
     pub(crate) replies: Vec<Reply>,
-    /// Associations that exist, in the order in which they began.
+    /// The current associations, oldest first.
     pub(crate) associations: Vec<AssociationId>,
 }
 
@@ -29,7 +29,7 @@ impl Ram {
         }
     }
 
-    /// The range in bytes; `None` if it passes the end.
+    /// Converts a block range to a byte range. Returns `None` if it is out of bounds.
     fn range(&self, slba: u64, blocks: u32) -> Option<std::ops::Range<usize>> {
         let start = usize::try_from(slba).ok()?.checked_mul(BLOCK_BYTES)?;
         let len = usize::try_from(blocks).ok()?.checked_mul(BLOCK_BYTES)?;
@@ -72,7 +72,8 @@ impl Ram {
         Ok(ReplyData::None)
     }
 
-    /// Marks are kept as opaque bytes, which is enough to see data go both ways.
+    /// Executes a vendor command. Write-intent marks are stored as opaque bytes, which is enough to
+    /// test data transfer in both directions.
     fn vendor(&mut self, opcode: u8, data: Option<Vec<u8>>) -> Result<ReplyData, Status> {
         match (opcode, data) {
             (slice::wire::opcode::ADD_MARKS, Some(marks)) => {

@@ -1,4 +1,5 @@
-//! One association: the core's effects turned into ops, completions into its events.
+//! The shell of one initiator association. It turns the effects of the host state machine into
+//! reactor ops, and completions into its events.
 
 use super::connection::{Connection, Pending, Socket};
 use super::limits::TERMINATE_NS;
@@ -15,7 +16,7 @@ use reactor::{Buf, BufMut, Done, Driver, Errno, Handle, Op, TimerId, Token};
 use std::net::SocketAddr;
 use zerocopy::FromBytes;
 
-/// What an op of ours was for; the low byte of its token's value.
+/// The kind of op that a completion belongs to, stored in the low byte of `Token::value`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Open,
@@ -35,7 +36,7 @@ impl Purpose {
     ];
 }
 
-/// A token's value: turn of the association, queue, purpose.
+/// Packs the association's slot generation, the queue and the purpose into a `Token::value`.
 pub(super) fn pack(turn: u32, queue: QueueId, purpose: Purpose) -> u64 {
     u64::from(turn) << 16 | u64::from(queue.qid()) << 8 | purpose as u64
 }
@@ -66,9 +67,9 @@ pub(super) struct Association {
     connections: [Connection; 2],
     timer: Option<TimerId>,
     ending: Option<Ending>,
-    /// Whether a connection has something to say at the end of the turn.
+    /// Whether a connection has data to send at the end of this event loop iteration.
     pub(super) dirty: bool,
-    /// Facts for the log: the header that broke the protocol.
+    /// The header that violated the protocol, to be quoted in the terminate request.
     offender: Vec<u8>,
 }
 
@@ -96,7 +97,7 @@ impl Association {
         }
     }
 
-    /// Feeds the core and does what it says.
+    /// Passes an event to the state machine and performs its effects.
     pub(super) fn step(&mut self, io: &mut dyn Driver, event: Event<'_>, world: &mut World<'_>) {
         let before = self.host.phase();
         let mut outbox = std::mem::take(&mut self.outbox);
@@ -192,7 +193,7 @@ impl Association {
         self.dirty = true;
     }
 
-    /// Starts a command. `Err` is backpressure.
+    /// Starts a command. `Err` returns the request as backpressure.
     pub(super) fn submit(
         &mut self,
         io: &mut dyn Driver,
@@ -227,7 +228,8 @@ impl Association {
         let inline_bytes = self.host.inline_bytes(queue);
         let staged = &mut self.connections[queue.index()].pending[index];
         let staged = &mut staged.as_mut().expect("just put there").staged;
-        // Data that is on its way already is not asked for; the arena gets it back once it is sent.
+        // In-capsule data is already queued and no R2T will ask for it. Drop this reference, so
+        // that the buffer is freed once it is sent.
         *staged = staged.take().filter(|data| data.len_bytes() > inline_bytes);
         world.counters.commands += 1;
         Ok(())
@@ -261,7 +263,7 @@ impl Association {
         });
     }
 
-    /// Sends what has gathered, one send per connection.
+    /// Sends the queued PDUs, with one send per connection.
     pub(super) fn flush(&mut self, io: &mut dyn Driver, counters: &mut Counters) {
         self.dirty = false;
         for queue in QueueId::ALL {
@@ -394,7 +396,7 @@ impl Association {
         self.receive(io, queue, world);
     }
 
-    /// Keeps one receive in flight.
+    /// Submits the connection's next receive. An open connection always has one in flight.
     fn receive(&mut self, io: &mut dyn Driver, queue: QueueId, world: &mut World<'_>) {
         let connection = &mut self.connections[queue.index()];
         let Socket::Open(socket) = connection.socket else {
@@ -411,7 +413,7 @@ impl Association {
         );
     }
 
-    /// Takes what staging holds apart, until it needs more.
+    /// Parses PDUs from the staging buffer until it needs more bytes.
     fn parse(&mut self, io: &mut dyn Driver, queue: QueueId, world: &mut World<'_>) {
         while self.ending.is_none() {
             let more = match self.connections[queue.index()].receiver().expect {
@@ -575,7 +577,7 @@ impl Association {
         }
     }
 
-    /// Sends a terminate request, if no send is in the way.
+    /// Sends a terminate request. Returns false if another send is in flight.
     fn terminate(
         &mut self,
         io: &mut dyn Driver,
@@ -603,8 +605,8 @@ impl Association {
         );
     }
 
-    /// Once both connections are closed: everything outstanding goes back, then the end is told.
-    /// True if the association is over.
+    /// Finishes a lost association once both connections are closed: returns all outstanding
+    /// requests, then reports the loss. Returns true if the association has ended.
     pub(super) fn finish(&mut self, io: &mut dyn Driver, world: &mut World<'_>) -> bool {
         let closed = |connection: &Connection| matches!(connection.socket, Socket::Closed);
         if self.ending.is_none() || !self.connections.iter().all(closed) {
@@ -637,7 +639,7 @@ impl Association {
     }
 }
 
-/// What an association may change beside itself.
+/// The initiator's state that an association may change.
 #[derive(Debug)]
 pub(super) struct World<'a> {
     pub(super) events: &'a mut Vec<InitiatorEvent>,

@@ -1,4 +1,5 @@
-//! One of an association's two connections: its socket, its halves, and whose data it moves.
+//! One of an association's two TCP connections: its socket, its sender and receiver, and its
+//! requests in flight.
 
 use super::receiver::{Due, Expect, Incoming, Receiver};
 use super::request::Request;
@@ -16,7 +17,7 @@ pub(super) enum Socket {
     Unopened,
     Opening(OpId),
     Open(Handle),
-    /// A terminate request is leaving; then it closes.
+    /// A terminate request is being sent, after which the socket closes.
     Terminating(Handle),
     Closing,
     Closed,
@@ -27,10 +28,10 @@ pub(super) struct Connection {
     pub(super) socket: Socket,
     /// Present from `Open` on.
     pub(super) halves: Option<(Sender, Receiver)>,
-    /// By slot index.
+    /// The requests in flight, by slot index.
     pub(super) pending: Vec<Option<Pending>>,
     pub(super) due: Due,
-    /// Data of admin commands, by slot index.
+    /// The data received for admin commands, by slot index.
     pub(super) collected: Vec<Vec<u8>>,
 }
 
@@ -38,12 +39,12 @@ pub(super) struct Connection {
 pub(super) struct Pending {
     pub(super) user: u64,
     pub(super) request: Request,
-    /// Its data, where the request itself holds none in the arena.
+    /// An arena copy of the request's data, if the request holds that data outside the arena.
     pub(super) staged: Option<Buf>,
 }
 
 impl Pending {
-    /// A stretch of the data to be sent.
+    /// Returns a range of the data to send.
     pub(super) fn window(&self, start_bytes: u32, len_bytes: u32) -> Buf {
         match (&self.staged, &self.request) {
             (Some(staged), _) => staged.slice(start_bytes, len_bytes),
@@ -72,7 +73,7 @@ impl Connection {
         &mut self.halves.as_mut().expect("initiator: not open").1
     }
 
-    /// Takes note of payload that is due.
+    /// Records that the next bytes of the stream are the given payload.
     pub(super) fn expect(&mut self, incoming: Incoming) {
         if incoming.slot.queue == QueueId::Admin {
             let index = usize::from(incoming.slot.index);
@@ -86,7 +87,8 @@ impl Connection {
         self.receiver().expect = Expect::Data(incoming);
     }
 
-    /// Windows for the next receive: what is left of the payload that is due, then staging.
+    /// Returns the windows for the next receive: the rest of the expected read payload, if any, and
+    /// then the staging buffer.
     pub(super) fn lend(&mut self) -> (BufMut, Option<BufMut>) {
         let free = self.receiver().lend();
         match self.receiver().expect {
@@ -101,7 +103,7 @@ impl Connection {
         }
     }
 
-    /// Joins the windows of a receive that ended with what they were cut from.
+    /// Rejoins the windows of a completed receive with the buffers that they were split from.
     pub(super) fn give_back(&mut self, into: (BufMut, Option<BufMut>), bytes: u32) {
         let (free, direct) = match into {
             (free, None) => (free, None),
@@ -119,13 +121,13 @@ impl Connection {
         };
         incoming.got_bytes += direct_bytes;
         let index = incoming.slot.index;
-        // The request kept what follows the window: [head | direct | rest] again.
+        // The request kept the part after the window. Reassemble [head | direct | rest].
         let into = read_window(&mut self.pending, index);
         std::mem::swap(into, &mut whole);
         into.join(whole);
     }
 
-    /// Moves payload from staging to where it belongs.
+    /// Copies `take` payload bytes from the staging buffer to the command's buffer.
     pub(super) fn move_data(&mut self, incoming: &Incoming, take: u32) {
         let (_, receiver) = self.halves.as_mut().expect("initiator: not open");
         let bytes = &receiver.unparsed()[..take as usize];
@@ -141,7 +143,7 @@ impl Connection {
         receiver.consume(take);
     }
 
-    /// Digest over the payload of one PDU.
+    /// Computes the digest of one PDU's payload.
     pub(super) fn data_digest(&mut self, incoming: &Incoming) -> u32 {
         let start = incoming.start_bytes as usize;
         let range = start..start + incoming.len_bytes as usize;
@@ -153,7 +155,7 @@ impl Connection {
     }
 }
 
-/// The caller's window of a read in flight.
+/// Returns the caller's buffer of a read in flight.
 fn read_window(pending: &mut [Option<Pending>], index: u16) -> &mut BufMut {
     let pending = pending[usize::from(index)].as_mut();
     match pending.map(|pending| &mut pending.request) {

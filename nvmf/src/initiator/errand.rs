@@ -1,4 +1,5 @@
-//! One command for one target: connect, ask, let go. For programs that do nothing else meanwhile.
+//! A one-shot NVMe/TCP client (`Errand`): it connects to a target, sends one command and disconnects. It is for
+//! programs that do nothing else in the meantime.
 
 use super::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Reply, Request};
 use crate::proto::host::LostReason;
@@ -7,20 +8,20 @@ use std::net::SocketAddr;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ErrandFault {
-    /// There was no association, or it was lost: the command may have been carried out, or may not.
+    /// The association could not be set up or was lost. The command may or may not have been executed.
     #[error("does not answer ({0:?})")]
     Lost(LostReason),
     #[error("refused it with status {0}")]
     Refused(crate::proto::status::Status),
 }
 
-/// The app of a reactor that runs until the answer is there. The deadlines of its [`Config`] bound that.
+/// A reactor app that runs until its one command completes. The timeouts in its [`Config`] bound the wait.
 #[derive(Debug)]
 pub struct Errand {
     initiator: Initiator,
     room: u8,
     association: AssociationId,
-    /// Until the association is ready.
+    /// The request, held until the association is ready.
     request: Option<Request>,
     answer: Option<Result<Reply, ErrandFault>>,
     events: Vec<InitiatorEvent>,
@@ -46,8 +47,7 @@ impl Errand {
         }
     }
 
-    /// The answer, when the reactor has ended.
-    /// Panics if it has not.
+    /// Returns the command's result. Panics if the reactor has not finished.
     pub fn answer(self) -> Result<Reply, ErrandFault> {
         self.answer.expect("the reactor runs until it is there")
     }
@@ -64,7 +64,7 @@ impl Errand {
                 self.answer = match result {
                     Ok(reply) => Some(Ok(reply)),
                     Err(Failure::Status(status)) => Some(Err(ErrandFault::Refused(status))),
-                    // Why is told next.
+                    // The `Lost` event that follows has the reason.
                     Err(Failure::ConnectionLost) => return,
                 };
                 self.initiator.abort(io, self.association);

@@ -1,8 +1,9 @@
-//! What a connection hears: headers from staging, payload straight into the caller's window.
+//! The receive side of an initiator connection. Headers go to a staging buffer, and read payloads go directly into the
+//! caller's buffer.
 //!
-//! A receive names up to two windows: the rest of the payload that is due, then staging. While it
-//! is in flight the rest of the caller's window stays here or in the request, and is joined again
-//! when it ends.
+//! A receive has up to two windows: the rest of the expected payload, and then the staging buffer. While it is in
+//! flight, the other parts of the caller's buffer stay here or in the request. They are rejoined when the receive
+//! completes.
 
 use super::limits::{STAGING_BYTES, STAGING_BYTES_LENT, STAGING_SHARE};
 use super::request::Request;
@@ -10,15 +11,15 @@ use crate::proto::host::SlotId;
 use crate::proto::identify::BLOCK_BYTES;
 use reactor::{Arena, BufMut};
 
-/// Payload that is due.
+/// The payload of the PDU that is being received.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Incoming {
     pub(super) slot: SlotId,
     /// Offset in the command's data, in bytes.
     pub(super) start_bytes: u32,
-    /// Of this PDU, in bytes.
+    /// The length of this PDU's payload, in bytes.
     pub(super) len_bytes: u32,
-    /// Of these, received, in bytes.
+    /// How many of those bytes have been received.
     pub(super) got_bytes: u32,
     pub(super) digest: bool,
 }
@@ -28,7 +29,7 @@ impl Incoming {
         self.len_bytes - self.got_bytes
     }
 
-    /// Where the next byte goes in the command's data.
+    /// Returns the offset of the next byte in the command's data.
     pub(super) fn at_bytes(&self) -> u32 {
         self.start_bytes + self.got_bytes
     }
@@ -44,19 +45,19 @@ pub(super) enum Expect {
 #[derive(Debug)]
 pub(super) struct Receiver {
     pub(super) expect: Expect,
-    /// Whole while no receive is in flight, else its first `end` bytes.
+    /// The whole staging buffer, or only its first `end` bytes while a receive is in flight.
     staging: BufMut,
-    /// Our own staging slot, while a larger one is lent to us.
+    /// The connection's own staging slot, set aside while it borrows a larger one.
     own: Option<BufMut>,
-    /// Unparsed bytes of staging: `[start, end)`.
+    /// The unparsed range of the staging buffer: `[start, end)`.
     start: u32,
     end: u32,
-    /// The part of the caller's window before the one being received into.
+    /// The part of the caller's buffer that precedes the window being received into.
     pub(super) direct_head: Option<BufMut>,
 }
 
 impl Receiver {
-    /// `None` if the arena is exhausted.
+    /// Creates a receiver. Returns `None` if the arena is exhausted.
     pub(super) fn new(arena: &Arena) -> Option<Self> {
         let staging = arena.take(STAGING_BYTES)?;
         Some(Self {
@@ -69,7 +70,7 @@ impl Receiver {
         })
     }
 
-    /// What arrived and was not looked at.
+    /// Returns the bytes that were received and not yet parsed.
     pub(super) fn unparsed(&self) -> &[u8] {
         &self.staging.bytes()[self.start as usize..self.end as usize]
     }
@@ -79,8 +80,8 @@ impl Receiver {
         assert!(self.start <= self.end);
     }
 
-    /// The free part of staging, to be received into. What is unparsed moves to the front first:
-    /// less than a header, or nothing.
+    /// Returns the free part of the staging buffer for a receive. It first moves the unparsed bytes, which are less
+    /// than a header, to the front.
     pub(super) fn lend(&mut self) -> BufMut {
         let (start, end) = (self.start as usize, self.end as usize);
         self.staging.bytes_mut().copy_within(start..end, 0);
@@ -91,15 +92,15 @@ impl Receiver {
         free
     }
 
-    /// The free part comes back with this many new bytes.
+    /// Takes back the window from `lend`, which now holds `new_bytes` received bytes.
     pub(super) fn take_back(&mut self, free: BufMut, new_bytes: u32) {
         self.staging.join(free);
         self.end += new_bytes;
         assert!(self.end <= self.staging.len_bytes());
     }
 
-    /// Goes on in another staging slot; returns the one before. No receive may be in flight, so that less
-    /// than a header is unparsed.
+    /// Switches to another staging slot and returns the previous one. No receive may be in flight, so that less than a
+    /// header is unparsed.
     fn move_to(&mut self, mut slot: BufMut) -> BufMut {
         let bytes = self.unparsed();
         slot.bytes_mut()[..bytes.len()].copy_from_slice(bytes);
@@ -108,12 +109,12 @@ impl Receiver {
     }
 }
 
-/// Payload that reads in flight have asked for, in bytes.
+/// The total payload size of the reads in flight, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct Due {
-    /// Of reads that are small enough to be copied out of staging.
+    /// The total for reads that are small enough to be copied out of the staging buffer.
     small: u32,
-    /// Of others, which would fill whatever staging there is.
+    /// The total for larger reads, which would fill a staging buffer of any size.
     large: u32,
 }
 
@@ -147,13 +148,13 @@ impl Due {
     }
 }
 
-/// How many connections have a large staging slot from the arena.
+/// The number of connections that have borrowed a large staging slot from the arena.
 #[derive(Debug, Default)]
 pub(super) struct Loans(u32);
 
 impl Loans {
-    /// To be asked before each receive: lends a slot for what is due, and takes it back when that has come.
-    /// So nobody has one while nothing is in flight.
+    /// Lends the receiver a large staging slot or takes it back, according to the reads in flight. Call it before each
+    /// receive, so that an idle connection holds no large slot.
     pub(super) fn settle(&mut self, arena: &Arena, receiver: &mut Receiver, due: &Due) {
         let most = arena.guest_slot_count(STAGING_BYTES_LENT) / STAGING_SHARE;
         let wanted = due.large == 0 && due.small > STAGING_BYTES;
@@ -172,7 +173,7 @@ impl Loans {
         }
     }
 
-    /// The connection is closed, and its staging goes with it.
+    /// Ends the loan of a closed connection, whose staging buffer is about to be dropped.
     pub(super) fn forget(&mut self, receiver: &Receiver) {
         self.0 -= u32::from(receiver.own.is_some());
     }
@@ -193,7 +194,7 @@ mod test {
         }
     }
 
-    /// Receives a few bytes, after which this much room was there.
+    /// Simulates receiving `bytes`, and returns the size of the window that was offered.
     fn hear(receiver: &mut Receiver, bytes: &[u8]) -> u32 {
         let mut window = receiver.lend();
         let room = window.len_bytes();
@@ -203,7 +204,7 @@ mod test {
     }
 
     #[test]
-    fn who_waits_for_many_small_reads_has_a_large_slot_as_long_as_they_last() {
+    fn a_connection_borrows_a_large_slot_while_many_small_reads_are_in_flight() {
         let arena = Arena::new(&ArenaConfig::of([8, 2, 9])).unwrap();
         let (mut loans, mut due) = (Loans::default(), Due::default());
         let mut receiver = Receiver::new(&arena).unwrap();
@@ -231,7 +232,7 @@ mod test {
     }
 
     #[test]
-    fn most_slots_are_left_to_payload() {
+    fn most_large_slots_are_left_for_payloads() {
         let arena = Arena::new(&ArenaConfig::of([1, 3, 9])).unwrap();
         let (mut loans, mut due) = (Loans::default(), Due::default());
         let small = read(&arena, 1);

@@ -1,4 +1,4 @@
-//! What callers ask for, and how it looks as a command.
+//! The initiator's request and reply types, and their encoding as NVMe commands.
 
 use super::limits::RANGES_MAX;
 use crate::proto::host::{Command, QueueId, Transfer};
@@ -11,12 +11,13 @@ use reactor::{Arena, Buf, BufMut};
 use slice::wire::Frame;
 use zerocopy::IntoBytes;
 
-/// Where the generation of a write or of write-zeroes stands, counted from CDW10. A read has access
-/// hints there, which standard hosts set, and its generation one further.
+/// The index, counted from CDW10, of the dword that holds the generation of a Write or Write
+/// Zeroes. In a Read, standard hosts put access hints in that dword, so its generation is in the
+/// next one.
 const WRITE_TAG: usize = 3;
 const READ_TAG: usize = 4;
 
-/// A command of the caller's. It comes back with its buffers, whatever happened.
+/// A request to a target. It is always returned with its buffers, whatever its outcome.
 #[derive(Debug)]
 pub enum Request {
     /// Read blocks. Needs `into.len_bytes() == blocks * 4096`, at most 128 KiB.
@@ -24,7 +25,7 @@ pub enum Request {
         nsid: u32,
         slba: u64,
         blocks: u32,
-        /// Filled straight from the socket. Its content is undefined unless the read succeeded.
+        /// Filled directly from the socket. Its content is undefined unless the read succeeded.
         into: BufMut,
         /// CDW14: generation, zero for the head.
         tag: u32,
@@ -35,7 +36,7 @@ pub enum Request {
         slba: u64,
         blocks: u32,
         fua: bool,
-        /// Sent from where it is.
+        /// Sent without being copied.
         data: Buf,
         tag: u32,
     },
@@ -51,13 +52,14 @@ pub enum Request {
         fua: bool,
         tag: u32,
     },
-    /// Say that blocks hold nothing of interest.
+    /// Deallocate (discard) blocks that are no longer needed.
     Deallocate {
         nsid: u32,
-        /// First block and count, 1 to 256 of them.
+        /// 1 to 256 ranges, each a first block and a count.
         ranges: Vec<(u64, u32)>,
     },
-    /// A vendor admin command: its opcode is `C0h` or above, and data goes one way, at most 64 KiB.
+    /// A vendor admin command. Its opcode is `C0h` or above, and it transfers at most 64 KiB in one
+    /// direction.
     Vendor {
         nsid: u32,
         frame: Frame,
@@ -74,16 +76,17 @@ pub enum Request {
 pub struct Reply {
     /// Result dwords 0 and 1.
     pub result: u64,
-    /// Data of admin commands. Reads have theirs in `into`.
+    /// The data of an admin command. A read returns its data in `into`.
     pub data: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The controller said so. A wrong data digest shows as a transient transport error.
+    /// The command failed with this status. A wrong data digest is reported as a transient
+    /// transport error.
     #[error("status {0}")]
     Status(Status),
-    /// The association was lost; the command may have been carried out, or may not.
+    /// The association was lost. The command may or may not have been executed.
     #[error("connection lost")]
     ConnectionLost,
 }
@@ -100,7 +103,8 @@ impl Request {
         }
     }
 
-    /// As a command for the core. Panics where the request breaks what its fields promise.
+    /// Encodes the request as a command for the state machine. Panics if the request violates the
+    /// limits documented on its fields.
     pub(super) fn command(&self) -> Command {
         let (sqe, transfer) = match self {
             Self::Read { .. } | Self::Write { .. } | Self::WriteZeroes { .. } => self.on_range(),
@@ -177,7 +181,8 @@ impl Request {
         }
     }
 
-    /// Data that is not in the arena yet, copied there. `Err` means that the arena is exhausted.
+    /// Copies the request's outgoing data into the arena, unless it is there already. `Err` means
+    /// that the arena is exhausted.
     pub(super) fn staged(&self, arena: &Arena) -> Result<Option<Buf>, ()> {
         match self {
             Self::Vendor { frame, .. } => {

@@ -1,7 +1,9 @@
-//! What a connection has to say, gathered into one send per turn.
+//! The send side of an initiator connection. It batches PDUs into one send per event loop
+//! iteration.
 //!
-//! Headers and digests are written into a page of the connection; payload is sent from the
-//! caller's own windows. One send is in flight at a time, so the page is free again when it ends.
+//! Headers and digests are written into the connection's header page, and payloads are sent
+//! directly from the caller's buffers. Only one send is in flight at a time, so the page is free
+//! again when it completes.
 
 use super::limits::HEADER_PAGE_BYTES;
 use crate::proto::fabrics::{CONNECT_DATA_BYTES, ConnectData};
@@ -11,7 +13,7 @@ use reactor::{Arena, Buf, BufMut};
 use std::collections::VecDeque;
 use zerocopy::IntoBytes;
 
-/// What follows a header.
+/// The data that follows a PDU header.
 #[derive(Debug)]
 pub(super) enum Body {
     None,
@@ -36,9 +38,10 @@ enum Piece {
     Window(Buf),
 }
 
-/// Parts one PDU may add: header (with the digest of the one before), payload, digest.
+/// The most parts that one PDU adds to a send: its header (merged with the previous PDU's digest),
+/// its payload and its digest.
 const PARTS_PER_PDU: usize = 3;
-/// Page bytes one PDU may need.
+/// The most bytes of the header page that one PDU needs.
 const PAGE_PER_PDU: u32 = 132 + CONNECT_DATA_BYTES + DIGEST_BYTES;
 const _: () = assert!(HEADER_BYTES_MAX == 132 && PAGE_PER_PDU <= HEADER_PAGE_BYTES);
 
@@ -52,7 +55,7 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// `None` if the arena is exhausted.
+    /// Creates a sender. Returns `None` if the arena is exhausted.
     pub(super) fn new(arena: &Arena) -> Option<Self> {
         Some(Self {
             waiting: VecDeque::new(),
@@ -67,7 +70,8 @@ impl Sender {
         self.waiting.push_back((header, body));
     }
 
-    /// The next send, if there is something to say and none in flight.
+    /// Builds the parts of the next send. Returns `None` if nothing is queued or a send is in
+    /// flight.
     pub(super) fn next(&mut self, framing: Framing) -> Option<Vec<Buf>> {
         if self.waiting.is_empty() {
             return None;
@@ -85,7 +89,8 @@ impl Sender {
         Some(self.seal(page))
     }
 
-    /// A send of exactly these bytes, instead of all that waits. `None` while a send is in flight.
+    /// Drops all queued PDUs and builds a send of only `bytes`. Returns `None` if a send is in
+    /// flight.
     pub(super) fn only(&mut self, bytes: &[u8]) -> Option<Vec<Buf>> {
         let mut page = self.page.take()?;
         self.waiting.clear();
@@ -95,7 +100,7 @@ impl Sender {
         Some(self.seal(page))
     }
 
-    /// The send is over; its vector and the page are used again.
+    /// Takes back the vector and the header page of a completed send, for reuse.
     pub(super) fn ended(&mut self, mut parts: Vec<Buf>) {
         parts.clear();
         self.parts = parts;
@@ -146,7 +151,7 @@ impl Sender {
         end
     }
 
-    /// Adds page bytes; those that follow each other are one part.
+    /// Adds a range of the header page to the send, merging adjacent ranges into one part.
     fn add_page(&mut self, start: u32, end: u32) {
         match self.pieces.last_mut() {
             _ if start == end => {}

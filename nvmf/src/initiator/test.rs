@@ -1,4 +1,4 @@
-//! The initiator over real sockets, against a model of a target that can also misbehave.
+//! Tests of the initiator over real sockets, against a mock target that can also misbehave.
 
 use super::*;
 use crate::proto::status::Status;
@@ -15,7 +15,7 @@ const ROOM: u8 = 3;
 const WATCHDOG: u8 = 9;
 const NQN: &str = "nqn.2026-01.io.ublkstor:storaged:test";
 
-/// What the app of a world keeps between turns.
+/// The test's reactor app: an initiator and the events that it has produced.
 struct Inbox {
     initiator: Initiator,
     events: Vec<InitiatorEvent>,
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// Connected to this model.
+    /// Returns a world with a ready association to the given mock target.
     fn ready(config: Config, model: &Model) -> (Self, AssociationId) {
         let mut world = Self::new(config);
         let id = world.connect(model);
@@ -84,12 +84,12 @@ impl World {
         self.inbox.initiator.connect(&mut self.io, model.at, NQN)
     }
 
-    /// Turns until there is an event.
+    /// Runs the event loop until there is an event, and returns it.
     fn next(&mut self) -> InitiatorEvent {
         let at_ns = self.io.now_ns() + 30_000_000_000;
         let token = Token::of(WATCHDOG);
         let watchdog = self.io.arm(token, at_ns);
-        // What was submitted outside of a turn.
+        // Send the requests that were submitted outside the event loop.
         self.inbox.on_turn_end(&mut self.io);
         while self.inbox.events.is_empty() {
             self.io.turn(&mut self.inbox);
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// A write request whose blocks all hold what `pattern` makes of the seed.
+    /// Builds a write request whose blocks hold the `pattern` for `seed`.
     fn write(&self, slba: u64, blocks: u32, seed: u64) -> Request {
         let mut data = self.io.arena().take(blocks * 4096).unwrap();
         for (at, block) in (slba..).zip(data.bytes_mut().chunks_mut(4096)) {
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    /// Ends the association and waits for everything to be back.
+    /// Aborts the association and checks that all buffers are freed.
     fn end(mut self, id: AssociationId) {
         self.inbox.initiator.abort(&mut self.io, id);
         assert_eq!(self.lost(), LostReason::Aborted);
@@ -163,7 +163,7 @@ impl World {
     }
 }
 
-/// Content of a block: tells its address and seed, and differs in every part.
+/// Returns a block's content, which encodes its LBA and seed and differs in every word.
 fn pattern(lba: u64, seed: u64) -> [u8; 4096] {
     let mut block = [0; 4096];
     for (word, bytes) in (0u64..).zip(block.chunks_mut(8)) {

@@ -10,14 +10,14 @@ pub const FCTYPE_PROPERTY_GET: u8 = 0x04;
 
 /// CATTR bit 2: the host disables SQ flow control.
 pub const CATTR_NO_FLOW_CONTROL: u8 = 1 << 2;
-/// CNTLID of an admin Connect: give me any controller.
+/// The CNTLID with which an admin Connect asks for any controller.
 pub const CNTLID_DYNAMIC: u16 = 0xffff;
 /// The well-known name of a discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 /// Longest NQN, without its terminator.
 pub const NQN_BYTES_MAX: usize = 223;
 
-/// Connect, as it stands in the 64 bytes of a command.
+/// The layout of a Connect command's 64 bytes.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -31,7 +31,7 @@ pub struct ConnectCommand {
     /// 01h.
     pub fctype: u8,
     pub reserved0: [u8; 19],
-    /// The data: one [`ConnectData`].
+    /// Describes the command's data, which is one [`ConnectData`].
     pub sgl: Sgl,
     /// Record format, 0.
     pub recfmt: U16,
@@ -56,7 +56,7 @@ const _: () = assert!(std::mem::offset_of!(ConnectCommand, kato_ms) == 48);
 #[repr(C)]
 pub struct ConnectData {
     pub hostid: [u8; 16],
-    /// Controller wanted; FFFFh for any.
+    /// The requested controller, or FFFFh for any.
     pub cntlid: U16,
     pub reserved0: [u8; 238],
     /// Subsystem name, zero-terminated.
@@ -71,7 +71,7 @@ const _: () = assert!(std::mem::offset_of!(ConnectData, hostnqn) == 512);
 
 pub const CONNECT_DATA_BYTES: u32 = 1024;
 
-/// Property Get and Set, as they stand in the 64 bytes of a command.
+/// The layout of the 64 bytes of a Property Get or Property Set command.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -98,7 +98,7 @@ const _: () = assert!(std::mem::offset_of!(PropertyCommand, attrib) == 40);
 const _: () = assert!(std::mem::offset_of!(PropertyCommand, value) == 48);
 
 impl ConnectCommand {
-    /// A Connect for one queue. `sqsize` is zero-based; its data goes in the capsule.
+    /// Builds a Connect for one queue, with in-capsule data. `sqsize` is zero-based.
     pub fn new(cid: u16, qid: u16, sqsize: u16, cattr: u8, kato_ms: u32) -> Self {
         Self {
             opcode: admin::FABRICS,
@@ -118,14 +118,14 @@ impl ConnectCommand {
         transmute!(self)
     }
 
-    /// A command seen as Connect; the caller looked at opcode and FCTYPE.
+    /// Reinterprets a command as Connect. The caller must have checked its opcode and FCTYPE.
     pub fn of(sqe: &Sqe) -> Self {
         transmute!(*sqe)
     }
 }
 
 impl PropertyCommand {
-    /// Property Get of four or eight bytes.
+    /// Builds a Property Get of four or eight bytes.
     pub fn get(cid: u16, offset: u32, eight_bytes: bool) -> Self {
         Self {
             opcode: admin::FABRICS,
@@ -138,7 +138,7 @@ impl PropertyCommand {
         }
     }
 
-    /// Property Set of four bytes.
+    /// Builds a Property Set of four bytes.
     pub fn set(cid: u16, offset: u32, value: u32) -> Self {
         Self {
             fctype: FCTYPE_PROPERTY_SET,
@@ -153,7 +153,8 @@ impl PropertyCommand {
         sqe
     }
 
-    /// A command seen as Property Get or Set; the caller looked at opcode and FCTYPE.
+    /// Reinterprets a command as Property Get or Set. The caller must have checked its opcode and
+    /// FCTYPE.
     pub fn of(sqe: &Sqe) -> Self {
         transmute!(*sqe)
     }
@@ -164,7 +165,7 @@ pub fn fctype(sqe: &Sqe) -> u8 {
 }
 
 impl ConnectData {
-    /// Data for a Connect. Panics if a name is longer than [`NQN_BYTES_MAX`].
+    /// Builds the data of a Connect. Panics if a name is longer than [`NQN_BYTES_MAX`].
     pub fn new(hostid: [u8; 16], cntlid: u16, subnqn: &str, hostnqn: &str) -> Self {
         let mut data = Self {
             hostid,
@@ -179,8 +180,8 @@ impl ConnectData {
     }
 }
 
-/// Reads a zero-terminated NQN. `None` if it is unterminated within [`NQN_BYTES_MAX`], empty, or
-/// not printable ASCII (we neither log nor compare anything else).
+/// Reads a zero-terminated NQN. Returns `None` if it is empty, not terminated within
+/// [`NQN_BYTES_MAX`], or not printable ASCII, so that such names are never logged or compared.
 pub fn nqn(field: &[u8; 256]) -> Option<&str> {
     let end = field.iter().position(|byte| *byte == 0)?;
     let name = &field[..end];
@@ -192,8 +193,8 @@ pub fn nqn(field: &[u8; 256]) -> Option<&str> {
     }
 }
 
-/// Result dwords of a refused Connect: which byte is wrong, and whether of the data (else of the
-/// command).
+/// Encodes the result dwords of a rejected Connect: the offset of the invalid parameter, and
+/// whether it is in the data or in the command.
 pub fn invalid_parameter(offset: u16, in_data: bool) -> u64 {
     u64::from(offset) | u64::from(in_data) << 16
 }
@@ -223,19 +224,19 @@ pub const CC_MPS: u32 = 0xf << 7;
 pub const CC_AMS: u32 = 7 << 11;
 /// CC: shutdown notification, bits 15:14.
 pub const CC_SHN: u32 = 3 << 14;
-/// CC: IOSQES 6 and IOCQES 4 in place.
+/// CC: IOSQES 6 and IOCQES 4, at their bit positions.
 pub const CC_QUEUE_ENTRY_SIZES: u32 = 6 << 16 | 4 << 20;
 /// CC: mask of IOSQES and IOCQES.
 pub const CC_QUEUE_ENTRY_MASK: u32 = 0xff << 16;
-/// The CC that enables a controller of ours.
+/// The CC value that enables a controller.
 pub const CC_ENABLE: u32 = CC_EN | CC_QUEUE_ENTRY_SIZES;
 
 pub const CSTS_READY: u32 = 1 << 0;
 pub const CSTS_FATAL: u32 = 1 << 1;
 pub const CSTS_SHUTDOWN_COMPLETE: u32 = 2 << 2;
 
-/// CAP of our controllers: queue depth (zero-based MQES), contiguous queues, the time to get ready
-/// in units of 500 ms, NVM command set, 4 KiB pages.
+/// Builds the controller's CAP: queue depth (zero-based MQES), contiguous queues, ready timeout in
+/// units of 500 ms, NVM command set, and 4 KiB pages.
 pub const fn capabilities(queue_depth_max: u16, ready_timeout_500ms: u8) -> u64 {
     (queue_depth_max - 1) as u64 | 1 << 16 | (ready_timeout_500ms as u64) << 24 | 1 << 37
 }
@@ -245,7 +246,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn connect_and_property_stand_where_specified() {
+    fn connect_and_property_fields_are_at_the_specified_offsets() {
         let connect = ConnectCommand::new(0x1122, 3, 127, CATTR_NO_FLOW_CONTROL, 15_000).to_sqe();
         let bytes = connect.as_bytes();
         assert_eq!(bytes[..5], [0x7f, 0x40, 0x22, 0x11, 0x01]);
@@ -265,7 +266,7 @@ mod test {
     }
 
     #[test]
-    fn names_must_end_and_be_printable() {
+    fn an_nqn_must_be_terminated_and_printable() {
         let data = ConnectData::new([1; 16], 7, DISCOVERY_NQN, "nqn.2026-01.io.ublkstor:h");
         assert_eq!(nqn(&data.subnqn), Some(DISCOVERY_NQN));
         assert_eq!(nqn(&data.hostnqn), Some("nqn.2026-01.io.ublkstor:h"));
@@ -282,7 +283,7 @@ mod test {
     }
 
     #[test]
-    fn capabilities_are_what_hosts_look_for() {
+    fn cap_has_the_fields_that_hosts_require() {
         let cap = capabilities(128, 15);
         assert_eq!(cap & 0xffff, 127);
         assert_eq!(cap >> 24 & 0xff, 15);

@@ -1,10 +1,13 @@
-//! The host side of one association: its admin queue and one IO queue, without IO.
+//! The NVMe/TCP host state machine for one association, with an admin queue and one IO queue. It
+//! performs no IO.
 //!
-//! [`Host`] owns which command is in flight under which cid, what the peer may send next, and when
-//! something is overdue. It holds no payload: data stays with the shell, which is told by
-//! [`Effect::Send`] and [`Effect::Receive`] which bytes of which command to move. Every command
-//! admitted ends in exactly one [`Effect::Complete`], unless [`Effect::Lose`] comes first: then
-//! the shell closes both connections and hands back what is outstanding. Nothing follows `Lose`.
+//! [`Host`] tracks which command is in flight under each cid, what the controller may send next,
+//! and the timeouts. It holds no payload. The shell keeps the data, and [`Effect::Send`] and
+//! [`Effect::Receive`] tell it which bytes of which command to transfer.
+//!
+//! Every admitted command ends in exactly one [`Effect::Complete`], unless [`Effect::Lose`] comes
+//! first. In that case, the shell closes both connections and returns the outstanding commands. No
+//! effect follows `Lose`.
 //!
 //! ```text
 //! Idle ─► Opening ─► Greeting ─► Connecting ─► ReadingCapabilities ─► Enabling ─► AwaitingReady
@@ -28,24 +31,27 @@ mod timing;
 
 use slots::{InFlight, Slots};
 
-/// Largest read or write, in bytes (MDTS 5); a target that cannot do it is refused.
+/// The largest read or write, in bytes (MDTS 5). A target with a lower limit is rejected.
 pub const IO_BYTES_MAX: u32 = 128 * 1024;
-/// Most commands in flight on the IO queue: the cid has eight bits for the slot.
+/// The maximum number of commands in flight on the IO queue. The cid has eight bits for the slot.
 pub const QUEUE_DEPTH_MAX: u16 = 256;
-/// SQSIZE asked for the admin queue, zero-based (as every host does).
+/// The SQSIZE requested for the admin queue, zero-based. It is the value that hosts conventionally
+/// use.
 pub const ADMIN_SQSIZE: u16 = 31;
-/// Most of the caller's commands in flight on the admin queue.
+/// The maximum number of the caller's commands in flight on the admin queue.
 pub const ADMIN_COMMANDS_MAX: u16 = 16;
-/// Admin slots: the caller's, set-up, keep-alive, event request, changed-namespaces log.
+/// The number of admin slots: the caller's, plus one each for setup, Keep Alive, the event request
+/// and the changed-namespaces log.
 const ADMIN_SLOTS: u16 = ADMIN_COMMANDS_MAX + 4;
 /// Admin commands may carry this much in the capsule, whatever IOCCSZ says (NVMe-oF §2.1).
 pub const ADMIN_INLINE_BYTES: u32 = 8192;
 pub const ADMIN_BYTES_MAX: u32 = 64 * 1024;
-/// Smallest MAXH2CDATA a controller may state.
+/// The smallest MAXH2CDATA that a controller may advertise.
 pub const MAXH2CDATA_MIN: u32 = 4096;
-/// How often CSTS is looked at while the controller gets ready, in nanoseconds.
+/// The interval at which CSTS is polled until the controller is ready, in nanoseconds.
 const READY_POLL_NS: u64 = 10_000_000;
-/// Most effects of one event: an R2T for the largest IO at the smallest MAXH2CDATA, and a timer.
+/// The maximum number of effects of one event. The worst case is an R2T for the largest IO at the
+/// smallest MAXH2CDATA, plus a timer.
 pub const EFFECTS_PER_EVENT_MAX: usize = (IO_BYTES_MAX / MAXH2CDATA_MIN) as usize + 2;
 
 const _: () = assert!(ADMIN_SLOTS <= ADMIN_SQSIZE);
@@ -61,7 +67,7 @@ pub enum QueueId {
 }
 
 impl QueueId {
-    /// Both, in the order of their numbers.
+    /// Both queues, in order of their IDs.
     pub const ALL: [Self; 2] = [Self::Admin, Self::Io];
 
     pub const fn qid(self) -> u16 {
@@ -73,7 +79,7 @@ impl QueueId {
     }
 }
 
-/// What an association is set up with.
+/// The configuration of an association.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
     pub host_nqn: String,
@@ -81,15 +87,16 @@ pub struct HostConfig {
     pub subsystem_nqn: String,
     /// Keep-alive timeout in milliseconds; zero for none.
     pub kato_ms: u32,
-    /// Most IO commands in flight; the target may allow fewer. `2..=QUEUE_DEPTH_MAX`.
+    /// The maximum number of IO commands in flight, `2..=QUEUE_DEPTH_MAX`. The target may allow
+    /// fewer.
     pub queue_depth: u16,
     /// Digests to ask for. The target must agree.
     pub digests: Digests,
-    /// After how long without its answer an IO command costs the association.
+    /// The timeout of an IO command. Exceeding it ends the association.
     pub io_deadline_ns: u64,
-    /// The same for admin commands and keep-alives.
+    /// The timeout of an admin command, including Keep Alive. Exceeding it ends the association.
     pub admin_deadline_ns: u64,
-    /// From [`Event::Start`] to [`Effect::Ready`].
+    /// The time allowed from [`Event::Start`] to [`Effect::Ready`].
     pub connect_timeout_ns: u64,
 }
 
@@ -100,9 +107,10 @@ pub enum Transfer {
         len_bytes: u32,
     },
     ToHost {
-        /// The most that may come.
+        /// The maximum number of bytes that the controller may send.
         len_bytes: u32,
-        /// Whether success with less is a breach (reads) or an answer (vendor commands).
+        /// Whether a shorter successful transfer is a protocol violation (reads) or is valid
+        /// (vendor commands).
         exact: bool,
     },
 }
@@ -116,7 +124,7 @@ pub struct Command {
     pub transfer: Transfer,
 }
 
-/// A command in flight: stable from admission to completion.
+/// Identifies a command in flight, from admission to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotId {
     pub queue: QueueId,
@@ -126,14 +134,14 @@ pub struct SlotId {
 #[derive(Debug)]
 pub enum Event<'a> {
     Start,
-    /// The connection asked for by [`Effect::Open`] stands.
+    /// The connection that [`Effect::Open`] asked for is established.
     Opened {
         queue: QueueId,
     },
     /// A whole header arrived, digest and padding included; `extent` is from [`Host::measure`].
     Header {
         queue: QueueId,
-        /// What `measure` said.
+        /// The result of `measure`.
         extent: Extent,
         /// `extent.header_bytes` bytes.
         bytes: &'a [u8],
@@ -143,17 +151,17 @@ pub enum Event<'a> {
         queue: QueueId,
         /// False if there was a digest and it was wrong.
         intact: bool,
-        /// All data of this command so far; only looked at on the admin queue.
+        /// All data of this command so far. It is read only on the admin queue.
         data: &'a [u8],
     },
-    /// [`Host::measure`] refused what arrived.
+    /// [`Host::measure`] rejected the received header as a protocol violation.
     Breach {
         queue: QueueId,
         fatal: Fatal,
     },
-    /// A connection is gone, or the caller wants it to be.
+    /// A connection was lost, or the caller aborts the association.
     Gone(LostReason),
-    /// The moment of the last [`Effect::Arm`] has come.
+    /// The timer of the last [`Effect::Arm`] has fired.
     Timer,
 }
 
@@ -194,31 +202,31 @@ pub enum Effect {
     Receive {
         slot: SlotId,
         start_bytes: u32,
-        /// How many bytes, then the digest.
+        /// The number of data bytes, excluding the digest.
         len_bytes: u32,
         /// Whether four bytes of digest follow.
         digest: bool,
     },
-    /// The caller's command is over.
+    /// A command of the caller has completed.
     Complete { slot: SlotId, outcome: Outcome },
     /// Set-up is complete: commands are admitted from now on.
     Ready(Facts),
-    /// The list of namespaces, or one of them, is not what it was.
+    /// Namespaces were added, removed or changed.
     NamespacesChanged,
-    /// Replaces the timer.
+    /// Arm the timer, replacing the previous one.
     Arm { at_ns: u64 },
-    /// The association is over: terminate (best effort), close both connections, hand back
-    /// everything that is outstanding. Nothing follows.
+    /// The association has ended. Send a terminate request if possible, close both connections, and
+    /// return all outstanding commands. No effect follows.
     Lose {
         reason: LostReason,
-        /// The connection that the peer misused, and how.
+        /// The connection on which the controller violated the protocol, and the error.
         terminate: Option<(QueueId, Fatal)>,
     },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// What the controller says. Success with a wrong data digest becomes
+    /// The controller's status. Success with a wrong data digest becomes
     /// [`Status::TRANSIENT_TRANSPORT`].
     pub status: Status,
     /// Result dwords.
@@ -229,7 +237,7 @@ pub struct Outcome {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     pub cntlid: u16,
-    /// Most IO commands in flight.
+    /// The maximum number of IO commands in flight.
     pub queue_depth: u16,
     /// Writes up to this many bytes go in the capsule.
     pub inline_bytes: u32,
@@ -258,11 +266,11 @@ pub enum LostReason {
     /// A data digest was wrong and the stream cannot be trusted without header digests.
     #[error("wrong data digest on the {queue:?} queue")]
     DataDigest { queue: QueueId },
-    /// The controller refused a step of the set-up.
+    /// The controller rejected a setup command.
     #[error("refused while {phase:?}: {status}")]
     Refused {
         phase: Phase,
-        /// Its status; DNR says whether trying again can help.
+        /// The command's status. DNR says whether a retry can help.
         status: Status,
     },
     #[error("unsuitable controller: {0}")]
@@ -274,7 +282,7 @@ pub enum LostReason {
     )]
     Deadline {
         queue: QueueId,
-        /// What the command was: the one that has waited longest.
+        /// The opcode of the command that is most overdue.
         opcode: u8,
         nsid: u32,
     },
@@ -310,22 +318,22 @@ pub enum Unsuitable {
     Identify(usize),
 }
 
-/// Where an association is in its life.
+/// The phase of an association's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Idle,
     Opening(QueueId),
-    /// ICReq is sent.
+    /// Waiting for the response to ICReq.
     Greeting(QueueId),
-    /// Connect is sent.
+    /// Waiting for the response to Connect.
     Connecting(QueueId),
-    /// CAP is asked for.
+    /// Waiting for the value of CAP.
     ReadingCapabilities,
     /// CC.EN is being set.
     Enabling,
-    /// CSTS.RDY is awaited.
+    /// Polling for CSTS.RDY.
     AwaitingReady,
-    /// Identify Controller is asked for.
+    /// Waiting for the Identify Controller data.
     Identifying,
     /// The number of queues is being set.
     SettingQueues,
@@ -337,20 +345,20 @@ pub enum Phase {
 
 pub type Outbox = Vec<Effect>;
 
-/// One queue's half of the machine.
+/// The state of one queue.
 #[derive(Debug)]
 struct Queue {
     greeted: bool,
     slots: Slots,
     transmit: Framing,
-    /// What we accept; HPDA is zero.
+    /// The framing of incoming PDUs. HPDA is zero.
     receive: Framing,
     maxh2cdata_bytes: u32,
     inline_bytes: u32,
     receiving: Option<Receiving>,
 }
 
-/// The C2HData whose payload is on its way.
+/// The C2HData PDU whose payload is being received.
 #[derive(Clone, Copy, Debug)]
 struct Receiving {
     index: u16,
@@ -378,7 +386,7 @@ pub struct Host {
     phase: Phase,
     queues: [Queue; 2],
     facts: Facts,
-    /// Commands reset the controller's keep-alive timer too.
+    /// Whether any command resets the controller's keep-alive timer (traffic-based keep-alive).
     traffic_keeps_alive: bool,
     admin_commands: u16,
     started_ns: u64,
@@ -388,7 +396,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// A machine that has not started.
+    /// Creates a state machine in the `Idle` phase.
     ///
     /// Panics if the queue depth is outside `2..=QUEUE_DEPTH_MAX`.
     pub fn new(config: HostConfig) -> Self {
@@ -420,22 +428,22 @@ impl Host {
         self.phase
     }
 
-    /// What the controller is like, once ready.
+    /// Returns the controller's capabilities, or `None` unless the association is ready.
     pub fn facts(&self) -> Option<&Facts> {
         (self.phase == Phase::Ready).then_some(&self.facts)
     }
 
-    /// How PDUs sent on this queue are framed.
+    /// Returns the framing of outgoing PDUs on this queue.
     pub fn framing(&self, queue: QueueId) -> Framing {
         self.queues[queue.index()].transmit
     }
 
-    /// Whether [`Host::admit`] would take a command for this queue.
+    /// Returns whether [`Host::admit`] would accept a command for this queue.
     pub fn has_room(&self, queue: QueueId) -> bool {
         self.room(queue) > 0
     }
 
-    /// How many commands [`Host::admit`] would take for this queue now.
+    /// Returns how many commands [`Host::admit`] would accept for this queue now.
     pub fn room(&self, queue: QueueId) -> usize {
         match queue {
             _ if self.phase != Phase::Ready => 0,
@@ -444,25 +452,27 @@ impl Host {
         }
     }
 
-    /// Longest data that goes along with a command of this queue; longer data is asked for.
+    /// Returns the maximum length of in-capsule data on this queue. The controller requests longer
+    /// data by R2T.
     pub fn inline_bytes(&self, queue: QueueId) -> u32 {
         self.queues[queue.index()].inline_bytes
     }
 
-    /// Commands in flight on this queue, our own included.
+    /// Returns the number of commands in flight on this queue, including the state machine's own.
     pub fn in_flight(&self, queue: QueueId) -> usize {
         self.queues[queue.index()].slots.in_flight()
     }
 
-    /// How long the next PDU's header is. Only looks at the common header.
-    /// [`Fatal`] is to be handed back as [`Event::Breach`].
+    /// Checks the common header of the next PDU and returns the PDU's layout. The caller must
+    /// report a [`Fatal`] error with [`Event::Breach`].
     pub fn measure(&self, queue: QueueId, common: &CommonHeader) -> Result<Extent, Fatal> {
         self.queues[queue.index()]
             .receive
             .check(common, Role::Controller, IO_BYTES_MAX)
     }
 
-    /// Takes one event and says what to do. Total and deterministic.
+    /// Handles one event and appends its effects to `out`. It is deterministic and handles any
+    /// input from the controller.
     pub fn step(&mut self, now_ns: u64, event: Event<'_>, out: &mut Outbox) {
         if self.phase == Phase::Lost {
             return;

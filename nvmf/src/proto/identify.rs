@@ -14,7 +14,7 @@ pub mod cns {
     /// Active namespaces above the given NSID.
     pub const ACTIVE_LIST: u8 = 0x02;
     pub const DESCRIPTORS: u8 = 0x03;
-    /// What the command set adds to a namespace; all zero for the NVM command set as we offer it.
+    /// Namespace data specific to a command set. It is all zero for this target's NVM command set.
     pub const NAMESPACE_OF_SET: u8 = 0x05;
     /// Controller, by command set identifier.
     pub const CONTROLLER_OF_SET: u8 = 0x06;
@@ -29,13 +29,13 @@ pub const EVENT_DISCOVERY_CHANGED: u32 = 1 << 31;
 pub const ONCS_DATASET_MANAGEMENT: u16 = 1 << 2;
 pub const ONCS_WRITE_ZEROES: u16 = 1 << 3;
 
-/// Identify Controller (CNS 01h). Reserved stretches are named after their first byte.
+/// Identify Controller (CNS 01h). Reserved and unused ranges are named after their offset.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
 pub struct IdentifyController {
-    /// PCI vendor and subsystem vendor: zero, we are no PCI device.
+    /// PCI vendor and subsystem vendor IDs. They are zero, because this is not a PCI device.
     pub vid_ssvid: U32,
     /// Serial number, padded with spaces.
     pub sn: [u8; 20],
@@ -49,7 +49,7 @@ pub struct IdentifyController {
     pub cmic: u8,
     /// Largest transfer: 2^mdts pages of 4 KiB.
     pub mdts: u8,
-    /// This controller.
+    /// The ID of this controller.
     pub cntlid: U16,
     pub ver: U32,
     /// RTD3R, RTD3E.
@@ -58,7 +58,7 @@ pub struct IdentifyController {
     pub oaes: U32,
     /// Controller attributes: bit 0 128-bit host id, bit 6 traffic based keep alive.
     pub ctratt: U32,
-    /// Read recovery levels to reserved.
+    /// Unused fields, starting with the read recovery levels.
     pub r100: [u8; 11],
     /// `CNTRLTYPE_*`.
     pub cntrltype: u8,
@@ -76,17 +76,17 @@ pub struct IdentifyController {
     pub lpa: u8,
     /// Error log entries, zero-based.
     pub elpe: u8,
-    /// Power states to temperatures.
+    /// Unused fields, from the power states to the temperatures.
     pub r263: [u8; 57],
     /// Keep-alive granularity in units of 100 ms.
     pub kas: U16,
-    /// Thermal management to reserved.
+    /// Unused fields, starting with thermal management.
     pub r322: [u8; 190],
     /// Submission entry sizes: 66h.
     pub sqes: u8,
     /// Completion entry sizes: 44h.
     pub cqes: u8,
-    /// Most commands outstanding on one queue.
+    /// The maximum number of commands outstanding on one queue.
     pub maxcmd: U16,
     /// Highest NSID.
     pub nn: U32,
@@ -105,15 +105,15 @@ pub struct IdentifyController {
     pub r530: [u8; 6],
     /// SGL support: bit 0 any alignment, bit 20 offsets in capsules.
     pub sgls: U32,
-    /// Most namespaces at a time.
+    /// The maximum number of namespaces.
     pub mnan: U32,
     pub r544: [u8; 224],
     /// The subsystem's name, zero-terminated.
     pub subnqn: [u8; 256],
     pub r1024: [u8; 768],
-    /// IO command capsule size in 16 bytes.
+    /// IO command capsule size, in units of 16 bytes.
     pub ioccsz: U32,
-    /// IO response capsule size in 16 bytes.
+    /// IO response capsule size, in units of 16 bytes.
     pub iorcsz: U32,
     /// In-capsule data offset.
     pub icdoff: U16,
@@ -146,7 +146,7 @@ const _: () = {
     assert!(offset_of!(IdentifyController, msdbd) == 1803);
 };
 
-/// Fills a text field, padded with spaces and cut to fit.
+/// Builds a text field, padded with spaces or truncated to fit.
 pub fn padded<const N: usize>(text: &str) -> [u8; N] {
     let mut field = [b' '; N];
     let len = text.len().min(N);
@@ -154,7 +154,7 @@ pub fn padded<const N: usize>(text: &str) -> [u8; N] {
     field
 }
 
-/// What of a controller's identity differs between controllers.
+/// The parts of the Identify Controller data that differ between controllers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ControllerFacts<'a> {
     pub cntlid: u16,
@@ -171,7 +171,7 @@ pub struct ControllerFacts<'a> {
 }
 
 impl IdentifyController {
-    /// The data of a controller of ours.
+    /// Builds the Identify Controller data for one of this target's controllers.
     pub fn new(facts: &ControllerFacts<'_>) -> Self {
         let mut data = Self {
             sn: padded(facts.serial),
@@ -214,15 +214,15 @@ impl IdentifyController {
     }
 }
 
-/// Identify Controller of the NVM Command Set (CNS 06h): the longest range of a deallocation, DMRSL, and no
-/// other limit (NVM Command Set specification, *Identify Controller data structure*).
+/// Builds the NVM Command Set's Identify Controller data (CNS 06h). The only limit that it sets is DMRSL, the longest
+/// range of a deallocation (NVM Command Set specification, *Identify Controller data structure*).
 pub fn nvm_limits(deallocate_blocks_max: u32) -> Vec<u8> {
     let mut data = vec![0; IDENTIFY_BYTES as usize];
     data[4..8].copy_from_slice(&deallocate_blocks_max.to_le_bytes());
     data
 }
 
-/// Identify Namespace (CNS 00h, 05h) up to the first LBA format.
+/// Identify Namespace (CNS 00h), with named fields up to the first LBA format.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -288,9 +288,9 @@ const _: () = {
     assert!(offset_of!(IdentifyNamespace, lbaf0_ms) == 128);
 };
 
-/// LBADS of every namespace of ours: 4 KiB blocks.
+/// The LBADS of every namespace: 4 KiB blocks.
 pub const LBADS: u8 = 12;
-/// A block of every namespace of ours, in bytes.
+/// The block size of every namespace, in bytes.
 pub const BLOCK_BYTES: u32 = 1 << LBADS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -299,14 +299,14 @@ pub struct NamespaceFacts {
     pub used_blocks: u64,
     pub nguid: [u8; 16],
     pub uuid: [u8; 16],
-    /// Whether space is given on write.
+    /// Whether the namespace is thin-provisioned.
     pub thin: bool,
     /// Preferred granularity of deallocation, in blocks; at least 1.
     pub deallocate_blocks: u16,
 }
 
 impl IdentifyNamespace {
-    /// The data of a namespace of ours.
+    /// Builds the Identify Namespace data for one of this target's namespaces.
     pub fn new(facts: &NamespaceFacts) -> Self {
         Self {
             nsze: facts.size_blocks.into(),
@@ -323,7 +323,7 @@ impl IdentifyNamespace {
     }
 }
 
-/// Namespace identification descriptors (CNS 03h): NGUID, UUID, command set NVM.
+/// Builds the namespace identification descriptors (CNS 03h): NGUID, UUID and the NVM command set.
 pub fn descriptors(facts: &NamespaceFacts) -> Vec<u8> {
     let mut out = Vec::with_capacity(IDENTIFY_BYTES as usize);
     for (kind, id) in [(2, &facts.nguid[..]), (3, &facts.uuid[..]), (4, &[0][..])] {
@@ -338,10 +338,11 @@ pub fn descriptors(facts: &NamespaceFacts) -> Vec<u8> {
     out
 }
 
-/// NSIDs that fit one list.
+/// The maximum number of NSIDs in one list.
 pub const LIST_ENTRIES_MAX: usize = 1024;
 
-/// A list of active namespaces (CNS 02h): those above `above`, of an ascending `all`.
+/// Builds the active namespace list (CNS 02h) from the NSIDs in `all` that are greater than `above`. `all` must be
+/// sorted.
 pub fn active_list(all: &[u32], above: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(IDENTIFY_BYTES as usize);
     for nsid in all
@@ -376,7 +377,7 @@ mod test {
     };
 
     #[test]
-    fn a_controller_has_what_the_linux_host_refuses_to_live_without() {
+    fn identify_controller_has_the_fields_that_the_linux_host_requires() {
         let facts = ControllerFacts {
             cntlid: 5,
             discovery: false,
@@ -396,7 +397,7 @@ mod test {
         assert_eq!((bytes[1796], bytes[1800], bytes[1803]), (1, 0, 1));
         assert_eq!(bytes[536] & 3, 1);
         assert_eq!((bytes[512], bytes[513]), (0x66, 0x44));
-        assert_eq!(bytes[525], 0b101); // a cache; a flush takes one namespace
+        assert_eq!(bytes[525], 0b101); // has a write cache; Flush takes one namespace
         let discovery = IdentifyController::new(&ControllerFacts {
             discovery: true,
             ..facts
@@ -427,7 +428,7 @@ mod test {
     }
 
     #[test]
-    fn a_namespace_tells_size_and_block() {
+    fn identify_namespace_reports_size_and_block_size() {
         let data = IdentifyNamespace::new(&FACTS);
         let bytes = data.as_bytes();
         assert_eq!(bytes[..2], [0xe8, 3]);

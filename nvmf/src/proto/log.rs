@@ -17,12 +17,12 @@ pub mod lid {
     pub const DISCOVERY: u8 = 0x70;
 }
 
-/// What a Get Log Page asks for.
+/// The parameters of a Get Log Page command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRequest {
     /// Which page, see [`lid`].
     pub lid: u8,
-    /// Keep the event that announced the page outstanding.
+    /// Whether reading the page leaves its asynchronous event uncleared (RAE).
     pub retain_event: bool,
     pub offset_bytes: u64,
     /// Bytes wanted; may be larger than any page.
@@ -30,7 +30,7 @@ pub struct LogRequest {
 }
 
 impl LogRequest {
-    /// Reads CDW10-13. NUMD is zero-based dwords; nothing else knows.
+    /// Decodes CDW10-13, converting NUMD from zero-based dwords to bytes.
     pub fn of(sqe: &Sqe) -> Self {
         let numd = u64::from(sqe.cdw(11) & 0xffff) << 16 | u64::from(sqe.cdw(10) >> 16);
         let [lid, ..] = sqe.cdw(10).to_le_bytes();
@@ -42,8 +42,8 @@ impl LogRequest {
         }
     }
 
-    /// A Get Log Page command for this, without its data descriptor. Panics if offset and length
-    /// are not multiples of four, or the length is zero.
+    /// Encodes a Get Log Page command, without its data descriptor. Panics if the offset or length is not a multiple of
+    /// four, or the length is zero.
     pub fn to_sqe(&self, cid: u16, nsid: u32) -> Sqe {
         assert!(self.offset_bytes.is_multiple_of(4) && self.len_bytes.is_multiple_of(4));
         let numd = u32::try_from(self.len_bytes / 4 - 1).expect("NUMD has 32 bits");
@@ -61,8 +61,8 @@ impl LogRequest {
         ])
     }
 
-    /// The wanted stretch of `page`, padded with zeroes to the length wanted (cut to
-    /// `len_bytes_max`). `None` if the offset is unaligned or passes the page.
+    /// Returns the requested range of `page`, padded with zeroes to the requested length but at most `len_bytes_max`.
+    /// Returns `None` if the offset is unaligned or beyond the page.
     pub fn cut(&self, page: &[u8], len_bytes_max: u32) -> Option<Vec<u8>> {
         let start = usize::try_from(self.offset_bytes)
             .ok()
@@ -82,7 +82,7 @@ impl LogRequest {
 pub const CHANGED_BYTES: usize = 4096;
 pub const CHANGED_ENTRIES_MAX: usize = 1024;
 
-/// The changed-namespaces page; more than fit are told as one FFFFFFFFh ("look at all").
+/// Builds the changed-namespaces page. If the NSIDs do not fit, it lists only FFFFFFFFh, which means all namespaces.
 pub fn changed_namespaces(nsids: impl ExactSizeIterator<Item = u32>) -> Vec<u8> {
     let mut out = Vec::with_capacity(CHANGED_BYTES);
     if nsids.len() > CHANGED_ENTRIES_MAX {
@@ -94,12 +94,12 @@ pub fn changed_namespaces(nsids: impl ExactSizeIterator<Item = u32>) -> Vec<u8> 
     out
 }
 
-/// The error page: one entry, empty. We log errors on our side, by name.
+/// Builds the error page, with one empty entry. The target records errors in its own log instead.
 pub fn errors() -> Vec<u8> {
     vec![0; 64]
 }
 
-/// The health page: everything well, 300 K, no wear. The medium's own health is told by metad.
+/// Builds a constant health page: no warnings, 300 K, no wear. metad reports the real health of the medium.
 pub fn health() -> Vec<u8> {
     let mut out = vec![0; 512];
     out[1..3].copy_from_slice(&300u16.to_le_bytes());
@@ -108,7 +108,7 @@ pub fn health() -> Vec<u8> {
     out
 }
 
-/// The firmware page: slot 1 active, with this revision.
+/// Builds the firmware page, with slot 1 active at this revision.
 pub fn firmware(revision: &str) -> Vec<u8> {
     let mut out = vec![0; 512];
     out[0] = 1;
@@ -202,7 +202,7 @@ const _: () = {
 };
 
 impl DiscoveryRecord {
-    /// A subsystem at an address of ours.
+    /// Builds the record of a subsystem at the given address.
     pub fn new(subtype: u8, subnqn: &str, at: SocketAddr) -> Self {
         let mut record = Self {
             trtype: 3,
@@ -227,7 +227,8 @@ fn padded_zero<const N: usize>(text: &str) -> [u8; N] {
     field
 }
 
-/// The discovery page: the IO subsystem and the discovery subsystem itself, both at `at`, and the former at more ports.
+/// Builds the discovery page. It lists the discovery subsystem and the IO subsystem at `at`, and the IO subsystem again
+/// at each of `more_ports`.
 pub fn discovery(genctr: u64, subnqn: &str, at: SocketAddr, more_ports: &[u16]) -> Vec<u8> {
     let ports = [at.port()].into_iter().chain(more_ports.iter().copied());
     let io =
@@ -258,7 +259,7 @@ mod test {
     }
 
     #[test]
-    fn a_cut_never_reads_past_the_page() {
+    fn a_log_request_never_reads_past_the_page() {
         let page: Vec<u8> = (0..64).collect();
         let cut = |offset_bytes, len_bytes| {
             LogRequest {
@@ -299,7 +300,7 @@ mod test {
     }
 
     #[test]
-    fn more_changes_than_fit_mean_all() {
+    fn too_many_changed_namespaces_are_reported_as_all() {
         let page = changed_namespaces((1..=1025).collect::<Vec<u32>>().into_iter());
         assert_eq!(page[..8], [0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
         assert_eq!(

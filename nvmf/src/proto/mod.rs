@@ -1,7 +1,7 @@
-//! The protocol without IO: codec, and the machines of both ends of a connection.
+//! The NVMe/TCP protocol without IO: the codec, and the host and controller state machines.
 //!
-//! Nothing here knows sockets, clocks or payload bytes. Headers come in as slices, payload is
-//! spoken of by length and offset, time is an argument in nanoseconds.
+//! Nothing here uses sockets, clocks or payload bytes. Headers are passed as slices, payloads are
+//! described by offset and length, and the time is an argument in nanoseconds.
 
 pub mod controller;
 pub mod cqe;

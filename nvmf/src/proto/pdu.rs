@@ -1,8 +1,8 @@
-//! PDU headers of NVMe/TCP: layouts, what each may look like, how they are framed.
+//! The PDU headers of NVMe/TCP: their layouts, validation and framing.
 //!
-//! Layouts are the NVMe/TCP transport specification's §3.6. Decoding looks at headers only; payload
-//! bytes never come here. Everything that arrives is checked before a byte beyond the common
-//! header is trusted: type, HLEN, flags, PDO and PLEN in that order, then the header digest.
+//! The layouts follow §3.6 of the NVMe/TCP transport specification. Decoding handles only headers,
+//! never payloads. No byte after the common header is trusted until the type, HLEN, flags, PDO and
+//! PLEN have been checked in that order, followed by the header digest.
 
 use super::cqe::Cqe;
 use super::sqe::Sqe;
@@ -14,19 +14,19 @@ mod framing;
 
 pub use framing::{Extent, Framing};
 
-/// The type byte.
+/// The type of a PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum PduKind {
     /// Initialize connection request, host to controller.
     IcReq = 0x00,
-    /// Its answer.
+    /// Initialize connection response, controller to host.
     IcResp = 0x01,
-    /// The host gives up on the connection.
+    /// The host terminates the connection after a fatal error.
     H2cTermReq = 0x02,
-    /// The controller gives up on the connection.
+    /// The controller terminates the connection after a fatal error.
     C2hTermReq = 0x03,
-    /// A command, maybe with data.
+    /// A command, optionally with in-capsule data.
     CapsuleCmd = 0x04,
     /// A completion.
     CapsuleResp = 0x05,
@@ -52,7 +52,7 @@ impl PduKind {
         Self::R2t,
     ];
 
-    /// The kind with this type byte. 08h is unused and 0Ah up are not for us.
+    /// Decodes a type byte. 08h is unused, and 0Ah and above are not supported.
     pub const fn from_wire(byte: u8) -> Option<Self> {
         Some(match byte {
             0x00 => Self::IcReq,
@@ -68,7 +68,7 @@ impl PduKind {
         })
     }
 
-    /// The only HLEN this kind may have.
+    /// Returns the only valid HLEN for this type.
     pub const fn hlen_bytes(self) -> u8 {
         match self {
             Self::IcReq | Self::IcResp => 128,
@@ -91,7 +91,8 @@ impl PduKind {
         }
     }
 
-    /// Whether negotiated digests apply: never to connection set-up and termination.
+    /// Returns whether the negotiated digests apply. They never apply to connection setup and
+    /// termination.
     pub const fn has_digests(self) -> bool {
         !matches!(
             self,
@@ -135,9 +136,10 @@ pub const FLAG_SUCCESS: u8 = 1 << 3;
 
 pub const DIGEST_BYTES: u32 = 4;
 pub const COMMON_BYTES: u32 = 8;
-/// Room that any header with digest and padding fits: 128 bytes of header, or data at offset 128.
+/// The size of a buffer that holds any header with its digest and padding: a 128-byte header, or
+/// data at offset 128.
 pub const HEADER_BYTES_MAX: usize = 132;
-/// Longest terminate request: its header and at most 128 bytes of the offender.
+/// The longest terminate request: its header and at most 128 bytes of the offending PDU.
 pub const TERM_REQ_BYTES_MAX: u32 = 152;
 /// Largest HPDA or CPDA (zero-based dwords; 128 bytes).
 pub const PDA_MAX: u8 = 31;
@@ -169,11 +171,11 @@ const _: () = assert!(size_of::<CommonHeader>() == 8);
 pub struct IcReq {
     /// PDU format version, 0.
     pub pfv: U16,
-    /// The host's wish for the alignment of C2HData data (zero-based dwords).
+    /// The alignment that the host requests for C2HData data (zero-based dwords).
     pub hpda: u8,
-    /// Digests wished: bit 0 header, bit 1 data.
+    /// The requested digests: bit 0 header, bit 1 data.
     pub dgst: u8,
-    /// R2Ts the host takes per command, zero-based.
+    /// The maximum number of outstanding R2Ts per command, zero-based.
     pub maxr2t: U32,
     pub reserved: [u8; 112],
 }
@@ -190,11 +192,11 @@ const _: () = assert!(offset_of!(IcReq, maxr2t) + 8 == 12);
 pub struct IcResp {
     /// PDU format version, 0.
     pub pfv: U16,
-    /// The controller's wish for the alignment of H2C data (zero-based dwords).
+    /// The alignment that the controller requests for H2C data (zero-based dwords).
     pub cpda: u8,
     /// Digests in use: bit 0 header, bit 1 data.
     pub dgst: u8,
-    /// Most data one H2CData PDU may carry, in bytes.
+    /// The maximum data length of one H2CData PDU, in bytes.
     pub maxh2cdata: U32,
     pub reserved: [u8; 112],
 }
@@ -228,7 +230,7 @@ pub struct H2cData {
     pub cccid: U16,
     /// Tag of the R2T it answers.
     pub ttag: U16,
-    /// Offset of this data in the command's, in bytes.
+    /// The offset of this data within the command's data, in bytes.
     pub datao: U32,
     pub datal: U32,
     pub reserved: U32,
@@ -247,7 +249,7 @@ pub struct C2hData {
     /// The command it belongs to.
     pub cccid: U16,
     pub reserved0: U16,
-    /// Offset of this data in the command's, in bytes.
+    /// The offset of this data within the command's data, in bytes.
     pub datao: U32,
     pub datal: U32,
     pub reserved: U32,
@@ -264,11 +266,11 @@ const _: () = assert!(offset_of!(C2hData, datal) + 8 == 16);
 pub struct R2t {
     /// The command it belongs to.
     pub cccid: U16,
-    /// Tag to be repeated in the data that answers.
+    /// The tag that the responding H2CData PDUs must carry.
     pub ttag: U16,
-    /// Offset of the wanted data in the command's, in bytes.
+    /// The offset of the requested data within the command's data, in bytes.
     pub r2to: U32,
-    /// Length of the wanted data, in bytes.
+    /// The length of the requested data, in bytes.
     pub r2tl: U32,
     pub reserved: U32,
 }
@@ -278,7 +280,7 @@ const _: () = assert!(offset_of!(R2t, r2to) + 8 == 12);
 const _: () = assert!(offset_of!(R2t, r2tl) + 8 == 16);
 
 impl IcReq {
-    /// A request for these digests, one R2T per command, no padding.
+    /// Builds a request for these digests, with one R2T per command and no padding.
     pub fn new(digests: Digests) -> Self {
         Self {
             dgst: digests.to_wire(),
@@ -288,7 +290,7 @@ impl IcReq {
 }
 
 impl IcResp {
-    /// An answer with these digests and this H2CData limit, no padding.
+    /// Builds a response with these digests, this H2CData limit and no padding.
     pub fn new(digests: Digests, maxh2cdata_bytes: u32) -> Self {
         Self {
             dgst: digests.to_wire(),
@@ -326,11 +328,11 @@ impl Digests {
 pub enum Fes {
     /// A header field is wrong; FEI is its byte offset.
     InvalidHeaderField = 1,
-    /// A PDU came that may not come now.
+    /// A PDU arrived that is not allowed in the current state.
     SequenceError = 2,
     /// The header digest is wrong; FEI is the digest received.
     HeaderDigest = 3,
-    /// Data outside what was asked for.
+    /// The data is outside the requested range.
     DataOutOfRange = 4,
     /// More data, or more R2Ts, than the limit.
     LimitExceeded = 5,
@@ -353,7 +355,8 @@ impl Fes {
     }
 }
 
-/// The peer broke the transport protocol: send a terminate request with this, then close.
+/// A transport protocol violation by the peer. The receiver sends a terminate request with this
+/// error and closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("fatal transport error {fes:?}, information {fei:#x}")]
 pub struct Fatal {
@@ -362,7 +365,7 @@ pub struct Fatal {
 }
 
 impl Fatal {
-    /// A wrong header field at this byte offset of the PDU.
+    /// Returns the error for an invalid header field at this byte offset of the PDU.
     pub const fn field(offset: u32) -> Self {
         Self {
             fes: Fes::InvalidHeaderField,
@@ -370,7 +373,7 @@ impl Fatal {
         }
     }
 
-    /// A breach that has no further information.
+    /// Returns an error without further information (FEI is zero).
     pub const fn plain(fes: Fes) -> Self {
         Self { fes, fei: 0 }
     }
@@ -387,15 +390,15 @@ pub enum Header {
     /// Write data.
     H2cData {
         data: H2cData,
-        /// Whether it is the R2T's last.
+        /// Whether this is the last PDU for the R2T.
         last: bool,
     },
     /// Read data.
     C2hData {
         data: C2hData,
-        /// Whether it is the command's last.
+        /// Whether this is the last data PDU of the command.
         last: bool,
-        /// Whether it stands for the completion too.
+        /// Whether this PDU also completes the command successfully.
         success: bool,
     },
     R2t(R2t),
@@ -445,8 +448,8 @@ impl Header {
         }
     }
 
-    /// Reads a header whose common part passed [`Framing::check`], and its digest if there is one.
-    /// `bytes` are the PDU's first `extent.header_bytes`.
+    /// Decodes a header whose common part passed [`Framing::check`], and verifies its digest if it
+    /// has one. `bytes` must be the first `extent.header_bytes` bytes of the PDU.
     pub fn decode(framing: Framing, extent: &Extent, bytes: &[u8]) -> Result<Self, Fatal> {
         let kind = extent.kind;
         let hlen = usize::from(kind.hlen_bytes());
@@ -485,7 +488,7 @@ impl Header {
     }
 }
 
-/// A whole terminate request: its header, and up to 128 bytes of the PDU that caused it.
+/// Encodes a terminate request: its header, and up to 128 bytes of the PDU that caused it.
 pub fn term_req(from: Role, fatal: Fatal, offender: &[u8]) -> Vec<u8> {
     let body = TermReq {
         fes: (fatal.fes as u16).into(),
@@ -505,7 +508,7 @@ pub fn term_req(from: Role, fatal: Fatal, offender: &[u8]) -> Vec<u8> {
     out
 }
 
-/// CRC32C as digests use it (Castagnoli, stored little-endian).
+/// Computes an NVMe/TCP digest: CRC32C (Castagnoli), which is sent little-endian.
 pub fn digest(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }

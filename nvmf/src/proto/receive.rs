@@ -1,8 +1,8 @@
-//! Receiving PDUs: which bytes are wanted next. Shared by both roles.
+//! The PDU receive state machine, which tracks what bytes the stream must deliver next. It works for either role.
 //!
-//! The machine keeps the current header (at most [`HEADER_BYTES_MAX`] bytes) and never sees
-//! payload: it says how much of it is left, its owner says where it goes, the shell moves it. Data
-//! digests are computed by the shell over the place where the data came to lie.
+//! It buffers the current header (at most [`HEADER_BYTES_MAX`] bytes) and never sees payload. It reports how much
+//! payload remains, its owner chooses the destination, and the shell moves the bytes. The shell computes data digests
+//! over the destination buffer.
 
 use super::pdu::{CommonHeader, Extent, Fatal, Framing, HEADER_BYTES_MAX, Header, Role};
 use zerocopy::FromBytes;
@@ -12,7 +12,7 @@ use zerocopy::FromBytes;
 pub enum Wanted {
     /// Exactly this many more bytes of header, for [`Receiver::header`].
     Header { len_bytes: u32 },
-    /// Up to this much payload, in pieces if need be, for [`Receiver::payload`].
+    /// Up to this much payload, possibly in several pieces, for [`Receiver::payload`].
     Payload { left_bytes: u32 },
     /// The four bytes of a data digest, for [`Receiver::digest_done`].
     Digest,
@@ -22,7 +22,7 @@ pub enum Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     More,
-    /// All payload is in; its digest follows.
+    /// The payload is complete, and its digest follows.
     DigestFollows,
     Complete,
 }
@@ -46,8 +46,8 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// A receiver of what `sender` sends, before connection set-up: no digests. PDUs with more
-    /// data than `data_bytes_max` are fatal.
+    /// Creates a receiver for PDUs from `sender`, with no digests until connection setup. A PDU with more data than
+    /// `data_bytes_max` is a fatal error.
     pub fn new(sender: Role, data_bytes_max: u32) -> Self {
         Self {
             sender,
@@ -59,7 +59,7 @@ impl Receiver {
         }
     }
 
-    /// What was agreed at set-up; applies from the next PDU on.
+    /// Sets the negotiated framing, which applies from the next PDU on.
     pub fn set_framing(&mut self, framing: Framing) {
         self.framing = framing;
     }
@@ -75,8 +75,8 @@ impl Receiver {
         }
     }
 
-    /// Takes the header bytes that were wanted. `None`: the rest of the header is wanted next.
-    /// Nothing may be received after [`Fatal`]. Panics if `bytes` is not exactly what [`Receiver::wanted`] said.
+    /// Consumes the requested header bytes. Returns `None` if the rest of the header is still needed. Nothing may be
+    /// received after a [`Fatal`] error. Panics unless `bytes` has the length that [`Receiver::wanted`] returned.
     pub fn header(&mut self, bytes: &[u8]) -> Result<Option<(Header, Extent)>, Fatal> {
         let Wanted::Header { len_bytes } = self.wanted() else {
             panic!("receive: header bytes in the middle of {:?}", self.state);
@@ -107,9 +107,9 @@ impl Receiver {
         Ok(Some((header, extent)))
     }
 
-    /// Takes note of payload that was moved to its place.
+    /// Records that `len_bytes` of payload were stored.
     ///
-    /// Panics if it is more than was left.
+    /// Panics if that is more than the remaining payload.
     pub fn payload(&mut self, len_bytes: u32) -> Progress {
         let State::Payload { left_bytes, digest } = self.state else {
             panic!("receive: payload in the middle of {:?}", self.state);
@@ -131,13 +131,13 @@ impl Receiver {
         }
     }
 
-    /// The digest was read (and judged by the shell): the PDU is complete.
+    /// Ends the PDU after the shell has read and checked its data digest.
     pub fn digest_done(&mut self) {
         assert_eq!(self.state, State::Digest);
         self.state = State::Common;
     }
 
-    /// The header bytes at hand, to be quoted in a terminate request.
+    /// Returns the header bytes received so far, to be quoted in a terminate request.
     pub fn quote(&self) -> &[u8] {
         &self.header[..self.have]
     }

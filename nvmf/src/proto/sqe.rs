@@ -36,13 +36,13 @@ pub const CDW12_DEALLOCATE: u32 = 1 << 25;
 /// CDW11 bit of Dataset Management: deallocate.
 pub const CDW11_DEALLOCATE: u32 = 1 << 2;
 
-/// Which way data goes, as the two low bits of every opcode say.
+/// The direction of a command's data, which the two low bits of its opcode encode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     None,
     ToController,
     ToHost,
-    /// Both ways; no command we know has it.
+    /// Bidirectional. No supported command uses this.
     Both,
 }
 
@@ -105,7 +105,8 @@ impl Sgl {
         }
     }
 
-    /// Data of this length by separate PDUs; zero for commands without data.
+    /// Builds a descriptor for data that travels in separate PDUs. Commands without data use length
+    /// zero.
     pub fn transport(len_bytes: u32) -> Self {
         Self {
             length: len_bytes.into(),
@@ -125,7 +126,7 @@ impl Sgl {
     }
 }
 
-/// Flags byte: PSDT 01b (SGL used, metadata pointer is an address), as fabrics demands.
+/// The flags byte with PSDT 01b (SGL used, metadata pointer is an address), which fabrics requires.
 pub const FLAGS_SGL: u8 = 0x40;
 
 /// A submission queue entry.
@@ -137,7 +138,7 @@ pub struct Sqe {
     pub opcode: u8,
     /// FUSE (1:0) and PSDT (7:6).
     pub flags: u8,
-    /// Command identifier, the host's.
+    /// The command identifier, chosen by the host.
     pub cid: U16,
     /// Namespace; fabrics commands keep FCTYPE in its first byte.
     pub nsid: U32,
@@ -145,7 +146,7 @@ pub struct Sqe {
     pub cdw2_3: U64,
     /// Metadata pointer, unused.
     pub mptr: U64,
-    /// The one data descriptor.
+    /// The command's only data descriptor.
     pub sgl: Sgl,
     /// Command dwords 10 to 15.
     pub cdw: [U32; 6],
@@ -155,7 +156,7 @@ const _: () = assert!(std::mem::offset_of!(Sqe, sgl) == 24);
 const _: () = assert!(std::mem::offset_of!(Sqe, cdw) == 40);
 
 impl Sqe {
-    /// A command without data and with all dwords zero.
+    /// Builds a command with no data and all dwords zero.
     pub fn new(opcode: u8, cid: u16, nsid: u32) -> Self {
         Self {
             opcode,
@@ -172,13 +173,13 @@ impl Sqe {
         self
     }
 
-    /// The same command with command dwords 10 to 15.
+    /// Sets command dwords 10 to 15.
     pub fn with_cdws(mut self, cdw10_15: [u32; 6]) -> Self {
         self.cdw = cdw10_15.map(U32::new);
         self
     }
 
-    /// Command dword `n`, 10 to 15.
+    /// Returns command dword `n`, for `n` from 10 to 15.
     pub fn cdw(&self, n: usize) -> u32 {
         self.cdw[n - 10].get()
     }
@@ -187,27 +188,28 @@ impl Sqe {
         self.cdw.map(U32::get)
     }
 
-    /// FUSE field; zero for a normal command.
+    /// Returns the FUSE field, which is zero for a normal command.
     pub fn fuse(&self) -> u8 {
         self.flags & 3
     }
 
-    /// True if PSDT says SGL, which NVMe/TCP requires.
+    /// Returns whether PSDT selects SGL, which NVMe/TCP requires.
     pub fn uses_sgl(&self) -> bool {
         self.flags & 0xc0 == FLAGS_SGL
     }
 
-    /// Starting LBA of read, write and write zeroes (CDW10-11).
+    /// Returns the starting LBA of a Read, Write or Write Zeroes (CDW10-11).
     pub fn slba(&self) -> u64 {
         u64::from(self.cdw(11)) << 32 | u64::from(self.cdw(10))
     }
 
-    /// Block count of read, write and write zeroes: NLB (CDW12 15:0) is zero-based, this is not.
+    /// Returns the block count of a Read, Write or Write Zeroes. NLB (CDW12 15:0) is zero-based, so
+    /// this is NLB + 1.
     pub fn blocks(&self) -> u32 {
         (self.cdw(12) & 0xffff) + 1
     }
 
-    /// CDW10-12 of a command over a block range. Panics unless `blocks` is in `1..=65536`.
+    /// Sets CDW10-12 to a block range and its flags. Panics unless `blocks` is in `1..=65536`.
     pub fn with_range(mut self, slba: u64, blocks: u32, cdw12_flags: u32) -> Self {
         assert!((1..=65536).contains(&blocks));
         let [a, b, c, d, e, f, g, h] = slba.to_le_bytes();
@@ -232,7 +234,7 @@ pub struct DsmRange {
 }
 const _: () = assert!(size_of::<DsmRange>() == 16);
 
-/// Most ranges one Dataset Management command carries (NR is 8 bits, zero-based).
+/// The maximum number of ranges in one Dataset Management command (NR is 8 bits, zero-based).
 pub const DSM_RANGES_MAX: usize = 256;
 
 #[cfg(test)]
@@ -251,7 +253,7 @@ mod test {
     }
 
     #[test]
-    fn only_the_two_forms_of_the_transport_are_read() {
+    fn only_in_capsule_and_transport_sgls_are_accepted() {
         assert_eq!(
             Sgl::in_capsule(9).transfer(),
             Ok(Transfer::InCapsule { len_bytes: 9 })

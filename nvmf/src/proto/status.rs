@@ -17,7 +17,7 @@ macro_rules! statuses {
         impl Status {
             $($(#[$doc])* pub const $name: Self = Self { sct: $sct, sc: $sc, dnr: $dnr };)*
 
-            /// What the status means, in words; empty for codes that we neither send nor expect.
+            /// Returns a description of the status, or an empty string for an unknown code.
             pub const fn text(self) -> &'static str {
                 match (self.sct, self.sc) {
                     $(($sct, $sc) => $text,)*
@@ -53,7 +53,7 @@ statuses! {
     /// The payload's digest did not match; a retry sends it again.
     TRANSIENT_TRANSPORT = (0x0, 0x22, false), "transient transport error";
     COMMAND_INTERRUPTED = (0x0, 0x21, false), "command interrupted";
-    /// Range passes the end of the namespace.
+    /// The range extends beyond the end of the namespace.
     LBA_OUT_OF_RANGE = (0x0, 0x80, true), "LBA out of range";
     CAPACITY_EXCEEDED = (0x0, 0x81, true), "capacity exceeded";
     NAMESPACE_NOT_READY = (0x0, 0x82, false), "namespace not ready";
@@ -68,13 +68,13 @@ statuses! {
     /// Connect: a parameter is wrong; the result says which.
     CONNECT_INVALID_PARAMETERS = (0x1, 0x82, true), "connect: invalid parameters";
     CONNECT_INVALID_HOST = (0x1, 0x84, true), "connect: invalid host";
-    /// The medium did not take the write.
+    /// The write to the medium failed.
     WRITE_FAULT = (0x2, 0x80, false), "write fault";
-    /// The medium or a checksum lost the data.
+    /// The data is unreadable, because of a media error or a checksum mismatch.
     UNRECOVERED_READ = (0x2, 0x81, true), "unrecovered read error";
-    /// Path: gone for good.
+    /// The path is permanently lost.
     PATH_PERSISTENT_LOSS = (0x3, 0x01, false), "asymmetric access persistent loss";
-    /// Path: not here now.
+    /// The path is temporarily inaccessible.
     PATH_INACCESSIBLE = (0x3, 0x02, false), "asymmetric access inaccessible";
     SESSION_REVOKED = (0x7, 0x01, true), "session revoked by a newer epoch";
     NOT_OPEN = (0x7, 0x02, true), "slice not open on this association";
@@ -82,10 +82,11 @@ statuses! {
     STORE_FAULTED = (0x7, 0x04, false), "store faulted";
     SLICE_INCOMPLETE = (0x7, 0x05, false), "slice incomplete";
     UNKNOWN_VOLUME = (0x7, 0x06, true), "unknown volume";
-    /// A write of a block has failed, and what it left is not shown. Reading again does not help, writing does.
+    /// A write to the block failed, so the store does not return its content. Retrying the read does not help;
+    /// rewriting the block does.
     BLOCK_LOST = (0x7, 0x08, true), "block lost by a failed write";
     PROTOCOL_VERSION = (0x7, 0x07, true), "vendor protocol version not supported";
-    /// On its way from a backup: to be asked for again.
+    /// The block is still being fetched from a backup. The host should retry.
     BLOCK_AWAITED = (0x7, 0x09, false), "block has not come from the backup yet";
 }
 
@@ -94,13 +95,12 @@ impl Status {
         self.sct == 0 && self.sc == 0
     }
 
-    /// The same status with the do-not-retry bit cleared.
+    /// Returns this status with the do-not-retry bit cleared.
     pub const fn retryable(self) -> Self {
         Self { dnr: false, ..self }
     }
 
-    /// As it stands in bits 15:0 of the completion's last word (bit 0 is the phase, always 0 on
-    /// fabrics).
+    /// Encodes the status as the last 16-bit word of a completion. Bit 0 is the phase, which is always 0 on fabrics.
     pub const fn to_wire(self) -> u16 {
         (self.sc as u16) << 1 | ((self.sct & 7) as u16) << 9 | (self.dnr as u16) << 15
     }
@@ -150,7 +150,7 @@ mod test {
     }
 
     #[test]
-    fn fields_stand_where_the_specification_puts_them() {
+    fn status_fields_are_at_the_specified_bit_positions() {
         let status = Status {
             sct: 0x1,
             sc: 0x82,

@@ -1,4 +1,5 @@
-//! Who waits for a buffer. Scarcity is backpressure: nothing is refused for it.
+//! Buffer allocation for the target's commands. When the arena is exhausted, commands wait
+//! (backpressure) instead of failing.
 
 use super::limits::GRANTED_BYTES_MAX_DEFAULT;
 use crate::proto::controller::BufferUse;
@@ -14,9 +15,9 @@ pub(super) struct Waiter {
     pub(super) purpose: BufferUse,
 }
 
-/// Two queues, each first come first served. Data already sent to us and reads come first; asking
-/// for more data comes second and never holds more than its share, so that hosts which are slow to
-/// send what they were asked for cannot starve the others.
+/// Two FIFO queues of commands that wait for a buffer. In-capsule data and reads have priority.
+/// Writes that need an R2T (*grants*) come second and are limited to a share of the arena, so that
+/// hosts that are slow to send the requested data cannot starve the others.
 #[derive(Debug)]
 pub(super) struct Buffers {
     urgent: VecDeque<Waiter>,
@@ -44,7 +45,7 @@ impl Buffers {
         }
     }
 
-    /// A buffer now, or a place in the queue.
+    /// Allocates a buffer, or queues the waiter and returns `None`.
     pub(super) fn take(&mut self, arena: &Arena, waiter: Waiter) -> Option<BufMut> {
         if self.queue_of(waiter.purpose).is_empty()
             && let Some(buffer) = self.try_take(arena, &waiter)
@@ -55,7 +56,7 @@ impl Buffers {
         None
     }
 
-    /// The next waiter whose buffer is there now.
+    /// Returns the next waiter for which a buffer can be allocated now, with that buffer.
     pub(super) fn next(&mut self, arena: &Arena) -> Option<(Waiter, BufMut)> {
         for purpose in [BufferUse::InCapsule, BufferUse::R2t] {
             let Some(waiter) = self.queue_of(purpose).front().copied() else {
@@ -69,12 +70,12 @@ impl Buffers {
         None
     }
 
-    /// A grant's data is in, or its connection went.
+    /// Releases a grant's quota, after its data has arrived or its connection has closed.
     pub(super) fn grant_ended(&mut self, len_bytes: u32) {
         self.granted_bytes -= u64::from(len_bytes);
     }
 
-    /// Forgets the waiters of a connection.
+    /// Removes the waiters of a connection.
     pub(super) fn forget(&mut self, connection: u32) {
         self.urgent.retain(|waiter| waiter.connection != connection);
         self.grants.retain(|waiter| waiter.connection != connection);
@@ -133,7 +134,7 @@ mod test {
     }
 
     #[test]
-    fn nobody_overtakes_in_a_queue() {
+    fn waiters_are_served_in_fifo_order() {
         let arena = Arena::new(&ArenaConfig::of([1, 0, 0])).unwrap();
         let mut buffers = Buffers::default();
         let held = buffers.take(&arena, waiter(0, BufferUse::Read));

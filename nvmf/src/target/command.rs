@@ -1,4 +1,5 @@
-//! What passes between the target and its backend.
+//! The interface between the target and its storage backend: the `Namespaces` trait, commands and
+//! replies.
 
 use crate::proto::controller::{AssociationId, Work};
 use crate::proto::identify::NamespaceFacts;
@@ -8,33 +9,33 @@ use reactor::{Buf, BufMut, Driver};
 use zerocopy::FromBytes;
 
 pub trait Namespaces {
-    /// Whether this host may connect. By default every host may.
+    /// Returns whether this host may connect. By default, any host may.
     fn admits_host(&self, host_nqn: &str) -> bool {
         !host_nqn.is_empty()
     }
 
-    /// Active NSIDs for this host, ascending.
+    /// Returns the active NSIDs for this host, in ascending order.
     fn list(&self, host_nqn: &str) -> Vec<u32>;
 
-    /// What is known of a namespace; `None` if there is none.
+    /// Returns a namespace's properties, or `None` if it does not exist.
     fn identify(&self, nsid: u32) -> Option<NamespaceFacts>;
 
-    /// Starts a command. It is answered later by `Target::reply`, exactly once. The block range is
-    /// known not to wrap and to match the data's length; that it lies within an existing namespace
-    /// is for the backend to check.
+    /// Starts a command, which the backend must answer exactly once with `Target::reply`. The
+    /// target has checked that the block range does not overflow and matches the data's length. The
+    /// backend must check that the range lies within an existing namespace.
     fn admit(&mut self, io: &mut dyn Driver, command: Command);
 
-    /// An association exists from now on. By default nobody cares.
+    /// Reports a new association. The default does nothing.
     fn on_association(&mut self, association: AssociationId, host_nqn: &str) {
         let _ = (association, host_nqn);
     }
 
-    /// An association is over: its sessions are closed. Its outstanding commands must still be
-    /// answered; the target drops the answers.
+    /// Reports that an association has ended, which closes its sessions. The backend must still
+    /// answer its outstanding commands, and the target drops those replies.
     fn on_association_gone(&mut self, io: &mut dyn Driver, association: AssociationId);
 }
 
-/// Names a command from [`Namespaces::admit`] until its reply.
+/// Identifies a command from [`Namespaces::admit`] until its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId {
     pub(super) connection: u32,
@@ -45,15 +46,16 @@ pub struct CommandId {
 /// A command for the backend.
 #[derive(Debug)]
 pub struct Command {
-    /// To be repeated in the reply.
+    /// The reply must carry this ID.
     pub id: CommandId,
     pub association: AssociationId,
-    /// Which namespace; never FFFFFFFFh (all).
+    /// The namespace. It is never 0 or FFFFFFFFh (all) in an IO command; in a vendor command it is
+    /// not checked.
     pub nsid: u32,
     pub kind: CommandKind,
 }
 
-/// What a command is to do. Ranges are in blocks of 4 KiB.
+/// The operation of a command. Ranges are in blocks of 4 KiB.
 #[derive(Debug)]
 pub enum CommandKind {
     /// Read into the buffer, and reply with it.
@@ -84,7 +86,8 @@ pub enum CommandKind {
         tag: u32,
     },
     Deallocate {
-        /// First block and number of blocks of each range; may be empty ranges, and may wrap.
+        /// The first block and block count of each range. Ranges are not validated: they may be
+        /// empty or overflow.
         ranges: Vec<(u64, u32)>,
     },
     /// A vendor admin command, see `proto::vendor`.
@@ -92,7 +95,7 @@ pub enum CommandKind {
         opcode: u8,
         cdw10_15: [u32; 6],
         data: Option<Vec<u8>>,
-        /// Most data for the host; a shorter reply is padded with zeroes.
+        /// The maximum length of the reply's data. A shorter reply is padded with zeroes.
         reply_len_bytes: u32,
     },
 }
@@ -114,7 +117,7 @@ pub enum ReplyData {
     Bytes(Vec<u8>),
 }
 
-/// Makes the backend's command of what the protocol admitted. `buffer` is the command's.
+/// Converts an admitted NVMe command and its buffer into a command for the backend.
 pub(super) fn kind_of(
     work: Work,
     sqe: &Sqe,

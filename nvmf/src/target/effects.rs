@@ -1,4 +1,4 @@
-//! Effects of the machine become ops, questions and commands.
+//! Performs the controller state machine's effects, as reactor ops and as calls to the backend.
 
 use super::buffers::Waiter;
 use super::command::kind_of;
@@ -15,7 +15,7 @@ use reactor::{BufMut, Driver};
 use zerocopy::{FromBytes, IntoBytes};
 
 impl Target {
-    /// Carries out effects, and those that come of them, until none is left.
+    /// Performs the queued effects, and any that they cause, until none is left.
     pub(super) fn carry_out(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
         while !self.effects.is_empty() {
             let spare = std::mem::take(&mut self.effects_spare);
@@ -27,7 +27,7 @@ impl Target {
         }
     }
 
-    /// Carries out the effects of an answer, which are sends.
+    /// Performs the effects of a reply, which must all be sends.
     pub(super) fn carry_out_sends(&mut self) {
         let mut batch = std::mem::take(&mut self.effects);
         for effect in batch.drain(..) {
@@ -213,7 +213,7 @@ impl Target {
         self.mark(connection);
     }
 
-    /// Gives a command its buffer, unless its connection went meanwhile.
+    /// Gives a command its buffer, unless its connection has closed in the meantime.
     pub(super) fn buffer_ready(&mut self, io: &mut dyn Driver, waiter: Waiter, buffer: BufMut) {
         let Waiter {
             connection,
@@ -238,7 +238,7 @@ impl Target {
         self.step(io, connection, Event::BufferReady { slot });
     }
 
-    /// The command's buffer, if it has one; its grant ends.
+    /// Takes the command's buffer, if it has one, and releases its R2T quota.
     fn buffer_of(&mut self, connection: u32, slot: u16) -> Option<BufMut> {
         let (buffer, granted) = self.link_mut(connection).held.take_empty(slot)?;
         if granted {
@@ -268,7 +268,7 @@ impl Target {
     }
 }
 
-/// Answers from what the backend knows.
+/// Answers an Identify command from the backend's metadata.
 fn inquire(
     namespaces: &mut dyn Namespaces,
     host: &str,

@@ -1,35 +1,42 @@
-//! Every bound of the target's shell; the protocol's are in `proto::controller::limits`.
+//! The limits and buffer sizes of the target's shell. The protocol's limits are in
+//! `proto::controller::limits`.
 
 use crate::proto::controller::limits;
 use crate::proto::pdu::{HEADER_BYTES_MAX, TERM_REQ_BYTES_MAX};
 use reactor::SEND_PARTS_MAX;
 use reactor::arena::SLOT_BYTES;
 
-/// Bytes a connection receives ahead of what it knows to be payload.
+/// The size of a connection's staging buffer, which receives the bytes whose destination is not
+/// known yet.
 pub const STAGING_BYTES: u32 = 16 * 1024;
-/// The same while a connection is busy: some thirty small writes in one receive.
+/// The size of the larger staging buffer that a busy connection borrows. It holds about thirty
+/// 4 KiB writes.
 pub const STAGING_BYTES_LENT: u32 = 128 * 1024;
-/// Of the slots of that size, one in so many may be lent; the others are for payload.
+/// At most one in this many large slots is lent for staging. The rest are for payloads.
 pub const STAGING_SHARE: u32 = 4;
-/// How long a connection may go without need for what was lent to it.
+/// The interval at which borrowed staging buffers are reclaimed from connections that have not
+/// needed them.
 pub const STAGING_LOOK_NS: u64 = 1_000_000_000;
-/// The same while large payloads are on their way, so that little of them is swallowed.
+/// The most that one receive stages while R2T data is expected, so that little of a large payload
+/// has to be copied.
 pub const STAGING_BYTES_BUSY: u32 = 4 * 1024;
-/// Room for headers, digests and small data of one send.
+/// The space for the headers, digests and small data of one send.
 pub const HEADER_PAGE_BYTES: u32 = 4 * 1024;
-/// Data up to this is copied behind its header instead of being sent from a slot of its own.
+/// Data up to this size is copied after its header instead of being sent from its own slot.
 pub const COPIED_BYTES_MAX: u32 = 64;
-/// Answers queued on one socket before we stop listening to a host that does not read them.
+/// If a socket has more queued reply bytes than this, the target stops receiving from it until the
+/// host reads them.
 pub const QUEUED_BYTES_MAX: u64 = 2 * 1024 * 1024;
-/// Parts after which a send is full: the last item may still add a run, its data and a run.
+/// A send with this many parts is full, because the last PDU may still add three: headers, its data
+/// and a digest.
 pub const PARTS_FULL: usize = SEND_PARTS_MAX - 3;
-/// Bytes granted by R2T at a time, unless configured: a quarter of the default arena, so that hosts
-/// slow to send cannot take the buffers of those who already did.
+/// The default limit on bytes requested by R2T and not yet received. It is a quarter of the default
+/// arena, so that slow hosts cannot take the buffers needed for data that has already arrived.
 pub const GRANTED_BYTES_MAX_DEFAULT: u64 = 16 * 1024 * 1024;
-/// Pause after an accept that failed (no descriptors left, say).
+/// The delay before retrying a failed accept, for example when no descriptors are left.
 pub const ACCEPT_RETRY_NS: u64 = 100_000_000;
 
-/// Header, digest of the header, digest of the data, and small data.
+/// The most header page space that one PDU needs: its header, both digests, and small data.
 pub(super) const ITEM_BYTES_MAX: u32 = 256;
 
 const _: () = assert!(HEADER_BYTES_MAX + 4 + COPIED_BYTES_MAX as usize <= ITEM_BYTES_MAX as usize);

@@ -1,4 +1,4 @@
-//! One connection's IO state.
+//! The IO state of one target connection, and the buffers of its commands.
 
 use super::receiver::Receiver;
 use super::sender::Sender;
@@ -9,16 +9,17 @@ use std::net::SocketAddr;
 pub(super) struct Link {
     pub(super) socket: Handle,
     pub(super) peer: SocketAddr,
-    /// How often the number was used before.
+    /// The generation of the connection number: how many times it has been reused.
     pub(super) turn: u32,
     pub(super) receiver: Receiver,
-    /// The last receive.
+    /// The most recent receive op.
     pub(super) receiving: Option<OpId>,
-    /// It was cancelled for the staging slot in it, not because the connection ends.
+    /// Whether that receive was cancelled to reclaim its staging slot, and not because the
+    /// connection is closing.
     pub(super) recalled: bool,
     pub(super) sender: Sender,
     pub(super) held: HeldBuffers,
-    /// In the list of links to be looked at when the turn ends.
+    /// Whether the link is in the list to be flushed at the end of the event loop iteration.
     pub(super) dirty: bool,
     /// `Op::Close` is submitted.
     pub(super) closing: bool,
@@ -28,12 +29,12 @@ pub(super) struct Link {
 #[derive(Debug)]
 enum Held {
     Nothing,
-    /// To be received or read into. `granted`: counted as asked for by R2T.
+    /// A buffer to receive or read into. `granted` means that it counts towards the R2T quota.
     Empty {
         buffer: BufMut,
         granted: bool,
     },
-    /// Away in a receive.
+    /// The buffer is lent to a receive in flight.
     Away {
         granted: bool,
     },
@@ -46,7 +47,7 @@ enum Held {
 pub(super) struct HeldBuffers(Vec<Held>);
 
 impl HeldBuffers {
-    /// The slot's buffer, to be received or read into.
+    /// Stores a buffer that the slot's command will receive or read into.
     pub(super) fn hold_empty(&mut self, slot: u16, buffer: BufMut, granted: bool) {
         let before = self.swap(slot, Held::Empty { buffer, granted });
         assert!(
@@ -55,7 +56,7 @@ impl HeldBuffers {
         );
     }
 
-    /// The slot's answer.
+    /// Stores the data of the slot's reply.
     pub(super) fn hold_full(&mut self, slot: u16, buf: Buf) {
         let before = self.swap(slot, Held::Full(buf));
         assert!(
@@ -64,7 +65,7 @@ impl HeldBuffers {
         );
     }
 
-    /// Takes the answer out.
+    /// Takes the data of the slot's reply.
     pub(super) fn take_full(&mut self, slot: u16) -> Buf {
         let held = self.swap(slot, Held::Nothing);
         let Held::Full(buf) = held else {
@@ -73,7 +74,7 @@ impl HeldBuffers {
         buf
     }
 
-    /// Takes the buffer out, if there is one; whether it was granted.
+    /// Takes the slot's buffer, if it has one, and returns it with its `granted` flag.
     pub(super) fn take_empty(&mut self, slot: u16) -> Option<(BufMut, bool)> {
         match self.swap(slot, Held::Nothing) {
             Held::Empty { buffer, granted } => Some((buffer, granted)),
@@ -82,7 +83,8 @@ impl HeldBuffers {
         }
     }
 
-    /// The buffer that payload is copied into. Panics if it is not at home.
+    /// Returns the buffer that the slot's payload is copied into. Panics if the slot has none or
+    /// has lent it to a receive.
     pub(super) fn buffer_mut(&mut self, slot: u16) -> &mut BufMut {
         let held = &mut self.0[usize::from(slot)];
         let Held::Empty { buffer, .. } = held else {
@@ -105,7 +107,8 @@ impl HeldBuffers {
         self.hold_empty(slot, buffer, granted);
     }
 
-    /// Drops everything; returns the length of what was granted. No receive may be in flight.
+    /// Drops all buffers and returns the R2T quota that they held, in bytes. No receive may be in
+    /// flight.
     pub(super) fn clear(&mut self) -> u32 {
         let granted = |held: Held| match held {
             Held::Empty {

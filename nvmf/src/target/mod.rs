@@ -1,12 +1,12 @@
-//! The target: sockets for the controller machine, buffers for its commands.
+//! The NVMe/TCP target: the shell that provides sockets and buffers for the controller state machine.
 //!
-//! It owns its sockets and the payload of commands that are arriving or waiting; a command handed
-//! to the backend takes its buffer along. It decides nothing about the protocol: bytes become
-//! events of [`Core`], effects become ops. Payload is received straight into the buffer that the
-//! backend will write from, PDUs gather until the turn ends and leave as one send per socket.
+//! The target owns its sockets and the payloads of commands that are arriving or waiting. A command that is passed to
+//! the backend takes its buffer with it. The target makes no protocol decisions: it turns received bytes into events
+//! for [`Core`], and effects into ops. Large payloads are received directly into the buffer that the backend writes
+//! from. Outgoing PDUs are batched into one send per socket and event loop iteration.
 //!
-//! The program routes completions of [`TargetConfig::room`] here, calls [`Target::on_turn_end`] each
-//! turn, and answers every command of [`Namespaces::admit`] by [`Target::reply`].
+//! The program must route completions for [`TargetConfig::room`] here, call [`Target::on_turn_end`] after each
+//! iteration, and answer every command from [`Namespaces::admit`] with [`Target::reply`].
 
 mod buffers;
 mod command;
@@ -39,19 +39,19 @@ use std::ops::RangeInclusive;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetConfig {
-    /// The `Token.room` of everything it submits.
+    /// The `Token::room` of all its ops and timers.
     pub room: u8,
     pub identity: Identity,
-    /// Most bytes asked for by R2T at a time; at most half of the arena is wise.
+    /// The limit on bytes requested by R2T and not yet received. It should be at most half of the arena.
     pub granted_bytes_max: u64,
-    /// The ids that it gives its controllers.
+    /// The range from which it assigns controller IDs.
     pub cntlids: RangeInclusive<u16>,
-    /// Where others with this identity listen.
+    /// The ports of the other targets of the same subsystem.
     pub more_ports: Vec<u16>,
 }
 
 impl TargetConfig {
-    /// Defaults for everything but names.
+    /// Returns the default configuration for this identity.
     pub fn new(room: u8, identity: Identity) -> Self {
         Self {
             room,
@@ -62,8 +62,9 @@ impl TargetConfig {
         }
     }
 
-    /// The `nth` of the targets with this identity, at ports of their own (0: some free one): a host that connects to
-    /// several must not find two controllers with one id, and whoever asks one is told of the others.
+    /// Configures the `nth` of several targets that form one subsystem and listen on `ports` (0 means any free port).
+    /// Each gets its own range of controller IDs, so that a host connected to several never sees a duplicate. Each
+    /// lists the others' fixed ports in its discovery log.
     #[must_use]
     pub fn one_of(mut self, nth: usize, ports: &[u16]) -> Self {
         let of_each = usize::from(CNTLID_MAX) / ports.len();
@@ -78,7 +79,7 @@ impl TargetConfig {
     }
 }
 
-/// `Token.value`: what an op or timer was for.
+/// The kind of op or timer that a completion belongs to, stored in `Token::value`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Receive,
@@ -115,12 +116,12 @@ pub struct Target {
     core: Core,
     listener: Option<Handle>,
     accepting: bool,
-    /// Told to stop: nothing new is accepted.
+    /// Set by `stop`. No new connections are accepted.
     stopping: bool,
     links: Vec<Option<Link>>,
     free: Vec<u32>,
     turns: Vec<u32>,
-    /// Links to be looked at when the turn ends.
+    /// The links to flush at the end of the event loop iteration.
     dirty: Vec<u32>,
     buffers: Buffers,
     loans: Loans,
@@ -152,8 +153,8 @@ impl Target {
         }
     }
 
-    /// Begins to listen; returns the address, whose port was chosen if 0 was asked for.
-    /// Panics if it listens already.
+    /// Starts listening and returns the bound address, which has the chosen port if port 0 was requested. Panics if the
+    /// target is already listening.
     pub fn listen(
         &mut self,
         io: &mut dyn Driver,
@@ -179,7 +180,7 @@ impl Target {
         }
     }
 
-    /// Whether every socket is closed after [`Target::stop`].
+    /// Returns whether all sockets have closed after [`Target::stop`].
     pub fn is_stopped(&self) -> bool {
         self.stopping && !self.accepting && self.links.iter().all(Option::is_none)
     }
@@ -188,7 +189,7 @@ impl Target {
         &self.counters
     }
 
-    /// Connections that are open, and associations that exist.
+    /// Returns the numbers of open connections and of associations.
     pub fn population(&self) -> (usize, usize) {
         (
             self.links.iter().flatten().count(),
@@ -222,7 +223,7 @@ impl Target {
         }
     }
 
-    /// Answers a command. A reply for a connection that has gone is dropped.
+    /// Completes a command. The reply is dropped if its connection has closed.
     ///
     /// Panics if data for a read is not as long as the range, or a command is answered twice.
     pub fn reply(&mut self, io: &mut dyn Driver, reply: Reply) {
@@ -275,14 +276,15 @@ impl Target {
         self.carry_out_sends();
     }
 
-    /// Namespaces appeared, went or changed: tells the hosts that asked to be told.
+    /// Notifies subscribed hosts that namespaces were added, removed or changed.
     pub fn namespaces_changed(&mut self, io: &mut dyn Driver) {
         let _ = io;
         self.core.on_namespaces_changed(&mut self.effects);
         self.carry_out_sends();
     }
 
-    /// The turn is over: gives out buffers that came free, and sends what gathered.
+    /// Ends an event loop iteration: gives freed buffers to waiting commands, sends the queued PDUs, and updates the
+    /// timer.
     pub fn on_turn_end(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces) {
         while let Some((waiter, buffer)) = self.buffers.next(io.arena()) {
             self.buffer_ready(io, waiter, buffer);
@@ -293,7 +295,7 @@ impl Target {
         for connection in dirty.drain(..) {
             self.send_gathered(io, connection);
         }
-        // Those that found no slot for their data are looked at again.
+        // Links that got no arena slot for their data stay in the list, to be retried.
         dirty.append(&mut self.dirty);
         self.dirty = dirty;
         if self.core.take_deadlines_changed() {
@@ -433,7 +435,7 @@ impl Target {
             .step(io.now_ns(), connection, event, &mut self.effects);
     }
 
-    /// Feeds what is staged to the machine, then receives more if it wants more.
+    /// Feeds the staged bytes to the state machine, then starts a receive if it needs more.
     fn pump(&mut self, io: &mut dyn Driver, namespaces: &mut dyn Namespaces, connection: u32) {
         while self.links[connection as usize]
             .as_ref()
@@ -445,7 +447,7 @@ impl Target {
         self.receive(io, connection);
     }
 
-    /// One event out of staged bytes; false if there are too few.
+    /// Produces one event from the staged bytes. Returns false if there are not enough of them.
     fn pump_once(&mut self, io: &mut dyn Driver, connection: u32) -> bool {
         let need = self.core.need(connection);
         let link = self.links[connection as usize]
@@ -502,7 +504,7 @@ impl Target {
         true
     }
 
-    /// Remembers that the link has something to send.
+    /// Marks the link as having data to send.
     fn mark(&mut self, connection: u32) {
         let link = self.links[connection as usize]
             .as_mut()

@@ -1,10 +1,11 @@
-//! The receive side of one connection: staging for headers and small payload, large payload straight
-//! to its place.
+//! The receive side of one target connection. Headers and small payloads go to a staging buffer, and large payloads go
+//! directly into the command's buffer.
 
 use super::limits::{STAGING_BYTES, STAGING_BYTES_BUSY};
 use reactor::{Arena, BufMut, Handle, Op};
 
-/// Where the payload window of a receive belongs.
+/// A receive directly into a command's buffer: the command's slot, and the parts of the buffer before and after the
+/// receive window.
 #[derive(Debug)]
 struct Aimed {
     slot: u16,
@@ -14,17 +15,18 @@ struct Aimed {
 
 #[derive(Debug)]
 pub(super) struct Receiver {
-    /// The staging slot; the parts beside the window while a receive is in flight.
+    /// The staging slot. While a receive is in flight, `staging` is the part before its window and `behind` is the part
+    /// after it.
     staging: Option<BufMut>,
     behind: Option<BufMut>,
-    /// Our own staging slot, while a larger one is lent to us.
+    /// The connection's own staging slot, set aside while it borrows a larger one.
     own: Option<BufMut>,
-    /// Unconsumed bytes of the staging slot.
+    /// The unconsumed range of the staging slot: `[start, end)`.
     start: usize,
     end: usize,
     aimed: Option<Aimed>,
     in_flight: bool,
-    /// A receive brought as much as our own staging slot holds.
+    /// Whether a receive delivered enough bytes to fill the connection's own staging slot.
     short: bool,
 }
 
@@ -46,24 +48,24 @@ impl Receiver {
         self.in_flight
     }
 
-    /// Whether our own staging slot was or would have been too small since this was last asked.
+    /// Returns whether the connection's own staging slot was, or would have been, too small since the last call.
     pub(super) fn take_short(&mut self) -> bool {
         std::mem::take(&mut self.short)
     }
 
-    /// Whether a staging slot is lent to us.
+    /// Returns whether the connection has borrowed a staging slot.
     pub(super) fn has_loan(&self) -> bool {
         self.own.is_some()
     }
 
-    /// Goes on with a larger staging slot. No receive may be in flight.
+    /// Switches to a larger, borrowed staging slot. No receive may be in flight.
     pub(super) fn borrow(&mut self, loan: BufMut) {
         assert!(self.own.is_none(), "one loan at a time");
         self.own = Some(self.move_to(loan));
     }
 
-    /// Goes on with our own staging slot and hands back the one that was lent. `None` if a receive
-    /// is in flight, or bytes that wait for a buffer do not fit.
+    /// Switches back to the connection's own staging slot and returns the borrowed one. Returns `None` if nothing is
+    /// borrowed, a receive is in flight, or the staged bytes do not fit.
     pub(super) fn give_back(&mut self) -> Option<BufMut> {
         if self.in_flight || self.staged().len() >= STAGING_BYTES as usize {
             return None;
@@ -72,7 +74,7 @@ impl Receiver {
         Some(self.move_to(own))
     }
 
-    /// Moves staged bytes to another slot. Returns the one they were in.
+    /// Moves the staged bytes to another slot and returns the previous slot.
     fn move_to(&mut self, mut slot: BufMut) -> BufMut {
         assert!(!self.in_flight);
         let staged = self.staged();
@@ -82,7 +84,7 @@ impl Receiver {
         self.staging.replace(slot).expect("at home")
     }
 
-    /// Bytes received and not consumed. Empty while a receive is in flight.
+    /// Returns the bytes that were received and not yet consumed, or nothing while a receive is in flight.
     pub(super) fn staged(&self) -> &[u8] {
         if self.in_flight {
             return &[];
@@ -95,7 +97,8 @@ impl Receiver {
         assert!(self.start <= self.end);
     }
 
-    /// A receive into staging only. `busy`: large payload is expected, so take little ahead.
+    /// Builds a receive into the staging buffer only. `busy` means that a large payload is expected, so the window is
+    /// kept small.
     pub(super) fn receive_staged(&mut self, socket: Handle, busy: bool) -> Op {
         Op::Recv {
             socket,
@@ -103,7 +106,7 @@ impl Receiver {
         }
     }
 
-    /// A receive into `[offset, offset + len)` of a command's buffer, then staging.
+    /// Builds a receive into `[offset, offset + len)` of a command's buffer, followed by the staging buffer.
     pub(super) fn receive_aimed(
         &mut self,
         socket: Handle,
@@ -125,7 +128,7 @@ impl Receiver {
         }
     }
 
-    /// Moves what is left to the front and cuts the window that follows it.
+    /// Moves the staged bytes to the front and splits off the receive window after them.
     fn open_window(&mut self, busy: bool) -> BufMut {
         assert!(!self.in_flight);
         self.in_flight = true;
@@ -144,8 +147,8 @@ impl Receiver {
         head
     }
 
-    /// The receive ended with this many bytes. Returns the buffer it was aimed at, its command,
-    /// and how much of it was filled.
+    /// Handles a completed receive of `len_bytes`. If it targeted a command's buffer, returns the command's slot, the
+    /// buffer, and the number of bytes stored in it.
     pub(super) fn on_received(
         &mut self,
         into: (BufMut, Option<BufMut>),
@@ -187,7 +190,7 @@ mod test {
     const SOCKET: Handle = Handle { index: 0, turn: 0 };
 
     #[test]
-    fn payload_goes_to_its_place_and_the_rest_is_staged() {
+    fn payload_goes_to_the_commands_buffer_and_the_rest_is_staged() {
         let arena = Arena::new(&ArenaConfig::of([1, 1, 1])).unwrap();
         let mut receiver = Receiver::new(&arena).unwrap();
         let Op::Recv { mut into, .. } = receiver.receive_staged(SOCKET, false) else {
@@ -219,7 +222,7 @@ mod test {
         assert_eq!(buffer.bytes()[99..101], [0, 1]);
         assert_eq!(receiver.staged(), b"789ab");
     }
-    /// Receives this much into staging.
+    /// Simulates receiving `len_bytes` into the staging buffer.
     fn hear(receiver: &mut Receiver, len_bytes: usize, busy: bool) {
         let Op::Recv { mut into, .. } = receiver.receive_staged(SOCKET, busy) else {
             panic!()
@@ -232,7 +235,7 @@ mod test {
     }
 
     #[test]
-    fn who_fills_staging_is_short_and_what_is_staged_moves_along() {
+    fn a_full_staging_buffer_is_detected_and_staged_bytes_move_between_slots() {
         let arena = Arena::new(&ArenaConfig::of([0, 1, 1])).unwrap();
         let mut receiver = Receiver::new(&arena).unwrap();
         let own = STAGING_BYTES as usize;

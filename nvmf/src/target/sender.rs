@@ -1,4 +1,4 @@
-//! The send side of one connection: PDUs gather until the turn ends and leave in one op.
+//! The send side of one target connection. It batches PDUs into one send per event loop iteration.
 
 use super::limits::{
     COPIED_BYTES_MAX, HEADER_PAGE_BYTES, ITEM_BYTES_MAX, PARTS_FULL, QUEUED_BYTES_MAX,
@@ -49,11 +49,11 @@ pub(super) struct Sender {
     queued_bytes: u64,
     in_flight_bytes: u64,
     in_flight: bool,
-    /// The slot that headers are written to; away while a send is in flight.
+    /// The slot that headers are written to. It is `None` while a send is in flight.
     page: Option<BufMut>,
-    /// What is left of it meanwhile.
+    /// The unused part of that slot while a send is in flight.
     page_rest: Option<BufMut>,
-    /// The vector of the last send, to be used again.
+    /// The vector of the last send, kept for reuse.
     parts: Vec<Buf>,
 }
 
@@ -87,7 +87,8 @@ impl Sender {
         self.queue.push_back(item);
     }
 
-    /// The host reads too slowly: hear nothing more from it for now.
+    /// Returns whether too many reply bytes are queued. The target then stops receiving from this
+    /// host.
     pub(super) fn is_full(&self) -> bool {
         self.queued_bytes + self.in_flight_bytes > QUEUED_BYTES_MAX
     }
@@ -96,13 +97,14 @@ impl Sender {
         !self.in_flight
     }
 
-    /// Whether something waits that [`Sender::gather`] has not taken.
+    /// Returns whether any PDU is still waiting for [`Sender::gather`].
     pub(super) fn has_queued(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// The parts of the next send; `None` if one is in flight, nothing is queued, or the arena has
-    /// no slot for data that must be copied (then it is tried again later).
+    /// Builds the parts of the next send. Returns `None` if a send is in flight, nothing is queued,
+    /// or the arena has no slot for data that must be copied. In the last case, the caller retries
+    /// later.
     pub(super) fn gather(&mut self, arena: &Arena) -> Option<Vec<Buf>> {
         if self.in_flight || self.queue.is_empty() {
             return None;
@@ -140,7 +142,7 @@ impl Sender {
         Some(run.parts)
     }
 
-    /// The send completed; its parts come home.
+    /// Handles a completed send, and reclaims its vector and the header page.
     pub(super) fn on_sent(&mut self, mut parts: Vec<Buf>) {
         assert!(self.in_flight);
         self.in_flight = false;
@@ -158,7 +160,8 @@ impl Sender {
     }
 }
 
-/// Moves payload bytes that are neither in the arena nor small into a slot. False: no slot.
+/// Copies a payload into an arena slot, unless it is small or already in the arena. Returns false
+/// if no slot is free.
 fn make_sendable(item: &mut Item, arena: &Arena) -> bool {
     let Item::Pdu { payload, .. } = item else {
         return true;
@@ -178,7 +181,7 @@ fn make_sendable(item: &mut Item, arena: &Arena) -> bool {
     true
 }
 
-/// Header bytes that follow each other go out as one part.
+/// Builds the parts of a send, merging consecutive bytes of the header page into one part.
 struct Run {
     rest: BufMut,
     fill_bytes: u32,
@@ -237,7 +240,7 @@ impl Run {
     }
 }
 
-/// The slot that a [`Sender`] needs.
+/// Allocates the header page that a [`Sender`] needs.
 pub(super) fn page(arena: &Arena) -> Option<BufMut> {
     arena.take(HEADER_PAGE_BYTES)
 }
@@ -284,7 +287,7 @@ mod test {
     }
 
     #[test]
-    fn data_stands_between_its_header_and_its_digest() {
+    fn data_is_sent_between_its_header_and_its_digest() {
         let arena = Arena::new(&ArenaConfig::of([4, 1, 1])).unwrap();
         let mut sender = Sender::new(page(&arena).unwrap());
         let mut slot = arena.take(4096).unwrap();
@@ -318,7 +321,7 @@ mod test {
     }
 
     #[test]
-    fn bytes_wait_for_a_slot() {
+    fn a_payload_outside_the_arena_waits_for_a_free_slot() {
         let arena = Arena::new(&ArenaConfig::of([2, 0, 0])).unwrap();
         let mut sender = Sender::new(page(&arena).unwrap());
         let taken = arena.take(4096).unwrap();

@@ -1,9 +1,9 @@
-//! Receiving: what a connection hears next, and how much room it has for it.
+//! Starts the target's receives, and lends large staging buffers to busy connections.
 //!
-//! Every connection has a small staging slot of its own. One whose receives fill it is busy and goes
-//! on with a large slot, so that many small writes arrive in one receive. Loans are a bounded part of
-//! the arena and go round: who finds none left gets the next one. A look every second takes back what
-//! is not needed; there is none while nothing is lent.
+//! Every connection owns a small staging slot. A connection whose receives fill that slot borrows a large one, so that
+//! many small writes arrive in one receive. Loans are limited to a share of the arena. If a connection cannot get one,
+//! a current borrower returns its slot, so the loans rotate. A timer reclaims unneeded loans every second, and runs
+//! only while there are loans.
 
 use super::limits::{STAGING_BYTES_LENT, STAGING_LOOK_NS, STAGING_SHARE};
 use super::receiver::Receiver;
@@ -14,14 +14,14 @@ use reactor::{Arena, BufMut, Driver};
 #[derive(Debug, Default)]
 pub(super) struct Loans {
     lent: u32,
-    /// Somebody found none left.
+    /// Whether a connection needed a loan when none was available.
     missed: bool,
-    /// A look is due.
+    /// Whether the reclaim timer is armed.
     looking: bool,
 }
 
 impl Loans {
-    /// Gives the receiver a large staging slot if it needs one, or takes it back if others wait.
+    /// Lends the receiver a large staging slot if it needs one, or reclaims its loan if another connection is waiting.
     fn settle(&mut self, arena: &Arena, receiver: &mut Receiver) {
         if receiver.has_loan() {
             if self.missed {
@@ -45,21 +45,21 @@ impl Loans {
         Some(loan)
     }
 
-    /// Takes a loan back, if there is one and it can be.
+    /// Reclaims the receiver's loan, if it has one and can return it now.
     fn end(&mut self, receiver: &mut Receiver) {
         if receiver.give_back().is_some() {
             self.lent -= 1;
         }
     }
 
-    /// The connection is closed, and its staging goes with it.
+    /// Ends the loan of a closed connection, whose staging buffer is about to be dropped.
     pub(super) fn forget(&mut self, receiver: &Receiver) {
         self.lent -= u32::from(receiver.has_loan());
     }
 }
 
 impl Target {
-    /// Starts a receive, unless one runs or nothing is to be heard from this host now.
+    /// Starts a receive, unless one is in flight, or the connection is closing, backpressured or waiting for a buffer.
     pub(super) fn receive(&mut self, io: &mut dyn Driver, connection: u32) {
         let token = self.token(connection, Purpose::Receive);
         let Some(link) = self.links[connection as usize].as_mut() else {
@@ -74,7 +74,7 @@ impl Target {
         }
         self.loans.settle(io.arena(), &mut link.receiver);
         let socket = link.socket;
-        // Of large payload that was asked for, little shall be swallowed.
+        // While R2T data is expected, stage little, so that most of it is received without a copy.
         let busy = self.core.expects_data(connection);
         let op = match need {
             Need::Payload {
@@ -105,15 +105,15 @@ impl Target {
         }
     }
 
-    /// The receive that a loan was in has ended early: takes it back.
+    /// Reclaims a loan after the receive that used it was cancelled.
     pub(super) fn end_loan(&mut self, connection: u32) {
         if let Some(link) = self.links[connection as usize].as_mut() {
             self.loans.end(&mut link.receiver);
         }
     }
 
-    /// Takes back what was lent to connections that have not needed it since the last look. One that
-    /// hears nothing has it in a receive, which is ended and started anew.
+    /// Reclaims the loans of connections that have not needed them since the last check. An idle connection has its
+    /// slot in a pending receive, which is cancelled and then restarted.
     pub(super) fn look_at_loans(&mut self, io: &mut dyn Driver) {
         self.loans.looking = false;
         for link in self.links.iter_mut().flatten() {

@@ -1,9 +1,9 @@
-//! What can be told of a target without a reactor. The rest: `tests/`.
+//! Unit tests of the target that need no reactor. The other tests are in `tests/`.
 
 use super::*;
 
 #[test]
-fn targets_of_one_subsystem_have_ids_of_their_own() {
+fn targets_of_one_subsystem_have_disjoint_controller_ids() {
     let identity = Identity {
         subnqn: "nqn.2026-01.io.ublkstor:storaged:test".into(),
         serial: "1".into(),

@@ -1,4 +1,4 @@
-//! A program with both ends in it: a target over memory, and an initiator.
+//! A test app that contains both an in-memory target and an initiator.
 
 use super::ram::Ram;
 use nvmf::initiator::{Config, Initiator, InitiatorEvent};
@@ -17,12 +17,12 @@ pub(crate) struct Inside {
     pub(crate) ram: Ram,
     pub(crate) initiator: Initiator,
     pub(crate) events: Vec<InitiatorEvent>,
-    /// Answers are kept back while set.
+    /// While this is set, the backend's replies are withheld.
     pub(crate) hold: bool,
 }
 
 impl Inside {
-    /// A program whose target grants little by R2T, so that grants are waited for.
+    /// Creates the app. Its target has a small R2T quota, so that writes have to wait for it.
     pub(crate) fn new(config: Config) -> Self {
         let identity = Identity {
             subnqn: NQN.into(),
@@ -48,7 +48,7 @@ impl Inside {
 
     fn answer(&mut self, io: &mut dyn Driver) {
         if !self.hold {
-            // Newest first: completions come in another order than commands.
+            // Reply newest first, so that commands complete out of order.
             for reply in self.ram.replies.drain(..).rev() {
                 self.target.reply(io, reply);
             }

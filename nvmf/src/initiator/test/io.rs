@@ -29,7 +29,7 @@ fn work(world: &mut World, id: AssociationId) {
         (random >> 33) % n
     };
     for round in 1..6 {
-        // Writes of one round do not overlap: the space is walked through.
+        // Walk through the blocks in order, so that the writes of one round do not overlap.
         let mut at = 0;
         while at < BLOCKS {
             let blocks = u32::try_from((below(32) + 1).min(BLOCKS - at)).unwrap();
@@ -96,12 +96,12 @@ impl World {
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn written_data_is_read_back() {
     verify(config(), Knobs::default());
 }
 
 #[test]
-fn what_was_written_is_read_without_the_success_flag() {
+fn written_data_is_read_back_without_the_success_flag() {
     verify(
         config(),
         Knobs {
@@ -112,15 +112,15 @@ fn what_was_written_is_read_without_the_success_flag() {
 }
 
 #[test]
-fn what_was_written_is_read_with_digests() {
+fn written_data_is_read_back_with_digests() {
     for (header_digest, data_digest) in [(true, false), (false, true), (true, true)] {
         verify(with_digests(header_digest, data_digest), Knobs::default());
     }
 }
 
 #[test]
-fn what_was_written_is_read_in_odd_pieces() {
-    // Everything by R2T, cut small on both levels, headers padded.
+fn written_data_is_read_back_in_pdus_of_odd_sizes() {
+    // All writes use R2T, both R2Ts and data PDUs are small, and headers are padded.
     let knobs = Knobs {
         in_capsule_bytes: 0,
         cpda: 31,
@@ -142,7 +142,7 @@ fn what_was_written_is_read_in_odd_pieces() {
 }
 
 #[test]
-fn what_was_written_is_read_one_by_one() {
+fn written_data_is_read_back_at_the_minimum_queue_depth() {
     verify(
         Config {
             queue_depth: 2,
@@ -173,7 +173,7 @@ fn a_batch_of_commands_is_one_send() {
 }
 
 #[test]
-fn what_was_written_is_read_a_few_bytes_at_a_time() {
+fn written_data_is_read_back_a_few_bytes_at_a_time() {
     for (piece_bytes, blocks) in [(1, 1), (3, 3), (29, 20)] {
         let model = Model::start(Knobs {
             piece_bytes,
@@ -206,7 +206,7 @@ fn large_payload_does_not_pass_through_staging() {
     }
     let after = *world.inbox.initiator.counters();
     assert_eq!(after.received_bytes - before.received_bytes, 50 * 131_072);
-    // One load of staging holds the header and what came with it.
+    // At most one staging buffer per read is copied: the bytes that arrived with its header.
     let staged = after.staged_bytes - before.staged_bytes;
     assert!(
         staged <= 50 * u64::from(limits::STAGING_BYTES),
@@ -216,10 +216,10 @@ fn large_payload_does_not_pass_through_staging() {
 }
 
 #[test]
-fn commands_without_payload_look_as_specified() {
+fn commands_without_payload_are_encoded_as_specified() {
     let model = Model::start(Knobs::default());
     let (mut world, id) = World::ready(config(), &model);
-    // An answer on the admin queue: the event request behind Ready has arrived before it.
+    // An admin round trip ensures that the event request sent after Ready has reached the target.
     let identify = Request::Identify { nsid: 0, cns: 1 };
     world.ask(id, identify).1.unwrap();
     let before = model.opcodes().len();
@@ -290,7 +290,7 @@ fn vendor_commands_carry_data_both_ways() {
 }
 
 #[test]
-fn identify_delivers_its_page() {
+fn identify_returns_its_data() {
     let model = Model::start(Knobs::default());
     let (mut world, id) = World::ready(config(), &model);
     let (_, reply) = world.ask(id, Request::Identify { nsid: 0, cns: 1 });
@@ -300,7 +300,7 @@ fn identify_delivers_its_page() {
 }
 
 #[test]
-fn a_full_queue_gives_the_request_back_and_takes_it_later() {
+fn a_full_queue_returns_the_request_and_accepts_it_later() {
     let model = Model::start(Knobs::default());
     let (mut world, id) = World::ready(
         Config {
@@ -340,12 +340,12 @@ fn a_full_queue_gives_the_request_back_and_takes_it_later() {
 }
 
 #[test]
-fn changed_namespaces_are_announced_again_and_again() {
+fn every_namespace_change_is_reported() {
     let model = Model::start(Knobs::default());
     let (mut world, id) = World::ready(config(), &model);
     for _ in 0..3 {
-        // The event request is on its way behind Ready, and behind each announcement: an answered
-        // admin command proves that it has arrived.
+        // An event request is sent after Ready and after each notification. A completed admin
+        // command proves that it has reached the target.
         world
             .ask(id, Request::Identify { nsid: 0, cns: 1 })
             .1
@@ -361,7 +361,7 @@ fn changed_namespaces_are_announced_again_and_again() {
 }
 
 #[test]
-fn a_wrong_data_digest_fails_one_read_where_headers_are_digested() {
+fn with_header_digests_a_wrong_data_digest_fails_only_its_read() {
     let knobs = Knobs {
         spoil_at: 1,
         ..Knobs::default()
@@ -395,7 +395,7 @@ fn associations_to_several_targets_are_independent() {
     }
     let read = world.read(0, 2);
     assert!(world.try_submit(ids[1], 0, read).is_err());
-    // The place is used again, under another turn.
+    // The slot is reused with the next generation.
     let again = world.connect(&models[1]);
     assert_eq!((again.index, again.turn), (ids[1].index, ids[1].turn + 1));
     assert!(matches!(world.next(), InitiatorEvent::Ready { .. }));

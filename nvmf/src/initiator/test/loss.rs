@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use slice::wire::Frame;
 use std::net::TcpListener;
 
-/// Fills the queue with reads and writes; returns how many.
+/// Fills the queue with reads and writes, and returns their number.
 fn fill(world: &mut World, id: AssociationId) -> u64 {
     let mut count = 0;
     while world.inbox.initiator.has_room(id) {
@@ -23,7 +23,8 @@ fn fill(world: &mut World, id: AssociationId) -> u64 {
     count
 }
 
-/// Takes events until the end; every request comes back once, with all its bytes, before `Lost`.
+/// Collects events until `Lost`, and checks that every request is returned once before it, with its
+/// whole buffer.
 fn collect(world: &mut World, count: u64) -> (LostReason, u64) {
     let (reason, failures) = collect_any(world, count);
     assert!(
@@ -75,7 +76,7 @@ fn collect_any(world: &mut World, count: u64) -> (LostReason, Vec<Failure>) {
 }
 
 #[test]
-fn a_target_killed_in_the_middle_returns_every_request_once() {
+fn killing_the_target_during_io_returns_every_request_once() {
     for close_at in [1, 2, 3, 7, 20, 31] {
         let model = Model::start(Knobs {
             close_at,
@@ -98,7 +99,7 @@ fn a_target_killed_in_the_middle_returns_every_request_once() {
 }
 
 #[test]
-fn a_target_that_stops_answering_costs_the_association_at_the_deadline() {
+fn an_unresponsive_target_loses_the_association_at_the_deadline() {
     let model = Model::start(Knobs {
         mute_after: 5,
         ..Knobs::default()
@@ -120,7 +121,7 @@ fn a_target_that_stops_answering_costs_the_association_at_the_deadline() {
         ),
         "{reason:?}"
     );
-    // A slow machine may pass the deadline before the five are answered.
+    // On a slow machine, the deadline may pass before the first five requests complete.
     assert!(failed >= 27);
 }
 
@@ -147,7 +148,7 @@ fn an_abort_returns_every_request_once() {
 }
 
 #[test]
-fn an_abort_before_ready_is_an_end_too() {
+fn an_abort_during_setup_ends_the_association() {
     let model = Model::start(Knobs::default());
     for turns in 0..12 {
         let mut world = World::new(config());
@@ -174,7 +175,7 @@ fn an_abort_before_ready_is_an_end_too() {
 }
 
 #[test]
-fn nobody_listening_is_told_with_the_kernels_reason() {
+fn a_refused_connection_is_reported_with_its_errno() {
     let at = TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -193,7 +194,7 @@ fn nobody_listening_is_told_with_the_kernels_reason() {
 }
 
 #[test]
-fn a_listener_that_says_nothing_times_out() {
+fn a_silent_listener_causes_a_connect_timeout() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut world = World::new(Config {
         connect_timeout_ms: 50,
@@ -207,7 +208,7 @@ fn a_listener_that_says_nothing_times_out() {
 }
 
 #[test]
-fn a_target_that_hangs_up_during_set_up_is_an_end() {
+fn a_target_that_disconnects_during_setup_ends_the_association() {
     for opcode in [0x06, 0x09] {
         let model = Model::start(Knobs {
             hang_up_on: Some(opcode),
@@ -223,7 +224,7 @@ fn a_target_that_hangs_up_during_set_up_is_an_end() {
 }
 
 #[test]
-fn a_breach_during_set_up_is_an_end() {
+fn a_protocol_violation_during_setup_ends_the_association() {
     let model = Model::start(Knobs {
         maxh2cdata: 4,
         ..Knobs::default()
@@ -237,8 +238,8 @@ fn a_breach_during_set_up_is_an_end() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Whatever a target says instead of an answer: every request comes back once, and then the
-    /// end is told (at the deadline, if what was said is the beginning of something lawful).
+    /// If a target answers with arbitrary bytes, every request is still returned once and the loss
+    /// is reported. That happens at the deadline if the bytes are a prefix of a valid PDU.
     #[test]
     fn garbage_returns_every_request_once(
         kind in 0u8..12,
@@ -269,13 +270,13 @@ proptest! {
 const FOREIGN_CID: &[u8] = &[
     5, 0, 24, 0, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x77, 0x77, 0, 0,
 ];
-/// An R2T for cid 0100h: the read, in the slot (0) that Connect used first.
+/// An R2T for cid 0100h, which is the read: it reuses slot 0 after Connect.
 const R2T_FOR_A_READ: &[u8] = &[
     9, 0, 24, 0, 24, 0, 0, 0, 0, 1, 1, 0, 0, 0, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0,
 ];
-/// A type byte nobody knows.
+/// A header with an undefined PDU type.
 const UNKNOWN_TYPE: &[u8] = &[8, 0, 24, 0, 24, 0, 0, 0];
-/// A CapsuleResp with another HLEN than its type's.
+/// A CapsuleResp with the wrong HLEN for its type.
 const WRONG_HLEN: &[u8] = &[5, 0, 255, 0, 255, 0, 0, 0];
 /// C2HTermReq.
 const TERMINATE: &[u8] = &[
@@ -283,7 +284,7 @@ const TERMINATE: &[u8] = &[
 ];
 
 #[test]
-fn a_breach_is_answered_with_a_terminate_request_and_costs_that_association_only() {
+fn a_protocol_violation_gets_a_terminate_request_and_ends_only_its_association() {
     let cases: [(&'static [u8], (u16, u32)); 4] = [
         (FOREIGN_CID, (1, 20)),
         (R2T_FOR_A_READ, (2, 0)),
@@ -313,8 +314,8 @@ fn a_breach_is_answered_with_a_terminate_request_and_costs_that_association_only
             ),
             "{reason:?}"
         );
-        // The request was sent before the socket was closed, which `Lost` waited for; the model
-        // reads it in its own time.
+        // The terminate request was sent before the socket was closed and `Lost` was reported, but
+        // the mock target's thread may not have read it yet.
         let seen = std::iter::repeat_with(|| {
             std::thread::yield_now();
             model.terminated()
@@ -340,7 +341,7 @@ fn a_terminate_request_is_not_answered_with_one() {
 }
 
 #[test]
-fn an_exhausted_arena_is_backpressure_for_commands_and_an_end_for_connections() {
+fn an_exhausted_arena_backpressures_commands_and_fails_new_connections() {
     let model = Model::start(Knobs::default());
     let (mut world, id) = World::ready(config(), &model);
     let taken: Vec<_> = std::iter::from_fn(|| world.io.arena().take(4096)).collect();

@@ -1,5 +1,5 @@
-//! A small blocking target in threads: one namespace in memory, and knobs for what may vary
-//! between targets and for what no target should do.
+//! A mock NVMe/TCP target with one blocking thread per connection and one in-memory namespace. Its
+//! options cover both legitimate differences between targets and protocol violations.
 
 use crate::proto::cqe::Cqe;
 use crate::proto::fabrics::{self, CSTS_READY, ConnectCommand, PropertyCommand, property};
@@ -22,23 +22,23 @@ pub(super) struct Knobs {
     /// CPDA in dwords, zero-based.
     pub(super) cpda: u8,
     pub(super) maxh2cdata: u32,
-    /// Most bytes of one R2T.
+    /// The maximum length of one R2T, in bytes.
     pub(super) r2t_bytes: u32,
-    /// Most bytes of one C2HData.
+    /// The maximum length of one C2HData, in bytes.
     pub(super) c2h_bytes: u32,
     /// End reads with the SUCCESS flag.
     pub(super) success_flag: bool,
-    /// Answer no IO after this many.
+    /// Stop answering IO commands after this many.
     pub(super) mute_after: u32,
-    /// Close both connections instead of answering this IO.
+    /// Close both connections instead of answering the IO command with this number.
     pub(super) close_at: u32,
-    /// Spoil the data digest of this read.
+    /// Corrupt the data digest of the IO command with this number, if it is a read.
     pub(super) spoil_at: u32,
     /// Send these bytes instead of the answer to the first IO.
     pub(super) instead: Option<Vec<u8>>,
     /// Send at most this many bytes at a time.
     pub(super) piece_bytes: usize,
-    /// Close in answer to the command with this opcode on the admin queue.
+    /// Close the connection on receiving an admin command with this opcode.
     pub(super) hang_up_on: Option<u8>,
 }
 
@@ -86,7 +86,7 @@ impl Model {
             at,
             shared: shared.clone(),
         };
-        // Ends with the test's process; it holds nothing that needs an end.
+        // The thread runs until the test process exits. It holds nothing that needs cleanup.
         std::thread::spawn(move || {
             for socket in listener.incoming().map_while(Result::ok) {
                 socket.set_nodelay(true).unwrap();
@@ -104,22 +104,22 @@ impl Model {
 
     pub(super) fn kill(&self) {
         for socket in self.shared.sockets.lock().unwrap().drain(..) {
-            // Fails where the host closed first.
+            // This fails if the host closed the connection first.
             socket.shutdown(Shutdown::Both).ok();
         }
     }
 
-    /// Commands seen, with their dwords, but for reads and writes.
+    /// Returns the opcodes and dwords of the commands received, except reads and writes.
     pub(super) fn opcodes(&self) -> Vec<(u8, [u32; 6])> {
         self.shared.opcodes.lock().unwrap().clone()
     }
 
-    /// Terminate requests received: FES and FEI.
+    /// Returns the FES and FEI of each terminate request received.
     pub(super) fn terminated(&self) -> Vec<(u16, u32)> {
         self.shared.terminated.lock().unwrap().clone()
     }
 
-    /// Completes the event request: namespaces changed.
+    /// Completes the outstanding event request with a namespace change notice.
     pub(super) fn announce_change(&self) {
         let (mut socket, framing, cid) = self
             .shared
@@ -135,7 +135,7 @@ impl Model {
     }
 }
 
-/// A write whose data comes by R2T.
+/// A write whose data is requested by R2T.
 struct Wanted {
     sqe: Sqe,
     data: Vec<u8>,

@@ -1,4 +1,5 @@
-//! Admin commands: identify, logs, events, and the dispatch of everything answered here.
+//! The controller's admin commands: Identify, log pages and asynchronous events, and the dispatch
+//! of all commands that need no backend.
 
 use super::super::fabrics::{
     DISCOVERY_NQN, FCTYPE_CONNECT, FCTYPE_PROPERTY_GET, FCTYPE_PROPERTY_SET, fctype,
@@ -18,13 +19,14 @@ use zerocopy::IntoBytes;
 
 /// Event result: notice (2), namespace attribute changed (00h), log page 04h.
 const NAMESPACE_NOTICE: u64 = 0x02 | (lid::CHANGED_NAMESPACES as u64) << 16;
-/// Abort's result: the command was not aborted.
+/// The result of Abort that means "the command was not aborted".
 const NOT_ABORTED: u64 = 1;
-/// GENCTR of the discovery page: records do not change while we run.
+/// GENCTR of the discovery log page. It is constant, because the records never change while the
+/// target runs.
 const DISCOVERY_GENERATION: u64 = 1;
 
 impl Core {
-    /// Namespaces appeared, went or changed size: tell every host that wants to know.
+    /// Notifies every subscribed host that namespaces were added, removed or resized.
     pub fn on_namespaces_changed(&mut self, out: &mut Vec<Effect>) {
         for index in 0..self.associations.len() {
             let Some(this) = self.associations[index].as_mut() else {
@@ -93,7 +95,7 @@ impl Core {
             unreachable!("only Connect before Connect");
         };
         if qid != 0 {
-            // A dataset management hint.
+            // The only IO command answered here is a Dataset Management hint.
             return self.answer(connection, slot, Answer::result(0), out);
         }
         if sqe.opcode == admin::ASYNC_EVENT {
@@ -169,13 +171,13 @@ impl Core {
         self.tell_events(association, out);
     }
 
-    /// The identify data that needs no backend.
+    /// Builds the Identify data that needs no backend.
     fn identify(&self, association: usize, sqe: &Sqe) -> Vec<u8> {
         let this = self.association(association);
         match sqe.cdw(10).to_le_bytes()[0] {
             cns::CONTROLLER => {}
             cns::CONTROLLER_OF_SET => return nvm_limits(limits::DEALLOCATE_BLOCKS_MAX),
-            // Of a namespace there is nothing to say.
+            // The command set's namespace data (CNS 05h) is all zero.
             _ => return vec![0; IDENTIFY_BYTES as usize],
         }
         let subnqn = if this.discovery {
@@ -216,7 +218,8 @@ impl Core {
                 if !request.retain_event {
                     (this.namespaces_changed, this.event_told) = (false, false);
                 }
-                // Which ones is for the host to find out: its list may be older than any of ours.
+                // Report all namespaces as changed and let the host rescan, because the target does
+                // not know how old the host's list is.
                 let all = if changed { vec![NSID_ALL] } else { Vec::new() };
                 log::changed_namespaces(all.into_iter())
             }

@@ -1,4 +1,5 @@
-//! One controller: a host's admin queue and the IO queues that joined it.
+//! The state of one association (one controller): a host's admin queue and the IO queues connected
+//! to it.
 
 use super::AssociationId;
 use super::limits::KEEP_ALIVE_GRACE_MS;
@@ -15,27 +16,27 @@ pub(super) struct Association {
     pub(super) admin: u32,
     /// Connections of the IO queues, by qid.
     pub(super) queues: BTreeMap<u16, u32>,
-    /// IO queues granted by Set Features.
+    /// The number of IO queues granted by Set Features.
     pub(super) queues_granted: u16,
-    /// Controller configuration and status, as the properties show them.
+    /// The controller configuration (CC) and status (CSTS) properties.
     pub(super) cc: u32,
     pub(super) csts: u32,
-    /// Zero: the host does not want to be watched.
+    /// The keep-alive timeout. Zero disables it.
     pub(super) kato_ms: u32,
-    /// Last command on any queue (traffic based keep alive).
+    /// The time of the last command on any queue (traffic-based keep-alive).
     pub(super) seen_ns: u64,
     /// Asynchronous event configuration.
     pub(super) events_wanted: u32,
     /// Slots of outstanding event requests on the admin queue, oldest first.
     pub(super) event_requests: Vec<u16>,
-    /// Namespaces changed since the host last read the log.
+    /// Whether namespaces have changed since the host last read the changed-namespaces log.
     pub(super) namespaces_changed: bool,
-    /// That was told and not yet read.
+    /// Whether the host was notified of that change and has not read the log yet.
     pub(super) event_told: bool,
 }
 
 impl Association {
-    /// When silence becomes death.
+    /// Returns when the keep-alive timeout expires, or `None` if it is disabled.
     pub(super) fn deadline_ns(&self) -> Option<u64> {
         if self.kato_ms == 0 {
             return None;

@@ -1,4 +1,5 @@
-//! Connect: who may join which controller, and with which queue.
+//! The Fabrics Connect command: validates the host and its parameters, then creates an association
+//! or adds an IO queue to one.
 
 use super::super::cqe::{Cqe, SQHD_NO_FLOW_CONTROL};
 use super::super::fabrics::{
@@ -14,10 +15,10 @@ use super::{Answer, AssociationId, Core, Effect, Stage, limits};
 use std::collections::BTreeMap;
 use zerocopy::FromBytes;
 
-/// A refusal: status and result dwords.
+/// The status and result dwords of a rejected Connect.
 type Refusal = (Status, u64);
 
-/// A parameter at this offset of the command is wrong.
+/// Builds the rejection for an invalid parameter at this offset of the command.
 fn in_command(offset: u16) -> Refusal {
     (
         Status::CONNECT_INVALID_PARAMETERS,
@@ -25,8 +26,9 @@ fn in_command(offset: u16) -> Refusal {
     )
 }
 
-/// A parameter at this offset of the data is wrong. May be tried again: names become known while
-/// we run, and a host gives up for good on a refusal that says otherwise.
+/// Builds the rejection for an invalid parameter at this offset of the data. It is retryable,
+/// because a name may become known later and a host stops reconnecting after a non-retryable
+/// status.
 fn in_data(offset: u16) -> Refusal {
     (
         Status::CONNECT_INVALID_PARAMETERS.retryable(),
@@ -34,14 +36,14 @@ fn in_data(offset: u16) -> Refusal {
     )
 }
 
-/// What a checked Connect leads to.
+/// The kind of queue that a valid Connect creates.
 enum Joining {
     Admin { discovery: bool },
     Io { association: usize },
 }
 
 impl Core {
-    /// Before Connect, Connect is all there is.
+    /// Validates a command on an unconnected queue, where only Connect is allowed.
     pub(super) fn judge_unconnected(sqe: &Sqe) -> Result<(Plan, Data), Status> {
         if sqe.opcode != admin::FABRICS || fctype(sqe) != FCTYPE_CONNECT {
             return Err(Status::INVALID_OPCODE);
@@ -62,7 +64,7 @@ impl Core {
     ) {
         let this = self.connection(connection);
         if this.stage != Stage::AwaitingConnect {
-            // Two Connects were on their way; the other was first.
+            // Two Connects were in flight, and the other one succeeded first.
             let status = Status::COMMAND_SEQUENCE;
             return self.answer(connection, slot, status.into(), out);
         }
@@ -199,7 +201,8 @@ impl Core {
         self.associations.len() - 1
     }
 
-    /// Ids go round, so that the id of one just torn down is not given to the next.
+    /// Allocates a controller ID round-robin, so that an ID that was just released is not reused
+    /// immediately.
     fn mint_cntlid(&mut self) -> u16 {
         loop {
             let cntlid = self.cntlid_next;

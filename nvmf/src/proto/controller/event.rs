@@ -1,4 +1,4 @@
-//! What the machine is told, what it wants done, and what it wants next.
+//! The events, effects and input requests (`Need`) of the controller state machine.
 
 use super::AssociationId;
 use crate::proto::pdu::{Fatal, Header};
@@ -8,25 +8,25 @@ use std::net::SocketAddr;
 
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// A connection was accepted; `connection` is the caller's, below
-    /// [`CONNECTIONS_MAX`](super::limits::CONNECTIONS_MAX) and free.
+    /// A connection was accepted. The caller chooses its number `connection`, which must be unused
+    /// and below [`CONNECTIONS_MAX`](super::limits::CONNECTIONS_MAX).
     Opened {
-        /// Our address on it, which discovery tells.
+        /// The target's address on this connection, which the discovery log reports.
         local: SocketAddr,
     },
     /// The header bytes that [`Need::Header`] asked for.
     Header(&'a [u8]),
-    /// Payload was moved to where [`Need::Payload`] said.
+    /// Payload was stored as [`Need::Payload`] specified.
     Payload {
-        /// How much, at most what was asked for.
+        /// The number of bytes, at most as many as requested.
         len_bytes: u32,
     },
     /// The digest that [`Need::Digest`] asked for was compared.
     Digest {
-        /// Whether it matched; true where there was nothing to compare with.
+        /// Whether it matched. True if there was nothing to compare it with.
         matches: bool,
     },
-    /// The buffer that [`Effect::TakeBuffer`] asked for is there.
+    /// The buffer that [`Effect::TakeBuffer`] asked for was allocated.
     BufferReady { slot: u16 },
     /// The data that [`Effect::Inspect`] asked for.
     ConnectData {
@@ -34,11 +34,11 @@ pub enum Event<'a> {
         data: &'a [u8],
         host_allowed: bool,
     },
-    /// An admitted command or inquiry was carried out.
+    /// The backend has completed a command or an inquiry.
     Replied { slot: u16, answer: Answer },
-    /// The peer closed or broke the connection; the caller closes it too.
+    /// The peer closed or reset the connection. The caller closes it too.
     PeerGone,
-    /// The connection is closed: its number is free.
+    /// The connection is closed, and its number may be reused.
     Closed,
 }
 
@@ -52,7 +52,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Success with this result and nothing else.
+    /// Returns a successful answer with this result and no data.
     pub const fn result(result: u64) -> Self {
         Self {
             status: Status::SUCCESS,
@@ -80,7 +80,7 @@ impl From<Status> for Answer {
     }
 }
 
-/// Where data of a PDU comes from.
+/// The source of an outgoing PDU's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outgoing {
     None,
@@ -93,7 +93,7 @@ pub enum Outgoing {
 }
 
 impl Outgoing {
-    /// Length in bytes. Panics past 4 GiB, which nothing here reaches.
+    /// Returns the length in bytes. Panics beyond 4 GiB, which no transfer reaches.
     pub fn len_bytes(&self) -> u32 {
         match self {
             Self::None => 0,
@@ -103,14 +103,14 @@ impl Outgoing {
     }
 }
 
-/// What a buffer is wanted for, in the order in which scarcity is resolved.
+/// What a buffer is needed for, in order of priority when buffers are scarce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BufferUse {
-    /// Data that is already in the socket; the connection waits for the buffer.
+    /// Data that is already in the socket. The connection stalls until it has the buffer.
     InCapsule,
     /// Data for the host.
     Read,
-    /// Data we shall ask for.
+    /// Data that the controller will request by R2T.
     R2t,
 }
 
@@ -121,47 +121,47 @@ pub enum Inquiry {
         /// The NSID to start after.
         above: u32,
     },
-    /// A namespace (CNS 00h, 05h).
+    /// Identify Namespace (CNS 00h).
     Namespace,
-    /// Its identification descriptors (CNS 03h).
+    /// The namespace's identification descriptors (CNS 03h).
     Descriptors,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Queue a PDU. PDUs of one connection leave in the order of their effects.
+    /// Queue a PDU. The PDUs of a connection must be sent in the order of their effects.
     Send {
         connection: u32,
         /// The header, framed as [`Core::framing`](super::Core::framing) says.
         pdu: Header,
         data: Outgoing,
     },
-    /// Queue a terminate request as the last thing sent, throw away what still arrives, and close
-    /// when the peer does.
+    /// Queue a terminate request as the last PDU, discard all further input, and close the
+    /// connection when the peer does.
     Terminate {
         connection: u32,
         bytes: Vec<u8>,
         fatal: Fatal,
     },
-    /// Find a buffer for the command and say [`Event::BufferReady`].
+    /// Allocate a buffer for the command, then report [`Event::BufferReady`].
     TakeBuffer {
         connection: u32,
         slot: u16,
         len_bytes: u32,
         purpose: BufferUse,
     },
-    /// Show the data of a Connect: [`Event::ConnectData`].
+    /// Pass the data of a Connect to the state machine with [`Event::ConnectData`].
     Inspect {
         connection: u32,
         slot: u16,
     },
-    /// Answer from what the backend knows, at once: [`Event::Replied`].
+    /// Answer an Identify immediately from the backend's metadata, with [`Event::Replied`].
     Inquire {
         connection: u32,
         slot: u16,
         inquiry: Inquiry,
         nsid: u32,
-        /// Most bytes the host takes.
+        /// The maximum number of bytes that the host accepts.
         len_bytes_max: u32,
     },
     /// Hand the command to the backend; [`Event::Replied`] comes later.
@@ -171,10 +171,11 @@ pub enum Effect {
         association: AssociationId,
         work: Work,
         sqe: Sqe,
-        /// Bytes to or from the host, in the command's buffer (vendor reads: as bytes).
+        /// The transfer length. The data is in the command's buffer, except that a vendor command
+        /// replies with `Outgoing::Bytes`.
         len_bytes: u32,
     },
-    /// The command ends without its buffer having been taken: it is free.
+    /// Free the command's buffer, because the command ends without passing it on.
     ReleaseBuffer {
         connection: u32,
         slot: u16,
@@ -182,14 +183,14 @@ pub enum Effect {
     /// Close the connection; [`Event::Closed`] follows.
     Close {
         connection: u32,
-        /// With RST, so that the peer learns at once.
+        /// Close with a TCP reset, so that the peer notices immediately.
         reset: bool,
         why: CloseReason,
     },
     Began {
         association: AssociationId,
     },
-    /// An association is over; its sessions end with it.
+    /// An association has ended, and its sessions end with it.
     Gone {
         association: AssociationId,
         host_nqn: String,
@@ -203,7 +204,8 @@ pub enum CloseReason {
     PeerTerminated,
     Breach,
     KeepAliveExpired,
-    /// Not connected in time after accept, or not closed in time after our terminate request.
+    /// The peer did not send Connect in time after the accept, or did not close in time after a
+    /// terminate request.
     TooSlow,
     AssociationGone,
     /// The host disabled or shut down the controller.
@@ -221,31 +223,31 @@ pub enum Work {
     Vendor,
 }
 
-/// What the caller is to get for a connection.
+/// What the caller must receive next on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     /// Exactly this many bytes, for [`Event::Header`].
     Header { len_bytes: u32 },
-    /// Payload, into the buffer of a command or to nowhere, for [`Event::Payload`].
+    /// Payload, to be stored in a command's buffer or discarded, for [`Event::Payload`].
     Payload {
-        /// The command; `None` throws the payload away.
+        /// The command's slot, or `None` to discard the payload.
         slot: Option<u16>,
-        /// Where in the command's buffer.
+        /// The offset in the command's buffer.
         offset_bytes: u32,
-        /// How much is left of this PDU.
+        /// The remaining payload of this PDU.
         len_bytes: u32,
     },
-    /// Four bytes to be compared with the CRC32C of a stretch of a command's buffer, for
+    /// A four-byte digest, to be compared with the CRC32C of a range of a command's buffer, for
     /// [`Event::Digest`].
     Digest {
-        /// The command; `None` has nothing to compare with.
+        /// The command's slot, or `None` if the payload was discarded.
         slot: Option<u16>,
         /// Where the PDU's data begins in the command's buffer.
         offset_bytes: u32,
         len_bytes: u32,
     },
-    /// Nothing until the command whose payload is next has its buffer.
+    /// Receive nothing until the command whose payload comes next has a buffer.
     Buffer,
-    /// Whatever comes is thrown away.
+    /// Discard all input.
     Nothing,
 }

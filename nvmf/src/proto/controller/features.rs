@@ -1,4 +1,5 @@
-//! Features: queue counts, event configuration, keep-alive timer, host id, write cache.
+//! Get Features and Set Features: queue counts, event configuration, keep-alive timer, host ID and
+//! write cache.
 
 use super::super::sqe::Sqe;
 use super::super::status::Status;
@@ -16,7 +17,7 @@ mod fid {
 const SAVE: u32 = 1 << 31;
 
 impl Core {
-    /// Result dwords.
+    /// Executes Set Features and returns the result dwords.
     pub(super) fn set_feature(&mut self, association: usize, sqe: &Sqe) -> Result<u64, Status> {
         if sqe.cdw(10) & SAVE != 0 {
             return Err(Status::FEATURE_NOT_SAVEABLE);
@@ -53,7 +54,7 @@ impl Core {
         }
     }
 
-    /// Result dwords, and data where the feature has some.
+    /// Executes Get Features and returns the result dwords, and the data if the feature has any.
     pub(super) fn get_feature(
         &self,
         association: usize,
@@ -65,7 +66,7 @@ impl Core {
             fid::EVENTS => Ok((this.events_wanted.into(), None)),
             fid::KEEP_ALIVE => Ok((this.kato_ms.into(), None)),
             fid::WRITE_CACHE if !this.discovery => Ok((1, None)),
-            // CDW11 bit 0: the 128-bit form, the only one there is on fabrics.
+            // CDW11 bit 0 selects the 128-bit form, which is the only one on fabrics.
             fid::HOST_ID if sqe.cdw(11) & 1 != 0 && sqe.sgl.length.get() >= 16 => {
                 Ok((0, Some(this.host_id.to_vec())))
             }
@@ -74,7 +75,7 @@ impl Core {
     }
 }
 
-/// Both counts, zero-based.
+/// Encodes the numbers of submission and completion queues, both zero-based.
 fn queue_counts(granted: u16) -> u64 {
     let zero_based = u64::from(granted - 1);
     zero_based | zero_based << 16

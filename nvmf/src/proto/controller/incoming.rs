@@ -1,4 +1,5 @@
-//! From PDUs to commands: framing order, capsules, write data, answers.
+//! The controller's command path: checks the order of incoming PDUs, handles command capsules and
+//! write data, and sends completions.
 
 use super::super::cqe::Cqe;
 use super::super::pdu::{C2hData, Extent, Fatal, Fes, Framing, H2cData, Header, IcReq, IcResp};
@@ -12,7 +13,7 @@ use super::{
 };
 use zerocopy::FromZeros;
 
-/// What a command does with data, as its opcode and fields demand.
+/// The direction of a command's data, as its opcode and fields require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Data {
     None,
@@ -48,7 +49,7 @@ impl Core {
         let stage = self.connection(connection).stage;
         match (header, stage) {
             (Header::H2cTermReq(_), _) => {
-                // Never answered in kind; its quotation is not worth reading.
+                // A terminate request gets no reply, and the header that it quotes is ignored.
                 let why = CloseReason::PeerTerminated;
                 self.retire(connection, why, out);
                 out.push(Effect::Close {
@@ -147,7 +148,8 @@ impl Core {
         Ok(())
     }
 
-    /// What the command needs, or why it fails before anything is moved.
+    /// Validates a command before any data is transferred. Returns how to execute it, or its error
+    /// status.
     fn judge(&self, connection: u32, sqe: &Sqe) -> Result<(Plan, Data), Status> {
         if sqe.fuse() != 0 || !sqe.uses_sgl() {
             return Err(Status::INVALID_FIELD);
@@ -163,7 +165,7 @@ impl Core {
         }
     }
 
-    /// Starts the command's first wait, or carries it out.
+    /// Requests a buffer if the command needs one, and otherwise executes it.
     fn begin(
         &mut self,
         connection: u32,
@@ -234,7 +236,7 @@ impl Core {
         });
     }
 
-    /// H2CData: it must continue exactly what an R2T asked for.
+    /// Handles H2CData, which must continue exactly the transfer that an R2T requested.
     fn on_data(
         &mut self,
         connection: u32,
@@ -285,7 +287,7 @@ impl Core {
         self.on_landed(connection, matches, out);
     }
 
-    /// All data of a PDU is in its place.
+    /// Handles the end of a PDU's data, and executes the command once all its data has arrived.
     fn on_landed(&mut self, connection: u32, intact: bool, out: &mut Vec<Effect>) {
         let this = self.connection_mut(connection);
         let landing = std::mem::replace(&mut this.landing, Landing::Nowhere);
@@ -313,7 +315,7 @@ impl Core {
         self.carry_out(connection, slot, out);
     }
 
-    /// Everything the command needs is there.
+    /// Executes a command that has all its data and buffers.
     fn carry_out(&mut self, connection: u32, slot: u16, out: &mut Vec<Effect>) {
         let this = self.connection_mut(connection);
         this.slots.set_waiting(slot, Waiting::Reply);
@@ -371,7 +373,8 @@ impl Core {
             && answer.data.len_bytes() != entry.len_bytes;
         if short {
             out.push(Effect::ReleaseBuffer { connection, slot });
-            // A backend that reads less than a block range is broken; the host must not guess.
+            // A short read is a bug in the backend. Fail the command instead of returning partial
+            // data.
             let status = Status::INTERNAL_ERROR;
             return self.answer(connection, slot, status.into(), out);
         }

@@ -1,18 +1,21 @@
-//! Bounds of the controller side, each with its reason.
+//! The limits and timeouts of the NVMe/TCP controller.
 
-/// Most connections at a time: each holds a staging and a header slot of the arena.
+/// The maximum number of concurrent connections. Each holds a staging slot and a header slot of the
+/// arena.
 pub const CONNECTIONS_MAX: usize = 512;
-/// Most associations at a time: a client server has one, a standard host one per subsystem.
+/// The maximum number of concurrent associations. A clientd has one, and a standard host has one
+/// per subsystem.
 pub const ASSOCIATIONS_MAX: usize = 256;
-/// The last id that a controller may have; those after it have meanings of their own.
+/// The highest valid controller ID. Higher values have special meanings.
 pub const CNTLID_MAX: u16 = 0xffef;
-/// Most IO queues of one association: one per core of a host, within reason.
+/// The maximum number of IO queues per association. Hosts want one per CPU core, up to this cap.
 pub const IO_QUEUES_MAX: u16 = 16;
-/// Most entries of a queue (MQES is one less).
+/// The maximum number of entries in a queue (MQES is one less).
 pub const QUEUE_DEPTH_MAX: u16 = 128;
-/// Command slots per queue entry: a host may reuse a cid before our send of its answer completes.
+/// Command slots per queue entry. A host may reuse a cid before the send of its completion has
+/// finished.
 pub const SLOTS_PER_ENTRY: u16 = 2;
-/// Commands on a connection that has not connected its queue: Connect, and one too early.
+/// Command slots of a connection before Connect: one for Connect and one for a premature command.
 pub const SLOTS_BEFORE_CONNECT: u16 = 2;
 /// Largest transfer, log2 of 4 KiB pages (MDTS).
 pub const MDTS: u8 = 5;
@@ -23,17 +26,20 @@ pub const DEALLOCATE_BLOCKS_MAX: u32 = 1 << 18;
 pub const IN_CAPSULE_BYTES_MAX: u32 = 16 * 1024;
 /// In-capsule data of admin and fabrics commands, in bytes (fixed by NVMe-oF).
 pub const ADMIN_IN_CAPSULE_BYTES_MAX: u32 = 8 * 1024;
-/// Asynchronous event requests outstanding per association (AERL is one less).
+/// The maximum number of outstanding asynchronous event requests per association (AERL is one
+/// less).
 pub const EVENT_REQUESTS_MAX: usize = 4;
-/// Namespaces that a controller states (MNAN).
+/// The maximum number of namespaces that a controller advertises (MNAN).
 pub const NAMESPACES_MAX: u32 = 65_536;
-/// How long a connection may take to connect its queue: as long as hosts wait for ICResp.
+/// How long a new connection may take to send Connect. It equals the time that hosts wait for
+/// ICResp.
 pub const SETUP_NS_MAX: u64 = 10_000_000_000;
 /// How long a peer may take to close after our terminate request.
 pub const TERMINATE_NS_MAX: u64 = 5_000_000_000;
-/// Added to KATO before a silent association is given up: hosts send every KATO/2, late at times.
+/// The grace period added to KATO before a silent association is closed. Hosts send a Keep Alive
+/// every KATO/2, but are sometimes late.
 pub const KEEP_ALIVE_GRACE_MS: u64 = 2_000;
-/// Longest KATO granted; a host that asks for more gets this (Set Features) or is refused.
+/// The longest KATO allowed. Set Features caps a larger value, and Connect rejects it.
 pub const KATO_MS_MAX: u32 = 600_000;
 
 const _: () = assert!(IN_CAPSULE_BYTES_MAX >= ADMIN_IN_CAPSULE_BYTES_MAX);

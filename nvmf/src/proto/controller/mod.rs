@@ -1,13 +1,15 @@
-//! The controller side: every connection and association of one target, without IO.
+//! The NVMe/TCP controller state machine: all connections and associations of one target, without
+//! IO.
 //!
-//! [`Core`] owns which PDU may come next on each connection, which command occupies which slot, who
-//! is connected to which controller, and when somebody is overdue. It promises that a breach of
-//! the protocol ends that connection (its association, if it was the admin queue) and nothing
-//! else, and that every command is answered exactly once on a connection that lives.
+//! [`Core`] tracks which PDU may come next on each connection, which command occupies each slot,
+//! which host is connected to each controller, and the timeouts. It guarantees that:
 //!
-//! The caller hands in what [`Core::need`] asks for, carries out the effects in their order, and
-//! keeps the payload buffer of each command slot. Commands admitted on a connection that has gone
-//! are not answered: the caller drops their replies.
+//! * a protocol violation ends only that connection, or its association if it was the admin queue;
+//! * every command is answered exactly once, as long as its connection stays open.
+//!
+//! The caller supplies what [`Core::need`] asks for, performs the effects in order, and holds the
+//! payload buffer of each command slot. The caller drops the replies to commands whose connection
+//! has closed.
 //!
 //! ```text
 //! AwaitingIcReq ─► AwaitingConnect ─► Live (admin or IO queue)
@@ -39,7 +41,8 @@ pub use event::{Answer, BufferUse, CloseReason, Effect, Event, Inquiry, Need, Ou
 use association::Association;
 use slots::Slots;
 
-/// One life of an association: the controller id below, a count above, never the same twice.
+/// Identifies an association and is never reused. The low 16 bits are the controller ID, and the
+/// rest is a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AssociationId(pub u64);
 
@@ -52,7 +55,7 @@ pub struct Identity {
     pub firmware: String,
 }
 
-/// Where the payload that is arriving goes.
+/// The destination of the payload that is being received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Landing {
     Nowhere,
@@ -77,16 +80,16 @@ struct Connection {
     stage: Stage,
     local: SocketAddr,
     receiver: Receiver,
-    /// Digests and alignment of what we send.
+    /// The digests and alignment of outgoing PDUs.
     framing: Framing,
     landing: Landing,
     slots: Slots,
     in_capsule_bytes_max: u32,
-    /// Entries of the queue; SQHD counts modulo this.
+    /// The number of queue entries. SQHD counts modulo this.
     queue_depth: u16,
     sqhd: u16,
     flow_control: bool,
-    /// When it is given up: while setting up and while closing.
+    /// The deadline for the connection's setup or close, while one is in progress.
     deadline_ns: Option<u64>,
 }
 
@@ -99,19 +102,21 @@ pub struct Core {
     cntlid_next: u16,
     more_ports: Vec<u16>,
     associations_begun: u64,
-    /// The moment of the event at hand.
+    /// The time of the current event.
     now_ns: u64,
-    /// A deadline appeared, went or moved other than by traffic.
+    /// Whether a deadline was added, removed or changed, other than by traffic extending a
+    /// keep-alive deadline.
     deadlines_changed: bool,
 }
 
 impl Core {
-    /// A target that nobody is connected to.
+    /// Creates a target with no connections.
     pub fn new(identity: Identity) -> Self {
         Self::with_cntlids(identity, 1..=limits::CNTLID_MAX)
     }
 
-    /// One that gives its controllers these ids: others of the same subsystem give others.
+    /// Creates a target that assigns controller IDs from `cntlids`. Targets of the same subsystem
+    /// must use disjoint ranges.
     pub fn with_cntlids(identity: Identity, cntlids: RangeInclusive<u16>) -> Self {
         assert!(cntlids.len() > limits::ASSOCIATIONS_MAX, "an id for each");
         Self {
@@ -127,7 +132,8 @@ impl Core {
         }
     }
 
-    /// The subsystem has other namespaces at these ports: standard hosts are told where.
+    /// Sets the other ports at which this subsystem serves namespaces. The discovery log reports
+    /// them to standard hosts.
     #[must_use]
     pub fn also_at(mut self, ports: Vec<u16>) -> Self {
         self.more_ports = ports;
@@ -175,7 +181,7 @@ impl Core {
         }
     }
 
-    /// What the connection is to receive next.
+    /// Returns what the connection must receive next.
     pub fn need(&self, connection: u32) -> Need {
         let this = self.connection(connection);
         if this.stage == Stage::Closing {
@@ -223,12 +229,12 @@ impl Core {
         }
     }
 
-    /// How PDUs to the peer are framed.
+    /// Returns the framing of outgoing PDUs on this connection.
     pub fn framing(&self, connection: u32) -> Framing {
         self.connection(connection).framing
     }
 
-    /// Whether the connection still takes replies; they are dropped otherwise.
+    /// Returns whether the connection still accepts replies. The caller drops them otherwise.
     pub fn is_open(&self, connection: u32) -> bool {
         self.connections
             .get(connection as usize)
@@ -236,7 +242,7 @@ impl Core {
             .is_some_and(|this| this.stage != Stage::Closing)
     }
 
-    /// Whether the host owes us data that it was asked for by R2T.
+    /// Returns whether the host has yet to send data that an R2T requested.
     pub fn expects_data(&self, connection: u32) -> bool {
         self.connection(connection).slots.awaiting_data() > 0
     }
@@ -257,7 +263,7 @@ impl Core {
         }
     }
 
-    /// Bytes of data that a command moves, as its SGL says; zero for a slot not in use.
+    /// Returns a command's transfer length from its SGL, or zero if the slot is unused.
     pub fn data_bytes(&self, connection: u32, slot: u16) -> u32 {
         self.connection(connection)
             .slots
@@ -322,7 +328,7 @@ impl Core {
             .expect("an association that exists")
     }
 
-    /// The peer broke the protocol: tell it, and end the connection.
+    /// Handles a protocol violation: sends a terminate request and ends the connection.
     fn fail(&mut self, connection: u32, fatal: Fatal, out: &mut Vec<Effect>) {
         let bytes = term_req(
             Role::Controller,
@@ -337,7 +343,7 @@ impl Core {
         });
     }
 
-    /// Takes the connection out of its association; ends the association with its admin queue.
+    /// Removes the connection from its association. If it is the admin queue, ends the association.
     fn retire(&mut self, connection: u32, why: CloseReason, out: &mut Vec<Effect>) {
         let deadline_ns = self.now_ns + limits::TERMINATE_NS_MAX;
         self.deadlines_changed = true;
@@ -393,7 +399,7 @@ impl Core {
     }
 }
 
-/// A breach that only the order of PDUs makes.
+/// The error for a PDU that arrives out of sequence.
 const SEQUENCE: Fatal = Fatal::plain(Fes::SequenceError);
 
 #[cfg(test)]

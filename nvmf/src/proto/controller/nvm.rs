@@ -1,4 +1,4 @@
-//! IO commands: what each must look like before it costs a buffer.
+//! Validates NVM command set IO commands before a buffer is allocated for them.
 
 use super::super::identify::BLOCK_BYTES;
 use super::super::sqe::{CDW11_DEALLOCATE, DSM_RANGES_MAX, NSID_ALL, Sqe, admin, io};
@@ -38,7 +38,7 @@ impl Core {
                 if !((ranges + 1) * 16..=most).contains(&len_bytes) {
                     return Err(Status::SGL_LENGTH_INVALID);
                 }
-                // Without the deallocate bit it is a hint, and taken as such.
+                // Without the deallocate bit, the command is only a hint and does nothing.
                 let deallocate = sqe.cdw(11) & CDW11_DEALLOCATE != 0;
                 let plan = if deallocate {
                     Plan::Work(Work::Deallocate)
@@ -52,7 +52,7 @@ impl Core {
     }
 }
 
-/// Checks a block range and, where data moves, that its length is the range's.
+/// Checks a block range and, if the command transfers data, that the transfer length matches it.
 fn check_range(sqe: &Sqe, moves_data: bool) -> Result<(), Status> {
     if sqe.slba().checked_add(u64::from(sqe.blocks())).is_none() {
         return Err(Status::LBA_OUT_OF_RANGE);

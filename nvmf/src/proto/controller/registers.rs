@@ -1,4 +1,4 @@
-//! Properties: the registers of a controller that has no PCI.
+//! Property Get and Property Set, which replace the PCI registers of a controller on fabrics.
 
 use super::super::fabrics::{
     CC_AMS, CC_CSS, CC_EN, CC_MPS, CC_QUEUE_ENTRY_MASK, CC_QUEUE_ENTRY_SIZES, CC_SHN, CSTS_FATAL,
@@ -8,7 +8,8 @@ use super::super::sqe::Sqe;
 use super::super::status::Status;
 use super::{CloseReason, Core, Effect, limits};
 
-/// CAP.TO: a host waits this long for us, in units of 500 ms. We are ready at once.
+/// CAP.TO: how long a host waits for the controller to become ready, in units of 500 ms. This
+/// controller is ready immediately.
 const READY_TIMEOUT_500MS: u8 = 15;
 
 impl Core {

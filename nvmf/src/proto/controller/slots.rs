@@ -1,26 +1,27 @@
-//! Command slots of one connection. A slot is found by its own index (TTAG), never by cid.
+//! The command slots of one controller connection. A slot is looked up by its index (TTAG), never
+//! by cid.
 
 use super::super::sqe::Sqe;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Waiting {
-    /// A buffer, to receive in-capsule data or to ask for data, or to read into.
+    /// A buffer for in-capsule data, for data to request by R2T, or for a read.
     Buffer,
     Capsule,
-    /// Data asked for by R2T.
+    /// The data that an R2T requested.
     Data,
     Reply,
-    /// An event to tell of.
+    /// An asynchronous event to report.
     Event,
 }
 
-/// What is to be done once the data is there.
+/// How to execute a command once its data has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
     Connect,
     Work(super::Work),
     Inquire(super::Inquiry),
-    /// Everything else: answered without data from the host and without the backend.
+    /// The state machine answers the command itself, without the backend.
     Here,
 }
 
@@ -29,7 +30,7 @@ pub(super) struct Slot {
     pub(super) waiting: Waiting,
     pub(super) plan: Plan,
     pub(super) sqe: Sqe,
-    /// Data length the SGL states.
+    /// The transfer length from the SGL.
     pub(super) len_bytes: u32,
     pub(super) received_bytes: u32,
     /// Some of its data had a wrong digest.
@@ -52,14 +53,14 @@ impl Slots {
         }
     }
 
-    /// More slots; those in use keep their index.
+    /// Grows the table to `count` slots. Slots in use keep their index.
     pub(super) fn grow(&mut self, count: u16) {
         let before = u16::try_from(self.entries.len()).expect("grown from a u16");
         self.entries.resize(usize::from(count.max(before)), None);
         self.free.splice(0..0, (before..count).rev());
     }
 
-    /// `None`: the host has more commands outstanding than its queue has entries.
+    /// Stores a command in a free slot. `None` means that the host has exceeded its queue depth.
     pub(super) fn insert(&mut self, slot: Slot) -> Option<u16> {
         let index = self.free.pop()?;
         assert!(self.entries[usize::from(index)].replace(slot).is_none());
@@ -92,7 +93,7 @@ impl Slots {
         slot
     }
 
-    /// Commands whose data the host was asked for.
+    /// Returns the number of commands that wait for data requested by R2T.
     pub(super) fn awaiting_data(&self) -> u16 {
         self.awaiting_data
     }

@@ -1,11 +1,13 @@
-//! Deadlines: set-up, termination, keep-alive.
+//! The controller's timeouts for connection setup, termination and keep-alive.
 
 use super::{CloseReason, Core, Effect, Stage};
 
 impl Core {
-    /// The earliest moment at which [`Core::on_time`] may have something to do. Traffic moves
-    /// keep-alive deadlines later without this being called again: a timer armed for an old answer
-    /// fires early, finds nothing and is armed anew, so that busy queues cost no timers.
+    /// Returns the earliest time at which [`Core::on_time`] may have work to do.
+    ///
+    /// Traffic extends keep-alive deadlines without the caller having to ask again. The old timer
+    /// then fires early, finds nothing expired and is re-armed, so busy queues cause no timer
+    /// updates.
     pub fn deadline_ns(&self) -> Option<u64> {
         let connections = self
             .connections
@@ -20,12 +22,12 @@ impl Core {
         connections.chain(associations).min()
     }
 
-    /// Whether [`Core::deadline_ns`] is worth asking again; says so once.
+    /// Returns whether [`Core::deadline_ns`] must be queried again, and clears that flag.
     pub fn take_deadlines_changed(&mut self) -> bool {
         std::mem::take(&mut self.deadlines_changed)
     }
 
-    /// Gives up what is overdue.
+    /// Closes the associations and connections whose deadlines have passed.
     pub fn on_time(&mut self, now_ns: u64, out: &mut Vec<Effect>) {
         self.now_ns = now_ns;
         self.deadlines_changed = true;
@@ -53,7 +55,7 @@ impl Core {
         }
     }
 
-    /// Retires a connection and closes it with RST.
+    /// Removes a connection from its association and closes it with a TCP reset.
     pub(super) fn expel(&mut self, connection: u32, why: CloseReason, out: &mut Vec<Effect>) {
         self.retire(connection, why, out);
         out.push(Effect::Close {

@@ -1,4 +1,4 @@
-//! Commands out: admission, descriptors, and the data that R2Ts ask for.
+//! The host's outgoing commands: admission, SGL descriptors, and the data sent in response to R2T.
 
 use super::slots::Purpose;
 use super::{
@@ -9,7 +9,8 @@ use crate::proto::sqe::{Sgl, Sqe};
 use zerocopy::FromZeros;
 
 impl Host {
-    /// Starts a command of the caller's. `None` means backpressure, or not ready.
+    /// Starts a command for the caller and returns its slot index. Returns `None` if the queue is
+    /// full or the association is not ready.
     ///
     /// Panics if the data is longer than [`IO_BYTES_MAX`].
     pub fn admit(&mut self, now_ns: u64, command: Command, out: &mut Outbox) -> Option<u16> {
@@ -74,7 +75,7 @@ impl Host {
         index
     }
 
-    /// The same for commands without data or with data to us, on the admin queue.
+    /// Issues an internal admin command that either has no data or reads `reply_bytes`.
     pub(super) fn issue_own(
         &mut self,
         now_ns: u64,
@@ -91,7 +92,7 @@ impl Host {
             },
         };
         let deadline_ns = match purpose {
-            // Answered when there is something to say.
+            // This completes only when an event occurs, so it has no timeout.
             Purpose::AsyncEvent => u64::MAX,
             Purpose::User | Purpose::Setup | Purpose::KeepAlive | Purpose::ChangedLog => {
                 now_ns.saturating_add(self.config.admin_deadline_ns)
@@ -105,7 +106,7 @@ impl Host {
         self.issue(now_ns, purpose, command, deadline_ns, out);
     }
 
-    /// The controller wants data: all of it goes out at once, cut to MAXH2CDATA.
+    /// Handles an R2T by sending all the requested data, in PDUs of at most MAXH2CDATA.
     pub(super) fn on_r2t(&mut self, queue_id: QueueId, r2t: &R2t, out: &mut Outbox) {
         let queue = &mut self.queues[queue_id.index()];
         let Some(index) = queue.slots.find(r2t.cccid.get()) else {
@@ -119,7 +120,7 @@ impl Host {
         if command.inline {
             return self.breach(queue_id, Fatal::plain(Fes::SequenceError), out);
         }
-        // Strictly in order, never twice, never past the end.
+        // R2Ts must be sequential, must not overlap, and must stay within the command's data.
         let fits = start == command.moved_bytes && wanted > 0 && wanted <= len_bytes - start;
         if !fits {
             return self.breach(queue_id, Fatal::plain(Fes::DataOutOfRange), out);
@@ -154,7 +155,7 @@ impl Host {
     }
 }
 
-/// The descriptor of a command's data, and how much of it goes in the capsule.
+/// Returns the SGL descriptor for a command's data, and the number of bytes to send in the capsule.
 fn descriptor(transfer: Transfer, inline_bytes_max: u32) -> (Sgl, u32) {
     match transfer {
         Transfer::Nothing => (Sgl::transport(0), 0),

@@ -1,4 +1,5 @@
-//! What the controller sends: every header is checked against what it may say now.
+//! The host's handling of PDUs from the controller. Each header is checked against what the
+//! protocol allows in the current state.
 
 use super::slots::{InFlight, Purpose};
 use super::{
@@ -87,7 +88,7 @@ impl Host {
         if datal == 0 || datal != extent.data_bytes {
             return self.breach(queue_id, Fatal::field(16), out);
         }
-        // In order, without gaps, inside what was asked for.
+        // Data must be sequential, without gaps, and within the requested length.
         if start != command.moved_bytes || datal > len_bytes - start {
             return self.breach(queue_id, Fatal::plain(Fes::DataOutOfRange), out);
         }
@@ -129,7 +130,8 @@ impl Host {
             .take()
             .expect("host: data that was not asked for");
         if !intact && !queue.receive.digests.header {
-            // The length came from an unchecked header: we may be anywhere in the stream.
+            // Without a header digest the length may be corrupt too, so the stream position is
+            // unreliable.
             return self.lose(LostReason::DataDigest { queue: queue_id }, None, out);
         }
         let command = queue.slots.get(index);
@@ -214,7 +216,8 @@ impl Host {
                     out,
                 );
             }
-            // Any answer is a sign of life. The timer goes straight to the next one.
+            // Any status shows that the controller is alive. Re-arm the timer for the next Keep
+            // Alive.
             Purpose::KeepAlive => self.arm_anew(out),
             Purpose::AsyncEvent => self.on_async_event(now_ns, status, result, out),
             Purpose::ChangedLog => {
@@ -231,7 +234,7 @@ impl Host {
 
     fn on_async_event(&mut self, now_ns: u64, status: Status, result: u64, out: &mut Outbox) {
         if !status.is_success() {
-            // Refused or aborted: asking again at once would be a loop.
+            // The request was rejected or aborted. Resubmitting it immediately would loop.
             return;
         }
         let [kind, information, ..] = result.to_le_bytes();
@@ -250,7 +253,7 @@ impl Host {
     }
 }
 
-/// Whether all data moved that a successful command moves.
+/// Returns whether the command has transferred all the data that a success requires.
 fn is_whole(command: &InFlight) -> bool {
     match command.transfer {
         Transfer::Nothing => true,

@@ -1,4 +1,4 @@
-//! From a fresh socket to a ready association, one command at a time.
+//! The host's setup sequence, from a new socket to a ready association, one command at a time.
 
 use super::slots::Purpose;
 use super::{
@@ -111,7 +111,7 @@ impl Host {
         );
         let sqe = ConnectCommand::new(0, queue.qid(), sqsize, CATTR_NO_FLOW_CONTROL, kato_ms);
         let deadline_ns = now_ns.saturating_add(config.admin_deadline_ns);
-        // Fabrics commands may carry 8 KiB on any queue, before IOCCSZ is known or whatever it is.
+        // Fabrics commands may carry 8 KiB in the capsule on any queue, regardless of IOCCSZ.
         let half = self.queue(queue);
         let inline_bytes = std::mem::replace(&mut half.inline_bytes, CONNECT_DATA_BYTES);
         let transfer = Transfer::ToController {
@@ -208,10 +208,11 @@ impl Host {
         self.issue_own(now_ns, Purpose::Setup, sqe, IDENTIFY_BYTES, out);
     }
 
-    /// Looks at Identify Controller once it is all there.
+    /// Validates the Identify Controller data once it is complete, and records the controller's
+    /// capabilities.
     pub(super) fn on_identify(&mut self, data: &[u8]) -> Result<(), Unsuitable> {
         if data.len() < IDENTIFY_BYTES as usize {
-            return Ok(()); // more C2HData follows, or the completion is refused as too short
+            return Ok(()); // more data follows, or the short completion is rejected
         }
         let identify = IdentifyController::ref_from_bytes(data)
             .map_err(|_| Unsuitable::Identify(data.len()))?;
@@ -289,7 +290,7 @@ impl Host {
     }
 }
 
-/// Largest transfer for an MDTS of 2^mdts pages of 4 KiB; zero is no limit.
+/// Converts MDTS to bytes: 2^mdts pages of 4 KiB, where zero means no limit.
 fn transfer_bytes_max(mdts: u8) -> u32 {
     match mdts {
         0 => u32::MAX,

@@ -1,7 +1,8 @@
-//! Commands in flight of one queue, found by cid.
+//! The commands in flight on one host queue, looked up by cid.
 //!
-//! cid = turn << 8 | index: a response to an earlier use of a slot is told from one to this use.
-//! Turn FFh is never used, so no cid is FFFFh (which error logs reserve).
+//! A cid is `turn << 8 | index`, where `turn` is the slot's generation. This distinguishes a
+//! response to an earlier use of a slot from one to its current use. Generation FFh is skipped, so
+//! no cid is FFFFh, which error logs reserve.
 
 use super::Transfer;
 
@@ -22,13 +23,13 @@ pub(super) struct InFlight {
     pub(super) opcode: u8,
     pub(super) nsid: u32,
     pub(super) transfer: Transfer,
-    /// Data went in the capsule.
+    /// Whether the data was sent in the capsule.
     pub(super) inline: bool,
-    /// Data received, or asked for by R2T.
+    /// The number of bytes received, or requested by R2T.
     pub(super) moved_bytes: u32,
-    /// C2HData with LAST came.
+    /// Whether a C2HData with the LAST flag has arrived.
     pub(super) last_seen: bool,
-    /// A data digest was wrong.
+    /// Whether a data digest was wrong.
     pub(super) corrupt: bool,
     pub(super) deadline_ns: u64,
 }
@@ -39,7 +40,7 @@ struct Slot {
     command: Option<InFlight>,
 }
 
-/// The table. Sized once.
+/// A fixed-size table of command slots.
 #[derive(Debug)]
 pub(super) struct Slots {
     slots: Box<[Slot]>,
@@ -68,7 +69,8 @@ impl Slots {
         self.slots.len() - self.free.len()
     }
 
-    /// Takes a slot. Panics if there is none: callers ask first.
+    /// Stores a command and returns its slot index and cid. Panics if no slot is free, so callers
+    /// must check first.
     pub(super) fn insert(&mut self, command: InFlight) -> (u16, u16) {
         let index = self.free.pop().expect("host: no free command slot");
         let slot = &mut self.slots[usize::from(index)];
@@ -76,7 +78,7 @@ impl Slots {
         (index, u16::from(slot.turn) << 8 | index)
     }
 
-    /// The slot this cid means now, if it is in flight.
+    /// Returns the slot of this cid, if its command is in flight.
     pub(super) fn find(&self, cid: u16) -> Option<u16> {
         let [index, turn] = cid.to_le_bytes();
         let slot = self.slots.get(usize::from(index))?;
@@ -102,7 +104,7 @@ impl Slots {
         self.slots.iter().filter_map(|slot| slot.command.as_ref())
     }
 
-    /// The earliest deadline, `u64::MAX` if there is none.
+    /// Returns the earliest deadline, or `u64::MAX` if there is none.
     pub(super) fn deadline_ns(&self) -> u64 {
         self.iter()
             .map(|command| command.deadline_ns)
@@ -110,7 +112,7 @@ impl Slots {
             .unwrap_or(u64::MAX)
     }
 
-    /// The command whose deadline has passed longest ago.
+    /// Returns the most overdue command, if any.
     pub(super) fn overdue(&self, now_ns: u64) -> Option<&InFlight> {
         self.iter()
             .filter(|command| command.deadline_ns <= now_ns)
@@ -156,7 +158,7 @@ mod test {
     }
 
     #[test]
-    fn a_free_or_foreign_slot_is_not_found() {
+    fn a_free_or_out_of_range_slot_is_not_found() {
         let mut slots = Slots::new(2);
         assert_eq!(slots.find(0), None);
         let (index, cid) = slots.insert(command());

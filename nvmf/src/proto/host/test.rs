@@ -27,7 +27,7 @@ fn config() -> HostConfig {
     }
 }
 
-/// A host, and the controller's half of its wire.
+/// A host state machine and a mock of its controller.
 struct Rig {
     host: Host,
     now_ns: u64,
@@ -79,7 +79,7 @@ impl Rig {
         out
     }
 
-    /// The controller sends a header, announcing this much data.
+    /// Delivers a header from the controller that announces `data_bytes` of data.
     fn pdu(&mut self, queue: QueueId, header: &Header, data_bytes: u32) -> Vec<Effect> {
         let framing = self.host.queues[queue.index()].receive;
         let mut bytes = [0; 132];
@@ -256,7 +256,7 @@ impl Rig {
     }
 }
 
-/// The one capsule among these effects.
+/// Returns the only command capsule among these effects.
 fn capsule(effects: &[Effect]) -> (QueueId, Sqe, Payload) {
     let mut found = effects.iter().filter_map(|effect| match effect {
         Effect::Send {
@@ -271,7 +271,7 @@ fn capsule(effects: &[Effect]) -> (QueueId, Sqe, Payload) {
     capsule
 }
 
-/// The reason, if these effects end the association.
+/// Returns the reason if these effects end the association.
 fn lost(effects: &[Effect]) -> Option<LostReason> {
     match effects.last() {
         Some(Effect::Lose { reason, .. }) => Some(*reason),
@@ -279,7 +279,7 @@ fn lost(effects: &[Effect]) -> Option<LostReason> {
     }
 }
 
-/// What a breach on the IO queue must lead to.
+/// Asserts that the effects report a protocol violation on the IO queue.
 #[track_caller]
 fn assert_breach(effects: &[Effect], fatal: Fatal) {
     let reason = LostReason::Breach {
@@ -290,7 +290,7 @@ fn assert_breach(effects: &[Effect], fatal: Fatal) {
     assert_eq!(effects, [Effect::Lose { reason, terminate }]);
 }
 
-/// How the one completed command ended.
+/// Returns the slot and outcome of the only completed command.
 #[track_caller]
 fn outcome(effects: &[Effect]) -> (u16, Outcome) {
     match effects {

@@ -1,15 +1,16 @@
-//! Time: deadlines, keep-alives, and the one timer of an association.
+//! The host's command timeouts and keep-alives, driven by one timer per association.
 //!
-//! The timer is lazy. It is armed no later than the earliest thing that may become due and only
-//! moved when that gets earlier; when it fires, what is really due is looked up. A busy
-//! association thus fires once per deadline, an idle one once per half keep-alive timeout.
+//! The timer is lazy. It is armed no later than the earliest possible deadline, and moved only when
+//! that deadline becomes earlier. When it fires, the state machine checks what is actually due. The
+//! timer of a busy association therefore fires once per timeout period, and that of an idle one
+//! once per half keep-alive timeout.
 
 use super::slots::Purpose;
 use super::{Effect, Host, LostReason, Outbox, Phase, QueueId};
 use crate::proto::sqe::{Sqe, admin};
 
 impl Host {
-    /// Makes sure that the timer fires no later than this.
+    /// Ensures that the timer fires no later than `at_ns`.
     pub(super) fn arm_before(&mut self, at_ns: u64, out: &mut Outbox) {
         if at_ns < self.armed_ns {
             self.armed_ns = at_ns;
@@ -17,7 +18,7 @@ impl Host {
         }
     }
 
-    /// Sets the timer to what is really next.
+    /// Re-arms the timer for the actual next deadline.
     pub(super) fn arm_anew(&mut self, out: &mut Outbox) {
         let at_ns = self.next_due_ns();
         if at_ns != self.armed_ns && at_ns != u64::MAX {

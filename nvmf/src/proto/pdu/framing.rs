@@ -6,7 +6,7 @@ use super::{
 };
 use zerocopy::IntoBytes;
 
-/// What both ends agreed on for framing in one direction.
+/// The negotiated framing for one direction of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Framing {
     pub digests: Digests,
@@ -15,7 +15,8 @@ pub struct Framing {
 }
 
 impl Framing {
-    /// Bytes before the data of a PDU: header, its digest, padding up to the alignment.
+    /// Returns the offset of a PDU's data: the length of its header, header digest and alignment
+    /// padding.
     pub fn data_offset_bytes(self, kind: PduKind) -> u8 {
         let header = kind.hlen_bytes() + self.header_digest_bytes(kind);
         if !kind.has_digests() {
@@ -82,7 +83,7 @@ impl Framing {
         let plen = common.plen.get();
         let header_bytes = u32::from(kind.hlen_bytes() + self.header_digest_bytes(kind));
         if plen == header_bytes {
-            // No data: nothing to point at, nothing to digest.
+            // A PDU without data must have neither a data offset nor a data digest.
             return match (common.pdo, common.flags & FLAG_DDGST) {
                 (0, 0) => Ok(Extent {
                     kind,
@@ -162,11 +163,12 @@ impl Framing {
     }
 }
 
-/// How a checked PDU is laid out.
+/// The layout of a validated PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub kind: PduKind,
-    /// Bytes before the data (or in all, without data): header, digest, padding.
+    /// The length of the header, its digest and the padding. For a PDU without data, this is the
+    /// whole PDU.
     pub header_bytes: u32,
     pub data_bytes: u32,
     /// Whether four bytes of digest follow the data.

@@ -116,7 +116,7 @@ fn every_header_survives_every_framing() {
 }
 
 #[test]
-fn a_plain_capsule_is_byte_for_byte_as_specified() {
+fn a_plain_r2t_is_encoded_byte_for_byte_as_specified() {
     let mut out = [0; HEADER_BYTES_MAX];
     let header = Header::R2t(R2t {
         cccid: 0x0102.into(),
@@ -156,7 +156,7 @@ fn a_flipped_bit_in_a_digested_header_is_noticed() {
     }
 }
 
-/// One wrong field of an otherwise good CapsuleCmd: (offset, value, expected breach).
+/// Each case corrupts one field of a valid CapsuleCmd: (offset, value, expected error).
 #[test]
 fn each_wrong_field_of_the_common_header_is_named() {
     let plain = Framing::default();
@@ -177,7 +177,7 @@ fn each_wrong_field_of_the_common_header_is_named() {
         (2, &[0], field(2)),
         (3, &[0], field(3)),
         (3, &[71], field(3)),
-        (3, &[76], field(3)), // padding that nobody negotiated
+        (3, &[76], field(3)), // padding that was not negotiated
         (3, &[255], field(3)),
         (4, &[0, 0, 0, 0], field(4)),
         (4, &[71, 0, 0, 0], field(4)),
@@ -198,7 +198,7 @@ fn each_wrong_field_of_the_common_header_is_named() {
 }
 
 #[test]
-fn pdus_without_data_may_not_grow() {
+fn a_pdu_type_without_data_must_have_its_exact_length() {
     for kind in [
         PduKind::IcReq,
         PduKind::IcResp,
@@ -249,7 +249,8 @@ fn terminate_requests_outside_their_bounds_are_malformed() {
 }
 
 proptest! {
-    /// Whatever passes the check has an extent that adds up to PLEN and stays within the limits.
+    /// Every header that passes the check has a layout that adds up to PLEN and stays within the
+    /// limits.
     #[test]
     fn an_accepted_header_adds_up(bytes in any::<[u8; 8]>(), dgst in 0u8..4, pda in 0u8..=31) {
         let framing = Framing { digests: Digests::from_wire(dgst), pda };

@@ -1,4 +1,5 @@
-//! A shell in memory: byte streams in, PDUs out, a small namespace behind it.
+//! An in-memory test shell for the controller. It takes byte streams, collects the PDUs sent, and
+//! serves a small namespace.
 
 use crate::proto::controller::*;
 use crate::proto::cqe::Cqe;
@@ -32,7 +33,7 @@ pub(super) struct Bench {
     pub(super) closed: BTreeMap<u32, CloseReason>,
     pub(super) gone: Vec<(AssociationId, CloseReason)>,
     pub(super) admitted: Vec<(Work, u32)>,
-    /// While set, buffers are not to be had.
+    /// While this is set, no buffers are allocated.
     pub(super) starve: bool,
     pub(super) starved: Vec<(u32, u16, u32)>,
     pub(super) flow_control: bool,
@@ -252,7 +253,7 @@ impl Bench {
         }
     }
 
-    /// Bytes arrive, in one piece.
+    /// Feeds bytes to a connection, all at once.
     pub(super) fn feed(&mut self, connection: u32, bytes: &[u8]) {
         self.inbox.entry(connection).or_default().extend(bytes);
         self.pump(connection);
@@ -311,7 +312,7 @@ impl Bench {
         self.sent.get_mut(&connection)?.pop_front()
     }
 
-    /// The next PDU must be a completion; its entry.
+    /// Returns the entry of the next PDU, which must be a completion.
     pub(super) fn completion(&mut self, connection: u32) -> Cqe {
         match self.take(connection) {
             Some(Sent {
@@ -367,7 +368,7 @@ impl Bench {
         self.completion(on)
     }
 
-    /// Admin queue on connection 0, connected and enabled; returns CNTLID.
+    /// Connects and enables an admin queue on `connection`, and returns the CNTLID.
     pub(super) fn admin(&mut self, connection: u32, subnqn: &str) -> u16 {
         self.greet(connection);
         let cqe = self.connect(connection, 0, CNTLID_DYNAMIC, subnqn);
@@ -377,7 +378,7 @@ impl Bench {
         u16::try_from(cqe.result.get()).unwrap()
     }
 
-    /// Admin queue on connection `first`, one IO queue on the next.
+    /// Sets up an admin queue on connection `first` and one IO queue on the next.
     pub(super) fn association(&mut self, first: u32) {
         let cntlid = self.admin(first, SUBNQN);
         self.greet(first + 1);
@@ -412,7 +413,7 @@ pub(super) fn plain() -> Framing {
     Framing::default()
 }
 
-/// A whole PDU as its sender frames it.
+/// Encodes a whole PDU with the given framing.
 pub(super) fn encode(framing: Framing, header: &Header, data: &[u8]) -> Vec<u8> {
     let mut out = vec![0; HEADER_BYTES_MAX];
     let len = framing.encode(header, u32::try_from(data.len()).unwrap(), &mut out);
@@ -424,7 +425,7 @@ pub(super) fn encode(framing: Framing, header: &Header, data: &[u8]) -> Vec<u8> 
     out
 }
 
-/// A command with its data in the capsule, without digests.
+/// Encodes a command with in-capsule data and no digests.
 pub(super) fn capsule(sqe: Sqe, data: &[u8]) -> Vec<u8> {
     encode(plain(), &Header::CapsuleCmd(sqe), data)
 }
@@ -439,7 +440,7 @@ pub(super) fn read(cid: u16, slba: u64, blocks: u32) -> Sqe {
     sqe.with_sgl(Sgl::transport(blocks * 4096))
 }
 
-/// An identify command for 4 KiB.
+/// Builds an Identify command for 4 KiB of data.
 pub(super) fn identify(cns: u8, nsid: u32) -> Sqe {
     Sqe::new(sqe::admin::IDENTIFY, 9, nsid)
         .with_cdws([u32::from(cns), 0, 0, 0, 0, 0])

@@ -1,4 +1,5 @@
-//! Whatever comes: the right terminate request or status, and only that connection closes.
+//! Tests of malformed input. It must get the right terminate request or status, and may close only
+//! its own connection.
 
 use super::bench::*;
 use crate::proto::controller::*;
@@ -11,7 +12,7 @@ use crate::proto::vendor;
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
 
-/// How far a connection got before the malformed bytes come.
+/// The state of a connection before it receives the malformed bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Opened,
@@ -30,7 +31,8 @@ const ALL: [State; 5] = [
     State::Asked,
 ];
 
-/// A bench with a bystander association on 10 and 11, the victim in `state`, and its number.
+/// Returns a bench with an unrelated association on connections 10 and 11, the number of a test
+/// connection in `state`, and its TTAG.
 fn at(state: State) -> (Bench, u32, u16) {
     let mut bench = Bench::new();
     bench.association(10);
@@ -57,7 +59,8 @@ fn at(state: State) -> (Bench, u32, u16) {
     (bench, victim, ttag)
 }
 
-/// Feeds `bytes` and expects this breach, and that nobody else notices.
+/// Feeds `bytes`, and checks that they cause the `expected` error and do not affect the other
+/// association.
 fn breach(state: State, bytes: &[u8], expected: Fatal) {
     for piece in [usize::MAX, 1] {
         let (mut bench, victim, _) = at(state);
@@ -130,7 +133,7 @@ fn wrong_header_fields_are_named_in_every_state() {
 }
 
 #[test]
-fn a_foreign_format_or_alignment_is_refused() {
+fn an_unsupported_format_or_alignment_is_refused() {
     let icreq = IcReq::new(Digests::default());
     let format = Header::IcReq(IcReq {
         pfv: 1.into(),
@@ -157,7 +160,7 @@ fn h2c(cccid: u16, ttag: u16, datao: u32, datal: u32, last: bool) -> Vec<u8> {
 }
 
 #[test]
-fn data_that_nobody_asked_for_is_a_breach() {
+fn unsolicited_data_is_a_protocol_violation() {
     for state in [State::Greeted, State::Admin, State::Io] {
         for ttag in [0, 1, 63, 64, 0xffff] {
             breach(state, &h2c(5, ttag, 0, 4096, true), SEQUENCE);
@@ -170,7 +173,7 @@ fn data_that_nobody_asked_for_is_a_breach() {
 }
 
 #[test]
-fn data_must_continue_what_was_asked_for() {
+fn h2c_data_must_continue_the_requested_transfer() {
     let (_, _, ttag) = at(State::Asked);
     let range = Fatal::plain(Fes::DataOutOfRange);
     breach(State::Asked, &h2c(6, ttag, 0, 4096, false), Fatal::field(8));
@@ -185,12 +188,12 @@ fn data_must_continue_what_was_asked_for() {
     breach(State::Asked, &h2c(5, ttag, 0, 8192, false), Fatal::field(1));
     let limit = Fatal::plain(Fes::LimitExceeded);
     breach(State::Asked, &h2c(5, ttag, 0, 131_076, true), limit);
-    // DATAL that PLEN contradicts, and none at all.
+    // A DATAL that contradicts PLEN, and a DATAL of zero.
     let mut lying = h2c(5, ttag, 0, 4096, false);
     lying[16..20].copy_from_slice(&4000u32.to_le_bytes());
     breach(State::Asked, &lying, Fatal::field(16));
     breach(State::Asked, &h2c(5, ttag, 0, 0, false), Fatal::field(16));
-    // After all of it came, there is nothing left to send.
+    // No more data is allowed after the transfer is complete.
     let twice = [h2c(5, ttag, 0, 8192, true), h2c(5, ttag, 0, 8192, true)].concat();
     breach(State::Asked, &twice, SEQUENCE);
     let again = [h2c(5, ttag, 0, 4096, false), h2c(5, ttag, 0, 4096, false)].concat();
@@ -227,9 +230,9 @@ fn a_terminate_request_ends_the_connection_without_an_answer() {
     }
 }
 
-/// Commands that fail with a status; the connection goes on, the stream stays in step.
+/// These commands fail with a status, while the connection stays open and the stream stays in sync.
 #[test]
-fn wrong_commands_get_their_status() {
+fn invalid_io_commands_fail_with_the_right_status() {
     let sgl = |kind| Sgl {
         kind,
         ..Sgl::transport(4096)
@@ -261,7 +264,7 @@ fn wrong_commands_get_their_status() {
         (flags(0x41), &[], Status::INVALID_FIELD),
         (nsid(0), &[], Status::INVALID_NAMESPACE),
         (nsid(NSID_ALL), &[], Status::INVALID_NAMESPACE),
-        // As VWC says.
+        // VWC advertises that Flush does not accept this NSID.
         (
             Sqe::new(sqe::io::FLUSH, 1, NSID_ALL),
             &[],
@@ -352,7 +355,7 @@ fn wrong_commands_get_their_status() {
 }
 
 #[test]
-fn wrong_admin_commands_get_their_status() {
+fn invalid_admin_commands_fail_with_the_right_status() {
     let out = |sqe: Sqe| sqe.with_sgl(Sgl::transport(4096));
     let admin = |opcode, cdw10: u32| out(Sqe::new(opcode, 1, 0)).with_cdws([cdw10, 0, 0, 0, 0, 0]);
     let bare = |opcode, cdw10: u32| Sqe::new(opcode, 1, 0).with_cdws([cdw10, 0, 0, 0, 0, 0]);
@@ -409,7 +412,7 @@ fn wrong_admin_commands_get_their_status() {
 }
 
 #[test]
-fn wrong_connects_get_their_status() {
+fn invalid_connects_fail_with_the_right_status() {
     let good = ConnectData::new(HOSTID, CNTLID_DYNAMIC, SUBNQN, HOSTNQN);
     let command = |qid, sqsize| ConnectCommand::new(1, qid, sqsize, 0, 0);
     let unterminated = [b'x'; 256];
@@ -515,7 +518,8 @@ fn wrong_connects_get_their_status() {
     assert_eq!(bench.completion(victim).status(), Status::SUCCESS);
 }
 
-/// A valid conversation on an IO queue, after set-up: in-capsule write, R2T write, read, flush.
+/// Returns a valid byte stream for a connected IO queue: an in-capsule write, an R2T write, a read
+/// and a flush.
 fn conversation(ttag: u16) -> Vec<u8> {
     [
         capsule(write(1, 0, 1), &[1; 4096]),
@@ -568,10 +572,10 @@ fn set_up_may_end_after_any_byte() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// Any damage to a valid conversation, in any state, cut anywhere: nothing panics and the
-    /// bystander never notices.
+    /// A valid stream that is corrupted and truncated at random, in any state, causes no panic and
+    /// does not affect the other association.
     #[test]
-    fn damage_stays_on_its_connection(
+    fn a_corrupt_stream_affects_only_its_connection(
         state in prop::sample::select(&ALL[..]),
         flips in prop::collection::vec((0usize..13_000, any::<u8>()), 0..6),
         header_flips in prop::collection::vec((0usize..5, 0usize..72, any::<u8>()), 0..4),

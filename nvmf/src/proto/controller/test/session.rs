@@ -1,4 +1,4 @@
-//! What a well-behaved host sees.
+//! Tests of the controller with a well-behaved host.
 
 use super::bench::*;
 use crate::proto::controller::*;
@@ -128,7 +128,7 @@ fn write_and_read(digests: Digests, hpda: u8, piece: usize) {
 }
 
 #[test]
-fn what_was_written_is_read_back_whatever_the_framing() {
+fn written_data_is_read_back_with_every_framing() {
     for dgst in 0..4 {
         for hpda in [0, 3, 31] {
             write_and_read(Digests::from_wire(dgst), hpda, usize::MAX);
@@ -265,7 +265,7 @@ fn identify_lists_and_describes_namespaces() {
 }
 
 #[test]
-fn discovery_tells_both_subsystems_page_by_page() {
+fn the_discovery_log_lists_both_subsystems_when_read_in_pieces() {
     let mut bench = Bench::new();
     bench.admin(0, DISCOVERY_NQN);
     let mut whole = Vec::new();
@@ -299,7 +299,7 @@ fn event_config(value: u32) -> Sqe {
 }
 
 #[test]
-fn a_host_learns_of_changed_namespaces_once_until_it_looks() {
+fn a_host_is_notified_of_changed_namespaces_once_until_it_reads_the_log() {
     let mut bench = Bench::new();
     bench.association(0);
     bench.namespaces_changed();
@@ -356,7 +356,7 @@ fn vendor_commands_carry_data_both_ways() {
 }
 
 #[test]
-fn a_waiting_capsule_stops_its_connection_and_no_other() {
+fn a_capsule_that_waits_for_a_buffer_stalls_only_its_connection() {
     let mut bench = Bench::new();
     bench.association(0);
     bench.starve = true;
@@ -419,7 +419,7 @@ fn the_same_cid_twice_in_flight_is_two_commands() {
 }
 
 #[test]
-fn ids_go_round_within_those_of_the_target() {
+fn controller_ids_wrap_within_the_targets_range() {
     let mut bench = Bench::new();
     bench.core = Core::with_cntlids(identity(), 1000..=1256);
     let given = (0..258).map(|on| {

@@ -1,4 +1,4 @@
-//! Deadlines and endings.
+//! Tests of timeouts and of how connections and associations end.
 
 use super::bench::*;
 use crate::proto::controller::*;
@@ -31,7 +31,7 @@ fn a_silent_association_ends_after_kato_and_grace() {
 }
 
 #[test]
-fn a_connection_that_never_connects_is_given_up() {
+fn a_connection_that_never_sends_connect_times_out() {
     let mut bench = Bench::new();
     bench.open(0);
     bench.greet(1);
@@ -83,7 +83,7 @@ fn controller_ids_are_not_reused_at_once() {
 }
 
 #[test]
-fn a_controller_cannot_be_enabled_with_foreign_entry_sizes() {
+fn a_controller_cannot_be_enabled_with_an_unsupported_configuration() {
     for cc in [
         CC_EN,
         CC_ENABLE | CC_MPS,
@@ -122,7 +122,7 @@ fn shutdown_completes_at_once() {
 }
 
 #[test]
-fn more_commands_than_slots_are_a_breach() {
+fn more_commands_than_slots_are_a_protocol_violation() {
     let mut bench = Bench::new();
     bench.association(0);
     bench.starve = true;

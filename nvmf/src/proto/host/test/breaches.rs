@@ -1,4 +1,4 @@
-//! Everything of the malformed-input list that concerns an initiator.
+//! Tests of how the host handles malformed input from a controller.
 
 use super::*;
 
@@ -67,7 +67,7 @@ fn data_stays_in_order_and_inside_the_command() {
 }
 
 #[test]
-fn data_of_another_length_than_its_pdu_is_refused() {
+fn data_whose_length_differs_from_its_pdu_is_refused() {
     let mut rig = Rig::ready();
     let (_, cid) = rig.read(8192);
     let data = C2hData {
@@ -103,7 +103,7 @@ fn success_without_last_is_refused() {
 }
 
 #[test]
-fn a_successful_read_that_fell_short_is_refused() {
+fn a_successful_but_short_read_is_refused() {
     let mut rig = Rig::ready();
     let (_, cid) = rig.read(8192);
     assert_breach(&rig.data(cid, (0, 4096), (true, true)), RANGE);
@@ -142,7 +142,7 @@ fn unknown_and_stale_cids_are_refused() {
 }
 
 #[test]
-fn a_wrong_header_digest_is_fatal_and_says_which() {
+fn a_wrong_header_digest_is_fatal_and_reports_the_digest() {
     let digests = Digests {
         header: true,
         data: false,
@@ -165,7 +165,7 @@ fn a_wrong_header_digest_is_fatal_and_says_which() {
 }
 
 #[test]
-fn a_wrong_data_digest_fails_the_command_only_if_headers_are_safe() {
+fn a_wrong_data_digest_ends_the_association_unless_headers_have_digests() {
     for header in [true, false] {
         let digests = Digests { header, data: true };
         let mut rig = Rig::ready_with(HostConfig {
@@ -216,14 +216,14 @@ fn the_controllers_terminate_request_ends_the_association_without_an_answer() {
 }
 
 #[test]
-fn hosts_pdus_from_a_controller_are_refused() {
+fn a_host_pdu_from_a_controller_is_refused() {
     let mut rig = Rig::ready();
     let header = Header::CapsuleCmd(Sqe::new(io::FLUSH, 0, 1));
     assert_breach(&rig.pdu(QueueId::Io, &header, 0), Fatal::field(0));
 }
 
-/// Whatever arrives, the machine neither panics nor says anything after the end, and never asks
-/// to send or receive bytes outside a command's data.
+/// A random input. On any input, the state machine must not panic, emit effects after `Lose`, or
+/// transfer bytes outside a command's data.
 #[derive(Clone, Debug)]
 enum Noise {
     Admit(u32, bool),
@@ -317,7 +317,7 @@ fn make(rig: &mut Rig, witness: &mut Witness, noise: Noise) -> Vec<Effect> {
         }
         Noise::R2t(cid, offset, len) => rig.r2t(cid, offset, len),
         Noise::Data(cid, offset, len, last, success) => {
-            // A length beyond any PDU of ours cannot be framed by the rig.
+            // Cap the length, because the rig cannot frame one far beyond any valid PDU.
             rig.data(cid, (offset, len.min(1 << 20)), (last, success))
         }
         Noise::Response(io, cid, status, result) => {
@@ -336,7 +336,7 @@ fn make(rig: &mut Rig, witness: &mut Witness, noise: Noise) -> Vec<Effect> {
 
 proptest! {
     #[test]
-    fn noise_does_no_harm(steps in prop::collection::vec(noise(), 1..60)) {
+    fn random_input_causes_no_panic_or_out_of_bounds_transfer(steps in prop::collection::vec(noise(), 1..60)) {
         let mut rig = Rig::ready();
         let mut witness = Witness::default();
         for step in steps {
@@ -354,7 +354,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_during_set_up_does_no_harm(
+    fn random_input_during_setup_causes_no_panic(
         steps in 0usize..10,
         io in any::<bool>(),
         bytes in prop::collection::vec(any::<u8>(), 132),
@@ -369,7 +369,7 @@ proptest! {
             }
         }
         let mut bytes = bytes;
-        // Half of the time a plausible common header before the noise.
+        // In most cases, put a plausible common header before the random bytes.
         if kind != 9 || bytes[9] > 127 {
             bytes[0] = kind;
             bytes[1] = 0;

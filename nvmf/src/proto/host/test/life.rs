@@ -1,4 +1,4 @@
-//! A ready association: commands, data, time, events.
+//! Tests of a ready association: commands, data transfer, timeouts and asynchronous events.
 
 use super::*;
 
@@ -98,7 +98,7 @@ fn a_read_ends_with_the_success_flag_or_with_its_completion() {
 }
 
 #[test]
-fn a_failed_read_may_have_delivered_anything() {
+fn a_read_may_fail_after_partial_data() {
     let mut rig = Rig::ready();
     let (_, cid) = rig.read(8192);
     rig.data(cid, (0, 4096), (false, false));
@@ -162,7 +162,7 @@ fn a_full_queue_refuses_until_something_completes() {
 }
 
 #[test]
-fn callers_cannot_take_the_admin_slots_that_the_association_lives_on() {
+fn callers_cannot_use_the_admin_slots_reserved_for_internal_commands() {
     let mut rig = Rig::ready();
     let command = Command {
         queue: QueueId::Admin,
@@ -181,7 +181,7 @@ fn callers_cannot_take_the_admin_slots_that_the_association_lives_on() {
 }
 
 #[test]
-fn an_overdue_command_costs_the_association() {
+fn a_command_timeout_ends_the_association() {
     let mut rig = Rig::ready();
     let (_, _, effects) = rig.io(
         io::READ,
@@ -235,12 +235,12 @@ fn a_busy_association_moves_its_timer_once_per_deadline() {
             }
         }
     }
-    // Ten seconds of traffic, deadlines of five.
+    // The run covers ten seconds of traffic with five-second deadlines.
     assert!(arms <= 6, "{arms} moves");
     assert_eq!(rig.host.phase(), Phase::Ready);
 }
 
-/// What an idle association does: wake-ups by timer, and commands sent.
+/// Simulates an idle association, and returns the number of timer wake-ups and the opcodes sent.
 fn idle(rig: &mut Rig, seconds: u64) -> (u32, Vec<u8>) {
     let end_ns = rig.now_ns + seconds * SECOND_NS;
     let (mut wakes, mut opcodes) = (0, Vec::new());
@@ -272,7 +272,7 @@ fn an_idle_association_wakes_for_keep_alives_only() {
 }
 
 #[test]
-fn traffic_replaces_keep_alives_where_the_controller_counts_it() {
+fn traffic_replaces_keep_alives_if_the_controller_supports_that() {
     for counts in [true, false] {
         let mut rig = Rig::new(config());
         rig.identify.ctratt = (u32::from(counts) << 6).into();
@@ -288,7 +288,7 @@ fn traffic_replaces_keep_alives_where_the_controller_counts_it() {
 }
 
 #[test]
-fn a_silent_controller_is_found_out_by_the_keep_alive() {
+fn the_keep_alive_detects_a_silent_controller() {
     let mut rig = Rig::ready();
     rig.now_ns = rig.host.armed_ns;
     let effects = rig.step(Event::Timer);
@@ -315,7 +315,7 @@ fn without_kato_an_idle_association_has_no_timer() {
 }
 
 #[test]
-fn a_changed_namespace_is_told_after_its_log_was_read_and_asked_for_again() {
+fn a_namespace_change_is_reported_after_reading_its_log_and_the_event_is_rearmed() {
     let mut rig = Rig::new(config());
     let effects = rig.run_setup();
     let (_, request, _) = capsule(&effects);
@@ -367,7 +367,7 @@ fn other_events_only_renew_the_request_and_a_refusal_does_not() {
 }
 
 #[test]
-fn nothing_follows_the_end() {
+fn no_effect_follows_the_loss_of_the_association() {
     let mut rig = Rig::ready();
     rig.read(4096);
     let effects = rig.step(Event::Gone(LostReason::Aborted));

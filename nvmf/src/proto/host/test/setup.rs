@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn set_up_takes_these_steps_and_no_others() {
+fn setup_sends_exactly_the_expected_commands() {
     let mut rig = Rig::new(config());
     let mut seen = Vec::new();
     let mut effects = rig.step(Event::Start);
@@ -34,7 +34,7 @@ fn set_up_takes_these_steps_and_no_others() {
         "0 fabrics 04 1c",    // CSTS
         "0 06 1 0",           // Identify Controller
         "0 09 7 0",           // one IO queue
-        "0 09 b 100",         // tell of changed namespaces
+        "0 09 b 100",         // enable namespace change events
         "1 greet",
         "1 fabrics 01 4007f", // Connect: SQSIZE 127
         "0 0c 0 0",           // the first event request
@@ -105,7 +105,7 @@ fn a_refused_step_ends_the_association_with_its_status() {
 }
 
 #[test]
-fn an_unready_controller_is_looked_at_again_but_not_in_a_loop() {
+fn an_unready_controller_is_polled_again_after_a_delay() {
     let mut rig = Rig::new(config());
     let mut effects = rig.step(Event::Start);
     while rig.host.phase() != Phase::AwaitingReady {
@@ -125,7 +125,7 @@ fn an_unready_controller_is_looked_at_again_but_not_in_a_loop() {
 }
 
 #[test]
-fn set_up_that_stands_still_times_out() {
+fn a_stalled_setup_times_out() {
     let mut rig = Rig::new(config());
     let effects = rig.step(Event::Start);
     assert!(effects.contains(&Effect::Arm {
@@ -139,7 +139,7 @@ fn set_up_that_stands_still_times_out() {
 }
 
 #[test]
-fn controllers_that_cannot_serve_us_are_refused_by_name() {
+fn an_unsuitable_controller_is_refused_with_the_reason() {
     type Edit = fn(&mut IdentifyController);
     let cases: [(Edit, Unsuitable); 9] = [
         (
@@ -178,7 +178,7 @@ fn controllers_that_cannot_serve_us_are_refused_by_name() {
 }
 
 #[test]
-fn odd_but_lawful_controllers_are_taken() {
+fn an_unusual_but_valid_controller_is_accepted() {
     let mut rig = Rig::new(config());
     rig.identify.mdts = 0; // no limit
     rig.identify.maxcmd = 0.into(); // not stated
@@ -222,7 +222,7 @@ fn icresp_is_checked() {
 }
 
 #[test]
-fn other_digests_than_asked_for_are_refused() {
+fn digests_that_differ_from_the_requested_ones_are_refused() {
     let digests = Digests {
         header: true,
         data: false,
