@@ -1,4 +1,5 @@
-//! Attach (rules A1 to A6): open everybody, remove who does not answer, then serve. And how a volume that cannot be served ends.
+//! Attaching a volume (rules A1 to A6): open the slice on every store, remove the members that do not answer, then
+//! serve IO. This file also ends a failed attach and fails the device.
 
 use super::replicas::Replica;
 use super::{
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Attach {
-    /// Members have had their time.
+    /// The timeout for members to answer has expired.
     due: bool,
     /// See [`Grant::survived`](super::Grant::survived).
     survived: bool,
@@ -45,8 +46,8 @@ impl Replicator {
         step.arm(Timer::Attach, step.now.plus_ms(self.config.attach_wait_ms));
     }
 
-    /// Serves once every in-sync member is open under our epoch or removed, and knows it. Model:
-    /// `CanServe`, `Establish`.
+    /// Starts to serve IO once every in-sync member is either removed, or open under this epoch and stamped with the
+    /// membership. Model: `CanServe`, `Establish`.
     pub(super) fn attach_forward(&mut self, step: &mut Step) {
         if self.phase != Phase::Attaching {
             return;
@@ -76,8 +77,8 @@ impl Replicator {
         }
     }
 
-    /// metad commits a membership before any store is stamped with it, so a newer stamp means that
-    /// metad has lost commits without saying so.
+    /// Returns whether a store has a newer membership than metad. metad commits a membership before any store is
+    /// stamped with it, so a newer stamp means that metad has silently lost commits.
     fn knows_newer_stamp(&self) -> bool {
         let seq = self.membership.seq();
         let newer = |r: &Replica| r.is_open() && r.facts().stamp_seq > seq;
@@ -85,7 +86,7 @@ impl Replicator {
         self.membership.pending().is_none() && !newer.is_empty()
     }
 
-    /// Whether the volume has to do without members that it needs.
+    /// Returns the error that ends the attach if a required member is not usable.
     fn who_is_missed(&self, usable: Members) -> Option<AttachFault> {
         let isr = self.membership.isr();
         let away = isr.minus(usable);
@@ -102,7 +103,7 @@ impl Replicator {
         }
     }
 
-    /// Every in-sync copy of some shard has lost acknowledged writes.
+    /// Returns whether every in-sync replica of some shard has lost acknowledged writes.
     fn is_data_lost(&self) -> bool {
         let isr = self.membership.isr();
         let suspects = self.replicas.suspects(isr);
@@ -143,8 +144,9 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    /// What our predecessor acknowledged and no flush covered lies in marked regions: a member that
-    /// restarts from now on may lose it, and a flush from above has to cover it.
+    /// Records the marked regions as unflushed on every member. They contain all writes that the previous client
+    /// acknowledged but did not flush. A member that restarts from now on may lose those writes, and the host's next
+    /// flush must cover them.
     fn inherit_unflushed(&mut self, regions: &RegionSet) {
         for region in regions.iter() {
             let replicas = self.layout.replica_set_of_region(region);
@@ -155,13 +157,13 @@ impl Replicator {
         }
     }
 
-    /// Hands out under which incarnations members hold all that is acknowledged, if that changed. A
-    /// member without a session at the moment keeps its entry: it may come back as it was.
+    /// Emits the takeover state if it has changed: the incarnations under which the members hold every acknowledged
+    /// write. A member that currently has no session keeps its entry, because it may return with the same incarnation.
     pub(super) fn remember(&mut self, step: &mut Step) {
         if !self.phase.serves() {
             return;
         }
-        // One that metad is asked to take in has it all too: our successor may find that it is in.
+        // A store whose join is pending also has every write, and the next client may find it in the in-sync set.
         let trusted = self.membership.ack_set();
         let trusted = trusted.minus(self.replicas.suspects(trusted));
         let entry = |at: Position| {
@@ -177,14 +179,14 @@ impl Replicator {
         }
     }
 
-    /// Nothing was served: gives up without a trace at metad.
+    /// Aborts the attach. No IO was served, and nothing is reported to metad.
     pub(super) fn end_attach(&mut self, why: AttachFault, step: &mut Step) {
         assert_eq!(self.phase, Phase::Attaching);
         self.phase = Phase::Ended;
         step.push(Effect::AttachFailed(why));
     }
 
-    /// The device must fail; nothing is acknowledged from here on.
+    /// Fails the device. No request is acknowledged after this.
     pub(super) fn fail(&mut self, why: FailReason, step: &mut Step) {
         if self.phase == Phase::Attaching {
             let why = match why {
@@ -205,7 +207,7 @@ impl Replicator {
         }
     }
 
-    /// Lets go of everything: the last effect of a machine.
+    /// Releases the volume. This is the last effect of the state machine.
     pub(super) fn end(&mut self, step: &mut Step) {
         self.phase = Phase::Ended;
         step.push(Effect::Detached);

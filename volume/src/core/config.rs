@@ -1,37 +1,38 @@
-//! What can be set.
+//! The timeouts and limits of the replication state machine.
 
-/// Knobs of the machine. Times in milliseconds.
+/// The settings of the replication state machine. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// IO to a shard is held while fewer in-sync stores than this hold it.
+    /// IO to a shard is held while the shard has fewer in-sync replicas than this.
     pub min_in_sync: u32,
-    /// How long a member may be without a session.
+    /// How long a member may be without a session before it is removed.
     pub degrade_grace_ms: u64,
     /// How long an attach waits for members.
     pub attach_wait_ms: u64,
-    /// How long metad may take before it is asked again.
+    /// How long to wait for metad's answer before the request is retried.
     pub metad_retry_ms: u64,
-    /// First and longest pause before a store is opened again.
+    /// The initial and the maximum backoff before a slice is reopened.
     pub reopen_ms: (u64, u64),
-    /// How long a member may keep a write or flush waiting that others have done; zero is for ever.
+    /// How long a member may take for a write or flush that the other members have completed. Zero disables the
+    /// timeout.
     pub slow_ms: u64,
-    /// How long a member that was removed for being slow stays out: the first time, at most.
+    /// The initial and the maximum time that a member stays out after it was removed for being slow.
     pub slow_return_ms: (u64, u64),
     /// Whether members that do not answer are always removed. If false, a member is removed only if it was declared
     /// lost, has lost data, or blocks a pending snapshot (rule H3).
     pub may_shrink: bool,
-    /// Resilver speed limit; zero is none.
+    /// The resilver speed limit. Zero means unlimited.
     pub resilver_bytes_per_s_max: u64,
-    /// How long after a write marks are cleaned; zero is never.
+    /// How long after a write the write-intent bits are cleared. Zero disables periodic clearing.
     pub stable_period_ms: u64,
-    /// How long the writes of a snapshot may take before a store that is out counts as what they wait
-    /// for.
+    /// How long a pending snapshot waits for its in-flight writes before it assumes that they need an out-of-sync
+    /// store, and allows a resilver (rule N8).
     pub snapshot_stuck_ms: u64,
-    /// How long writes wait for other volumes that are to be cut at the same moment.
+    /// How long writes are held for the other volumes of a group snapshot.
     pub snapshot_hold_ms: u64,
-    /// Spreads the pauses.
+    /// The seed for the jitter of backoffs.
     pub seed: u64,
-    /// Whether commands are traced, one by one, for the models.
+    /// Whether every command is traced, for validation against the TLA+ models.
     pub record_commands: bool,
 }
 

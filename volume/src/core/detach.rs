@@ -1,4 +1,4 @@
-//! A clean detach (rule E1): finish, flush, clean all marks, close.
+//! Clean detach (rule E1): finish the outstanding requests, flush, clear all write-intent bits and close the sessions.
 
 use super::replicas::Replica;
 use super::{
@@ -46,7 +46,7 @@ impl Replicator {
                 self.phase = Phase::Detaching;
                 step.wake_waiting = true;
                 self.abort_cleaning(step);
-                // Marks of regions nobody waits for stay; the next attach reconciles them.
+                // Regions that no request waits for keep their write-intent bits. The next attach reconciles them.
             }
         }
     }
@@ -60,7 +60,8 @@ impl Replicator {
         }
     }
 
-    /// Operations that a leaving client still holds go on as before.
+    /// Returns whether host requests still make progress. A detaching client finishes its outstanding requests
+    /// normally.
     pub(super) fn serves_or_drains(&self) -> bool {
         self.phase == Phase::Serving || self.phase == Phase::Detaching && self.detach.is_draining()
     }

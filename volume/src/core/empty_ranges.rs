@@ -19,8 +19,8 @@ impl EmptyRanges {
         self.0.insert(store, from..end);
     }
 
-    /// The first region at or after `from` in which one of these sets may have blocks, or `None` if there is no such
-    /// region. The stores of one set hold the same blocks, so one report per set is enough.
+    /// Returns the first region at or after `from` in which one of these sets may have blocks, or `None` if there is no
+    /// such region. The stores of one set hold the same blocks, so one report per set is enough.
     pub(super) fn skip(
         &self,
         from: u64,

@@ -1,6 +1,6 @@
-//! The vocabulary between the replication core and its shell: what happens, what is to be done.
+//! The interface between the replication core and its shell: the events that go in and the effects that come out.
 //!
-//! Payload never passes through: a [`Payload`] names bytes that the shell holds.
+//! Data never passes through the core. A [`Payload`] only names bytes that the shell holds.
 
 pub use slice::{Fault, SliceFacts, Stamp};
 
@@ -14,59 +14,58 @@ use shardmap::units::{
 };
 use std::collections::BTreeMap;
 
-/// What the core needs of metad's answer to an attach.
+/// The part of metad's attach grant that the core needs.
 #[derive(Clone, Debug)]
 pub struct Grant {
     pub map: VolumeMap,
     pub epoch: Epoch,
-    /// Version of the membership.
+    /// The version of the membership.
     pub seq: MembershipSeq,
     pub isr: Members,
-    /// The membership is the newest there is. Otherwise (after a disaster restore of metad) the
-    /// stores' stamps decide.
+    /// Whether the membership is known to be the newest. It is false after a disaster restore of metad, and the stamps
+    /// on the stores then decide.
     pub verified: bool,
-    /// Members that are lost, as people or metad say: nobody waits for them.
+    /// Members that the operator or metad has declared lost. The client does not wait for them.
     pub given_up: Members,
-    /// `Some` if what is above the volume has outlived our predecessor: the incarnations under
-    /// which members hold all that was acknowledged ([`Effect::Remember`]). Members that are
-    /// missing here, or have another incarnation, may lack some of it.
+    /// `Some` if the application or device outlived the previous client. Lists the incarnations under which the members
+    /// hold every acknowledged write ([`Effect::Remember`]). A member that is not listed, or has another incarnation,
+    /// may have lost writes.
     pub survived: Option<BTreeMap<Position, Incarnation>>,
-    /// Head and snapshots, as metad has them.
+    /// The head and the snapshots, as recorded by metad.
     pub generations: VolumeGenerations,
 }
 
-/// A host request, minted by the shell, unique while it is outstanding.
+/// The ID of a host request. The shell assigns it, and it is unique among the outstanding requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// A command to a store, minted by the core in ascending order, never reused.
+/// The ID of a command to a store. The core assigns IDs in ascending order and never reuses one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u64);
 
-/// A copy buffer of the shell, minted by the core, never reused.
+/// The ID of a copy buffer in the shell. The core assigns it and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopyId(pub u64);
 
-/// A membership request to metad, minted by the core. A repeated request keeps its id.
+/// The ID of a membership request to metad, assigned by the core. A retried request keeps its ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// Which bytes a read fills or a write takes.
+/// The buffer that a read fills or a write sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// A window of the host request's buffer.
+    /// A part of the host request's buffer.
     Host {
         op: OpId,
-        /// Blocks from the start of its buffer.
+        /// The offset from the start of the buffer, in blocks.
         first_block: u32,
     },
-    /// The whole copy buffer, allocated by the shell at the read and kept until
-    /// [`Effect::DropCopy`].
+    /// A whole copy buffer. The shell allocates it for the read and keeps it until [`Effect::DropCopy`].
     Copy(CopyId),
 }
 
 impl Payload {
-    /// The part of a request's buffer for a part of its range.
+    /// Returns the part of a request's buffer that corresponds to a part of its range.
     pub(super) fn of_host(op: OpId, range: BlockRange, part: BlockRange) -> Self {
         let first_block = part.start().0 - range.start().0;
         let first_block = u32::try_from(first_block).expect("bounded");
@@ -84,15 +83,16 @@ pub enum HostWhat {
     Flush,
     Zero {
         range: BlockRange,
-        /// Space may be given back (discard; write zeroes without NOUNMAP).
+        /// The space may be freed, as for a discard or a write-zeroes without NOUNMAP.
         deallocate: bool,
         fua: bool,
     },
-    /// Which blocks of some regions may differ from an earlier snapshot. Only views can name such a snapshot.
+    /// Finds the blocks in a window of regions that may differ from an earlier snapshot. Only a view can name such a
+    /// snapshot.
     Changes {
-        /// First region; as many as [`PRESENCE_REGIONS`](crate::limits::PRESENCE_REGIONS).
+        /// The first region of the window, which is [`PRESENCE_REGIONS`](crate::limits::PRESENCE_REGIONS) regions long.
         from: RegionIndex,
-        /// The earlier snapshot; zero: one in which everything reads as zeroes.
+        /// The earlier snapshot. Zero stands for an empty volume, in which every block reads as zeroes.
         after: Generation,
     },
 }
@@ -117,7 +117,8 @@ impl From<slice::Presence> for PresentBlocks {
     }
 }
 
-/// Asks which blocks of the regions of `range` were written after one generation and up to another, a clone's parents included.
+/// Builds the command that asks which blocks in the regions of `range` were written after generation `after` and up to
+/// generation `upto`. For a clone, the answer includes the blocks of its parents.
 pub(super) fn presence_of(range: BlockRange, after: Generation, upto: Generation) -> Command {
     let mut regions = range.regions();
     Command::ReadPresence {
@@ -131,53 +132,54 @@ pub(super) fn presence_of(range: BlockRange, after: Generation, upto: Generation
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Recorded; the membership now.
+    /// metad has recorded the change. The fields are the current membership.
     Committed {
         seq: MembershipSeq,
         isr: Members,
     },
-    /// Not recorded because the request was based on another version; the membership now.
+    /// metad rejected the change, because the request was based on another version. The fields are the current
+    /// membership.
     Stale {
         seq: MembershipSeq,
         isr: Members,
     },
     Fenced,
-    /// Nobody knows whether it was recorded.
+    /// It is unknown whether metad has recorded the change.
     Unknown,
 }
 
-/// The core's alarms; at most one of each is armed.
+/// The core's timers. At most one of each is armed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Timer {
-    /// Members that have not opened by now are removed.
+    /// The attach timeout. Members that have not opened by now are removed.
     Attach,
-    /// A member without a session has had its time.
+    /// The grace period of a member without a session has expired.
     Grace(Position),
-    /// Try to open the slice again.
+    /// Retry opening the slice.
     Reopen(Position),
     Metad,
-    /// The resilver may spend again.
+    /// The resilver throttle allows the next copy.
     Resilver,
-    /// Look whether marks can be cleaned.
+    /// Check whether write-intent bits can be cleared.
     Stable,
-    /// Look whether a member is slow.
+    /// Check whether a member is slow.
     Slow,
-    /// Go on with a snapshot that could not go on.
+    /// Retry a snapshot that was blocked.
     Snapshot,
-    /// Writes have waited for other volumes long enough.
+    /// The timeout for holding writes during a group snapshot.
     Hold,
-    /// Look after what a view waits for.
+    /// Check the deadlines and retries of a view.
     View,
 }
 
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Begin; once, first.
+    /// Starts the state machine. It is the first event and is sent once.
     Start,
-    /// A path to the store's server is up: commands can be sent.
+    /// The connection to the store's server is up, so commands can be sent.
     PathUp(Position),
-    /// The paths to these stores, which share a server, are gone at once. Every command outstanding
-    /// on them has ended and gets no [`Event::Done`] any more.
+    /// The paths to these stores, which share a server, were lost together. Every command that was outstanding on them
+    /// has ended and will get no [`Event::Done`].
     PathLost(Members),
     Done {
         command: CommandId,
@@ -191,38 +193,38 @@ pub enum Event {
         request: RequestId,
         verdict: Verdict,
     },
-    /// An alarm. May come late, never early.
+    /// A timer has expired. It may fire late, but never early.
     Timer(Timer),
-    /// metad has other generations now: a snapshot was made or deleted. What is known already, or
-    /// older, is ignored.
+    /// metad's generations have changed, because a snapshot was created or deleted. Duplicate and outdated updates are
+    /// ignored.
     Generations(VolumeGenerations),
-    /// The volume has so many blocks now, on every store. Fewer than it had are ignored.
+    /// The volume has grown to this size on every store. A size below the current one is ignored.
     Grown {
         size_blocks: u64,
     },
-    /// metad has these stores in these seats, and the volume moves away from some.
+    /// metad's assignment of stores to replica slots (seats), and the stores that the volume is moving away from.
     Seats {
-        /// Its size does not count.
+        /// The volume map. Its size is ignored.
         map: VolumeMap,
-        /// Those that are to leave.
+        /// The stores that are to leave the volume.
         leaving: Members,
-        /// See [`Config::min_in_sync`](super::Config::min_in_sync); 0: as it was.
+        /// See [`Config::min_in_sync`](super::Config::min_in_sync). Zero leaves it unchanged.
         min_in_sync: u8,
     },
-    /// Finish what is outstanding and let go of the volume.
+    /// Finishes the outstanding requests and releases the volume.
     Detach,
-    /// Let go of the volume at once, as a crash would: what is outstanding may be done or not, and the marks
-    /// say where.
+    /// Releases the volume at once, as a crash would. Outstanding writes may or may not have been applied, and the
+    /// write-intent bits cover their regions.
     Abandon,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Keep a path to this store's server and report it.
+    /// Keep a connection to this store's server, and report when it comes up or is lost.
     Connect(Position),
-    /// The path is not needed any more; nothing is under way on it.
+    /// The path is no longer needed. No command is in flight on it.
     Disconnect(Position),
-    /// Send a command; answered by [`Event::Done`] or covered by [`Event::PathLost`].
+    /// Send a command. It ends in [`Event::Done`] or [`Event::PathLost`].
     Send {
         command: CommandId,
         to: Position,
@@ -232,48 +234,47 @@ pub enum Effect {
         op: OpId,
         result: Result<(), HostFault>,
     },
-    /// What a request for changes has found; its completion follows.
+    /// The result of a request for changed blocks. The request's completion follows.
     Found {
         op: OpId,
         found: PresentBlocks,
     },
     /// The copy buffer is not needed any more.
     DropCopy(CopyId),
-    /// Ask metad to record a new in-sync set; answered by [`Event::Metad`].
+    /// Ask metad to record a new in-sync set. The answer is [`Event::Metad`].
     AskMetad {
         request: RequestId,
         seq: MembershipSeq,
         isr: Members,
     },
-    /// Ask metad to record the membership that the stores have confirmed; answered by
-    /// [`Event::Metad`].
+    /// Ask metad to record the membership that the stores have confirmed. The answer is [`Event::Metad`].
     AskVerify {
         request: RequestId,
         seq: MembershipSeq,
-        /// The newest version, and the generations.
+        /// The newest membership version and the generations that were found on the stores.
         found: Found,
         isr: Members,
     },
-    /// Keep this where it outlives our process and not the machine, for [`Grant::survived`]. One
-    /// that is out of date is safe: it only trusts fewer members.
+    /// Save the takeover state for [`Grant::survived`] where it survives a restart of the process but not a reboot. An
+    /// outdated copy is safe, because it only trusts fewer members.
     Remember(BTreeMap<Position, Incarnation>),
-    /// Arm an alarm, replacing an earlier one of the same name.
+    /// Arm a timer, replacing an earlier one of the same name.
     Arm {
         timer: Timer,
         at: Moment,
     },
     Attached,
-    /// The volume was not attached; nothing more will happen.
+    /// The attach has failed. This is the last effect.
     AttachFailed(AttachFault),
-    /// Everything is flushed and closed; nothing more will happen.
+    /// Everything is flushed and closed. This is the last effect.
     Detached,
     /// The device must fail: every request ends with an error from now on.
     Failed(FailReason),
     Progress(Progress),
-    /// How far the snapshot is: metad may record it. That it is complete is told again when metad is seen
-    /// not to know.
+    /// Report the progress of a snapshot to metad. The completion is reported again if metad turns out not to have
+    /// recorded it.
     Snapshot(Generation, SnapshotStep),
-    /// For the log, the tests and the traces.
+    /// A state transition, for the log, the tests and trace validation.
     Trace(TraceEvent),
 }
 
@@ -298,20 +299,21 @@ pub enum HostFault {
 pub enum AttachFault {
     #[error("a newer attachment holds the volume")]
     Fenced,
-    /// Some shard would be left without an in-sync store that answers; one of these is needed.
+    /// Some shard has no in-sync store that answers. At least one of these stores is needed.
     #[error("no in-sync store answers; needed is one of the stores at positions {0}")]
     StoresNeeded(Members),
     /// Members do not answer and may not be removed ([`super::Config::may_shrink`]).
     #[error("in-sync stores at positions {0} do not answer, and are waited for")]
     MembersAway(Members),
-    /// After a restore of metad: the volume has got stores since that it does not know, at the places of these.
+    /// metad was restored from a backup, and the volume has since gained stores that metad does not know. These are the
+    /// known stores that may be in the same shard groups.
     #[error(
         "metad was restored from before the volume got stores that it does not know, and they may have newer data"
     )]
     Forgotten(Members),
     #[error("the recorded membership changed under our epoch")]
     Membership,
-    /// A store was told of a newer membership than metad knows of, or of newer snapshots.
+    /// A store has a newer membership or newer snapshots than metad.
     #[error(
         "metad knows an older membership or fewer snapshots than the stores: it has lost part of its \
          history"
@@ -324,8 +326,8 @@ pub enum AttachFault {
         .0 * u64::from(shardmap::units::BLOCK_BYTES)
     )]
     Grown(u64),
-    /// What is above the volume has outlived our predecessor, and no in-sync store of some shard is
-    /// sure to hold all that was acknowledged.
+    /// The application or device outlived the previous client, and some shard has no in-sync store that is known to
+    /// hold every acknowledged write.
     #[error("every in-sync store of a shard restarted and may have lost unflushed writes")]
     DataLost,
     #[error("detached before it was attached")]
@@ -345,42 +347,42 @@ pub enum FailReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     pub store: StoreId,
-    /// What it is being given: a snapshot, or the head.
+    /// The generation that is being copied to the store: a snapshot or the head.
     pub generation: Generation,
-    /// Bytes to move in all, as known now.
+    /// The current estimate of the total bytes to copy.
     pub bytes_total: u64,
     pub bytes_done: u64,
-    /// Bytes moved per second since the start.
+    /// The average bytes copied per second since the start.
     pub bytes_per_s: u64,
 }
 
-/// A finished resilver, for history.
+/// The record of a finished resilver, for the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resilvered {
     pub store: StoreId,
-    /// Bytes it had missed, as known at the start.
+    /// The bytes that the store had missed, as known at the start.
     pub bytes_missed: u64,
     pub bytes_moved: u64,
-    /// From opening the target to its commit.
+    /// The time from the start of the resilver until metad committed the join.
     pub duration_ms: u64,
 }
 
-/// Where a store stands towards the volume.
+/// The replication state of one store of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StoreState {
-    /// In the in-sync set, session open.
+    /// In the in-sync set, with an open session.
     InSync,
-    /// In the in-sync set, no session at the moment.
+    /// In the in-sync set, currently without a session.
     Disconnected,
-    /// In the in-sync set, lost unflushed writes, about to be removed.
+    /// In the in-sync set, but it has lost unflushed writes and is about to be removed.
     Suspect,
     /// Not in the in-sync set.
     Out,
-    /// Not in the in-sync set, being brought up to date.
+    /// Not in the in-sync set, and being resilvered.
     Resilvering,
 }
 
-/// One per transition. Names follow `ReplicatedShard.tla` where it has the action.
+/// A state transition. The names follow `ReplicatedShard.tla` where the model has a matching action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TraceEvent {
     /// A session began. Model: `Open`.
@@ -395,20 +397,20 @@ pub enum TraceEvent {
     /// A store lost writes it had acknowledged.
     Suspect {
         store: StoreId,
-        /// The incarnation that wrote them.
+        /// The incarnation that acknowledged the writes.
         was: Incarnation,
         now: Incarnation,
     },
-    /// A smaller set was asked for. Model: `Propose`.
+    /// The client asked metad for a smaller in-sync set. Model: `Propose`.
     Propose {
         isr: Members,
     },
-    /// A larger set was asked for. Model: `Join`.
+    /// The client asked metad for a larger in-sync set. Model: `Join`.
     Join {
         store: StoreId,
         isr: Members,
     },
-    /// metad's answer became known. Model: `Learn`.
+    /// The client learned that metad has recorded a membership. Model: `Learn`.
     Learn {
         seq: MembershipSeq,
         isr: Members,
@@ -418,18 +420,17 @@ pub enum TraceEvent {
         seq: MembershipSeq,
         isr: Members,
     },
-    /// A member keeps writes waiting that others have taken.
+    /// A member delays writes that the other members have completed.
     Slow {
         store: StoreId,
     },
-    /// What a member could not read was written to it again.
+    /// Read repair rewrote blocks that a member could not read.
     Repaired {
         store: StoreId,
         lba: Lba,
         blocks: u32,
     },
-    /// A store that is brought up to date has noted that a block is lost, as all that it could be copied from
-    /// have.
+    /// The target of a copy has recorded a block as lost, because every source has lost it.
     Lost {
         store: StoreId,
         lba: Lba,
@@ -439,9 +440,9 @@ pub enum TraceEvent {
     Stamp {
         store: StoreId,
     },
-    /// The volume serves. Model: `Establish`.
+    /// The volume serves IO. Model: `Establish`.
     Establish {
-        /// Regions that must be reconciled first.
+        /// The number of regions that must be reconciled before they are accessed.
         regions: u64,
     },
     /// All marked regions are equal on all members. Model: `Reconciled`.
@@ -450,7 +451,7 @@ pub enum TraceEvent {
     StartRs {
         store: StoreId,
     },
-    /// All that the target missed is known.
+    /// The set of blocks that the resilver target has missed is known.
     Planned {
         store: StoreId,
         bytes_missed: u64,
@@ -459,82 +460,81 @@ pub enum TraceEvent {
     RsFlush {
         store: StoreId,
     },
-    /// The target failed. Model: `DropRs`.
+    /// The resilver was aborted. Model: `DropRs`.
     DropRs {
         store: StoreId,
     },
     Resilvered(Resilvered),
-    /// Marks were cleaned everywhere. Model: `Stable`.
+    /// Write-intent bits were cleared on all stores. Model: `Stable`.
     Stable,
-    /// Writes carry this generation from now on: every store that counts has begun it.
+    /// New writes are tagged with this generation, because every required store has begun it.
     Begun {
         head: Generation,
     },
-    /// A snapshot has all it will ever have, durably; the stores are told that it is complete.
+    /// All writes of a snapshot are durable. The stores are now told to complete it.
     Sealed {
         snapshot: Generation,
     },
-    /// A store that was out is given generations that it lacks.
+    /// An out-of-sync store starts to receive the generations that it lacks.
     CatchUp {
         store: StoreId,
-        /// How many snapshots it has to be given.
+        /// The number of snapshots to copy to the store.
         snapshots: u32,
     },
-    /// It is given no more of them for now, and is not resilvered.
+    /// The snapshot catch-up of the store has stopped for now, and no resilver follows.
     DropCatchUp {
         store: StoreId,
     },
-    /// A view reads from this store, or no more.
+    /// A view starts or stops reading from this store.
     Shows {
         store: StoreId,
-        /// It has the snapshot and answers.
+        /// Whether the store has the snapshot and answers.
         ready: bool,
     },
-    /// A store that was out has a snapshot as the others have it.
+    /// An out-of-sync store now has the same contents for a snapshot as the members.
     CaughtUp {
         store: StoreId,
         snapshot: Generation,
     },
-    /// A command left; only where [`super::Config::record_commands`] asks for it.
+    /// A command was sent. Emitted only if [`super::Config::record_commands`] is set.
     Sent(CommandFacts),
-    /// A store did a command, and the session it was sent on is current; only where
-    /// [`super::Config::record_commands`] asks for it.
+    /// A store completed a command on the current session. Emitted only if [`super::Config::record_commands`] is set.
     Heard(CommandFacts),
 }
 
-/// A command, as far as the models know commands.
+/// The properties of a command that the TLA+ models describe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandFacts {
     pub store: StoreId,
     pub what: CommandKind,
-    /// Blocks it is about, if it is about some.
+    /// The blocks that the command covers, if any.
     pub range: Option<BlockRange>,
-    /// A write that is durable once it is answered.
+    /// Whether the command is a write that is durable on completion.
     pub durable: bool,
-    /// The host's request that it is a part of: in the core the number of its [`OpId`], above the
-    /// shell the id that the host gave it.
+    /// The host request that the command belongs to. Inside the core this is its [`OpId`]; the shell replaces that with
+    /// the ID that the host chose.
     pub request: Option<u64>,
 }
 
-/// What a command is for. Names follow the models where they have them.
+/// The purpose of a command. The names follow the TLA+ models where possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandKind {
     /// A part of a host's write. Model: `Land`, message `W`.
     Write,
     /// A flush of the whole slice. Model: `FlushStore`, message `F`.
     Flush,
-    /// All marks, for a resilver. Model: `AskMarks`.
+    /// Reads all write-intent bits for a resilver. Model: `AskMarks`.
     Marks,
-    /// Which blocks are present, for a resilver. Model: `AskPresence`.
+    /// Asks which blocks are present, for a resilver. Model: `AskPresence`.
     Presence,
-    /// A copy's source, for a resilver. Model: `CopyRead`.
+    /// Reads the source of a resilver copy. Model: `CopyRead`.
     CopyRead,
-    /// A copy's target, for a resilver. Model: `CopyLand`.
+    /// Writes a resilver copy to the target. Model: `CopyLand`.
     CopyWrite,
-    /// A copy's target, when replicas are made equal at attach.
+    /// Writes a reconciliation copy, which makes the replicas equal.
     ReconcileWrite,
-    /// The target counts as whole again. Model: `Complete`.
+    /// Declares the target's slice complete. Model: `Complete`.
     Complete,
-    /// Marks of idle regions are cleaned. Model: message `M`.
+    /// Clears the write-intent bits of idle regions. Model: message `M`.
     Stable,
 }

@@ -1,4 +1,5 @@
-//! Flush (rules F1 to F3): every store with completed, uncovered writes; one running, one waiting.
+//! Flushes (rules F1 to F3). A flush goes to every store that has completed but unflushed writes. Each store has at
+//! most one flush in flight; later requests are batched into the next one.
 
 use super::{Command, FlushFor, HostFault, Members, Position, Purpose, Replicator, Step};
 use shardmap::canary::{Mechanism, stands};
@@ -6,29 +7,29 @@ use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Moment, RegionIndex};
 use std::collections::BTreeMap;
 
-/// One request to make everything completed so far durable on all that count.
+/// The ID of a request to make all completed writes durable on the required stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct FlushId(u64);
 
-/// Of one store: blocks written to it and not covered by a flush, and who waits for one. Blocks of writes
-/// that are still outstanding are not in here: the requests themselves know them.
+/// The flush state of one store: its unflushed blocks and the flush requests that wait for it. Blocks of outstanding
+/// writes are not included, because the write requests track them.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaFlushes {
-    /// Of completed writes, to be covered by the next flush.
+    /// Blocks of completed writes that the next flush will cover.
     completed: BlockSet,
-    /// Of completed writes, covered by the running flush.
+    /// Blocks of completed writes that the running flush covers.
     covering: BlockSet,
     running: bool,
-    /// Served by the running flush.
+    /// The requests that the running flush serves.
     waiters: Vec<FlushId>,
-    /// Served by the next one.
+    /// The requests that the next flush will serve.
     next: Vec<FlushId>,
-    /// The next one must be sent even with nothing of ours to cover.
+    /// The next flush must be sent even if this client has no unflushed writes on the store.
     forced: bool,
 }
 
 impl ReplicaFlushes {
-    /// A write completed on the store. A durable one also covers what it overwrote.
+    /// Records a completed write. A durable write also makes a flush unnecessary for the blocks that it overwrote.
     fn on_written(&mut self, range: BlockRange, durable: bool) {
         if durable {
             self.completed.remove(range);
@@ -38,12 +39,12 @@ impl ReplicaFlushes {
         }
     }
 
-    /// Writes of our predecessor that completed on the store, as far as marks tell.
+    /// Records a marked region as unflushed, because the previous client may have written to it.
     pub(super) fn inherit(&mut self, region: RegionIndex, size_blocks: u64) {
         self.completed.insert_region(region, size_blocks);
     }
 
-    /// True if a flush sent now would have something to cover.
+    /// Returns whether a flush sent now would cover any write.
     pub(super) fn wants_flush(&self) -> bool {
         !self.completed.is_empty()
     }
@@ -52,8 +53,8 @@ impl ReplicaFlushes {
         self.running
     }
 
-    /// Nothing that was acknowledged can be lost with its cache: a flush has nothing to do there,
-    /// even if the store cannot be reached.
+    /// Returns whether the store's cache holds no acknowledged write. A flush then skips the store, even if it is
+    /// unreachable.
     fn is_idle(&self) -> bool {
         !self.running && self.next.is_empty() && !self.wants_flush()
     }
@@ -63,7 +64,7 @@ impl ReplicaFlushes {
         self.forced |= forced;
     }
 
-    /// A flush is being sent: it covers exactly what has completed.
+    /// Starts a flush, which covers exactly the writes that have completed so far.
     fn begin(&mut self) {
         assert!(
             self.covering.is_empty(),
@@ -74,7 +75,8 @@ impl ReplicaFlushes {
         (self.running, self.forced) = (true, false);
     }
 
-    /// The flush succeeded: what it covered is durable. What was written since stays.
+    /// Ends a successful flush and returns the requests that it served. Blocks that were written since it was sent stay
+    /// unflushed.
     fn end(&mut self) -> Vec<FlushId> {
         assert!(self.running, "no flush was running");
         self.running = false;
@@ -85,7 +87,7 @@ impl ReplicaFlushes {
         std::mem::take(&mut self.waiters)
     }
 
-    /// The running flush has no known result.
+    /// Handles a running flush whose result is unknown: its blocks count as unflushed again.
     fn lose(&mut self) {
         if std::mem::take(&mut self.running) {
             let covering = std::mem::take(&mut self.covering);
@@ -93,13 +95,13 @@ impl ReplicaFlushes {
         }
     }
 
-    /// The store has lost its volatile state: hands out what that may have taken along.
+    /// Removes and returns the blocks that the store may have lost with its volatile state.
     pub(super) fn take_lost(&mut self) -> BlockSet {
         assert!(self.covering.is_empty(), "the session ended first");
         std::mem::take(&mut self.completed)
     }
 
-    /// Nobody waits for this store any more.
+    /// Forgets all flush requests that wait for this store.
     pub(super) fn forget_waiters(&mut self) {
         (self.running, self.forced) = (false, false);
         self.waiters.clear();
@@ -115,7 +117,7 @@ struct Ticket {
     forced: bool,
 }
 
-/// All flushes that were asked for and have not ended.
+/// All outstanding flush requests.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
     tickets: BTreeMap<FlushId, Ticket>,
@@ -128,12 +130,12 @@ impl Flushes {
         self.tickets.values().any(of_host)
     }
 
-    /// Forgets flushes of a purpose that is given up.
+    /// Cancels all flush requests with this purpose.
     pub(super) fn cancel(&mut self, purpose: FlushFor) {
         self.tickets.retain(|_, ticket| ticket.purpose != purpose);
     }
 
-    /// The device has failed.
+    /// Fails the host's flushes and drops all others, because the device has failed.
     pub(super) fn fail_all(&mut self, step: &mut Step) {
         for ticket in std::mem::take(&mut self.tickets).into_values() {
             if let FlushFor::Host(op) = ticket.purpose {
@@ -142,12 +144,12 @@ impl Flushes {
         }
     }
 
-    /// The session ended: whoever counted on this store's answers needs new ones.
+    /// Handles the end of a session by queueing again the requests that still need this store's answer.
     pub(super) fn restart(&self, at: Position, replica: &mut ReplicaFlushes) {
         replica.lose();
         replica.forget_waiters();
         for (id, ticket) in &self.tickets {
-            // Who has its answer from this store keeps it: what was durable then still is.
+            // A request that already has this store's answer keeps it, because flushed data stays durable.
             if ticket.needs.has(at) {
                 replica.wait(*id, ticket.forced);
             }
@@ -156,8 +158,8 @@ impl Flushes {
 }
 
 impl Replicator {
-    /// Model: `StartFlush`. `forced` flushes reach a store even if we have nothing uncovered on
-    /// it: an earlier client may have.
+    /// Starts a flush of the stores in `over`. A `forced` flush reaches a store even if this client has no unflushed
+    /// writes there, because an earlier client may have left some. Model: `StartFlush`.
     pub(super) fn start_flush(
         &mut self,
         purpose: FlushFor,
@@ -195,7 +197,7 @@ impl Replicator {
         self.check_tickets(step);
     }
 
-    /// Sends the next flush of a store if somebody waits for it and none is running.
+    /// Sends a store's next flush if a request waits for it and no flush is running.
     fn forward_flush(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
         let usable = replica.is_usable();
@@ -212,8 +214,8 @@ impl Replicator {
         }
     }
 
-    /// A write has ended well on a store. One that is durable covers what it overwrote, but not what a
-    /// snapshot keeps of that: while one has to become durable, only flushes count.
+    /// Records a successful write to a store. A durable write covers the blocks that it overwrote, but not the older
+    /// version that a snapshot keeps. So while a snapshot is not yet durable, only a flush clears unflushed blocks.
     pub(super) fn note_written(&mut self, at: Position, range: BlockRange, durable: bool) {
         if !durable || !self.snapshots.is_unsealed() {
             self.replicas[at].flushes.on_written(range, durable);
@@ -240,7 +242,7 @@ impl Replicator {
         ids.into_iter().for_each(|id| self.check_ticket(id, step));
     }
 
-    /// Completes a flush once all have answered, none is suspect and the members are stamped.
+    /// Completes a flush once all required stores have answered, none of them is suspect and the members are stamped.
     /// Model: `AckFlush`.
     fn check_ticket(&mut self, id: FlushId, step: &mut Step) {
         let Some(ticket) = self.flushes.tickets.get(&id).copied() else {
@@ -265,7 +267,7 @@ impl Replicator {
         }
     }
 
-    /// The store does not count any more: nobody waits for it.
+    /// Stops all flushes from waiting for a store that has left the write set.
     pub(super) fn on_flusher_left(&mut self, at: Position, step: &mut Step) {
         let flushes = &mut self.replicas[at].flushes;
         assert!(!flushes.running, "position {at}: left with a flush running");

@@ -1,4 +1,5 @@
-//! Host requests: admission, order, acknowledgement.
+//! The path of a host's read or write through the replication core: admission, ordering by range locks, and
+//! acknowledgement.
 
 mod read;
 mod write;
@@ -22,11 +23,11 @@ enum Stage {
     Parked,
     /// Waits for its range lock.
     Locking,
-    /// Holds its lock, and waits for other volumes that are to be cut at the same moment.
+    /// Holds its lock, and waits for the other volumes of a group snapshot.
     Held,
-    /// Holds its lock; commands are sent as stores can take them.
+    /// Holds its lock. Its commands are sent as soon as the stores are usable.
     Running,
-    /// Every store answered; waits for stamps.
+    /// Every store has answered. The request waits until the members are stamped.
     Finished,
 }
 
@@ -37,24 +38,24 @@ struct Piece {
     range: BlockRange,
     replicas: Members,
     buffer: Payload,
-    /// Asked and not answered.
+    /// Stores that were sent the command and have not answered.
     sent: Members,
-    /// Answered well on their current session.
+    /// Stores that answered with success on their current session.
     done: Members,
-    /// Answered with a fault that asking again does not cure.
+    /// Stores that answered with an error that a retry would not fix.
     failed: Members,
-    /// Those of `failed` that are full.
+    /// The stores in `failed` that are full.
     full: Members,
-    /// Those of `failed` whose medium could not be read.
+    /// The stores in `failed` that could not read their medium.
     unreadable: Members,
-    /// Those to whom it has not come from the backup yet: others are asked first.
+    /// Stores that have not yet restored these blocks from the backup. Other stores are asked first.
     awaiting: Members,
     finished: bool,
-    /// Finished because every member that counts has failed it, or one that must stay.
+    /// The piece has failed on every required member, or on one that cannot be removed.
     has_failed: bool,
 }
 
-/// A read, write, discard or zeroing of the host.
+/// A read, write, discard or write-zeroes of the host.
 #[derive(Debug)]
 struct Request {
     what: HostWhat,
@@ -62,10 +63,10 @@ struct Request {
     stage: Stage,
     began: Moment,
     pieces: SmallVec<[Piece; 1]>,
-    /// Order in which requests got their locks; zero before that.
+    /// The order in which requests got their locks. Zero until this request has its lock.
     start_no: u64,
     fault: Option<HostFault>,
-    /// What it writes carries this: the head when it got its lock.
+    /// The generation of the request's writes: the head at the time when it got its lock.
     generation: Generation,
     /// For an allocation query: the allocated blocks that the stores have reported so far.
     found: BlockSet,
@@ -81,7 +82,7 @@ impl Request {
     }
 }
 
-/// The host's requests, flushes apart.
+/// The host's outstanding requests, except flushes.
 #[derive(Debug, Default)]
 pub(super) struct HostIo {
     requests: BTreeMap<OpId, Request>,
@@ -112,22 +113,23 @@ impl HostIo {
         self.requests.values().filter(|r| r.is_started_write())
     }
 
-    /// The last request that got its lock.
+    /// Returns the start number of the last request that got its lock.
     pub(super) fn last_start(&self) -> u64 {
         self.last_start
     }
 
-    /// Whether a write that got its lock no later than that one has not ended.
+    /// Returns whether a write with a start number up to `start_no` is still outstanding.
     pub(super) fn writes_since_before(&self, start_no: u64) -> bool {
         self.started_writes().any(|r| r.start_no <= start_no)
     }
 
-    /// Whether a write that carries the generation has not ended.
+    /// Returns whether a write to this generation is still outstanding.
     pub(super) fn writes_to(&self, generation: Generation) -> bool {
         self.started_writes().any(|r| r.generation == generation)
     }
 
-    /// What a store has taken of writes that have not ended, and not failed: of what has, nobody knows what it leaves.
+    /// Returns the ranges of outstanding writes that this store has completed. Failed pieces are excluded, because
+    /// their contents are unknown.
     pub(super) fn taken_by(&self, at: Position) -> impl Iterator<Item = BlockRange> {
         let writes = self.requests.values().filter(|r| !r.is_read());
         let taken = writes
@@ -136,18 +138,19 @@ impl HostIo {
         taken.map(|p| p.range)
     }
 
-    /// A store gets no writes any more. Hands out what it has not taken of those under way.
+    /// Handles a store that leaves the write set. Calls `missed` for each range of an in-flight write that the store
+    /// has not completed.
     pub(super) fn leave(&mut self, at: Position, mut missed: impl FnMut(BlockRange)) {
         let pieces = self.started_writes().flat_map(|r| &r.pieces);
         let lacks = |p: &&Piece| p.replicas.has(at) && !p.done.has(at);
         pieces.filter(lacks).for_each(|p| missed(p.range));
         for piece in self.pieces_mut() {
-            piece.failed.remove(at); // as a resilver target it may try again
+            piece.failed.remove(at); // it may retry the write as a resilver target
             piece.full.remove(at);
         }
     }
 
-    /// Acknowledgements count only on current sessions.
+    /// Discards a store's answers to running writes, because only answers on the current session count.
     pub(super) fn forget_answers(&mut self, at: Position) {
         let requests = self.requests.values_mut();
         let running = requests.filter(|r| !r.is_read() && r.stage == Stage::Running);
@@ -157,7 +160,8 @@ impl HostIo {
         }
     }
 
-    /// Writes under way are for who has come, too, as soon as it is sent writes.
+    /// Recomputes the replicas of outstanding requests after a layout change, so that a new store also receives the
+    /// in-flight writes once it is in the write set.
     pub(super) fn deal_again(&mut self, layout: &Layout) {
         for piece in self.pieces_mut() {
             let asked = piece.sent.or(piece.done).or(piece.failed);
@@ -165,7 +169,7 @@ impl HostIo {
         }
     }
 
-    /// What a canary breaks: a new target counts as if it had taken the writes under way.
+    /// Treats the in-flight writes as completed on a new resilver target. Only a canary calls this, to inject a bug.
     pub(super) fn pretend_taken(&mut self, target: Position) {
         let requests = self.requests.values_mut().filter(|r| r.start_no > 0);
         let pieces = requests.flat_map(|r| &mut r.pieces);
@@ -247,8 +251,8 @@ impl Replicator {
         pieces.enumerate().map(piece).collect()
     }
 
-    /// Waits for reconciliation first, then for the range lock: a request that held its lock
-    /// while waiting would stop the reconciliation it waits for.
+    /// Admits a request. It waits for reconciliation first and takes the range lock afterwards, because a request that
+    /// held its lock while waiting would block the reconciliation.
     fn admit(&mut self, id: OpId, step: &mut Step) {
         let request = self.host.requests.get_mut(&id).expect("being admitted");
         let (range, exclusive) = (request.range, !request.is_read());
@@ -265,14 +269,14 @@ impl Replicator {
         }
     }
 
-    /// A region has been reconciled: who waits may wait for another one.
+    /// Retries the parked requests after a region was reconciled. A request that needs another region is parked again.
     pub(super) fn admit_parked(&mut self, step: &mut Step) {
         let parked = std::mem::take(&mut self.host.parked);
         parked.into_iter().for_each(|id| self.admit(id, step));
     }
 
-    /// What a region needs to be made equal has not come from the backup yet: whoever has waited for it for long enough
-    /// waits no longer. Nothing of these requests was sent.
+    /// Fails the parked requests that have timed out while reconciliation waits for blocks to be restored from a
+    /// backup. No command of these requests was sent.
     pub(super) fn fail_parked(&mut self, step: &mut Step) {
         let requests = &self.host.requests;
         let is_late = |id: &OpId| step.now >= requests[id].began.plus_ms(AWAITED_MS);
@@ -286,13 +290,13 @@ impl Replicator {
         }
     }
 
-    /// The request has its lock.
+    /// Starts a request that has got its lock.
     pub(super) fn start_request(&mut self, id: OpId, step: &mut Step) {
         let outside = self.layout.seated().minus(self.write_set());
         let request = self.host.requests.get_mut(&id).expect("granted");
         let waits = self.snapshots.is_holding() && stands(Mechanism::GroupHold);
         if waits && !request.is_read() {
-            request.stage = Stage::Held; // what it carries is not decided
+            request.stage = Stage::Held; // its generation is not decided yet
             return;
         }
         self.host.last_start += 1;
@@ -310,7 +314,7 @@ impl Replicator {
         self.advance_request(id, step);
     }
 
-    /// Writes need not wait for other volumes any more.
+    /// Starts the writes that were held for a group snapshot.
     pub(super) fn start_held_requests(&mut self, step: &mut Step) {
         let held = self.host.ids(Stage::Held).into_iter();
         held.for_each(|id| self.start_request(id, step));
@@ -321,7 +325,7 @@ impl Replicator {
         running.for_each(|id| self.advance_request(id, step));
     }
 
-    /// Sends what can be sent for a request that holds its lock, and ends it if it can end.
+    /// Sends the pending commands of a request that holds its lock, and completes the request if possible.
     fn advance_request(&mut self, id: OpId, step: &mut Step) {
         if !self.phase.serves() {
             return;
@@ -342,7 +346,8 @@ impl Replicator {
                 }
                 continue;
             }
-            // Always sent, so that nobody falls behind; not acknowledged before there are enough.
+            // Below the in-sync minimum a write is still sent, so that no replica falls behind. Only its
+            // acknowledgement waits.
             piece.advance_write(what, generation, write_set, replicas, step);
             if has_enough {
                 piece.judge_write(&self.layout, membership, target, replicas, step);
@@ -357,7 +362,7 @@ impl Replicator {
         }
     }
 
-    /// Tells the host, once every member is stamped with the membership the answer relies on.
+    /// Completes a request to the host. A write waits until every member is stamped with the current membership.
     fn try_ack(&mut self, id: OpId, step: &mut Step) {
         let request = &self.host.requests[&id];
         if !request.is_read() && !self.membership.is_stamped() {
@@ -391,12 +396,12 @@ impl Replicator {
         finished.for_each(|id| self.try_ack(id, step));
     }
 
-    /// Whether the host waits for anything: copies make room for it, and a detach waits, too.
+    /// Returns whether the host has outstanding requests. Copies slow down for them, and a detach waits for them.
     pub(super) fn host_waits(&self) -> bool {
         self.host.len() > 0 || self.flushes.has_of_host()
     }
 
-    /// How long it took says how fast copies may go on.
+    /// Passes the latency of a completed host request to the copy throttles, and wakes work that waited for the host.
     pub(super) fn after_host_request(&mut self, began: Moment, step: &mut Step) {
         let took_ns = step.now.since_ns(began);
         let resilver = self.resilver.iter_mut().map(|r| &mut r.throttle);
@@ -407,11 +412,11 @@ impl Replicator {
             copies = true;
         }
         if copies && !self.host_waits() {
-            step.wake_waiting = true; // detach goes on, the resilver may go faster
+            step.wake_waiting = true; // a detach can continue, and copies can speed up
         }
     }
 
-    /// The device has failed: every request ends with an error, and nothing is copied any more.
+    /// Fails all requests and aborts all copies, because the device has failed.
     pub(super) fn fail_all_requests(&mut self, step: &mut Step) {
         let requests = std::mem::take(&mut self.host).requests.into_keys();
         requests.for_each(|op| step.complete(op, Err(HostFault::Failed)));

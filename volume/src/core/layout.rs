@@ -1,4 +1,4 @@
-//! Who has which seat of the volume, and which of them hold a block.
+//! The layout of a volume: which store occupies each replica slot (`seat`), and which stores hold a given block.
 
 use super::event::Command;
 use super::members::{Members, Position, STRIDE_MAX};
@@ -14,18 +14,18 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug)]
 pub(super) struct Layout {
     map: VolumeMap,
-    /// Seats that are taken.
+    /// The occupied replica slots.
     seated: Members,
-    /// The same, apart for each stride that layers have.
+    /// The occupied replica slots, grouped by the stride of their layer.
     by_stride: Vec<Members>,
-    /// Stores of the shards that stand for all, by seat.
+    /// The replicas of each shard in one period of the placement pattern, which repeats for the later shards.
     of_shards: Vec<Members>,
-    /// Replica sets of all shards, each once.
+    /// The distinct replica sets of all shards.
     replica_sets: Vec<Members>,
 }
 
 impl Layout {
-    /// Panics if the map has no store or more than [`STRIDE_MAX`].
+    /// Builds the layout of a map. Panics if the map has no store or more than [`STRIDE_MAX`].
     pub(super) fn new(map: VolumeMap) -> Self {
         let (seats, stride) = (map.stores.len(), usize::from(map.shape.stride));
         assert!((1..=STRIDE_MAX).contains(&seats) && seats >= stride);
@@ -61,7 +61,7 @@ impl Layout {
         self.replica_sets = sets;
     }
 
-    /// The volume is larger now, on every store; false if it is not.
+    /// Records that the volume has grown on every store. Returns false if the new size is not larger.
     pub(super) fn grow(&mut self, size_blocks: u64) -> bool {
         let larger = size_blocks > self.map.size_blocks;
         if larger {
@@ -71,18 +71,18 @@ impl Layout {
         larger
     }
 
-    /// A store takes a seat that is free, or ([`NOBODY`](shardmap::map::NOBODY)) the seat is free again.
+    /// Assigns a store to a free replica slot, or frees the slot if the store is [`NOBODY`](shardmap::map::NOBODY).
     pub(super) fn seat(&mut self, at: Position, store: StoreId, layer: Layer) {
         self.map.seat(seat_of(at), store, layer);
         self.deal();
     }
 
-    /// So many replicas are wanted of each shard; zero: as many as the volume began with.
+    /// Sets the desired number of replicas per shard. Zero means the number that the volume was created with.
     pub(super) fn want(&mut self, replicas: u8) {
         self.map.wanted = replicas;
     }
 
-    /// Everybody who has a seat.
+    /// Returns the occupied replica slots.
     pub(super) fn seated(&self) -> Members {
         self.seated
     }
@@ -91,13 +91,15 @@ impl Layout {
         &self.map
     }
 
-    /// Whether two seats are for the same place: one is the other's successor.
+    /// Returns whether two replica slots belong to the same shard group (`place`), so that one store replaces the
+    /// other.
     pub(super) fn share_place(&self, one: Position, other: Position) -> bool {
         self.map.place_of(seat_of(one)) == self.map.place_of(seat_of(other))
     }
 
-    /// Who may have been at the place of a seat that the map does not know. In which layer that was nobody can tell, but
-    /// every stride is a multiple of the first one. Everybody, if nobody is left there.
+    /// Returns the stores that may be in the same shard group as a replica slot that the map does not know. The slot's
+    /// layer is unknown, but every stride is a multiple of the first one, so positions are compared by that. Returns
+    /// all stores if none matches.
     pub(super) fn around(&self, unknown: Position) -> Members {
         let position = |at: Position| seat_of(at) % self.map.shape.stride;
         let seated = self.seated.iter();
@@ -107,7 +109,8 @@ impl Layout {
         if same.is_empty() { self.seated } else { same }
     }
 
-    /// Places that these stores have, of one stride. Two at one place, or of two strides, may be in one failure domain.
+    /// Counts the distinct shard groups of these stores, for the stride that has the most. Two stores in one shard
+    /// group, or of different strides, may share a failure domain and so do not count separately.
     pub(super) fn places_taken(&self, by: Members) -> usize {
         let place = |at| self.map.place_of(seat_of(at));
         let of_one = self.by_stride.iter().map(|same| by.and(*same).iter());
@@ -119,12 +122,13 @@ impl Layout {
         self.replica_sets.iter().copied()
     }
 
-    /// Replica sets that a store is in.
+    /// Returns the replica sets that contain this store.
     pub(super) fn replica_sets_with(&self, at: Position) -> impl Iterator<Item = Members> {
         self.replica_sets().filter(move |set| set.has(at))
     }
 
-    /// The stores that a resilver compares: the sources of each replica set of the target, and the target itself.
+    /// Returns the sets of stores that a resilver compares: the sources of each replica set of the target, and the
+    /// target itself.
     pub(super) fn sets_to_compare(
         &self,
         target: Position,
@@ -135,41 +139,42 @@ impl Layout {
         sets.chain([Members::one(target)])
     }
 
-    /// Whether a shard has no seat but this one.
+    /// Returns whether this store has the only replica slot of some shard.
     pub(super) fn is_alone_somewhere(&self, at: Position) -> bool {
         self.replica_sets().any(|set| set == Members::one(at))
     }
 
-    /// The replica set of a shard that has none of these.
+    /// Returns the replica set of a shard that contains none of these stores, if there is one.
     pub(super) fn without_any(&self, of: Members) -> Option<Members> {
         self.replica_sets().find(|set| set.and(of).is_empty())
     }
 
-    /// How many of a shard's stores are surely in different failure domains: those of one stride.
+    /// Counts the replicas of a shard that are known to be in different failure domains. Only replicas of the same
+    /// stride count together.
     pub(super) fn count_apart(&self, replicas: Members) -> u32 {
         let of_one = self.by_stride.iter();
         let counts = of_one.map(|same| replicas.and(*same).count());
         counts.max().unwrap_or_default()
     }
 
-    /// Stores of the shard that holds the range's first block.
+    /// Returns the stores of the shard that holds the range's first block.
     pub(super) fn replica_set(&self, range: BlockRange) -> Members {
         let shard = self.map.shape.shard_of(range.start());
         self.of_shards[shard.0 as usize % self.of_shards.len()]
     }
 
-    /// Stores of the shard that holds the region; nobody past the volume's end.
+    /// Returns the stores of the shard that holds the region. The set is empty past the end of the volume.
     pub(super) fn replica_set_of_region(&self, region: RegionIndex) -> Members {
         let range = self.region_range(region);
         range.map_or(Members::EMPTY, |range| self.replica_set(range))
     }
 
-    /// Blocks of the region; `None` past the volume's end.
+    /// Returns the blocks of a region, or `None` past the end of the volume.
     pub(super) fn region_range(&self, region: RegionIndex) -> Option<BlockRange> {
         self.regions_range(region, 1)
     }
 
-    /// The same of several regions.
+    /// Returns the blocks of consecutive regions, clipped to the volume, or `None` past its end.
     pub(super) fn regions_range(&self, from: RegionIndex, regions: u32) -> Option<BlockRange> {
         let start = u64::from(from.0) * u64::from(REGION_BLOCKS);
         let end = start + u64::from(regions) * u64::from(REGION_BLOCKS);
@@ -177,7 +182,7 @@ impl Layout {
         BlockRange::new(Lba(start), Blocks(u32::try_from(blocks).ok()?))
     }
 
-    /// The window that begins with the region; `None` past the volume's end.
+    /// Returns the window that starts at this region, or `None` past the end of the volume.
     pub(super) fn window(&self, from: RegionIndex) -> Option<Window> {
         let per_shard = self.map.shape.shard_blocks / REGION_BLOCKS;
         let most = (per_shard - from.0 % per_shard).min(PRESENCE_REGIONS);
@@ -195,14 +200,14 @@ fn seat_of(at: Position) -> u16 {
     u16::try_from(at.index()).expect("a bit of one word")
 }
 
-/// Stores of a shard, by seat.
+/// Returns the replica slots that hold a shard.
 pub(super) fn replicas_of(map: &VolumeMap, shard: ShardIndex) -> Members {
     let seats = map.seats().map(|(seat, _)| seat);
     let theirs = seats.filter(|seat| map.holds(map.place_of(*seat), shard));
     theirs.map(|seat| Position::new(seat.into())).collect()
 }
 
-/// Regions of one shard that are asked about at a time.
+/// Consecutive regions of one shard that one presence query covers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     pub(super) from: RegionIndex,
@@ -211,8 +216,8 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Asks a store which blocks it has there that were written after one snapshot and up to another one; zero: ever, and
-    /// until now.
+    /// Builds the command that asks a store for its blocks in the window that were written after snapshot `after` and
+    /// up to snapshot `upto`. Zero means "since the beginning" and "up to the head", respectively.
     pub(super) fn presence(&self, after: Generation, upto: Generation) -> Command {
         Command::ReadPresence {
             from: self.from,
@@ -223,14 +228,14 @@ impl Window {
         }
     }
 
-    /// Those of its regions in which there are some of these blocks.
+    /// Returns the regions of the window that contain any of these blocks.
     pub(super) fn regions_with(&self, blocks: &BlockSet) -> RegionSet {
         self.parts_with(blocks)
             .flat_map(BlockRange::regions)
             .collect()
     }
 
-    /// Regions of which a set has blocks, as ranges.
+    /// Returns the block range of each region of the window that contains any of these blocks.
     pub(super) fn parts_with<'a>(
         &self,
         blocks: &'a BlockSet,
@@ -239,7 +244,7 @@ impl Window {
         parts.filter(|part| blocks.intersects(*part))
     }
 
-    /// Where the next one begins.
+    /// Returns the first region of the next window.
     pub(super) fn next(&self) -> RegionIndex {
         RegionIndex(self.from.0 + self.regions)
     }

@@ -1,7 +1,8 @@
-//! Clearing marks (write-intent bits; rules M2 to M4): what is everywhere and durable needs none.
+//! Clearing write-intent bits (`marks`; rules M2 to M4). A region needs no bit once its writes are durable on all
+//! replicas.
 //!
-//! Armed by a write, twice in a row at most without another one: an idle volume has no timer. Hot
-//! regions keep their marks, at most [`MARKS_MAX`] of them: beyond that the coldest go, sooner.
+//! A write arms the timer for at most two passes, so an idle volume has no timer. Hot regions keep their bits, up to
+//! [`MARKS_MAX`] of them. Beyond that limit a pass runs early and clears the coldest ones.
 
 use super::{
     Command, FlushFor, Members, Phase, Position, Purpose, Replicator, Step, Timer, TraceEvent,
@@ -22,32 +23,32 @@ enum PassStage {
 
 #[derive(Debug)]
 struct Pass {
-    /// Answers of an earlier pass do not count.
+    /// The number of the pass. Answers to an earlier pass are ignored.
     number: u64,
     stage: PassStage,
     awaiting: Members,
     ticks: Vec<(Position, WriteTick)>,
-    /// Writes that started up to this one must have ended.
+    /// The writes up to this start number must end before the flush.
     barrier: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// Zero: marks are never cleared.
+    /// The interval between passes. Zero disables periodic passes.
     period_ms: u64,
     due: Option<Moment>,
     rounds_left: u8,
     passes: u64,
     pass: Option<Pass>,
     began: Moment,
-    /// Regions written since the last pass began: what may be marked besides `marks_left`.
+    /// The regions written since the last pass began. They may have bits in addition to those counted in `marks_left`.
     written: RegionSet,
-    /// Marks that the last pass left on the store that has most.
+    /// The largest number of bits that the last pass left on any store.
     marks_left: u64,
 }
 
-/// A region that was written since the pass before keeps its mark, so that a hot one costs no
-/// metadata IO: after the last write, this many passes clear everything.
+/// The number of passes after the last write that clears all bits. A region that was written since the previous pass
+/// keeps its bit, so that a hot region costs no metadata IO.
 const ROUNDS: u8 = 2;
 const HOT_TICKS: u32 = 1;
 
@@ -63,7 +64,7 @@ impl Marks {
         self.pass.is_some()
     }
 
-    /// Whether the end of that write lets a pass go on.
+    /// Returns whether the current pass waits for the write with this start number.
     pub(super) fn waits_for(&self, start_no: u64) -> bool {
         let pass = self.pass.as_ref();
         pass.is_some_and(|p| p.stage == PassStage::Draining && start_no <= p.barrier)
@@ -98,7 +99,7 @@ impl Marks {
         }
     }
 
-    /// The pass that waits for this answer.
+    /// Returns the current pass if it has this number and is in this stage.
     fn awaiting(&mut self, number: u64, stage: PassStage) -> Option<&mut Pass> {
         let asked = |p: &&mut Pass| p.number == number && p.stage == stage;
         self.pass.as_mut().filter(asked)
@@ -121,7 +122,7 @@ impl Replicator {
         }
     }
 
-    /// Who must be in sync when marks are cleared: everybody who has a seat.
+    /// Returns the stores that must be in sync before bits are cleared: every store with a replica slot.
     fn cleaners(&self) -> Members {
         if stands(Mechanism::StickyMarks) {
             self.seats()
@@ -130,8 +131,8 @@ impl Replicator {
         }
     }
 
-    /// Only with everybody in sync, open and trusted, and nothing under reconstruction: a mark
-    /// that is still needed by a store that is out is never cleared.
+    /// Returns whether bits may be cleared. All stores must be in sync, open and trusted, and no resilver or
+    /// reconciliation may be running. So a bit that an out-of-sync store still needs is never cleared.
     pub(super) fn may_clean(&self) -> bool {
         let who = self.cleaners();
         self.membership.isr().covers(who)
@@ -142,7 +143,7 @@ impl Replicator {
             && self.replicas.evicted(who).is_empty()
     }
 
-    /// Model: `Stable`, with the tick taken first.
+    /// Starts a pass by taking a tick from every store. Model: `Stable`, with the tick taken first.
     pub(super) fn clean_marks(&mut self, step: &mut Step) {
         assert!(self.may_clean() && !self.marks.is_cleaning());
         let awaiting = self.cleaners();
@@ -232,7 +233,7 @@ impl Replicator {
         }
     }
 
-    /// The pass is over without result; marks stay.
+    /// Aborts the current pass. The remaining bits stay set.
     pub(super) fn abort_cleaning(&mut self, step: &mut Step) {
         if self.marks.pass.take().is_none() {
             return;

@@ -1,6 +1,6 @@
-//! The in-sync set (rules D3 and D4): who is in it, how it changes, and who knows.
+//! The in-sync set (ISR; rules D3 and D4): its members, changes to it, and the stores that are stamped with it.
 //!
-//! A change is witnessed by metad before anything is acknowledged under it.
+//! metad commits every change before the client acknowledges a write under the new membership.
 
 mod propose;
 mod stamps;
@@ -16,18 +16,18 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::grant::Found;
 use shardmap::units::MembershipSeq;
 
-/// A membership change that was asked for and not answered.
+/// A membership change that was sent to metad and is not answered yet.
 #[derive(Clone, Copy, Debug)]
 struct Pending {
     request: RequestId,
     isr: Members,
-    /// What it has in common with the sets that were asked for before, on the same version, and
-    /// may be recorded instead.
+    /// The intersection of this set with those requested earlier on the same version, any of which metad may have
+    /// recorded instead.
     both: Members,
     tries: u32,
-    /// To be asked for again, as soon as that is safe.
+    /// The request must be retried as soon as that is safe.
     due: bool,
-    /// The set is not wanted but found on the stores, as this version.
+    /// `Some` for a verification: the set is not a requested change, but was found on the stores with this version.
     found: Option<MembershipSeq>,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Membership {
     seq: MembershipSeq,
     isr: Members,
     pending: Option<Pending>,
-    /// Members that hold the current stamp, and those that were sent it.
+    /// The members that hold the current stamp (`stamped`), and those to which it is in flight (`stamping`).
     stamped: Members,
     stamping: Members,
     /// See [`Grant::verified`].
@@ -45,8 +45,8 @@ pub(super) struct Membership {
     found_size_blocks: u64,
     /// See [`Grant::given_up`].
     given_up: Members,
-    /// Members whose failure has been noticed, and the first command that was sent after that: answers to
-    /// earlier ones do not count for their removal.
+    /// The members whose failure was detected, and the first command sent after that. Answers to earlier commands do
+    /// not prove that the remaining members are alive (rule D2).
     failed: Members,
     failed_since: CommandId,
     next_request: u64,
@@ -70,17 +70,17 @@ impl Membership {
         self.seq
     }
 
-    /// The recorded in-sync set, as far as we know.
+    /// Returns the last in-sync set that metad is known to have recorded.
     pub(super) fn isr(&self) -> Members {
         self.isr
     }
 
-    /// The set that metad was asked for and has not answered about.
+    /// Returns the set that was requested from metad and is not answered yet.
     pub(super) fn pending(&self) -> Option<Members> {
         self.pending.map(|p| p.isr)
     }
 
-    /// ISR ∪ pending: who must answer before an acknowledgement.
+    /// Returns ISR ∪ pending: the stores that must answer before a write is acknowledged.
     pub(super) fn ack_set(&self) -> Members {
         match self.pending() {
             Some(pending) if stands(Mechanism::Witness) => self.isr.or(pending),
@@ -89,30 +89,30 @@ impl Membership {
         }
     }
 
-    /// ISR ∩ pending: who may be read.
+    /// Returns ISR ∩ pending: the stores that may be read.
     pub(super) fn read_set(&self) -> Members {
         self.pending.map_or(self.isr, |p| self.isr.and(p.both))
     }
 
-    /// The volume demands so many in-sync stores of each shard from now on; zero: as many as before.
+    /// Sets the minimum number of in-sync replicas per shard. Zero leaves it unchanged.
     pub(super) fn hold_below(&mut self, min_in_sync: u8) {
         if min_in_sync > 0 {
             self.min_in_sync = min_in_sync.into();
         }
     }
 
-    /// Whether the shard has as many in-sync stores as the volume demands.
+    /// Returns whether the shard has the required minimum of in-sync replicas.
     pub(super) fn has_enough(&self, replicas: Members, layout: &Layout) -> bool {
         layout.count_apart(replicas.and(self.read_set())) >= self.min_in_sync
     }
 
-    /// Whether the store counts as a member: before the stores have said who is in sync, anybody may turn
-    /// out to be.
+    /// Returns whether the store may be a member. Until the membership is verified, any store may turn out to be one.
     pub(super) fn may_have(&self, at: Position) -> bool {
         self.ack_set().has(at) || !self.verified
     }
 
-    /// Nobody waits for the store, even without a host.
+    /// Returns whether the store was declared lost. The client does not wait for such a store, even if no host uses the
+    /// volume.
     pub(super) fn is_given_up(&self, at: Position) -> bool {
         self.given_up.has(at)
     }
@@ -121,17 +121,17 @@ impl Membership {
         self.verified
     }
 
-    /// metad was told what the stores have, and has not answered.
+    /// Returns whether the verification was sent to metad and is not answered yet.
     pub(super) fn is_being_verified(&self) -> bool {
         !self.verified && self.pending.is_some()
     }
 
-    /// Every in-sync member knows the current membership. Model: `Stamped`.
+    /// Returns whether every in-sync member is stamped with the current membership. Model: `Stamped`.
     pub(super) fn is_stamped(&self) -> bool {
         self.seq == MembershipSeq(0) || self.stamped.covers(self.isr)
     }
 
-    /// No change is under way, and all know of the last one.
+    /// Returns whether no change is pending and all members are stamped with the last one.
     pub(super) fn is_settled(&self) -> bool {
         self.pending.is_none() && self.is_stamped()
     }
@@ -144,7 +144,7 @@ impl Membership {
         }
     }
 
-    /// A store has said which stamp it holds.
+    /// Records the stamp that a store has reported.
     pub(super) fn note_stamp(&mut self, at: Position, facts: &SliceFacts) {
         self.stamped.remove(at);
         if facts.stamp_seq == self.seq && facts.stamp_isr == self.isr {
@@ -152,22 +152,22 @@ impl Membership {
         }
     }
 
-    /// The session ended: a stamp that it was sent may not have come.
+    /// Forgets a stamp in flight to a store whose session has ended, because it may not have arrived.
     pub(super) fn forget_stamping(&mut self, at: Position) {
         self.stamping.remove(at);
     }
 
-    /// A removal of the store is to be asked for again.
+    /// Returns whether a request that removes this store is due for a retry.
     pub(super) fn repeats_removal_of(&self, at: Position) -> bool {
         self.pending.is_some_and(|p| p.due && !p.isr.has(at))
     }
 
-    /// metad will not answer any more.
+    /// Withdraws a pending request that metad can no longer grant.
     pub(super) fn withdraw(&mut self) {
         self.pending = None;
     }
 
-    /// metad has recorded this.
+    /// Adopts a membership that metad has recorded.
     fn record(&mut self, seq: MembershipSeq, isr: Members) {
         (self.seq, self.isr, self.pending) = (seq, isr, None);
         (self.stamped, self.stamping) = (Members::EMPTY, Members::EMPTY);
@@ -186,8 +186,8 @@ impl Membership {
         self.next_request += 1;
     }
 
-    /// Of several requests on one version any may have been recorded, and no other party's under
-    /// our epoch.
+    /// Returns whether `isr` can be the result of one of this client's requests. metad may have recorded any of several
+    /// requests on one version, and no other client can change the set under this epoch.
     fn was_asked_for(&self, pending: Pending, isr: Members) -> bool {
         let superseded = pending.both != pending.isr;
         let smaller = isr != self.isr && isr.covers(pending.both) && self.isr.covers(isr);
@@ -253,10 +253,11 @@ impl Replicator {
         let (live, membership) = (self.phase.is_live(), &mut self.membership);
         let current = |p: &Pending| live && p.request == request;
         let Some(pending) = membership.pending.filter(current) else {
-            return; // an answer to an earlier sending of a request that is settled
+            return; // a late answer to a request that is already settled
         };
         match verdict {
-            // The grant is too small. Below level 13 metad refuses the request, and the storageds grow the volume.
+            // The granted size is too small. Below level 13 metad refuses the request, and the storageds grow the
+            // volume.
             Verdict::Committed { .. } | Verdict::Unknown if membership.found_size_blocks > 0 => {
                 let grown = AttachFault::Grown(membership.found_size_blocks);
                 self.end_attach(grown, step);
@@ -288,7 +289,7 @@ impl Replicator {
         }
     }
 
-    /// The change is recorded. Model: `Learn`.
+    /// Applies a change that metad has recorded. Model: `Learn`.
     fn learn(&mut self, seq: MembershipSeq, isr: Members, step: &mut Step) {
         let before = self.membership.isr;
         assert!(!isr.is_empty() && self.layout.seated().covers(isr) && seq >= self.membership.seq);
@@ -303,8 +304,8 @@ impl Replicator {
         }
     }
 
-    /// A member is out: what it lacks is noted, its session closed, its return put off if it has
-    /// been in and out before.
+    /// Handles a removed member: records the blocks that it lacks, closes its session, and delays its return if it is
+    /// flapping.
     fn exclude(&mut self, at: Position, step: &mut Step) {
         let slow = self.replicas[at].eviction() == Some(Eviction::Slow);
         self.close_slice(at, step);
@@ -320,7 +321,7 @@ impl Replicator {
         self.replicas.retry_later(at, step.now);
     }
 
-    /// Writes under way will not reach the store any more; flushes do not wait for it.
+    /// Takes a store out of in-flight writes and flushes, and records the writes that it has missed.
     pub(super) fn leave_write_set(&mut self, at: Position, step: &mut Step) {
         assert!(!self.write_set().has(at));
         let missed = &mut self.replicas[at].missed.todo.blocks;

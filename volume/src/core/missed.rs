@@ -1,4 +1,4 @@
-//! What a store missed while it was out, as far as that is known.
+//! Tracks the blocks that a store missed while it was out of sync, which a resilver must copy.
 
 use super::layout::Layout;
 use super::members::Position;
@@ -8,28 +8,30 @@ use shardmap::units::{Generation, Incarnation, RegionIndex};
 
 #[derive(Debug, Default)]
 pub(super) struct Missed {
-    /// What it must be given of the head (fine bitmap).
+    /// The blocks of the head that the store needs (the fine-grained dirty bitmap).
     pub(super) todo: Todo,
-    /// Whether that is all: this client saw it leave, or has planned its resilver.
+    /// Whether `todo` is complete, because this client saw the store leave or has planned its resilver.
     pub(super) is_known: bool,
-    /// Its incarnation at the time of that plan, if that was all that anybody had.
+    /// The store's incarnation when its resilver was planned, if that plan came from a scan of the present blocks.
     pub(super) planned_for: Option<Incarnation>,
-    /// It marks these before it joins: it has what it had, and marks no zeroes where it had nothing.
+    /// Regions whose write-intent bits the store must set before it joins (rule T11). Its slice is not incomplete, so
+    /// it sets no bit itself when zeroes are copied to blocks that it never had.
     pub(super) unmarked: RegionSet,
-    /// Snapshots up to this one are right there although the slice is incomplete, in that life.
+    /// The snapshots up to this one are correct on the store although its slice is incomplete. Valid only for this
+    /// incarnation.
     pub(super) caught_up: Option<(Incarnation, Generation)>,
-    /// Of snapshots: blocks that it was given since it was in sync last.
+    /// The number of snapshot blocks copied to the store since it was last in sync.
     pub(super) snapshot_blocks: u64,
 }
 
 impl Missed {
-    /// It is in sync: from here on this client sees all that it misses.
+    /// Records that the store is in sync. From now on this client sees every write that the store misses.
     pub(super) fn follow(&mut self) {
         (self.is_known, self.planned_for) = (true, None);
         self.unmarked.clear();
     }
 
-    /// The store at this seat misses what it should hold of these regions.
+    /// Records as missed all blocks of these regions that belong on the store in slot `at`.
     pub(super) fn insert_regions(&mut self, at: Position, regions: &RegionSet, layout: &Layout) {
         let should_hold = |r: &RegionIndex| layout.replica_set_of_region(*r).has(at);
         for region in regions.iter().filter(should_hold) {

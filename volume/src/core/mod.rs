@@ -1,18 +1,22 @@
-//! What clientd decides: one replication machine per volume, and a smaller one per snapshot that is read
-//! ([`View`]).
+//! The replication core, which performs no IO: one state machine per attached volume, and a smaller one per snapshot
+//! that is being read ([`View`]).
 //!
-//! [`Replicator`] promises the rules of `docs/replication.md`; the caller owes it every [`Event`] that an
-//! [`Effect`] asks for, exactly once, and never re-enters [`Replicator::step`]. `ReplicatedShard.tla` is its
-//! model and the names are the same.
+//! [`Replicator`] implements the rules of `docs/replication.md`. The caller must deliver every [`Event`] that an
+//! [`Effect`] asks for exactly once, and must never re-enter [`Replicator::step`]. `ReplicatedShard.tla` is its model
+//! and uses the same names.
 //!
-//! It is the owner of parts, and each part's fields are private to its file or directory. What concerns one part
-//! alone is a method of that part, which borrows the others that it needs. What has consequences elsewhere (a
-//! session ends, a member is removed) is a method of the owner, in the file of the part where it begins.
-//! So that file and this one import each other; there is no other circle.
+//! The replicator consists of components, each with fields that are private to its file or directory. An operation that
+//! concerns only one component is a method of that component, and borrows the others that it needs. An operation that
+//! affects several, such as the end of a session or the removal of a member, is a method of the replicator in the file
+//! of the component where it starts. That file and this one therefore import each other; there are no other import
+//! cycles.
 //!
-//! Where to begin: `close_session` in `replicas/sessions.rs` has what a lost session means for what is under way,
-//! `try_ack` in `host_io.rs` and `check_ticket` in `flush.rs` acknowledge, `join` in `repair/resilver.rs` takes a
-//! store in again, and `propose` in `membership/propose.rs` removes one.
+//! Good places to start reading:
+//!
+//! * `close_session` in `replicas/sessions.rs` handles in-flight requests when a session is lost.
+//! * `try_ack` in `host_io.rs` and `check_ticket` in `flush.rs` acknowledge writes and flushes.
+//! * `join` in `repair/resilver.rs` adds a store to the in-sync set.
+//! * `propose` in `membership/propose.rs` removes one.
 
 pub mod event;
 
@@ -66,36 +70,37 @@ enum Phase {
     Ended,
 }
 
-/// The replication machine of one attached volume.
+/// The replication state machine of one attached volume.
 #[derive(Debug)]
 pub struct Replicator {
     config: Config,
     epoch: Epoch,
     phase: Phase,
     now: Moment,
-    /// Size and shards of the volume, and who has which seat.
+    /// The size and shards of the volume, and the store in each replica slot.
     layout: layout::Layout,
-    /// Who is to come and to leave.
+    /// The stores that are joining or leaving the volume.
     seats: seats::Seats,
-    /// Each store: its session, commands under way, whether it is trusted, what it misses.
+    /// The state of each store: its session, its commands in flight, whether it is trusted, and the blocks it has
+    /// missed.
     replicas: replicas::Replicas,
-    /// The in-sync set, changes of it that metad was asked for, and who was told.
+    /// The in-sync set, its pending change, and the members that are stamped with it.
     membership: membership::Membership,
     attach: attach::Attach,
     detach: detach::Detach,
     host: host_io::HostIo,
-    /// The order of those that overlap, and of copies.
+    /// Orders overlapping host requests and copies.
     lock: range_lock::RangeLock,
     flushes: flush::Flushes,
-    /// Head and snapshots, and the one that is being made.
+    /// The head, the snapshots, and the snapshot in progress.
     snapshots: snapshots::Snapshots,
     /// Which regions have write-intent bits, and when these are cleared.
     marks: marks::Marks,
-    /// Between replicas, for the three below and for read repair.
+    /// Copies between replicas, for reconciliation, resilver, snapshot catch-up and read repair.
     copies: repair::Copies,
     /// Regions that may differ after a crash.
     reconcile: repair::reconcile::Reconcile,
-    /// The store that is brought up to date; before that it is given the snapshots that it lacks.
+    /// The resilver in progress. Before it starts, `catch_up` copies the snapshots that the store lacks.
     resilver: Option<repair::resilver::Resilver>,
     catch_up: Option<repair::catch_up::CatchUp>,
     kept: repair::kept::Kept,

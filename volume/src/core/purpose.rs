@@ -1,4 +1,4 @@
-//! What a command, a copy and a flush are for: who is told when they end.
+//! The purpose of each command, copy and flush, which selects the handler for its completion.
 
 use super::event::{CommandKind, CopyId, OpId};
 use shardmap::units::{Generation, MembershipSeq, RegionIndex};
@@ -13,19 +13,19 @@ pub(super) enum Purpose {
     CopyRead(CopyId, CopyFor),
     CopyWrite(CopyId, CopyFor),
     Hash(RegionIndex, Generation),
-    /// With the number of the question.
+    /// A digest for comparing data that a target already has. Holds the number of the comparison.
     Kept(u64),
     Resilver(ResilverStep),
     CatchUp(CatchUpStep),
-    /// Of a snapshot, at a member.
+    /// Begins the new head on a member, for a snapshot.
     Begin(Generation),
     Seal(Generation),
-    /// With the number of the pass.
+    /// Takes a tick for clearing write-intent bits. Holds the number of the pass.
     Tick(u64),
     ClearMarks(u64),
 }
 
-/// The part of a request of the host that lies in one shard.
+/// The ID of the part of a host request that lies in one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PieceId {
     pub(super) op: OpId,
@@ -38,23 +38,23 @@ pub(super) enum SessionStep {
     Facts,
     Generations,
     Marks,
-    /// Whether the store is there.
+    /// Checks that the store is alive.
     Ping,
     Close,
 }
 
-/// Of the store that is resilvered, and its sources.
+/// A resilver's command to its target or to a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResilverStep {
     Marks,
     Presence(RegionIndex),
     AddMarks,
-    /// The target is whole in a snapshot that has become complete meanwhile.
+    /// Completes on the target a snapshot that the members completed during the resilver.
     Seal(Generation),
     Complete,
 }
 
-/// Of a store that is given snapshots that it lacks.
+/// A command of the snapshot catch-up, which copies missed snapshots to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CatchUpStep {
     Marks,
@@ -66,11 +66,11 @@ pub(super) enum CatchUpStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CopyFor {
     Resilver,
-    /// Of a snapshot, which nobody writes to: needs no lock.
+    /// Copies snapshot data. It needs no lock, because the host does not write there.
     CatchUp,
-    /// Durable on completion; its region's lock is held by the reconciliation.
+    /// Durable on completion. The reconciliation holds the lock of the region.
     Reconcile,
-    /// Durable on completion; queues for its lock like a write.
+    /// Durable on completion. It queues for its lock like a write.
     Repair,
 }
 
@@ -95,7 +95,7 @@ pub(super) enum FlushFor {
 }
 
 impl Purpose {
-    /// As the models know commands, if they know it.
+    /// Returns the kind of this command in the TLA+ models, if they describe it.
     pub(super) fn kind(self) -> Option<CommandKind> {
         match self {
             Self::HostWrite(_) => Some(CommandKind::Write),

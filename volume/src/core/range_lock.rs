@@ -1,8 +1,7 @@
-//! Orders overlapping reads, writes and copies (rule W1).
+//! The range lock, which orders overlapping reads, writes and copies (rule W1).
 //!
-//! Locks are granted in the order of arrival among those that conflict: a later request never
-//! passes an earlier one it overlaps with, so nobody starves. Two conflict if they share a block
-//! and not both are shared. Ranges are exact; nothing is rounded up, so neighbours do not wait.
+//! Conflicting locks are granted in order of arrival, so no request starves. Two locks conflict if they share a block
+//! and at least one is exclusive. Ranges are not rounded up, so adjacent requests do not wait for each other.
 
 use shardmap::canary::{Mechanism, stands};
 use shardmap::units::{BlockRange, RegionIndex};
@@ -10,7 +9,7 @@ use shardmap::units::{BlockRange, RegionIndex};
 use super::event::{CopyId, OpId};
 use std::collections::VecDeque;
 
-/// Who holds or waits for a lock. Each has at most one.
+/// The owner of a held or queued lock. Each owner has at most one lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Holder {
     Host(OpId),
@@ -23,7 +22,7 @@ struct Entry {
     holder: Holder,
     range: BlockRange,
     exclusive: bool,
-    /// Conflicting entries that came earlier; zero means granted.
+    /// The number of earlier entries that conflict with this one. Zero means that the lock is granted.
     behind: u32,
 }
 
@@ -33,16 +32,16 @@ impl Entry {
     }
 }
 
-/// The queue of all holders and waiters, by arrival.
+/// The queue of all held and waiting locks, in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct RangeLock {
     entries: VecDeque<Entry>,
-    /// Who waited, has its lock now and does not know it yet.
+    /// Waiters that have been granted their lock and are not notified yet.
     granted: VecDeque<Holder>,
 }
 
 impl RangeLock {
-    /// Queues; true if granted at once.
+    /// Queues a lock request. Returns true if it is granted at once.
     pub(super) fn acquire(&mut self, holder: Holder, range: BlockRange, exclusive: bool) -> bool {
         debug_assert!(
             self.entries.iter().all(|e| e.holder != holder),
@@ -63,12 +62,12 @@ impl RangeLock {
         behind == 0
     }
 
-    /// For copies to a resilver target, which nobody reads: granted beside reads and ahead of
-    /// everybody who waits, refused while a write there is under way. A copy must not queue: what
-    /// it would wait for may itself wait for the target to become whole.
+    /// Tries to lock a range for a copy to a resilver target, which serves no reads. The lock is shared with reads and
+    /// goes ahead of all waiters, but is refused while an overlapping write is in flight. A copy must not queue,
+    /// because the request ahead of it may itself be waiting for the resilver to finish.
     pub(super) fn try_ahead(&mut self, holder: Holder, range: BlockRange) -> bool {
         if !stands(Mechanism::CopyLock) {
-            return true; // holds nothing
+            return true; // no lock is taken
         }
         let busy = |e: &Entry| e.behind == 0 && e.conflicts(range, false);
         if self.entries.iter().any(busy) {
@@ -86,7 +85,7 @@ impl RangeLock {
         true
     }
 
-    /// Who waited and has its lock now, in order of arrival; each is named once.
+    /// Returns the next waiter that has been granted its lock, in order of arrival. Each is returned once.
     pub(super) fn next_granted(&mut self) -> Option<Holder> {
         self.granted.pop_front()
     }
@@ -117,7 +116,7 @@ impl RangeLock {
     pub(super) fn check(&self) {
         let mut granted: Vec<_> = self.entries.iter().filter(|e| e.behind == 0).collect();
         granted.sort_unstable_by_key(|e| e.range.start());
-        // Of those that begin earlier, the ones that reach furthest: of all, and of the exclusive ones.
+        // The earlier entries that reach furthest: one among all entries, and one among the exclusive ones.
         let mut reach: [Option<&Entry>; 2] = [None, None];
         for entry in granted {
             let earlier = reach.iter().flatten();
@@ -195,7 +194,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn everyone_is_granted_once_and_never_beside_a_conflict(
+        fn every_lock_is_granted_once_and_never_together_with_a_conflicting_one(
             asks in proptest::collection::vec((0u64..20, 1u32..6, any::<bool>()), 1..40),
             order in proptest::collection::vec(any::<prop::sample::Index>(), 40),
         ) {

@@ -1,10 +1,11 @@
-//! Copies between replicas: read one, write others, under the range lock.
+//! Copies between replicas, shared by resilver, snapshot catch-up, reconciliation and read repair. A copy reads one
+//! replica and writes to others, under the range lock.
 //!
-//! A block that every member has lost, to writes that failed, is copied as that: who is given it notes that it
-//! is lost. Neither the rest of what is copied nor the target is held up by it.
+//! If every member has lost a block to failed writes, the target records the block as lost too. Such a block holds up
+//! neither the rest of the copy nor the target's join.
 //!
-//! A copy goes to its targets only. It is a write to them in every respect: it counts as unflushed
-//! there until a flush of that store covers it.
+//! A copy is sent only to its targets. There it counts as an ordinary write, which is unflushed until a flush of that
+//! store covers it.
 
 pub(super) mod catch_up;
 pub(super) mod kept;
@@ -25,9 +26,9 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CopyStage {
-    /// Waits until no write is under way there.
+    /// Waits until no overlapping write is in flight.
     Locking,
-    /// Waits for somebody to read from.
+    /// Waits for a usable source.
     Sourcing,
     Reading(Position),
     Writing,
@@ -35,11 +36,11 @@ enum CopyStage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Content {
-    /// In the copy's buffer.
+    /// The data is in the copy's buffer.
     Data,
-    /// Nothing but zeroes: no data needs to travel or be stored.
+    /// The range is all zeroes, so no data needs to be sent or stored.
     Zeroes,
-    /// One block, which all of them have lost.
+    /// A single block that every source has lost.
     Lost,
 }
 
@@ -48,21 +49,21 @@ struct Copy {
     purpose: CopyFor,
     range: BlockRange,
     replicas: Members,
-    /// As which it is read and written.
+    /// The generation that is read and written.
     generation: Generation,
     stage: CopyStage,
     targets: Members,
     sent: Members,
     done: Members,
-    /// Sources that could not deliver.
+    /// The sources whose read has failed.
     tried: Members,
-    /// Of those: which have lost a block of it for good.
+    /// The sources in `tried` that have permanently lost a block of the range.
     lost: Members,
     content: Content,
 }
 
 impl Copy {
-    /// The end of a write may let it begin.
+    /// Returns whether the copy waits for an overlapping write to end.
     fn waits_for_writes(&self) -> bool {
         self.purpose == CopyFor::Resilver && self.stage == CopyStage::Locking
     }
@@ -72,9 +73,9 @@ impl Copy {
 pub(super) struct Copies {
     all: BTreeMap<CopyId, Copy>,
     next_id: u64,
-    /// Copies that were done, and windows that were looked at for them.
+    /// A progress counter: the copies completed, plus the windows scanned or compared.
     moves: u64,
-    /// Attempts to bring a store up to date that were given up, since the last thing that need not be done again.
+    /// The number of resilver or catch-up attempts that were aborted since the last lasting progress.
     vain_attempts: u32,
 }
 
@@ -91,12 +92,12 @@ impl Copies {
         self.vain_attempts = self.vain_attempts.saturating_add(1);
     }
 
-    /// Some of what is to be done is done for good.
+    /// Records lasting progress, which resets the count of failed attempts.
     pub(super) fn note_success(&mut self) {
         self.vain_attempts = 0;
     }
 
-    /// What is to be copied of a window is known.
+    /// Records that a window was scanned or compared.
     pub(super) fn note_window(&mut self) {
         self.moves += 1;
     }
@@ -111,7 +112,7 @@ impl Copies {
         copies.filter(|copy| copy.purpose == purpose).count()
     }
 
-    /// Whether the end of a write may let one begin.
+    /// Returns whether any copy waits for an overlapping write to end.
     pub(super) fn wait_for_writes(&self) -> bool {
         self.all.values().any(Copy::waits_for_writes)
     }
@@ -125,12 +126,12 @@ impl Copies {
         self.all.values().any(repair)
     }
 
-    /// Whether this was sent for a copy that is over.
+    /// Returns whether the command belongs to a copy that has already ended.
     pub(super) fn gave_up(&self, purpose: Purpose) -> bool {
         matches!(purpose, Purpose::CopyRead(id, _) | Purpose::CopyWrite(id, _) if !self.all.contains_key(&id))
     }
 
-    /// What this store was sent has to be sent again.
+    /// Discards a store's answers, so that its copy writes are sent again.
     pub(super) fn forget_answers(&mut self, at: Position) {
         for copy in self.all.values_mut() {
             copy.sent.remove(at);
@@ -145,7 +146,7 @@ impl Copies {
 }
 
 impl Replicator {
-    /// Begins a copy, or lets it wait for what it needs first.
+    /// Starts a copy, which may first have to wait for its lock or a source.
     fn copy(
         &mut self,
         purpose: CopyFor,
@@ -183,14 +184,14 @@ impl Replicator {
         all.for_each(|id| self.advance_copy(id, step));
     }
 
-    /// Sends what can be sent for a copy, and ends it if it can end.
+    /// Sends the pending commands of a copy, and ends the copy if it is done.
     fn advance_copy(&mut self, id: CopyId, step: &mut Step) {
         let Some(copy) = self.copies.all.get(&id) else {
             return;
         };
         match copy.stage {
             CopyStage::Locking if copy.purpose == CopyFor::Resilver => {
-                // Begins if no write is under way there; otherwise tried again later.
+                // Start if no overlapping write is in flight. Otherwise the copy is retried later.
                 if self.lock.try_ahead(Holder::Copy(id), copy.range) {
                     self.on_copy_locked(id, step);
                 }
@@ -206,7 +207,7 @@ impl Replicator {
         let copy = self.copies.all.get_mut(&id).expect("just locked");
         assert_eq!(copy.stage, CopyStage::Locking);
         copy.stage = CopyStage::Sourcing;
-        // Writes that came first may have brought part of it already.
+        // Earlier host writes may already have delivered part of the range to the target.
         let (range, dirty) = (copy.range, &self.replicas[target].missed.todo.blocks);
         let run = dirty.first_run(range.start(), range.blocks().0);
         let Some(run) = run.filter(|run| run.start() < range.end()) else {
@@ -250,7 +251,7 @@ impl Replicator {
             copy.content = Content::Zeroes;
         }
         if copy.purpose == CopyFor::Reconcile && !copy.tried.is_empty() {
-            // From another member than it was compared with: all others must have what this one has.
+            // The data came from another member than the one it was compared with, so all others must receive it.
             copy.targets = copy.replicas.and(self.membership.ack_set()).without(from);
         }
         self.write_targets(id, step);
@@ -324,7 +325,7 @@ impl Replicator {
         self.end_copy(id, step);
     }
 
-    /// The source's answer will not come or does not count. What was to be copied still is.
+    /// Aborts a copy whose read will get no valid answer. Its blocks remain to be copied.
     pub(super) fn abandon_copy(&mut self, id: CopyId, step: &mut Step) {
         let copy = self.copies.all.get(&id);
         if let Some(copy) = copy.filter(|c| matches!(c.stage, CopyStage::Reading(_))) {
@@ -335,7 +336,7 @@ impl Replicator {
         }
     }
 
-    /// The source cannot read it: another one, or nobody.
+    /// Handles a read error on the source by trying another source, if there is one.
     pub(super) fn on_copy_unreadable(
         &mut self,
         id: CopyId,
@@ -357,8 +358,8 @@ impl Replicator {
         self.advance_copy(id, step);
     }
 
-    /// Whoever could deliver it is away for now, or nobody can. That may also turn out later, when a member that
-    /// was waited for is removed.
+    /// Handles a copy without a usable source: either the possible sources are offline, or all have failed the read.
+    /// The latter can also become true later, when an offline member is removed.
     fn on_no_source(&mut self, id: CopyId, step: &mut Step) {
         let copy = &self.copies.all[&id];
         let members = copy.replicas.and(self.membership.ack_set());
@@ -376,8 +377,8 @@ impl Replicator {
         }
     }
 
-    /// Every member has lost a block of it. Which one is found by copying half as much, and the rest later; a
-    /// single one is lost on the targets, too.
+    /// Halves a copy in which every member has lost a block, to find that block by bisection. The other half is copied
+    /// later. Once a single block is left, the targets record it as lost too.
     fn copy_less(&mut self, id: CopyId, step: &mut Step) {
         let copy = self.copies.all.get_mut(&id).expect("just seen");
         let range = copy.range;
@@ -402,7 +403,7 @@ impl Replicator {
         let copy = self.copies.all.remove(&id).expect("ends once");
         let locks = match copy.purpose {
             CopyFor::Resilver => copy.stage != CopyStage::Locking,
-            CopyFor::Repair => true, // waiting for it counts
+            CopyFor::Repair => true, // a queued lock must be released too
             CopyFor::Reconcile | CopyFor::CatchUp => false,
         };
         if locks {
@@ -417,7 +418,7 @@ impl Replicator {
         ended.for_each(|id| self.end_copy(id, step));
     }
 
-    /// For what a store that is out is given.
+    /// Creates the throttle for copies to an out-of-sync store.
     fn new_throttle(&self, now: Moment) -> Throttle {
         let limit = self.config.resilver_bytes_per_s_max;
         Throttle::new(now, limit, self.layout.map().shape.shard_blocks)
@@ -428,7 +429,7 @@ impl Replicator {
     }
 }
 
-/// The part of `run` inside `range`.
+/// Returns the part of `run` that lies inside `range`.
 fn cut(run: BlockRange, range: BlockRange) -> BlockRange {
     let blocks = run.end().0.min(range.end().0) - run.start().0;
     let blocks = u32::try_from(blocks).expect("inside a copy");

@@ -1,4 +1,4 @@
-//! The replicas: what this client knows of each store, its session there, and the commands under way.
+//! The client's state for each replica: what it knows about the store, its session there, and the commands in flight.
 
 mod sessions;
 mod slow;
@@ -21,7 +21,7 @@ use shardmap::units::{
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
-/// How far a session is.
+/// The state of a session.
 ///
 /// ```text
 /// Closed --OpenSlice sent--> Opening --SliceState sent--> Learning --[ReadGenerations]--
@@ -42,56 +42,56 @@ enum Session {
 /// Why a member is to be removed as soon as that is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Eviction {
-    /// No session for longer than the grace. Forgiven by a session.
+    /// It had no session for longer than the grace period. A new session cancels the eviction.
     Grace,
-    /// The store does not serve the slice. Forgiven by a session.
+    /// The store does not serve the slice. A new session cancels the eviction.
     Refused,
-    /// It keeps writes waiting that others have taken long ago.
+    /// It delays writes that the other members completed long ago.
     Slow,
-    /// It failed a write that others took, or lost what it had acknowledged.
+    /// It failed a write that other members completed, or lost writes that it had acknowledged.
     Diverged,
-    /// The volume moves away from it, and has enough others.
+    /// The volume is moving away from it and has enough other replicas.
     Spared,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     pub(super) store: StoreId,
-    /// Commands can be sent.
+    /// The connection is up, so commands can be sent.
     has_path: bool,
     session: Session,
-    /// Counts sessions; a command of an older one is told by it.
+    /// The number of the current session, which identifies commands of older sessions.
     session_no: u32,
-    /// Commands without an answer, of any session. A new session waits for zero, because a command
-    /// sent before it may otherwise be admitted under it.
+    /// The number of unanswered commands of any session. A new session waits until this is zero, because the store
+    /// could otherwise admit an older command under the new session.
     outstanding: u32,
-    /// The last command of the current session that was answered well, and the last question
-    /// whether the store is there.
+    /// The last successful command of the current session (`answered`), and the last ping (`pinged`).
     answered: Option<CommandId>,
     pinged: Option<CommandId>,
-    /// Of the last session.
+    /// The store's incarnation in the last session.
     incarnation: Option<Incarnation>,
     facts: SliceFacts,
-    /// Its head and snapshots: as it said, and what it has done since. All of it is durable there.
+    /// The store's head and snapshots: those that it reported, updated by later commands. All of this is durable on the
+    /// store.
     pub(super) generations: VolumeGenerations,
-    /// Read while attaching.
+    /// The write-intent bits that were read during the attach.
     marks: RegionSet,
-    /// It lost what it had acknowledged: no reads, no flush credit.
+    /// The store has lost acknowledged writes. It serves no reads, and its flushes do not count.
     suspect: bool,
-    /// It may hold acknowledged writes of our predecessor that no flush has covered, while what is
-    /// above us is still the same. Only while attaching; then `flushes` has them.
+    /// The store may hold writes that the previous client acknowledged but did not flush, and the application still
+    /// relies on them. Set only during the attach; afterwards `flushes` tracks those writes.
     inherited: bool,
     eviction: Option<Eviction>,
     pub(super) flushes: ReplicaFlushes,
     pub(super) missed: Missed,
-    /// How long reads take, smoothed; zero before the first.
+    /// The moving average of the read latency. Zero before the first read.
     read_ns: u64,
-    /// How often it was removed for being slow.
+    /// How many times the store was removed for being slow.
     slow_exits: u32,
-    /// In a row, for the backoff.
+    /// The number of consecutive failures, for the backoff.
     failures: u32,
     retry_at: Moment,
-    /// When it last joined the in-sync set.
+    /// When the store last joined the in-sync set.
     joined_at: Option<Moment>,
 }
 
@@ -111,7 +111,7 @@ impl Replica {
         self.session != Session::Closed
     }
 
-    /// Data commands may be sent and their answers count.
+    /// Returns whether data commands may be sent to the store and their answers count.
     pub(super) fn is_usable(&self) -> bool {
         self.is_open() && !self.suspect
     }
@@ -128,29 +128,30 @@ impl Replica {
         self.incarnation
     }
 
-    /// What the slice said of itself, and what it was told since.
+    /// Returns the status that the slice reported, updated by later commands.
     pub(super) fn facts(&self) -> &SliceFacts {
         &self.facts
     }
 
-    /// No marks say what it lacks: the slice is blank, or the store has not been a member since metad was restored. It may
-    /// have left the volume in the history that was lost, and then nobody kept marks for it (rule T11). `now`: the
-    /// membership.
+    /// Returns whether no write-intent bits record what the store lacks. That is so if its slice is blank, or if it has
+    /// not been a member since metad was restored. In the second case it may have left the volume in the lost history,
+    /// after which no bits were kept for it (rule T11). `now` is the current membership version.
     pub(super) fn is_unaccounted(&self, now: MembershipSeq) -> bool {
         self.facts.incomplete || self.was_lost_sight_of(now)
     }
 
-    /// The second of these: it has what it had.
+    /// Returns whether the store still has its data, but has not been a member since metad was restored.
     pub(super) fn was_lost_sight_of(&self, now: MembershipSeq) -> bool {
         !self.facts.incomplete && self.facts.stamp_seq.lineage() < now.lineage()
     }
 
-    /// Nobody has found out yet what it should have: that is all that anybody has.
+    /// Returns whether the store needs every block that any replica holds, and the scan for those blocks has not
+    /// finished.
     pub(super) fn is_blank(&self, now: MembershipSeq) -> bool {
         self.is_unaccounted(now) && self.missed.planned_for != self.incarnation
     }
 
-    /// Its store is given this stamp.
+    /// Records the stamp that the store is given.
     pub(super) fn stamp_with(&mut self, stamp: Stamp) {
         self.facts.stamp_seq = stamp.seq;
         self.facts.stamp_isr = stamp.isr;
@@ -164,53 +165,57 @@ impl Replica {
         self.eviction
     }
 
-    /// It is to be removed, if it is not already for another reason.
+    /// Schedules the store for removal. An earlier reason is kept.
     pub(super) fn evict(&mut self, why: Eviction) {
         self.eviction.get_or_insert(why);
     }
 
-    /// It failed what others took. True if that is new.
+    /// Schedules the store for removal, because it failed a write that others completed. Returns true if that reason is
+    /// new.
     pub(super) fn evict_diverged(&mut self) -> bool {
         self.eviction.replace(Eviction::Diverged) != Some(Eviction::Diverged)
     }
 
-    /// The others would miss it.
+    /// Cancels the removal of a leaving store, because the volume needs it again.
     pub(super) fn need_again(&mut self) {
         self.eviction = self.eviction.filter(|why| *why != Eviction::Spared);
     }
 
-    /// What it has is not what it should have.
+    /// Marks the store as suspect and schedules it for removal, because its data is wrong.
     pub(super) fn distrust(&mut self) {
         (self.suspect, self.eviction) = (true, Some(Eviction::Diverged));
     }
 
-    /// What it has failed nobody has taken: it has not fallen behind.
+    /// Cancels the store's removal unless it is suspect. The write that it failed has failed as a whole, so it is not
+    /// behind.
     pub(super) fn keep(&mut self) {
         self.eviction = self.eviction.filter(|_| self.suspect);
     }
 
-    /// It is no member any more: nothing is held against it.
+    /// Clears the suspicion and the eviction of a store that is no longer a member.
     pub(super) fn forgive(&mut self) {
         (self.suspect, self.eviction) = (false, None);
     }
 
-    /// What is above us has outlived our predecessor, and the store too if it still has this incarnation.
+    /// Prepares a takeover from the previous client. The store still has that client's unflushed writes if it has this
+    /// incarnation.
     pub(super) fn inherit(&mut self, incarnation: Option<Incarnation>) {
         (self.inherited, self.incarnation) = (true, incarnation);
     }
 
-    /// The attach is over: what it learnt is handed out, and what was inherited noted as unflushed.
+    /// Ends the attach and returns the write-intent bits that it read. The caller records inherited writes as
+    /// unflushed.
     pub(super) fn end_attach(&mut self) -> RegionSet {
         self.inherited = false;
         std::mem::take(&mut self.marks)
     }
 
-    /// It did a command, on its current session.
+    /// Records a successful command on the current session.
     pub(super) fn note_answer(&mut self, id: CommandId) {
         self.answered = self.answered.max(Some(id));
     }
 
-    /// How it did what it was asked: failures in a row make it wait.
+    /// Records a success or a failure. Consecutive failures increase the backoff.
     pub(super) fn note_result(&mut self, good: bool) {
         self.failures = if good { 0 } else { self.failures + 1 };
     }
@@ -222,9 +227,10 @@ pub(super) struct Outstanding {
     session_no: u32,
     pub(super) sent_at: Moment,
     pub(super) purpose: Purpose,
-    /// What is asked again if its answer has to come from a backup first, and nobody else can give it.
+    /// A copy of the command, to send again if the store must first restore the answer from a backup and no other store
+    /// can answer instead.
     pub(super) again: Option<Box<Command>>,
-    /// For the models, if they are asked for.
+    /// The command's trace record for the TLA+ models, if commands are recorded.
     pub(super) facts: Option<Box<CommandFacts>>,
 }
 
@@ -265,14 +271,14 @@ impl Replicas {
         }
     }
 
-    /// A store comes to a seat.
+    /// Resets the state of a replica slot for a new store.
     pub(super) fn seat(&mut self, at: Position, store: StoreId) {
         let seats = self.replicas.len().max(at.index() + 1);
         self.replicas.resize_with(seats, Replica::default);
         self[at] = Replica::new(store);
     }
 
-    /// Those of `among` of whom this is true.
+    /// Returns the stores in `among` that satisfy the predicate.
     pub(super) fn those(&self, among: Members, is_so: impl Fn(&Replica) -> bool) -> Members {
         among.iter().filter(|at| is_so(&self[*at])).collect()
     }
@@ -293,7 +299,7 @@ impl Replicas {
         self.those(among, |replica| replica.eviction.is_some())
     }
 
-    /// Sends the same to several.
+    /// Sends the same command to several stores.
     pub(super) fn ask(&mut self, all: Members, purpose: Purpose, what: Command, step: &mut Step) {
         for at in all.iter() {
             self.send(at, purpose, what.clone(), step);
@@ -330,13 +336,13 @@ impl Replicas {
         self.arm_slow(purpose, step);
     }
 
-    /// Those that have answered something that was sent since.
+    /// Returns the usable stores in `among` that have answered command `since` or a later one.
     pub(super) fn responded(&self, among: Members, since: CommandId) -> Members {
         let responded = |r: &Replica| r.answered >= Some(since) || !stands(Mechanism::Hear);
         self.those(among, |replica| replica.is_usable() && responded(replica))
     }
 
-    /// Asks those that have not, and were not asked yet, whether they are there.
+    /// Pings the usable stores that have neither answered nor been pinged since command `since`.
     pub(super) fn ping(&mut self, among: Members, since: CommandId, step: &mut Step) {
         for at in self.usable(among).iter() {
             let question = self.next_command();
@@ -349,12 +355,12 @@ impl Replicas {
         }
     }
 
-    /// The command that is sent next.
+    /// Returns the ID that the next command will get.
     pub(super) fn next_command(&self) -> CommandId {
         CommandId(self.next_command)
     }
 
-    /// A store has answered a command. Whether its session is still the current one.
+    /// Removes an answered command. Returns it, and whether its session is still the current one.
     pub(super) fn take(&mut self, id: CommandId, step: &mut Step) -> (Outstanding, bool) {
         let command = self.commands.remove(&id);
         let command = command.expect("an answer to a command we sent, once");
@@ -370,20 +376,20 @@ impl Replicas {
         (command, current)
     }
 
-    /// Whether the session that it was sent on is still the current one.
+    /// Returns whether the command was sent on the current session.
     fn is_current(&self, command: &Outstanding) -> bool {
         let replica = &self[command.to];
         replica.has_session() && replica.session_no == command.session_no
     }
 
-    /// To whom a command was sent and what for, if its answer still counts.
+    /// Returns the receiver and the purpose of a command, if its answer still counts.
     #[cfg(test)]
     pub(super) fn awaited(&self, id: CommandId) -> Option<(Position, Purpose)> {
         let current = Some(&self.commands[&id]).filter(|c| self.is_current(c));
         current.map(|command| (command.to, command.purpose))
     }
 
-    /// A pause that doubles with every failure in a row, spread by a quarter.
+    /// Returns a backoff that doubles with every consecutive failure, with up to 25 % of jitter.
     pub(super) fn backoff_ms(&mut self, failures: u32) -> u64 {
         let (first, longest) = self.config.reopen_ms;
         let pause = first.saturating_mul(1 << failures.min(16)).min(longest);
@@ -393,7 +399,7 @@ impl Replicas {
         pause - self.random % (pause / 4).max(1)
     }
 
-    /// Counts a failure and sets the moment of the next attempt.
+    /// Counts a failure and schedules the next attempt.
     pub(super) fn retry_later(&mut self, at: Position, now: Moment) {
         let pause_ms = self.backoff_ms(self[at].failures);
         let replica = &mut self[at];
@@ -420,7 +426,7 @@ impl Replicas {
     }
 }
 
-/// A command as the models know it, if they do.
+/// Returns the trace record of a command, if the TLA+ models describe it.
 pub(super) fn facts_of(
     store: StoreId,
     purpose: Purpose,

@@ -1,4 +1,5 @@
-//! The owner at work: each event goes to the part that it concerns, then whatever waits tries to go on.
+//! The event loop of the replication core. Each event is dispatched to the component that handles it, and then all
+//! waiting work is retried.
 
 use super::range_lock::{Holder, RangeLock};
 use super::repair::kept::Kept;
@@ -12,26 +13,25 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Incarnation, MembershipSeq, Moment};
 
-/// Far more rounds than all requests of a volume could need in one step; a step that passes it
-/// would never end.
+/// A bound that detects an endless step. It is far more rounds than all requests of a volume could need.
 const SETTLE_ROUNDS_MAX: u32 = 100_000;
 
 impl Phase {
-    /// Commands to stores are answered.
+    /// Returns whether answers from stores are still processed.
     pub(super) fn is_live(self) -> bool {
         self == Self::Attaching || self.serves()
     }
 
-    /// The volume is ours, with requests of the host under way.
+    /// Returns whether the volume is attached, so that host requests may be outstanding.
     pub(super) fn serves(self) -> bool {
         matches!(self, Self::Serving | Self::Detaching)
     }
 }
 
 impl Replicator {
-    /// A machine that does nothing until [`Event::Start`].
+    /// Creates a state machine that does nothing until [`Event::Start`].
     ///
-    /// Panics if the map has no store or more than [`STRIDE_MAX`](super::STRIDE_MAX), or the ISR is empty.
+    /// Panics if the map has no store or more than [`STRIDE_MAX`](super::STRIDE_MAX), or if the in-sync set is empty.
     pub fn new(config: Config, grant: Grant) -> Self {
         let membership = membership::Membership::new(&grant, config.min_in_sync);
         let mut replicas = Replicas::new(&grant.map.stores, config);
@@ -69,7 +69,7 @@ impl Replicator {
         }
     }
 
-    /// Handles one event. Total: no event is refused, none is answered twice.
+    /// Handles one event. Every event is accepted, and none is answered twice.
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Outbox) {
         self.now = self.now.max(now);
         let step = &mut Step::new(self.now, out);
@@ -106,7 +106,7 @@ impl Replicator {
             Event::Timer(timer) => self.on_timer(timer, step),
             Event::Generations(generations) => self.on_generations(generations, step),
             Event::Grown { size_blocks } => {
-                // The stores have grown before; what lies in the new part was written by nobody.
+                // The stores have already grown, and the new range has never been written.
                 step.wake_waiting |= self.layout.grow(size_blocks);
             }
             Event::Seats {
@@ -138,8 +138,8 @@ impl Replicator {
         }
     }
 
-    /// Everything that may have waited for a change tries to go on. Runs after rare events only:
-    /// sessions, membership, the end of a piece of background work.
+    /// Retries all work that may be waiting for a change. It runs only after rare events: a change of a session or of
+    /// the membership, or the end of a piece of background work.
     fn wake_waiting(&mut self, step: &mut Step) {
         if matches!(self.phase, Phase::New | Phase::Ended) {
             return;
@@ -188,7 +188,7 @@ impl Replicator {
             Err(fault) => self.on_fault(at, purpose, fault, step),
             Ok(answer) => {
                 self.replicas[at].note_answer(id);
-                // Marks come in parts; the last one counts as the answer.
+                // Write-intent bits arrive in pages. Only the last page counts as the answer.
                 let partial = matches!(answer, Answer::Marks(_, Some(_)));
                 if let Some(facts) = command.facts.as_deref()
                     && !partial
@@ -267,8 +267,8 @@ impl Replicator {
         }
     }
 
-    /// The volume is restored from a backup, and this has not come yet: it is asked for again, and nothing is held against
-    /// the store, which has waited for a while.
+    /// Handles a command whose blocks the store has not yet restored from the backup. The command is retried. This does
+    /// not count as a failure of the store, which has already waited for a while.
     fn on_awaited(&mut self, command: Outstanding, step: &mut Step) {
         let (at, purpose) = (command.to, command.purpose);
         if let Purpose::Hash(..) | Purpose::CopyRead(_, CopyFor::Reconcile) = purpose {
@@ -281,7 +281,7 @@ impl Replicator {
         } else if let Purpose::CopyRead(copy, CopyFor::Repair) = purpose {
             self.on_copy_unreadable(copy, at, Fault::Awaited, step);
         } else if let Purpose::CopyRead(copy, _) = purpose {
-            self.abandon_copy(copy, step); // its lock is free for the host in between
+            self.abandon_copy(copy, step); // frees the lock for the host until the retry
         } else if let Purpose::Hash(region, generation) = purpose {
             self.reconcile.ask_again(region, generation, at, step);
         } else if let Some(what) = command.again {
@@ -293,7 +293,7 @@ impl Replicator {
         }
     }
 
-    /// Whether it is still to be known what a store has.
+    /// Returns whether the store's answer to this presence query is still needed.
     fn awaits_presence(&self, at: Position, purpose: Purpose) -> bool {
         if let Purpose::Resilver(ResilverStep::Presence(from)) = purpose {
             let mut resilver = self.resilver.iter();
@@ -306,7 +306,7 @@ impl Replicator {
         }
     }
 
-    /// A fault that ends the command and not the session.
+    /// Handles an error that fails the command but does not by itself end the session.
     fn on_fault(&mut self, at: Position, purpose: Purpose, fault: Fault, step: &mut Step) {
         match purpose {
             Purpose::HostRead(piece) => self.on_read_fault(piece, at, fault, step),
@@ -318,7 +318,7 @@ impl Replicator {
                     .on_hashes(region, generation, at, Err(fault), step);
             }
             Purpose::Kept(turn) => self.on_kept(at, turn, None, step),
-            // A source says no: the snapshot was deleted meanwhile.
+            // A source refuses the query, because the snapshot was deleted meanwhile.
             Purpose::Resilver(ResilverStep::Presence(_)) if !self.target().has(at) => {
                 self.drop_resilver(step);
             }
@@ -336,12 +336,12 @@ impl Replicator {
         }
     }
 
-    /// ISR ∪ pending ∪ resilver target: who gets every write and flush. Model: `WS`.
+    /// Returns ISR ∪ pending ∪ resilver target: the stores that receive every write and flush. Model: `WS`.
     pub(super) fn write_set(&self) -> Members {
         self.membership.ack_set().or(self.target())
     }
 
-    /// True between [`Effect::Attached`](super::Effect::Attached) and the end.
+    /// Returns true from [`Effect::Attached`](super::Effect::Attached) until the volume fails or begins to detach.
     pub fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
     }
@@ -361,19 +361,20 @@ impl Replicator {
         }
     }
 
-    /// Incarnation of a store's last session, blocks it is known to miss, commands outstanding.
+    /// Returns the incarnation of a store's last session, the number of blocks it is known to have missed, and the
+    /// number of its outstanding commands.
     pub fn store_facts(&self, at: Position) -> (Option<Incarnation>, u64, u32) {
         let replica = &self.replicas[at];
         let missed = replica.missed.todo.len_blocks();
         (replica.incarnation(), missed, replica.outstanding())
     }
 
-    /// The membership as last learnt from metad.
+    /// Returns the membership that was last learned from metad.
     pub fn membership(&self) -> (MembershipSeq, Members) {
         (self.membership.seq(), self.membership.isr())
     }
 
-    /// Head and snapshots as this client knows them.
+    /// Returns the head and the snapshots as this client knows them.
     pub const fn known_generations(&self) -> &VolumeGenerations {
         self.snapshots.known()
     }
@@ -382,17 +383,17 @@ impl Replicator {
         self.reconcile.regions().len_regions()
     }
 
-    /// Copies that were done and windows that were looked at for them.
+    /// Returns a progress counter: the copies completed, plus the windows scanned or compared.
     pub const fn moves(&self) -> u64 {
         self.copies.moves()
     }
 
-    /// Attempts to bring a store up to date that were given up since anything was done for good.
+    /// Returns the number of resilver or catch-up attempts that were aborted since the last lasting progress.
     pub const fn vain_attempts(&self) -> u32 {
         self.copies.vain_attempts()
     }
 
-    /// Panics on a broken invariant. Cheap ones always; scans in debug builds.
+    /// Panics if an invariant is broken. Cheap checks always run; full scans run only in debug builds.
     fn check_invariants(&self) {
         let (isr, all) = (self.membership.isr(), self.layout.seated());
         assert!(!isr.is_empty() && all.covers(self.write_set()));

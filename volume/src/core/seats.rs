@@ -1,9 +1,11 @@
-//! Stores that come to a volume and leave it while it is attached (rules V1 to V11).
+//! Moving replicas between stores while the volume is attached (rules V1 to V11), for store replacement, draining and
+//! changes of the replica count. A `seat` is a replica slot.
 //!
-//! Who comes is a store that was out, and blank: it is brought up to date and joins like any other. When it has, metad
-//! says that the other one is leaving. So it does with who is not needed, as fewer replicas are wanted, or others. That
-//! stays a member, written and read, until each of its shards has as many in-sync replicas without it as it should have.
-//! Then it is removed like one that fails, by the same rules, and never comes back to its seat.
+//! A new store starts as a blank, out-of-sync store. It is resilvered and joins like any other. metad then marks the
+//! store that it replaces as leaving. metad also does so for a store that is no longer needed because fewer or
+//! different replicas are wanted. A leaving store stays a member, and is written and read, until each of its shards has
+//! enough in-sync replicas without it. It is then removed by the same rules as a failed member, and never returns to
+//! its slot.
 
 use super::replicas::Eviction;
 use super::{Effect, Members, Phase, Position, Replicator, Step};
@@ -12,28 +14,28 @@ use shardmap::map::{NOBODY, VolumeMap};
 
 #[derive(Debug, Default)]
 pub(super) struct Seats {
-    /// As metad has them, until that is carried out.
+    /// metad's assignment of replica slots, until it is fully applied.
     wanted: Option<VolumeMap>,
-    /// Members that the volume moves away from.
+    /// The members that the volume is moving away from.
     leaving: Members,
-    /// Stores that have no seat any more; something of theirs is still under way.
+    /// Stores that have lost their replica slot but still have commands in flight.
     gone: Members,
 }
 
 impl Seats {
-    /// metad has these stores in these seats, and the volume moves away from some.
+    /// Records metad's assignment of replica slots, and the stores that are leaving.
     pub(super) fn want(&mut self, map: VolumeMap, leaving: Members) {
         (self.wanted, self.leaving) = (Some(map), leaving);
     }
 
-    /// Stores that have no seat any more.
+    /// Returns the stores that have lost their replica slot.
     pub(super) fn gone(&self) -> Members {
         self.gone
     }
 }
 
 impl Replicator {
-    /// Stores that have a part in the volume, or are to have one.
+    /// Returns the stores that hold a replica of the volume or are to hold one.
     pub fn seats(&self) -> Members {
         let out = self.seats.leaving.minus(self.membership.isr());
         let out = out.minus(self.membership.ack_set());
@@ -41,8 +43,9 @@ impl Replicator {
         self.layout.seated().minus(self.seats.gone).minus(left)
     }
 
-    /// Whether metad takes the seat of a store that is out and leaving: another one at the same place is in sync and stays,
-    /// or none is to be there any more. Then none comes before this one has gone.
+    /// Returns whether metad will free the slot of a leaving store that is out of sync. It does so if another store in
+    /// the same shard group is in sync and stays, or if the shard group is to have no store. In the second case no new
+    /// store is assigned there before this one has gone.
     fn is_let_go(&self, from: Position) -> bool {
         let stay = self.layout.seated().minus(self.seats.leaving).iter();
         let mut heirs = stay.filter(|at| self.layout.share_place(*at, from));
@@ -52,17 +55,17 @@ impl Replicator {
             .is_none_or(|first| is_in_sync(first) || heirs.any(is_in_sync))
     }
 
-    /// Members that the volume moves away from and that have not gone yet.
+    /// Returns the leaving stores that are still in the in-sync set.
     pub fn leavers(&self) -> Members {
         self.seats.leaving.and(self.membership.isr())
     }
 
-    /// Stores that may be brought up to date.
+    /// Returns the out-of-sync stores that may be resilvered.
     pub(super) fn outsiders(&self) -> Members {
         self.seats().minus(self.membership.isr())
     }
 
-    /// Takes in who has come, and lets go of who has no seat any more.
+    /// Applies metad's assignment of replica slots: connects new stores and releases those that have lost their slot.
     pub(super) fn seats_forward(&mut self, step: &mut Step) {
         let serving = self.phase == Phase::Serving;
         if !self.phase.serves() {
@@ -88,15 +91,15 @@ impl Replicator {
             }
         }
         if !self.layout.map().seats().eq(wanted.seats()) {
-            self.seats.wanted = Some(wanted); // something is still to end first
+            self.seats.wanted = Some(wanted); // retried once a slot has been released
         }
     }
 
-    /// A store has no seat any more: it is out of sync, and what it was asked ends first.
+    /// Releases a store that has lost its replica slot, once it is out of the in-sync set and its commands have ended.
     fn let_go(&mut self, at: Position, step: &mut Step) {
         if self.membership.isr().has(at) {
-            // A member goes by a change of membership only. If it is one that we have asked for, metad has recorded
-            // it: who stays need not respond before it is asked again.
+            // A member leaves only by a membership change. If this client has requested that change, metad has
+            // evidently recorded it, so the request is retried without pinging the remaining members first.
             if self.membership.repeats_removal_of(at) {
                 self.repeat_request(step);
             }
@@ -104,7 +107,7 @@ impl Replicator {
         }
         if self.target().has(at) {
             if self.is_joining() {
-                // metad cannot record it any more.
+                // metad can no longer record the join.
                 self.membership.withdraw();
                 self.resilver_mut().do_not_join();
             }
@@ -124,7 +127,7 @@ impl Replicator {
         step.push(Effect::Disconnect(at));
     }
 
-    /// Members that are to leave go as soon as nobody misses them.
+    /// Schedules each leaving member for removal as soon as its shards have enough other replicas.
     pub(super) fn release_leavers(&mut self) {
         let isr = self.membership.isr();
         let leaving = self.seats.leaving.and(isr);
@@ -136,7 +139,7 @@ impl Replicator {
         let wanted = usize::from(self.layout.map().replicas());
         let (layout, stay_or_come) = (&self.layout, self.layout.seated().minus(leaving));
         for at in leaving.iter() {
-            // Who has its place holds nobody up if more replicas are wanted than there is room for.
+            // A store that has a replacement may also leave when more replicas are wanted than there is capacity for.
             let has_heir = stay.iter().any(|other| layout.share_place(other, at));
             let mut concerned = layout.replica_sets_with(at);
             let spared = concerned.all(|set| {

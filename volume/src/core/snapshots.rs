@@ -1,4 +1,4 @@
-//! Snapshots (rules N1 to N10): a generation ends and the next one begins, without a pause.
+//! Taking a crash-consistent snapshot (rules N1 to N10): one generation ends and the next begins, without pausing IO.
 //!
 //! ```text
 //! Beginning --every store that counts has begun the head--> Draining --writes of before have ended,
@@ -6,19 +6,19 @@
 //!   so--> told
 //! ```
 //!
-//! If snapshots of several volumes are to be of one moment (ADR 0012), writes wait in between, untagged:
+//! For a group snapshot of several volumes (ADR 0012), new writes are held in between and get no generation yet:
 //!
 //! ```text
 //! Beginning --everybody has begun the head--> Holding --metad: all volumes hold; or the deadline--> Draining
 //! ```
 //!
-//! A write carries the generation that was the head when it got its lock. Locks order overlapping
-//! writes, so no block sees a later generation before an earlier one; and what was answered before
-//! another write began is in every snapshot that has that other write.
+//! A write is tagged with the generation that was the head when it got its lock. Locks order overlapping writes, so no
+//! block is written in an older generation after a newer one. A write that completed before another began is in every
+//! snapshot that contains the other.
 //!
-//! After a crash in between the next attach goes on: everybody begins before anything is served, marked
-//! regions are made equal in both generations, and the snapshot is completed. If one member has it
-//! complete already, all members have all of it.
+//! After a crash the next attach resumes the snapshot. Every member begins the head before IO is served, the marked
+//! regions are reconciled in both generations, and the snapshot is completed. If one member has already completed it,
+//! all members have all of its data.
 
 use super::replicas::Replica;
 use super::{
@@ -29,7 +29,7 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::generations::{SnapshotState, SnapshotStep, VolumeGenerations};
 use shardmap::units::{Generation, Moment};
 
-/// How long to wait for a store to have room for another snapshot.
+/// The retry interval when a store has no capacity for another snapshot.
 const NO_ROOM_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,14 +45,14 @@ enum Stage {
 struct Barrier {
     snapshot: Generation,
     stage: Stage,
-    /// Sent the step and not answered.
+    /// The stores that were sent the command of the current stage and have not answered.
     asked: Members,
-    /// An earlier client's: what it had written is durable only after a flush that is not ours to spare.
+    /// An earlier client began the snapshot. Its writes may be unflushed, so the flush must not be skipped.
     inherited: bool,
     since: Moment,
-    /// metad does not know yet that all volumes of its group hold their writes.
+    /// The snapshot is part of a group, and metad has not yet recorded that all of its volumes hold their writes.
     hold: bool,
-    /// Writes waited until metad knew.
+    /// Writes were held until metad recorded the cut.
     held: bool,
 }
 
@@ -73,16 +73,16 @@ impl Barrier {
 /// The volume's generations as this client knows them.
 #[derive(Debug)]
 pub(super) struct Snapshots {
-    /// What new writes carry.
+    /// The generation that new writes are tagged with.
     tag: Generation,
-    /// As metad has them, and a snapshot that we have completed is complete.
+    /// metad's generations, except that a snapshot which this client has completed counts as complete.
     known: VolumeGenerations,
     barrier: Option<Barrier>,
-    /// What metad was told of the last one that we have completed.
+    /// The report to metad about the last snapshot that this client completed.
     told: Option<(Generation, SnapshotStep)>,
-    /// What the stores of a restored volume have, as metad is told.
+    /// The generations found on the stores after a restore of metad, as sent for verification.
     found: VolumeGenerations,
-    /// What metad has come to from there, if that was heard before its answer.
+    /// An update of the generations that arrived before metad's answer to the verification.
     early: Option<VolumeGenerations>,
 }
 
@@ -113,49 +113,49 @@ impl Snapshots {
         &self.known
     }
 
-    /// The newest complete snapshot; zero: there is none.
+    /// Returns the newest complete snapshot, or zero if there is none.
     pub(super) fn newest_complete(&self) -> Generation {
         self.known.complete().next_back().unwrap_or_default()
     }
 
-    /// The snapshot whose writes are under way, once new ones carry the head.
+    /// Returns the pending snapshot while its in-flight writes drain and new writes already go to the head.
     pub(super) fn draining(&self) -> Option<Generation> {
         let draining = self.barrier.filter(|b| b.stage == Stage::Draining);
         draining.map(|b| b.snapshot)
     }
 
-    /// Whether writes wait for other volumes.
+    /// Returns whether writes are held for a group snapshot.
     pub(super) fn is_holding(&self) -> bool {
         self.barrier.is_some_and(|b| b.stage == Stage::Holding)
     }
 
-    /// Whether a snapshot is not durable everywhere.
+    /// Returns whether a pending snapshot is not yet durable on all members.
     pub(super) fn is_unsealed(&self) -> bool {
         self.barrier.is_some_and(|b| b.stage != Stage::Completing)
     }
 
-    /// Whether a store that is out may be brought up to date now. While a snapshot is pending only if
-    /// that may be what its writes wait for: it costs such a store space.
+    /// Returns whether an out-of-sync store may be resilvered now. While a snapshot is pending, that is allowed only if
+    /// its writes may be waiting for the store, because it costs the store extra space.
     pub(super) fn let_resilver(&self, now: Moment, stuck_ms: u64) -> bool {
         self.barrier
             .is_none_or(|b| b.stage == Stage::Draining && now >= b.since.plus_ms(stuck_ms))
     }
 
-    /// In which generation a region is to be made equal, and in which then.
+    /// Returns the generation in which to reconcile a region first, and the one to reconcile next, if any.
     pub(super) fn to_reconcile(&self) -> (Generation, Option<Generation>) {
         let pending = self.draining();
         let pending = pending.filter(|_| stands(Mechanism::SnapshotReconcile));
         pending.map_or((self.tag, None), |snapshot| (snapshot, Some(self.tag)))
     }
 
-    /// The commands of an ended session are not answered.
+    /// Forgets the command to a store, after it was answered or its session has ended.
     pub(super) fn forget_asked(&mut self, at: Position) {
         if let Some(barrier) = &mut self.barrier {
             barrier.asked.remove(at);
         }
     }
 
-    /// Those that were not asked for the step of the pending snapshot; now they are.
+    /// Returns the stores that have not been sent the command of the current stage, and records them as sent.
     fn ask(&mut self, among: Members) -> Members {
         let barrier = self.barrier_mut();
         let ask = among.minus(barrier.asked);
@@ -165,7 +165,7 @@ impl Snapshots {
 
     pub(super) fn on_timer(&mut self, step: &mut Step) {
         if let Some(barrier) = &mut self.barrier {
-            barrier.asked = Members::EMPTY; // whoever answers twice has done it once
+            barrier.asked = Members::EMPTY; // the commands are idempotent
             step.wake_waiting = true;
         }
     }
@@ -174,7 +174,7 @@ impl Snapshots {
         self.barrier.as_mut().expect("a snapshot is pending")
     }
 
-    /// Whether an in-sync store can have these.
+    /// Returns whether an in-sync store can have these generations.
     fn fit(&self, slice: &VolumeGenerations) -> bool {
         let pending = self.barrier.map(|b| b.snapshot);
         let behind = |(snapshot, state): (&Generation, &SnapshotState)| {
@@ -185,13 +185,13 @@ impl Snapshots {
         head && !slice.snapshots.iter().any(behind)
     }
 
-    /// Whether metad can have come to this from what is known.
+    /// Returns whether `new` can follow from the known generations.
     fn leads_to(&self, new: &VolumeGenerations) -> bool {
         let next = new.pending() == Some(self.known.head) && self.barrier.is_none();
         new.is_sound() && (new.head == self.known.head || next)
     }
 
-    /// From here on writes carry the head.
+    /// Enters the given stage, and tags new writes with the head from now on.
     fn switch(&mut self, stage: Stage, config: &Config, step: &mut Step) {
         self.tag = self.known.head;
         let barrier = self.barrier_mut();
@@ -211,28 +211,28 @@ impl Snapshots {
 }
 
 impl Replicator {
-    /// metad has made or deleted a snapshot.
+    /// Handles metad's update after a snapshot was created or deleted.
     pub(super) fn on_generations(&mut self, new: VolumeGenerations, step: &mut Step) {
         if self.membership.is_being_verified() {
             self.snapshots.early = Some(new);
             return;
         }
         self.hear_of_cut(&new, step);
-        // Operations that a leaving client still holds may need a store that can be given only
-        // snapshots that there are.
+        // A detaching client needs updates too. Its outstanding requests may wait for a resilver, which can copy only
+        // snapshots that still exist.
         let live = matches!(self.phase, Phase::New | Phase::Attaching) || self.serves_or_drains();
         if !live || !self.snapshots.leads_to(&new) {
             return;
         }
         let unfinished = self.snapshots.barrier.map(|b| b.snapshot);
         if unfinished.is_some_and(|s| !new.snapshots.contains_key(&s)) {
-            // It was deleted, so it was complete: a successor has finished it.
+            // Only complete snapshots are deleted, so a newer client must have completed this one.
             return self.fail(FailReason::Fenced, step);
         }
         let known = &mut self.snapshots.known.snapshots;
         let gone = known.extract_if(.., |s, _| !new.snapshots.contains_key(s));
         let gone: Vec<_> = gone.map(|(snapshot, _)| snapshot).collect();
-        // A store that has dropped them already can be given the others now.
+        // A store that had already dropped these snapshots can now catch up on the others.
         step.wake_waiting |= !gone.is_empty();
         for snapshot in gone {
             self.catch_up_without(snapshot, step);
@@ -250,7 +250,7 @@ impl Replicator {
         let snapshot = self.snapshots.known.head;
         self.snapshots.known.begin(head);
         self.snapshots.barrier = Some(Barrier::new(snapshot, hold, false));
-        // Begun again, it goes on from where it is. A store that catches up is given this one next.
+        // The resilver resumes later where it stopped. A catch-up that is running copies this snapshot next.
         if !self.is_joining() {
             self.drop_resilver(step);
         }
@@ -283,8 +283,8 @@ impl Replicator {
         }
     }
 
-    /// Whether every store that counts has begun the head durably; those that have not are told to.
-    /// True if no snapshot is pending.
+    /// Returns whether every required store has durably begun the head, and sends the command to those that have not.
+    /// Returns true if no snapshot is pending.
     pub(super) fn have_begun(&mut self, step: &mut Step) -> bool {
         if self.snapshots.barrier.is_none() {
             return true;
@@ -298,7 +298,8 @@ impl Replicator {
         missing.is_empty() || !stands(Mechanism::BeginAll)
     }
 
-    /// Everybody has begun the head.
+    /// Continues after every member has begun the head: holds writes for a group snapshot, or else drains the old
+    /// writes.
     fn hold_or_drain(&mut self, step: &mut Step) {
         let barrier = self.snapshots.barrier_mut();
         if !barrier.hold {
@@ -310,8 +311,8 @@ impl Replicator {
         step.push(Effect::Snapshot(barrier.snapshot, SnapshotStep::Held));
     }
 
-    /// metad knows that all volumes of the group hold their writes, or has given the group up. Also while
-    /// the volume is detached: its last writes wait for this.
+    /// Releases the held writes once metad has recorded the group's cut or aborted the group. This also runs during a
+    /// detach, which waits for those writes.
     fn hear_of_cut(&mut self, new: &VolumeGenerations, step: &mut Step) {
         let cut = |b: &&mut Barrier| b.hold && !new.hold && new.head.0 > b.snapshot.0;
         let Some(barrier) = self.snapshots.barrier.as_mut().filter(cut) else {
@@ -324,7 +325,7 @@ impl Replicator {
         }
     }
 
-    /// The others take too long.
+    /// Releases the held writes, because the other volumes of the group have taken too long.
     pub(super) fn on_hold_timer(&mut self, step: &mut Step) {
         if self.snapshots.is_holding() {
             self.let_writes_go(step);
@@ -336,13 +337,13 @@ impl Replicator {
         self.start_held_requests(step);
     }
 
-    /// The volume is about to serve with a snapshot that an earlier client has not completed, begun by
-    /// every member.
+    /// Resumes a snapshot that an earlier client did not complete. Called just before the volume serves IO, when every
+    /// member has begun the head.
     pub(super) fn resume_snapshot(&mut self, step: &mut Step) {
         let Some(barrier) = self.snapshots.barrier else {
             return;
         };
-        // It is complete anywhere only if it was durable on every member.
+        // If any member has completed the snapshot, it was already durable on every member.
         let isr = self.membership.isr();
         if self.incomplete_at(isr, barrier.snapshot) == isr {
             self.hold_or_drain(step);
@@ -351,8 +352,8 @@ impl Replicator {
         }
     }
 
-    /// Those that have not completed the snapshot. What a store has is not known while its session is
-    /// opened again.
+    /// Returns the stores that have not completed the snapshot. A store whose session is being reopened may be
+    /// included, because its generations are not known yet.
     fn incomplete_at(&self, among: Members, snapshot: Generation) -> Members {
         let incomplete = |r: &Replica| {
             let state = r.generations.snapshots.get(&snapshot);
@@ -361,7 +362,7 @@ impl Replicator {
         self.replicas.those(among, incomplete)
     }
 
-    /// Whether nothing that carries the snapshot's number is on its way, and all members are equal in it.
+    /// Returns whether no write or repair of the snapshot's generation is in flight, and all regions are reconciled.
     fn has_drained(&self, snapshot: Generation) -> bool {
         self.reconcile.regions().is_empty()
             && (!self.host.writes_to(snapshot) || !stands(Mechanism::SnapshotDrain))
@@ -378,7 +379,7 @@ impl Replicator {
         });
     }
 
-    /// Tells every store that counts, and metad once all have it durably.
+    /// Completes the snapshot on every required store, and reports it to metad once all have done so durably.
     fn complete_members(&mut self, snapshot: Generation, step: &mut Step) {
         let missing = self.incomplete_at(self.membership.ack_set(), snapshot);
         let ask = self.snapshots.ask(self.replicas.usable(missing));
@@ -397,22 +398,22 @@ impl Replicator {
         }
     }
 
-    /// A store has begun the head, durably.
+    /// Records that a store has durably begun the head.
     pub(super) fn on_begun(&mut self, at: Position, head: Generation, step: &mut Step) {
         self.replicas[at].generations.begin(head);
         self.snapshots.forget_asked(at);
         step.wake_waiting = true;
     }
 
-    /// A store has completed the snapshot, durably.
+    /// Records that a store has durably completed the snapshot.
     pub(super) fn on_sealed(&mut self, at: Position, snapshot: Generation, step: &mut Step) {
         self.replicas[at].generations.set_complete(snapshot);
         self.snapshots.forget_asked(at);
         step.wake_waiting = true;
     }
 
-    /// A store has no room for another snapshot until one that was deleted is gone there; anything else
-    /// that it refuses makes it useless.
+    /// Handles a refused snapshot command. A store without capacity for another snapshot is retried, because dropping a
+    /// deleted snapshot frees some. After any other error the store is scheduled for removal.
     pub(super) fn on_snapshot_refused(&mut self, at: Position, fault: Fault, step: &mut Step) {
         if fault == Fault::NoSpace {
             step.arm(Timer::Snapshot, step.now.plus_ms(NO_ROOM_MS));
@@ -421,14 +422,14 @@ impl Replicator {
         }
     }
 
-    /// Only who holds the volume makes a store begin a generation: one that this client knows nothing of
-    /// is a successor's.
+    /// Returns whether a newer client has used the store. Only the holder of a volume begins generations, so one that
+    /// this client does not know comes from a successor.
     pub(super) fn is_succeeded_at(&self, at: Position) -> bool {
         let newest = self.snapshots.known.head;
         self.phase.serves() && self.replicas[at].generations.head > newest
     }
 
-    /// A member whose generations cannot be those of a member is not trusted.
+    /// Marks a member as suspect if its generations are impossible for an in-sync store.
     pub(super) fn doubt_generations(&mut self, at: Position) {
         let member = self.membership.is_verified() && self.membership.ack_set().has(at);
         let replica = &mut self.replicas[at];
@@ -437,7 +438,8 @@ impl Replicator {
         }
     }
 
-    /// What the stores of a restored volume have; false if metad could not have come to it.
+    /// Determines the generations on the stores after a restore of metad. Returns false if they cannot follow from
+    /// metad's record.
     pub(super) fn find_generations(&mut self, isr: Members) -> bool {
         let all = self.layout.seated();
         let open = self.replicas.open(all);
@@ -451,11 +453,12 @@ impl Replicator {
         known.adopt(found).is_sound()
     }
 
-    /// metad has recorded them.
+    /// Adopts the generations that were found on the stores, after metad has recorded them.
     pub(super) fn adopt_generations(&mut self, step: &mut Step) {
         let early = self.snapshots.early.take();
         let Snapshots { known, found, .. } = &self.snapshots;
-        // The first release repeats those of its backup while one is pending. If it is news, more follows when that is complete.
+        // The first release repeats the generations of its backup while a snapshot is pending, so ignore such an
+        // update. If it was a real one, another follows when the snapshot is complete.
         let early = early.filter(|early| early != known || early.pending().is_none());
         self.snapshots = Snapshots::new(known.adopt(found));
         if let Some(now) = early {
@@ -463,8 +466,9 @@ impl Replicator {
         }
     }
 
-    /// Complete snapshots that a store has dropped although it has later generations: they had been deleted
-    /// before metad was restored from a backup, and the stores that were asked then had not heard of it.
+    /// Returns the complete snapshots that a store has dropped although it has later generations. They were deleted
+    /// before metad was restored from a backup, and the stores that answered the verification had not learned of the
+    /// deletion (rule T8).
     pub(super) fn dropped_at(&self, at: Position) -> Vec<Generation> {
         if self.epoch.lineage() <= 1 {
             return Vec::new();
@@ -475,8 +479,8 @@ impl Replicator {
         dropped.collect()
     }
 
-    /// metad commits a snapshot before any store begins a generation, so a newer one means that metad
-    /// has lost commits without saying so.
+    /// Returns whether a store has a newer head than metad. metad commits a snapshot before any store begins a
+    /// generation, so this means that metad has silently lost commits.
     pub(super) fn knows_newer_generations(&self) -> bool {
         let newest = self.snapshots.known.head;
         let newer = |r: &Replica| r.is_open() && r.generations.head > newest;

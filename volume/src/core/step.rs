@@ -1,9 +1,9 @@
-//! The step under way: its moment, and its effects.
+//! The context of one step of the state machine: the current time and the effects produced so far.
 
 use super::event::{Effect, HostFault, OpId, Timer, TraceEvent};
 use shardmap::units::Moment;
 
-/// Effects of a step, in order.
+/// The effects of a step, in order.
 #[derive(Debug, Default)]
 pub struct Outbox {
     effects: Vec<Effect>,
@@ -14,7 +14,7 @@ impl Outbox {
         self.effects.push(effect);
     }
 
-    /// Takes all effects out, first one first.
+    /// Removes and returns all effects, in order.
     pub fn drain(&mut self) -> std::vec::Drain<'_, Effect> {
         self.effects.drain(..)
     }
@@ -24,15 +24,15 @@ impl Outbox {
     }
 }
 
-/// What every handler has at hand besides the parts it changes.
+/// The context that is passed to every handler.
 #[derive(Debug)]
 pub(super) struct Step<'a> {
     pub(super) now: Moment,
     out: &'a mut Outbox,
-    /// Something has happened that waiting work may wait for: before the step ends, all of it tries to go on.
+    /// Something has changed that may unblock waiting work. All such work is retried before the step ends.
     ///
-    /// One flag, and no list of who waits for what. It is set by rare events only, never by a read or a write that
-    /// goes well, so that trying in vain costs little; and whoever is missing in such a list would hang.
+    /// This is one flag instead of a list of waiters, because work that was missing from such a list would hang. Only
+    /// rare events set it, never a successful read or write, so unnecessary retries cost little.
     pub(super) wake_waiting: bool,
 }
 

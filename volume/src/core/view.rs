@@ -1,8 +1,8 @@
-//! A view: one complete snapshot of a volume, for reading only.
+//! A view: read-only access to one complete snapshot of a volume, as used by backups and exports.
 //!
-//! A complete snapshot is the same on every store that has it, whoever has the volume and whatever
-//! its in-sync set is, and never changes. So a view opens no session, asks metad nothing, and is in
-//! nobody's way: it asks stores whether they have the snapshot and reads from those that do.
+//! A complete snapshot never changes and is identical on every store that has it, regardless of the volume's holder and
+//! in-sync set. So a view opens no session, sends nothing to metad and blocks no other client. It asks the stores
+//! whether they have the snapshot, and reads from those that do.
 //!
 //! ```text
 //! Away ──path──► Asked ──complete there──► Ready ──path lost──► Away
@@ -27,7 +27,7 @@ use shardmap::units::{BlockRange, Generation, Moment, REGION_BLOCKS};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
-/// How long a store that does not have the snapshot is left alone before it is asked again.
+/// How long to wait before a store that does not have the snapshot is asked again.
 const PAUSE_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,7 +36,7 @@ enum Standing {
     Away,
     Asked,
     Ready,
-    /// Not before then again.
+    /// The store is not asked again before this time.
     Unfit(Moment),
 }
 
@@ -53,11 +53,11 @@ struct Piece {
     range: BlockRange,
     buffer: Payload,
     replicas: Members,
-    /// Stores whose medium failed.
+    /// Stores that returned a medium error.
     tried: Members,
-    /// Stores to which it has not come from the backup yet: others are asked first.
+    /// Stores that have not yet restored these blocks from the backup. Other stores are asked first.
     awaiting: Members,
-    /// Who is asked now.
+    /// The store to which a command is in flight.
     at: Option<Position>,
     done: bool,
 }
@@ -73,7 +73,7 @@ struct Op {
 #[derive(Clone, Copy, Debug, Default)]
 struct Store {
     standing: Standing,
-    /// Commands on the way to it.
+    /// The number of commands in flight to the store.
     outstanding: u32,
 }
 
@@ -90,10 +90,10 @@ pub struct View {
     attach_wait_ms: u64,
     phase: Phase,
     stores: Vec<Store>,
-    /// Commands on the way, with their receiver.
+    /// The commands in flight, with their receivers.
     commands: BTreeMap<CommandId, (Position, Purpose)>,
     next_command: u64,
-    /// In the order in which they came, which is that of their deadlines.
+    /// The outstanding requests in order of arrival, which is also the order of their deadlines.
     ops: BTreeMap<OpId, Op>,
     armed: Option<Moment>,
     /// Where the stores have reported no changes since `empty_since`. A snapshot never changes, so this stays true.
@@ -102,7 +102,8 @@ pub struct View {
 }
 
 impl View {
-    /// Nothing is asked yet. `attach_wait_ms`: how long every shard may take to have a store that answers.
+    /// Creates a view that has not contacted any store yet. `attach_wait_ms` is how long to wait until every shard has
+    /// a store that answers.
     pub fn new(map: VolumeMap, generation: Generation, attach_wait_ms: u64) -> Self {
         let stores = vec![Store::default(); map.stores.len()];
         Self {
@@ -124,7 +125,7 @@ impl View {
         let step = &mut Step::new(now, out);
         // A request that comes after the end must still fail: the shell waits for its buffer.
         if self.phase == Phase::Ended && !matches!(event, Event::Host { .. }) {
-            return; // the answers of what was on the way
+            return; // late answers to commands that were in flight
         }
         match event {
             Event::Start => {
@@ -151,7 +152,7 @@ impl View {
         self.phase == Phase::Serving
     }
 
-    /// Where a store stands, its commands under way.
+    /// Returns the state of a store and the number of commands in flight to it.
     pub fn store_state(&self, at: Position) -> (StoreState, u32) {
         let known = self.stores.get(at.index());
         let store = known.copied().unwrap_or_default();
@@ -162,13 +163,14 @@ impl View {
         (state, store.outstanding)
     }
 
-    /// Stores that have the snapshot and answer.
+    /// Returns the stores that have the snapshot and answer.
     pub fn ready(&self) -> Members {
         let ready = |at: &Position| self.stores[at.index()].standing == Standing::Ready;
         self.layout.seated().iter().filter(ready).collect()
     }
 
-    /// The volume moves: who comes has the snapshot, too, once it is in sync. Who has gone does not answer any more.
+    /// Connects to the new stores of a volume that moves. A new store has the snapshot once it is in sync. A store that
+    /// has left simply stops answering.
     fn on_seats(&mut self, map: &VolumeMap, step: &mut Step) {
         for (seat, store) in map.seats() {
             let at = Position::new(usize::from(seat));
@@ -235,7 +237,7 @@ impl View {
         }
     }
 
-    /// What a store says of itself.
+    /// Handles a store's answer about its slice or its generations.
     fn on_told(&mut self, at: Position, result: Result<Answer, Fault>, step: &mut Step) {
         let complete = match &result {
             Ok(Answer::Facts(facts)) if !facts.incomplete => {
@@ -289,7 +291,7 @@ impl View {
                 piece.at = None;
                 piece.tried.insert(at);
             }
-            // The store has waited for a while.
+            // The store has already waited for a while, so the retry needs no backoff.
             Err(Fault::Awaited) => {
                 piece.at = None;
                 piece.awaiting.insert(at);
@@ -388,8 +390,8 @@ impl View {
         Ok(pieces.map(piece).collect())
     }
 
-    /// Arms the alarm for what must be looked at first. A request whose time is over ends with the answer that it
-    /// still waits for.
+    /// Arms the timer for the earliest deadline. A request that is past its deadline needs no timer, because it ends
+    /// when its outstanding answer arrives.
     fn arm(&mut self, step: &mut Step) {
         let unfit = self.stores.iter().filter_map(|store| match store.standing {
             Standing::Unfit(until) => Some(until),
@@ -432,7 +434,7 @@ impl View {
         ids.into_iter().for_each(|id| self.advance(id, step));
     }
 
-    /// Asks for the parts of a request that nobody is asked for, and ends it if that is all.
+    /// Sends the pieces of a request that are not in flight, and completes the request if it is done or has failed.
     fn advance(&mut self, id: OpId, step: &mut Step) {
         let ready = self.ready();
         let mut sends: SmallVec<[(usize, Position); 1]> = SmallVec::new();
@@ -459,7 +461,7 @@ impl View {
         }
         let busy = op.pieces.iter().any(|p| p.at.is_some());
         if let Some(fault) = fault {
-            // Parts of the buffer that are away come back first; what they bring is not looked at.
+            // Wait until the pieces in flight have returned their parts of the buffer. Their data is ignored.
             if !busy {
                 self.complete(id, Err(fault), step);
             }

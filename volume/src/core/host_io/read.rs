@@ -1,5 +1,6 @@
-//! Reads (rules R1 to R3): from one member that is sure to hold the last write, then the next one.
-//! An allocation query is ordered and retried like a read, and reads the map instead of the data.
+//! The read path (rules R1 to R3). A read goes to one member that is known to hold the last write, and fails over to
+//! the next one after an error. An allocation query is ordered and retried like a read, but reads the extent map
+//! instead of the data.
 
 use super::Piece;
 use crate::core::event::presence_of;
@@ -73,11 +74,11 @@ impl Replicator {
         let request = self.host.requests.get_mut(&id.op);
         let request = request.expect("a query is not over while it is outstanding");
         request.found.merge(blocks);
-        request.pieces[id.index].unreadable = Members::EMPTY; // no data was read that could repair a replica
+        request.pieces[id.index].unreadable = Members::EMPTY; // a query reads no data for a repair
         self.on_read_done(id, at, step);
     }
 
-    /// The read's session ended; its buffer is free. Another member is asked.
+    /// Retries a read on another member after its session has ended, which frees its buffer.
     pub(in crate::core) fn on_read_lost(&mut self, id: PieceId, at: Position, step: &mut Step) {
         if let Some(piece) = self.host.piece_mut(id) {
             piece.sent.remove(at);
@@ -85,8 +86,8 @@ impl Replicator {
         }
     }
 
-    /// It has not come to that member yet. Somebody is asked again until the host has waited for long enough; the member
-    /// takes its time with the answer.
+    /// Handles a read of blocks that the member has not yet restored from the backup. The read is retried until it
+    /// times out. No backoff is needed, because the member waits before it gives this answer.
     pub(in crate::core) fn on_read_awaited(&mut self, id: PieceId, at: Position, step: &mut Step) {
         let request = self.host.requests.get_mut(&id.op);
         let request = request.expect("a read is not over while it is outstanding");

@@ -1,5 +1,5 @@
-//! Writes, discards and zeroes (rules W1 to W6): to everybody in the write set, acknowledged when all that count have
-//! answered on current sessions.
+//! The write path (rules W1 to W6), also for discards and write-zeroes. A write goes to every store in the write set,
+//! and is acknowledged when all required stores have answered on their current sessions.
 
 use super::{Piece, Request, Stage};
 use crate::core::layout::Layout;
@@ -12,7 +12,8 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::units::{BlockRange, Generation};
 
 impl Request {
-    /// Parts that have failed, with their stores, and those of them that failed: the host is told.
+    /// Sets the error for the host if a piece has failed. Returns the range, the replicas and the failing stores of
+    /// each failed piece.
     pub(super) fn failed(&mut self) -> Vec<(BlockRange, Members, Members)> {
         let failed = self.pieces.iter().filter(|p| p.has_failed);
         let failed = failed.map(|piece| {
@@ -45,8 +46,8 @@ impl Piece {
         replicas: &mut Replicas,
         step: &mut Step,
     ) {
-        // Until the whole request ends, a new resilver target gets its finished parts too, and
-        // those that have failed: another part may wait for a removal that needs the target.
+        // Until the whole request ends, a new resilver target also receives its finished and failed pieces. Another
+        // piece may be waiting for a removal that is possible only after the target has joined.
         (self.finished, self.has_failed) = (false, false);
         let asked = self.sent.or(self.done).or(self.failed);
         let missing = replicas.usable(self.replicas.and(write_set)).minus(asked);
@@ -80,9 +81,9 @@ impl Piece {
         }
     }
 
-    /// Ends the piece if all that count have answered. A member that failed what others took is
-    /// to be removed; if every member failed, or one that nobody will ever replace, the host will be told and the
-    /// region is doubtful.
+    /// Finishes the piece if all required stores have answered. A member that failed a write which others completed is
+    /// scheduled for removal. If every member failed, or one that can never be replaced, the host gets an error and the
+    /// region must be reconciled.
     pub(super) fn judge_write(
         &mut self,
         layout: &Layout,
@@ -111,7 +112,7 @@ impl Piece {
 }
 
 impl Replicator {
-    /// A part of a write has failed: what it holds now is anybody's guess.
+    /// Handles a failed piece of a write, which leaves the contents of its range unknown.
     pub(super) fn on_failed(
         &mut self,
         (range, replicas, failed): (BlockRange, Members, Members),
@@ -121,7 +122,7 @@ impl Replicator {
         let members = self.membership.ack_set();
         for at in replicas.iter() {
             if members.has(at) {
-                self.replicas[at].keep(); // it has not fallen behind anybody
+                self.replicas[at].keep(); // it is not behind any other member
             } else {
                 self.replicas[at].missed.todo.blocks.insert(range);
             }
@@ -130,7 +131,8 @@ impl Replicator {
         self.doubt_target(generation, step);
     }
 
-    /// The part of the write that was sent; `None` if that is over, which only a canary makes happen.
+    /// Returns the piece that a store's answer belongs to. Returns `None` if the write has already ended, which happens
+    /// only with a canary.
     fn written_piece(&mut self, id: PieceId) -> Option<&mut Piece> {
         let piece = self.host.piece_mut(id);
         assert!(

@@ -1,17 +1,17 @@
-//! Members that are to go are removed, as far as that is safe (rules D1, D2 and D5).
+//! Degrading a volume: removes failed members from the in-sync set when that is safe (rules D1, D2 and D5).
 //!
-//! Who stays must have responded since. A connection that looks alive proves nothing: a store may have
-//! lost power, and its medium, and nobody has noticed yet. If another member that holds everything fails
-//! now and is removed, the blank one is all that is left. So a removal counts only on members that have
-//! answered, on their current session, a question that was asked after the failure had been noticed. Who
-//! does not answer loses its path in time and is not counted on.
+//! The remaining members must first prove that they are alive. An open connection proves nothing, because a store may
+//! have lost its power and its disk unnoticed. If another member that holds all data then fails and is removed, only
+//! the blank store is left. So a removal relies only on members that have answered, on their current session, a command
+//! sent after the failure was detected. A member that does not answer eventually loses its connection and is not relied
+//! on.
 
 use super::Pending;
 use crate::core::replicas::{Eviction, Replica, Replicas};
 use crate::core::{Members, Phase, Position, Replicator, Step, TraceEvent};
 
 impl super::Membership {
-    /// Answers to what was asked before a failure do not count for its removal.
+    /// Records new failures. Answers to commands sent before a failure do not count towards that member's removal.
     fn note_failures(&mut self, replicas: &Replicas) {
         let failed = replicas.evicted(self.isr);
         if !self.failed.covers(failed) {
@@ -22,8 +22,8 @@ impl super::Membership {
 }
 
 impl Replicator {
-    /// Asks for the in-sync set without those that are to go, as far as that leaves every shard
-    /// a connected member that lost nothing and has responded since. Model: `Propose`.
+    /// Asks metad to remove the evicted members, as long as every shard keeps a connected member that has lost nothing
+    /// and has answered since the failure. Model: `Propose`.
     pub(in crate::core) fn propose(&mut self, step: &mut Step) {
         if !self.membership.verified {
             return;
@@ -44,8 +44,8 @@ impl Replicator {
         }
     }
 
-    /// A removal that was not answered is asked for again only if those that stay still answer. If
-    /// they do not and others do, those are asked for: either may then have been recorded.
+    /// Retries an unanswered removal, but only if the remaining members still answer. If they do not and other members
+    /// do, requests that other set instead. metad may then have recorded either one.
     fn propose_again(&mut self, pending: Pending, step: &mut Step) {
         if !pending.due {
             return;
@@ -65,8 +65,8 @@ impl Replicator {
         }
     }
 
-    /// A smaller set that can be asked for now. If it could be smaller still, or at all, were it known who
-    /// is there, those are asked.
+    /// Returns a smaller in-sync set that is safe to request now. If there is none only because the remaining members
+    /// have not yet proved that they are alive, pings them.
     fn remove_who_may_go(&mut self, step: &mut Step) -> Option<Members> {
         self.membership.note_failures(&self.replicas);
         let isr = self.membership.isr;
@@ -82,11 +82,11 @@ impl Replicator {
         None
     }
 
-    /// The in-sync set without those that are to go as far as possible, and as far as is safe by
-    /// now: those that stay may not have responded.
+    /// Returns two sets: the in-sync set without as many evicted members as possible, and the one that is safe now,
+    /// given which of the remaining members have answered.
     fn smaller(&self) -> (Members, Members) {
-        // First trust nobody who failed a write that others took. If that leaves no way, keep one:
-        // all it lacks was never acknowledged, and those writes will fail.
+        // At first, do not rely on a member that failed a write which others completed. If no removal is possible then,
+        // rely on such members too: the writes that they lack were never acknowledged, and will fail.
         let diverged = |r: &Replica| r.eviction() == Some(Eviction::Diverged);
         let usable = self.replicas.usable(self.membership.isr);
         let mut trusted = usable.minus(self.replicas.those(usable, diverged));
@@ -99,13 +99,13 @@ impl Replicator {
         (wanted, self.shrunk(self.replicas.responded(trusted, since)))
     }
 
-    /// Whether a member is removed if it does not answer.
+    /// Returns whether this member may be removed when it does not answer.
     pub(in crate::core) fn need_not_wait_for(&self, at: Position) -> bool {
         self.config.may_shrink || self.membership.is_given_up(at) || self.may_degrade_for_snapshot()
     }
 
-    /// Rule H3: a user waits for a pending snapshot, so it is completed without the members that are offline if the
-    /// remaining ones meet the volume's minimum in every shard.
+    /// Returns whether offline members may be removed to complete a pending snapshot, which a user is waiting for (rule
+    /// H3). The remaining members must meet the volume's minimum in every shard.
     fn may_degrade_for_snapshot(&self) -> bool {
         let remaining = self.replicas.usable(self.membership.isr);
         let has_minimum =
@@ -113,14 +113,14 @@ impl Replicator {
         self.snapshots.known().pending().is_some() && self.layout.replica_sets().all(has_minimum)
     }
 
-    /// Whether every shard that loses somebody by the smaller set keeps one of these.
+    /// Returns whether every shard that loses a member in the smaller set `isr` keeps one of the stores in `stay`.
     fn leaves_all(&self, isr: Members, stay: Members) -> bool {
         let mut gone = self.membership.isr.minus(isr).iter();
         gone.all(|at| self.may_shrink_to(isr, at, stay))
     }
 
-    /// The in-sync set without as many of those that are to go as may go, suspects first, if these are
-    /// counted on.
+    /// Returns the in-sync set without as many evicted members as can be removed when relying on `counted_on`. Suspects
+    /// are removed first.
     fn shrunk(&self, counted_on: Members) -> Members {
         let mut isr = self.membership.isr;
         let suspects = self.replicas.suspects(isr);
@@ -140,8 +140,8 @@ impl Replicator {
         isr
     }
 
-    /// Whether every shard that `gone` holds keeps somebody in `isr` that is counted on, and one of
-    /// these vouches for the membership.
+    /// Returns whether every shard of `gone` keeps a member that is in both `isr` and `counted_on`, and whether at
+    /// least one remaining member vouches for the membership.
     fn may_shrink_to(&self, isr: Members, gone: Position, counted_on: Members) -> bool {
         let stay = isr.and(counted_on);
         let mut concerned = self.layout.replica_sets_with(gone);

@@ -1,4 +1,5 @@
-//! Every member is told the membership (rules D4 and T4): it may be the one that is asked next time.
+//! Stamping: writes the membership durably to every member (rules D4 and T4), because the next attach may have to learn
+//! it from any one of them.
 
 use crate::core::replicas::Replica;
 use crate::core::{Command, Members, Position, Purpose, Replicator, Step, TraceEvent};
@@ -6,8 +7,8 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::units::MembershipSeq;
 
 impl Replicator {
-    /// Tells the membership to every in-sync member that does not hold its stamp, first to those that
-    /// vouch for it. Model: `Stamp`.
+    /// Sends the stamp to every in-sync member that does not hold it, first to those that vouch for the membership.
+    /// Model: `Stamp`.
     pub(in crate::core) fn send_stamps(&mut self, step: &mut Step) {
         let now = &self.membership;
         if now.is_stamped() || now.pending.is_some() || !now.verified {
@@ -25,8 +26,8 @@ impl Replicator {
         }
     }
 
-    /// Members that are to know the membership: those that can be used. If none of them vouches, one that
-    /// does is told although it is about to be removed.
+    /// Returns the members to stamp, which are normally the usable ones. If none of those vouches, a member that does
+    /// is stamped even though it is about to be removed.
     fn to_be_told(&self) -> Members {
         let usable = self.replicas.usable(self.membership.isr);
         if self.is_vouched(usable) {
@@ -35,22 +36,22 @@ impl Replicator {
         self.intact(self.membership.isr)
     }
 
-    /// Those that have answered with their stamps intact.
+    /// Returns the stores that have an open session and an intact stamp.
     pub(super) fn intact(&self, among: Members) -> Members {
         let intact = |r: &Replica| r.is_open() && !r.facts().incomplete;
         self.replicas.those(among, intact)
     }
 
-    /// All members have answered and none vouches: who was one before the last join has lost its medium,
-    /// and its stamp, so that no restored metad can agree with it.
+    /// Returns whether all members have answered and none vouches. The members from before the last join have then lost
+    /// their disks and their stamps, so they cannot confirm an older membership to a restored metad.
     fn is_forgotten(&self) -> bool {
         let isr = self.membership.isr;
         self.replicas.open(isr) == isr && !self.is_vouched(isr)
     }
 
-    /// Whether one of these vouches for the membership: it was a member before the last store joined,
-    /// or one that was has been told of this version. A store that joins holds a stamp that lacks it,
-    /// and is given the new one after an older member has it. Model: `Vouches`.
+    /// Returns whether one of these stores vouches for the membership (rule T4). A store vouches if it was a member
+    /// before the last join, or if it holds the current stamp. A joining store holds a stamp that does not name it, and
+    /// gets the new stamp only after an older member has it. Model: `Vouches`.
     pub(in crate::core) fn is_vouched(&self, by: Members) -> bool {
         let vouches = |at: Position| {
             let facts = self.replicas[at].facts();
@@ -63,7 +64,7 @@ impl Replicator {
     pub(in crate::core) fn on_told(&mut self, at: Position, seq: MembershipSeq, step: &mut Step) {
         let now = &mut self.membership;
         if seq != now.seq {
-            return; // of a membership that is over; the newer stamp was sent too
+            return; // an outdated stamp; the newer one was sent too
         }
         now.stamping.remove(at);
         now.stamped.insert(at);

@@ -1,19 +1,20 @@
-//! After a disaster restore of metad (rules T2 to T5): the stores know the newest membership.
+//! Verifying the membership after a disaster restore of metad (rules T2 to T5). metad's record may be outdated, so the
+//! newest membership is read from the stores.
 //!
-//! Sound because a membership is stamped on all its members before anything is acknowledged under
-//! it, and follows one with which it shares a member: if every member of a membership answers and
-//! none knows of a newer one, there was none. A store that has lost its disk may have held the
-//! newer stamp, so it is no answer. Only people can say that a store will never answer: then the newest membership that
-//! the others know of counts, without it.
+//! This is sound because a membership is stamped on all its members before any write is acknowledged under it, and it
+//! shares a member with its predecessor. If every member of a membership answers and none has a newer stamp, no newer
+//! membership existed. A store that has lost its disk may have held the newer stamp, so its answer does not count. Only
+//! the operator can declare a store lost. The newest membership on the other stores then applies, without that store.
 //!
-//! They know the snapshots as well: those that were made or deleted since the backup. They also know the size (rule T12).
+//! The stores also report the snapshots that were created or deleted since the metadata backup, and the size of the
+//! volume (rule T12).
 
 use crate::core::{AttachFault, Members, Phase, Replicator, Step, TraceEvent};
 use shardmap::canary::{Mechanism, stands};
 use shardmap::units::MembershipSeq;
 
 impl Replicator {
-    /// The newest membership among metad's record and the stamps of the witnesses; `None` if two
+    /// Returns the newest membership among metad's record and the stamps of the witnesses, or `None` if two memberships
     /// of the same version differ.
     fn newest_found(&self, witnesses: Members) -> Option<(MembershipSeq, Members)> {
         let mut newest = (self.membership.seq, self.membership.isr);
@@ -34,7 +35,8 @@ impl Replicator {
         Some(newest)
     }
 
-    /// Why the stores that metad does not know of are waited for: people have given up nobody at their places.
+    /// Returns an error if the membership names a store that metad does not know, and the operator has declared no
+    /// store of its shard group lost.
     fn who_is_forgotten(&self, unknown: Members) -> Option<AttachFault> {
         let given_up = self.membership.given_up;
         let around = |at| self.layout.around(at);
@@ -45,7 +47,7 @@ impl Replicator {
         Some(AttachFault::Forgotten(known))
     }
 
-    /// Asks metad to record what the stores say, once all that it names have said it. Model:
+    /// Asks metad to record the newest membership on the stores, once all of its members have answered. Model:
     /// `Verify`, where the witnesses are `O`.
     pub(in crate::core) fn verify_forward(&mut self, step: &mut Step) {
         assert!(self.phase == Phase::Attaching && !self.membership.verified);
@@ -80,7 +82,7 @@ impl Replicator {
             return;
         }
         if !due && self.replicas.open(all) != all {
-            return; // the others may know of a snapshot
+            return; // the other stores may know of a snapshot
         }
         if !self.find_generations(isr) {
             return self.end_attach(AttachFault::MetadBehind, step);
@@ -90,8 +92,8 @@ impl Replicator {
         self.repeat_request(step);
     }
 
-    /// The size that all members have, if it exceeds the granted size. A volume gets a new size only after all its
-    /// slices have grown, so no host has written beyond the smallest one.
+    /// Returns the size that all members have, if it exceeds the granted size. A volume gets a new size only after all
+    /// its slices have grown, so no host has written beyond the smallest one.
     fn grown_size(&self, isr: Members) -> Option<u64> {
         let sizes = isr.iter().map(|at| self.replicas[at].facts().size_blocks);
         let smallest = sizes.filter(|size| *size > 0).min()?;
@@ -99,7 +101,7 @@ impl Replicator {
         (has_grown && stands(Mechanism::RestoredSize)).then_some(smallest)
     }
 
-    /// The membership is recorded as the newest one; the attach goes on with it.
+    /// Adopts the membership that metad has recorded as verified, and continues the attach.
     pub(super) fn on_verified(&mut self, seq: MembershipSeq, isr: Members, step: &mut Step) {
         let all = self.layout.seated();
         assert!(!self.membership.verified && !isr.is_empty() && all.covers(isr));

@@ -1,17 +1,18 @@
-//! Rule N7. A store that was out lacks the snapshots that were made meanwhile. Before it is resilvered it is given
-//! them, oldest first: they never change, so it is not sent the host's writes yet and needs no locks.
+//! Snapshot catch-up (rule N7). A store that was out of sync lacks the snapshots that were taken meanwhile. They are
+//! copied to it, oldest first, before it is resilvered. Snapshots never change, so the copies need no locks and the
+//! store does not receive the host's writes yet.
 //!
 //! ```text
 //! [Marks] --> Beginning --> ( Presence --> Copying --> Flushing --> Sealing ) for each --> resilver
 //!   any failure of the store: dropped, its session closed, begun again after the last sealed one
 //! ```
 //!
-//! A snapshot that is pending is given to it last, and only if the store may be what that snapshot waits
-//! for: then it goes over into the resilver at once, which sends it the writes that are under way.
+//! A pending snapshot is copied last, and only if that snapshot may be waiting for this store. The catch-up then hands
+//! over directly to the resilver, which sends the store the in-flight writes.
 //!
-//! A snapshot is complete on a store only once it is right there, and then all earlier ones are. What a
-//! later one shows differs only in blocks that the store missed (at the head) and that it or the others
-//! wrote in between.
+//! A snapshot is completed on a store only when its data there is correct, which implies the same for all earlier
+//! snapshots. The next snapshot can then differ only in blocks that the store missed (in the head), and that the store
+//! or the members wrote between the two snapshots.
 
 use super::kept::Todo;
 use super::pace::Throttle;
@@ -37,21 +38,21 @@ enum CatchUpPhase {
     Sealing,
 }
 
-/// A snapshot that a store is given.
+/// A snapshot to copy to a store.
 #[derive(Clone, Copy, Debug)]
 struct Lacking {
     snapshot: Generation,
-    /// The one before it, which the store has; zero: none.
+    /// The preceding snapshot, which the store has by then. Zero if there is none.
     after: Generation,
 }
 
-/// What a store lacks.
+/// The generations that a store lacks.
 #[derive(Debug, Default)]
 struct Lack {
-    /// Generations to begin, ascending; the last is the head.
+    /// The generations to begin, in ascending order. The last one is the head.
     begins: VecDeque<Generation>,
     snapshots: VecDeque<Lacking>,
-    /// The last of them is pending.
+    /// The last snapshot, if it is still pending.
     pending: Option<Generation>,
 }
 
@@ -60,36 +61,37 @@ pub(in crate::core) struct CatchUp {
     pub(super) target: Position,
     phase: CatchUpPhase,
     lack: Lack,
-    /// Whose answer is missing in the phases that ask.
+    /// The stores that have not yet answered the current query.
     awaiting: Members,
-    /// The first region that was not asked about.
+    /// The first region that has not been scanned.
     next: RegionIndex,
     /// Where the stores have reported no blocks of the snapshot.
     empty: EmptyRanges,
-    /// What the window's answers say.
+    /// The blocks that the stores have reported for the current window.
     present: BlockSet,
-    /// Regions of the window of which the target has something.
+    /// The regions of the window in which the target already has blocks.
     held: Vec<BlockRange>,
-    /// Of the snapshot.
+    /// The blocks of the current snapshot that remain to be copied.
     pub(super) todo: Todo,
-    /// A write of the pending snapshot has ended, and the store may lack it.
+    /// A write to the pending snapshot has completed, and the target may lack it.
     outdated: bool,
     pub(super) meter: Meter,
     pub(in crate::core) throttle: Throttle,
 }
 
 impl CatchUp {
-    /// A store is to say what it has of a window.
+    /// Returns whether this store's answer about the window at `from` is still awaited.
     pub(in crate::core) fn awaits_presence(&self, from: RegionIndex, at: Position) -> bool {
         self.phase == CatchUpPhase::Presence && self.next == from && self.awaiting.has(at)
     }
 
-    /// The one that it is being given.
+    /// Returns the snapshot that is being copied.
     pub(super) fn snapshot(&self) -> Generation {
         self.lack.snapshots[0].snapshot
     }
 
-    /// A snapshot was deleted: what it had belongs to the next. False if what is under way needs it.
+    /// Removes a deleted snapshot from the plan; its blocks now belong to the next one. Returns false if the work in
+    /// progress depends on it.
     fn does_without(&mut self, deleted: Generation) -> bool {
         let given = &mut self.lack.snapshots;
         let concerns = |s: &Lacking| s.after == deleted || s.snapshot == deleted;
@@ -134,13 +136,13 @@ impl Replicator {
         }
     }
 
-    /// Whether a store that is out has every generation that it must have to be resilvered.
+    /// Returns whether an out-of-sync store has every generation that it needs before a resilver.
     pub(super) fn has_caught_up(&self, at: Position) -> bool {
         let lack = self.lack_of(at);
         lack.begins.is_empty() && lack.snapshots.is_empty() && self.dropped_at(at).is_empty()
     }
 
-    /// The store that is given snapshots, if there is one.
+    /// Returns the target of the catch-up, if one is running.
     pub(in crate::core) fn catching_up(&self) -> Members {
         let catch_up = self.catch_up.as_ref();
         catch_up.map_or(Members::EMPTY, |c| Members::one(c.target))
@@ -166,14 +168,15 @@ impl Replicator {
     }
 
     fn start_catch_up(&mut self, step: &mut Step) {
-        // Who has caught up goes first: its snapshots could be gone by the time that another store has them.
+        // A store that has caught up is resilvered first. Its snapshots could be deleted before another store has them.
         let is_taken = self.resilver.is_some() || self.next_to_resilver().is_some();
         if is_taken || !self.may_resilver(step.now) {
             return;
         }
         let head = self.snapshots.known().head;
         let lacks = |at: &Position| {
-            // What it has dropped nobody can give it: metad is told to delete that.
+            // A snapshot that the store has dropped cannot be copied to it again. metad is asked to delete that
+            // snapshot.
             let ours = self.replicas[*at].generations.head <= head;
             ours && self.dropped_at(*at).is_empty() && !self.has_caught_up(*at)
         };
@@ -217,7 +220,7 @@ impl Replicator {
         self.replicas.send(at, Purpose::CatchUp(asked), what, step);
     }
 
-    /// A snapshot was deleted. The catch-up begins again if a store is being given that one, or the one on top of it.
+    /// Handles a deleted snapshot. The catch-up restarts if it is copying that snapshot or the one directly after it.
     pub(in crate::core) fn catch_up_without(&mut self, deleted: Generation, step: &mut Step) {
         let catch_up = self.catch_up.as_mut();
         if catch_up.is_some_and(|c| !c.does_without(deleted)) {
@@ -225,7 +228,8 @@ impl Replicator {
         }
     }
 
-    /// A write of a pending snapshot has ended: a store that is being given it was not sent it.
+    /// Marks the catch-up as outdated, because the pending snapshot has changed by a write that the target did not
+    /// receive.
     pub(in crate::core) fn doubt_catch_up(&mut self, snapshot: Generation) {
         let concerned = |c: &&mut CatchUp| c.lack.pending == Some(snapshot);
         if let Some(catch_up) = self.catch_up.as_mut().filter(concerned) {
@@ -237,7 +241,8 @@ impl Replicator {
         self.catch_up.as_mut().expect("a store catches up")
     }
 
-    /// What it missed is known by marks only: those of the members and its own.
+    /// Handles a page of write-intent bits from a member or the target. The bits are the only record of what the target
+    /// has missed.
     pub(in crate::core) fn on_missed_marks(
         &mut self,
         at: Position,
@@ -270,7 +275,7 @@ impl Replicator {
         }
     }
 
-    /// It begins the next generation that it lacks, or is given the next snapshot.
+    /// Begins the next missing generation on the target. When none is left, starts to copy the snapshots.
     fn begin_next(&mut self, step: &mut Step) {
         let catch_up = self.catch_up_mut();
         catch_up.phase = CatchUpPhase::Beginning;
@@ -311,7 +316,7 @@ impl Replicator {
         self.begin_next(step);
     }
 
-    /// It has a snapshot for good.
+    /// Records that the target has durably completed a snapshot, and continues with the next one.
     pub(in crate::core) fn on_caught_up(
         &mut self,
         at: Position,
@@ -329,7 +334,7 @@ impl Replicator {
         self.next_snapshot(step);
     }
 
-    /// One window of regions at a time, from a member and from the store itself.
+    /// Asks one member and the target for the snapshot's blocks, one window of regions at a time.
     fn ask_snapshot_presence(&mut self, step: &mut Step) {
         let catch_up = self.catch_up.as_mut().expect("it asks");
         if !catch_up.awaiting.is_empty() {
@@ -403,7 +408,8 @@ impl Replicator {
         if !target.is_unaccounted(self.membership.seq()) {
             present.intersect(&target.missed.todo.blocks);
         }
-        // What is pending changes, and a slice that is not incomplete has a history of its own.
+        // Do not compare digests if the snapshot is pending, and so still changes, or if the slice is not incomplete,
+        // and so has a history of its own.
         let changes = catch_up.lack.pending == Some(catch_up.snapshot());
         if changes || !target.facts().incomplete {
             held.clear();
@@ -416,7 +422,7 @@ impl Replicator {
         self.tell_progress(step);
     }
 
-    /// Keeps copies in flight; once nothing is left, flushes the store.
+    /// Keeps copies in flight, and flushes the target when nothing is left to copy.
     fn copy_snapshot(&mut self, step: &mut Step) {
         self.advance_copies(step);
         let host_waits = self.host_waits();
@@ -447,7 +453,8 @@ impl Replicator {
         }
     }
 
-    /// It has a pending snapshot but for the writes under way, which it is sent now.
+    /// Hands the target over to the resilver. It has the pending snapshot except for the in-flight writes, which it
+    /// receives now.
     fn go_over(&mut self, snapshot: Generation, step: &mut Step) {
         if !self.may_resilver(step.now) {
             return self.drop_catch_up(step);
@@ -473,7 +480,7 @@ impl Replicator {
         self.ask_catch_up(target, CatchUpStep::Seal(given.snapshot), what, step);
     }
 
-    /// A session ended: of the store that catches up, or of one that was asked.
+    /// Handles the end of a session of the target, or of a store that was queried.
     pub(in crate::core) fn catch_up_session_lost(&mut self, at: Position, step: &mut Step) {
         let Some(catch_up) = self.catch_up.as_mut() else {
             return;
@@ -482,11 +489,11 @@ impl Replicator {
         if at == catch_up.target || asked && catch_up.phase == CatchUpPhase::Marks {
             self.drop_catch_up(step);
         } else if asked {
-            catch_up.awaiting = Members::EMPTY; // the window is asked for again
+            catch_up.awaiting = Members::EMPTY; // the window is queried again
         }
     }
 
-    /// Gives it up for now.
+    /// Aborts the catch-up. It is retried later.
     pub(in crate::core) fn drop_catch_up(&mut self, step: &mut Step) {
         let Some(catch_up) = self.catch_up.take() else {
             return;

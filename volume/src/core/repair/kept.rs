@@ -1,8 +1,8 @@
-//! What an earlier attempt has left on a store is compared with a source, by digests, and copied again only where it
-//! differs: whoever had the volume before may have copied for days (rule S8).
+//! Resuming an interrupted resilver or catch-up (rule S8). Data that an earlier attempt left on the target is compared
+//! with a source by digests, and copied only where it differs. A previous client may have been copying for days.
 //!
-//! No lock is needed. A block that is written meanwhile reaches both, as writes do, or holds its lock until a copy has
-//! brought it; any other one is the same whenever it is read.
+//! The comparison needs no lock. A block that is written meanwhile either reaches both stores, or stays locked until a
+//! copy has delivered it. Any other block reads the same at any time.
 
 use super::pace::COMPARED_SHARE;
 use crate::core::{Command, Members, Position, Purpose, Replicator, Step};
@@ -10,15 +10,15 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba};
 
-/// Blocks that are compared at a time: a store works such questions off one by one, and others wait.
+/// The number of blocks per comparison. A store computes digests one request at a time, while other requests wait.
 const COMPARED_BLOCKS: u32 = 256;
 
-/// What a store is to be given.
+/// The blocks that a target still needs.
 #[derive(Debug, Default)]
 pub(in crate::core) struct Todo {
-    /// It lacks them, or may have something older.
+    /// Blocks to copy, because the target lacks them or may have an older version.
     pub(in crate::core) blocks: BlockSet,
-    /// Beside something that it has: they are compared first.
+    /// Blocks in regions where the target already has data. They are compared before they are copied.
     pub(in crate::core) unsure: BlockSet,
 }
 
@@ -31,7 +31,7 @@ impl Todo {
         self.blocks.len_blocks() + self.unsure.len_blocks()
     }
 
-    /// It has been given these.
+    /// Records that the target has received this range.
     pub(in crate::core) fn remove(&mut self, range: BlockRange) {
         self.blocks.remove(range);
         self.unsure.remove(range);
@@ -47,7 +47,8 @@ impl Todo {
         self.blocks.merge(&unsure);
     }
 
-    /// More that it lacks, in regions some of which it has something of. Scattered blocks cost less to copy than to compare.
+    /// Adds blocks that the target may lack. Those in `held`, where it already has data, are compared first, unless
+    /// they are so scattered that copying is cheaper.
     pub(super) fn plan(&mut self, mut lacks: BlockSet, held: &[BlockRange]) {
         let parts = held.iter();
         for part in parts.flat_map(|range| range.split_at_multiples(COMPARED_BLOCKS)) {
@@ -65,7 +66,7 @@ impl Todo {
         self.blocks.merge(&lacks);
     }
 
-    /// A part was compared.
+    /// Applies the result of a comparison: the blocks that are not equal must be copied.
     fn decide(&mut self, range: BlockRange, equal: &BlockSet) {
         let mut rest = self.unsure.take(range);
         rest.subtract(equal);
@@ -73,7 +74,7 @@ impl Todo {
     }
 }
 
-/// From the first to the last extent of a part that has some of these blocks.
+/// Returns the range from the first to the last extent of `part` that contains any of these blocks.
 fn extents_with(blocks: &BlockSet, part: BlockRange) -> Option<BlockRange> {
     let extents = part.split_at_multiples(EXTENT_BLOCKS);
     let mut extents = extents.filter(|extent| blocks.intersects(*extent));
@@ -85,7 +86,7 @@ fn extents_with(blocks: &BlockSet, part: BlockRange) -> Option<BlockRange> {
     )
 }
 
-/// What is being compared.
+/// The comparison in progress.
 #[derive(Debug)]
 struct Comparing {
     target: Position,
@@ -98,12 +99,12 @@ struct Comparing {
 pub(in crate::core) struct Kept {
     comparing: Option<Comparing>,
     awaiting: Members,
-    /// The number of the question: what was asked before counts for nothing.
+    /// The number of the current comparison. Answers to earlier ones are ignored.
     turn: u64,
 }
 
 impl Kept {
-    /// Somebody who is asked has gone: it is asked again.
+    /// Restarts the comparison if the session of its source or target has ended.
     pub(in crate::core) fn session_lost(&mut self, at: Position, step: &mut Step) {
         let concerns = |c: &Comparing| c.target == at || c.source == at;
         if self.comparing.as_ref().is_some_and(concerns) {
@@ -118,7 +119,7 @@ impl Kept {
 }
 
 impl Replicator {
-    /// What the store that is brought up to date is to be given.
+    /// Returns the blocks that the target of the resilver or catch-up still needs.
     fn todo(&mut self) -> Option<&mut Todo> {
         if let Some(resilver) = &self.resilver {
             return Some(&mut self.replicas[resilver.target].missed.todo);
@@ -126,7 +127,7 @@ impl Replicator {
         self.catch_up.as_mut().map(|catch_up| &mut catch_up.todo)
     }
 
-    /// Asks about the next part that the target has something of, when nothing else is left to copy.
+    /// Requests digests of the next range in which the target already has data, once nothing else is left to copy.
     pub(super) fn compare_kept(
         &mut self,
         target: Position,
@@ -155,7 +156,7 @@ impl Replicator {
         let turn = self.kept.turn;
         let source = self.replicas.choose_reader(readable, Members::EMPTY, turn);
         let Some(source) = source else {
-            return; // a readable member will be back, or removed
+            return; // wait until a readable member returns or is removed
         };
         let throttle = match (&mut self.resilver, &mut self.catch_up) {
             (Some(resilver), _) => &mut resilver.throttle,
@@ -181,7 +182,8 @@ impl Replicator {
         self.replicas.ask(asked, purpose, what, step);
     }
 
-    /// `None`: it cannot be read, or not yet. Then it is copied.
+    /// Handles a store's digests. `None` means that the store cannot read the range, or not yet; the range is then
+    /// copied.
     pub(in crate::core) fn on_kept(
         &mut self,
         at: Position,

@@ -1,9 +1,9 @@
-//! How fast a resilver may go while the host works (rule S4): so that the host's slowest requests take at most
-//! about twice as long as without it.
+//! Resilver throttling (rule S4). The copy rate is limited so that the host's slowest requests take at most about twice
+//! as long as they do without a resilver.
 //!
-//! Decided from nothing but how long host requests took. A probe without copies measures what is
-//! usual; then copies run at a rate that halves when the slowest hundredth takes too long and
-//! grows while it does not; the probe is repeated, because loads change.
+//! The only input is the latency of host requests. A probe without copies measures the baseline. Copies then run at a
+//! rate that halves when the 99th percentile is too high, and grows otherwise. The probe is repeated, because workloads
+//! change.
 //!
 //! ```text
 //! Probing --64 requests, or time is up--> Running --10 s--> Probing
@@ -15,19 +15,19 @@ use crate::limits::{COPIES_BUSY_MAX, COPIES_MAX, COPY_BLOCKS_MAX};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, Moment};
 
-/// Requests that make a window; their slowest is about the 99th percentile.
+/// The number of requests in a measurement window. The slowest of them approximates the 99th percentile.
 const WINDOW_SAMPLES: u32 = 64;
-/// Longest window. A window without enough requests decides with what it has.
+/// The maximum duration of a window. A window with too few requests is evaluated with those that it has.
 const WINDOW_MS: u64 = 250;
-/// Fewest requests that say what is usual, or that all is well.
+/// The minimum number of requests needed to set the baseline or to raise the rate.
 const SAMPLES_MIN: u32 = 4;
-/// How long a probe's result is believed.
+/// How long a baseline is used before the next probe.
 const RUN_MS: u64 = 10_000;
-/// What is compared counts as this part of what is copied.
+/// Comparing this many bytes is charged like copying one byte.
 pub(super) const COMPARED_SHARE: u64 = 4;
-/// The host counts as busy for so long after a request.
+/// How long the host counts as busy after a request.
 const BUSY_MS: u64 = 100;
-/// First, least and greatest rate, in bytes per second.
+/// The initial, minimum and maximum rate, in bytes per second.
 const RATE: (u64, u64, u64) = (32 << 20, 1 << 20, 8 << 30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +36,14 @@ enum Mode {
     Running,
 }
 
-/// Which blocks are copied next, and when: held back for the host's sake, and by the configured limit.
+/// Chooses the next blocks to copy, and delays copies to protect the host's latency and to keep the configured limit.
 #[derive(Debug)]
 pub(in crate::core) struct Throttle {
     pub(in crate::core) pace: Pace,
-    /// Zero is no limit.
+    /// The configured limit. Zero means unlimited.
     limit_bytes_per_s: u64,
     next_copy_at: Moment,
-    /// A copy lies in one shard.
+    /// The size of a shard. A copy never crosses a shard boundary.
     shard_blocks: u32,
     cursor: Lba,
 }
@@ -59,12 +59,13 @@ impl Throttle {
         }
     }
 
-    /// There is something else to be copied.
+    /// Resets the cursor for a new set of blocks.
     pub(super) fn start_over(&mut self) {
         self.cursor = Lba(0);
     }
 
-    /// Whether digests of so many bytes may be asked for now, which are read on both sides and not sent.
+    /// Returns whether digests of this many bytes may be requested now, and charges them if so. Both stores read the
+    /// data, but it is not sent.
     pub(super) fn may_compare(&mut self, bytes: u64, host_waits: bool, step: &mut Step) -> bool {
         let limit = Some(self.next_copy_at).filter(|at| *at > step.now);
         if let Some(at) = self.pace.held_until(step.now, host_waits).max(limit) {
@@ -75,8 +76,8 @@ impl Throttle {
         true
     }
 
-    /// The next run of `todo` that no copy is at work on, if another copy may start now. `host_waits`:
-    /// requests are outstanding.
+    /// Returns the next run of `todo` that is not already being copied, if another copy may start now. `host_waits`
+    /// says whether host requests are outstanding.
     pub(super) fn next_copy(
         &mut self,
         todo: &BlockSet,
@@ -127,7 +128,7 @@ pub(in crate::core) struct Pace {
     window_began: Moment,
     samples: u32,
     slowest_ns: u64,
-    /// Slowest of the probe; zero before the first.
+    /// The baseline: the highest latency during the probe. Zero before the first probe.
     usual_ns: u64,
     rate_bytes_per_s: u64,
     next_copy_at: Moment,
@@ -149,7 +150,8 @@ impl Pace {
         }
     }
 
-    /// A host request has ended. True if copies that had to wait may go on.
+    /// Records the latency of a host request. Returns true if the mode has changed, so that delayed copies may be able
+    /// to start.
     pub(in crate::core) fn on_host_done(&mut self, now: Moment, took_ns: u64) -> bool {
         self.host_seen_at = Some(now);
         self.samples += 1;
@@ -159,11 +161,11 @@ impl Pace {
         was != self.mode
     }
 
-    /// Until when no copy may start, if so. `host_waits`: requests are outstanding.
+    /// Returns the time until which no copy may start, if any. `host_waits` says whether host requests are outstanding.
     fn held_until(&mut self, now: Moment, host_waits: bool) -> Option<Moment> {
         let recent = |seen: Moment| now < seen.plus_ms(BUSY_MS);
         if !host_waits && !self.host_seen_at.is_some_and(recent) {
-            return None; // nobody to disturb
+            return None; // the host is idle
         }
         self.look(now);
         let until = match self.mode {
@@ -202,8 +204,8 @@ impl Pace {
         (self.samples, self.slowest_ns, self.window_began) = (0, 0, now);
     }
 
-    /// Aims below twice the usual, so that it is kept while the rate swings. Few requests may be few because
-    /// they take so long: then they decide, too.
+    /// Adjusts the rate. The threshold is below twice the baseline, so that this bound holds while the rate oscillates.
+    /// A window with few requests can lower the rate too, because they may be few for being slow.
     fn adjust(&mut self) {
         let (_, least, greatest) = RATE;
         if self.usual_ns == 0 {
@@ -225,8 +227,8 @@ mod test {
 
     const MS: u64 = 1_000_000;
 
-    /// One host request after another for `ms`, each taking what `took_ns` says of the bytes copied
-    /// in the same millisecond; gives the bytes copied.
+    /// Issues one host request per millisecond for `ms` milliseconds. `took_ns` computes each latency from the bytes
+    /// copied in that millisecond. Returns the total bytes copied.
     fn load(pace: &mut Pace, now: &mut u64, ms: u64, took_ns: impl Fn(u64) -> u64) -> u64 {
         let (end, mut copied) = (*now + ms * MS, 0);
         while *now < end {
@@ -243,7 +245,7 @@ mod test {
     }
 
     #[test]
-    fn without_a_host_nothing_is_held() {
+    fn copies_are_not_throttled_while_the_host_is_idle() {
         let mut pace = Pace::new(Moment(5));
         assert_eq!(pace.held_until(Moment(5), false), None);
         pace.on_copy(Moment(5), 1 << 30);
@@ -251,7 +253,7 @@ mod test {
     }
 
     #[test]
-    fn the_host_is_measured_first_and_no_copy_disturbs_that() {
+    fn no_copy_starts_until_the_baseline_latency_is_measured() {
         let mut pace = Pace::new(Moment(0));
         let until = Moment(WINDOW_MS * MS);
         assert_eq!(pace.held_until(Moment(0), true), Some(until));
@@ -263,7 +265,7 @@ mod test {
     }
 
     #[test]
-    fn a_host_that_does_not_suffer_is_outrun_more_and_more() {
+    fn the_rate_grows_while_host_latency_is_unaffected() {
         let (mut pace, mut now) = (Pace::new(Moment(0)), 0);
         let first = load(&mut pace, &mut now, 1_000, |_| 100_000);
         let later = load(&mut pace, &mut now, 1_000, |_| 100_000);
@@ -271,7 +273,7 @@ mod test {
     }
 
     #[test]
-    fn a_host_that_suffers_gets_room_and_the_resilver_still_moves() {
+    fn the_rate_drops_when_host_latency_rises_but_the_resilver_continues() {
         let (mut pace, mut now) = (Pace::new(Moment(0)), 0);
         let suffers = |bytes: u64| 100_000 + bytes * 10;
         load(&mut pace, &mut now, 3_000, suffers);
@@ -281,7 +283,7 @@ mod test {
     }
 
     #[test]
-    fn a_host_that_gets_little_done_suffers_too() {
+    fn a_few_slow_host_requests_also_lower_the_rate() {
         let (mut pace, mut now) = (Pace::new(Moment(0)), 0);
         load(&mut pace, &mut now, 1_000, |_| 100_000);
         let before = pace.rate_bytes_per_s;
@@ -293,7 +295,7 @@ mod test {
     }
 
     #[test]
-    fn the_usual_is_measured_again() {
+    fn the_baseline_latency_is_measured_again() {
         let (mut pace, mut now) = (Pace::new(Moment(0)), 0);
         load(&mut pace, &mut now, 1_000, |_| 100_000);
         let slower_load = |_: u64| 900_000;

@@ -1,10 +1,11 @@
-//! How far a store is that is brought up to date, for people, and for metad: that keeps what the copy needs (rule N10).
+//! Progress reports of a resilver or snapshot catch-up. They are shown to the operator, and metad uses them to retain
+//! the snapshots that the copy needs (rule N10).
 
 use crate::core::{Effect, Progress, Replicator, Step};
 use crate::limits::PROGRESS_MS;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Moment};
 
-/// What one attempt has moved.
+/// Measures the blocks copied by one attempt.
 #[derive(Debug)]
 pub(super) struct Meter {
     pub(super) started: Moment,
@@ -25,7 +26,7 @@ impl Meter {
         self.blocks_moved += u64::from(copied.blocks().0);
     }
 
-    /// The rate so far, if it is time to tell it.
+    /// Returns the average rate so far, if the next report is due.
     fn bytes_per_s(&mut self, now: Moment) -> Option<u64> {
         if now < self.told_at.plus_ms(PROGRESS_MS) {
             return None;
@@ -41,7 +42,7 @@ fn bytes(blocks: u64) -> u64 {
 }
 
 impl Replicator {
-    /// Something was looked at, compared or copied for the store.
+    /// Reports progress, if a report is due. Called after a scan, a comparison or a copy.
     pub(super) fn tell_progress(&mut self, step: &mut Step) {
         let (target, generation, meter, of_head, left) = if let Some(rs) = &mut self.resilver {
             let left = self.replicas[rs.target].missed.todo.len_blocks();

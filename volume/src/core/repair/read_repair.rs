@@ -1,6 +1,8 @@
-//! Read repair (rule R2): what one member could not read and another could is written to the first one again, durably,
-//! while nobody else writes or reads there: a store does not compare with its checksum what was read beside a
-//! write, and before this one its blocks are corrupt.
+//! Read repair of corrupt or unreadable blocks (rule R2). If one member fails a read that another can serve, the data
+//! is written back to the first member durably.
+//!
+//! The repair holds an exclusive lock. A store does not verify the checksum of a read that overlaps a write, so a
+//! concurrent read could return the corrupt data.
 
 use super::{Copy, CopyStage};
 use crate::core::range_lock::Holder;
@@ -10,7 +12,8 @@ use crate::limits::REPAIRS_MAX;
 use shardmap::units::BlockRange;
 
 impl Replicator {
-    /// Begins a repair if there are not enough already. A later read finds the fault again.
+    /// Starts a repair, unless too many are running. A skipped repair is harmless, because a later read finds the error
+    /// again.
     pub(in crate::core) fn repair(&mut self, at: Position, range: BlockRange, step: &mut Step) {
         let known = |copy: &Copy| {
             copy.purpose == CopyFor::Repair && copy.targets.has(at) && copy.range.overlaps(range)
@@ -38,13 +41,13 @@ impl Replicator {
         copy.stage = CopyStage::Sourcing;
         copy.tried = copy.targets;
         if self.reconcile.touches(copy.range) {
-            return self.end_copy(id, step); // reconciliation makes it good
+            return self.end_copy(id, step); // reconciliation repairs the range
         }
         self.advance_copy(id, step);
     }
 
-    /// Repairs go on. They never wait for a source or a target, because their lock holds up everybody;
-    /// and a detach waits only for what is being written.
+    /// Advances the repairs. A repair never waits for a source or a target, because its lock blocks the host. A detach
+    /// waits only for repairs that are already writing.
     pub(in crate::core) fn repair_forward(&mut self, step: &mut Step) {
         for id in self.copies.ids(|copy| copy.purpose == CopyFor::Repair) {
             let copy = self.copies.all.get(&id);
@@ -57,13 +60,14 @@ impl Replicator {
         }
     }
 
-    /// Its target is away, and is not read meanwhile. Later reads find the fault again.
+    /// Aborts the repairs of a store whose session has ended. The store is not read while it is offline, and later
+    /// reads find the error again.
     pub(in crate::core) fn repair_session_lost(&mut self, at: Position, step: &mut Step) {
         let concerned = |c: &Copy| c.purpose == CopyFor::Repair && c.targets.has(at);
         self.end_copies(concerned, step);
     }
 
-    /// The member does not take what it could not read: it is to be removed if that is safe.
+    /// Handles a member that failed the repair write. It is removed as soon as that is safe.
     pub(in crate::core) fn repair_refused(&mut self, id: CopyId, at: Position, step: &mut Step) {
         self.end_copy(id, step);
         self.replicas[at].evict(Eviction::Refused);

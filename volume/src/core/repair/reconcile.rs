@@ -1,12 +1,12 @@
-//! Reconciliation (rules C1 to C4): a region that may differ between members is made equal, from one source and durably,
-//! before anybody reads or writes it.
+//! Reconciliation after a crash or a failed write (rules C1 to C4). A region that may differ between members is made
+//! equal, durably and from one source, before the host reads or writes it.
 //!
-//! While a snapshot is pending, in its generation and then in the head: the head shows what the
-//! snapshot has, so that order makes both equal.
+//! While a snapshot is pending, the region is reconciled in the snapshot's generation first and then in the head. The
+//! head shows the snapshot's blocks, so this order makes both equal.
 //!
-//! One region at a time, the one a host waits for first. Per region: lock it, compare digests of
-//! all members, copy the chunks that differ. The choice of a source is kept until no copy of it is
-//! in flight any more; a store whose session broke in between drained it when it was opened again.
+//! Regions are processed one at a time, starting with one that the host waits for. Each region is locked, the digests
+//! of all members are compared, and the chunks that differ are copied. The source does not change while a copy from it
+//! is in flight. A store whose session broke in between has drained those copies by the time it is reopened.
 
 use super::CopyStage;
 use crate::core::range_lock::Holder;
@@ -19,47 +19,48 @@ use shardmap::dirty::RegionSet;
 use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, RegionIndex};
 use std::collections::{BTreeMap, VecDeque};
 
-/// What the members have of a region, and what of it is copied.
+/// The members' digests of a region, and the chunks to copy.
 #[derive(Debug, Default)]
 struct Comparison {
     asked: Members,
     hashes: Vec<(Position, Vec<u64>)>,
-    /// Members that could not be compared: all of it is copied to them.
+    /// Members that could not compute their digests. The whole region is copied to them.
     unreadable: Members,
-    /// Of those: members that have lost blocks for good.
+    /// The members in `unreadable` that have permanently lost blocks.
     lost: Members,
-    /// Chosen once all have been compared: chunks that differ are copied from it.
+    /// The member from which differing chunks are copied. It is chosen once all members have answered.
     source: Option<Position>,
     chunks: VecDeque<(BlockRange, Members)>,
-    /// The source was lost: compare again once nothing of its choice is in flight.
+    /// The source was lost. The region is compared again once no copy from that source is in flight.
     again: bool,
 }
 
-/// A region that is locked and made equal.
+/// A region that is locked and being reconciled.
 #[derive(Debug)]
 struct Work {
     region: RegionIndex,
     range: BlockRange,
     replicas: Members,
-    /// Made equal now, and what is to be made equal next.
+    /// The generation that is being reconciled. `next` follows it, if set.
     generation: Generation,
     next: Option<Generation>,
-    /// Members with a medium error in this region: no sources.
+    /// Members with a medium error in this region, which cannot be the source.
     distrusted: Members,
     found: Comparison,
 }
 
 #[derive(Debug, Default)]
 pub(in crate::core) struct Reconcile {
-    /// Regions that wait, and the one being worked on.
+    /// The regions that remain to be reconciled, including the current one.
     regions: RegionSet,
-    /// Who has failed a write there, and might fail it again: a source rather than others.
+    /// The members that failed a write in each region. They are preferred as the source, because they might fail a
+    /// write again.
     failed: BTreeMap<RegionIndex, Members>,
-    /// A host waits for this one.
+    /// A region that the host waits for.
     wanted: Option<RegionIndex>,
     flushing: bool,
     flushed: bool,
-    /// Waits for its lock.
+    /// The region that waits for its lock.
     locking: Option<RegionIndex>,
     work: Option<Work>,
 }
@@ -72,7 +73,7 @@ impl Reconcile {
         };
     }
 
-    /// Regions that are not known to be equal on all members.
+    /// Returns the regions that are not known to be equal on all members.
     pub(in crate::core) fn regions(&self) -> &RegionSet {
         &self.regions
     }
@@ -82,18 +83,18 @@ impl Reconcile {
         regions.find(|r| self.regions.contains(*r))
     }
 
-    /// Whether part of the range is not known to be equal on all members.
+    /// Returns whether part of the range is not known to be equal on all members.
     pub(in crate::core) fn touches(&self, range: BlockRange) -> bool {
         self.first_in(range).is_some()
     }
 
-    /// The host waits for the range.
+    /// Prioritizes a range that the host waits for.
     pub(in crate::core) fn hurry(&mut self, range: BlockRange) {
         self.wanted = self.first_in(range);
     }
 
-    /// Nothing is to be made equal, or not before a request ends that may itself wait for a
-    /// resilver.
+    /// Returns whether a resilver may start: either no region needs reconciliation, or the next one waits for the lock
+    /// of a request that may itself be waiting for a resilver.
     pub(in crate::core) fn lets_resilver(&self) -> bool {
         self.regions.is_empty() || self.locking.is_some()
     }
@@ -103,14 +104,14 @@ impl Reconcile {
         step.wake_waiting = true;
     }
 
-    /// What was copied is no base for more of it.
+    /// Schedules a new comparison of the current region, because the copies cannot continue from the same source.
     pub(super) fn compare_later(&mut self) {
         if let Some(work) = &mut self.work {
             work.found.again = true;
         }
     }
 
-    /// A part of a chunk is to be copied later.
+    /// Queues part of a chunk to be copied later.
     pub(super) fn put_back(&mut self, part: BlockRange, to: Members) {
         if let Some(work) = &mut self.work {
             work.found.chunks.push_front((part, to));
@@ -127,8 +128,8 @@ impl Reconcile {
         self.work.as_mut().expect("a region is locked")
     }
 
-    /// A store has compared a region, or could not: it has a medium error there, or has lost something of it.
-    /// What cannot be read is written again, so it is not told apart from what differs.
+    /// Handles a store's digests of a region, or its error if it cannot read the region or has lost blocks of it.
+    /// Unreadable data is rewritten, just like data that differs.
     pub(in crate::core) fn on_hashes(
         &mut self,
         region: RegionIndex,
@@ -161,7 +162,7 @@ impl Reconcile {
         step.wake_waiting = true;
     }
 
-    /// A store has not got all of a region yet.
+    /// Repeats the digest request to a store that has not yet restored the whole region from the backup.
     pub(in crate::core) fn ask_again(
         &mut self,
         region: RegionIndex,
@@ -176,7 +177,7 @@ impl Reconcile {
         }
     }
 
-    /// Digests of the session do not count.
+    /// Discards the digests of a store whose session has ended.
     pub(in crate::core) fn forget_answers(&mut self, at: Position) {
         if let Some(work) = self.work.as_mut().filter(|w| w.found.source.is_none()) {
             work.found.asked.remove(at);
@@ -188,7 +189,7 @@ impl Reconcile {
 }
 
 impl Replicator {
-    /// A write has failed: what the range holds is anybody's guess.
+    /// Schedules a range for reconciliation, because a failed write has left its contents unknown.
     pub(in crate::core) fn reconcile_again(
         &mut self,
         range: BlockRange,
@@ -199,7 +200,7 @@ impl Replicator {
             self.reconcile.regions.insert(r);
             self.reconcile.failed.insert(r, failed);
         });
-        // What a member has of it may sit in its cache, and must be durable before it is the truth.
+        // A member may hold the write only in its cache. It must be durable before that member is the source.
         self.reconcile.flushed = false;
         if std::mem::take(&mut self.reconcile.flushing) {
             self.flushes.cancel(FlushFor::Reconcile);
@@ -254,7 +255,7 @@ impl Replicator {
             distrusted: Members::EMPTY,
             found: Comparison::default(),
         });
-        self.reconcile_forward(step); // a write that failed meanwhile may have asked for a flush
+        self.reconcile_forward(step); // a write that failed meanwhile may require a flush
     }
 
     fn hash_members(&mut self, step: &mut Step) {
@@ -271,8 +272,8 @@ impl Replicator {
         self.replicas.ask(missing, purpose, what, step);
     }
 
-    /// Nobody has a whole copy of the region. Errors may go away; if they do not, members are removed as
-    /// far as that is safe, and one that is left alone is compared with nobody.
+    /// Handles a region that no member can read in full. The errors may be transient. If they persist, members are
+    /// removed as far as that is safe, and a single remaining member needs no comparison.
     fn distrust_all(&mut self, members: Members, step: &mut Step) {
         let work = self.reconcile.work_mut();
         work.distrusted = Members::EMPTY;
@@ -280,7 +281,7 @@ impl Replicator {
         members.iter().for_each(|at| self.give_up_on(at, step));
     }
 
-    /// Picks the source and lists what differs from it.
+    /// Chooses the source and lists the chunks that differ from it.
     fn compare(&mut self, members: Members, step: &mut Step) {
         let readable = members.and(self.membership.read_set());
         let readable = self.replicas.usable(readable);
@@ -293,8 +294,8 @@ impl Replicator {
         let sources = readable.minus(work.distrusted);
         let trusted = found.hashes.iter().filter(|(at, _)| sources.has(*at));
         let trusted = trusted.min_by_key(|(at, _)| !failed.has(*at));
-        // If all have lost something, each may have what others lack: everything is copied, block by block
-        // where need be.
+        // If every member has lost blocks, each may still have blocks that the others lack. Everything is then copied,
+        // block by block where necessary.
         let first = readable.iter().next();
         let first = first.filter(|_| found.lost.covers(members));
         let first = first.map(|at| (at, Vec::new()));
@@ -304,7 +305,7 @@ impl Replicator {
             } else if work.distrusted.covers(members) {
                 self.distrust_all(members, step);
             }
-            return; // a readable member will be back, or removed
+            return; // wait until a readable member returns or is removed
         };
         for (index, chunk) in work.range.split_at_multiples(EXTENT_BLOCKS).enumerate() {
             let hashes = found.hashes.iter();
@@ -313,7 +314,7 @@ impl Replicator {
             let differ = differ.or(found.unreadable.and(members)).without(source);
             if !differ.is_empty() {
                 found.chunks.push_back((chunk, differ));
-                // A target may have been given what another member had there.
+                // An out-of-sync store may have been resilvered here from a member with other data.
                 for at in work.replicas.minus(members).iter() {
                     self.replicas[at].missed.todo.blocks.insert(chunk);
                 }
@@ -371,7 +372,7 @@ impl Replicator {
         }
     }
 
-    /// The region is equal in a generation: the next one, of which the older is a part, or done.
+    /// Continues with the next generation, which builds on the one just reconciled, or finishes the region.
     fn generation_done(&mut self, step: &mut Step) {
         let work = self.reconcile.work_mut();
         let Some(next) = work.next.take() else {
@@ -396,7 +397,7 @@ impl Replicator {
         self.admit_parked(step);
     }
 
-    /// A member that leaves has missed whatever reconciliation was still to decide.
+    /// Records the regions that are not yet reconciled as missed by a removed member.
     pub(in crate::core) fn note_unreconciled(&mut self, at: Position) {
         let missed = &mut self.replicas[at].missed;
         missed.insert_regions(at, &self.reconcile.regions, &self.layout);

@@ -1,4 +1,5 @@
-//! Resilver (rules S1 to S8): bring a store that was out up to date while the host goes on.
+//! Resilver (rules S1 to S8): copies the missed blocks to an out-of-sync store while the host continues its IO, and
+//! then adds the store to the in-sync set.
 //!
 //! ```text
 //! Marks --> [Presence] --> Copying <--> Flushing --> Inheriting --> Completing --> Joining
@@ -22,16 +23,16 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Generation, Moment, RegionIndex};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResilverPhase {
-    /// Asks every source, and the target, for their marks.
+    /// Reads the write-intent bits of every source and of the target.
     Marks,
-    /// Asks what the sources hold: no marks tell what the target lacks, or there are snapshots, and what they show
-    /// need not be copied again.
+    /// Asks the stores which blocks they hold. This is needed if no write-intent bits say what the target lacks, or if
+    /// there are snapshots, whose blocks need not be copied again.
     Presence,
     Copying,
     Flushing,
     Inheriting,
     Completing,
-    /// metad was asked to take the target in.
+    /// metad was asked to add the target to the in-sync set.
     Joining,
 }
 
@@ -39,28 +40,28 @@ enum ResilverPhase {
 pub(in crate::core) struct Resilver {
     pub(super) target: Position,
     phase: ResilverPhase,
-    /// Whose answer is missing in the phases that ask.
+    /// The stores that have not yet answered the current query.
     awaiting: Members,
-    /// Marks of the sources: the target must know what a third store still lacks. What the target
-    /// was sent is taken out.
+    /// The write-intent bits of the sources. The target inherits them, because they record what a third store still
+    /// lacks. Bits are removed from here as they are sent.
     inherited: RegionSet,
-    /// The target was sent some and has not answered.
+    /// A command with inherited bits is in flight to the target.
     adding_marks: bool,
-    /// Marks of the target itself: it may hold what nobody else has.
+    /// The write-intent bits of the target, which may hold writes that no other store has.
     own: RegionSet,
     presence_next: RegionIndex,
     /// Where the stores have reported no blocks. The target receives all later writes, so these ranges need no copy.
     empty: EmptyRanges,
-    /// What the window's answers say.
+    /// The blocks that the stores have reported for the current window.
     present: BlockSet,
-    /// Regions of the window of which the target has something.
+    /// The regions of the window in which the target already has blocks.
     held: Vec<BlockRange>,
-    /// Of what the target missed: whether it was written since the newest snapshot is being asked.
+    /// Missed blocks for which the current query decides whether they were written since the newest snapshot.
     undecided: BlockSet,
-    /// The target was given what a snapshot had while that is pending; of what changes there since it
-    /// is sent the writes only.
+    /// A snapshot that was copied to the target while it was pending. Later changes to it reach the target only as host
+    /// writes.
     pub(in crate::core) snapshot: Option<Generation>,
-    /// Something else has changed there.
+    /// That snapshot has changed by other means than a host write, so the resilver must restart.
     doubtful: bool,
     blocks_missed: u64,
     pub(super) meter: Meter,
@@ -68,18 +69,18 @@ pub(in crate::core) struct Resilver {
 }
 
 impl Resilver {
-    /// metad cannot record the target any more.
+    /// Cancels the join, because metad can no longer add the target.
     pub(in crate::core) fn do_not_join(&mut self) {
         self.phase = ResilverPhase::Copying;
     }
 
-    /// A store is to say what it has of a window.
+    /// Returns whether this store's answer about the window at `from` is still awaited.
     pub(in crate::core) fn awaits_presence(&self, from: RegionIndex, at: Position) -> bool {
         let asks = self.phase == ResilverPhase::Presence && self.presence_next == from;
         asks && self.awaiting.has(at)
     }
 
-    /// Panics on a broken invariant. `pending`: the in-sync set that metad was asked for.
+    /// Panics if an invariant is broken. `pending` is the in-sync set that was requested from metad.
     pub(in crate::core) fn check(&self, isr: Members, pending: Option<Members>) {
         assert!(!isr.has(self.target), "a member is being resilvered");
         let asked = pending.is_some_and(|p| p.has(self.target));
@@ -105,7 +106,7 @@ impl Replicator {
         self.resilver.as_mut().expect("a resilver is under way")
     }
 
-    /// metad was asked to take the target in.
+    /// Returns whether metad was asked to add the target to the in-sync set.
     pub(in crate::core) fn is_joining(&self) -> bool {
         self.resilver_phase() == Some(ResilverPhase::Joining)
     }
@@ -131,13 +132,15 @@ impl Replicator {
         }
     }
 
-    /// What a detach waits for may need it: a minimum in sync, a member that cannot go before.
+    /// Returns whether a resilver should run. It continues during a detach while requests are outstanding, because they
+    /// may need it to reach the in-sync minimum or to remove a member.
     pub(super) fn wants_resilver(&self) -> bool {
         let needed = self.phase == Phase::Serving || self.host.len() > 0;
         self.serves_or_drains() && needed
     }
 
-    /// What a pending snapshot has has changed by other means than a write that the target gets.
+    /// Marks the resilver for a restart, because the pending snapshot has changed by other means than a write that the
+    /// target receives.
     pub(in crate::core) fn doubt_target(&mut self, snapshot: Generation, step: &mut Step) {
         let resilver = self.resilver.as_mut();
         if let Some(rs) = resilver.filter(|r| r.snapshot == Some(snapshot)) {
@@ -146,10 +149,11 @@ impl Replicator {
         }
     }
 
-    /// Suspects go first, changes are settled, and every member has a session.
+    /// Returns whether a resilver may start. Suspects must be removed first, no membership change may be pending, and
+    /// every member must have a session.
     pub(super) fn may_resilver(&self, now: Moment) -> bool {
-        // A member that only failed a write which is still held is a good source: what it lacks was
-        // never acknowledged and is locked. It may even be that it cannot go before the target comes.
+        // A member that only failed a write which is still held is a valid source, because the blocks that it lacks are
+        // locked and were never acknowledged. Its removal may even depend on the target joining first.
         let is_source = |at: Position| {
             let eviction = self.replicas[at].eviction();
             matches!(eviction, None | Some(Eviction::Diverged | Eviction::Spared))
@@ -164,7 +168,7 @@ impl Replicator {
                 .let_resilver(now, self.config.snapshot_stuck_ms)
     }
 
-    /// Takes in the first store that is out, open, and has caught up. Model: `StartRs`.
+    /// Starts to resilver the first out-of-sync store that is open and has all snapshots. Model: `StartRs`.
     fn start_resilver(&mut self, step: &mut Step) {
         if self.catch_up.is_some() || !self.may_resilver(step.now) {
             return;
@@ -181,11 +185,12 @@ impl Replicator {
         self.replicas.open(self.outsiders()).iter().find(ready)
     }
 
-    /// The target gets all writes from here on. `snapshot`: one that is pending, which it was given.
+    /// Starts the resilver of a store, which receives all writes from now on. `snapshot` is a pending snapshot that was
+    /// copied to it, if any.
     pub(super) fn take_in(&mut self, at: Position, snapshot: Option<Generation>, step: &mut Step) {
         self.abort_cleaning(step);
         if snapshot.is_some() {
-            self.replicas[at].missed.todo.compare_nothing(); // that changes
+            self.replicas[at].missed.todo.compare_nothing(); // a pending snapshot still changes
         }
         let store = self.replicas[at].store;
         self.resilver = Some(Resilver {
@@ -223,7 +228,7 @@ impl Replicator {
         self.replicas.send(at, Purpose::Resilver(asked), what, step);
     }
 
-    /// A source's session was lost meanwhile: it is asked again.
+    /// Plans the resilver once the target and every source that is still in sync have sent their write-intent bits.
     fn await_marks(&mut self, step: &mut Step) {
         let isr = self.membership.isr();
         let rs = self.resilver_mut();
@@ -257,8 +262,9 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    /// Decides how what the target missed becomes known: from our own bitmap if we saw it leave,
-    /// from marks otherwise, from everything the sources hold if it is blank or no marks were kept for it.
+    /// Determines what the target has missed. Uses this client's dirty bitmap if it saw the store leave, and the
+    /// write-intent bits otherwise. If the target is blank or no bits were kept for it, scans all blocks of the
+    /// sources.
     fn plan(&mut self, step: &mut Step) {
         let rs = self.resilver.as_mut().expect("it has all marks");
         let target = &mut self.replicas[rs.target];
@@ -278,7 +284,7 @@ impl Replicator {
         self.ask_presence(step);
     }
 
-    /// One window of regions at a time, from a source of its shard and from the target.
+    /// Asks the target and one source of the shard for their blocks, one window of regions at a time.
     fn ask_presence(&mut self, step: &mut Step) {
         let rs = self.resilver.as_mut().expect("it asks");
         if !rs.awaiting.is_empty() {
@@ -295,7 +301,8 @@ impl Replicator {
                 continue;
             }
             let sources = self.membership.read_set();
-            // Only for a blank target: for any other, an empty answer removes blocks from those that it has missed.
+            // Skip only for a blank target. For any other, an empty answer is needed to remove blocks from its missed
+            // set.
             if blank {
                 let sets = self.layout.sets_to_compare(rs.target, sources);
                 let Some(next) = rs.empty.skip(window.from.0.into(), sets) else {
@@ -313,7 +320,7 @@ impl Replicator {
                 return;
             };
             if !blank {
-                // What is added from here on stays, whatever the answers say.
+                // Blocks that are added to the missed set from now on stay in it, whatever the answers say.
                 let missed = &mut self.replicas[rs.target].missed.todo.blocks;
                 rs.undecided.merge(&missed.take(window.range));
             }
@@ -330,8 +337,8 @@ impl Replicator {
         self.planned(step);
     }
 
-    /// What the target holds counts too: an earlier attempt may have left blocks that the sources
-    /// lost with their caches, and no longer know of.
+    /// Handles a store's blocks in a window. The target's own blocks count too, because an earlier attempt may have
+    /// copied blocks that the sources have since lost with their caches.
     pub(in crate::core) fn on_presence(
         &mut self,
         at: Position,
@@ -384,7 +391,7 @@ impl Replicator {
         if !stands(Mechanism::FineBitmap) {
             missed.todo.clear();
         }
-        // Writes under way that the target has taken need no copy, and hold their locks.
+        // In-flight writes that the target has completed need no copy, and they still hold their locks.
         let taken = self.host.taken_by(rs.target);
         taken.for_each(|range| missed.todo.remove(range));
         missed.is_known = true;
@@ -397,8 +404,7 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    /// Keeps copies in flight; once nothing is left, flushes the target. Model: `RsCopy`,
-    /// `RsFlush`.
+    /// Keeps copies in flight, and flushes the target when nothing is left to copy. Model: `RsCopy`, `RsFlush`.
     fn copy_more(&mut self, step: &mut Step) {
         self.drop_outrun_copies(step);
         self.advance_copies(step);
@@ -406,7 +412,7 @@ impl Replicator {
         while self.replicas.usable(target) == target {
             let in_flight = self.copies.count(CopyFor::Resilver);
             let Some(rs) = self.resilver.as_mut() else {
-                return; // nobody could be read
+                return; // aborted, because no source could be read
             };
             let missed = &self.replicas[rs.target].missed.todo.blocks;
             let next = rs.throttle.next_copy(missed, in_flight, host_waits, step);
@@ -436,8 +442,8 @@ impl Replicator {
         }
     }
 
-    /// A write that the target took has outrun a copy that waits for its lock. The copy must not
-    /// wait for that write: the write may wait for a member's removal, that for the target.
+    /// Drops waiting copies whose blocks a host write has already delivered to the target. Waiting for that write could
+    /// deadlock: the write may wait for a member's removal, and the removal for the target's join.
     fn drop_outrun_copies(&mut self, step: &mut Step) {
         let target = self.resilver_mut().target;
         let missed = &self.replicas[target].missed.todo.blocks;
@@ -467,7 +473,7 @@ impl Replicator {
         self.add_marks(step);
     }
 
-    /// As many marks as one command takes; the completion once the target has all of them.
+    /// Sends the target as many inherited bits as fit in one command. Once it has all of them, completes its slice.
     fn add_marks(&mut self, step: &mut Step) {
         let rs = self.resilver_mut();
         if rs.adding_marks {
@@ -484,29 +490,30 @@ impl Replicator {
         self.ask_resilver(target, ResilverStep::AddMarks, what, step);
     }
 
-    /// A snapshot that was pending when the target was taken in may be complete by now. It joins with
-    /// the same, or with one that is still pending everywhere.
+    /// Completes the target's slice. A snapshot that was pending when the resilver began may be complete on the members
+    /// by now. It is then completed on the target first, so that the target joins in the same state.
     fn complete_target(&mut self, step: &mut Step) {
         let target = self.resilver_mut().target;
         if let Some(snapshot) = self.unsealed(target) {
             let what = Command::CompleteGeneration(snapshot);
             return self.ask_resilver(target, ResilverStep::Seal(snapshot), what, step);
         }
-        // The stamp lacks the target: it does not vouch for its own membership.
+        // This stamp does not name the target, so the target cannot vouch for its own membership.
         let stamp = self.membership.stamp(self.layout.seated());
         self.replicas[target].stamp_with(stamp);
         let what = Command::CompleteSlice(stamp);
         self.ask_resilver(target, ResilverStep::Complete, what, step);
     }
 
-    /// A snapshot that is complete on the members and pending on the target.
+    /// Returns a snapshot that is complete on the members but still pending on the target.
     fn unsealed(&self, target: Position) -> Option<Generation> {
         let slice = &self.replicas[target].generations.snapshots;
         let pending = |s: &Generation| slice.get(s) == Some(&SnapshotState::Pending);
         self.snapshots.known().complete().find(pending)
     }
 
-    /// A write that failed everywhere has made the target dirty again.
+    /// Returns to the copying phase if the target is dirty again, after a write that failed on every member. Returns
+    /// true in that case.
     fn back_to_copying(&mut self, step: &mut Step) -> bool {
         let rs = self.resilver.as_mut().expect("it was copied");
         let again = !self.replicas[rs.target].missed.todo.is_empty();
@@ -518,7 +525,7 @@ impl Replicator {
         again
     }
 
-    /// The target took the marks, or the completion.
+    /// Handles the target's answer to inherited bits, or to the completion of a snapshot or of its slice.
     pub(in crate::core) fn on_target_told(
         &mut self,
         at: Position,
@@ -538,11 +545,11 @@ impl Replicator {
             (ResilverStep::AddMarks, ResilverPhase::Inheriting) => self.add_marks(step),
             (ResilverStep::Seal(_), ResilverPhase::Completing) => self.complete_target(step),
             (ResilverStep::Complete, ResilverPhase::Completing) => self.join(step),
-            (_, _) => {} // of a round that went back to copying
+            (_, _) => {} // a late answer; the resilver went back to copying
         }
     }
 
-    /// The target is whole. Model: `Join`.
+    /// Asks metad to add the target, which now has all data, to the in-sync set. Model: `Join`.
     fn join(&mut self, step: &mut Step) {
         let target = self.resilver_mut().target;
         self.replicas[target].complete();
@@ -550,7 +557,7 @@ impl Replicator {
             return self.complete_target(step);
         }
         if self.membership.pending().is_some() {
-            // A member is being removed: flush again and ask after that is settled.
+            // A member is being removed. Flush again and request the join after that change is settled.
             self.resilver_mut().phase = ResilverPhase::Copying;
             return;
         }
@@ -561,12 +568,12 @@ impl Replicator {
         self.ask_metad(isr, step);
     }
 
-    /// The target is in the in-sync set.
+    /// Finishes the resilver after metad has added the target to the in-sync set.
     pub(in crate::core) fn resilver_joined(&mut self, at: Position, step: &mut Step) {
         let rs = self.resilver.take();
         let rs = rs.expect("only a resilver makes a store join");
         self.copies.note_success();
-        self.kept.forget(); // writes may have brought what was asked about: the answer says nothing of the next store
+        self.kept.forget(); // writes may have outrun a comparison; its digests do not apply to the next store
         let replica = &mut self.replicas[at];
         let whole = replica.missed.todo.is_empty() || replica.is_suspect();
         assert!(rs.target == at && whole, "joined with blocks missing");
@@ -579,8 +586,9 @@ impl Replicator {
         }));
     }
 
-    /// A session ended. Of the target: the resilver is dropped, unless metad may have taken it in
-    /// already. Of a source: its marks or presence are asked for from somebody else.
+    /// Handles the end of a session. If it is the target's, the resilver is aborted, unless metad may already have
+    /// added the target. If it is a source's, the presence query is repeated. While write-intent bits are being read,
+    /// any lost session aborts the resilver.
     pub(in crate::core) fn resilver_session_lost(&mut self, at: Position, step: &mut Step) {
         let Some(rs) = self.resilver.as_mut() else {
             return;
@@ -597,11 +605,11 @@ impl Replicator {
         if lost {
             self.drop_resilver(step);
         } else if rs.awaiting.has(at) {
-            rs.awaiting = Members::EMPTY; // the window is asked for again
+            rs.awaiting = Members::EMPTY; // the window is queried again
         }
     }
 
-    /// Gives the target up for now. Model: `DropRs`.
+    /// Aborts the resilver. It is retried later. Model: `DropRs`.
     pub(in crate::core) fn drop_resilver(&mut self, step: &mut Step) {
         let Some(rs) = self.resilver.take() else {
             return;

@@ -1,4 +1,4 @@
-//! Paths and sessions: opening, losing, opening again.
+//! The life cycle of sessions: opening a slice when its connection comes up, handling a lost connection, and reopening.
 
 use super::{Eviction, Replica, Session};
 use crate::core::{
@@ -19,8 +19,8 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    /// Everything outstanding on the paths has ended without an answer. All of them are closed before
-    /// anything is asked of another store: it may be one of these.
+    /// Handles lost connections, whose outstanding commands have ended without an answer. All affected sessions are
+    /// closed before any command is retried, because the retry could otherwise go to another of these stores.
     pub(in crate::core) fn on_path_lost(&mut self, lost: Members, step: &mut Step) {
         let lost = self.replicas.those(lost, |replica| replica.has_path);
         self.end_sessions(lost, step);
@@ -36,8 +36,8 @@ impl Replicator {
         }
     }
 
-    /// No answer will come, or it does not count: its session is over. Only reads care, because their
-    /// buffer is free again.
+    /// Handles a command whose session has ended, so that its answer is lost or does not count. Only reads need this,
+    /// because their buffer is free again.
     pub(in crate::core) fn on_no_answer(
         &mut self,
         at: Position,
@@ -51,8 +51,8 @@ impl Replicator {
         }
     }
 
-    /// Opens every slice whose path is up and whose last session has drained: a command sent under
-    /// the old session must not be admitted under the new one.
+    /// Opens every slice whose connection is up and whose last session has drained. A command sent under the old
+    /// session must not be admitted under the new one.
     pub(in crate::core) fn open_closed_sessions(&mut self, step: &mut Step) {
         if self.phase == Phase::Failed || self.detach.is_closing() {
             return;
@@ -120,11 +120,11 @@ impl Replicator {
         let replica = &mut self.replicas[at];
         assert_eq!(replica.session, Session::Learning);
         if replica.incarnation != Some(facts.incarnation) {
-            // The slice was opened in one life and described in another: ask again.
+            // The store restarted between the open and this answer, so open the slice again.
             return self.end_session(at, step);
         }
         if (1..self.layout.map().size_blocks).contains(&facts.size_blocks) {
-            // It missed a growth that a restored metad took from the other slices. Its storaged will grow it.
+            // The slice missed a growth that a restored metad learned from the other slices. Its storaged will grow it.
             return self.give_up_on(at, step);
         }
         replica.facts = facts;
@@ -157,7 +157,7 @@ impl Replicator {
         self.learn_marks(at, step);
     }
 
-    /// While attaching the marks of those that may be members are wanted.
+    /// Reads the write-intent bits of a possible member during the attach. Otherwise the session is ready.
     fn learn_marks(&mut self, at: Position, step: &mut Step) {
         let wanted = self.phase == Phase::Attaching && self.membership.may_have(at);
         let replica = &mut self.replicas[at];
@@ -206,7 +206,8 @@ impl Replicator {
         step.wake_waiting = true;
     }
 
-    /// It is there. If it is not what we knew, a new session will tell.
+    /// Handles the answer to a ping. If the store has restarted or its slice is incomplete, the session ends, and the
+    /// next one examines the store.
     pub(in crate::core) fn on_pong(&mut self, at: Position, facts: SliceFacts, step: &mut Step) {
         let same = self.replicas[at].incarnation == Some(facts.incarnation);
         if same && !facts.incomplete {
@@ -216,8 +217,8 @@ impl Replicator {
         }
     }
 
-    /// The store cannot do its part: a member is to be removed, a target is dropped. Its session
-    /// ends, so that nothing half done continues on it.
+    /// Handles a store that cannot do its part: a member is scheduled for removal, and a resilver to it is aborted. Its
+    /// session ends, so that no unfinished operation continues on it.
     pub(in crate::core) fn give_up_on(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
         replica.failures += 1;
@@ -225,7 +226,7 @@ impl Replicator {
         self.end_session(at, step);
     }
 
-    /// Ends a session at our own wish.
+    /// Closes the slice and ends the session on the client's initiative.
     pub(in crate::core) fn close_slice(&mut self, at: Position, step: &mut Step) {
         if self.replicas[at].is_open() {
             self.ask_session(at, SessionStep::Close, Command::CloseSlice, step);
@@ -233,20 +234,22 @@ impl Replicator {
         self.end_session(at, step);
     }
 
-    /// A store that is out is given up for now: nothing half done may go on under its session.
+    /// Closes the session of an out-of-sync store after an aborted attempt, so that no unfinished operation continues
+    /// on it.
     pub(in crate::core) fn drop_session(&mut self, at: Position, step: &mut Step) {
         let replica = &mut self.replicas[at];
         replica.failures += u32::from(replica.is_open());
         self.close_slice(at, step);
     }
 
-    /// The session is over, whatever ended it. Nothing it answered counts for what is still going
-    /// on; a member gets its grace; a target is dropped.
+    /// Ends a session, for any reason. Its answers no longer count for operations in progress. A member's grace period
+    /// starts, and a resilver to the store is aborted.
     pub(in crate::core) fn end_session(&mut self, at: Position, step: &mut Step) {
         self.end_sessions(Members::one(at), step);
     }
 
-    /// All are closed before anything follows from it: what does may concern another one of them.
+    /// Ends several sessions. All are closed before the consequences are handled, because those may involve another of
+    /// these stores.
     fn end_sessions(&mut self, over: Members, step: &mut Step) {
         let over = self.replicas.those(over, Replica::has_session);
         over.iter().for_each(|at| self.close_session(at, step));

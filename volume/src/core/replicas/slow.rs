@@ -1,17 +1,18 @@
-//! A member that answers, but too late, counts as lost (rules D1 and D9); and which member is quick.
+//! Detection of slow members, which are removed like failed ones (rules D1 and D9), and the choice of the fastest
+//! replica for a read.
 //!
-//! Late is a write or flush without an answer for [`Config::slow_ms`](crate::core::Config::slow_ms), while another
-//! member of each of its shards keeps up: if nobody does, the cause is not the store. An alarm is armed only while
-//! there is something to wait for.
+//! A member is slow if it leaves a write or flush unanswered for [`Config::slow_ms`](crate::core::Config::slow_ms)
+//! while another member of each of its shards keeps up. If no member keeps up, the cause is not the store. The timer is
+//! armed only while such commands are outstanding.
 
 use super::{Eviction, Outstanding, Replica, Replicas};
 use crate::core::{Members, Position, Purpose, Replicator, Step, Timer, TraceEvent};
 use shardmap::canary::{Mechanism, stands};
 use shardmap::units::Moment;
 
-/// One read in so many goes round, whatever is known of latencies: they may have changed.
+/// One read in this many ignores the measured latencies, because they may have changed.
 const EXPLORE_EVERY: u64 = 32;
-/// A store that left this soon after joining waits longer before it is taken in again.
+/// A store that is removed within this time after joining waits longer before it may rejoin.
 const HYSTERESIS_MS: u64 = 60_000;
 
 fn is_timed(purpose: Purpose) -> bool {
@@ -27,8 +28,8 @@ impl Replica {
         };
     }
 
-    /// How long a read would take here, to a factor of two; a store that was never asked comes first.
-    /// Differences below that are noise: there the least busy one is better.
+    /// Estimates the latency of a read on this store, to a factor of two. Smaller differences are noise, and the least
+    /// busy store is then the better choice. A store that has served no read yet ranks first.
     fn read_cost(&self, turn: u64) -> u32 {
         if turn % EXPLORE_EVERY == EXPLORE_EVERY - 1 {
             return 0;
@@ -49,12 +50,12 @@ impl Replica {
 }
 
 impl Replicas {
-    /// Whether a removal at this moment follows too soon upon the last join.
+    /// Returns whether a removal now would follow too soon after the store's last join.
     pub(in crate::core) fn is_flapping(&self, at: Position, now: Moment) -> bool {
         self[at].joined_at.is_some() && !self[at].joined_before(now, HYSTERESIS_MS)
     }
 
-    /// It stays out for a while, longer each time, unless it has behaved for long.
+    /// Delays the return of a slow store. The delay doubles each time, unless the store had been in sync for long.
     pub(in crate::core) fn keep_out(&mut self, at: Position, now: Moment) {
         let (first, longest) = self.config.slow_return_ms;
         let replica = &mut self[at];
@@ -64,8 +65,8 @@ impl Replicas {
         replica.retry_at = replica.retry_at.max(now.plus_ms(pause.min(longest)));
     }
 
-    /// The quickest of these that is not suspect, the least busy of those that are about as quick; equals
-    /// take turns. Members that are about to be removed come last.
+    /// Chooses the store for a read: the fastest one that is not suspect, and among about equally fast ones the least
+    /// busy. Ties are broken round-robin. Members that are about to be removed come last.
     pub(in crate::core) fn choose_reader(
         &self,
         readable: Members,
@@ -107,8 +108,8 @@ impl Replicas {
         self.commands.values().filter(|c| is_timed(c.purpose))
     }
 
-    /// When the next command can be late. Those that are, and whose store cannot be blamed, are looked at
-    /// again after a while.
+    /// Returns when the next command can become late. A command that is already late, but whose store is not at fault,
+    /// is checked again after a short interval.
     fn next_look(&self, now: Moment) -> Option<Moment> {
         let again = now.plus_ms((self.config.slow_ms / 4).max(1));
         let due = self.timed().map(|c| c.sent_at.plus_ms(self.config.slow_ms));
@@ -130,12 +131,12 @@ impl Replicator {
             return;
         };
         if !self.phase.serves() || self.replicas.timed().next().is_none() {
-            return; // armed again by the next command
+            return; // the next command arms the timer again
         }
         let (now, slow_ms) = (step.now, self.config.slow_ms);
         let limit_ns = slow_ms.saturating_mul(1_000_000);
         if now.since_ns(due) > limit_ns / 2 {
-            // We were not running: answers may lie unread.
+            // This process was stalled, so answers may be waiting unread.
             return self.replicas.arm_slow_at(now.plus_ms(slow_ms), step);
         }
         let late = self.replicas.late(now, limit_ns);

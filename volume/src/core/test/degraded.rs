@@ -1,4 +1,4 @@
-//! Members that are lost, slow or in doubt.
+//! Tests of degraded operation: members that are offline, slow or suspect.
 
 use super::script::{
     MS, Script, any, ask, at, command_to, config, done, failed, grant, is_read, is_write, members,
@@ -10,7 +10,7 @@ use crate::core::{
 };
 use shardmap::units::{MembershipSeq, StoreId};
 
-/// A member is lost and metad does not answer.
+/// Returns a script in which a member is offline and metad does not answer the removal.
 fn undecided() -> Script {
     let mut script = Script::attached(3);
     script.step(Event::PathLost(Members::one(at(2))));
@@ -23,7 +23,7 @@ fn undecided() -> Script {
 }
 
 #[test]
-fn without_metad_only_writes_wait_that_touch_the_lost_member() {
+fn without_metad_only_writes_to_the_offline_member_wait() {
     let mut script = undecided();
     assert_eq!(script.run(1, HostWhat::Read(range(9, 1))), [done(1)]);
     assert_eq!(
@@ -35,7 +35,7 @@ fn without_metad_only_writes_wait_that_touch_the_lost_member() {
     let flushes = script.host(4, HostWhat::Flush);
     let flushes = script.serve(flushes);
     assert_eq!(flushes, [done(4)], "it covers only what has completed");
-    // metad is back: the same request, and the stamp, let the write go.
+    // metad is back. The retried request and the stamp release the write.
     script.now += 2_000 * MS;
     let questions = script.timer(Timer::Metad);
     assert_eq!(script.hear(questions), [ask(0, 0, &[0, 1])]);
@@ -44,7 +44,7 @@ fn without_metad_only_writes_wait_that_touch_the_lost_member() {
 }
 
 #[test]
-fn a_shard_without_the_lost_member_does_not_notice() {
+fn a_shard_without_the_offline_member_is_unaffected() {
     let map_of_two = |replicas: u8| {
         let mut grant = grant(3, 3);
         grant.map.shape.replicas = replicas;
@@ -61,7 +61,7 @@ fn a_shard_without_the_lost_member_does_not_notice() {
 }
 
 #[test]
-fn a_degrade_that_was_recorded_although_its_answer_was_lost_is_learnt_from_the_repetition() {
+fn a_removal_whose_answer_was_lost_is_learned_from_the_retry() {
     let mut script = undecided();
     script.run(1, write(5, false));
     let verdict = Verdict::Stale {
@@ -84,7 +84,7 @@ fn the_last_member_that_lost_nothing_is_kept_however_late_it_is() {
     script.now += 300 * MS;
     assert_eq!(script.timer(Timer::Grace(at(0))), []);
     assert_eq!(script.timer(Timer::Grace(at(1))), []);
-    // One comes back having lost the write: the other must not be given up for it.
+    // One store returns and has lost the write. The other must not be removed in its favour.
     script.told[1].incarnation = 2;
     assert_eq!(script.open(1), []);
     assert_eq!(script.machine.store_state(at(1)), StoreState::Suspect);
@@ -111,7 +111,7 @@ fn below_the_minimum_io_is_held_until_a_replica_is_back() {
 }
 
 #[test]
-fn a_detach_waits_for_what_is_held_and_the_resilver_that_lets_it_go_on() {
+fn a_detach_waits_for_held_writes_and_for_the_resilver_that_releases_them() {
     let mut script = Script::with(config(2), grant(2, 1)).attach();
     script.lose(1, (0, 1), &[0]);
     assert_eq!(script.run(1, write(5, false)), []);
@@ -123,9 +123,9 @@ fn a_detach_waits_for_what_is_held_and_the_resilver_that_lets_it_go_on() {
     assert_eq!(script.serve(stamps), [done(1), Effect::Detached]);
 }
 
-/// Three shards on stores 01, 12 and 20, of which store 1 has left: nobody else will ever have the first shard.
+/// Three shards on stores 01, 12 and 20. Store 1 has left, so the first shard will never have another replica.
 #[test]
-fn a_store_that_nobody_can_replace_fails_a_write_although_another_one_took_it() {
+fn a_write_fails_if_an_irreplaceable_store_fails_it_although_another_completed_it() {
     let mut grant = grant(3, 3);
     grant.map.shape.replicas = 2;
     let mut map = grant.map.clone();
@@ -146,7 +146,7 @@ fn a_store_that_nobody_can_replace_fails_a_write_although_another_one_took_it() 
     assert_eq!(script.fault(fails, Fault::NoSpace), []);
     let mut next = script.answer(takes, Answer::Done);
     assert!(next.contains(&failed(1, HostFault::NoSpace)), "{next:?}");
-    // Then both are to hold the same: what the full store has, which would refuse the other once more.
+    // Both stores are then reconciled to the data of the full store, which would refuse the other's data again.
     let mut written = Vec::new();
     while let Some(effect) = next.pop() {
         let Effect::Send { command, to, what } = effect else {
@@ -165,10 +165,10 @@ fn a_store_that_nobody_can_replace_fails_a_write_although_another_one_took_it() 
 }
 
 #[test]
-fn a_write_over_two_shards_is_held_until_the_store_that_fails_it_can_go() {
+fn a_write_over_two_shards_is_held_until_the_failing_store_can_be_removed() {
     let mut grant = grant(3, 3);
     grant.map.shape.replicas = 2;
-    // Three shards on stores 01, 12 and 20; of the second only store 2 is in sync.
+    // Three shards on stores 01, 12 and 20. In the second shard only store 2 is in sync.
     let mut script = Script::with(config(1), grant).attach();
     script.lose(1, (0, 1), &[0, 2]);
     let two_shards = HostWhat::Write {
@@ -194,7 +194,7 @@ fn a_write_over_two_shards_is_held_until_the_store_that_fails_it_can_go() {
     assert_eq!(script.serve(stamps), [done(1)], "the others have it");
 }
 
-/// A write that store 2 keeps waiting while the others have done it.
+/// Starts a write that store 2 leaves unanswered while the others complete it.
 fn one_waits() -> (Script, CommandId) {
     let mut script = Script::attached(3);
     let sent = script.host(1, write(5, false));
@@ -207,7 +207,7 @@ fn one_waits() -> (Script, CommandId) {
 }
 
 #[test]
-fn a_member_that_keeps_a_write_waiting_counts_as_lost() {
+fn a_slow_member_is_removed() {
     let (mut script, late) = one_waits();
     let questions = script.timer(Timer::Slow);
     assert_eq!(script.hear(questions), [ask(0, 0, &[0, 1])]);
@@ -216,8 +216,8 @@ fn a_member_that_keeps_a_write_waiting_counts_as_lost() {
     let stamps = script.committed(0, 1, &[0, 1]);
     let ended = script.serve(stamps);
     assert_eq!(ended, [done(1)]);
-    script.answer(late, Answer::Done); // nobody needs it any more
-    // Hysteresis: it does not come back at once, and later the next time.
+    script.answer(late, Answer::Done); // the late answer is ignored
+    // Hysteresis: the store is not reopened at once.
     let back = |script: &mut Script| {
         script.armed.remove(&Timer::Reopen(at(2)));
         script.timer(Timer::Reopen(at(2)));
@@ -227,7 +227,7 @@ fn a_member_that_keeps_a_write_waiting_counts_as_lost() {
 }
 
 #[test]
-fn silence_is_noticed_in_time_whenever_it_begins() {
+fn the_slow_timer_follows_the_oldest_unanswered_write() {
     let mut script = Script::attached(3);
     script.run(1, write(5, false));
     script.now = 10 * MS;
@@ -241,7 +241,7 @@ fn silence_is_noticed_in_time_whenever_it_begins() {
 }
 
 #[test]
-fn when_every_member_keeps_a_write_waiting_none_is_to_blame() {
+fn no_member_is_removed_when_all_are_slow() {
     let mut script = Script::attached(2);
     script.host(1, write(5, false));
     script.now = 3_000 * MS;
@@ -250,7 +250,7 @@ fn when_every_member_keeps_a_write_waiting_none_is_to_blame() {
 }
 
 #[test]
-fn a_late_alarm_blames_nobody_because_answers_may_lie_unread() {
+fn a_late_timer_removes_no_member_because_answers_may_be_unread() {
     let (mut script, _) = one_waits();
     script.now = 30_000 * MS;
     assert_eq!(script.timer(Timer::Slow), []);
@@ -258,7 +258,7 @@ fn a_late_alarm_blames_nobody_because_answers_may_lie_unread() {
 }
 
 #[test]
-fn the_alarm_ends_with_the_writes() {
+fn the_slow_timer_stops_when_no_write_is_outstanding() {
     let mut script = Script::attached(2);
     script.run(1, write(5, false));
     script.now = 3_000 * MS;
@@ -268,7 +268,7 @@ fn the_alarm_ends_with_the_writes() {
 }
 
 #[test]
-fn reads_go_to_the_quicker_member_and_try_the_other_now_and_then() {
+fn reads_go_to_the_faster_member_and_occasionally_probe_the_other() {
     let mut script = Script::attached(2);
     let mut reads = [0_u32; 2];
     for op in 1..=256 {
@@ -284,7 +284,7 @@ fn reads_go_to_the_quicker_member_and_try_the_other_now_and_then() {
 }
 
 #[test]
-fn reads_of_equally_quick_members_take_turns() {
+fn reads_alternate_between_equally_fast_members() {
     let mut script = Script::attached(2);
     let mut reads = [0_u32; 2];
     for op in 1..=64 {
@@ -300,7 +300,7 @@ fn reads_of_equally_quick_members_take_turns() {
 }
 
 #[test]
-fn a_detach_does_not_wait_for_a_lost_member_that_has_everything_flushed() {
+fn a_detach_does_not_wait_for_an_offline_member_without_unflushed_writes() {
     let mut script = undecided();
     let closing = script.step(Event::Detach);
     let closed: Vec<_> = sends(&closing).iter().map(|(_, to, _)| *to).collect();

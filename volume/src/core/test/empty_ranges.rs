@@ -1,4 +1,4 @@
-//! The number of requests of a resilver follows the data of a volume, not its size.
+//! Tests that the number of requests of a resilver depends on the volume's data, not on its size.
 
 use super::resilvering::copied;
 use super::script::{Script, ask, config, grant, members, range};

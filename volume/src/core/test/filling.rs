@@ -1,4 +1,5 @@
-//! Copies that take long: snapshots come and go meanwhile, other stores wait, and some of it is there already.
+//! Tests of long copies to blank stores: snapshots are deleted meanwhile, other stores wait, and the target already has
+//! some of the data.
 
 use super::resilvering::copied;
 use super::script::{MS, Script, ask, config, done, grant, is_write, range, write};
@@ -11,7 +12,8 @@ fn with(snapshots: &[u32]) -> VolumeGenerations {
     VolumeGenerations::of(4, snapshots.iter().map(|s| (*s, SnapshotState::Complete)))
 }
 
-/// The first store has these snapshots and blocks. All others come back blank, with nothing, or with these.
+/// Returns a script whose first store has these snapshots and the blocks `all`. The other stores return with incomplete
+/// slices that hold the blocks `kept`.
 fn blank(stores: u16, snapshots: &[u32], all: &[BlockRange], kept: &[BlockRange]) -> Script {
     let mut granted = grant(stores, 1);
     granted.generations = with(snapshots);
@@ -34,7 +36,7 @@ fn blank(stores: u16, snapshots: &[u32], all: &[BlockRange], kept: &[BlockRange]
     script
 }
 
-/// The second store is being given the first of three snapshots; the copies that it has not answered.
+/// Starts to copy the first of three snapshots to the second store. Also returns the copies that it has not answered.
 fn given_the_first() -> (Script, Vec<Effect>) {
     let mut script = blank(2, &[1, 2, 3], &[range(5, 1), range(500, 1)], &[]);
     let opened = script.open(1);
@@ -48,7 +50,7 @@ fn was_dropped(script: &Script) -> bool {
 }
 
 #[test]
-fn the_copy_of_a_snapshot_goes_on_when_a_later_one_is_deleted() {
+fn the_copy_of_a_snapshot_continues_when_a_later_one_is_deleted() {
     let (mut script, held) = given_the_first();
     assert_eq!(script.step(Event::Generations(with(&[1, 3]))), []);
     assert_eq!(script.serve(held), [ask(1, 1, &[0, 1])]);
@@ -68,14 +70,14 @@ fn the_copy_of_a_snapshot_goes_on_when_a_later_one_is_deleted() {
 }
 
 #[test]
-fn the_copy_of_a_snapshot_ends_with_it() {
+fn the_copy_of_a_snapshot_is_aborted_when_that_snapshot_is_deleted() {
     let (mut script, _) = given_the_first();
     script.step(Event::Generations(with(&[2, 3])));
     assert!(was_dropped(&script));
 }
 
 #[test]
-fn it_is_told_which_snapshot_a_store_is_given_and_how_far_that_is() {
+fn progress_reports_name_the_snapshot_and_the_bytes_copied() {
     let (mut script, held) = given_the_first();
     script.now += 1_000 * MS;
     let progress = Progress {
@@ -89,7 +91,7 @@ fn it_is_told_which_snapshot_a_store_is_given_and_how_far_that_is() {
 }
 
 #[test]
-fn a_store_that_has_the_snapshots_joins_before_the_next_one_is_given_them() {
+fn a_store_that_has_caught_up_joins_before_the_next_catch_up_starts() {
     let mut script = blank(3, &[3], &[range(5, 1)], &[]);
     let opened = [script.open(1), script.open(2)];
     let rest = script.serve(opened.into_iter().flatten().collect());
@@ -98,7 +100,7 @@ fn a_store_that_has_the_snapshots_joins_before_the_next_one_is_given_them() {
 }
 
 #[test]
-fn scattered_blocks_are_copied_again_and_others_are_compared_where_they_lie() {
+fn scattered_blocks_are_copied_again_and_dense_ones_are_compared() {
     let all = [range(3, 1), range(200, 1), range(300, 8)];
     let mut script = blank(2, &[], &all, &all);
     let opened = script.open(1);
@@ -111,7 +113,8 @@ fn scattered_blocks_are_copied_again_and_others_are_compared_where_they_lie() {
     assert_eq!(compared.collect::<Vec<_>>(), [range(288, 32)]);
 }
 
-/// The host writes what the second store was asked about, and that joins. The third one differs beside it.
+/// The host overwrites the range that is being compared for the second store, which then joins. The third store differs
+/// next to that range.
 #[test]
 fn digests_that_come_late_say_nothing_of_the_next_store() {
     let all = [range(0, 4)];

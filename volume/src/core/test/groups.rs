@@ -1,4 +1,4 @@
-//! Snapshots of several volumes at one moment (ADR 0012): when writes wait, for whom and how long.
+//! Tests of group snapshots (ADR 0012): when writes are held, for what, and for how long.
 
 use super::script::{
     MS, Script, command_to, config, discard, done, grant, is_read, is_write, range, sends, tags,
@@ -27,7 +27,7 @@ fn begins(what: &Command) -> bool {
     *what == Command::BeginGeneration(Generation(2))
 }
 
-/// A volume of two stores whose writes wait.
+/// Returns a volume with two stores that holds its writes for a group snapshot.
 fn holding() -> Script {
     let mut script = Script::attached(2);
     let sent = script.step(Event::Generations(pending(true)));
@@ -45,7 +45,7 @@ fn writes_wait_from_held_to_cut_and_carry_the_head() {
     let mut script = holding();
     assert_eq!(script.host(1, write(1, false)), []);
     assert_eq!(script.host(2, discard(20, 4)), []);
-    // What is older than the group, or says the same again, changes nothing.
+    // An update that predates the group, or a duplicate, changes nothing.
     script.step(Event::Generations(VolumeGenerations::default()));
     assert_eq!(script.step(Event::Generations(pending(true))), []);
     let cut = script.step(Event::Generations(pending(false)));
@@ -54,13 +54,13 @@ fn writes_wait_from_held_to_cut_and_carry_the_head() {
     let rest = script.serve(cut);
     assert!(rest.contains(&done(1)) && rest.contains(&done(2)));
     assert_eq!(rest.last(), Some(&complete(true)));
-    // metad waits for the other volumes: told again, and the same.
+    // metad still waits for the other volumes, so the same completion is reported again.
     let again = script.step(Event::Generations(pending(false)));
     assert_eq!(again, [complete(true)]);
 }
 
 #[test]
-fn reads_and_flushes_go_on_unless_a_write_that_waits_is_in_their_way() {
+fn reads_and_flushes_continue_unless_they_overlap_a_held_write() {
     let mut script = holding();
     let free = script.host(1, HostWhat::Read(range(50, 1)));
     assert_eq!(sends(&free).len(), 1);
@@ -85,25 +85,25 @@ fn the_deadline_lets_writes_go_and_says_so() {
     script.now = 3_000 * MS;
     let go = script.timer(Timer::Hold);
     assert_eq!(tags(&go), [2, 2]);
-    // It is cut after all: too late for us.
+    // The cut arrives after all, but too late for this volume.
     script.step(Event::Generations(pending(false)));
     let rest = script.serve(go);
     assert_eq!(rest, [done(1), complete(false)]);
-    // The deadline of a group is not that of what comes later.
+    // The group's timeout has no effect on anything that follows.
     assert_eq!(script.timer(Timer::Hold), []);
 }
 
 #[test]
-fn who_never_waited_does_not_say_so() {
+fn a_volume_that_never_held_its_writes_does_not_report_that_it_did() {
     let mut script = Script::attached(2);
     let sent = script.step(Event::Generations(pending(true)));
-    // Given up before everybody has begun.
+    // The group is aborted before every member has begun the head.
     script.step(Event::Generations(pending(false)));
     assert_eq!(script.serve(sent).last(), Some(&complete(false)));
 }
 
 #[test]
-fn a_volume_that_is_attached_meanwhile_holds_as_well() {
+fn a_volume_that_is_attached_during_a_group_snapshot_holds_its_writes_too() {
     let mut of = grant(2, 1);
     of.generations = pending(true);
     let mut script = Script::with(config(1), of);
@@ -121,7 +121,7 @@ fn a_volume_that_is_attached_meanwhile_holds_as_well() {
 }
 
 #[test]
-fn a_detach_waits_for_the_writes_that_wait() {
+fn a_detach_waits_for_held_writes() {
     let mut script = holding();
     script.host(1, write(1, false));
     assert_eq!(script.step(Event::Detach), []);

@@ -1,4 +1,4 @@
-//! Nobody is removed for somebody who may not be there any more.
+//! Tests of rule D2: a member is removed only after the remaining members have proved that they are alive.
 
 use super::script::{MS, Script, ask, at, command_to, is_read, members, range};
 use crate::core::{
@@ -10,7 +10,7 @@ fn is_question(what: &Command) -> bool {
     *what == Command::SliceState
 }
 
-/// Store 1 is lost and its grace over; what follows.
+/// Disconnects store 1 and lets its grace period expire. Also returns the resulting effects.
 fn lost() -> (Script, Vec<Effect>) {
     let mut script = Script::attached(2);
     script.step(Event::PathLost(Members::one(at(1))));
@@ -31,7 +31,7 @@ fn who_stays_is_asked_once_and_its_answer_lets_the_other_go() {
 }
 
 #[test]
-fn what_was_asked_before_the_failure_proves_nothing() {
+fn an_answer_to_a_command_sent_before_the_failure_proves_nothing() {
     let mut script = Script::attached(2);
     script.step(Event::PathLost(Members::one(at(1))));
     let read = script.host(1, HostWhat::Read(range(0, 1)));
@@ -42,12 +42,12 @@ fn what_was_asked_before_the_failure_proves_nothing() {
 }
 
 #[test]
-fn a_store_that_does_not_answer_is_not_counted_on_and_the_other_is_kept() {
+fn a_member_is_not_removed_if_the_remaining_one_does_not_answer() {
     let (mut script, _) = lost();
     assert_eq!(script.step(Event::PathLost(Members::one(at(0)))), []);
     script.now += 300 * MS;
     assert_eq!(script.timer(Timer::Grace(at(0))), [], "nobody is left");
-    // It comes back blank; the one that was to go comes back whole.
+    // Store 0 returns blank, and the store that was to be removed returns with all its data.
     script.told[0].incarnation = 2;
     script.told[0].incomplete = true;
     assert_eq!(script.open(0), []);
@@ -57,7 +57,7 @@ fn a_store_that_does_not_answer_is_not_counted_on_and_the_other_is_kept() {
 }
 
 #[test]
-fn a_store_that_answers_as_another_life_is_opened_again() {
+fn a_store_that_answers_with_another_incarnation_is_reopened() {
     let (mut script, questions) = lost();
     script.told[0].incarnation = 2;
     let facts = script.told[0].facts();
@@ -68,14 +68,14 @@ fn a_store_that_answers_as_another_life_is_opened_again() {
 }
 
 #[test]
-fn a_question_that_is_refused_ends_the_session() {
+fn a_refused_ping_ends_the_session() {
     let (mut script, questions) = lost();
     let question = command_to(&questions, 0, is_question);
     script.fault(question, Fault::NotOpen);
     assert_eq!(script.machine.store_state(at(0)), StoreState::Disconnected);
 }
 
-/// The removal of store 1 was asked for, nobody knows whether it was recorded, and store 0 is blank.
+/// Returns a script in which the removal of store 1 was requested with an unknown result, and store 0 is blank.
 fn stayed_blank() -> Script {
     let (mut script, questions) = lost();
     assert_eq!(script.hear(questions), [ask(0, 0, &[0])]);
@@ -97,7 +97,7 @@ fn stayed_blank() -> Script {
 }
 
 #[test]
-fn a_removal_that_was_not_answered_is_given_up_for_one_that_is_safe() {
+fn an_unanswered_removal_is_replaced_by_a_safe_one() {
     let mut script = stayed_blank();
     assert_eq!(script.machine.membership.ack_set(), members(&[0, 1]));
     assert_eq!(
@@ -126,7 +126,7 @@ fn the_first_of_two_requests_may_be_the_one_that_was_recorded() {
 }
 
 #[test]
-fn a_removal_is_asked_for_again_only_if_who_stays_still_answers() {
+fn a_removal_is_retried_only_if_the_remaining_members_still_answer() {
     let (mut script, questions) = lost();
     assert_eq!(script.hear(questions), [ask(0, 0, &[0])]);
     script.now += 2_000 * MS;

@@ -1,4 +1,5 @@
-//! A volume without a host (ADR 0006): offline members are waited for, unless a snapshot is pending.
+//! Tests of offline resilvers, in which no host has the volume (ADR 0006). Offline members are waited for, unless a
+//! snapshot is pending.
 
 use super::script::{
     MS, Script, ask, at, config, failed, grant, is_write, members, range, sends, write,
@@ -18,7 +19,7 @@ fn patient() -> Config {
     }
 }
 
-/// Three stores with these in sync, whose marks say that region 0 may differ.
+/// Returns a script with three stores, of which `isr` are in sync. All have the write-intent bit of region 0 set.
 fn script(isr: &[usize]) -> Script {
     let grant = Grant {
         seq: MembershipSeq(5),
@@ -37,7 +38,7 @@ fn is_asked(effects: &[Effect]) -> bool {
     effects.iter().any(|e| matches!(e, Effect::AskMetad { .. }))
 }
 
-/// Serves with 0 and 1 in sync, 2 never seen so far.
+/// Returns an attached volume with stores 0 and 1 in sync. Store 2 has not connected yet.
 fn serving() -> Script {
     let mut script = script(&[0, 1]);
     script.step(Event::Start);
@@ -50,7 +51,7 @@ fn serving() -> Script {
 }
 
 #[test]
-fn a_store_comes_back_and_the_marks_are_cleaned_with_nobody_using_the_volume() {
+fn an_offline_resilver_adds_the_store_and_clears_the_write_intent_bits() {
     let mut script = serving();
     let opened = script.open(2);
     assert_eq!(script.serve(opened), [ask(0, 5, &[0, 1, 2])]);
@@ -66,7 +67,7 @@ fn a_store_comes_back_and_the_marks_are_cleaned_with_nobody_using_the_volume() {
     assert_eq!(cleaned.count(), 3);
 }
 
-/// Answers everything well but writes to the last store, which has no room.
+/// Answers every command with success, except writes to the last store, which is full.
 fn fill_up(script: &mut Script, effects: Vec<Effect>) {
     let mut todo = effects;
     while let Some(effect) = todo.pop() {
@@ -84,7 +85,7 @@ fn fill_up(script: &mut Script, effects: Vec<Effect>) {
 }
 
 #[test]
-fn attempts_that_come_to_nothing_are_counted_until_something_is_done_for_good() {
+fn failed_resilver_attempts_are_counted_until_one_makes_progress() {
     let mut script = serving();
     let mut opened = script.open(2);
     for attempt in 1..=3 {
@@ -115,7 +116,7 @@ fn a_member_that_is_lost_is_waited_for_however_long() {
 }
 
 #[test]
-fn an_attach_ends_if_a_member_does_not_answer_in_time_though_another_has_everything() {
+fn an_attach_fails_if_a_member_times_out_although_another_has_all_data() {
     let mut script = script(&[0, 1]);
     script.step(Event::Start);
     script.open(0);
@@ -125,7 +126,8 @@ fn an_attach_ends_if_a_member_does_not_answer_in_time_though_another_has_everyth
     assert_eq!(script.timer(Timer::Attach), [Effect::AttachFailed(away)]);
 }
 
-/// Stores 0, 1 and 2 are in sync, as metad says, which has given up the second one.
+/// Attaches a volume with stores 0, 1 and 2 in sync, of which store 1 was declared lost. Only the stores in `open`
+/// answer.
 fn without_one(open: &[usize]) -> (Script, Vec<Effect>) {
     let grant = Grant {
         seq: MembershipSeq(5),
@@ -145,7 +147,7 @@ fn without_one(open: &[usize]) -> (Script, Vec<Effect>) {
 }
 
 #[test]
-fn a_member_that_was_given_up_is_removed_if_it_does_not_answer() {
+fn a_member_that_was_declared_lost_is_removed_if_it_does_not_answer() {
     let (mut script, due) = without_one(&[0, 2]);
     assert_eq!(script.hear(due), [ask(0, 5, &[0, 2])]);
     let (_, due) = without_one(&[0]);
@@ -216,7 +218,7 @@ fn a_member_that_went_offline_is_removed_when_a_snapshot_begins_and_not_after_it
 }
 
 #[test]
-fn a_member_that_has_lost_its_slice_is_no_use_waiting_for() {
+fn a_member_with_an_incomplete_slice_is_removed_and_resilvered() {
     let mut script = script(&[0, 1, 2]);
     script.told[1].incomplete = true;
     script.told[1].present = vec![range(0, 0x10)];
@@ -237,7 +239,7 @@ fn a_member_that_has_lost_its_slice_is_no_use_waiting_for() {
 }
 
 #[test]
-fn what_is_abandoned_ends_at_once_with_all_that_it_holds() {
+fn abandoning_a_volume_fails_its_held_requests_at_once() {
     let mut script = serving();
     assert_eq!(script.step(Event::PathLost(Members::one(at(1)))), []);
     assert_eq!(script.run(1, write(5, false)), []);
@@ -254,7 +256,7 @@ fn what_is_abandoned_ends_at_once_with_all_that_it_holds() {
 }
 
 #[test]
-fn what_is_not_there_yet_or_has_failed_is_abandoned_as_it_is_detached() {
+fn abandoning_a_volume_that_is_still_attaching_fails_the_attach() {
     let mut script = script(&[0, 1]);
     script.step(Event::Start);
     script.open(0);

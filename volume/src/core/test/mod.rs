@@ -1,4 +1,4 @@
-//! Tests of the whole machine: scripts with exact effects, and a seeded world that breaks things.
+//! Tests of the whole replication core: scripts that check exact effects, and a seeded simulation that injects faults.
 #![allow(
     clippy::wildcard_enum_match_arm,
     reason = "a new slice command is no work for tests that do not know it"

@@ -1,4 +1,4 @@
-//! A volume that moves to another store while it is attached.
+//! Tests of a volume that moves to another store while it is attached.
 
 use super::script::{
     Script, Told, any, ask, at, command_to, done, grant, is_write, members, write,
@@ -7,7 +7,7 @@ use crate::core::{Effect, Event};
 use shardmap::layer::Layer;
 use shardmap::units::StoreId;
 
-/// The seats that are taken; store 1 has seat 0.
+/// Builds the event for these occupied replica slots. Store 1 has slot 0.
 fn seats(taken: &[usize], leaving: &[usize]) -> Event {
     let mut map = grant(2, 1).map;
     (0..2).for_each(|seat| map.free(seat));
@@ -22,7 +22,7 @@ fn seats(taken: &[usize], leaving: &[usize]) -> Event {
     }
 }
 
-/// Two replicas, and a blank store that is to take the place of the first one.
+/// Returns a volume with two replicas, and a blank store that is to replace the first one.
 fn moving() -> Script {
     let mut script = Script::attached(2);
     let blank = Told {
@@ -55,7 +55,7 @@ fn who_is_to_leave_goes_when_each_of_its_shards_has_enough_others() {
     assert_eq!(written, [1, 2]);
 }
 
-/// Both at the other place may be in one failure domain.
+/// The two stores in the other shard group may share a failure domain.
 #[test]
 fn who_is_to_leave_stays_while_nobody_else_is_in_sync_at_its_place() {
     let mut script = moving();
@@ -69,7 +69,7 @@ fn who_is_to_leave_stays_while_nobody_else_is_in_sync_at_its_place() {
     assert_eq!(came, [Effect::Connect(at(3))]);
 }
 
-/// It began when the new store was not there yet.
+/// The write began before the new store was assigned.
 #[test]
 fn a_write_under_way_reaches_a_store_that_comes() {
     let mut script = Script::attached(2);

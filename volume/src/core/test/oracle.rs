@@ -1,4 +1,5 @@
-//! What may be read, and what may survive, per block, with the history that snapshots are judged by.
+//! The test oracle: the values that each block may legally return or hold after a crash, and the write history for
+//! checking snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +8,9 @@ use ubs_verify::MayShow;
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
     blocks: ubs_verify::Oracle,
-    /// Every write there was, by the first moment of its operation.
+    /// All writes, by the time at which their request was issued.
     pub(super) history: BTreeMap<u64, Vec<Written>>,
-    /// Operations that were under way when their client died and the next one was asked for them.
+    /// Requests that were in flight when their client died, and were reissued to the next one.
     pub(super) taken_over: BTreeSet<u64>,
 }
 
@@ -17,11 +18,11 @@ pub(super) struct Oracle {
 pub(super) struct Written {
     pub(super) block: u64,
     pub(super) value: u64,
-    /// `u64::MAX` while it is under way.
+    /// The completion time, or `u64::MAX` while the write is in flight.
     pub(super) completed: u64,
 }
 
-/// Completion of a write that failed: it may have been done in part.
+/// The completion time of a failed write, which may have been applied in part.
 pub(super) const FAILED: u64 = u64::MAX - 1;
 
 impl Oracle {
@@ -55,7 +56,7 @@ impl Oracle {
         }
     }
 
-    /// The write ended with an error: it may have taken effect by now, or never.
+    /// Records a failed write. It may have taken effect by now, or never will.
     pub(super) fn write_failed(&mut self, block: u64, issued: u64, now: u64) {
         self.blocks.write_failed(block, issued, now);
         for written in self.history.get_mut(&issued).into_iter().flatten() {
@@ -67,18 +68,18 @@ impl Oracle {
         self.blocks.flush_completed(issued);
     }
 
-    /// What a read issued at `issued` may return; remembers what it did return.
+    /// Checks the value of a read that was issued at `issued`, and records it.
     pub(super) fn read(&mut self, block: u64, value: u64, issued: u64) -> Result<(), String> {
         let legal = self.blocks.read(block, value, issued);
         legal.map_err(|illegal| format!("a read: {illegal}"))
     }
 
-    /// The client is gone: anything that may survive may be the truth.
+    /// Records the death of the client. Any value that may survive a crash is now legal.
     pub(super) fn crash(&mut self) {
         self.blocks.begin_era();
     }
 
-    /// Whether a power cut may leave this value on an in-sync store.
+    /// Checks that a power cut may leave this value on an in-sync store.
     pub(super) fn may_survive(&self, block: u64, value: u64) -> Result<(), String> {
         let legal = self.blocks.may_survive(block, value);
         legal.map_err(|illegal| format!("after a power cut {illegal}"))

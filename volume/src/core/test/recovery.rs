@@ -1,4 +1,5 @@
-//! Attaches that are not ordinary: what is above has outlived its client, or metad was restored.
+//! Tests of recovery: the takeover of a device that outlived its client, the first attach after a restore of metad, and
+//! reconciliation after failed writes.
 
 use super::resilvering::copied;
 use super::script::{
@@ -14,7 +15,7 @@ use shardmap::grant::Found;
 use shardmap::layer::Layer;
 use shardmap::units::{Generation, Incarnation, MembershipSeq, RegionIndex, StoreId};
 
-/// Store and incarnation of those that the predecessor trusted.
+/// Starts a takeover. `trusted` lists the stores that the previous client trusted, with their incarnations.
 fn survived(stores: u16, trusted: &[(usize, u64)]) -> Script {
     let trusted = trusted.iter().map(|(s, i)| (at(*s), Incarnation(*i)));
     let grant = Grant {
@@ -39,18 +40,18 @@ fn suspects(script: &Script) -> Vec<StoreId> {
 }
 
 #[test]
-fn what_is_remembered_grows_with_sessions_and_leaves_out_who_lost_writes() {
+fn the_takeover_state_follows_incarnations_and_omits_stores_that_lost_writes() {
     let mut script = Script::attached(2);
     let both = [(at(0), Incarnation(1)), (at(1), Incarnation(1))];
     assert_eq!(script.remembered, both.into(), "before the device appears");
-    // A restart with nothing unflushed loses nothing.
+    // A restart without unflushed writes loses nothing.
     script.step(Event::PathLost(Members::one(at(1))));
     assert_eq!(script.remembered, both.into(), "it may come back as it was");
     script.told[1].incarnation = 2;
     script.open(1);
     let both = [(at(0), Incarnation(1)), (at(1), Incarnation(2))];
     assert_eq!(script.remembered, both.into());
-    // One with an unflushed write does: the store is not to be trusted until metad says so again.
+    // A restart with an unflushed write loses it. The store is not trusted until it has rejoined.
     script.run(1, write(5, false));
     script.step(Event::PathLost(Members::one(at(1))));
     script.told[1].incarnation = 3;
@@ -59,7 +60,7 @@ fn what_is_remembered_grows_with_sessions_and_leaves_out_who_lost_writes() {
 }
 
 #[test]
-fn a_store_is_remembered_as_soon_as_metad_is_asked_to_take_it_in() {
+fn a_store_enters_the_takeover_state_as_soon_as_its_join_is_requested() {
     let mut script = Script::with(config(1), grant(2, 1)).attach();
     script.lose(1, (0, 1), &[0]);
     script.run(1, write(5, false));
@@ -68,7 +69,7 @@ fn a_store_is_remembered_as_soon_as_metad_is_asked_to_take_it_in() {
     let opened = script.open(1);
     let asked = script.serve(opened);
     assert!(matches!(asked[..], [Effect::AskMetad { .. }]), "{asked:?}");
-    // Killed now, it may have been taken in all the same.
+    // If the client is killed now, metad may still have recorded the join.
     let both = [(at(0), Incarnation(1)), (at(1), Incarnation(1))];
     assert_eq!(script.remembered, both.into());
 }
@@ -111,7 +112,7 @@ fn the_device_is_lost_if_every_member_restarted_while_the_client_was_down() {
 }
 
 #[test]
-fn a_member_that_nobody_remembers_is_not_trusted() {
+fn a_member_that_is_missing_from_the_takeover_state_is_not_trusted() {
     let mut script = survived(2, &[]);
     script.open(0);
     assert_eq!(
@@ -121,7 +122,7 @@ fn a_member_that_nobody_remembers_is_not_trusted() {
 }
 
 #[test]
-fn an_absent_store_that_may_be_whole_is_waited_for_and_named() {
+fn an_offline_store_that_may_have_all_writes_is_waited_for_and_named() {
     let mut script = survived(2, &[(0, 1), (1, 1)]);
     script.told[0].incarnation = 2;
     assert_eq!(script.open(0), []);
@@ -172,12 +173,12 @@ fn a_restart_before_the_takeover_is_complete_counts_too() {
     assert_eq!(suspects(&script), [StoreId(1)]);
 }
 
-/// Granted from a backup: seq 3, all in sync.
+/// Starts an attach whose grant comes from a metadata backup, with version 3 and all stores in sync.
 fn restored(stores: u16, stamps: &[(u64, &[usize])]) -> Script {
     restored_without(&[], stores, stamps)
 }
 
-/// The same, if some will never answer.
+/// Like `restored`, but the stores in `given_up` were declared lost.
 fn restored_without(given_up: &[usize], stores: u16, stamps: &[(u64, &[usize])]) -> Script {
     let grant = Grant {
         verified: false,
@@ -257,7 +258,7 @@ fn the_newest_stamp_wins_over_the_backup() {
     assert_eq!(script.answer(id, Answer::Done)[0], Effect::Attached);
 }
 
-/// Store 1 may have left the volume after the backup: nobody kept marks for it then.
+/// Store 1 may have left the volume after the backup, and no write-intent bits were kept for it after that.
 #[test]
 fn who_is_no_member_after_a_restore_is_brought_up_to_date_without_marks() {
     let mut script = restored(2, &[(4, &[0]), (3, &[0, 1])]);
@@ -274,10 +275,10 @@ fn who_is_no_member_after_a_restore_is_brought_up_to_date_without_marks() {
     assert!(script.sent.contains(&(1, marked)), "{:?}", script.sent);
 }
 
-/// The holder after that one knows it by the stamps, as long as the store has not joined. A snapshot that it lacks is
-/// given to it in the same way.
+/// Until the store has joined, later clients can tell from the stamps that it needs a full copy. A snapshot that it
+/// lacks is copied in the same way.
 #[test]
-fn marks_count_again_for_who_has_been_a_member_since_the_restore() {
+fn write_intent_bits_count_again_for_a_store_that_was_a_member_since_the_restore() {
     let mut snapshot = VolumeGenerations::default();
     snapshot.begin(Generation(2));
     snapshot.set_complete(Generation(1));
@@ -309,8 +310,8 @@ fn marks_count_again_for_who_has_been_a_member_since_the_restore() {
     }
 }
 
-/// The backup knows of no snapshot, and the stores have one. Where not all have answered the head ends: a store
-/// that is away may have begun the next one.
+/// The backup has no snapshot, and the stores have one. If not all stores have answered, the head is ended too, because
+/// an offline store may have begun the next generation.
 #[test]
 fn snapshots_that_the_stores_have_are_told_to_a_restored_metad() {
     let mut now = VolumeGenerations::default();
@@ -376,9 +377,9 @@ fn what_only_a_member_has_that_was_given_up_is_not_made_up() {
     assert_eq!(script.timer(Timer::Attach), [Effect::AttachFailed(needed)]);
 }
 
-/// The volume has moved since the backup: store 0 is blank, and nobody knows who has seat 2.
+/// The volume has moved since the backup. Store 0 is blank, and metad does not know the store in replica slot 2.
 #[test]
-fn a_store_that_metad_does_not_know_is_given_up_with_the_one_that_it_has_replaced() {
+fn a_store_unknown_to_metad_is_declared_lost_with_the_one_that_it_replaced() {
     let stamps: [(u64, &[usize]); 2] = [(0, &[]), (5, &[1, 2])];
     let mut script = restored(2, &stamps);
     let unknown = Effect::AttachFailed(AttachFault::Forgotten(members(&[0])));
@@ -389,19 +390,19 @@ fn a_store_that_metad_does_not_know_is_given_up_with_the_one_that_it_has_replace
     assert_eq!(script.open(0), [verify(5, &[1])]);
 }
 
-/// The volume has got a replica more since the backup, at seat 2.
+/// The volume has gained a replica since the backup, in replica slot 2.
 #[test]
-fn who_is_given_up_for_a_replica_that_metad_does_not_know_stays_if_it_answers() {
+fn a_store_declared_lost_for_an_unknown_replica_stays_if_it_answers() {
     let stamps: [(u64, &[usize]); 2] = [(5, &[0, 1, 2]); 2];
     let mut script = restored_without(&[0], 2, &stamps);
     script.open(1);
     assert_eq!(script.open(0), [verify(5, &[0, 1])]);
 }
 
-/// It lies on four stores for each replica, and was made on two. Seat 8 has come since the backup, at the place of
-/// seat 0 or of one that has the same part of the first stride.
+/// The volume was created on two stores per replica, and is now spread over four. Replica slot 8 was filled after the
+/// backup, in the shard group of slot 0 or of another slot with the same position in the first stride.
 #[test]
-fn a_store_that_metad_does_not_know_is_given_up_in_a_volume_that_was_spread() {
+fn a_store_unknown_to_metad_can_be_declared_lost_in_a_widened_volume() {
     let open = |given_up: &[usize]| {
         let mut grant = Grant {
             verified: false,
@@ -434,9 +435,9 @@ fn a_store_that_metad_does_not_know_is_given_up_in_a_volume_that_was_spread() {
     );
 }
 
-/// In the backup the volume has left one of its stores, and another one has come there since.
+/// In the backup the volume has left one of its stores. Another store has joined that shard group since.
 #[test]
-fn a_store_that_came_where_nobody_was_is_given_up_with_any_other() {
+fn an_unknown_store_in_an_empty_shard_group_is_declared_lost_with_any_other() {
     let open = |given_up: &[usize]| {
         let mut grant = Grant {
             verified: false,
@@ -503,16 +504,16 @@ fn marks_of_a_member_that_only_the_stamps_know_are_reconciled() {
 }
 
 #[test]
-fn a_lost_answer_to_the_verification_is_asked_for_again() {
+fn the_verification_is_retried_if_its_answer_is_lost() {
     let mut script = restored(1, &[(3, &[0])]);
     assert_eq!(script.open(0), [verify(3, &[0])]);
     script.now += 2_000 * MS;
     assert_eq!(script.timer(Timer::Metad), [verify(3, &[0])]);
 }
 
-/// Otherwise it would be asked of the stores, which have dropped it, for every store that is to be filled.
+/// Otherwise every resilver would ask the stores for the snapshot, which they have dropped.
 #[test]
-fn a_snapshot_that_is_deleted_before_the_answer_to_the_verification_comes_is_forgotten() {
+fn a_snapshot_that_is_deleted_before_the_verification_is_answered_is_forgotten() {
     let mut script = restored(1, &[(3, &[0])]);
     let complete = |snapshot| (snapshot, SnapshotState::Complete);
     script.told[0].generations = VolumeGenerations::of(3, [1, 2].map(complete));
@@ -525,9 +526,10 @@ fn a_snapshot_that_is_deleted_before_the_answer_to_the_verification_comes_is_for
     assert_eq!(script.machine.known_generations(), &left);
 }
 
-/// A metad of the first release does not say that they are a backup's, and a pending one is passed on again and again.
+/// The first release of metad does not flag snapshots as coming from a backup, and the host passes on a pending one
+/// repeatedly.
 #[test]
-fn the_snapshots_of_the_backup_do_not_take_the_place_of_those_that_were_found() {
+fn the_snapshots_of_the_backup_do_not_replace_those_found_on_the_stores() {
     use SnapshotState::{Complete, Pending};
     let backup = VolumeGenerations::of(3, [(2, Pending)]);
     let grant = Grant {
@@ -565,7 +567,7 @@ fn a_write_that_failed_everywhere_is_flushed_before_its_region_is_compared() {
     let sent = script.host(1, write(5, false));
     script.fault(command_to(&sent, 0, |_| true), Fault::Medium);
     let after = script.fault(command_to(&sent, 1, |_| true), Fault::Medium);
-    // Either member may hold part of it in its cache; a value that is read must not vanish again.
+    // Either member may hold part of the write in its cache, and a value that was read must not vanish again.
     let flushes: Vec<_> = sends(&after)
         .into_iter()
         .map(|(_, to, what)| (to, what.clone()))
@@ -581,7 +583,7 @@ fn a_write_that_failed_everywhere_is_flushed_before_its_region_is_compared() {
     assert_eq!(sends(&again).len(), 2);
 }
 
-/// A write failed everywhere; both members have been flushed and are asked for their digests.
+/// Fails a write on both members and answers their flushes. Returns the digest requests that follow.
 fn compared_again(script: &mut Script) -> Vec<Effect> {
     let sent = script.host(1, write(5, false));
     script.fault(command_to(&sent, 0, |_| true), Fault::Medium);
@@ -594,10 +596,9 @@ fn hashes(command: &Command) -> bool {
     matches!(command, Command::Hash(..))
 }
 
-/// What cannot be read on one member is written there again from the other one, all of the region, and
-/// nobody is removed for it.
+/// If one member cannot read the region, all of it is rewritten from the other member. Neither is removed.
 #[test]
-fn a_doubtful_region_that_a_member_cannot_read_is_copied_to_it_whole() {
+fn reconciliation_copies_the_whole_region_to_a_member_that_cannot_read_it() {
     let mut script = Script::attached(2);
     let asked = compared_again(&mut script);
     script.sent.clear();
@@ -618,9 +619,9 @@ fn a_doubtful_region_that_a_member_cannot_read_is_copied_to_it_whole() {
     assert_eq!((to(0, durable), to(1, durable)), (64, 0));
 }
 
-/// It is restored from a backup, and the region has not come to one of them yet.
+/// The volume is being restored from a backup, and one member does not have the region yet.
 #[test]
-fn a_doubtful_region_that_is_on_its_way_is_compared_when_it_has_come() {
+fn reconciliation_compares_a_region_once_it_has_been_restored() {
     let mut script = Script::attached(2);
     let asked = compared_again(&mut script);
     let mut again = command_to(&asked, 0, hashes);
@@ -642,9 +643,9 @@ fn a_doubtful_region_that_is_on_its_way_is_compared_when_it_has_come() {
     );
 }
 
-/// Like a read of what has not come: the bucket may be away for good.
+/// As for a read of blocks that are not restored yet, because the bucket may be permanently unreachable.
 #[test]
-fn io_does_not_wait_for_ever_for_a_region_that_is_on_its_way() {
+fn io_times_out_while_reconciliation_waits_for_a_restore() {
     let mut script = Script::attached(2);
     let asked = compared_again(&mut script);
     let mut again = command_to(&asked, 0, hashes);
@@ -671,8 +672,8 @@ fn io_does_not_wait_for_ever_for_a_region_that_is_on_its_way() {
     assert_eq!(script.run(10, write(5, false)), [done(10)]);
 }
 
-/// Each member has lost a block that the other one has, and both have lost a third: they end up with the same,
-/// and nobody is removed for it.
+/// Each member has lost a block that the other has, and both have lost a third block. They end up identical, and
+/// neither is removed.
 #[test]
 fn members_that_have_all_lost_something_are_made_equal_block_by_block() {
     let mut script = Script::attached(2);
@@ -711,9 +712,10 @@ fn members_that_have_all_lost_something_are_made_equal_block_by_block() {
     assert_eq!(blocks, all.collect::<Vec<_>>(), "each once");
 }
 
-/// One member has lost a block, and the other one, which is waited for, is removed: the first is equal to itself.
+/// Both members have lost a block. The copy waits for the offline one, which is then removed, and a single member needs
+/// no reconciliation.
 #[test]
-fn a_copy_that_waits_for_a_member_ends_when_that_is_removed() {
+fn a_copy_that_waits_for_a_member_ends_when_that_member_is_removed() {
     let mut script = Script::attached(2);
     let asked = compared_again(&mut script);
     script.fault(command_to(&asked, 0, hashes), Fault::Lost);
@@ -732,9 +734,9 @@ fn a_copy_that_waits_for_a_member_ends_when_that_is_removed() {
     assert_eq!(script.machine.regions_to_reconcile(), 0);
 }
 
-/// Nobody can be read: the region is not taken for equal.
+/// If no member can be read, the region does not count as equal.
 #[test]
-fn a_doubtful_region_that_no_member_can_read_stays_doubtful() {
+fn a_region_that_no_member_can_read_stays_unreconciled() {
     let mut script = Script::attached(2);
     let asked = compared_again(&mut script);
     script.fault(command_to(&asked, 0, hashes), Fault::Medium);

@@ -1,4 +1,4 @@
-//! Read repair.
+//! Tests of read repair.
 
 use super::script::{
     Script, any, at, command_to, done, is_read, is_write, members, range, sends, write,
@@ -11,7 +11,8 @@ use shardmap::units::{Generation, Lba, MembershipSeq, StoreId};
 
 const WHERE: fn() -> shardmap::units::BlockRange = || range(40, 2);
 
-/// A read that one of two members could not serve; that member, the other one, and what followed.
+/// Runs a read that one of two members fails. Returns the script, the failing member, the other member and the effects
+/// that followed.
 fn half_readable() -> (Script, usize, usize, Vec<Effect>) {
     let mut script = Script::attached(2);
     let sent = script.host(1, HostWhat::Read(WHERE()));
@@ -30,7 +31,7 @@ fn copied() -> Answer {
 }
 
 #[test]
-fn what_one_member_cannot_read_is_written_to_it_again() {
+fn blocks_that_one_member_cannot_read_are_rewritten_from_the_other() {
     let (mut script, bad, good, after) = half_readable();
     let copy = CopyId(0);
     let into = Payload::Copy(copy);
@@ -70,7 +71,7 @@ fn write_at(block: u64) -> HostWhat {
 }
 
 #[test]
-fn a_write_waits_for_the_repair_of_its_blocks_and_then_stands() {
+fn a_write_waits_for_the_repair_of_its_blocks() {
     let (mut script, _, _, after) = half_readable();
     assert_eq!(script.host(2, write_at(41)), []);
     assert_eq!(sends(&script.host(3, write_at(42))).len(), 2);
@@ -81,7 +82,7 @@ fn a_write_waits_for_the_repair_of_its_blocks_and_then_stands() {
 }
 
 #[test]
-fn a_member_that_does_not_take_the_repair_is_removed() {
+fn a_member_that_fails_the_repair_write_is_removed() {
     let (mut script, bad, good, after) = half_readable();
     let sent = script.answer(command_to(&after, good, is_read), copied());
     let question = script.fault(command_to(&sent, bad, is_write), Fault::Medium);
@@ -92,7 +93,7 @@ fn a_member_that_does_not_take_the_repair_is_removed() {
 }
 
 #[test]
-fn a_repair_whose_source_is_lost_gives_its_lock_back() {
+fn a_repair_releases_its_lock_when_its_source_disconnects() {
     let (mut script, _, good, _) = half_readable();
     assert_eq!(script.host(2, write_at(40)), []);
     let after = script.step(Event::PathLost(Members::one(at(good))));
@@ -101,7 +102,7 @@ fn a_repair_whose_source_is_lost_gives_its_lock_back() {
 }
 
 #[test]
-fn a_repair_whose_target_is_lost_is_given_up() {
+fn a_repair_is_aborted_when_its_target_disconnects() {
     let (mut script, bad, good, after) = half_readable();
     script.answer(command_to(&after, good, is_read), copied());
     assert_eq!(script.host(2, HostWhat::Read(range(41, 1))), []);
@@ -116,7 +117,7 @@ fn a_repair_whose_target_is_lost_is_given_up() {
     );
 }
 
-/// What a store reads beside a write it does not compare with its checksum.
+/// A store does not verify the checksum of a read that overlaps a write.
 #[test]
 fn nobody_reads_what_is_being_repaired() {
     let (mut script, bad, good, after) = half_readable();
@@ -133,7 +134,7 @@ fn nobody_reads_what_is_being_repaired() {
 }
 
 #[test]
-fn the_same_blocks_are_repaired_once_at_a_time_and_a_failing_disk_not_all_at_once() {
+fn repairs_are_not_duplicated_and_their_number_is_limited() {
     let mut script = Script::attached(2);
     let mut copies = 0;
     for op in 1..=20 {

@@ -1,4 +1,4 @@
-//! Bringing a store back.
+//! Tests of resilvering a store that was out of sync.
 
 use super::script::{
     MS, Script, ask, at, command_to, discard, done, grant, is_write, range, sends, write,
@@ -7,7 +7,7 @@ use crate::core::{
     Answer, Command, Config, Effect, Event, Fault, HostWhat, Members, StoreState, Timer, TraceEvent,
 };
 
-/// Missed and moved bytes of the last resilver that ended.
+/// Returns the missed and the copied bytes of the last finished resilver.
 pub(super) fn account(script: &Script) -> (u64, u64) {
     let ended = script.traced.iter().rev().find_map(|e| {
         if let TraceEvent::Resilvered(record) = e {
@@ -19,7 +19,7 @@ pub(super) fn account(script: &Script) -> (u64, u64) {
     ended.expect("one has ended")
 }
 
-/// Copies to a store, in blocks.
+/// Returns the first block and the length of each copy that was sent to a store.
 pub(super) fn copied(script: &Script, to: usize) -> Vec<(u64, u32)> {
     let copy = |(at, what): &(usize, Command)| {
         if let Command::Write {
@@ -40,7 +40,7 @@ pub(super) fn copied(script: &Script, to: usize) -> Vec<(u64, u32)> {
 fn only_what_was_missed_is_moved() {
     let mut script = Script::sized(2, 4).attach();
     script.lose(1, (0, 1), &[0]);
-    // 300 scattered blocks, some twice, each of which shares its 64 KiB and its region with others.
+    // 300 scattered blocks, some written twice. Each shares its 64 KiB extent and its region with others.
     for op in 0..400 {
         let block = op % 300 * 13;
         assert_eq!(script.run(op, write(block, false)), [done(op)]);
@@ -56,13 +56,13 @@ fn only_what_was_missed_is_moved() {
 }
 
 #[test]
-fn what_the_source_holds_as_zeroes_is_not_moved_as_data() {
+fn zeroes_on_the_source_are_not_copied_as_data() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
     script.run(1, discard(64, 64));
     script.now += 60_000 * MS;
     let opened = script.open(1);
-    // Reads of the copies find zeroes.
+    // The reads of the copies return zeroes.
     let mut todo = opened;
     let mut zeroed = Vec::new();
     while let Some(effect) = todo.pop() {
@@ -88,9 +88,9 @@ fn what_the_source_holds_as_zeroes_is_not_moved_as_data() {
     assert_eq!(zeroed, [(64, 32), (96, 32)]);
 }
 
-/// Whoever waits for a flush is disturbed by copies as much as whoever waits for a write.
+/// Copies delay a host's flush as much as its writes.
 #[test]
-fn copies_make_room_for_a_flush() {
+fn copies_are_throttled_while_a_flush_is_outstanding() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
     script.run(1, write(5, false));
@@ -108,7 +108,7 @@ fn copies_make_room_for_a_flush() {
 }
 
 #[test]
-fn two_stores_are_brought_back_one_after_the_other() {
+fn two_stores_are_resilvered_one_after_the_other() {
     let mut script = Script::attached(3);
     script.lose(1, (0, 1), &[0, 2]);
     script.run(1, write(5, false));
@@ -211,7 +211,8 @@ fn a_blank_target_gets_everything_present_and_nothing_else() {
     assert_eq!(copied(&script, 1), [(100, 3), (900, 1)]);
 }
 
-/// The client before had copied most of it: one chunk is lacking, which comes first, and one of those that are there differs.
+/// The previous client copied most of the data. One chunk is missing and is copied first, and one existing chunk
+/// differs.
 #[test]
 fn what_an_earlier_attempt_has_copied_is_not_copied_again() {
     let mut script = Script::sized(2, 3).attach();
@@ -230,7 +231,7 @@ fn what_an_earlier_attempt_has_copied_is_not_copied_again() {
 }
 
 #[test]
-fn while_the_host_works_copies_wait_for_its_measure() {
+fn copies_wait_until_the_latency_of_a_busy_host_is_measured() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
     for op in 0..8 {
@@ -263,8 +264,8 @@ fn a_volume_of_one_replica_has_nothing_to_resilver_and_waits_for_its_store() {
     assert_eq!(script.serve(after), [done(2)]);
 }
 
-/// Brings store 1 back while some blocks of the sources read as said; what else metad was asked, and which
-/// blocks the store was told are lost.
+/// Resilvers store 1 while `fault` injects read errors on the sources. Returns the requests to metad, and the blocks
+/// that the target was told to record as lost.
 fn resilver_with(
     script: &mut Script,
     fault: impl Fn(usize, u64) -> Option<Fault>,
@@ -315,7 +316,7 @@ fn what_every_source_has_lost_is_lost_on_the_target_and_the_rest_is_copied() {
     assert_eq!(given, whole.collect::<Vec<_>>(), "each once");
 }
 
-/// It may be read later, or from somebody who has it: the target does not join without.
+/// The block may be readable later, or on another member, so the target must not join without it.
 #[test]
 fn what_a_source_may_still_have_is_not_given_up() {
     let mut script = Script::attached(2);

@@ -1,4 +1,4 @@
-//! A machine driven step by step, with exact effects.
+//! A test harness that drives the replication core step by step, so that tests can check its exact effects.
 
 use crate::core::{
     Answer, Command, CommandId, Config, Effect, Event, Fault, Grant, HostFault, HostWhat, Members,
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 pub(super) const MS: u64 = 1_000_000;
 
-/// What a store says of itself.
+/// The state that a scripted store reports.
 #[derive(Clone, Debug)]
 pub(super) struct Told {
     pub(super) incarnation: u64,
@@ -25,21 +25,22 @@ pub(super) struct Told {
     /// 0: the store does not report it.
     pub(super) size_blocks: u64,
     pub(super) marks: Vec<u32>,
-    /// For reads of presence.
+    /// The blocks that presence queries report.
     pub(super) present: Vec<BlockRange>,
     pub(super) generations: VolumeGenerations,
-    /// By chunks of 64 KiB that differ from what others have.
+    /// The numbers of the 64 KiB chunks whose digests differ from those of the other stores.
     pub(super) differs: Vec<u64>,
 }
 
-/// A machine, and the effects of its last step without traces, alarms and what is remembered.
+/// A replication core with scripted stores. Each step returns its effects, except traces, timers and takeover state,
+/// which are collected in fields.
 pub(super) struct Script {
     pub(super) machine: Replicator,
     pub(super) now: u64,
     pub(super) told: Vec<Told>,
     pub(super) traced: Vec<TraceEvent>,
     pub(super) remembered: BTreeMap<Position, Incarnation>,
-    /// Every command there was, with its receiver.
+    /// Every command sent so far, with its receiver.
     pub(super) sent: Vec<(usize, Command)>,
     pub(super) armed: BTreeMap<Timer, Moment>,
 }
@@ -56,7 +57,7 @@ pub(super) fn range(start: u64, blocks: u32) -> BlockRange {
     BlockRange::new(Lba(start), Blocks(blocks)).unwrap()
 }
 
-/// What a store with these blocks answers about a window of regions.
+/// Returns the answer of a store with these blocks to a presence query.
 pub(super) fn presence(present: &[BlockRange], from: RegionIndex, regions: u32) -> PresentBlocks {
     let mut all = BlockSet::new();
     present.iter().for_each(|range| all.insert(*range));
@@ -93,7 +94,7 @@ pub(super) fn failed(op: u64, why: HostFault) -> Effect {
     Effect::Complete { op, result }
 }
 
-/// metad is asked for this in-sync set after that version.
+/// Builds the effect that asks metad for this in-sync set, based on version `seq`.
 pub(super) fn ask(request: u64, seq: u64, isr: &[usize]) -> Effect {
     Effect::AskMetad {
         request: RequestId(request),
@@ -114,7 +115,7 @@ pub(super) fn is_read(what: &Command) -> bool {
     matches!(what, Command::Read { .. })
 }
 
-/// The commands among effects.
+/// Returns the commands among the effects.
 pub(super) fn sends(effects: &[Effect]) -> Vec<(CommandId, usize, &Command)> {
     let sent = |e| {
         if let &Effect::Send {
@@ -131,7 +132,7 @@ pub(super) fn sends(effects: &[Effect]) -> Vec<(CommandId, usize, &Command)> {
     effects.iter().filter_map(sent).collect()
 }
 
-/// Generation tags of the writes and zeroes among effects.
+/// Returns the generation tags of the writes and write-zeroes among the effects.
 pub(super) fn tags(effects: &[Effect]) -> Vec<u32> {
     let tag = |(_, _, what): (CommandId, usize, &Command)| {
         if let Command::Write { generation, .. } | Command::Zero { generation, .. } = what {
@@ -143,7 +144,7 @@ pub(super) fn tags(effects: &[Effect]) -> Vec<u32> {
     sends(effects).into_iter().filter_map(tag).collect()
 }
 
-/// The id of the one command to a store that fits.
+/// Returns the ID of the only command to a store that matches `fits`.
 pub(super) fn command_to(
     effects: &[Effect],
     store: usize,
@@ -159,7 +160,7 @@ pub(super) fn command_to(
     id
 }
 
-/// A grant for a volume whose every store holds every shard.
+/// Returns a grant for a volume in which every store holds every shard.
 pub(super) fn grant(stores: u16, shards: u64) -> Grant {
     let map = VolumeMap {
         size_blocks: shards * 1024,
@@ -186,7 +187,7 @@ pub(super) fn grant(stores: u16, shards: u64) -> Grant {
     }
 }
 
-/// Marks are cleaned only when a test says so.
+/// Returns a configuration that disables the periodic clearing of write-intent bits.
 pub(super) fn config(min_in_sync: u32) -> Config {
     Config {
         min_in_sync,
@@ -226,7 +227,7 @@ impl Script {
         }
     }
 
-    /// Attached, with a session on every store.
+    /// Returns an attached volume with a session on every store.
     pub(super) fn attached(stores: u16) -> Self {
         Self::new(stores).attach()
     }
@@ -295,7 +296,7 @@ impl Script {
         })
     }
 
-    /// Brings a path up and answers the opening; what followed the last answer.
+    /// Connects a store and answers the commands that open its session. Returns the effects of the last answer.
     pub(super) fn open(&mut self, store: usize) -> Vec<Effect> {
         let sent = self.step(Event::PathUp(at(store)));
         self.answer_opening(store, &sent)
@@ -324,13 +325,13 @@ impl Script {
         }
     }
 
-    /// Answers every command well until nothing more is sent; everything else that happened,
-    /// except that copy buffers went.
+    /// Answers every command with success until no more are sent. Returns all other effects, except the release of copy
+    /// buffers.
     pub(super) fn serve(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
         self.serve_but(effects, |_, _| false)
     }
 
-    /// The same, but some commands to some stores are left unanswered, and are among the rest.
+    /// Like `serve`, but leaves the commands that match `is_held` unanswered, and returns them with the other effects.
     pub(super) fn serve_but(
         &mut self,
         effects: Vec<Effect>,
@@ -354,7 +355,7 @@ impl Script {
         rest
     }
 
-    /// Answers the questions whether a member is there; everything else that happened.
+    /// Answers the pings and returns all other effects.
     pub(super) fn hear(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
         let mut rest = Vec::new();
         for effect in effects {
@@ -370,13 +371,13 @@ impl Script {
         rest
     }
 
-    /// A host operation that everybody serves; how it ended.
+    /// Runs a host request while all stores answer with success. Returns the remaining effects, such as its completion.
     pub(super) fn run(&mut self, op: u64, what: HostWhat) -> Vec<Effect> {
         let effects = self.host(op, what);
         self.serve(effects)
     }
 
-    /// The path of a member is lost, its grace ends, and metad lets it go.
+    /// Disconnects a member, lets its grace period expire, and has metad commit its removal.
     pub(super) fn lose(&mut self, store: usize, (request, seq): (u64, u64), isr: &[usize]) {
         self.step(Event::PathLost(Members::one(at(store))));
         self.now += 300 * MS;
@@ -407,7 +408,7 @@ impl Told {
         self.marks.iter().copied().map(RegionIndex).collect()
     }
 
-    /// A good answer.
+    /// Returns the successful answer to a command.
     pub(super) fn reply(&self, what: &Command) -> Answer {
         match what {
             Command::Read { into, .. } => match into {

@@ -1,4 +1,4 @@
-//! The rules of writing, flushing and reading: one claim each.
+//! Tests of the rules for writes, flushes and reads. Each test checks one rule.
 
 use super::script::{MS, Script, any, at, command_to, done, failed, members, range, sends, write};
 use crate::core::{
@@ -48,7 +48,7 @@ fn a_flush_covers_a_completed_write_although_the_block_is_being_overwritten() {
 }
 
 #[test]
-fn new_blocks_are_taken_once_the_volume_has_grown_and_it_never_shrinks() {
+fn a_grown_volume_accepts_the_new_blocks_and_never_shrinks() {
     let mut script = Script::attached(2);
     assert_eq!(
         script.host(1, write(1024, false)),
@@ -61,7 +61,7 @@ fn new_blocks_are_taken_once_the_volume_has_grown_and_it_never_shrinks() {
 }
 
 #[test]
-fn a_detach_goes_on_when_the_flush_it_waited_for_is_answered() {
+fn a_detach_continues_when_the_outstanding_flush_is_answered() {
     let mut script = Script::attached(1);
     script.run(1, write(5, false));
     let sent = script.host(2, HostWhat::Flush);
@@ -84,7 +84,7 @@ fn overlapping_operations_wait_and_neighbours_do_not() {
 }
 
 #[test]
-fn what_a_store_owes_is_not_asked_of_another_one_on_the_same_server() {
+fn a_read_does_not_fail_over_to_a_store_on_the_same_lost_server() {
     let mut script = Script::attached(3);
     let read = script.host(1, HostWhat::Read(range(4, 2)));
     let [(_, asked, _)] = sends(&read)[..] else {
@@ -96,7 +96,7 @@ fn what_a_store_owes_is_not_asked_of_another_one_on_the_same_server() {
     assert_eq!(to, [(asked + 2) % 3]);
 }
 
-/// A write that store 1 does not answer because its path is gone.
+/// Starts a write that store 1 does not answer, because its connection is lost.
 fn held_write() -> Script {
     let mut script = Script::attached(2);
     let sent = script.host(1, write(5, false));
@@ -269,7 +269,7 @@ fn a_superseded_client_fails_its_device() {
 }
 
 #[test]
-fn a_read_goes_on_elsewhere_at_once_when_its_path_is_lost() {
+fn a_read_fails_over_at_once_when_its_path_is_lost() {
     let mut script = Script::attached(2);
     let sent = script.host(1, HostWhat::Read(range(0, 1)));
     let Effect::Send { to, .. } = sent[0] else {
@@ -296,9 +296,10 @@ fn a_read_fails_only_when_every_member_has_a_medium_error() {
     );
 }
 
-/// The volume is restored from a backup: a member has waited for a while, and then the other one is asked.
+/// The volume is being restored from a backup. Each member waits for a while before it answers, and then the other one
+/// is asked.
 #[test]
-fn a_read_of_what_has_not_come_yet_is_asked_again_and_nothing_is_held_against_members() {
+fn a_read_of_blocks_that_are_not_restored_yet_is_retried_without_removing_members() {
     let mut script = Script::attached(2);
     for (op, comes) in [(1, true), (2, false)] {
         let began = script.now;

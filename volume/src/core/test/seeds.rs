@@ -1,4 +1,5 @@
-//! Thousands of small worlds. A failing seed prints how to run it again.
+//! Randomized tests that run many small simulations, one per seed. A failing seed prints the command that reproduces
+//! it.
 
 use super::world::{Plan, Seen, World};
 
@@ -27,13 +28,14 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
-/// The same with snapshots. metad is not restored: it would not know those that came after the backup.
+/// Returns a plan with snapshots. metad is not restored, because it would not know the snapshots taken after the
+/// backup.
 fn plan_with_snapshots(seed: u64) -> Plan {
     let plan = plan(seed);
     Plan {
         restores: false,
         snapshots: true,
-        // So that snapshots wait for stores that are out.
+        // This makes snapshots wait for out-of-sync stores.
         min_in_sync: if seed.is_multiple_of(4) {
             u32::from(plan.replicas).min(2)
         } else {
@@ -43,7 +45,8 @@ fn plan_with_snapshots(seed: u64) -> Plan {
     }
 }
 
-/// The same while the volume moves from store to store. metad is not restored: it would not know where to.
+/// Returns a plan in which the volume moves between stores. metad is not restored, because it would not know the new
+/// stores.
 fn plan_with_moves(seed: u64) -> Plan {
     Plan {
         restores: false,
@@ -53,7 +56,8 @@ fn plan_with_moves(seed: u64) -> Plan {
     }
 }
 
-/// The same while stores that are out leave the volume for good, and metad is restored from before.
+/// Returns a plan in which out-of-sync stores leave the volume permanently, and metad is restored from an earlier
+/// backup.
 fn plan_with_leavers(seed: u64) -> Plan {
     Plan {
         restores: true,
@@ -63,7 +67,7 @@ fn plan_with_leavers(seed: u64) -> Plan {
     }
 }
 
-/// Runs one world. `UBS_SEED` picks one seed and prints its story.
+/// Runs one simulation, and prints its log if `tell` is set.
 fn run(plan: Plan, tell: bool) -> Result<Seen, String> {
     let mut world = World::new(plan);
     world.telling = tell;
@@ -108,7 +112,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|v| v.parse().ok())
 }
 
-/// Runs `UBS_SEED` and tells its story, or `UBS_SEEDS` of them from `UBS_FIRST` on.
+/// Runs the seed `UBS_SEED` and prints its log, or else runs `UBS_SEEDS` seeds starting at `UBS_FIRST`.
 fn run_all(test: &str, plan: fn(u64) -> Plan) -> (u64, Seen) {
     let mut all = Seen::default();
     if let Some(seed) = number("UBS_SEED") {
@@ -201,11 +205,15 @@ fn no_seed_breaks_a_promise() {
     );
 }
 
-/// 109: a diverged member that could not go made a step endless. 199: a blank target held blocks of
-/// an earlier attempt that its source had lost. 839, 1708, 1714: a member that failed a write could not
-/// be removed and IO hung. 57: a copy waited for a write that waited for the minimum in-sync count.
-/// 898: an answer of a lost session spared the copy. 949: an answer of an aborted pass over the
-/// marks counted for the next one. Of moves, 550: a store was the last one of a shard, and failed a write to another.
+/// Regression seeds, with the bugs that they found:
+///
+/// * 109: a diverged member that could not be removed caused an endless step.
+/// * 199: a blank target held blocks of an earlier attempt that its source had lost.
+/// * 839, 1708, 1714: a member that failed a write could not be removed, and IO hung.
+/// * 57: a copy waited for a write that waited for the in-sync minimum.
+/// * 898: an answer from a lost session caused a copy to be skipped.
+/// * 949: an answer from an aborted pass over the write-intent bits counted for the next pass.
+/// * 550, with moves: the last store of one shard failed a write to another shard.
 #[test]
 fn seeds_that_once_found_something_stay_clean() {
     for seed in [22, 109, 199, 839, 1708, 1714, 57, 898, 949] {
@@ -261,8 +269,8 @@ fn runs_with_three_stores_are_recorded() {
     record_runs(0..20, 3);
 }
 
-/// Prints one-block runs in which clients live on after they were superseded; `cargo xtask trace` replays
-/// them in `tla/TraceShard.tla`.
+/// Prints one-block runs in which clients keep running after they were superseded. `cargo xtask trace` replays them in
+/// `tla/TraceShard.tla`.
 #[test]
 fn runs_with_superseded_clients_are_recorded() {
     let (mut text, mut superseded, mut refused) = (String::new(), 0, 0);

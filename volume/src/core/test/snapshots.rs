@@ -1,4 +1,4 @@
-//! Snapshots: the barrier, what an attach finds, and stores that were out.
+//! Tests of snapshots: taking one under IO, resuming one at attach, and copying missed snapshots to a store.
 
 use super::resilvering::account;
 use super::script::{
@@ -58,7 +58,7 @@ fn a_snapshot_is_complete_when_its_writes_have_ended_and_are_flushed_and_all_mem
     let mut script = Script::attached(2);
     let writing = script.host(1, write(1, false));
     let sent = snapshot(&mut script);
-    // Nothing more happens while a write of before is under way.
+    // The snapshot does not advance while an earlier write is in flight.
     let rest = script.serve(sent);
     assert_eq!(rest, []);
     let of_write = [0, 1].map(|store| command_to(&writing, store, is_write));
@@ -72,14 +72,14 @@ fn a_snapshot_is_complete_when_its_writes_have_ended_and_are_flushed_and_all_mem
     assert_eq!(script.answer(complete[1], Answer::Done), []);
     let last = script.answer(complete[0], Answer::Done);
     assert_eq!(last, [COMPLETE]);
-    // metad has not heard: it is told again. It has: it is not.
+    // The completion is reported again only while metad still has the snapshot as pending.
     assert!(told(&snapshot(&mut script)));
     let heard = generations(2, &[(1, Complete)]);
     assert_eq!(script.step(Event::Generations(heard)), []);
 }
 
 #[test]
-fn a_store_whose_session_is_opened_again_does_not_pass_for_one_that_has_completed() {
+fn a_store_that_is_being_reopened_does_not_count_as_having_completed_the_snapshot() {
     let mut script = Script::attached(2);
     let sent = snapshot(&mut script);
     let begin = [0, 1].map(|store| command_to(&sent, store, begins));
@@ -145,7 +145,7 @@ fn a_write_that_is_sent_again_keeps_its_generation() {
 }
 
 #[test]
-fn a_member_that_is_lost_is_removed_and_the_snapshot_completed_without_it() {
+fn an_offline_member_is_removed_and_the_snapshot_is_completed_without_it() {
     let mut script = Script::attached(2);
     let sent = snapshot(&mut script);
     script.answer(command_to(&sent, 0, begins), Answer::Done);
@@ -160,7 +160,7 @@ fn a_member_that_is_lost_is_removed_and_the_snapshot_completed_without_it() {
 }
 
 #[test]
-fn a_store_without_room_for_another_snapshot_is_asked_again_and_not_removed() {
+fn a_store_without_capacity_for_another_snapshot_is_retried_and_not_removed() {
     let mut script = Script::attached(1);
     let sent = snapshot(&mut script);
     let begin = command_to(&sent, 0, begins);
@@ -171,7 +171,7 @@ fn a_store_without_room_for_another_snapshot_is_asked_again_and_not_removed() {
     assert_eq!(script.machine.membership().1.count(), 1);
 }
 
-/// A machine for a volume with these generations at metad, with stores that have these.
+/// Returns a script in which metad has the generations `known` and each store has its entry of `stores`.
 fn attaching(known: VolumeGenerations, stores: &[VolumeGenerations]) -> Script {
     let mut granted = grant(u16::try_from(stores.len()).unwrap(), 1);
     granted.generations = known;
@@ -192,7 +192,7 @@ fn open_all(script: &mut Script) -> Vec<Effect> {
 }
 
 #[test]
-fn an_attach_serves_once_every_member_has_begun_what_is_pending() {
+fn an_attach_serves_once_every_member_has_begun_the_new_head() {
     let pending = generations(2, &[(1, Pending)]);
     let mut script = attaching(pending.clone(), &[pending, generations(1, &[])]);
     let sent = open_all(&mut script);
@@ -201,7 +201,7 @@ fn an_attach_serves_once_every_member_has_begun_what_is_pending() {
     let attached = script.answer(begin, Answer::Done);
     assert_eq!(attached[0], Effect::Attached);
     assert_eq!(tags(&script.host(1, write(3, false))), [2, 2]);
-    // What an earlier client wrote is flushed, though this one has written nothing.
+    // The writes of an earlier client are flushed, although this client has completed none.
     assert_eq!(script.serve(attached).last(), Some(&COMPLETE));
     assert_eq!(
         script
@@ -231,7 +231,7 @@ fn marked_regions_are_made_equal_in_the_pending_generation_and_then_in_the_head(
 }
 
 #[test]
-fn what_one_member_has_complete_all_members_have() {
+fn a_snapshot_that_one_member_has_completed_is_completed_on_all_without_reconciling_it() {
     let (pending, complete) = (
         generations(2, &[(1, Pending)]),
         generations(2, &[(1, Complete)]),
@@ -263,7 +263,7 @@ fn attached_without_snapshots() -> Script {
 }
 
 #[test]
-fn a_generation_that_only_a_store_knows_of_is_a_successors() {
+fn a_generation_that_only_a_store_knows_fences_the_client() {
     let mut script = attached_without_snapshots();
     script.step(Event::PathLost(Members::one(at(1))));
     script.told[1].generations = generations(2, &[(1, Complete)]);
@@ -271,7 +271,7 @@ fn a_generation_that_only_a_store_knows_of_is_a_successors() {
 }
 
 #[test]
-fn a_snapshot_that_is_gone_before_it_is_complete_here_was_finished_by_a_successor() {
+fn deleting_a_snapshot_that_is_still_pending_here_fences_the_client() {
     let mut script = attached_without_snapshots();
     script.step(Event::Generations(generations(2, &[(1, Pending)])));
     let ended = script.step(Event::Generations(generations(2, &[])));
@@ -287,7 +287,7 @@ fn a_member_that_lacks_a_complete_snapshot_is_removed() {
     assert!(matches!(asked[..], [Effect::AskMetad { .. }]), "{asked:?}");
 }
 
-/// Steps in the generations of a store, and writes to it, in order.
+/// Returns the generation commands, presence queries, writes and flushes that a store has received, in order.
 pub(super) fn steps(script: &Script, store: usize) -> Vec<String> {
     let step = |(to, what): &(usize, Command)| {
         let text = match what {
@@ -320,7 +320,7 @@ fn a_store_that_was_out_is_given_the_snapshots_it_missed_and_then_the_head() {
     assert_eq!(script.run(2, write(6, false)), [done(2)]);
     script.now += 60_000 * MS;
     script.sent.clear();
-    // Whatever is asked about: both blocks were written.
+    // Every presence query reports both blocks as written.
     script.told[0].present = vec![range(5, 2)];
     let opened = script.open(1);
     let rest = script.serve(opened);
@@ -339,7 +339,7 @@ fn a_store_that_was_out_is_given_the_snapshots_it_missed_and_then_the_head() {
             "join"
         ]
     );
-    // What shows whoever waits for it that it moves: two windows looked at, two copies.
+    // The progress counter has two scanned windows and two copies.
     assert_eq!(script.machine.moves(), 4);
     let stamps = script.committed(1, 2, &[0, 1]);
     script.serve(stamps);
@@ -357,7 +357,7 @@ fn a_store_that_was_out_is_given_the_snapshots_it_missed_and_then_the_head() {
 }
 
 #[test]
-fn a_resilver_does_not_go_on_into_a_new_generation() {
+fn a_new_snapshot_aborts_a_running_resilver() {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
     assert_eq!(script.run(1, write(5, false)), [done(1)]);
@@ -374,12 +374,12 @@ fn a_resilver_does_not_go_on_into_a_new_generation() {
 }
 
 #[test]
-fn a_snapshot_that_waits_for_a_store_that_is_out_is_given_to_it_while_it_is_pending() {
+fn a_pending_snapshot_is_copied_to_the_out_of_sync_store_that_it_waits_for() {
     let mut granted = grant(2, 1);
     granted.seq = shardmap::units::MembershipSeq(0);
     let mut script = Script::with(config(2), granted).attach();
     script.lose(1, (0, 1), &[0]);
-    // Held until there are two again.
+    // The write is held until two replicas are in sync again.
     let held = script.host(1, write(5, false));
     script.serve(held);
     let sent = snapshot(&mut script);
@@ -390,7 +390,7 @@ fn a_snapshot_that_waits_for_a_store_that_is_out_is_given_to_it_while_it_is_pend
     script.told[0].present = vec![range(5, 1)];
     let opened = script.open(1);
     assert_eq!(script.serve(opened), []);
-    script.now += 300 * MS; // the host waits: copies wait a little
+    script.now += 300 * MS; // copies are delayed while the host is busy
     let rest = script.timer(Timer::Resilver);
     let rest = script.serve(rest);
     assert!(matches!(rest[..], [Effect::AskMetad { .. }]), "{rest:?}");
@@ -407,7 +407,7 @@ fn a_snapshot_that_waits_for_a_store_that_is_out_is_given_to_it_while_it_is_pend
 }
 
 #[test]
-fn a_leaving_client_that_holds_operations_does_not_give_a_store_what_was_deleted() {
+fn a_detaching_client_with_held_writes_does_not_copy_a_deleted_snapshot() {
     let mut script = Script::with(config(2), grant(2, 1)).attach();
     script.lose(1, (0, 1), &[0]);
     let sent = snapshot(&mut script);

@@ -1,4 +1,4 @@
-//! The steady state costs nothing but data: counted, not believed. And how marks are cleaned.
+//! Tests that steady-state IO sends only data commands, by counting them, and tests of clearing write-intent bits.
 
 use super::script::{MS, Script, discard, done, grant, range, sends, write};
 use crate::core::{Answer, Command, Config, Effect, Event, HostWhat, Timer};
@@ -18,7 +18,7 @@ fn reads_writes_and_flushes_ask_neither_metad_nor_the_admin_queue_of_a_store() {
     let mut script = Script::with(Config::default(), grant(3, 8)).attach();
     script.sent.clear();
     for op in 0..OPS {
-        script.now += MS / 1_000; // 10 ms in all: less than the period of cleaning
+        script.now += MS / 1_000; // 10 ms in total, less than the clearing period
         let start = op * 37 % (8 * 1024 - 4);
         let what = match op % 4 {
             0 => HostWhat::Read(range(start, 4)),
@@ -40,7 +40,7 @@ fn reads_writes_and_flushes_ask_neither_metad_nor_the_admin_queue_of_a_store() {
     assert!(of(|c| *c == Command::Flush) <= OPS / 4 * 3);
 }
 
-/// What a pass of cleaning tells the stores.
+/// Runs one pass that clears write-intent bits. Returns the parameters that each store received.
 fn pass(script: &mut Script) -> Vec<(usize, u32, u32)> {
     script.now = script.armed[&Timer::Stable].0;
     script.sent.clear();
@@ -62,7 +62,7 @@ fn pass(script: &mut Script) -> Vec<(usize, u32, u32)> {
 }
 
 #[test]
-fn hot_regions_are_left_alone_and_two_quiet_passes_end_it() {
+fn hot_regions_keep_their_bits_and_the_timer_stops_after_two_idle_passes() {
     let mut script = Script::with(Config::default(), grant(2, 2)).attach();
     script.run(1, write(5, false));
     assert_eq!(script.armed[&Timer::Stable].0, 45_000 * MS);
@@ -75,7 +75,7 @@ fn hot_regions_are_left_alone_and_two_quiet_passes_end_it() {
 }
 
 #[test]
-fn a_detach_cleans_everything() {
+fn a_detach_clears_all_write_intent_bits() {
     let mut script = Script::with(Config::default(), grant(1, 1)).attach();
     script.run(1, write(5, false));
     let ending = script.step(Event::Detach);
@@ -89,7 +89,7 @@ fn a_detach_cleans_everything() {
 }
 
 #[test]
-fn too_many_marks_are_cleaned_early_and_not_too_often() {
+fn too_many_write_intent_bits_are_cleared_early_but_not_too_often() {
     let regions = u64::from(MARKS_MAX) + 2;
     let mut script = Script::with(Config::default(), grant(1, regions)).attach();
     script.now = 3_000 * MS;
@@ -100,7 +100,7 @@ fn too_many_marks_are_cleaned_early_and_not_too_often() {
     script.run(90_000, write(u64::from(MARKS_MAX) * 1024, false));
     assert_eq!(script.armed[&Timer::Stable].0, 3_000 * MS, "at once");
     let ticks = script.timer(Timer::Stable);
-    // The store says that it could not let them go: the next pass waits a little.
+    // The store reports that it could not clear the bits, so the next pass is delayed.
     let [(id, _, Command::Tick)] = sends(&ticks)[..] else {
         panic!("{ticks:?}")
     };
@@ -113,7 +113,7 @@ fn too_many_marks_are_cleaned_early_and_not_too_often() {
 }
 
 #[test]
-fn marks_that_an_attach_found_are_cleaned_without_a_write() {
+fn write_intent_bits_found_by_an_attach_are_cleared_without_a_write() {
     let mut script = Script::with(Config::default(), grant(2, 1));
     script.told[1].marks = vec![0];
     script.step(Event::Start);

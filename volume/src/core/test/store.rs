@@ -1,4 +1,5 @@
-//! A store as the protocol sees it: volatile and durable values, sessions, marks, incarnation.
+//! A fake store for the simulation. It models what the protocol sees: volatile and durable values, sessions,
+//! write-intent bits and incarnations.
 
 use crate::core::{Answer, Command, Fault, Members, PresentBlocks, SliceFacts};
 use shardmap::dirty::{BlockSet, RegionSet};
@@ -9,7 +10,7 @@ use shardmap::units::{
 };
 use std::collections::BTreeMap;
 
-/// A small, good enough generator; one seed is one run.
+/// A small pseudorandom generator. The seed determines the whole run.
 #[derive(Clone, Debug)]
 pub(super) struct Rng(pub(super) u64);
 
@@ -34,7 +35,7 @@ impl Rng {
     }
 }
 
-/// A command with its payload, as it travels.
+/// A command in flight, with its payload.
 #[derive(Clone, Debug)]
 pub(super) struct Message {
     pub(super) what: Command,
@@ -44,23 +45,23 @@ pub(super) struct Message {
 #[derive(Debug, Default)]
 pub(super) struct FakeStore {
     pub(super) up: bool,
-    /// Counts restarts; messages to an earlier life are lost.
+    /// Counts restarts. Messages sent before the last restart are lost.
     pub(super) life: u64,
     pub(super) incarnation: u64,
     pub(super) incomplete: bool,
     epoch: Epoch,
     session: Option<u64>,
-    /// By block and generation.
+    /// The durable values, by block and generation.
     durable: BTreeMap<(u64, u32), u64>,
-    /// Values since the last flush, oldest first.
+    /// The values written since the last flush, oldest first.
     volatile: BTreeMap<(u64, u32), Vec<u64>>,
     pub(super) generations: VolumeGenerations,
     pub(super) marks: BTreeMap<u32, u64>,
     tick: u64,
     stamp: (u64, Members),
-    /// The volume has left it.
+    /// The volume has left this store.
     is_gone: bool,
-    /// Messages of earlier lives were for the store that had the seat before.
+    /// The value of `life` when this store got its replica slot. Older messages were meant for the previous store.
     since: u64,
 }
 
@@ -75,7 +76,7 @@ impl FakeStore {
         }
     }
 
-    /// A seat that nobody has had.
+    /// Returns the placeholder for a replica slot that has never been used.
     pub(super) fn removed() -> Self {
         Self {
             is_gone: true,
@@ -88,19 +89,19 @@ impl FakeStore {
         self.session = None;
     }
 
-    /// metad was restored from before the volume left it, and nothing was removed yet.
+    /// Undoes `remove`: metad was restored from before the volume left the store, and the slice still exists.
     pub(super) fn come_back(&mut self) {
         self.is_gone = false;
     }
 
-    /// Another store comes in the place of this one, and is blank.
+    /// Replaces this store with a blank one in the same replica slot.
     pub(super) fn take_seat(&mut self) {
         self.swap_disk();
         (self.up, self.is_gone, self.epoch) = (true, false, Epoch(0));
         self.since = self.life;
     }
 
-    /// Whether a message is for who had the seat before.
+    /// Returns whether a message was meant for the previous store in this replica slot.
     pub(super) fn is_successor(&self, life: u64) -> bool {
         life < self.since
     }
@@ -109,7 +110,7 @@ impl FakeStore {
         self.value_in(block, self.generations.head)
     }
 
-    /// What a generation shows: the newest cell that is not younger.
+    /// Returns a block's value in a generation: the newest cell that is not newer than that generation.
     pub(super) fn value_in(&self, block: u64, generation: Generation) -> u64 {
         let cell = |g: u32| {
             let newest = self.volatile.get(&(block, g)).and_then(|v| v.last());
@@ -118,7 +119,7 @@ impl FakeStore {
         (1..=generation.0).rev().find_map(cell).unwrap_or(0)
     }
 
-    /// Every value that a generation may show in the block after a power cut.
+    /// Returns every value that a block may have in a generation after a power cut.
     pub(super) fn survivors(&self, block: u64, generation: Generation) -> Vec<u64> {
         let mut all = Vec::new();
         for g in (1..=generation.0).rev() {
@@ -132,7 +133,7 @@ impl FakeStore {
         all
     }
 
-    /// What metad has deleted goes here too.
+    /// Drops the snapshots that metad has deleted.
     pub(super) fn drop_deleted(&mut self, wanted: &VolumeGenerations) {
         let gone = |s: &Generation| *s < wanted.head && !wanted.snapshots.contains_key(s);
         self.generations.snapshots.retain(|s, _| !gone(s));
@@ -148,7 +149,7 @@ impl FakeStore {
         }
     }
 
-    /// As which cells a generation's writes are kept: its own, or older ones that it has inherited.
+    /// Returns the cell that a write to this generation goes to: its own, or one inherited from a deleted snapshot.
     fn cell_of(&self, block: u64, generation: Generation) -> Result<(u64, u32), Fault> {
         let head = self.generations.head;
         let generation = if generation.0 == 0 { head } else { generation };
@@ -169,7 +170,7 @@ impl FakeStore {
         Ok((block, cell.unwrap_or(generation.0)))
     }
 
-    /// Power cut: of each block any value since the last flush survives.
+    /// Simulates a power cut. Each block keeps any one of its values since the last flush.
     pub(super) fn crash(&mut self, rng: &mut Rng) {
         for (block, values) in std::mem::take(&mut self.volatile) {
             let pick = rng.below(values.len() as u64 + 1);
@@ -182,13 +183,13 @@ impl FakeStore {
         self.stop();
     }
 
-    /// An orderly stop: everything is flushed and the incarnation kept.
+    /// Stops the store cleanly, which flushes everything and keeps the incarnation.
     pub(super) fn clean_stop(&mut self) {
         self.flush();
         self.stop();
     }
 
-    /// The disk was swapped: a blank slice.
+    /// Replaces the disk, which leaves a blank slice.
     pub(super) fn swap_disk(&mut self) {
         self.durable.clear();
         self.volatile.clear();
@@ -212,7 +213,7 @@ impl FakeStore {
         }
     }
 
-    /// Does a command, or refuses it.
+    /// Executes a command, or refuses it.
     pub(super) fn perform(
         &mut self,
         association: u64,
@@ -286,7 +287,7 @@ impl FakeStore {
         for (index, block) in blocks(range).enumerate() {
             let value = data.get(index).copied().unwrap_or(0);
             let cell = self.cell_of(block, generation)?;
-            // A zero where nothing is to be seen leaves nothing: older data that comes later is seen.
+            // Zeroing a block that shows no data stores nothing, so older data that is copied later becomes visible.
             let shown = if generation.0 == 0 {
                 self.generations.head
             } else {
@@ -400,7 +401,7 @@ impl FakeStore {
         Ok(Answer::Presence(PresentBlocks { blocks: set, next }))
     }
 
-    /// At most two regions at a time, so that the paging is exercised.
+    /// Returns at most two regions at a time, so that paging is exercised.
     fn read_marks(&self, from: RegionIndex) -> Answer {
         let mut regions = self.marks.range(from.0..).map(|(r, _)| RegionIndex(*r));
         let page: RegionSet = regions.by_ref().take(2).collect();

@@ -1,4 +1,4 @@
-//! Views, step by step.
+//! Scripted tests of views.
 
 use super::script::{MS, at, members, presence, range};
 use crate::core::{
@@ -18,12 +18,12 @@ struct Script {
     view: View,
     now: u64,
     alarm: Option<Moment>,
-    /// Stores that it said it reads from, or no more.
+    /// The traced changes of whether the view reads from each store.
     told: Vec<(u32, bool)>,
 }
 
 impl Script {
-    /// Two replicas on three stores, a shard of one region, four shards.
+    /// Starts a view with two replicas on three stores, and four shards of one region each.
     fn started() -> Self {
         Self::sized(4)
     }
@@ -82,7 +82,7 @@ impl Script {
         effects
     }
 
-    /// The alarm rings when it is due.
+    /// Advances the time to the armed timer and fires it.
     fn ring(&mut self) -> Vec<Effect> {
         self.now = self.alarm.take().expect("armed").0;
         self.step(Event::Timer(Timer::View))
@@ -93,7 +93,7 @@ impl Script {
         self.step(Event::Done { command, result })
     }
 
-    /// A store's path comes up, and it tells of its snapshot.
+    /// Connects a store, which reports the snapshot in this state.
     fn says(&mut self, store: usize, state: SnapshotState) -> Vec<Effect> {
         let asked = self.step(Event::PathUp(at(store)));
         self.tells(&asked, state)
@@ -127,7 +127,7 @@ fn ends(op: u64, result: Result<(), HostFault>) -> Vec<Effect> {
 }
 
 #[test]
-fn it_serves_once_every_shard_has_a_store_with_the_complete_snapshot() {
+fn a_view_serves_once_every_shard_has_a_store_with_the_complete_snapshot() {
     let mut script = Script::started();
     assert_eq!(script.says(0, SnapshotState::Complete), []);
     assert_eq!(script.says(1, SnapshotState::Pending), []);
@@ -135,7 +135,7 @@ fn it_serves_once_every_shard_has_a_store_with_the_complete_snapshot() {
     let effects = script.says(2, SnapshotState::Complete);
     assert_eq!(effects, [Effect::Attached]);
     assert_eq!(script.view.ready(), members(&[0, 2]));
-    // The store completes it later.
+    // The store completes the snapshot later.
     let asked = script.ring();
     assert_eq!(sent(&asked[0]).1, at(1));
     script.tells(&asked, SnapshotState::Complete);
@@ -143,7 +143,7 @@ fn it_serves_once_every_shard_has_a_store_with_the_complete_snapshot() {
 }
 
 #[test]
-fn without_a_store_for_every_shard_it_gives_up_and_names_who_is_needed() {
+fn a_view_without_a_store_for_every_shard_fails_and_names_the_stores_needed() {
     let mut script = Script::started();
     script.says(0, SnapshotState::Complete);
     let effects = script.ring();
@@ -179,7 +179,7 @@ fn a_read_over_two_shards_reads_the_snapshot_of_each_and_ends_once() {
 }
 
 #[test]
-fn a_failed_medium_and_a_lost_path_lead_to_the_other_store() {
+fn a_read_fails_over_after_a_medium_error_or_a_lost_path() {
     let mut script = Script::attached();
     let first = script.read(1, 0, 1);
     let second = script.done(&first[0], Err(Fault::Medium));
@@ -200,7 +200,7 @@ fn a_failed_medium_and_a_lost_path_lead_to_the_other_store() {
 }
 
 #[test]
-fn a_store_that_refuses_is_asked_again_and_a_read_nobody_answers_fails_in_the_end() {
+fn a_refusing_store_is_retried_and_an_unanswered_read_times_out() {
     let mut script = Script::attached();
     let first = script.read(1, 0, 1);
     let second = script.done(&first[0], Err(Fault::Refused));
@@ -223,7 +223,7 @@ fn a_store_that_refuses_is_asked_again_and_a_read_nobody_answers_fails_in_the_en
 }
 
 #[test]
-fn what_has_not_come_from_a_backup_yet_is_asked_of_all_in_turn_until_time_is_over() {
+fn a_read_of_blocks_that_are_not_restored_yet_alternates_between_stores_until_it_times_out() {
     let mut script = Script::attached();
     let mut asked = script.read(1, 0, 1);
     let mut before = None;
@@ -238,9 +238,9 @@ fn what_has_not_come_from_a_backup_yet_is_asked_of_all_in_turn_until_time_is_ove
     assert_eq!(script.now, VIEW_WAIT_MS * MS);
 }
 
-/// Its store has not answered when its time is over: before it does there is nothing to look at.
+/// The store has not answered by the deadline, and there is nothing to do until it answers.
 #[test]
-fn a_read_that_is_late_keeps_no_alarm_ringing() {
+fn an_overdue_read_does_not_keep_the_timer_firing() {
     let mut script = Script::attached();
     let asked = script.read(1, 0, 1);
     for _ in 0..3 {
@@ -253,7 +253,7 @@ fn a_read_that_is_late_keeps_no_alarm_ringing() {
 }
 
 #[test]
-fn changes_are_asked_of_one_store_per_shard_and_come_together() {
+fn changes_are_queried_from_one_store_per_shard_and_merged() {
     let mut script = Script::attached();
     let what = HostWhat::Changes {
         from: RegionIndex(0),
@@ -336,7 +336,7 @@ fn a_scan_for_changes_skips_only_what_a_store_of_every_shard_reports_empty() {
 }
 
 #[test]
-fn a_snapshot_is_not_written_and_flushing_it_is_nothing() {
+fn a_view_refuses_writes_and_completes_flushes_at_once() {
     let mut script = Script::attached();
     let write = super::script::write(0, false);
     assert_eq!(script.host(1, write), ends(1, Err(HostFault::ReadOnly)));
@@ -345,7 +345,7 @@ fn a_snapshot_is_not_written_and_flushing_it_is_nothing() {
 }
 
 #[test]
-fn letting_go_ends_what_is_under_way_and_late_answers_are_nothing() {
+fn a_detach_fails_outstanding_reads_and_late_answers_are_ignored() {
     let mut script = Script::attached();
     let sends = script.read(1, 0, 1);
     let mut expected = ends(1, Err(HostFault::NotAttached));

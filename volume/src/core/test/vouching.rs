@@ -1,10 +1,10 @@
-//! A store that has joined counts once an older member is stamped with it.
+//! Tests of rule T4: a store that has joined can be the only member left only after an older member has the new stamp.
 
 use super::script::{MS, Script, ask, at, done, grant, members, sends, write};
 use crate::core::{Answer, AttachFault, Command, Effect, Event, Grant, Members, StoreState, Timer};
 use shardmap::units::MembershipSeq;
 
-/// Both in sync as of version 3; this is what they were stamped with.
+/// Starts an attach with both stores in sync at version 3, and with these stamps on them.
 fn granted(stamps: [(u64, &[usize]); 2]) -> Script {
     let grant = Grant {
         seq: MembershipSeq(3),
@@ -18,7 +18,7 @@ fn granted(stamps: [(u64, &[usize]); 2]) -> Script {
     script
 }
 
-/// The other store does not answer while attaching; what is asked for in the end.
+/// Attaches while only one store answers. Returns the effects after the attach timeout.
 fn attach_with_only(store: usize, script: &mut Script) -> Vec<Effect> {
     let opened = script.open(store);
     assert_eq!(script.serve(opened), []);
@@ -33,7 +33,7 @@ fn stamped(effects: &[Effect]) -> Vec<usize> {
     sends(effects).into_iter().filter_map(stamp).collect()
 }
 
-/// Attached; store 1 was lost and is in again, and nobody is stamped with that.
+/// Returns an attached volume in which store 1 has just rejoined. No member has the new stamp yet.
 fn joined() -> (Script, Vec<Effect>) {
     let mut script = Script::attached(2);
     script.lose(1, (0, 1), &[0]);
@@ -83,13 +83,13 @@ fn an_older_member_that_lost_its_cache_is_stamped_before_it_is_removed() {
 }
 
 #[test]
-fn the_older_member_stays_alone() {
+fn the_older_member_may_become_the_only_member() {
     let mut script = granted([(2, &[0]), (2, &[0])]);
     assert_eq!(attach_with_only(0, &mut script), [ask(0, 3, &[0])]);
 }
 
 #[test]
-fn a_store_that_joined_stays_alone_once_it_is_stamped() {
+fn a_store_that_joined_may_become_the_only_member_once_it_is_stamped() {
     let mut script = granted([(2, &[0]), (3, &[0, 1])]);
     assert_eq!(attach_with_only(1, &mut script), [ask(0, 3, &[1])]);
 }

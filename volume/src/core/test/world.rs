@@ -1,4 +1,5 @@
-//! N fake stores, a fake metad, one client at a time, and a seed that decides what goes wrong.
+//! A deterministic simulation of the replication core, with N fake stores, a fake metad and one current client. The
+//! seed decides which faults occur.
 
 use super::oracle::Oracle;
 use super::store::{FakeStore, Message, Rng};
@@ -12,7 +13,7 @@ use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, Moment, StoreId};
 use std::collections::BTreeMap;
 
-/// Adds a line to the story, if somebody wants to read it.
+/// Adds a line to the log, if logging is enabled.
 macro_rules! note {
     ($world:expr, $($text:tt)*) => {
         if $world.telling {
@@ -45,19 +46,19 @@ pub(super) struct Plan {
     /// Every two stores share a server.
     pub(super) pairs: bool,
     pub(super) host_ops: u32,
-    /// Mean time between faults, in milliseconds; zero is none.
+    /// The mean time between faults, in milliseconds. Zero disables faults.
     pub(super) fault_ms: u64,
     pub(super) client_crashes: bool,
     pub(super) medium_errors: bool,
     pub(super) disk_swaps: bool,
     pub(super) min_in_sync: u32,
-    /// The client is killed and started again, and what is above the volume lives on.
+    /// The client is killed and restarted while the application keeps running.
     pub(super) restarts: bool,
     /// metad is restored from an older backup.
     pub(super) restores: bool,
-    /// Snapshots are made and deleted.
+    /// Snapshots are created and deleted.
     pub(super) snapshots: bool,
-    /// Clients are superseded and live on.
+    /// Clients are superseded and keep running.
     pub(super) zombies: bool,
     /// The volume moves to other stores.
     pub(super) moves: bool,
@@ -97,7 +98,7 @@ impl Client {
 #[derive(Debug)]
 struct Parcel {
     at: Position,
-    /// Of the store; another one drops it.
+    /// The store's restart count when the message was sent. The message is dropped if the store has restarted since.
     life: u64,
     association: u64,
     client: u64,
@@ -129,13 +130,13 @@ enum Happening {
         epoch: Epoch,
         request: RequestId,
         seq: MembershipSeq,
-        /// Of a verification.
+        /// Set for a verification.
         found: Option<Found>,
         isr: Members,
-        /// Who has these seats, as the client knows it.
+        /// The stores in these replica slots, as the client knows them.
         stores: Vec<StoreId>,
     },
-    /// What the host waits for is asked of the new client.
+    /// The host's outstanding requests are reissued to the new client.
     Reissue(u64),
     MetadSays {
         client: u64,
@@ -153,20 +154,20 @@ enum Happening {
         snapshot: Generation,
         step: SnapshotStep,
     },
-    /// Of a group: the other volumes hold their writes.
+    /// The other volumes of a group snapshot now hold their writes.
     OthersHold(Generation),
-    /// The client hears which stores the volume has.
+    /// The client learns which stores the volume has.
     Seats {
         client: u64,
     },
-    /// A store hears which snapshots are deleted.
+    /// A store learns which snapshots are deleted.
     DropDeleted(Position),
     Attach,
     HostTurn,
     Fault,
 }
 
-/// What a run did, so that a suite can tell whether it has seen the rare paths.
+/// Coverage counters of a run, so that a test can check that the rare paths were taken.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Seen {
     pub(super) attaches: u64,
@@ -190,15 +191,15 @@ pub(super) struct Seen {
     /// Attaches with a snapshot pending.
     pub(super) resumed_snapshots: u64,
     pub(super) caught_up: u64,
-    /// Resilvers of stores that were given a pending snapshot.
+    /// Resilvers of stores to which a pending snapshot was copied.
     pub(super) given_pending: u64,
     pub(super) moves: u64,
     pub(super) copies: u64,
-    /// Stores that came to a layer with a wider stride.
+    /// Stores that joined a layer with a wider stride.
     pub(super) spread: u64,
     /// Stores that the volume has left.
     pub(super) left: u64,
-    /// Of those, who was back when metad was restored.
+    /// Stores that had left and returned when metad was restored.
     pub(super) returned: u64,
 }
 
@@ -218,17 +219,17 @@ pub(super) struct World {
     oracle: Oracle,
     snapshots: snapshots::Snapshots,
     map: VolumeMap,
-    /// Who has left the volume and was away: its seat, and what it was called.
+    /// The replica slot and the ID of a store that left the volume while it was offline.
     unseen: Option<(Position, StoreId)>,
     next_value: u64,
     next_op: u64,
     ops_left: u32,
-    /// Faults are over: everything must heal.
+    /// No more faults are injected, and the volume must recover fully.
     calm: bool,
     quiet: bool,
-    /// What a killed client left in the state directory.
+    /// The takeover state that a killed client left.
     remembered: BTreeMap<Position, Incarnation>,
-    /// The host has outlived its client, and waits for these.
+    /// The outstanding requests of a host that has outlived its client.
     surviving: Option<BTreeMap<OpId, HostCall>>,
     detached: bool,
     lost_volume: bool,
@@ -317,7 +318,7 @@ impl World {
         self.at(self.now + delay, what);
     }
 
-    /// Mostly quick, sometimes slow, rarely very slow.
+    /// Returns a random delay: usually short, sometimes long, and rarely very long.
     fn delay(&mut self) -> u64 {
         match self.rng.below(100) {
             0 => self.rng.below(200) * MS,
@@ -326,7 +327,7 @@ impl World {
         }
     }
 
-    /// Runs to the end; `Err` is a broken promise.
+    /// Runs the simulation to its end. `Err` describes a violated guarantee.
     pub(super) fn run(&mut self) -> Result<(), String> {
         let mut steps = 0u64;
         while let Some(((time, _), what)) = self.agenda.pop_first() {
@@ -544,7 +545,7 @@ impl World {
                 found,
                 isr,
             } => self.send_to_metad(request, (seq, Some(found)), isr),
-            Effect::Remember(_) if self.zombies.steps() => {} // on another host
+            Effect::Remember(_) if self.zombies.steps() => {} // it runs on another host
             Effect::Remember(trusted) => self.remembered = trusted,
             Effect::Arm { timer, at } => {
                 let no = client.timers.get(&timer).copied().unwrap_or(0) + 1;
@@ -620,13 +621,13 @@ impl World {
 
     fn attach_failed(&mut self, why: AttachFault) {
         match why {
-            // The device answers with errors: for the host that is a machine crash.
+            // The device returns errors, which for the host is like a machine crash.
             AttachFault::DataLost => {
                 self.seen.lost_above += 1;
                 self.surviving = None;
                 self.host_is_gone();
             }
-            // A blank disk cannot say what the restored metad does not know: an operator must decide.
+            // A blank disk cannot supply what the restored metad does not know, so an operator must decide.
             AttachFault::StoresNeeded(needed) => {
                 let blank = |at: Position| self.stores[at.index()].incomplete;
                 self.lost_volume |= self.calm && !self.metad.verified && needed.iter().any(blank);
@@ -693,7 +694,8 @@ impl World {
         self.client_died_with_snapshots();
     }
 
-    /// kill -9 of clientd, or the end of a failed device: what is in the network stays there.
+    /// Simulates the loss of the client and its device, by kill -9 or after a device failure. Messages in flight are
+    /// still delivered.
     fn client_dies(&mut self) -> Result<(), String> {
         self.record_gone();
         self.shard_gone();
@@ -704,7 +706,7 @@ impl World {
         self.check_survivors("when the client died")
     }
 
-    /// kill -9 of clientd under a host that does not notice: its requests wait in the kernel.
+    /// Simulates kill -9 of clientd that the host does not notice, because its requests wait in the kernel.
     fn client_restarts(&mut self) -> Result<(), String> {
         let client = self.client.take().expect("it is killed");
         if client.attached {
@@ -720,7 +722,7 @@ impl World {
         Ok(())
     }
 
-    /// The kernel asks the new client for what the old one has not answered.
+    /// Reissues to the new client the requests that the old one did not complete, as the kernel does.
     fn reissue(&mut self, life: u64) -> Result<(), String> {
         if self.client.as_ref().is_none_or(|c| c.life != life) {
             return Ok(());
@@ -742,7 +744,7 @@ impl World {
         Ok(())
     }
 
-    /// A new lineage from the last backup.
+    /// Restores metad from the last backup, which starts a new lineage.
     fn restore_metad(&mut self) {
         let metad = &mut self.metad;
         metad.epoch = (metad.lineage() + 1) << 48;
@@ -903,7 +905,7 @@ impl World {
             return Ok(());
         }
         if self.plan.moves && (client.associations.contains_key(&at) || !client.wants(at)) {
-            return Ok(()); // it was for the store that had the seat before
+            return Ok(()); // meant for the previous store in this replica slot
         }
         self.associations += 1;
         let fresh = client.associations.insert(at, self.associations).is_none();
@@ -911,7 +913,7 @@ impl World {
         self.step(Event::PathUp(at))
     }
 
-    /// Stores that share a server with this one are out of reach at the same moment.
+    /// Breaks the connection to a store, and to any store that shares its server.
     fn break_path(&mut self, at: Position, pause: u64) -> Result<(), String> {
         let Some(client) = self.client.as_mut() else {
             return Ok(());

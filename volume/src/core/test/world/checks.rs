@@ -1,4 +1,4 @@
-//! What must be true of the world: of the stores that are left, and when all is over.
+//! The invariants of the simulation: checks of the in-sync stores during a run, and of all replicas at its end.
 
 use super::World;
 use crate::core::Members;
@@ -12,7 +12,7 @@ impl World {
         replicas_of(&self.map, shard)
     }
 
-    /// Whatever a power cut leaves on a recorded member must be legal. Model: `DurOK`.
+    /// Checks that every value that a power cut could leave on a recorded member is legal. Model: `DurOK`.
     pub(super) fn check_survivors(&self, when: &str) -> Result<(), String> {
         if !self.metad.verified {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What goes wrong, and when.
+//! Fault injection for the simulation: broken connections, crashes, outages and restores of metad, and replaced disks.
 
 use super::{HOT, Happening, MS, SHARD_BLOCKS, World};
 use crate::core::{Members, Position};
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 impl World {
     pub(super) fn fault(&mut self) -> Result<(), String> {
-        // A storm in which nothing can ever finish ends too.
+        // Stop injecting faults after a minute, so that a run ends even if they prevent all progress.
         self.calm |= self.now > 60_000 * MS;
         if self.calm {
             return self.end_restores();
@@ -103,7 +103,8 @@ impl World {
         self.each_zombie(|world| world.break_path(at, 5 * MS))
     }
 
-    /// Only where another recorded member is whole: the fault model ends with the last medium.
+    /// Replaces a store's disk, but only if another recorded member has the data. The loss of the last copy is outside
+    /// the fault model.
     fn swap_disk(&mut self, at: Position) -> Result<(), String> {
         let safe = self.metad.isr.count() == 0 || {
             let others = self.metad.isr.without(at);

@@ -1,21 +1,21 @@
-//! Snapshots that the world's metad makes together with those of other volumes, which it plays: they
-//! hold their writes sooner, later or never.
+//! Group snapshots in the simulation. The fake metad plays the other volumes of the group, which hold their writes
+//! early, late or never.
 
 use super::{Happening, MS, World};
 use shardmap::generations::SnapshotStep;
 use shardmap::units::Generation;
 
-/// The part of this volume.
+/// This volume's part of a group snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Group {
     pub(super) snapshot: Generation,
-    /// The epoch that may speak for the volume.
+    /// The only epoch that may complete the snapshot for the group.
     holder: Option<u64>,
     pub(super) cut: Option<u64>,
 }
 
 impl World {
-    /// Some snapshots are of several volumes.
+    /// Makes the snapshot part of a group, at random.
     pub(super) fn perhaps_in_a_group(&mut self, snapshot: Generation) {
         if !self.rng.one_in(2) {
             return;
@@ -28,7 +28,7 @@ impl World {
         });
     }
 
-    /// An epoch was minted.
+    /// Handles a new epoch, which aborts the group if an earlier epoch held the volume.
     pub(super) fn holder_came(&mut self) {
         let epoch = self.metad.epoch;
         match &mut self.snapshots.group {
@@ -38,7 +38,7 @@ impl World {
         }
     }
 
-    /// metad hears that writes wait.
+    /// Handles the client's report that it holds its writes.
     pub(super) fn snapshot_held(&mut self, epoch: u64, snapshot: Generation) {
         let group = self.snapshots.group.filter(|g| g.snapshot == snapshot);
         if epoch != self.metad.epoch || group.is_none_or(|g| g.cut.is_some()) {
@@ -49,7 +49,8 @@ impl World {
         self.after(others * MS, Happening::OthersHold(snapshot));
     }
 
-    /// The last of the others holds, or one of them is lost.
+    /// Ends the wait for the other volumes: either all of them hold their writes, or one fails and the group is
+    /// aborted.
     pub(super) fn others_hold(&mut self, snapshot: Generation) {
         let now = self.oracle.stamp();
         let group = self.snapshots.group.as_mut();
@@ -75,7 +76,7 @@ impl World {
         }
     }
 
-    /// Whether the snapshot stays, now that it is complete; and when it was cut with others.
+    /// Handles a completed snapshot. Returns whether it is kept, and the time of the cut if it is part of a group.
     pub(super) fn end_group(
         &mut self,
         epoch: u64,

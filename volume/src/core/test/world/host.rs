@@ -1,4 +1,4 @@
-//! What the host asks, and what it hears.
+//! The simulated host, which issues random requests and checks their results against the oracle.
 
 use super::{HOT, Happening, HostCall, MS, World};
 use crate::core::test::store::blocks;
@@ -91,7 +91,7 @@ impl World {
         self.record_done(call.what, call.data.first().copied(), result.is_ok());
         self.shard_done(call.what, call.data.first().copied(), result.is_ok());
         if self.zombies.steps() {
-            return Ok(()); // the model judges it
+            return Ok(()); // the TLA+ model checks this result
         }
         let now = self.oracle.stamp();
         if result.is_err() {

@@ -1,4 +1,4 @@
-//! What the world's metad records: one membership, witnessed.
+//! The fake metad of the simulation, which records the membership of one volume.
 
 use crate::core::{Members, Verdict};
 use shardmap::generations::VolumeGenerations;
@@ -14,12 +14,12 @@ pub(super) struct Metad {
     pub(super) down_until: u64,
     pub(super) backup: (u64, Members),
     pub(super) generations: VolumeGenerations,
-    /// Members that the volume moves away from.
+    /// The members that the volume is moving away from.
     pub(super) leaving: Members,
 }
 
 impl Metad {
-    /// Only high bits: past every epoch and version of earlier lineages.
+    /// Returns the lineage: the high bits of the epoch, which put it past every epoch and version of earlier lineages.
     pub(super) const fn lineage(&self) -> u64 {
         self.epoch >> 48
     }

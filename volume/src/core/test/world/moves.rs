@@ -1,4 +1,4 @@
-//! The volume moves from store to store while everything else goes on.
+//! Replica moves in the simulation: the volume moves between stores while IO and faults continue.
 
 use super::{FakeStore, Happening, MS, World};
 use crate::core::{Event, Members, Position};
@@ -7,7 +7,7 @@ use shardmap::map::{NOBODY, Place, SEATS_MAX};
 use shardmap::units::StoreId;
 
 impl World {
-    /// Who has a part in the volume.
+    /// Returns the occupied replica slots.
     pub(super) fn seated(&self) -> Members {
         let seats = self.map.seats();
         seats
@@ -15,8 +15,8 @@ impl World {
             .collect()
     }
 
-    /// metad wants something else: another store in the place of this one, or other numbers of replicas. Of two stores that
-    /// have the same place it lets one go. Seats are given again at once.
+    /// Changes the placement: replaces this store with another, or changes the number of replicas. If the store already
+    /// has a replacement, marks it as leaving. Freed slots are reused at once.
     pub(super) fn move_away(&mut self, from: Position) {
         if !self.metad.verified || !self.seated().has(from) {
             return;
@@ -42,7 +42,7 @@ impl World {
             .place_of(u16::try_from(at.index()).expect("a seat"))
     }
 
-    /// Who stays at a place.
+    /// Returns the stores of a shard group that are not leaving.
     fn staying_at(&self, place: Place) -> Members {
         let seats = self.seated().minus(self.metad.leaving).iter();
         seats.filter(|at| self.place_of(*at) == place).collect()
@@ -53,7 +53,8 @@ impl World {
         !stay.minus(Members::one(from)).is_empty()
     }
 
-    /// One replica of each shard more than at first, as many, or one fewer; each on as many stores as at first, or twice that.
+    /// Chooses a new replica count, within one of the original count, and a stride that is the original one or twice
+    /// that.
     fn change_copies(&mut self) {
         let first = u64::from(self.map.shape.replicas);
         let least = u64::from(self.plan.min_in_sync).max(first - 1).max(1);
@@ -70,7 +71,7 @@ impl World {
         self.follow_copies();
     }
 
-    /// Who is not needed goes, and who is lacking comes.
+    /// Removes the replicas that are not needed, and adds those that are missing.
     fn follow_copies(&mut self) {
         let wanted = usize::from(self.map.replicas());
         for at in self.seated().iter().collect::<Vec<_>>().into_iter().rev() {
@@ -111,7 +112,7 @@ impl World {
         }
     }
 
-    /// Whether a place is one of those that are to stay.
+    /// Returns whether a shard group has the desired stride.
     fn is_wanted(&self, place: Place) -> bool {
         place.layer.widening() == self.map.widening()
     }
@@ -136,7 +137,7 @@ impl World {
         self.map.stores.resize(self.stores.len(), NOBODY);
     }
 
-    /// Who is to leave and is out of sync has no seat any more, and loses what it had.
+    /// Frees the replica slots of leaving stores that are out of sync, and removes their slices.
     pub(super) fn leavers_go(&mut self) {
         let gone = self.metad.leaving.minus(self.metad.isr);
         let is_over =
@@ -155,8 +156,8 @@ impl World {
         self.stores[at.index()].remove();
     }
 
-    /// A store that is out of sync leaves, and is away when it is to remove what it has. Only a metad that is restored
-    /// from before has it again.
+    /// Lets an out-of-sync store leave while it is offline, so that it keeps its slice. It returns to the volume only
+    /// if metad is restored from an earlier backup.
     pub(super) fn leave_unseen(&mut self, from: Position) {
         if !self.metad.verified || self.unseen.is_some() {
             return;
@@ -171,7 +172,7 @@ impl World {
         self.tell_seats();
     }
 
-    /// Who has left since the backup is back, with what it had.
+    /// Returns to the volume a store that left after the backup, with its old data.
     pub(super) fn leavers_return(&mut self) {
         if let Some((at, store)) = self.unseen.take() {
             note!(self, "metad: {at} has never left");
@@ -185,7 +186,7 @@ impl World {
         }
     }
 
-    /// The last restore. Who has the volume then has heard nothing of it.
+    /// Performs the last restore of metad, and kills the current client, which does not know about it.
     pub(super) fn end_restores(&mut self) -> Result<(), String> {
         if !self.plan.moves || !self.plan.restores || self.quiet {
             return Ok(());
@@ -213,7 +214,7 @@ impl World {
         Ok(())
     }
 
-    /// What metad has now.
+    /// Builds the event with metad's current replica slots.
     pub(super) fn seats(&self) -> Event {
         Event::Seats {
             map: self.map.clone(),

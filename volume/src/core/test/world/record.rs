@@ -1,4 +1,4 @@
-//! What a world with one block did, event by event, for `tla/TraceResilver.tla`.
+//! Records the events of a one-block simulation as a trace for `tla/TraceResilver.tla`.
 
 use super::{Client, World};
 use crate::core::replicas::facts_of;
@@ -8,7 +8,7 @@ use crate::core::{
 use shardmap::units::{Lba, StoreId};
 use std::fmt::Write as _;
 
-/// Off unless a test asks for it.
+/// The trace recorder. It is off unless a test enables it.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     on: bool,
@@ -16,17 +16,17 @@ pub(super) struct Recorder {
     /// The in-sync set as the client knows it.
     isr: Members,
     open: Members,
-    /// The client serves, its marked regions are equal.
+    /// The client serves IO, and its marked regions are reconciled.
     attached: bool,
     writing: bool,
-    /// Values in the order in which they were first sent: what was never sent is in no trace.
+    /// The written values, in the order in which they were first sent. A value that was never sent appears in no trace.
     sent: Vec<u64>,
-    /// Something happened that the model does not have.
+    /// The run contains an event that the model does not describe, so its trace is discarded.
     spoiled: bool,
 }
 
 impl Recorder {
-    /// The number of a value's write; zero was never written.
+    /// Returns the number of the write of a value. Zero means that it was never written.
     fn number(&self, value: u64) -> usize {
         self.sent
             .iter()
@@ -67,12 +67,12 @@ pub(super) fn set(members: Members) -> String {
 }
 
 impl World {
-    /// One block, one operation at a time, and everything is written down.
+    /// Enables recording, which limits the host to one block and one request at a time.
     pub(in crate::core::test) fn record(&mut self) {
         self.recorder.on = true;
     }
 
-    /// The run, unless something happened that the model does not have.
+    /// Returns the trace, unless the run contains an event that the model does not describe.
     pub(in crate::core::test) fn recorded(self) -> Option<Vec<String>> {
         (!self.recorder.spoiled).then_some(self.recorder.lines)
     }
@@ -98,7 +98,8 @@ impl World {
         self.recorder.store("loss", at);
     }
 
-    /// What metad knows and the client does not is settled now.
+    /// Records the end of the client, including a membership change that metad has committed and the client has not
+    /// learned.
     pub(super) fn record_gone(&mut self) {
         if self.recorder.attached {
             self.recorder.members(self.metad.isr);
@@ -107,7 +108,7 @@ impl World {
         self.recorder.attached = false;
     }
 
-    /// The write's first command leaves: it has its lock.
+    /// Records a write when its first command is sent, which means that it has its lock.
     pub(super) fn record_sent(&mut self, value: u64) {
         if self.recorder.on && !std::mem::replace(&mut self.recorder.writing, true) {
             if self.recorder.number(value) == 0 {
@@ -154,7 +155,7 @@ impl World {
             | CommandKind::Stable => return,
         };
         if what == "flush" {
-            // One operation at a time: nothing is answered while a flush is on its way.
+            // With one request at a time, no write completes while a flush is in flight.
             let fields = format!("s |-> \"s{to}\", c |-> TRUE");
             return self.recorder.log(what, &fields);
         }
@@ -240,17 +241,17 @@ impl World {
             .log("open", &format!("s |-> \"s{at}\", sus |-> {suspect}"));
     }
 
-    /// All that had to be made equal is: with which members, and what they hold.
+    /// Records the end of the first reconciliation, with the members and the value that they hold.
     fn record_attached(&mut self) {
         if std::mem::replace(&mut self.recorder.attached, true) {
-            return; // another reconcile of a client that serves
+            return; // a later reconciliation
         }
         let (isr, open) = (self.recorder.isr, self.recorder.open);
         let first = isr.iter().next().expect("never empty");
         let value = self.recorder.number(self.stores[first.index()].value(0));
         let fields = format!("{}, v |-> {value}", set(isr));
         self.recorder.log("attach", &fields);
-        // Who is asked to be removed had no session at that moment, and may have one by now.
+        // A member whose removal is pending had no session when that was requested, but may have one by now.
         let client = self.client.as_ref();
         let pending = client.and_then(|c| c.machine.membership.pending());
         let smaller = pending.filter(|to| isr.covers(*to));

@@ -1,5 +1,5 @@
-//! What a world with one block did, at its stores and at clients that may have been superseded,
-//! event by event, for `tla/TraceShard.tla`.
+//! Records the events of a one-block simulation as a trace for `tla/TraceShard.tla`. It covers the stores and all
+//! clients, including superseded ones.
 
 use super::record::set;
 use super::{Parcel, World};
@@ -8,17 +8,17 @@ use shardmap::units::{BlockRange, Lba, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-/// With more clients a run is not followed: each costs the checker a part of its state.
+/// The trace ends after this many clients, because each one enlarges the state of the model checker.
 const CLIENTS_MAX: u64 = 6;
 
-/// Off unless a test asks for it.
+/// The trace recorder. It is off unless a test enables it.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     on: bool,
     lines: Vec<Line>,
-    /// What stores have done and nobody has heard of yet, by client and command.
+    /// The trace lines of executed commands whose answer has not reached the client, by client and command.
     unheard: BTreeMap<(u64, CommandId), usize>,
-    /// Values in the order in which they were first sent: what was never sent is in no trace.
+    /// The written values, in the order in which they were first sent. A value that was never sent appears in no trace.
     sent: Vec<u64>,
     /// Clients that serve the block.
     serve: BTreeSet<u64>,
@@ -26,19 +26,19 @@ pub(super) struct Recorder {
     asked: BTreeSet<u64>,
     /// The client that attached last.
     newest: u64,
-    /// How many events are of clients that had been superseded, and how many commands of theirs were
-    /// refused by stores.
+    /// The number of events of superseded clients (`of_superseded`), and of their commands that stores refused
+    /// (`refused`).
     of_superseded: usize,
     refused: usize,
-    /// Nothing more is written down.
+    /// The trace has ended, and no more events are recorded.
     ended: bool,
 }
 
 #[derive(Debug)]
 struct Line {
     text: String,
-    /// Of a command: whether its client has heard the answer, and nothing of the block was unflushed
-    /// there then.
+    /// For a command: whether its client received the answer, and whether the store had no unflushed write of the block
+    /// then.
     answer: Option<(bool, bool)>,
 }
 
@@ -47,7 +47,7 @@ impl Recorder {
         self.on
     }
 
-    /// The number of a value's write; zero was never written.
+    /// Returns the number of the write of a value. Zero means that it was never written.
     fn number(&self, value: u64) -> usize {
         let at = self.sent.iter().position(|v| *v == value);
         at.map_or(0, |n| n + 1)
@@ -66,7 +66,7 @@ impl Recorder {
         self.lines.push(Line { text, answer: None });
     }
 
-    /// A command was done whose answer may be lost.
+    /// Records an executed command, whose answer may still be lost.
     fn log_command(&mut self, action: &str, parcel: &Parcel, fields: &str) {
         let before = self.lines.len();
         let store = format!("s |-> \"s{}\"{fields}", parcel.at);
@@ -79,13 +79,13 @@ impl Recorder {
 }
 
 impl World {
-    /// One block, one operation of each client at a time, and everything is written down.
+    /// Enables recording, which limits each client to one block and one request at a time.
     pub(in crate::core::test) fn record_shard(&mut self) {
         self.shard.on = true;
     }
 
-    /// The run, up to the first thing that the model does not have; how many of its events are of clients
-    /// that had been superseded, and how many commands of theirs were refused.
+    /// Returns the trace up to the first event that the model does not describe, the number of events of superseded
+    /// clients, and the number of their commands that were refused.
     pub(in crate::core::test) fn recorded_shard(self) -> (Vec<String>, usize, usize) {
         let truth = |is: bool| if is { "TRUE" } else { "FALSE" };
         let line = |line: Line| match line.answer {
@@ -99,7 +99,7 @@ impl World {
         (lines, self.shard.of_superseded, self.shard.refused)
     }
 
-    /// The client that acts.
+    /// Returns the number of the client that is running.
     fn life(&self) -> Option<u64> {
         self.client.as_ref().map(|c| c.life)
     }
@@ -126,13 +126,13 @@ impl World {
         self.shard.log("loss", 0, &format!("s |-> \"s{at}\""));
     }
 
-    /// metad has recorded another membership.
+    /// Records that metad has committed a new membership.
     pub(super) fn shard_commit(&mut self, client: u64) {
         let members = set(self.metad.isr);
         self.shard.log("commit", client, &members);
     }
 
-    /// A command of a host's write leaves; the first one begins the write.
+    /// Records a host write when its first command is sent.
     pub(super) fn shard_sent(&mut self, value: u64) {
         if self.shard.on && self.shard.number(value) == 0 {
             self.shard.sent.push(value);
@@ -147,7 +147,7 @@ impl World {
         self.shard.refused += usize::from(counts);
     }
 
-    /// A store has done a command. `marked`: the region was marked before.
+    /// Records a command that a store has executed. `marked` says whether the region's write-intent bit was set before.
     pub(super) fn shard_performed(&mut self, parcel: &Parcel, marked: bool) {
         if !self.shard.on {
             return;
@@ -184,7 +184,7 @@ impl World {
         self.shard.log_command(what, parcel, &fields);
     }
 
-    /// An answer is about to reach its client.
+    /// Records an answer that is about to reach its client.
     pub(super) fn shard_heard(&mut self, at: Position, id: CommandId, fine: bool) {
         let client = self.client.as_ref().expect("it hears");
         let Some(line) = self.shard.unheard.remove(&(client.life, id)) else {
@@ -269,7 +269,7 @@ impl World {
         }
     }
 
-    /// The block is equal on all members: what they hold.
+    /// Records that the block is equal on all members, with its value.
     fn shard_serves(&mut self, life: u64) {
         if !self.shard.serve.insert(life) {
             return;

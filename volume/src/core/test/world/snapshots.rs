@@ -1,4 +1,5 @@
-//! Snapshots of the world: made and deleted by its metad, checked against what may be in them.
+//! Snapshots in the simulation. The fake metad creates and deletes them, and their contents are checked against the
+//! write history.
 
 use super::super::oracle::{FAILED, Oracle, Written};
 use super::groups::Group;
@@ -9,16 +10,16 @@ use shardmap::units::{Epoch, Generation};
 use std::collections::BTreeMap;
 use ubs_verify::MayShow;
 
-/// One that was made.
+/// A snapshot that was created.
 #[derive(Debug)]
 struct Snapshot {
-    /// By block, what it may show: if no client has died on the way, and if one has.
+    /// The legal values of each block, in two variants: without a client crash, and with one.
     may: BTreeMap<u64, MayShow>,
     made: u64,
-    /// When a client died last before: what was lost then is missing, and may be.
+    /// The time of the last client crash before the snapshot. Writes that were lost then may be missing.
     since: u64,
     client_died: bool,
-    /// What it shows, once it is complete; zero elsewhere.
+    /// The contents of the snapshot, once it is complete. Blocks that are not listed are zero.
     image: Option<BTreeMap<u64, u64>>,
 }
 
@@ -26,14 +27,14 @@ struct Snapshot {
 pub(super) struct Snapshots {
     all: BTreeMap<Generation, Snapshot>,
     client_died: u64,
-    /// The pending one is of several volumes.
+    /// Set if the pending snapshot is part of a group.
     pub(super) group: Option<Group>,
-    /// It was, and goes when it is complete.
+    /// A pending snapshot whose group was aborted. It is deleted when it is complete.
     pub(super) abandoned: Option<Generation>,
 }
 
 impl World {
-    /// The user asks metad for a snapshot, or to delete one.
+    /// Lets the user create or delete a snapshot, at random.
     pub(super) fn snapshot_turn(&mut self) {
         if self.metad.down_until > self.now || !self.rng.one_in(12) {
             return;
@@ -86,7 +87,7 @@ impl World {
         }
     }
 
-    /// The client hears of it later, perhaps too late, perhaps twice.
+    /// Sends the generations to the client after a random delay, possibly twice.
     pub(super) fn tell_generations(&mut self) {
         let Some(client) = self.client.as_ref().map(|c| c.life) else {
             return;
@@ -111,7 +112,7 @@ impl World {
         }
     }
 
-    /// The client says how far a snapshot is; it says so until metad is there.
+    /// Handles the client's report of a snapshot's progress. The client retries while metad is down.
     pub(super) fn hear_snapshot(
         &mut self,
         client: u64,
@@ -157,7 +158,7 @@ impl World {
         }
     }
 
-    /// What it shows from now on must be legal, and a moment's.
+    /// Checks that a completed snapshot is legal and shows one point in time, and saves its contents for later checks.
     fn keep_image(&mut self, number: Generation, cut: Option<u64>) -> Result<(), String> {
         let image: BTreeMap<u64, u64> = self
             .oracle
@@ -178,7 +179,7 @@ impl World {
         self.check_snapshots("when it was completed")
     }
 
-    /// A complete snapshot shows the same for ever on every member, whatever a power cut takes.
+    /// Checks that every complete snapshot is unchanged on every member, and would survive any power cut.
     pub(super) fn check_snapshots(&self, when: &str) -> Result<(), String> {
         if !self.metad.verified {
             return Ok(());
@@ -207,7 +208,7 @@ impl World {
         Ok(())
     }
 
-    /// At the end every store has every snapshot and no other.
+    /// Checks at the end of a run that every store has metad's head and all of its snapshots.
     pub(super) fn check_generations_at_end(&self) -> Result<(), String> {
         for at in self.seated().iter() {
             let store = &self.stores[at.index()];
@@ -263,15 +264,16 @@ impl Snapshot {
         self.check_cut(image, oracle, cut)
     }
 
-    /// It shows a moment: nothing that was over before something that is in it began is missing, and no
-    /// operation is in it by half. `cut`: the moment, if it is one of several volumes.
+    /// Checks that the snapshot is crash-consistent. If it contains a write, it also contains every write that
+    /// completed before that one began, and it contains no request only in part. `cut` is the time of the cut for a
+    /// group snapshot.
     fn check_cut(
         &self,
         image: &BTreeMap<u64, u64>,
         oracle: &Oracle,
         cut: Option<u64>,
     ) -> Result<(), String> {
-        // Zeroes look alike: who wrote them is not known.
+        // Zeroes all look alike, so they cannot be attributed to a write.
         let shown = |block: u64| {
             let value = image.get(&block).copied().filter(|v| *v != 0)?;
             let all = oracle.history.iter();

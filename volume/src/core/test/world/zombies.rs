@@ -1,13 +1,14 @@
-//! Clients that were superseded and do not know it yet: what is above them lives on, too.
+//! Superseded clients (zombies) in the simulation. They do not know yet that they are fenced, and their hosts keep
+//! issuing IO.
 
 use super::{Client, Happening, MS, World};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Zombies {
-    /// By life.
+    /// The zombies, by client number.
     living: BTreeMap<u64, Client>,
-    /// The client that steps is one of them.
+    /// Whether the running client is a zombie.
     stepping: bool,
 }
 
@@ -18,7 +19,7 @@ impl Zombies {
 }
 
 impl Happening {
-    /// Whose affair it is.
+    /// Returns the client that the event is for, if any.
     const fn client(&self) -> Option<u64> {
         match self {
             Self::ToClient { client, .. }
@@ -49,7 +50,7 @@ impl World {
         }
     }
 
-    /// Does something as a client that may have been superseded.
+    /// Runs `act` as the given client, which may be a zombie.
     fn as_client(
         &mut self,
         life: u64,
@@ -82,7 +83,8 @@ impl World {
         self.plan.zombies && self.client.as_ref().is_some_and(|c| c.attached)
     }
 
-    /// So that the one before goes on for a while, on some stores longer than on others.
+    /// Returns an extra connection delay, so that the previous client continues for a while, longer on some stores than
+    /// on others.
     pub(super) fn connect_pause(&mut self) -> u64 {
         if self.plan.zombies {
             self.rng.below(20 * MS)
@@ -91,7 +93,7 @@ impl World {
         }
     }
 
-    /// The volume is forced away: the next client attaches while this one goes on.
+    /// Detaches the volume by force. The next client attaches while this one keeps running.
     pub(super) fn supersede(&mut self) -> Result<(), String> {
         let client = self.client.take().expect("it serves");
         note!(self, "fault: client {} is superseded", client.life);
@@ -101,7 +103,7 @@ impl World {
         self.check_survivors("when the client was superseded")
     }
 
-    /// The host of one of them asks for something, if it waits for nothing.
+    /// Lets the host of an idle zombie issue a request.
     pub(super) fn zombie_turn(&mut self) -> Result<(), String> {
         let idle = |(life, c): (&u64, &Client)| c.calls.is_empty().then_some(*life);
         let idle: Vec<_> = self.zombies.living.iter().filter_map(idle).collect();
