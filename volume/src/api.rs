@@ -1,4 +1,5 @@
-//! What a program (clientd, ubs-bench) and this crate say to each other.
+//! The public interface of the replication client: the grants, requests and events that a program such as clientd or
+//! ubs-bench exchanges with this crate.
 
 use crate::core::{
     AttachFault, FailReason, HostFault, PresentBlocks, Progress, Resilvered, StoreState, TraceEvent,
@@ -19,9 +20,9 @@ use std::net::SocketAddr;
 pub struct SlicePath {
     pub nsid: Nsid,
     pub address: SocketAddr,
-    /// Its storaged's subsystem. Slices with the same address and subsystem share an association.
+    /// The NVMe subsystem of the slice's storaged. Slices with the same address and subsystem share an association.
     pub subsystem_nqn: String,
-    /// The last life that metad was told of its store; zero: none.
+    /// The store's last open ID (`Life`) that metad has recorded, or zero if there is none.
     pub life: Life,
     pub leaving: bool,
 }
@@ -43,29 +44,30 @@ pub struct AttachGrant {
     pub volume: VolumeId,
     pub map: VolumeMap,
     pub epoch: Epoch,
-    /// Version of the membership.
+    /// The version of the membership.
     pub seq: MembershipSeq,
     pub isr: BTreeSet<StoreId>,
-    /// False after a disaster restore of metad: the stores' stamps decide what is in sync.
+    /// False after a disaster restore of metad. The membership stamps on the stores then decide which stores are in
+    /// sync.
     pub verified: bool,
-    /// Stores that will never answer, and are not asked for their stamps.
+    /// Stores that were declared lost. The attach does not wait for their stamps.
     pub given_up: BTreeSet<StoreId>,
-    /// `Some` if what uses the volume has outlived the client before us: what that one was told by
-    /// [`VolumeEvent::Remember`] last. Only stores with these incarnations are trusted then.
+    /// `Some` if the application or device outlived the previous client. Holds the last [`VolumeEvent::Remember`] of
+    /// that client; a store is trusted only if it still has the incarnation listed here.
     pub survived: Option<BTreeMap<StoreId, Incarnation>>,
     pub generations: VolumeGenerations,
-    /// Proof for the stores that metad minted the epoch.
+    /// Proof for the stores that metad issued the epoch.
     pub ticket: [u8; 32],
     /// One entry per store of the map.
     pub slices: BTreeMap<StoreId, SlicePath>,
     pub options: VolumeOptions,
-    /// Not the volume is attached but this snapshot of it opened, as [`ViewGrant`] does.
+    /// If set, this snapshot is opened as a read-only view, as with [`ViewGrant`], and the volume itself is not
+    /// attached.
     pub view: Option<Generation>,
 }
 
 impl AttachGrant {
-    /// What metad granted, with the knobs of this program; the least number of in-sync stores is
-    /// metad's.
+    /// Combines metad's grant with the program's options. The minimum number of in-sync stores always comes from metad.
     pub fn new(granted: Granted, options: VolumeOptions) -> Self {
         let lives = granted.lives;
         let path = |slice: SliceAddress| {
@@ -97,11 +99,11 @@ impl AttachGrant {
 
 #[derive(Clone, Debug)]
 pub struct ViewGrant {
-    /// The view's own identity, chosen by who opens it: other than that of any volume or view here.
+    /// The ID of the view, chosen by the caller. It must differ from that of every volume and view that is open here.
     pub id: VolumeId,
-    /// Shape and stores of the snapshot's volume.
+    /// The shape and the stores of the snapshot's volume.
     pub map: VolumeMap,
-    /// The snapshot, which metad knows to be complete.
+    /// The snapshot to read. metad must have recorded it as complete.
     pub generation: Generation,
     /// One entry per store of the map.
     pub slices: BTreeMap<StoreId, SlicePath>,
@@ -110,7 +112,7 @@ pub struct ViewGrant {
 }
 
 impl ViewGrant {
-    /// The view that an attachment stands for; `None`: it attaches the volume itself.
+    /// Returns the view that an attach grant asks for, or `None` if the grant attaches the volume itself.
     pub fn of(grant: &AttachGrant) -> Option<Self> {
         let generation = grant.view?;
         Some(Self {
@@ -125,21 +127,21 @@ impl ViewGrant {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeOptions {
-    /// IO to a shard is held while fewer in-sync stores than this hold it. At least 1.
+    /// IO to a shard is held while the shard has fewer in-sync replicas than this. At least 1.
     pub min_in_sync: u8,
     /// How long a member may be without a session before it is removed, in milliseconds.
     pub degrade_grace_ms: u64,
     /// How long an attach waits for members to answer, in milliseconds.
     pub attach_wait_ms: u64,
-    /// How long a member may keep a write or flush waiting that others have done before it is
-    /// removed, in milliseconds; zero is for ever.
+    /// How long a member may take for a write or flush that the other members have completed before it is removed, in
+    /// milliseconds. Zero disables the timeout.
     pub slow_ms: u64,
     /// Whether members that do not answer are always removed from the in-sync set. False for a volume that no host
     /// uses: they are then removed only to complete a pending snapshot (rule H3).
     pub may_shrink: bool,
-    /// Resilver speed limit in bytes per second; zero is none.
+    /// The resilver speed limit in bytes per second. Zero means unlimited.
     pub resilver_bytes_per_s_max: u64,
-    /// How long after a write marks are cleaned, in milliseconds; zero is never.
+    /// How long after a write the write-intent bits are cleared, in milliseconds. Zero disables periodic clearing.
     pub stable_period_ms: u64,
 }
 
@@ -157,7 +159,7 @@ impl Default for VolumeOptions {
     }
 }
 
-/// A request of the host. `id` is the caller's, unique per volume while the request is outstanding.
+/// An IO request from the host. The caller chooses `id`, which must be unique among the volume's outstanding requests.
 #[derive(Debug)]
 pub struct HostRequest {
     pub volume: VolumeId,
@@ -165,40 +167,40 @@ pub struct HostRequest {
     pub op: HostOp,
 }
 
-/// What a host can ask for. Reads and writes: at most [`crate::limits::IO_BLOCKS_MAX`] blocks;
-/// discard and zero: at most [`crate::limits::ZERO_BLOCKS_MAX`].
+/// The operations that a host can request. A read or write covers at most [`crate::limits::IO_BLOCKS_MAX`] blocks, and
+/// a discard or write-zeroes at most [`crate::limits::ZERO_BLOCKS_MAX`].
 #[derive(Debug)]
 pub enum HostOp {
-    /// Read into a window of exactly the range's length.
+    /// Reads into a buffer that has exactly the length of the range.
     Read { range: BlockRange, into: BufMut },
-    /// Write a window of exactly the range's length. Its bytes are stable: they are sent to every
-    /// replica from here.
+    /// Writes a buffer that has exactly the length of the range. The buffer is immutable, so every replica receives the
+    /// same bytes.
     Write {
         range: BlockRange,
         data: Buf,
         fua: bool,
     },
-    /// Everything completed before is durable on completion.
+    /// Makes all previously completed writes durable.
     Flush,
-    /// The range reads as zeroes from now on; space is given back.
+    /// Makes the range read as zeroes and frees its space.
     Discard { range: BlockRange },
-    /// The range reads as zeroes from now on.
+    /// Makes the range read as zeroes.
     Zero {
         range: BlockRange,
         no_unmap: bool,
         fua: bool,
     },
-    /// Which blocks of 16 regions (64 MiB) may differ from an earlier snapshot, according to the maps; no data is
-    /// read. The answer is [`HostBuffer::Changes`]. Of an attached volume `after` must be zero, which asks for its
-    /// allocated blocks.
+    /// Finds the blocks in 16 regions (64 MiB) that may differ from an earlier snapshot, for example for an incremental
+    /// backup. Only the extent maps are read, not the data. The result is [`HostBuffer::Changes`]. For an attached
+    /// volume `after` must be zero, which returns the allocated blocks.
     Changes {
         from: RegionIndex,
-        /// The earlier snapshot; zero: one in which everything reads as zeroes.
+        /// The earlier snapshot. Zero stands for an empty volume, in which every block reads as zeroes.
         after: Generation,
     },
 }
 
-/// A request that was not taken, with the request.
+/// The error for a rejected request. It returns the request to the caller.
 #[derive(Debug, thiserror::Error)]
 #[error("host request not taken: {why}")]
 pub struct NotTaken {
@@ -210,7 +212,7 @@ pub struct NotTaken {
 pub enum NotTakenWhy {
     #[error("the volume is not attached here")]
     UnknownVolume,
-    /// [`crate::limits::HOST_OPS_MAX`] requests are outstanding: come again when one ended.
+    /// [`crate::limits::HOST_OPS_MAX`] requests are outstanding. Retry after one has completed.
     #[error("too many requests are outstanding")]
     Full,
     #[error("the buffer's length differs from the range's")]
@@ -222,9 +224,9 @@ pub enum NotTakenWhy {
 #[derive(Debug)]
 pub enum HostBuffer {
     Read(BufMut),
-    /// Of a write. Other windows of it may still be in flight to a replica that was removed.
+    /// The buffer of a write. Clones of it may still be in flight to a replica that was removed.
     Write(Buf),
-    /// The answer to a request for changes, if it ended well.
+    /// The result of a successful request for changed blocks.
     Changes(PresentBlocks),
     None,
 }
@@ -233,8 +235,8 @@ pub enum HostBuffer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadAnswer {
     pub volume: VolumeId,
-    /// The attachment that asked: each counts its requests from the same number on, and an answer may
-    /// come after the next has begun.
+    /// The epoch of the attachment that sent the request. Every attachment numbers its requests from the same start,
+    /// and an answer can arrive after the next attachment has begun.
     pub epoch: Epoch,
     pub request: u64,
     pub verdict: MetadVerdict,
@@ -242,23 +244,23 @@ pub struct MetadAnswer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetadVerdict {
-    /// Recorded (now, or already by an earlier sending of the same request).
+    /// metad has recorded the change, now or when the same request was sent before.
     Committed {
         seq: MembershipSeq,
         isr: BTreeSet<StoreId>,
     },
-    /// Not recorded: our version was not the current one.
+    /// metad rejected the change, because the request was based on an outdated version.
     Stale {
         seq: MembershipSeq,
         isr: BTreeSet<StoreId>,
     },
     Fenced,
-    /// metad could not be asked or did not answer. The same request is asked again later.
+    /// metad was unreachable or did not answer. The same request is retried later.
     Unknown,
 }
 
 impl MetadAnswer {
-    /// What metad has answered to the request; `None`: nothing.
+    /// Converts metad's reply to a membership request. `None` means that metad did not answer.
     pub fn of(ask: MembershipRequest, answer: Option<IsrAnswer>) -> Self {
         let verdict = match answer {
             Some(IsrAnswer::Set(seq)) => MetadVerdict::Committed {
@@ -278,7 +280,8 @@ impl MetadAnswer {
     }
 }
 
-/// Why an attach has failed, for people, and what would help. `stores`: see [`VolumeEvent::AttachFailed`].
+/// Returns a message for the operator that says why an attach failed and how to fix it. For `stores`, see
+/// [`VolumeEvent::AttachFailed`].
 pub fn explain_attach(volume: VolumeId, why: AttachFault, stores: &BTreeSet<StoreId>) -> String {
     if stores.is_empty() {
         return why.to_string();
@@ -300,34 +303,34 @@ pub enum VolumeEvent {
         volume: VolumeId,
         id: u64,
         result: Result<(), HostFault>,
-        /// Its buffer; a read's is filled if the result is `Ok`.
+        /// The request's buffer. For a read, it holds the data if the result is `Ok`.
         buffer: HostBuffer,
     },
-    /// The volume serves: the block device may appear.
+    /// The volume serves IO, so the block device can be created.
     Attached { volume: VolumeId },
     AttachFailed {
         volume: VolumeId,
         why: AttachFault,
-        /// The stores of which one is needed, if that is why, or that are to be given up.
+        /// Depending on `why`: the stores of which at least one must come back, or the stores to declare lost.
         stores_needed: BTreeSet<StoreId>,
     },
-    /// Ask metad to record another in-sync set for this epoch, or as verified what the stores have confirmed. Answer by
-    /// `Volumes::on_metad`. A repetition keeps its number.
+    /// The caller must ask metad to record a new in-sync set under this epoch, or to record as verified the membership
+    /// found on the stores. The answer goes to `Volumes::on_metad`. A retry has the same request number.
     AskMetad(MembershipRequest),
-    /// Keep this where it outlives the process and not the machine, for [`AttachGrant::survived`];
-    /// the first one before the device appears.
+    /// The takeover state for [`AttachGrant::survived`]. The caller must save it where it survives a restart of the
+    /// process but not a reboot, and must save the first one before it creates the device.
     Remember {
         volume: VolumeId,
         epoch: Epoch,
-        /// Stores that hold all that was acknowledged, while their incarnation is this one.
+        /// The stores that hold every acknowledged write, for as long as they keep these incarnations.
         stores: BTreeMap<StoreId, Incarnation>,
     },
-    /// Tell metad how far the snapshot is, until it has answered, under this epoch. Told again where metad is
-    /// seen not to know, so a repetition must do no harm.
+    /// The caller must report the progress of a snapshot to metad under this epoch, and retry until metad answers. The
+    /// event is repeated if metad turns out not to have recorded it, so the report must be idempotent.
     Snapshot(SnapshotNews),
-    /// A clean detach is done and the volume forgotten: tell metad.
+    /// A clean detach has finished and the volume is removed from this client. The caller must report that to metad.
     Detached { volume: VolumeId },
-    /// The device must fail. Requests end with errors until `Volumes::detach`.
+    /// The device must fail. All requests return errors until `Volumes::detach` is called.
     Failed { volume: VolumeId, why: FailReason },
     Progress {
         volume: VolumeId,
@@ -337,35 +340,36 @@ pub enum VolumeEvent {
         volume: VolumeId,
         record: Resilvered,
     },
-    /// A transition, for logs and health reports.
+    /// A state transition, for logs and health reports.
     Transition { volume: VolumeId, what: TraceEvent },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeStatus {
     pub epoch: Epoch,
-    /// Version of the membership.
+    /// The version of the membership.
     pub seq: MembershipSeq,
     pub isr: BTreeSet<StoreId>,
     pub generations: VolumeGenerations,
     pub serving: bool,
     pub regions_to_reconcile: u64,
-    /// Grows as long as whatever brings stores up to date moves, be it copying or looking for what to copy.
+    /// A progress counter for resilvers. It increases with every copy and with every range that is scanned for blocks
+    /// to copy.
     pub moves: u64,
-    /// Attempts to bring a store up to date that were given up, in a row: nothing of them is left.
+    /// The number of consecutive resilver attempts that were aborted without lasting progress.
     pub vain_attempts: u32,
-    /// In-sync stores that the volume moves away from.
+    /// The number of in-sync stores that the volume is moving away from.
     pub leavers: u32,
     pub stores: BTreeMap<StoreId, StoreStatus>,
     pub counters: VolumeCounters,
 }
 
-/// What one store of a volume looks like now.
+/// The current status of one store of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreStatus {
     pub state: StoreState,
     pub incarnation: Option<Incarnation>,
-    /// Blocks it is known to have missed.
+    /// The number of blocks that the store is known to have missed.
     pub dirty_blocks: u64,
     pub outstanding: u32,
 }
@@ -375,18 +379,18 @@ pub struct StoreStatus {
 pub struct VolumeCounters {
     pub reads: u64,
     pub writes: u64,
-    /// Host discards and zeroes that ended well.
+    /// Successful discards and write-zeroes of the host.
     pub zeroes: u64,
     pub flushes: u64,
     pub faults: u64,
     pub read_bytes: u64,
     pub written_bytes: u64,
-    /// Reads that were asked of another replica after a failure.
+    /// Reads that failed on one replica. Each is retried on another replica, if there is one.
     pub read_failovers: u64,
     pub degrades: u64,
     pub resilvered_bytes: u64,
     pub metad_requests: u64,
-    /// Commands to stores that were not data or flush.
+    /// Commands to stores other than reads, writes and flushes.
     pub admin_commands: u64,
 }
 
@@ -396,7 +400,7 @@ mod test {
     use crate::core::Members;
 
     #[test]
-    fn stores_that_metad_has_forgotten_are_given_up_by_a_command_that_is_named() {
+    fn the_error_for_stores_unknown_to_metad_names_the_command_that_declares_them_lost() {
         let stores = [StoreId(1), StoreId(3)].into();
         let why = AttachFault::Forgotten(Members::EMPTY);
         let said = explain_attach(VolumeId([0; 16]), why, &stores);

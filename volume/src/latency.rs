@@ -19,7 +19,8 @@ impl Histogram {
         self.sum_ns = self.sum_ns.saturating_add(ns);
     }
 
-    /// Each bucket's inclusive upper bound in nanoseconds, if it has one, and its count. The counts are not cumulative.
+    /// Returns each bucket's inclusive upper bound in nanoseconds, if it has one, and its count. The counts are not
+    /// cumulative.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> + '_ {
         let bound = |i: usize| (i < BUCKETS - 1).then(|| 1 << FIRST_BOUND_LOG2 << i);
         self.counts
@@ -37,7 +38,7 @@ impl Histogram {
     }
 }
 
-/// The successful requests of a volume since it was attached.
+/// The latencies of a volume's successful requests since it was attached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latencies {
     pub reads: Histogram,

@@ -1,7 +1,8 @@
-//! The replication client: attach, fan-out, flush, degrade, resilver.
+//! The replication client: attaches a volume, sends writes and flushes to all replicas, removes failed stores and
+//! resilvers returning ones.
 //!
-//! [`core`] decides (one state machine per volume, no IO, no clock); the shell carries its effects
-//! to the stores. The rules are those of `docs/replication.md`.
+//! [`core`] makes the decisions, with one state machine per volume and without IO or a clock. The shell sends its
+//! commands to the stores. `docs/replication.md` has the rules.
 
 pub mod api;
 pub mod core;

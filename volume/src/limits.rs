@@ -1,42 +1,44 @@
-//! Every bound of this crate, with its reason.
+//! The limits of this crate, each with its reason.
 
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, REGION_BLOCKS};
 
-/// Largest read or write of a host, in blocks: the largest arena slot (128 KiB).
+/// The largest host read or write, in blocks. It equals the largest arena slot (128 KiB).
 pub const IO_BLOCKS_MAX: u32 = 32;
-/// Largest discard or write-zeroes of a host, in blocks (64 MiB): one bitmap container, one
-/// command per replica and shard.
+/// The largest host discard or write-zeroes, in blocks (64 MiB). That is one bitmap container, and one command per
+/// replica and shard.
 pub const ZERO_BLOCKS_MAX: u32 = 16_384;
-/// Host requests one volume holds at a time; more is refused until some end. Two full ublk queues.
+/// The maximum number of outstanding host requests per volume, enough for two full ublk queues. Further requests are
+/// refused until some complete.
 pub const HOST_OPS_MAX: usize = 1024;
 pub const COPY_BLOCKS_MAX: u32 = IO_BLOCKS_MAX;
-/// How long a request to a view may wait for a store that answers, in milliseconds: a backup is told
-/// before its reader gives up, and a restart of a server passes unnoticed.
+/// How long a request to a view may wait for a store that answers, in milliseconds. A backup gets the error before its
+/// reader times out, and a restart of a server causes no error.
 pub const VIEW_WAIT_MS: u64 = 30_000;
-/// How long a read of the host may take whose blocks have not come from a backup yet, in milliseconds.
+/// How long a host read may wait for blocks that are still being restored from a backup, in milliseconds.
 pub const AWAITED_MS: u64 = 30_000;
-/// Resilver copies in flight per volume while the host is quiet; each holds one large arena slot.
+/// The maximum number of resilver copies in flight per volume while the host is idle. Each holds one large arena slot.
 pub const COPIES_MAX: usize = 8;
-/// Resilver copies in flight per volume while the host has requests outstanding.
+/// The maximum number of resilver copies in flight per volume while the host has outstanding requests.
 pub const COPIES_BUSY_MAX: usize = 2;
-/// Chunks of a region being equalised at a time during reconciliation.
+/// The maximum number of chunks that a reconciliation copies at a time.
 pub const RECONCILE_COPIES_MAX: usize = 4;
-/// Read repairs at a time; each holds a lock and an arena slot, and a medium that fails everywhere
-/// must not take all of them.
+/// The maximum number of concurrent read repairs. Each holds a lock and an arena slot, and a disk that fails every read
+/// must not use up the slots.
 pub const REPAIRS_MAX: usize = 4;
-/// Marks a store may keep per slice (16 GiB of the volume): what a crash may make us compare.
+/// The maximum number of write-intent bits that a store keeps per slice (16 GiB of the volume). It bounds the data to
+/// compare after a crash.
 pub const MARKS_MAX: u32 = 4_096;
-/// Least time between two passes over the marks that their number asks for.
+/// The minimum interval between two passes that run early because there are too many write-intent bits.
 pub const STABLE_PAUSE_MS: u64 = 2_000;
-/// Regions whose presence is asked for at a time (64 MiB: a bitmap of at most 2 KiB).
+/// The number of regions in one presence query (64 MiB, which is a bitmap of at most 2 KiB).
 pub const PRESENCE_REGIONS: u32 = 16;
-/// Marks handed to a store in one command. A store takes 16 384, and 64 KiB of bitmap: so many fit
-/// even if each sits in a container of its own (10 bytes each).
+/// The maximum number of write-intent bits sent to a store in one command. A store accepts 16 384 bits and a bitmap of
+/// 64 KiB. This many fit even if each is in a container of its own (10 bytes each).
 pub const MARKS_PER_COMMAND_MAX: usize = 6_500;
-/// Least time between two progress reports of a resilver.
+/// The minimum interval between two progress reports of a resilver.
 pub const PROGRESS_MS: u64 = 500;
-/// Comparisons of regions that a store is asked for at a time, by all volumes of this host: one that it
-/// works on and one that follows, so that commands behind them do not wait for long.
+/// The maximum number of digest requests in flight to a store, from all volumes of this host. One runs and one is
+/// queued, so that the commands behind them do not wait for long.
 pub const HASHES_MAX: usize = 2;
 
 const _: () = assert!(COPIES_BUSY_MAX <= COPIES_MAX);

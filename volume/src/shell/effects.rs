@@ -1,4 +1,4 @@
-//! Effects out, answers in.
+//! Carries out the effects of the cores as NVMe/TCP requests and timers, and passes the answers back to them as events.
 
 use super::hosted::CopyBuffer;
 use super::{Ticket, Volumes, is_zero, timer_value, translate};
@@ -13,13 +13,13 @@ use shardmap::units::{BLOCK_BYTES, Moment, Nsid};
 use slice::wire::Opener;
 
 impl Volumes {
-    /// Runs one event through a volume's core, and everything that follows from it at once.
+    /// Passes one event to a volume's core, and processes everything that follows from it immediately.
     pub(super) fn step(&mut self, io: &mut dyn Driver, slot: u32, event: Event) {
         self.work.push_back((slot, self.turn(slot), event));
         self.work_off(io);
     }
 
-    /// Lets the cores hear what follows from what was done.
+    /// Passes the queued events to their cores and carries out the effects, until the queue is empty.
     pub(super) fn work_off(&mut self, io: &mut dyn Driver) {
         while let Some((slot, turn, event)) = self.work.pop_front() {
             let Some(hosted) = self.hosted(slot, turn) else {
@@ -179,8 +179,8 @@ impl Volumes {
         self.submit_request(io, ticket, request);
     }
 
-    /// A session is over: what waits to be sent on it never is, and its buffers are free. A store that is
-    /// stuck would keep them until its deadline.
+    /// Cancels the queued commands of a session that has ended, which frees their buffers. A stuck store would
+    /// otherwise hold them until its deadline.
     fn recall(&mut self, (slot, turn): (u32, u32), at: Position) {
         let hosted = self.hosted(slot, turn).expect("its core just spoke");
         let path = hosted.paths[at.index()];
@@ -207,8 +207,8 @@ impl Volumes {
         server.submit(io, &mut self.initiator, path.store, (user, request));
     }
 
-    /// Starts copy reads as far as there is memory, in order. A volume that has no copy in hand gets the
-    /// buffer that is kept for it: its host's requests may have all others, and wait for that copy.
+    /// Starts queued copy reads in order, as far as buffers are available. A volume without a copy buffer gets the one
+    /// reserved for it, because host requests may hold all other buffers while they wait for that copy.
     pub(super) fn feed_starved(&mut self, io: &mut dyn Driver) {
         let mut index = 0;
         while let Some((slot, turn, command, to, read)) = self.starved.get(index).copied() {
@@ -274,11 +274,11 @@ impl Volumes {
                 association,
                 reason,
             } => self.on_lost(io, association, &reason),
-            InitiatorEvent::NamespacesChanged { .. } => {} // sessions say what we need to know
+            InitiatorEvent::NamespacesChanged { .. } => {} // the sessions report all relevant changes
         }
     }
 
-    /// A request has come back, whether it was sent or not.
+    /// Handles a request that has ended, whether or not it was sent.
     pub(super) fn on_ended(
         &mut self,
         io: &mut dyn Driver,
@@ -294,7 +294,7 @@ impl Volumes {
             what,
         } = ticket;
         if self.hosted(slot, turn).is_none() {
-            // The volume is gone; the buffers go with the request.
+            // The volume is gone. The buffers are freed with the request.
             let last = self.servers[path.server].on_left_over_done(path.nsid);
             if last && !matches!(result, Err(Failure::ConnectionLost)) {
                 self.on_slice_free(io, path.server);
@@ -305,7 +305,7 @@ impl Volumes {
         let result = match result {
             Err(Failure::ConnectionLost) => {
                 self.say_farewell(io, slot, turn);
-                return; // covered by the loss of the path
+                return; // reported to the core as a lost path
             }
             Err(Failure::Status(status)) => Err(translate::fault(status)),
             Ok(reply) => read.unwrap_or_else(|| translate::answer(&what, &reply)),
@@ -318,7 +318,7 @@ impl Volumes {
         self.step(io, slot, Event::Done { command, result });
     }
 
-    /// Puts a request's buffer back where it belongs; what a read of a copy found.
+    /// Returns a read's buffer to its host request or copy. For a copy, also returns the answer for the core.
     fn take_home(
         &mut self,
         (slot, turn): (u32, u32),

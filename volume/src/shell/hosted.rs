@@ -1,4 +1,4 @@
-//! One volume of the shell: its core, its buffers, its counters.
+//! The shell's state for one volume: its core, its buffers and its counters.
 
 use super::lives::Lives;
 use super::servers::Path;
@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A host request's buffer while the core works on it.
 #[derive(Debug)]
 pub(super) enum CallBuffer {
-    /// Parts that are at home, by their first block. A part that is being read is away.
+    /// `parts` holds the available parts of the buffer, by their first block. `away` counts those lent to reads in
+    /// flight.
     Read {
         parts: BTreeMap<u32, BufMut>,
         away: u32,
@@ -35,9 +36,9 @@ pub(super) struct Call {
     pub(super) what: HostWhat,
     pub(super) submitted: Moment,
     pub(super) buffer: CallBuffer,
-    /// What a request for changes has found.
+    /// The result of a request for changed blocks.
     pub(super) found: Option<PresentBlocks>,
-    /// The core is done; parts of the buffer are still away.
+    /// Set when the core has completed the request. Parts of the buffer may still be lent to reads in flight.
     pub(super) result: Option<Result<(), HostFault>>,
 }
 
@@ -102,17 +103,17 @@ impl CallBuffer {
 
 #[derive(Debug)]
 pub(super) enum CopyBuffer {
-    /// Waits for memory.
+    /// Waits for a buffer.
     Wanted,
-    /// Being read.
+    /// The read is in flight.
     Away {
-        /// The core does not need it any more.
+        /// The core no longer needs the copy.
         dropped: bool,
     },
     Home(Buf),
 }
 
-/// What decides.
+/// The core of a volume or of a view.
 #[derive(Debug)]
 pub(super) enum Machine {
     Volume(Box<Replicator>),
@@ -128,13 +129,13 @@ impl Machine {
     }
 }
 
-/// A slice, as metad has it.
+/// A slice as recorded by metad.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Part {
     pub(super) to: Path,
     pub(super) seat: u16,
     pub(super) layer: Layer,
-    /// The volume moves away from there.
+    /// The volume is moving away from this slice.
     pub(super) leaving: bool,
 }
 
@@ -145,19 +146,19 @@ pub(super) struct Hosted {
     pub(super) core: Machine,
     pub(super) opener: Opener,
     pub(super) epoch: Epoch,
-    /// Somebody uses it, and may wait for it.
+    /// A host uses the volume and may be waiting for its IO.
     pub(super) has_host: bool,
     pub(super) map: VolumeMap,
-    /// The in-sync set when we got the volume.
+    /// The in-sync set at the time of the attach.
     granted: Members,
-    /// By seat.
+    /// The path to each store, by replica slot.
     pub(super) paths: Vec<Path>,
     pub(super) lives: Lives,
-    /// Where slices are now whose old path is being given up.
+    /// The new paths of moved slices whose old connection is still being closed.
     pub(super) moves: BTreeMap<Position, Path>,
-    /// As metad said it last; zero: with the grant.
+    /// The in-sync minimum in metad's last update. Zero means that the value from the grant applies.
     pub(super) min_in_sync: u8,
-    /// All slices as metad has them, if some have no seat here yet.
+    /// metad's full list of slices, kept while some of them have no replica slot here yet.
     pub(super) awaited: Vec<Part>,
     pub(super) calls: BTreeMap<OpId, Call>,
     pub(super) copies: BTreeMap<CopyId, CopyBuffer>,
@@ -165,7 +166,7 @@ pub(super) struct Hosted {
     pub(super) counters: VolumeCounters,
     pub(super) latencies: Latencies,
     pub(super) next_op: u64,
-    /// The core has ended; told once every buffer is at home.
+    /// The final event of a core that has ended. It is emitted once all buffers have been returned.
     pub(super) farewell: Option<VolumeEvent>,
 }
 
@@ -186,7 +187,7 @@ impl Hosted {
         }
     }
 
-    /// A view has no session, and so neither an epoch nor a ticket.
+    /// Creates the state of a view. A view has no session, and so needs neither an epoch nor a ticket.
     pub(super) fn of_view(grant: &ViewGrant, core: Machine, paths: Vec<Path>) -> Self {
         let opener = Opener {
             volume: grant.id,
@@ -225,8 +226,9 @@ impl Hosted {
         }
     }
 
-    /// Stores that have come get their seats here. One whose seat is still taken waits, and so does one that has
-    /// another part of the volume now: it loses first what it had, as what was copied there is gone.
+    /// Assigns replica slots to new stores, and returns the event that informs the core. A store waits if its slot is
+    /// still occupied. It also waits if it now holds a different slice of the volume: its old slot is released first,
+    /// because the data that was copied there is gone.
     pub(super) fn take_in(&mut self, parts: Vec<Part>) -> Event {
         let (mut here, mut leaving) = (Members::EMPTY, Members::EMPTY);
         for part in &parts {
@@ -255,7 +257,8 @@ impl Hosted {
         }
     }
 
-    /// A store comes to the volume, if its seat is free here: what was on the way to the one before may not be over.
+    /// Assigns a store to its replica slot if the slot is free here. Commands to the previous store may still be in
+    /// flight.
     fn seat(&mut self, part: &Part) {
         let at = usize::from(part.seat);
         let is_free = self.map.stores.get(at).is_none_or(|store| *store == NOBODY);
@@ -267,19 +270,19 @@ impl Hosted {
         }
     }
 
-    /// Where the slice at the end of a path is, if it is known here.
+    /// Returns the replica slot of the slice that a path leads to, if it is known here.
     pub(super) fn seat_of(&self, to: &Path) -> Option<Position> {
         let seat = usize::from(self.map.seat_of(to.store)?);
         (self.paths[seat].nsid == to.nsid).then(|| Position::new(seat))
     }
 
-    /// Whether a store has lost its place to one that came later: nobody waits for it. If that was so before we got
-    /// the volume, and metad names it all the same, it is to come back.
+    /// Returns whether a newer store has replaced this one, so that the volume no longer waits for it. If that was
+    /// already so at the attach and metad still lists the store, it is expected to return.
     pub(super) fn is_replaced(&self, at: Position, isr: Members) -> bool {
         self.has_heir(at, isr) && !self.has_heir(at, self.granted)
     }
 
-    /// Whether a store is out, and one that came later is in sync at the same place.
+    /// Returns whether the store is out of sync and a newer store in the same shard group is in sync.
     fn has_heir(&self, at: Position, isr: Members) -> bool {
         let place = |at: Position| {
             self.map
@@ -305,7 +308,7 @@ impl Hosted {
             .collect()
     }
 
-    /// Positions of stores; `None` if one is not of this volume.
+    /// Returns the positions of these stores, or `None` if one does not belong to the volume.
     pub(super) fn members(map: &VolumeMap, stores: &BTreeSet<StoreId>) -> Option<Members> {
         stores
             .iter()
@@ -313,7 +316,7 @@ impl Hosted {
             .collect()
     }
 
-    /// What is known of stores, by position; strangers are left out.
+    /// Converts a map by store into a map by position. Stores that do not belong to the volume are left out.
     pub(super) fn by_position<T: Copy>(
         map: &VolumeMap,
         known: &BTreeMap<StoreId, T>,
@@ -325,20 +328,20 @@ impl Hosted {
         known.iter().filter_map(place).collect()
     }
 
-    /// Whether a copy has memory.
+    /// Returns whether any copy holds a buffer.
     pub(super) fn has_copy_in_hand(&self) -> bool {
         let in_hand = |copy: &CopyBuffer| !matches!(copy, CopyBuffer::Wanted);
         self.copies.values().any(in_hand)
     }
 
-    /// A copy has got its memory.
+    /// Records that a copy has got its buffer.
     pub(super) fn begin_copy(&mut self, copy: CopyId) {
-        // One that was dropped while it waited is read all the same: the core counts on an answer.
+        // A copy that was dropped while it waited is still read, because the core expects an answer.
         let dropped = !self.copies.contains_key(&copy);
         self.copies.insert(copy, CopyBuffer::Away { dropped });
     }
 
-    /// The core does not need a copy any more.
+    /// Frees a copy that the core no longer needs. A read in flight frees it when it returns.
     pub(super) fn drop_copy(&mut self, copy: CopyId) {
         if let Some(CopyBuffer::Away { dropped }) = self.copies.get_mut(&copy) {
             *dropped = true;
@@ -347,7 +350,7 @@ impl Hosted {
         }
     }
 
-    /// The stable bytes of a write; every replica gets a clone.
+    /// Returns the immutable data of a write. Every replica gets a clone of the same buffer.
     pub(super) fn write_data(&self, from: &Payload, blocks: u32) -> Buf {
         match from {
             Payload::Host { op, first_block } => {
@@ -461,13 +464,13 @@ impl Hosted {
         }
     }
 
-    /// The answer to a request for changes; its completion follows.
+    /// Stores the result of a request for changed blocks. The request's completion follows.
     pub(super) fn found(&mut self, op: OpId, found: PresentBlocks) {
         let call = self.calls.get_mut(&op).expect("not completed yet");
         call.found = Some(found);
     }
 
-    /// The core is done with a request.
+    /// Records that the core has completed a request.
     pub(super) fn complete(
         &mut self,
         op: OpId,
@@ -494,7 +497,7 @@ impl Hosted {
         self.tell_if_home(op, events);
     }
 
-    /// Tells the host once every part of the buffer is back.
+    /// Completes a request to the host once every part of its buffer has been returned.
     pub(super) fn tell_if_home(&mut self, op: OpId, events: &mut Vec<VolumeEvent>) {
         let Some(call) = self.calls.get(&op) else {
             return;
@@ -541,7 +544,7 @@ mod test {
     use reactor::{Arena, ArenaConfig};
 
     #[test]
-    fn a_read_buffer_is_lent_in_parts_and_comes_back_whole() {
+    fn a_read_buffer_is_lent_in_parts_and_reassembled() {
         let arena = Arena::new(&ArenaConfig::of([1, 1, 1])).unwrap();
         let mut buffer = CallBuffer::for_read(arena.take(4 * BLOCK_BYTES).unwrap());
         let tail = buffer.lend(3, 1);

@@ -1,17 +1,19 @@
-//! Which life each store of a volume has told of last, metad or us. It is told to the store whenever the slice is opened:
-//! one that was set back to an older image finds out by that, before anybody reads it.
+//! Tracks the last open ID (`Life`) that each store of a volume reported to metad or to this client.
+//!
+//! The client sends it whenever it opens the slice. A store that was reverted to an old disk image detects that from
+//! the ID, before it serves any read.
 
 use crate::api::SlicePath;
 use shardmap::units::{Life, Nsid, StoreId};
 use slice::wire::KnownLives;
 use std::collections::BTreeMap;
 
-/// By namespace id.
+/// The known open IDs, by namespace ID.
 #[derive(Debug, Default)]
 pub(super) struct Lives(BTreeMap<Nsid, KnownLives>);
 
 impl Lives {
-    /// As metad says it.
+    /// Starts with the open IDs from metad's grant.
     pub(super) fn told(slices: &BTreeMap<StoreId, SlicePath>) -> Self {
         let known = |slice: &SlicePath| {
             let (heard, told) = (Life(0), slice.life);
@@ -20,12 +22,12 @@ impl Lives {
         Self(slices.values().map(known).collect())
     }
 
-    /// What its store is told with an opening.
+    /// Returns the open IDs to send when the slice is opened.
     pub(super) fn of(&self, slice: Nsid) -> Option<KnownLives> {
         self.0.get(&slice).copied()
     }
 
-    /// The store has said it.
+    /// Records the open ID that the store itself has reported.
     pub(super) fn hear(&mut self, slice: Nsid, heard: Life) {
         let told = Life(0);
         self.0.insert(slice, KnownLives { heard, told });
@@ -37,7 +39,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_store_is_told_what_it_has_said() {
+    fn an_open_id_from_the_store_replaces_the_one_from_metad() {
         let path = SlicePath {
             nsid: Nsid(7),
             address: ([127, 0, 0, 1], 1).into(),

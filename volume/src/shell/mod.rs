@@ -1,8 +1,9 @@
-//! The shell: carries a core's effects to the stores and their answers back. Decides nothing.
+//! The shell of the replication client. It sends the commands of the cores to the stores over NVMe/TCP and returns the
+//! answers, and makes no replication decisions.
 //!
-//! All volumes of one reactor share one association per storaged. Buffers: a read lends the host's
-//! buffer to one request at a time; a write lends clones of one stable copy; resilver copies live
-//! in the arena. A host gets its request back once no part of a read buffer is away.
+//! All volumes of one reactor share one association per storaged. A read lends each part of the host's buffer to one
+//! request at a time. A write lends clones of one immutable buffer. Resilver copies take their buffers from the arena.
+//! A read completes to the host only when all parts of its buffer have been returned.
 
 mod effects;
 mod hosted;
@@ -32,14 +33,14 @@ use shardmap::map::VolumeMap;
 use shardmap::units::{BlockRange, Generation, Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// What all volumes of a reactor share.
+/// The settings that all volumes of a reactor share.
 #[derive(Clone, Debug)]
 pub struct VolumesConfig {
-    /// Room of our own tokens (timers).
+    /// The completion owner (`room`) of the shell's timers.
     pub room: u8,
-    /// The initiator; its `room` must be another one.
+    /// The settings of the NVMe/TCP initiator. Its `room` must be a different one.
     pub initiator: initiator::Config,
-    /// Spreads pauses; any number.
+    /// The seed for the jitter of backoffs. Any number will do.
     pub seed: u64,
 }
 
@@ -56,18 +57,18 @@ pub enum GrantFault {
     BadGenerations(VolumeId),
     #[error("the in-sync set of volume {0} is empty or names a store outside its map")]
     BadIsr(VolumeId),
-    /// There would be no buffer that the requests of hosts leave to the volume itself.
+    /// The arena is too small to reserve a buffer for the volume's own copies, which host requests cannot take.
     #[error(
         "volume {volume}: too few buffers to attach one more; give the arena at least {slots} slots of 128 KiB (arena.slots_128k)"
     )]
     ArenaTooSmall {
         volume: VolumeId,
-        /// Of the largest size, that there would have to be.
+        /// The required number of slots of the largest size.
         slots: u32,
     },
 }
 
-/// A command on its way, to be found again by the initiator's `user`.
+/// A command in flight, looked up by the initiator's `user` value.
 #[derive(Debug)]
 struct Ticket {
     slot: u32,
@@ -77,7 +78,7 @@ struct Ticket {
     what: Command,
 }
 
-/// A read of a copy: into which buffer, where, of which generation.
+/// The read of a copy: its buffer, its range and its generation.
 type CopyRead = (CopyId, BlockRange, Generation);
 
 #[derive(Debug, Default)]
@@ -95,7 +96,7 @@ pub struct Volumes {
     by_id: BTreeMap<VolumeId, u32>,
     tickets: BTreeMap<u64, Ticket>,
     next_ticket: u64,
-    /// Core events that follow from what is being handled.
+    /// Queued events for the cores, caused by the event that is being handled.
     work: VecDeque<(u32, u32, Event)>,
     /// Copy reads that wait for arena memory.
     starved: VecDeque<(u32, u32, CommandId, Position, CopyRead)>,
@@ -105,9 +106,9 @@ pub struct Volumes {
 }
 
 impl Volumes {
-    /// No volume yet.
+    /// Creates a shell without volumes.
     ///
-    /// Panics if both rooms are the same.
+    /// Panics if the shell and the initiator have the same `room`.
     pub fn new(config: VolumesConfig) -> Self {
         assert_ne!(
             config.room, config.initiator.room,
@@ -129,14 +130,14 @@ impl Volumes {
         }
     }
 
-    /// Volumes attached from now on trace their commands one by one ([`crate::TraceEvent::Sent`],
-    /// [`crate::TraceEvent::Heard`]), for runs that are followed in the models. Costs time on every IO.
+    /// Makes volumes that are attached from now on trace every command ([`crate::TraceEvent::Sent`],
+    /// [`crate::TraceEvent::Heard`]), for validation against the TLA+ models. This costs time on every IO.
     pub fn record_commands(&mut self) {
         self.record_commands = true;
     }
 
-    /// Begins to attach; ends in [`VolumeEvent::Attached`] or [`VolumeEvent::AttachFailed`].
-    /// If this fails, nothing was begun.
+    /// Starts to attach a volume. The result is [`VolumeEvent::Attached`] or [`VolumeEvent::AttachFailed`]. If this
+    /// call returns an error, nothing was started.
     pub fn attach(&mut self, io: &mut dyn Driver, grant: &AttachGrant) -> Result<(), GrantFault> {
         if let Some(view) = ViewGrant::of(grant) {
             return self.open_view(io, &view);
@@ -188,10 +189,10 @@ impl Volumes {
         hosted.filter(|hosted| hosted.has_host).count()
     }
 
-    /// Requests of hosts keep their buffers while they wait for regions to be made equal, for stores to be
-    /// reached again or brought up to date. What that takes is set apart: a copy for each volume, and what
-    /// the associations and their commands need. That is one more than there are: a store that they wait for may come
-    /// back at an address of its own.
+    /// Reserves the buffers that recovery needs. Host requests keep their buffers while they wait for a reconciliation,
+    /// a reconnect or a resilver, so they must not take all of them. The reserve is one copy buffer per volume, plus
+    /// what the associations and their commands need. It counts one extra association, because a store may return at a
+    /// new address.
     fn reserve_buffers(&self, io: &dyn Driver, volumes: usize) -> Result<(), u32> {
         let [volumes, servers] =
             [volumes, self.servers.len() + 1].map(|n| u32::try_from(n).expect("few"));
@@ -199,7 +200,7 @@ impl Volumes {
         io.arena().reserve([small, medium, volumes])
     }
 
-    /// Whether a volume (or view) is new here, and its map one that the slices fit.
+    /// Checks that a volume or view is not already open here, that its map is valid, and that every store has a slice.
     fn check_map(
         &self,
         id: VolumeId,
@@ -253,8 +254,8 @@ impl Volumes {
         u32::try_from(index).expect("few volumes")
     }
 
-    /// Starts a host request. It comes back in exactly one [`VolumeEvent::HostDone`].
-    /// Gives the request back where it cannot be taken now.
+    /// Starts a host request, which ends in exactly one [`VolumeEvent::HostDone`]. If the request cannot be accepted
+    /// now, it is returned in the error.
     pub fn submit(&mut self, io: &mut dyn Driver, request: HostRequest) -> Result<(), NotTaken> {
         let Some(slot) = self.by_id.get(&request.volume).copied() else {
             return Err(NotTaken {
@@ -308,8 +309,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// metad's answer to [`VolumeEvent::AskMetad`]. One for an unknown volume, or to an attachment that
-    /// is over, is ignored.
+    /// Passes on metad's answer to [`VolumeEvent::AskMetad`]. An answer for an unknown volume or an earlier attachment
+    /// is ignored.
     pub fn on_metad(&mut self, io: &mut dyn Driver, answer: MetadAnswer) {
         let Some(slot) = self.by_id.get(&answer.volume).copied() else {
             return;
@@ -332,15 +333,15 @@ impl Volumes {
             MetadVerdict::Fenced => Some(Verdict::Fenced),
             MetadVerdict::Unknown => Some(Verdict::Unknown),
         };
-        // A set with strangers in it is not one we asked for: ask again.
+        // A set with unknown stores cannot be one that this client requested, so retry.
         let verdict = verdict.unwrap_or(Verdict::Unknown);
         let request = RequestId(answer.request);
         self.step(io, slot, Event::Metad { request, verdict });
     }
 
-    /// metad has made or deleted snapshots of the volume: its head and snapshots now. What is older than
-    /// what is known is ignored. A new snapshot ends in [`VolumeEvent::Snapshot`]. False for an
-    /// unknown volume.
+    /// Passes on the volume's current head and snapshots after metad has created or deleted a snapshot. Outdated
+    /// updates are ignored. A new snapshot ends in [`VolumeEvent::Snapshot`]. Returns false for an unknown volume or a
+    /// view.
     pub fn set_generations(
         &mut self,
         io: &mut dyn Driver,
@@ -358,7 +359,7 @@ impl Volumes {
         true
     }
 
-    /// The volume is larger now; its stores have grown before. False for an unknown volume, or a view.
+    /// Grows a volume whose slices have already grown. Returns false for an unknown volume or a view.
     pub fn grow(&mut self, io: &mut dyn Driver, volume: VolumeId, size_blocks: u64) -> bool {
         let Some(slot) = self.by_id.get(&volume).copied() else {
             return false;
@@ -373,8 +374,8 @@ impl Volumes {
         true
     }
 
-    /// Finishes what is outstanding and lets go; ends in [`VolumeEvent::Detached`] (or, if the
-    /// volume was still attaching, [`VolumeEvent::AttachFailed`]). False for an unknown volume.
+    /// Finishes the outstanding requests and detaches the volume. The result is [`VolumeEvent::Detached`], or
+    /// [`VolumeEvent::AttachFailed`] if the volume was still attaching. Returns false for an unknown volume.
     pub fn detach(&mut self, io: &mut dyn Driver, volume: VolumeId) -> bool {
         let Some(slot) = self.by_id.get(&volume).copied() else {
             return false;
@@ -383,7 +384,8 @@ impl Volumes {
         true
     }
 
-    /// Lets go at once, as a crash would; ends as [`Self::detach`] does. False for an unknown volume.
+    /// Releases the volume at once, as a crash would. The result is the same as for [`Self::detach`]. Returns false for
+    /// an unknown volume.
     pub fn abandon(&mut self, io: &mut dyn Driver, volume: VolumeId) -> bool {
         let Some(slot) = self.by_id.get(&volume).copied() else {
             return false;
@@ -392,7 +394,7 @@ impl Volumes {
         true
     }
 
-    /// A completion of one of our two rooms. Appends what happened to `out`.
+    /// Handles a completion of the shell or of its initiator, and appends the resulting events to `out`.
     pub fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -417,7 +419,8 @@ impl Volumes {
         out.append(&mut self.events);
     }
 
-    /// Sends what this turn has gathered, and appends what calls since the last turn made happen.
+    /// Sends the commands queued in this reactor iteration, and appends to `out` the events of the calls since the last
+    /// one.
     pub fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
         self.feed_starved(io);
         for server in &mut self.servers {
@@ -427,7 +430,8 @@ impl Volumes {
         out.append(&mut self.events);
     }
 
-    /// What a volume looks like now. Of a view those stores are in sync that have the snapshot and answer.
+    /// Returns the current status of a volume. For a view, the stores that have the snapshot and answer count as in
+    /// sync.
     pub fn status(&self, volume: VolumeId) -> Option<VolumeStatus> {
         let slot = self.by_id.get(&volume)?;
         let hosted = self.slots[*slot as usize].hosted.as_ref()?;
@@ -475,7 +479,7 @@ impl Volumes {
         self.by_id.keys().copied()
     }
 
-    /// True once nothing is attached and every association is gone: the reactor may stop.
+    /// Returns true once no volume is attached and every association is closed, so that the reactor may stop.
     pub fn is_idle(&self) -> bool {
         self.by_id.is_empty() && self.initiator.is_idle()
     }
@@ -514,7 +518,7 @@ impl Volumes {
     }
 }
 
-/// A request of the host, and its buffer, as the core and we keep them.
+/// Splits a host operation into the description for the core and the buffer that the shell keeps.
 fn call_of(op: HostOp) -> (HostWhat, CallBuffer) {
     match op {
         HostOp::Read { range, into } => (HostWhat::Read(range), CallBuffer::for_read(into)),
@@ -548,7 +552,7 @@ fn call_of(op: HostOp) -> (HostWhat, CallBuffer) {
 
 const SERVER_TIMER: u64 = u64::MAX;
 
-/// A timer's name as a token value.
+/// Encodes a timer as a token value.
 fn timer_value(timer: Timer) -> u64 {
     let at = |at: Position| (at.index() as u64) << 8;
     match timer {
@@ -582,7 +586,7 @@ fn timer_of(value: u64) -> Timer {
     }
 }
 
-/// Whether all bytes are zero. Looks at all of them, many at a time.
+/// Returns whether all bytes are zero. It has no early exit, so that many bytes are checked at a time.
 pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().fold(0, |any, byte| any | byte) == 0
 }

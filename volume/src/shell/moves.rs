@@ -1,4 +1,4 @@
-//! Slices that are reached somewhere else: their server came back under another address, their disk was moved to
+//! Follows slices to a new address. That happens when a server restarts with another address, a disk is moved to
 //! another server, or the volume moves to another store.
 
 use super::Volumes;
@@ -11,8 +11,8 @@ use shardmap::grant::SliceAddress;
 use shardmap::units::VolumeId;
 
 impl Volumes {
-    /// These are the slices of a volume (or view), and they are reached there now. The path to one that has moved
-    /// is given up, and made anew where it is. False for an unknown volume.
+    /// Sets the slices of a volume or view and their current addresses. The connection to a slice that has moved is
+    /// closed and reopened at the new address. Returns false for an unknown volume.
     pub fn set_slices(
         &mut self,
         io: &mut dyn Driver,
@@ -54,7 +54,7 @@ impl Volumes {
         true
     }
 
-    /// A store has no part in the volume any more.
+    /// Removes a store from the volume and releases its path.
     pub(super) fn leave(&mut self, io: &mut dyn Driver, slot: u32, at: Position) {
         let hosted = self.slots[slot as usize].hosted.as_mut();
         let hosted = hosted.expect("its core just spoke");
@@ -79,20 +79,20 @@ impl Volumes {
             return;
         }
         if !self.servers[from.server].wants(slot, at) {
-            hosted.paths[at.index()] = to; // nobody has asked for it yet
+            hosted.paths[at.index()] = to; // the old path is not in use yet
             return;
         }
         hosted.moves.insert(at, to);
         let (volume, address) = (hosted.volume, self.servers[to.server].address);
         tracing::info!(%volume, store = %to.store, %address, "reached elsewhere");
         match self.servers[from.server].association() {
-            // What is under way on it cannot be told apart: others who use it connect again.
+            // The slice's commands cannot be cancelled separately, so abort the association. Other volumes reconnect.
             Some(association) => self.initiator.abort(io, association),
             None => self.follow(io, slot, at),
         }
     }
 
-    /// Takes the way to where a slice has moved, if it has. Nothing is under way on the old one.
+    /// Switches to the new path of a slice, if it has moved. No command is in flight on the old path.
     pub(super) fn follow(&mut self, io: &mut dyn Driver, slot: u32, at: Position) {
         let hosted = self.slots[slot as usize].hosted.as_mut();
         let Some(hosted) = hosted else { return };

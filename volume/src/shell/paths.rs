@@ -1,4 +1,5 @@
-//! Paths to stores: wanted, up, lost, let go.
+//! Manages the paths from volumes to their stores: connecting, reconnecting after a loss, isolating an unresponsive
+//! store, and releasing unused connections.
 
 use super::servers::{Link, Path, Server};
 use super::{SERVER_TIMER, Volumes};
@@ -12,7 +13,7 @@ use shardmap::units::{Nsid, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Volumes {
-    /// Where the slices of a volume are, by seat.
+    /// Returns the paths to a volume's slices, by replica slot.
     pub(super) fn paths_of(
         &mut self,
         map: &VolumeMap,
@@ -29,8 +30,8 @@ impl Volumes {
         paths
     }
 
-    /// Where a slice is: a store that was set apart is reached by its own association. `new` are paths that
-    /// nobody wants yet, and will.
+    /// Returns the path to a slice. An isolated store is reached by its own association. `new` lists paths that are not
+    /// in use yet but soon will be.
     pub(super) fn path_of(&mut self, store: StoreId, to: &SlicePath, new: &[Path]) -> Path {
         let same = |s: &Server| s.address == to.address && s.subsystem_nqn == to.subsystem_nqn;
         let apart = |s: &Server| s.apart == Some(store) && !s.wanted_by.is_empty();
@@ -51,7 +52,8 @@ impl Volumes {
         }
     }
 
-    /// Takes the place of a server that nobody uses any more: some come back under another address each time.
+    /// Adds a server, reusing the entry of one that is no longer used. Some servers have another address after every
+    /// restart, so the list would otherwise grow.
     fn add_server(&mut self, server: Server, new: &[Path]) -> usize {
         let hosted = self.slots.iter().filter_map(|slot| slot.hosted.as_ref());
         let theirs = hosted.flat_map(|hosted| {
@@ -70,7 +72,7 @@ impl Volumes {
         self.servers.len() - 1
     }
 
-    /// A volume wants a path to one of its stores.
+    /// Requests a path from a volume to one of its stores, and connects if necessary.
     pub(super) fn want(&mut self, io: &mut dyn Driver, slot: u32, at: Position) {
         let turn = self.turn(slot);
         let hosted = self.slots[slot as usize]
@@ -110,7 +112,7 @@ impl Volumes {
         self.let_go_if_unwanted(io, index);
     }
 
-    /// The last command to a slice of a volume that is gone has ended: who has it now may open it.
+    /// Lets the current attachment open a slice after the last command of an earlier attachment has ended.
     pub(super) fn on_slice_free(&mut self, io: &mut dyn Driver, server: usize) {
         for (slot, at) in self.servers[server].take_held_back() {
             let hosted = self.slots[slot as usize].hosted.as_ref();
@@ -152,8 +154,8 @@ impl Volumes {
         self.reconnect(io, index);
     }
 
-    /// A volume hears at once of all its stores there: what it would ask of one because another is away
-    /// must not be sent.
+    /// Reports all of a volume's lost stores on this server in one event, so that the core does not fail over from one
+    /// of them to another.
     fn tell_lost(&mut self, io: &mut dyn Driver, index: usize) {
         let mut lost: BTreeMap<u32, Members> = BTreeMap::new();
         for (slot, at) in self.servers[index].wanted_by.keys() {
@@ -181,7 +183,7 @@ impl Volumes {
         }
     }
 
-    /// The store whose command passed its deadline, if others of its server have answered meanwhile.
+    /// Returns the store whose command has timed out, if other stores of the same server have answered meanwhile.
     fn silent_store(&self, now_ns: u64, index: usize, reason: &LostReason) -> Option<StoreId> {
         let LostReason::Deadline { queue, nsid, .. } = reason else {
             return None;
@@ -203,7 +205,7 @@ impl Volumes {
         alone.then_some(*store)
     }
 
-    /// Gives a store an association of its own. Nothing is under way to it.
+    /// Isolates a store on an association of its own. No command is in flight to it.
     fn set_apart(&mut self, index: usize, store: StoreId) -> usize {
         let server = &self.servers[index];
         let (address, nqn) = (server.address, server.subsystem_nqn.clone());
@@ -221,7 +223,7 @@ impl Volumes {
         apart
     }
 
-    /// Forgets a volume whose core has ended, once all its host requests are told.
+    /// Removes a volume whose core has ended, once all its host requests have completed.
     pub(super) fn say_farewell(&mut self, io: &mut dyn Driver, slot: u32, turn: u32) {
         if self.hosted(slot, turn).is_none_or(|h| h.farewell.is_none()) {
             return;
@@ -251,7 +253,7 @@ impl Volumes {
         self.events.extend(hosted.farewell);
     }
 
-    /// What a volume that ends has not sent yet is never sent.
+    /// Cancels the queued commands of a volume that is ending.
     fn withdraw(&mut self, io: &mut dyn Driver, slot: u32, turn: u32) {
         let mut withdrawn = Vec::new();
         for server in &mut self.servers {
@@ -265,7 +267,7 @@ impl Volumes {
         }
     }
 
-    /// No volume uses the server any more.
+    /// Closes the association to a server if no volume uses it any more.
     pub(super) fn let_go_if_unwanted(&mut self, io: &mut dyn Driver, index: usize) {
         let server = &mut self.servers[index];
         if !server.wanted_by.is_empty() {

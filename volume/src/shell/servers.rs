@@ -1,9 +1,10 @@
-//! The associations to storageds, shared by all volumes; reconnected while anybody wants them.
+//! The NVMe/TCP associations to the storageds. All volumes share them, and they are reconnected while any volume needs
+//! them.
 //!
-//! A server has one association, over which every volume talks to every store it uses there. A store
-//! that does not answer must not cost the others their turn: each has a line of its own, and none has
-//! more commands in flight than it leaves room for. One that lets a deadline pass while others answer
-//! is set apart: it gets an association of its own, and breaks nobody else's any more.
+//! Each server has one association, which carries the commands of all volumes to all of its stores. An unresponsive
+//! store must not block the others. So each store has its own queues, and may not have more commands in flight than the
+//! free slots that it leaves. A store that misses a deadline while others answer is isolated on an association of its
+//! own, so that it no longer breaks the shared one.
 
 use crate::core::Position;
 use crate::limits::HASHES_MAX;
@@ -16,7 +17,7 @@ use slice::wire::opcode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-/// First and longest pause before connecting again, in milliseconds.
+/// The initial and the maximum backoff before a reconnect, in milliseconds.
 const RECONNECT_MS: (u64, u64) = (20, 5_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +36,7 @@ pub(super) struct Path {
 }
 
 impl Path {
-    /// Of a seat that nobody has.
+    /// The path of an empty replica slot.
     pub(super) const NOWHERE: Self = Self {
         server: usize::MAX,
         store: NOBODY,
@@ -43,12 +44,12 @@ impl Path {
     };
 }
 
-/// Kinds of commands that do not wait for one another.
+/// The classes of commands. Each has its own queue, so that they do not wait for one another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Line {
     Io,
     Admin,
-    /// A store works them off one by one, and takes long for each.
+    /// Digest requests, which are slow and which a store processes one at a time.
     Hash,
 }
 
@@ -73,11 +74,12 @@ impl Line {
     }
 }
 
-/// What the volumes ask of one store.
+/// The commands of all volumes to one store.
 #[derive(Debug)]
 struct Lane {
     store: StoreId,
-    /// By [`Line`]: commands that the initiator has, and those it had no room for yet.
+    /// Per [`Line`]: the number of commands submitted to the initiator (`in_flight`), and those still queued
+    /// (`waiting`).
     in_flight: [usize; Line::ALL.len()],
     waiting: [VecDeque<(u64, Request)>; Line::ALL.len()],
     answered_ns: Option<u64>,
@@ -98,31 +100,31 @@ impl Lane {
             && self.waiting.iter().all(VecDeque::is_empty)
     }
 
-    /// Commands in flight on the queue that a line uses.
+    /// Returns the number of commands in flight on an NVMe queue.
     fn on_queue(&self, queue: QueueId) -> usize {
         let lines = Line::ALL.into_iter().filter(|line| line.queue() == queue);
         lines.map(|line| self.in_flight[line as usize]).sum()
     }
 }
 
-/// A storaged, or one of its stores that was set apart.
+/// The association to a storaged, or to one isolated store of it.
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) address: SocketAddr,
     pub(super) subsystem_nqn: String,
-    /// The only store that this association is for.
+    /// The isolated store, if this association is only for that store.
     pub(super) apart: Option<StoreId>,
     pub(super) link: Link,
-    /// Volumes (by slot), and which of their stores are here.
+    /// The stores that are used here, by the volume's slot and the store's position in the volume.
     pub(super) wanted_by: BTreeMap<(u32, Position), StoreId>,
-    /// Few: one per store that is wanted, or still has something to answer.
+    /// One lane per store that is in use or still has outstanding commands. There are few.
     lanes: Vec<Lane>,
-    /// Commands that wait in any lane.
+    /// The number of queued commands in all lanes.
     waiting: usize,
-    /// Commands under way of volumes that are gone, by slice. Whoever opens the slice before they have
-    /// ended lets them in under the new session.
+    /// The number of in-flight commands of detached volumes, by slice. If the slice were opened before they have ended,
+    /// the store would admit them under the new session.
     left_over: BTreeMap<Nsid, usize>,
-    /// Who waits for that.
+    /// The attachments that wait for those commands to end.
     held_back: BTreeSet<(u32, Position)>,
     failures: u32,
 }
@@ -143,7 +145,7 @@ impl Server {
         }
     }
 
-    /// Nobody uses it, and nothing is left of those who did.
+    /// Returns whether no volume uses the server and no command is left.
     pub(super) fn is_over(&self) -> bool {
         let idle = self.lanes.iter().all(Lane::is_idle) && self.left_over.is_empty();
         self.link == Link::Down && self.wanted_by.is_empty() && idle
@@ -166,12 +168,13 @@ impl Server {
             self.left_over.is_empty(),
             "what was under way came back with the association before"
         );
-        self.held_back.clear(); // all that want it are told
+        self.held_back.clear(); // every waiting volume is notified now
         self.link = Link::Ready(id);
         self.failures = 0;
     }
 
-    /// Arms the next attempt; `spread` is any number, to keep clients from marching in step.
+    /// Schedules the next connection attempt. `spread` is any number; it adds jitter, so that clients do not reconnect
+    /// at the same time.
     pub(super) fn connect_later(&mut self, io: &mut dyn Driver, token: Token, spread: u64) {
         let (first, longest) = RECONNECT_MS;
         let pause = first
@@ -183,8 +186,8 @@ impl Server {
         self.link = Link::Waiting(timer);
     }
 
-    /// Sends, or queues behind what the store has to do first. How much waits is bounded by what the
-    /// volumes take of their hosts.
+    /// Sends a command, or queues it behind the store's earlier ones. The queue is bounded by the number of host
+    /// requests that the volumes accept.
     pub(super) fn submit(
         &mut self,
         io: &mut dyn Driver,
@@ -215,7 +218,7 @@ impl Server {
         })
     }
 
-    /// Sends what waited, as far as there is room now.
+    /// Sends queued commands, as far as the association has free slots.
     pub(super) fn drain(&mut self, io: &mut dyn Driver, initiator: &mut Initiator) {
         if self.waiting == 0 {
             return;
@@ -248,7 +251,7 @@ impl Server {
         }
     }
 
-    /// A command that the initiator had is over.
+    /// Records the end of a command that was submitted to the initiator.
     pub(super) fn on_done(&mut self, store: StoreId, request: &Request, answered_ns: Option<u64>) {
         let index = self.lane_of(store);
         let lane = &mut self.lanes[index];
@@ -256,7 +259,7 @@ impl Server {
         lane.answered_ns = answered_ns.or(lane.answered_ns);
     }
 
-    /// Takes back what never got to the initiator, of those that `are` meant.
+    /// Removes and returns the queued commands for which `are` returns true.
     pub(super) fn take_waiting(&mut self, are: impl Fn(u64) -> bool) -> Vec<(u64, Request)> {
         let mut taken = Vec::new();
         if self.waiting == 0 {
@@ -275,12 +278,12 @@ impl Server {
         taken
     }
 
-    /// A command under way belongs to nobody any more.
+    /// Records an in-flight command whose volume is gone.
     pub(super) fn leave_over(&mut self, nsid: Nsid) {
         *self.left_over.entry(nsid).or_default() += 1;
     }
 
-    /// One of those is over; true if it was the last of its slice.
+    /// Records the end of a command whose volume is gone. Returns true if it was the last one for its slice.
     pub(super) fn on_left_over_done(&mut self, nsid: Nsid) -> bool {
         let left = self
             .left_over
@@ -294,8 +297,8 @@ impl Server {
         last
     }
 
-    /// Whether commands can be sent to a slice without meeting those of an earlier attachment. Who is held
-    /// back is told when they can.
+    /// Returns whether a slice has no in-flight commands of an earlier attachment. If it has, the caller is recorded
+    /// and notified when they have ended.
     pub(super) fn admits(&mut self, nsid: Nsid, by: (u32, Position)) -> bool {
         let admits = !self.left_over.contains_key(&nsid);
         if !admits {
@@ -304,18 +307,18 @@ impl Server {
         admits
     }
 
-    /// Who was held back for the sake of any slice.
+    /// Removes and returns the attachments that wait for any slice.
     pub(super) fn take_held_back(&mut self) -> BTreeSet<(u32, Position)> {
         std::mem::take(&mut self.held_back)
     }
 
-    /// Whether a store other than this one has answered since then.
+    /// Returns whether any other store has answered since this time.
     pub(super) fn others_answered(&self, store: StoreId, since_ns: u64) -> bool {
         let mut others = self.lanes.iter().filter(|lane| lane.store != store);
         others.any(|lane| lane.answered_ns.is_some_and(|at| at >= since_ns))
     }
 
-    /// Hands over whoever wants a store.
+    /// Removes and returns all users of a store, so that they can move to another association.
     pub(super) fn give_up(&mut self, store: StoreId) -> Vec<(u32, Position)> {
         let wanted = self.wanted_by.iter().filter(|(_, of)| **of == store);
         let moved: Vec<_> = wanted.map(|(by, _)| *by).collect();
@@ -323,12 +326,12 @@ impl Server {
         moved
     }
 
-    /// Whether a volume uses, or waits for, a store here.
+    /// Returns whether a volume uses, or waits for, a store on this association.
     pub(super) fn wants(&self, slot: u32, at: Position) -> bool {
         self.wanted_by.contains_key(&(slot, at))
     }
 
-    /// A volume does not use a store here any more.
+    /// Records that a volume no longer uses a store on this association.
     pub(super) fn unwant(&mut self, slot: u32, at: Position) {
         self.wanted_by.remove(&(slot, at));
         self.held_back.remove(&(slot, at));

@@ -1,4 +1,4 @@
-//! The shell against our own target, over the simulated network.
+//! Tests of the shell against this project's NVMe/TCP target, over the simulated network.
 
 mod cluster;
 mod many;
@@ -71,7 +71,7 @@ fn a_write_across_shards_reaches_every_store_and_reads_back() {
 }
 
 #[test]
-fn a_killed_store_is_left_out_and_gets_only_what_it_missed() {
+fn a_killed_store_is_removed_and_receives_only_the_blocks_it_missed() {
     let mut cluster = Cluster::attached(2);
     (0..20).for_each(|i| cluster.write(i * 64, 16, 1));
     let node = cluster.servers[1];
@@ -143,7 +143,7 @@ fn volumes_that_share_associations_do_not_mix_when_a_store_restarts_under_all_of
 }
 
 #[test]
-fn marks_are_asked_for_until_none_are_left() {
+fn write_intent_bits_are_read_page_by_page_until_none_are_left() {
     let mut cluster = Cluster::attached(5);
     [0, 1024, 3072]
         .iter()
@@ -161,7 +161,7 @@ fn marks_are_asked_for_until_none_are_left() {
 }
 
 #[test]
-fn reads_go_on_at_once_when_their_store_is_killed() {
+fn reads_fail_over_at_once_when_their_store_is_killed() {
     let mut cluster = Cluster::attached(3);
     cluster.write(0, 32, 9);
     for node in cluster.servers.clone().into_iter().take(2) {

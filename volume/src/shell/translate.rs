@@ -1,11 +1,11 @@
-//! Commands without data buffers as NVMe requests, and what came of them.
+//! Translates commands without data buffers into NVMe requests, and NVMe replies into answers and faults.
 
 use crate::core::{Answer, Command, Fault};
 use nvmf::initiator::{Reply, Request};
 use nvmf::proto::status::Status;
 use slice::wire::Opener;
 
-/// A command as a request. Reads and writes are made where the buffers are.
+/// Builds the NVMe request for a command. Reads and writes are built in `effects.rs`, which has their buffers.
 pub(super) fn request(nsid: u32, opener: &Opener, what: &Command) -> Request {
     if let Command::Zero {
         range,
@@ -33,7 +33,7 @@ pub(super) fn request(nsid: u32, opener: &Opener, what: &Command) -> Request {
     Request::Vendor { nsid, frame }
 }
 
-/// A peer that answers nonsense does not serve the slice.
+/// Decodes a reply. A malformed reply counts as a refusal to serve the slice.
 pub(super) fn answer(what: &Command, reply: &Reply) -> Result<Answer, Fault> {
     let answer = what.answer(reply.result, &reply.data);
     answer.map_err(|_| Fault::Refused)

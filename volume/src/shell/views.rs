@@ -1,4 +1,4 @@
-//! Views: snapshots that are read beside whoever has their volume.
+//! Opens views, which read a snapshot independently of the client that has the volume attached.
 
 use super::hosted::{Hosted, Machine};
 use super::{GrantFault, Volumes};
@@ -9,10 +9,9 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::units::MembershipSeq;
 
 impl Volumes {
-    /// Begins to open a view; ends in [`VolumeEvent::Attached`](crate::VolumeEvent::Attached) or
-    /// [`VolumeEvent::AttachFailed`](crate::VolumeEvent::AttachFailed) under the view's own id, as do
-    /// its requests. It is let go by [`Volumes::detach`].
-    /// If this fails, nothing was begun.
+    /// Starts to open a view. The result is [`VolumeEvent::Attached`](crate::VolumeEvent::Attached) or
+    /// [`VolumeEvent::AttachFailed`](crate::VolumeEvent::AttachFailed). These events and the view's requests use the
+    /// view's own ID. [`Volumes::detach`] closes the view. If this call returns an error, nothing was started.
     pub fn open_view(&mut self, io: &mut dyn Driver, grant: &ViewGrant) -> Result<(), GrantFault> {
         let (id, map) = (grant.id, &grant.map);
         self.check_map(id, map, &grant.slices)?;

@@ -1,4 +1,4 @@
-//! Stores, a client and a metad in a simulated world.
+//! A simulated cluster for the tests of the shell: stores, one client and a fake metad.
 
 use crate::api::{
     AttachGrant, HostBuffer, HostOp, HostRequest, MetadAnswer, MetadVerdict, SlicePath,
@@ -32,10 +32,10 @@ type Asked = slice::Command<(), ()>;
 
 pub(super) const VOLUME: VolumeId = VolumeId([3; 16]);
 pub(super) const SECOND_NS: u64 = 1_000_000_000;
-/// Stores of each volume.
+/// The number of stores of each volume.
 pub(super) const STORES: usize = 3;
 
-/// What survives a crash of a store: this one has no volatile cache.
+/// The durable state of a store. It has no volatile cache, so everything survives a crash.
 #[derive(Debug, Default)]
 pub(super) struct Medium {
     pub(super) blocks: BTreeMap<u64, Vec<u8>>,
@@ -47,7 +47,7 @@ pub(super) struct Medium {
 }
 
 impl Medium {
-    /// One region at a time, so that asking on is exercised.
+    /// Returns one region at a time, so that paging is exercised.
     fn page_of_marks(&mut self, from: RegionIndex) -> Answer<Presence> {
         self.marks_asked.push(from.0);
         let mut regions = self.marks.iter().filter(|r| *r >= from);
@@ -55,7 +55,7 @@ impl Medium {
         Answer::Marks(page, regions.next())
     }
 
-    /// Any digest will do; blocks that were never written are zero.
+    /// Computes a simple digest of each chunk. Blocks that were never written count as zeroes.
     fn hashes(&self, range: BlockRange) -> Vec<u64> {
         let digest = |chunk: u64| {
             let held = self.blocks.range(chunk..chunk + 16);
@@ -68,20 +68,20 @@ impl Medium {
     }
 }
 
-/// One slice, by the letter of the vendor commands.
+/// A minimal implementation of one slice and its vendor commands.
 struct Slice {
     volume: VolumeId,
     medium: Rc<RefCell<Medium>>,
     session: Option<AssociationId>,
-    /// Newest that has opened it.
+    /// The newest epoch that has opened the slice.
     epoch: Epoch,
 }
 
-/// The slices of a server by NSID from 1 on: those of [`VOLUME`] first.
+/// The slices of a server, by NSID starting at 1. Those of [`VOLUME`] come first.
 struct Slices {
     slices: Vec<Slice>,
     replies: Vec<Reply>,
-    /// What disks that are stuck have been asked.
+    /// The commands that stuck disks have received and will never answer.
     stuck: Vec<Command>,
 }
 
@@ -273,12 +273,12 @@ impl App for ClientApp {
     }
 }
 
-/// One client, and a metad that grants everything. Every volume has three stores: on three servers that all
-/// volumes share, or each three disks of its own in one server.
+/// One client, and a metad that grants every request. Every volume has three stores: either on three servers that all
+/// volumes share, or on three disks of its own in a single server.
 pub(super) struct Cluster {
     pub(super) world: SimWorld,
     pub(super) servers: Vec<NodeId>,
-    /// Where servers listen that begin from now on.
+    /// The port of servers that are started from now on.
     pub(super) port: u16,
     /// Volumes with their media by store; [`VOLUME`] is the first.
     pub(super) volumes: Vec<(VolumeId, [Rc<RefCell<Medium>>; STORES])>,
@@ -300,7 +300,7 @@ impl Cluster {
         cluster
     }
 
-    /// Nothing is attached yet.
+    /// Creates a cluster in which no volume is attached yet.
     pub(super) fn new(seed: u64, servers: usize, volumes: u8) -> Self {
         let mut world = SimWorld::new(SimConfig::seeded(seed));
         let servers: Vec<_> = (0..servers).map(|_| world.add_node()).collect();
@@ -360,7 +360,7 @@ impl Cluster {
         &found.unwrap().1
     }
 
-    /// Where a store of a volume is: its server, its name and its slice there.
+    /// Returns the server, the store ID and the NSID of one store of a volume.
     pub(super) fn place(&self, volume: VolumeId, store: usize) -> (usize, StoreId, Nsid) {
         let index = self.volumes().iter().position(|v| *v == volume).unwrap();
         let number = |n: usize| u32::try_from(n).unwrap();
@@ -462,7 +462,7 @@ impl Cluster {
         }
     }
 
-    /// Lets things happen until the event, answering for metad meanwhile.
+    /// Runs the simulation until the wanted event occurs, and answers requests to metad meanwhile.
     pub(super) fn wait(&mut self, wanted: impl Fn(&VolumeEvent) -> bool) -> VolumeEvent {
         let app = self.app.clone();
         loop {
@@ -486,7 +486,7 @@ impl Cluster {
                 *now += 1;
                 let answer =
                     MetadAnswer::of(ask.clone(), Some(IsrAnswer::Set(MembershipSeq(*now))));
-                // To an attachment that is over, whose requests had the same numbers.
+                // A late answer to an earlier attachment, whose requests had the same numbers.
                 let late = MetadAnswer {
                     epoch: Epoch(ask.epoch.0 - 1),
                     verdict: MetadVerdict::Fenced,
@@ -504,7 +504,7 @@ impl Cluster {
         }
     }
 
-    /// Hands a request to the volume and does not wait.
+    /// Submits a request to the volume without waiting for it.
     pub(super) fn begin(&mut self, volume: VolumeId, id: u64, op: HostOp) {
         let app = self.app.clone();
         let request = HostRequest { volume, id, op };

@@ -1,4 +1,4 @@
-//! What ordinary clusters have: many disks per server, many volumes per host, deep queues.
+//! Tests at the scale of ordinary clusters: many disks per server, many volumes per host, and deep queues.
 
 use super::cluster::{Cluster, SECOND_NS, STORES, VOLUME, range};
 use crate::api::{HostOp, VolumeEvent};
@@ -47,13 +47,13 @@ impl Cluster {
 
 #[test]
 fn a_write_of_an_earlier_attachment_does_not_land_under_the_next() {
-    // The other volume keeps the associations, by which stores tell sessions.
+    // The other volume keeps the associations open, and stores identify sessions by association.
     let mut cluster = Cluster::with_volumes(11, 2);
     let HostOp::Write { data, fua, .. } = cluster.write_op(0, FULL, 1) else {
         unreachable!()
     };
     for n in 0..100 {
-        // All of one buffer, and more than the stores take at a time.
+        // All writes share one buffer, and there are more of them than the stores accept at a time.
         let (range, data) = (range(n * u64::from(FULL), FULL), data.clone());
         cluster.begin(VOLUME, n, HostOp::Write { range, data, fua });
     }
@@ -90,7 +90,7 @@ fn reads_wait_when_all_stores_of_a_volume_are_on_the_server_that_dies() {
 }
 
 #[test]
-fn more_commands_wait_for_a_server_than_one_volume_could_ask_for() {
+fn the_queue_of_a_server_holds_the_commands_of_many_busy_volumes() {
     const VOLUMES: u8 = 22;
     let mut cluster = Cluster::new(13, 1, VOLUMES);
     cluster.attach_all();
@@ -106,7 +106,7 @@ fn more_commands_wait_for_a_server_than_one_volume_could_ask_for() {
 }
 
 #[test]
-fn a_stuck_disk_leaves_the_others_of_its_server_their_turn() {
+fn a_stuck_disk_does_not_block_the_other_disks_of_its_server() {
     let mut cluster = Cluster::new(14, 1, 2);
     cluster.attach_all();
     let other = cluster.volumes()[1];
@@ -128,7 +128,7 @@ fn a_stuck_disk_leaves_the_others_of_its_server_their_turn() {
 }
 
 #[test]
-fn what_waits_for_a_store_that_has_left_is_given_back() {
+fn queued_commands_to_a_removed_store_are_cancelled() {
     let mut cluster = Cluster::new(18, 1, 1);
     cluster.attach_all();
     cluster.media(VOLUME)[1].borrow_mut().is_stuck = true;
@@ -145,7 +145,7 @@ fn what_waits_for_a_store_that_has_left_is_given_back() {
 }
 
 #[test]
-fn a_stuck_disk_breaks_the_association_of_the_others_once() {
+fn a_stuck_disk_breaks_the_shared_association_only_once() {
     let mut cluster = Cluster::new(15, 1, 2);
     cluster.attach_all();
     let other = cluster.volumes()[1];

@@ -1,4 +1,4 @@
-//! Slices that are reached somewhere else than when the volume was attached.
+//! Tests of slices whose address changes while the volume is attached.
 
 use super::cluster::{Cluster, VOLUME};
 use crate::api::VolumeEvent;
@@ -12,7 +12,7 @@ const MOVED: usize = 1;
 const PORT: u16 = 4420;
 
 impl Cluster {
-    /// Tells the client that its slice is where the server listens now.
+    /// Sends the client the current address of the moved slice.
     fn tell_address(&mut self, volume: VolumeId) {
         let slices = self.slices(volume);
         self.tell(volume, slices);
@@ -65,7 +65,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_store_that_comes_back_under_another_address_is_brought_up_to_date() {
+fn a_store_that_returns_at_another_address_is_resilvered() {
     for told_before_it_is_back in [false, true] {
         let mut cluster = Cluster::attached(7);
         cluster.write(0, 16, 1);
@@ -88,7 +88,7 @@ fn a_store_that_comes_back_under_another_address_is_brought_up_to_date() {
     }
 }
 
-/// Its host was not told of what was between, and what the store had is gone.
+/// The host missed the updates in between, and the store's old slice is gone.
 #[test]
 fn a_store_that_the_volume_has_left_and_taken_again_begins_anew() {
     let mut cluster = Cluster::attached(7);
@@ -110,9 +110,9 @@ fn a_store_that_the_volume_has_left_and_taken_again_begins_anew() {
     assert!(hosted.awaited.is_empty());
 }
 
-/// As when a disk is moved, and its old server still serves others.
+/// This happens when a disk is moved while its old server still serves other volumes.
 #[test]
-fn a_slice_that_moves_under_io_takes_no_other_volume_with_it() {
+fn a_slice_that_moves_under_io_does_not_fail_other_volumes() {
     let mut cluster = Cluster::with_volumes(8, 2);
     let other = cluster.volumes()[1];
     let old = cluster.servers[MOVED];
@@ -138,7 +138,7 @@ fn a_slice_that_moves_under_io_takes_no_other_volume_with_it() {
 }
 
 #[test]
-fn a_server_with_another_address_after_each_restart_takes_no_more_room() {
+fn a_server_that_changes_its_address_at_each_restart_does_not_grow_the_server_list() {
     let mut cluster = Cluster::attached(9);
     for restart in 0..20 {
         cluster.world.crash(cluster.servers[MOVED]);
