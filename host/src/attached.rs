@@ -1,9 +1,11 @@
-//! The volumes that are attached on a host, each between its stores and a device.
+//! The volumes that are attached on a host. Each one connects a replication client to a device of the front end.
 //!
 //! ```text
 //! Attaching ──its stores are open──► Device ──to go──► Leaving ──the device is gone──► Detaching ──► not here
 //! ```
-//! A device that is in use goes back to `Device`; one that is lost, or was never made, goes on to `Detaching`.
+//!
+//! A device that is still in use returns to `Device`. A device that is lost, or was never created, goes on to
+//! `Detaching`.
 
 use crate::core::{Request, VolumeEvent as Happened};
 use crate::front::{DeviceNews, FrontEnd};
@@ -19,15 +21,15 @@ use volume::{
     VolumeEvent, VolumeOptions, Volumes, VolumesConfig, explain_attach,
 };
 
-/// Where a volume is between metad and its device.
+/// The stage of a volume's attachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Attaching,
-    /// The device is being made or serves.
+    /// The device is being created or serves IO.
     Device,
-    /// The device is to go, then the volume.
+    /// The device is being removed. The volume is detached afterwards.
     Leaving,
-    /// The device is gone; the volume closes its sessions.
+    /// The device is gone, and the volume is closing its sessions.
     Detaching,
 }
 
@@ -38,20 +40,20 @@ struct Attached {
     is_live: bool,
 }
 
-/// What control is told.
+/// A message from the data path to the control thread.
 #[derive(Debug)]
 pub enum Notice<S = Infallible> {
-    /// What happened to a volume, for the host to decide about.
+    /// An event of a volume, for the host's state machine.
     Volume(VolumeId, Happened),
-    /// Ask metad for another in-sync set; the answer goes to [`AttachedVolumes::on_metad`].
+    /// Ask metad for a new in-sync set. The answer goes to [`AttachedVolumes::on_metad`].
     Membership(MembershipRequest),
-    /// How far a snapshot is: metad is to record it, under this epoch.
+    /// The progress of a snapshot, which metad must record under this epoch.
     Snapshot(SnapshotNews),
     Progress(VolumeId, Progress),
-    /// The resilver of this volume is given up; it begins again when it can.
+    /// The volume's resilver was aborted. It restarts as soon as possible.
     ResilverDropped(VolumeId),
     Resilvered(VolumeId, Resilvered),
-    /// What [`FrontEnd::on_event`] has given back, ahead of what comes of it.
+    /// A value that [`FrontEnd::on_event`] has returned. It precedes the notices that the same event causes.
     Seen(S),
 }
 
@@ -93,13 +95,13 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         &mut self.front
     }
 
-    /// Does what the host wants.
+    /// Carries out a request of the host's state machine.
     pub fn request(&mut self, io: &mut dyn Driver, volume: VolumeId, request: Request) {
         match request {
             Request::Attach(granted) => self.attach(io, *granted),
             Request::Detach => self.detach(io, volume),
             Request::Generations(generations) => {
-                // One that has left meanwhile needs none.
+                // The update is ignored if the volume was detached meanwhile.
                 self.volumes_mut().set_generations(io, volume, generations);
             }
             Request::Grow(size_blocks) => self.grow(io, volume, size_blocks),
@@ -110,7 +112,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         self.settle(io);
     }
 
-    /// metad has answered [`Notice::Membership`].
+    /// Passes on metad's answer to [`Notice::Membership`].
     pub fn on_metad(&mut self, io: &mut dyn Driver, answer: MetadAnswer) {
         self.volumes_mut().on_metad(io, answer);
     }
@@ -125,9 +127,9 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         self.settle(io);
     }
 
-    /// All completions of this turn are handled.
+    /// Ends a reactor iteration, after all of its completions were handled.
     pub fn on_turn_end(&mut self, io: &mut dyn Driver) {
-        // What the volumes bring may give them more to send; nothing may be left unsent.
+        // Events of the volumes may cause more commands, and none may be left unsent.
         loop {
             self.front.on_turn_end(io, &mut self.gate);
             self.settle(io);
@@ -139,7 +141,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
     }
 
-    /// What is to be told since it was asked last, in order.
+    /// Removes and returns the pending notices, in order.
     pub fn take_notices(&mut self) -> Vec<Notice<F::Seen>> {
         std::mem::take(&mut self.notices)
     }
@@ -174,7 +176,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
 
     fn detach(&mut self, io: &mut dyn Driver, volume: VolumeId) {
         let Some(attached) = self.attached.get_mut(&volume) else {
-            return; // how it ended is on its way to control
+            return; // its final event is already on its way to the control thread
         };
         attached.stage = Stage::Leaving;
         if !self.front.stop(io, &mut self.gate, volume) {
@@ -183,8 +185,8 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
     }
 
-    /// A device that is not made yet gets the size that the volume has then; one that is not live yet is looked at again
-    /// when it is.
+    /// Grows a volume and its device. A device that does not exist yet is created with the new size. One that is not
+    /// live yet is grown when it becomes live.
     fn grow(&mut self, io: &mut dyn Driver, volume: VolumeId, size_blocks: u64) {
         let Some(attached) = self.attached.get_mut(&volume) else {
             return;
@@ -204,7 +206,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         }
     }
 
-    /// Events may bring events; the order is that of their making.
+    /// Handles all pending events, including those that they cause, in the order in which they occurred.
     fn settle(&mut self, io: &mut dyn Driver) {
         self.see_devices(io);
         while !self.events.is_empty() {
@@ -223,12 +225,12 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let before = self.notices.len();
         self.follow(io, &event);
         if let Some(seen) = self.front.on_event(io, event) {
-            // Ahead of what has come of it.
+            // Put it before the notices that the event has caused.
             self.notices.insert(before, Notice::Seen(seen));
         }
     }
 
-    /// What comes of an event; requests of users end at the front end.
+    /// Updates the attachment and queues notices for an event. The front end handles the completions of IO requests.
     fn follow(&mut self, io: &mut dyn Driver, event: &VolumeEvent) {
         match event {
             VolumeEvent::HostDone { .. } | VolumeEvent::Remember { .. } => {}
@@ -246,7 +248,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             }
             VolumeEvent::Failed { volume, why } => {
                 tracing::error!(%volume, %why, "the device answers with errors from now on");
-                self.front.distrust(*volume); // nobody shall make it answer again
+                self.front.distrust(*volume); // no later process may take the device over
                 self.tell(*volume, Happened::Failed(why.to_string()));
             }
             VolumeEvent::Transition { volume, what } => {
@@ -310,7 +312,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         self.leave(io, volume);
     }
 
-    /// Its device is gone: the volume follows.
+    /// Detaches a volume whose device is gone.
     fn leave(&mut self, io: &mut dyn Driver, volume: VolumeId) {
         if let Some(attached) = self.attached.get_mut(&volume) {
             attached.stage = Stage::Detaching;
@@ -330,7 +332,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 tracing::info!(%volume, device, "live");
                 self.tell(volume, Happened::Live(device));
                 self.tell_status(volume);
-                // The volume may have grown while the device was made, or nobody served it.
+                // The volume may have grown while the device was being created, or while no process served it.
                 if let Some(attached) = self.attached.get_mut(&volume) {
                     attached.is_live = true;
                     let size_blocks = attached.size_blocks;

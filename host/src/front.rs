@@ -1,5 +1,5 @@
-//! What makes attached volumes usable on their host. clientd's front ends make ublk devices and NBD exports of them; that of
-//! the simulator is a device that only it can see.
+//! The interface of a front end, which makes attached volumes usable on their host. clientd's front ends create ublk
+//! devices and NBD exports. The simulator's front end is a simulated device.
 
 use crate::gate::Gate;
 use reactor::{Completion, Driver};
@@ -9,23 +9,24 @@ use std::collections::BTreeMap;
 use std::fmt;
 use volume::VolumeEvent;
 
-/// A front end. [`AttachedVolumes`](crate::AttachedVolumes) asks for everything, in this order: `reserve` before a volume
-/// is attached, `open` when it is, `stop` before it is detached, `release` when it is gone. Requests of its users go to
-/// [`Gate::submit`]; their answers come by [`Self::on_event`].
+/// A front end. [`AttachedVolumes`](crate::AttachedVolumes) calls it in this order: `reserve` before a volume is
+/// attached, `open` after the attach, `stop` before the detach, and `release` after it. The front end sends IO requests
+/// to [`Gate::submit`] and receives their completions in [`Self::on_event`].
 ///
-/// Whatever is wrong is said in a sentence for people.
+/// Errors are messages for the operator.
 pub trait FrontEnd {
-    /// What it gives back of events; [`Infallible`](std::convert::Infallible): nothing.
+    /// The type that `on_event` returns to observers of events. Use [`Infallible`](std::convert::Infallible) for none.
     type Seen: fmt::Debug;
 
-    /// Makes room for the device of a volume that is about to be attached. If one has outlived the process that served
-    /// it, whoever uses it has not noticed anything: then only these stores count, in these incarnations.
+    /// Reserves the resources for the device of a volume that is about to be attached. If a device has outlived the
+    /// process that served it, its users still rely on their unflushed writes. The result then lists the only stores
+    /// that may be trusted, with their incarnations.
     fn reserve(
         &mut self,
         granted: &AttachGrant,
     ) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String>;
 
-    /// Makes the device, or takes over the one that was left behind. Ends in [`DeviceNews::Live`] or
+    /// Creates the device, or takes over the one that an earlier process left. Ends in [`DeviceNews::Live`] or
     /// [`DeviceNews::Failed`].
     fn open(
         &mut self,
@@ -34,42 +35,43 @@ pub trait FrontEnd {
         size_blocks: u64,
     ) -> Result<(), String>;
 
-    /// Asks a live device to grow, if it is smaller; [`DeviceNews::Grown`] or [`DeviceNews::NotGrown`] may follow.
+    /// Grows a live device if it is smaller. [`DeviceNews::Grown`] or [`DeviceNews::NotGrown`] may follow.
     fn grow(&mut self, volume: VolumeId, size_blocks: u64) -> Result<(), String>;
 
-    /// Asks the device to go, unless it is in use. Ends in [`DeviceNews::Gone`] or [`DeviceNews::StopRefused`]; false if
-    /// there is no device.
+    /// Removes the device, unless it is in use. Ends in [`DeviceNews::Gone`] or [`DeviceNews::StopRefused`]. Returns
+    /// false if there is no device.
     fn stop(&mut self, io: &mut dyn Driver, gate: &mut Gate, volume: VolumeId) -> bool;
 
-    /// Nobody may take the device over any more, and it is still there.
+    /// Records that no later process may take over the device, which still exists.
     fn distrust(&mut self, volume: VolumeId);
 
-    /// The volume is not here any more. If `is_left`, a device of an earlier process may still be.
+    /// Releases the resources of a volume that is no longer attached. If `is_left`, a device of an earlier process may
+    /// still exist.
     fn release(&mut self, volume: VolumeId, is_left: bool);
 
-    /// Something happened to a volume: requests end, or there is something to keep for the next process. Who wants to
-    /// follow events gives them back.
+    /// Handles an event of a volume, such as a completed request or new takeover state to save. A returned value is
+    /// passed on to the caller as a notice.
     fn on_event(&mut self, io: &mut dyn Driver, event: VolumeEvent) -> Option<Self::Seen>;
 
     fn on_completion(&mut self, io: &mut dyn Driver, gate: &mut Gate, completion: Completion);
 
-    /// All completions of this turn are handled.
+    /// Ends a reactor iteration, after all of its completions were handled.
     fn on_turn_end(&mut self, io: &mut dyn Driver, gate: &mut Gate);
 
-    /// What has happened to devices since it was asked last.
+    /// Removes and returns the pending device events.
     fn take_news(&mut self) -> Vec<DeviceNews>;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceNews {
-    /// It can be used; under which path, if it has one.
+    /// The device is ready for use. Holds its path, if it has one.
     Live(VolumeId, String),
-    /// It is in use, and serves on.
+    /// The device is in use and continues to serve IO.
     StopRefused(VolumeId, String),
     Gone(VolumeId),
     Grown(VolumeId),
-    /// It keeps its size.
+    /// The device could not be resized.
     NotGrown(VolumeId, String),
-    /// It failed and is gone.
+    /// The device has failed and is gone.
     Failed(VolumeId, String),
 }

@@ -34,14 +34,14 @@ pub enum DeviceOp {
         no_unmap: bool,
         fua: bool,
     },
-    /// Which blocks of the 16 regions from this one on are allocated. All others read as zeroes.
+    /// Finds the allocated blocks in the 16 regions that start at `from`. All other blocks read as zeroes.
     Allocation {
         from: RegionIndex,
     },
 }
 
 impl DeviceOp {
-    /// Offset and length in bytes.
+    /// Returns the offset and the length in bytes.
     fn extent(&self) -> Option<(u64, u32)> {
         match self {
             Self::Read { offset_bytes, into } => Some((*offset_bytes, into.len_bytes())),
@@ -63,7 +63,7 @@ impl DeviceOp {
         })
     }
 
-    /// The same request in blocks. Fails unless it covers one or more whole blocks.
+    /// Converts the request to blocks. Fails unless it covers one or more whole blocks.
     fn into_blocks(self) -> Result<HostOp, HostFault> {
         let extent = self.extent().filter(|_| self.is_aligned(BLOCK_BYTES));
         let range = extent.and_then(|(offset, len)| {
@@ -164,7 +164,7 @@ impl Gate {
         })
     }
 
-    /// As [`Volumes::on_completion`].
+    /// Handles a completion, as [`Volumes::on_completion`] does.
     pub(crate) fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -176,7 +176,7 @@ impl Gate {
         self.filter(out);
     }
 
-    /// As [`Volumes::on_turn_end`].
+    /// Ends a reactor iteration, as [`Volumes::on_turn_end`] does.
     pub(crate) fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<VolumeEvent>) {
         // A part that ends may let another one start, and nothing may be left unsent.
         loop {

@@ -1,14 +1,15 @@
-//! What a client host does with its volumes, from the word of metad to a device.
+//! Attaches and detaches volumes on a client host, from metad's desired state to a usable device.
 //!
-//! [`Host`] decides: when metad is asked for a volume, when it is tried again, taken over from an earlier process, and let
-//! go. [`AttachedVolumes`] has those that are attached, and a [`FrontEnd`] makes them usable, such as by block devices.
-//! Requests of a front end reach a volume through the [`Gate`]. clientd and the simulator run all of these; only the front end differs.
+//! [`Host`] decides when to ask metad for a volume, retry an attach, take over from an earlier process, and detach.
+//! [`AttachedVolumes`] holds the attached volumes, and a [`FrontEnd`] makes them usable, for example as block devices.
+//! The front end's IO requests reach a volume through the [`Gate`]. clientd and the simulator run all of these; only
+//! the front end differs.
 //!
-//! [`Host::step`] takes an [`Event`] and says by [`Effect`]s what is to be done; it knows no clock and does no
-//! IO. Who runs it
-//! * carries out every effect, and answers those that promise an event by exactly one: [`Effect::Request`] goes to
-//!   [`AttachedVolumes::request`], and what comes of it is a [`Notice`],
-//! * calls it with [`Event::Due`] when [`Host::next_due`] has come.
+//! [`Host::step`] takes an [`Event`] and produces [`Effect`]s. It reads no clock and performs no IO. The caller must:
+//!
+//! * carry out every effect, and deliver exactly one event for each effect that expects an answer. [`Effect::Request`]
+//!   goes to [`AttachedVolumes::request`], and its result is a [`Notice`].
+//! * deliver [`Event::Due`] at the time that [`Host::next_due`] returns.
 
 mod attached;
 mod core;

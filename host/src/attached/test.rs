@@ -1,4 +1,4 @@
-//! A volume whose only store never answers, behind a front end that notes what it is asked for.
+//! Tests of failed attaches, with a store that never answers and a front end that records its calls.
 
 use super::*;
 use nvmf::initiator;
@@ -116,7 +116,7 @@ impl Scene {
         }
     }
 
-    /// Asks for something, and tells the word that comes of it within ten seconds.
+    /// Sends a request and returns the events that follow within ten seconds.
     fn ask(&mut self, request: Request) -> Vec<Happened> {
         let program = Rc::clone(&self.program);
         let ask = |io: &mut dyn Driver| program.borrow_mut().0.request(io, VOLUME, request);
@@ -139,7 +139,7 @@ impl Scene {
     }
 }
 
-/// Nobody listens where the store should be.
+/// Returns an attach request whose store address has no listener.
 fn attach() -> Request {
     let store = StoreId(1);
     Request::Attach(Box::new(Granted {
@@ -183,7 +183,7 @@ fn attach() -> Request {
 }
 
 #[test]
-fn a_volume_without_room_for_a_device_is_not_attached() {
+fn a_volume_is_not_attached_if_the_front_end_cannot_reserve_a_device() {
     let mut scene = Scene::new(Front {
         is_full: true,
         ..Front::default()
@@ -194,7 +194,7 @@ fn a_volume_without_room_for_a_device_is_not_attached() {
 }
 
 #[test]
-fn room_is_given_back_when_no_store_answers_and_what_an_earlier_process_left_stays() {
+fn a_failed_attach_releases_its_reservation_and_keeps_a_leftover_device() {
     let mut scene = Scene::new(Front::default());
     for _ in 0..2 {
         let told = scene.ask(attach());

@@ -13,7 +13,7 @@ struct Entry {
     write: u64,
     blocks: BlockRange,
     is_partial: bool,
-    /// Earlier entries that conflict with this one; zero means that it may proceed.
+    /// The number of earlier entries that conflict with this one. Zero means that it may proceed.
     blockers: usize,
 }
 
@@ -50,7 +50,7 @@ impl BlockLocks {
         entry.blockers == 0
     }
 
-    /// Ends a write, and names the writes that may proceed now.
+    /// Ends a write, and calls `granted` for each write that may proceed now.
     pub(crate) fn release(&mut self, write: u64, mut granted: impl FnMut(u64)) {
         let at = self.entries.iter().position(|e| e.write == write);
         let at = at.expect("a write releases what it acquired");

@@ -1,4 +1,4 @@
-//! What a host hears, and what it wants done.
+//! The events and effects of the host's state machine.
 
 use control_state::DesiredAttachment;
 use shardmap::generations::VolumeGenerations;
@@ -7,76 +7,76 @@ use shardmap::units::{Epoch, StoreId, VolumeId};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// metad has said which volumes the host should have, and which it should let go: all of them.
+    /// The desired state from metad: the full list of volumes that the host should attach or detach.
     Desired(Vec<DesiredAttachment>),
-    /// The moment of [`crate::Host::next_due`] has come.
+    /// The time that [`crate::Host::next_due`] returned has come.
     Due,
     Volume(VolumeId, VolumeEvent),
 }
 
-/// What happened to a volume. The texts are sentences for people.
+/// An event of one volume. The texts are messages for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeEvent {
-    /// metad grants it: ends [`Effect::Ask`].
+    /// metad has granted the attach. Answers [`Effect::Ask`].
     Granted(Box<AttachGrant>),
-    /// metad does not, or could not be asked: ends [`Effect::Ask`].
+    /// metad has refused the attach or was unreachable. Answers [`Effect::Ask`].
     NotGranted(String),
-    /// metad knows that it is not here any more: ends [`Effect::Release`].
+    /// metad has recorded the detach. Answers [`Effect::Release`].
     Released,
-    /// The device of an earlier process is gone, or stays for now: ends [`Effect::Clear`].
+    /// The device of an earlier process was removed, or could not be removed yet. Answers [`Effect::Clear`].
     Cleared(Result<(), String>),
-    /// The front end serves it; under which path, if it has one.
+    /// The front end serves the volume. Holds the path of the device, if it has one.
     Live(String),
-    /// It could not be attached and is not here any more: ends [`Request::Attach`].
+    /// The attach has failed, and the front end no longer has the volume. Answers [`Request::Attach`].
     AttachFailed(String),
-    /// The same, because stores lost what the device of an earlier process was told: that device has to
-    /// go.
+    /// The attach has failed, because the stores lost writes that the device of an earlier process had acknowledged.
+    /// That device must be removed.
     DeviceLost(String),
-    /// There is no device; [`Self::Detached`] follows.
+    /// The device could not be created or has failed. [`Self::Detached`] follows.
     NoDevice(String),
-    /// It is in use and serves on: ends [`Request::Detach`].
+    /// The device is in use and continues to serve IO. Answers [`Request::Detach`].
     DetachRefused(String),
-    /// It is not here any more: ends [`Request::Detach`].
+    /// The volume is detached. Answers [`Request::Detach`].
     Detached,
-    /// It has grown, and its device keeps its size.
+    /// The volume has grown, but its device could not be resized.
     NotGrown(String),
-    /// Its device answers with errors from now on.
+    /// The device returns errors from now on.
     Failed(String),
     Status {
         serving: bool,
         out_of_sync: Vec<StoreId>,
-        /// Regions that are to be compared before stores are brought up to date.
+        /// The number of regions that must be reconciled before stores are resilvered.
         to_compare: u64,
     },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Ask metad for the volume. Ends in [`VolumeEvent::Granted`] or [`VolumeEvent::NotGranted`].
+    /// Ask metad to grant the attach. Ends in [`VolumeEvent::Granted`] or [`VolumeEvent::NotGranted`].
     Ask(VolumeId),
-    /// Tell metad that the volume is not here any more, until it has heard. Ends in
-    /// [`VolumeEvent::Released`].
+    /// Report the detach to metad, and retry until it answers. Ends in [`VolumeEvent::Released`].
     Release(VolumeId, Epoch),
-    /// Remove the device that an earlier process left of the volume, if there is one: whoever has it open
-    /// would wait for ever. Ends in [`VolumeEvent::Cleared`].
+    /// Remove the volume's device if an earlier process left one, because programs that have it open would hang
+    /// forever. Ends in [`VolumeEvent::Cleared`].
     Clear(VolumeId),
-    /// Ask the volume's front end for something.
+    /// Send a request to the volume's front end.
     Request(VolumeId, Request),
 }
 
-/// What is asked of a front end.
+/// A request to a front end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Attach the volume and serve it. Ends in [`VolumeEvent::Live`], [`VolumeEvent::AttachFailed`],
     /// [`VolumeEvent::DeviceLost`] or [`VolumeEvent::NoDevice`].
     Attach(Box<AttachGrant>),
-    /// Serve it no more and detach it, if it is not in use. Ends in [`VolumeEvent::Detached`],
-    /// [`VolumeEvent::DetachRefused`] or, of one that was not attached yet, as [`Self::Attach`] does. May be
-    /// repeated before that.
+    /// Remove the device and detach the volume, unless it is in use. Ends in [`VolumeEvent::Detached`] or
+    /// [`VolumeEvent::DetachRefused`]. If the volume is still attaching, it ends as [`Self::Attach`] does. The request
+    /// may be repeated before it ends.
     Detach,
-    /// Head and snapshots, as metad has them now.
+    /// The head and the snapshots, as currently recorded by metad.
     Generations(VolumeGenerations),
     Grow(u64),
-    /// Where its slices are reached now: a server came back under another address, or a disk was moved.
+    /// The current addresses of the volume's slices, for example after a server has changed its address or a disk was
+    /// moved.
     Slices(Vec<SliceAddress>),
 }

@@ -1,16 +1,16 @@
-//! One volume of a host.
+//! The host's state for one volume: the stage of its attachment, its retry backoffs and its health.
 
 use control_api::VolumeHealth;
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::{AttachGrant, SliceAddress};
 use shardmap::units::{Epoch, Moment};
 
-/// Pauses before an attach that failed is tried again.
+/// The backoff before a failed attach is retried.
 const ATTACH_PAUSES: Pauses = Pauses::new(500, 30_000);
-/// Pauses before a device that would not go is asked again.
+/// The backoff before the removal of a device is retried.
 const DETACH_PAUSES: Pauses = Pauses::new(2_000, 30_000);
 
-/// Pauses that double up to a longest one, in milliseconds.
+/// An exponential backoff with an upper limit, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pauses {
     next_ms: u64,
@@ -25,7 +25,7 @@ impl Pauses {
         }
     }
 
-    /// When the next pause ends that begins now.
+    /// Returns the end of a pause that begins now, and doubles the next one.
     pub(crate) fn end_of_next(&mut self, now: Moment) -> Moment {
         let end = now.plus_ms(self.next_ms);
         self.next_ms = (self.next_ms * 2).min(self.longest_ms);
@@ -33,32 +33,33 @@ impl Pauses {
     }
 }
 
-/// Whose turn it is.
+/// The stage of a volume on this host, which says what the host is waiting for.
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
-    /// metad's: it was asked for the volume.
+    /// The host has asked metad for the volume and waits for the grant.
     Asking,
     Here(Attachment),
-    /// The device of an earlier process is being removed; metad is told then, if it has this epoch for us.
+    /// The device of an earlier process is being removed. If metad has this host attached under an epoch, the detach is
+    /// reported afterwards.
     Clearing(Option<Epoch>),
-    /// metad's: it is being told that the volume is not here.
+    /// The detach is being reported to metad.
     Releasing(Epoch),
-    /// Nobody's: an attach is tried again after a pause.
+    /// The host waits for a backoff before it retries the attach.
     Pausing,
 }
 
-/// An attachment, and what its front end was last told.
+/// An attachment, and the state that was last passed to its front end.
 #[derive(Clone, Debug)]
 pub(crate) struct Attachment {
     pub(crate) epoch: Epoch,
     pub(crate) generations: Option<VolumeGenerations>,
     pub(crate) size_blocks: u64,
     pub(crate) slices: Vec<SliceAddress>,
-    /// Its device answers with errors, whatever its stores look like.
+    /// The device returns errors, regardless of the state of the stores.
     pub(crate) failed: bool,
-    /// Why it could not be taken away, while it should go.
+    /// Why the detach was refused, for as long as it is still wanted.
     pub(crate) refusal: Option<String>,
-    /// Why its device has not followed its size: said as long as nothing else is to be said.
+    /// Why the device could not be resized. It is reported when there is no other note.
     pub(crate) not_grown: Option<String>,
 }
 
@@ -76,18 +77,18 @@ impl Attachment {
     }
 }
 
-/// A volume that is here, or on its way in or out.
+/// A volume that is attached to this host, or is being attached or detached.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
     pub(crate) stage: Stage,
-    /// When its stage goes on without anybody's word.
+    /// When the current stage is retried without an external event.
     pub(crate) due: Option<Moment>,
     pub(crate) attach_pauses: Pauses,
     pub(crate) detach_pauses: Pauses,
     pub(crate) health: VolumeHealth,
     pub(crate) device: String,
     pub(crate) note: String,
-    /// Why there is no device: what the next pause is for.
+    /// Why there is no device. It is reported during the next backoff.
     pub(crate) no_device: Option<String>,
 }
 
@@ -105,7 +106,7 @@ impl Held {
         }
     }
 
-    /// Goes on to a stage that lasts until somebody's word, or until `due`.
+    /// Enters a stage that lasts until its answer arrives, or until `due`.
     pub(crate) fn enter(&mut self, stage: Stage, due: Option<Moment>) {
         (self.stage, self.due) = (stage, due);
     }
@@ -126,7 +127,7 @@ impl Held {
         self.attach_pauses = ATTACH_PAUSES;
     }
 
-    /// A refused detach does not matter any more.
+    /// Forgets a refused detach and resets its backoff.
     pub(crate) fn forget_refusal(&mut self) {
         if let Some(attachment) = self.attachment() {
             attachment.refusal = None;

@@ -1,4 +1,5 @@
-//! The machine.
+//! The host's state machine. It compares metad's desired state with the volumes that are attached, and decides when to
+//! attach, retry, take over and detach.
 
 use super::event::{Effect, Event, Request, VolumeEvent};
 use super::held::{Attachment, Held, Stage};
@@ -8,17 +9,18 @@ use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A client host, from the start of its process.
+/// The state of a client host since its process started.
 #[derive(Clone, Debug, Default)]
 pub struct Host {
     desired: BTreeMap<VolumeId, DesiredAttachment>,
     held: BTreeMap<VolumeId, Held>,
-    /// Volumes that may have a device of an earlier process, until metad has said which are ours.
+    /// Volumes that may have a device of an earlier process. The list is kept until metad has sent the desired state.
     left_behind: Vec<VolumeId>,
 }
 
 impl Host {
-    /// A host that has nothing; earlier processes may have left devices of some volumes.
+    /// Creates a host without attachments. `left_behind` lists the volumes for which earlier processes may have left
+    /// devices.
     pub fn new(left_behind: Vec<VolumeId>) -> Self {
         Self {
             left_behind,
@@ -26,7 +28,7 @@ impl Host {
         }
     }
 
-    /// Takes in what happened, and appends what is to be done.
+    /// Handles one event and appends its effects to `out`.
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Desired(desired) => self.on_desired(desired, out),
@@ -35,7 +37,7 @@ impl Host {
         }
     }
 
-    /// When [`Event::Due`] is awaited next.
+    /// Returns when the caller must next deliver [`Event::Due`].
     pub fn next_due(&self) -> Option<Moment> {
         self.held.values().filter_map(|held| held.due).min()
     }
@@ -57,14 +59,14 @@ impl Host {
         }
     }
 
-    /// Whether the attachment under an epoch may go on: it is wanted, and metad has not ended it. One that
-    /// was ended goes even if the host is to have the volume again, under another epoch.
+    /// Returns whether the attachment under this epoch may continue: it is wanted, and metad has not ended it. An ended
+    /// attachment is detached even if the host is to attach the volume again under a new epoch.
     fn may_stay(&self, volume: VolumeId, epoch: Epoch) -> bool {
         self.is_wanted(volume) && !self.has_ended(volume, epoch)
     }
 
-    /// Whether a volume is to be here as it is. One whose attachment was ended leaves first, also if it is to come
-    /// again: nobody else should begin to use it.
+    /// Returns whether the volume stays attached as it is. If its attachment was ended, it is detached first even if it
+    /// is to be attached again, and no program should start to use it meanwhile.
     pub fn is_to_stay(&self, volume: VolumeId) -> bool {
         let attached = self.attached(volume);
         attached.map_or_else(
@@ -77,7 +79,8 @@ impl Host {
         self.desired.get(&volume).is_some_and(|d| d.wanted)
     }
 
-    /// metad has given a volume to somebody else if it does not speak of it.
+    /// Returns whether metad has ended the attachment. A volume that is missing from the desired state counts as given
+    /// to another host.
     fn has_ended(&self, volume: VolumeId, epoch: Epoch) -> bool {
         let desired = self.desired.get(&volume);
         desired.is_none_or(|d| d.has_ended(epoch))
@@ -86,7 +89,8 @@ impl Host {
     fn on_desired(&mut self, desired: Vec<DesiredAttachment>, out: &mut Vec<Effect>) {
         self.desired = desired.into_iter().map(|d| (d.volume, d)).collect();
         for volume in std::mem::take(&mut self.left_behind) {
-            // Of one that metad speaks of, the device is taken over, or cleared away before metad is told.
+            // If metad lists the volume for this host, its device is taken over, or removed before the detach is
+            // reported.
             let ours = |d: &DesiredAttachment| d.wanted || d.epoch.is_some();
             if !self.desired.get(&volume).is_some_and(ours) {
                 self.clear(volume, None, out);
@@ -99,7 +103,7 @@ impl Host {
         }
     }
 
-    /// Does the next thing towards what is wanted of a volume, if it is our turn.
+    /// Takes the next step towards the volume's desired state, unless an operation is in progress.
     fn pursue(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         match self.held.get(&volume).map(|held| &held.stage) {
             None => self.begin(volume, out),
@@ -111,7 +115,7 @@ impl Host {
                     self.leave(volume, out);
                 }
             }
-            // A turn that is not ours ends by itself.
+            // These stages end by an answer or a timer.
             Some(Stage::Asking | Stage::Clearing(_) | Stage::Releasing(_) | Stage::Pausing) => {}
         }
     }
@@ -121,7 +125,7 @@ impl Host {
             return;
         };
         if !desired.wanted {
-            // metad may think that we have it, and an earlier process had it.
+            // metad may still have the volume attached here, from an earlier process.
             if let Some(epoch) = desired.epoch {
                 self.clear(volume, Some(epoch), out);
             }
@@ -145,8 +149,8 @@ impl Host {
         };
         held.health = VolumeHealth::Detaching;
         out.push(Effect::Request(volume, Request::Detach));
-        // What it holds for its users may wait for a store, which can be given only snapshots that there are.
-        // One that has ended must complete no snapshot: it may be one for a rollback.
+        // The volume's outstanding requests may wait for a resilver, which can copy only snapshots that still exist.
+        // But an ended attachment must not complete a snapshot, which may belong to a rollback.
         if self
             .attached(volume)
             .is_some_and(|epoch| !self.has_ended(volume, epoch))
@@ -156,7 +160,7 @@ impl Host {
         self.pass_slices(volume, out);
     }
 
-    /// Hands a volume that is here what metad has changed of it.
+    /// Passes metad's changes of snapshots, slices and size to an attached volume.
     fn pass_changes(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         self.pass_generations(volume, out);
         self.pass_slices(volume, out);
@@ -170,17 +174,17 @@ impl Host {
         }
     }
 
-    /// Hands over the snapshots that metad has; who has the volume ignores what is older than it knows. One
-    /// that is pending is handed over again: the news of its end may have been lost on the way.
+    /// Passes metad's generations to the volume, which ignores outdated ones. While a snapshot is pending they are
+    /// passed every time, because the report of its completion may have been lost.
     fn pass_generations(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         let Some((desired, here)) = self.here(volume) else {
             return;
         };
         if desired.newest.lineage() < here.epoch.lineage() {
-            return; // metad was restored since it said this: those snapshots may never have been
+            return; // metad was restored since; these snapshots may not exist
         }
         if desired.unverified {
-            return; // the stores may have more, and by now the volume may have heard so
+            return; // the stores may have newer ones, which the volume may know already
         }
         let now = &desired.generations;
         if now.pending().is_some() || here.generations.as_ref() != Some(now) {
@@ -189,12 +193,12 @@ impl Host {
         }
     }
 
-    /// Hands over where slices are reached, if that has changed since.
+    /// Passes the addresses of the slices to the volume if they have changed.
     fn pass_slices(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         let Some((desired, here)) = self.here(volume) else {
             return;
         };
-        // A word that does not know of the grant yet is older than what the grant says.
+        // A desired state that predates the grant has older addresses than the grant.
         if desired.newest >= here.epoch && here.slices != desired.slices {
             here.slices.clone_from(&desired.slices);
             let slices = desired.slices.clone();
@@ -202,14 +206,14 @@ impl Host {
         }
     }
 
-    /// A volume that the front end has, and what metad wants of it.
+    /// Returns the desired state and the attachment of a volume that the front end has.
     fn here(&mut self, volume: VolumeId) -> Option<(&DesiredAttachment, &mut Attachment)> {
         let desired = self.desired.get(&volume)?;
         Some((desired, self.held.get_mut(&volume)?.attachment()?))
     }
 
-    /// Removes the device that an earlier process left, so that its openers do not hang; then metad is told that
-    /// the volume is not here, if it has this epoch for us.
+    /// Removes the device that an earlier process left, so that programs that have it open do not hang. If `epoch` is
+    /// set, the detach is then reported to metad.
     fn clear(&mut self, volume: VolumeId, epoch: Option<Epoch>, out: &mut Vec<Effect>) {
         let stage = Stage::Clearing(epoch);
         if let Some(held) = self.held.get_mut(&volume) {
@@ -228,7 +232,7 @@ impl Host {
         }
     }
 
-    /// The volume is not here: asks for it again after a pause.
+    /// Schedules another attach after a backoff.
     fn pause(&mut self, now: Moment, volume: VolumeId, why: String) {
         if let Some(held) = self.held.get_mut(&volume) {
             let due = held.attach_pauses.end_of_next(now);
@@ -239,7 +243,7 @@ impl Host {
         }
     }
 
-    /// An attach has come to nothing: it is tried again, or what may be left of it is cleared away.
+    /// Handles a failed attach: retries it if the volume is still wanted, and cleans up otherwise.
     fn on_not_attached(
         &mut self,
         now: Moment,
@@ -269,7 +273,7 @@ impl Host {
         }
     }
 
-    /// A pause is over.
+    /// Retries the current stage after its backoff has expired.
     fn go_on(&mut self, volume: VolumeId, out: &mut Vec<Effect>) {
         let stays = self
             .attached(volume)
@@ -343,7 +347,7 @@ impl Host {
                 to_compare,
             } => {
                 if !held.has_failed() {
-                    // Who is to take the place of another store is missed by nobody.
+                    // A joining replica that replaces another store does not make the volume degraded.
                     let slices = self.desired.get(&volume).map(|d| &d.slices[..]);
                     let slices = slices.unwrap_or_default();
                     let joins =
@@ -364,8 +368,8 @@ impl Host {
 
     fn on_granted(&mut self, now: Moment, grant: AttachGrant, out: &mut Vec<Effect>) {
         let (volume, epoch) = (grant.volume, grant.epoch);
-        // metad may have said more since it granted the volume: that the attachment has ended, which its
-        // stores need not know, or that the volume is not wanted here any more.
+        // A newer desired state may have arrived since the grant. It may end the attachment, which the stores need not
+        // know, or say that the volume is no longer wanted here.
         let desired = self.desired.get(&volume);
         if desired.is_some_and(|d| d.has_ended(epoch)) {
             let why = "it was detached by force before the grant was here";
@@ -406,7 +410,7 @@ impl Host {
         }
     }
 
-    /// metad knows that the volume is not here: what it said before is older.
+    /// Handles metad's confirmation of a detach. The stored desired state is older, so its epoch is cleared.
     fn on_released(&mut self, now: Moment, volume: VolumeId, out: &mut Vec<Effect>) {
         let Some(Stage::Releasing(epoch)) = self.held.get(&volume).map(|held| &held.stage) else {
             return;
@@ -437,7 +441,7 @@ impl Host {
         self.pursue(volume, out);
     }
 
-    /// The device is in use: says so, and tries again after a pause.
+    /// Records why a detach was refused, and retries it after a backoff.
     fn on_detach_refused(&mut self, now: Moment, volume: VolumeId, why: String) {
         let Some(epoch) = self.attached(volume) else {
             return;
@@ -463,7 +467,7 @@ impl Host {
     }
 }
 
-/// How a volume looks, in the words of reports.
+/// Returns the health and the note to report for a volume.
 fn health_of(serving: bool, out_of_sync: &[StoreId]) -> (VolumeHealth, String) {
     if !serving {
         return (VolumeHealth::Attaching, String::new());

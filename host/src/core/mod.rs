@@ -1,4 +1,4 @@
-//! What a client host decides about its volumes, without IO.
+//! The decisions of a client host about its volumes. This module performs no IO.
 
 pub(crate) mod block_locks;
 mod event;

@@ -20,7 +20,7 @@ impl Span {
         self.len_bytes < BLOCK_BYTES
     }
 
-    /// The bytes of the part within its first block.
+    /// Returns the byte range of the part within its first block.
     pub(crate) const fn in_block(&self) -> std::ops::Range<usize> {
         self.block_offset as usize..(self.block_offset + self.len_bytes) as usize
     }

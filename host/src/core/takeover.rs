@@ -1,18 +1,20 @@
-//! A device that outlived the process that served it: which stores its successor may trust.
+//! Device takeover (rules K1 to K4): decides which stores a new process may trust when a device has outlived the
+//! process that served it.
 
 use shardmap::units::{Epoch, Incarnation, StoreId};
 use std::collections::BTreeMap;
 
-/// What a process keeps for its successor while it serves a volume.
+/// The takeover state that a process saves for its successor while it serves a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remembered {
     pub epoch: Epoch,
-    /// The stores that have everything which was acknowledged, by the incarnation that has it.
+    /// The stores that hold every acknowledged write, each with the incarnation that holds them.
     pub stores: BTreeMap<StoreId, Incarnation>,
 }
 
-/// What may be trusted of a volume whose device is still there, when its host has held it since an epoch
-/// without a break. `None`: what is remembered is of an earlier holding, and the device has to fail.
+/// Returns the stores that may be trusted when a device is taken over. The host has held the volume without
+/// interruption since the epoch `held_since`. Returns `None` if the saved state is older than that; the device must
+/// then fail.
 pub fn trusted(
     remembered: &Remembered,
     held_since: Epoch,

@@ -11,7 +11,7 @@ use shardmap::units::{Epoch, MembershipSeq, Moment, Nsid, ServerId, StoreId, Vol
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const EPOCH: Epoch = Epoch(1);
 
-/// What metad wants, before it has granted anything.
+/// Returns metad's desired state before it has granted any attach.
 fn desired(wanted: bool) -> DesiredAttachment {
     DesiredAttachment {
         volume: VOLUME,
@@ -74,7 +74,7 @@ fn slice(port: u16) -> SliceAddress {
     }
 }
 
-/// A host, what metad wants of it, and what time it is.
+/// A host, its desired state and the current time.
 struct Scene {
     host: Host,
     desired: DesiredAttachment,
@@ -82,7 +82,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Nothing is here, and metad wants the volume here, or not.
+    /// Creates a host without attachments. `wanted` says whether metad wants the volume attached.
     fn new(wanted: bool) -> Self {
         Self {
             host: Host::default(),
@@ -91,7 +91,7 @@ impl Scene {
         }
     }
 
-    /// The volume is here and serves.
+    /// Creates a host on which the volume is attached and serves IO.
     fn serving() -> Self {
         let mut scene = Self::new(true);
         assert_eq!(scene.look(), [Effect::Ask(VOLUME)]);
@@ -117,7 +117,7 @@ impl Scene {
         self.step(Event::Volume(VOLUME, event))
     }
 
-    /// The same; what the front end is asked for then.
+    /// Delivers an event and returns the resulting requests to the front end.
     fn requests(&mut self, event: VolumeEvent) -> Vec<Request> {
         requests(self.on(event))
     }
@@ -127,7 +127,7 @@ impl Scene {
         self.step(Event::Desired(vec![desired]))
     }
 
-    /// A pause ends, which lasts so long.
+    /// Checks that the next backoff lasts `ms`, and lets it expire.
     fn pause(&mut self, ms: u64) -> Vec<Effect> {
         let due = self.host.next_due().expect("a pause");
         assert_eq!(due, self.now.plus_ms(ms));
@@ -146,7 +146,7 @@ impl Scene {
         self.report().note
     }
 
-    /// metad has one snapshot, which is (not) complete.
+    /// Gives the desired state one snapshot in this state.
     fn has_snapshot(&mut self, state: SnapshotState) -> VolumeGenerations {
         self.desired.generations = VolumeGenerations::of(2, [(1, state)]);
         self.desired.generations.clone()
@@ -164,7 +164,7 @@ fn requests(effects: Vec<Effect>) -> Vec<Request> {
 }
 
 #[test]
-fn a_volume_is_asked_for_when_it_is_wanted_and_ready() {
+fn a_volume_is_requested_once_it_is_wanted_and_ready() {
     let mut scene = Scene::new(true);
     scene.desired.ready = false;
     assert_eq!(scene.look(), []);
@@ -174,7 +174,7 @@ fn a_volume_is_asked_for_when_it_is_wanted_and_ready() {
 }
 
 #[test]
-fn an_attach_that_fails_is_tried_again_after_pauses_that_double() {
+fn a_failed_attach_is_retried_with_exponential_backoff() {
     let mut scene = Scene::new(true);
     scene.look();
     for ms in [500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000] {
@@ -184,7 +184,7 @@ fn an_attach_that_fails_is_tried_again_after_pauses_that_double() {
     }
 }
 
-/// The word was spoken before metad was restored, and comes to a volume that was granted after that.
+/// The desired state predates a restore of metad, and the volume was granted after the restore.
 #[test]
 fn snapshots_of_a_lost_history_are_not_made() {
     let mut scene = Scene::new(true);
@@ -204,7 +204,7 @@ fn snapshots_of_a_lost_history_are_not_made() {
 }
 
 #[test]
-fn a_volume_leaves_in_order_and_metad_hears_of_it() {
+fn a_clean_detach_is_reported_to_metad() {
     let mut scene = Scene::serving();
     scene.desired.wanted = false;
     assert_eq!(requests(scene.look()), [Request::Detach]);
@@ -223,7 +223,7 @@ fn a_volume_leaves_in_order_and_metad_hears_of_it() {
 }
 
 #[test]
-fn a_refused_detach_is_tried_again_and_says_why_meanwhile() {
+fn a_refused_detach_is_retried_and_its_reason_is_reported() {
     let mut scene = Scene::serving();
     scene.desired.wanted = false;
     scene.look();
@@ -247,7 +247,7 @@ fn a_volume_that_is_wanted_again_is_not_detached() {
 }
 
 #[test]
-fn what_an_earlier_process_left_is_cleared_away_before_the_volume_is_taken_again() {
+fn a_leftover_device_is_removed_before_the_volume_is_attached_again() {
     let mut scene = Scene::new(false);
     scene.desired.epoch = Some(EPOCH);
     assert_eq!(scene.look(), [Effect::Clear(VOLUME)]);
@@ -263,7 +263,7 @@ fn what_an_earlier_process_left_is_cleared_away_before_the_volume_is_taken_again
 }
 
 #[test]
-fn a_device_that_was_left_behind_goes_unless_metad_speaks_of_its_volume() {
+fn a_leftover_device_is_removed_unless_its_volume_is_wanted() {
     let word = |wanted, epoch| DesiredAttachment {
         epoch,
         ..desired(wanted)
@@ -308,7 +308,7 @@ fn a_volume_that_is_granted_when_it_is_not_wanted_any_more_is_detached() {
 }
 
 #[test]
-fn an_attach_that_fails_when_it_is_not_wanted_any_more_leaves_nothing() {
+fn a_failed_attach_of_an_unwanted_volume_is_cleaned_up() {
     let mut scene = Scene::serving();
     scene.desired.wanted = false;
     scene.look();
@@ -319,11 +319,11 @@ fn an_attach_that_fails_when_it_is_not_wanted_any_more_leaves_nothing() {
 }
 
 #[test]
-fn a_grant_that_is_late_is_asked_for_again() {
+fn a_grant_whose_epoch_has_ended_is_requested_again() {
     for (newest, is_over) in [(Epoch(3), true), (EPOCH, true), (Epoch(0), false)] {
         let mut scene = Scene::new(true);
         scene.look();
-        // A forced detach, after which the host is to have the volume again.
+        // A forced detach, after which the host is to attach the volume again.
         scene.desired.newest = newest;
         scene.look();
         let effects = scene.on(VolumeEvent::Granted(Box::new(granted())));
@@ -333,7 +333,7 @@ fn a_grant_that_is_late_is_asked_for_again() {
 }
 
 #[test]
-fn a_volume_that_was_taken_away_and_is_wanted_again_is_detached_first() {
+fn a_volume_that_was_detached_by_force_and_is_wanted_again_is_detached_first() {
     let mut scene = Scene::serving();
     assert_eq!(scene.look(), [], "nothing has ended");
     assert!(scene.host.is_to_stay(VOLUME));
@@ -367,7 +367,7 @@ fn a_volume_that_metad_gave_to_another_host_is_detached() {
 }
 
 #[test]
-fn a_device_that_lost_what_it_was_told_is_removed_before_the_volume_is_taken_again() {
+fn a_device_that_lost_acknowledged_writes_is_removed_before_the_detach_is_reported() {
     let mut scene = Scene::serving();
     let lost = scene.on(VolumeEvent::DeviceLost("lost".into()));
     assert_eq!(lost, [Effect::Clear(VOLUME)]);
@@ -381,7 +381,7 @@ fn a_device_that_lost_what_it_was_told_is_removed_before_the_volume_is_taken_aga
 }
 
 #[test]
-fn why_there_is_no_device_is_said_until_the_next_attempt() {
+fn the_reason_for_a_missing_device_is_reported_until_the_next_attempt() {
     let mut scene = Scene::serving();
     scene.on(VolumeEvent::NoDevice("the limit is reached".into()));
     scene.on(VolumeEvent::Status {
@@ -395,7 +395,7 @@ fn why_there_is_no_device_is_said_until_the_next_attempt() {
 }
 
 #[test]
-fn a_volume_that_has_grown_is_told_once() {
+fn a_new_size_is_passed_to_the_volume_once() {
     let mut scene = Scene::serving();
     scene.desired.size_blocks = 2048;
     assert_eq!(requests(scene.look()), [Request::Grow(2048)]);
@@ -403,7 +403,7 @@ fn a_volume_that_has_grown_is_told_once() {
 }
 
 #[test]
-fn a_device_that_keeps_its_size_is_told_whenever_nothing_else_is() {
+fn a_failed_resize_is_reported_whenever_there_is_no_other_note() {
     let mut scene = Scene::serving();
     scene.on(VolumeEvent::NotGrown("the kernel is too old".into()));
     let said = "its device keeps its old size: the kernel is too old";
@@ -423,7 +423,7 @@ fn a_device_that_keeps_its_size_is_told_whenever_nothing_else_is() {
 }
 
 #[test]
-fn a_volume_is_told_of_snapshots_while_it_is_here_and_again_while_one_is_pending() {
+fn snapshot_changes_are_passed_to_an_attached_volume_and_repeated_while_one_is_pending() {
     let mut scene = Scene::serving();
     assert_eq!(scene.look(), [], "it knows");
     let pending = scene.has_snapshot(SnapshotState::Pending);
@@ -442,7 +442,7 @@ fn a_volume_is_told_of_snapshots_while_it_is_here_and_again_while_one_is_pending
 }
 
 #[test]
-fn a_volume_is_not_told_of_the_snapshots_that_a_backup_of_metad_has() {
+fn unverified_snapshots_from_a_metadata_backup_are_not_passed_to_the_volume() {
     let mut scene = Scene::serving();
     scene.desired.unverified = true;
     let now = scene.has_snapshot(SnapshotState::Complete);
@@ -451,9 +451,9 @@ fn a_volume_is_not_told_of_the_snapshots_that_a_backup_of_metad_has() {
     assert_eq!(requests(scene.look()), [Request::Generations(now)]);
 }
 
-/// What it holds for its users may wait for a store that can be given only snapshots that there are.
+/// Its outstanding requests may wait for a resilver, which can copy only snapshots that still exist.
 #[test]
-fn a_volume_that_is_to_leave_is_told_of_snapshots_too() {
+fn snapshot_changes_are_also_passed_to_a_detaching_volume() {
     let mut scene = Scene::serving();
     scene.desired.wanted = false;
     let now = scene.has_snapshot(SnapshotState::Complete);
@@ -464,7 +464,7 @@ fn a_volume_that_is_to_leave_is_told_of_snapshots_too() {
 }
 
 #[test]
-fn a_successor_trusts_what_was_remembered_in_the_same_holding_only() {
+fn takeover_state_is_trusted_only_if_the_host_has_held_the_volume_since() {
     let remembered = Remembered {
         epoch: Epoch(5),
         stores: [].into(),
@@ -475,7 +475,7 @@ fn a_successor_trusts_what_was_remembered_in_the_same_holding_only() {
 }
 
 #[test]
-fn a_device_that_failed_is_said_to_have_failed_whatever_its_stores_look_like() {
+fn a_failed_device_is_reported_as_failed_regardless_of_its_stores() {
     let mut scene = Scene::serving();
     scene.on(VolumeEvent::Failed("data lost".into()));
     scene.on(VolumeEvent::Status {
@@ -495,7 +495,7 @@ fn a_device_that_failed_is_said_to_have_failed_whatever_its_stores_look_like() {
 }
 
 #[test]
-fn a_volume_is_told_once_where_a_slice_is_now() {
+fn a_new_slice_address_is_passed_to_the_volume_once() {
     for wanted in [true, false] {
         let mut scene = Scene::serving();
         scene.desired.wanted = wanted;
@@ -508,7 +508,7 @@ fn a_volume_is_told_once_where_a_slice_is_now() {
 }
 
 #[test]
-fn a_word_that_is_older_than_the_grant_says_nothing_of_slices() {
+fn slice_addresses_that_are_older_than_the_grant_are_ignored() {
     let mut scene = Scene::new(true);
     scene.look();
     let mut grant = granted();

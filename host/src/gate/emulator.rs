@@ -13,7 +13,7 @@ use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{HostBuffer, HostFault, HostOp, HostRequest, NotTakenWhy, VolumeEvent, Volumes};
 
-/// The most parts of one request. The id of a part is the number of its request times this, plus its index.
+/// The maximum number of parts of one request. A part's ID is its request's number times this, plus its index.
 const PARTS: u64 = 3;
 
 /// What to do with a partial block once it has been read.
@@ -40,7 +40,7 @@ enum Part {
 
 #[derive(Debug)]
 struct Request {
-    /// The front end's id for it.
+    /// The front end's ID for the request.
     id: u64,
     is_write: bool,
     parts: [Part; 3],
@@ -106,7 +106,7 @@ impl Emulator {
         Ok(())
     }
 
-    /// Submits what may start, as far as there are scratch buffers and the volume takes it.
+    /// Submits the parts that may start, as far as there are scratch buffers and the volume accepts them.
     pub(super) fn start_ready(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
         while let Some(&part_id) = self.unread.front()
             && let Some(into) = self.take_scratch(io)
@@ -139,7 +139,8 @@ impl Emulator {
         })
     }
 
-    /// The volume has completed an operation. Returns the completion of the request if that was its last one.
+    /// Handles an operation that the volume has completed. Returns the completion of the request if that was its last
+    /// one.
     pub(super) fn on_done(
         &mut self,
         part_id: u64,
@@ -210,7 +211,7 @@ impl Emulator {
         })
     }
 
-    /// The volume is gone: requests that have not ended fail.
+    /// Fails all outstanding requests, because the volume is gone.
     pub(super) fn fail_all(self, out: &mut Vec<VolumeEvent>) {
         out.extend(
             self.requests
@@ -226,7 +227,7 @@ impl Emulator {
 }
 
 impl Part {
-    /// The part holds its lock, or needs none.
+    /// Queues a part that holds its lock, or needs none.
     fn queue(
         &mut self,
         part_id: u64,
@@ -247,7 +248,7 @@ fn part_mut(requests: &mut BTreeMap<u64, Request>, part_id: u64) -> &mut Part {
     &mut request.expect("a request outlives its parts").parts[index]
 }
 
-/// The next part of a request. A read gives the part the front of its buffer.
+/// Builds the next part of a request. A read gives the part the front of its buffer.
 fn part_of(op: &mut DeviceOp, span: Span) -> Part {
     let (range, is_partial) = (span.blocks, span.is_partial());
     let modify = |data, fua| Part::Reading(span, Partial::Modify { data, fua });
@@ -273,7 +274,7 @@ fn part_of(op: &mut DeviceOp, span: Span) -> Part {
     }
 }
 
-/// Puts the buffer of a request together again, part by part.
+/// Reassembles the buffer of a request, part by part.
 fn join(so_far: HostBuffer, part: Part) -> HostBuffer {
     match (so_far, part) {
         (HostBuffer::Read(mut front), Part::Done(HostBuffer::Read(next))) => {
