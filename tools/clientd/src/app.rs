@@ -1,4 +1,5 @@
-//! The reactor thread: routes completions between the attached volumes, their devices and control.
+//! The reactor thread of clientd. It routes completions to the attached volumes and their devices, and exchanges
+//! messages with the control thread.
 
 use crate::bridge::{ControlSender, ToReactor};
 use crate::front_ends::FrontEnds;
@@ -7,18 +8,18 @@ use host::AttachedVolumes;
 use reactor::{App, Completion, Driver, Event, Mailbox, Token};
 use std::sync::Arc;
 
-/// How long until control is given again what it had no room for.
+/// The retry interval for messages that did not fit into the channel to the control thread.
 const ROOM_PAUSE_NS: u64 = 5_000_000;
 
-/// The volumes' room: their timers.
+/// The completion owner (`room`) of the volumes' timers.
 pub(crate) const ROOM_VOLUMES: u8 = 1;
-/// The room of their associations.
+/// The completion owner of the volumes' NVMe/TCP associations.
 pub(crate) const ROOM_INITIATOR: u8 = 2;
-/// The devices' room; the token's index is the device's.
+/// The completion owner of the ublk devices. The token's index identifies the device.
 pub(crate) const ROOM_DISKS: u8 = 3;
-/// The doorbell of control.
+/// The completion owner of the control thread's doorbell.
 pub(crate) const ROOM_CONTROL: u8 = 4;
-/// The NBD server.
+/// The completion owner of the NBD server.
 pub(crate) const ROOM_NBD: u8 = 5;
 
 pub(crate) const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
@@ -26,13 +27,13 @@ pub(crate) const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
 pub(crate) struct Clientd {
     requests: Arc<Mailbox<ToReactor>>,
     control: ControlSender,
-    /// A timer will look for room at control.
+    /// A timer is armed to retry the messages to the control thread.
     looks_for_room: bool,
     attached: AttachedVolumes<FrontEnds>,
 }
 
 impl Clientd {
-    /// What control asks for comes from `requests`.
+    /// Creates the application. The control thread's messages arrive in `requests`.
     pub(crate) fn new(
         requests: Arc<Mailbox<ToReactor>>,
         control: ControlSender,
@@ -64,7 +65,7 @@ impl Clientd {
         }
     }
 
-    /// Control may have room now for what it had none for; if not, looks again after a while.
+    /// Sends the queued messages to the control thread. If its channel is still full, arms a timer to retry.
     fn flush(&mut self, io: &mut dyn Driver) {
         if !self.control.flush() && !self.looks_for_room {
             self.looks_for_room = true;
@@ -97,7 +98,7 @@ impl App for Clientd {
         self.flush(io);
     }
 
-    /// Never: the process ends without draining, so that the devices stay for the next clientd.
+    /// Always returns false. The process exits without draining, so that the devices stay for the next clientd.
     fn is_finished(&self) -> bool {
         false
     }

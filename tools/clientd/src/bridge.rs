@@ -1,7 +1,7 @@
-//! What the control thread and the reactor thread say to each other.
+//! The message channels between the control thread and the reactor thread.
 //!
-//! Both ways are bounded, and nothing is lost on them: control waits until the reactor has room, and the reactor,
-//! which never waits, keeps what control has no room for.
+//! Both directions are bounded, and neither loses messages. The control thread waits while the reactor's mailbox is
+//! full. The reactor never waits; it queues the messages that do not fit.
 
 use host::{Notice, Request, VolumeEvent};
 use prometheus_client::registry::Registry;
@@ -15,23 +15,23 @@ use tokio::sync::oneshot;
 use volume::MetadAnswer;
 
 pub(crate) const TO_REACTOR_MAX: usize = 1024;
-/// Messages that may wait for control before the reactor keeps them.
+/// The capacity of the channel to the control thread. The reactor queues further messages itself.
 pub(crate) const TO_CONTROL_MAX: usize = 4096;
-/// How long control waits before it looks for room again.
+/// How long the control thread waits before it retries a full mailbox.
 const ROOM_PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(crate) enum ToReactor {
-    /// What the host wants of a volume.
+    /// A request of the host's state machine for one volume.
     Volume(VolumeId, Request),
     /// All volumes that the operator wants attached to this host.
     Wanted(BTreeSet<VolumeId>),
     Metad(MetadAnswer),
-    /// Figures for a scrape.
+    /// A request for the current metrics.
     Metrics(oneshot::Sender<Registry>),
 }
 
-/// Hands a message to the reactor, as soon as it has room.
+/// Sends a message to the reactor, waiting while its mailbox is full.
 pub(crate) async fn send(mailbox: &Mailbox<ToReactor>, mut message: ToReactor) {
     while let Err(back) = mailbox.send(message) {
         message = back;
@@ -39,7 +39,7 @@ pub(crate) async fn send(mailbox: &Mailbox<ToReactor>, mut message: ToReactor) {
     }
 }
 
-/// Whether a message makes an earlier one worthless.
+/// Returns whether a message supersedes an earlier one.
 fn replaces(message: &Notice, earlier: &Notice) -> bool {
     match (message, earlier) {
         (
@@ -53,14 +53,15 @@ fn replaces(message: &Notice, earlier: &Notice) -> bool {
     }
 }
 
-/// Control's end.
+/// The control thread's end of the channel from the reactor.
 pub(crate) type ControlReceiver = mpsc::Receiver<Notice>;
 
-/// The reactor's end of the way to control.
+/// The reactor's end of the channel to the control thread.
 #[derive(Debug)]
 pub(crate) struct ControlSender {
     channel: mpsc::Sender<Notice>,
-    /// What control had no room for, in order; of what is said again and again, the newest.
+    /// The messages that did not fit into the channel, in order. Of repeated status and progress reports, only the
+    /// newest is kept.
     waiting: VecDeque<Notice>,
 }
 
@@ -78,7 +79,7 @@ impl ControlSender {
         self.flush();
     }
 
-    /// Sends what waits, as far as there is room. False if something has to wait on.
+    /// Sends the queued messages that fit into the channel. Returns false if some remain.
     pub(crate) fn flush(&mut self) -> bool {
         while let Some(message) = self.waiting.pop_front() {
             match self.channel.try_send(message) {
@@ -87,7 +88,7 @@ impl ControlSender {
                     self.waiting.push_front(message);
                     return false;
                 }
-                // Control is gone, and the process about to end.
+                // The control thread is gone, and the process is about to exit.
                 Err(TrySendError::Closed(_)) => {}
             }
         }
@@ -112,7 +113,7 @@ mod test {
     }
 
     #[test]
-    fn what_control_has_no_room_for_comes_later_and_in_order() {
+    fn messages_that_do_not_fit_into_the_channel_arrive_later_and_in_order() {
         let (channel, mut control) = mpsc::channel(1);
         let mut sender = ControlSender::new(channel);
         sender.send(Notice::ResilverDropped(VOLUME));

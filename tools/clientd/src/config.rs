@@ -1,4 +1,4 @@
-//! `clientd.toml`.
+//! The configuration file `clientd.toml`: its keys, defaults and validation.
 
 use control_state::check_name;
 use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
@@ -14,24 +14,23 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientdConfig {
-    /// Name of this host, unique in the cluster; absent: the machine's.
+    /// The name of this host, unique in the cluster. The default is the machine's hostname.
     #[serde(default = "machine_name")]
     pub(crate) name: String,
-    /// Where the host's identity is kept.
+    /// The directory that stores the host's identity.
     pub(crate) data_dir: PathBuf,
-    /// Where this process leaves word for the next one; a directory that a reboot empties.
+    /// The directory for the state that the next clientd needs to take over devices. A reboot must empty it.
     #[serde(default = "runtime_dir_default")]
     pub(crate) runtime_dir: PathBuf,
     /// Addresses of the metad members.
     pub(crate) metad: Vec<Address>,
-    /// Where `/metrics` answers; absent: nowhere.
+    /// The address that serves `/metrics`. By default metrics are not served.
     #[serde(default)]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// How often liveness is shown, in milliseconds.
+    /// The interval between heartbeats to metad, in milliseconds.
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
-    /// How long to look for answers before sleeping while there is IO, in microseconds; zero: sleep
-    /// at once.
+    /// How long to busy-poll for completions before sleeping while there is IO, in microseconds. Zero disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
     #[serde(default)]
@@ -76,7 +75,7 @@ impl ClientdConfig {
     }
 }
 
-/// Empty, which is refused, if the machine has none.
+/// Returns the machine's hostname. If it has none, returns an empty name, which validation refuses.
 pub(crate) fn machine_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
     name.map_or_else(|_| String::new(), |name| name.trim().to_owned())
@@ -93,9 +92,9 @@ const fn report_interval_ms_default() -> u64 {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Paths {
-    /// A command that takes longer breaks its connection, in milliseconds.
+    /// The command timeout, in milliseconds. A command that takes longer breaks its connection.
     pub(crate) command_deadline_ms: u32,
-    /// Keep-alive timeout, in milliseconds; an idle connection is touched every half of it.
+    /// The keep-alive timeout, in milliseconds. An idle connection sends a keep-alive after half of it.
     pub(crate) keep_alive_ms: u32,
     /// CRC32C over PDU headers.
     pub(crate) header_digest: bool,
@@ -117,18 +116,17 @@ impl Default for Paths {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct VolumeKnobs {
-    /// How long a store may be without a connection before the volume goes on without it, in
-    /// milliseconds.
+    /// How long a store may be disconnected before it is removed from the in-sync set, in milliseconds.
     pub(crate) degrade_grace_ms: u64,
     /// How long an attach waits for stores to answer, in milliseconds.
     pub(crate) attach_wait_ms: u64,
-    /// How long a store may keep a write waiting that others have done before the volume goes on
-    /// without it, in milliseconds; zero is for ever.
+    /// How long a store may take for a write that the other stores have completed before it is removed from the in-sync
+    /// set, in milliseconds. Zero disables the timeout.
     pub(crate) slow_ms: u64,
-    /// Resilver speed limit in bytes per second; zero is none.
+    /// The resilver speed limit in bytes per second. Zero means unlimited.
     #[serde(deserialize_with = "input::size::deserialize")]
     pub(crate) resilver_bytes_per_s_max: u64,
-    /// How long after a write marks are cleaned, in milliseconds; zero is never.
+    /// How long after a write the write-intent bits are cleared, in milliseconds. Zero disables periodic clearing.
     pub(crate) stable_period_ms: u64,
 }
 
@@ -146,7 +144,7 @@ impl Default for VolumeKnobs {
 }
 
 impl VolumeKnobs {
-    /// As a volume takes them.
+    /// Converts the settings into the options of a volume.
     pub(crate) fn options(&self) -> VolumeOptions {
         VolumeOptions {
             degrade_grace_ms: self.degrade_grace_ms,
@@ -213,11 +211,11 @@ impl UblkKnobs {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct NbdConfig {
-    /// The Unix socket; absent: `nbd.sock` in `runtime_dir`.
+    /// The path of the Unix socket. The default is `nbd.sock` in `runtime_dir`.
     pub(crate) socket: Option<PathBuf>,
-    /// The group that may connect to it; absent: that of clientd.
+    /// The group that may connect to the socket. The default is clientd's group.
     pub(crate) group: Option<String>,
-    /// The TCP address for volumes that are attached with `--via nbd-tcp`; absent: none.
+    /// The TCP address for volumes that are attached with `--via nbd-tcp`. By default clientd does not listen on TCP.
     pub(crate) listen: Option<SocketAddr>,
     /// Allows an address other than loopback, although NBD has neither authentication nor encryption here.
     pub(crate) allow_plaintext_network: bool,
@@ -329,7 +327,7 @@ mod test {
     }
 
     #[test]
-    fn a_host_without_a_name_is_called_as_the_machine() {
+    fn the_host_name_defaults_to_the_machine_name() {
         let nameless = GOOD.replace("name = \"h1\"\n", "");
         let config: ClientdConfig = toml::from_str(&nameless).unwrap();
         config.check().unwrap();
@@ -356,7 +354,7 @@ mod test {
     }
 
     #[test]
-    fn more_requests_than_a_volume_takes_are_refused() {
+    fn more_requests_than_a_volume_accepts_are_refused() {
         let queues = |depth: u32| format!("{GOOD}[ublk]\nqueue_count = 8\nqueue_depth = {depth}\n");
         assert!(refused(&queues(128)).is_none());
         let refused = refused(&queues(129)).unwrap();
@@ -369,7 +367,7 @@ mod test {
     }
 
     #[test]
-    fn nbd_beyond_loopback_needs_consent() {
+    fn nbd_beyond_loopback_must_be_allowed_explicitly() {
         let listen = |address: &str| format!("{GOOD}[nbd]\nlisten = \"{address}\"\n");
         assert!(refused(&listen("127.0.0.1:10809")).is_none());
         assert_eq!(refused(&listen("0.0.0.0:10809")).unwrap().key, "nbd.listen");

@@ -1,4 +1,5 @@
-//! The control thread: runs the [`Host`], which decides, between metad, the reactor and old devices.
+//! The control thread of clientd. It runs the [`Host`] state machine and carries out its effects: calls to metad,
+//! requests to the reactor, and the removal of leftover devices.
 
 use crate::bridge::{self, ControlReceiver, ToReactor};
 use crate::config::ClientdConfig;
@@ -28,9 +29,9 @@ use tokio::time::Instant;
 use uuid::Uuid;
 use volume::MetadAnswer;
 
-/// Answers of tasks that may wait.
+/// The maximum number of queued results of background tasks.
 const ANSWERS_MAX: usize = 256;
-/// Devices that other programs want anew, and that may wait.
+/// The maximum number of queued requests from other programs to recreate a device.
 const RENEWALS_MAX: usize = 16;
 
 pub(crate) struct Control {
@@ -40,24 +41,24 @@ pub(crate) struct Control {
     to_reactor: Arc<Mailbox<ToReactor>>,
     from_reactor: ControlReceiver,
     host: Host,
-    /// The host's time begins here.
+    /// The origin of the state machine's clock.
     started: Instant,
     resilvers: ResilverLog,
-    /// Which device each volume has, for the time after a reboot.
+    /// The device number of each volume, which is kept across reboots.
     numbers: Numbers,
     keeper: Keeper,
     answers: mpsc::Sender<(VolumeId, VolumeEvent)>,
     answers_in: mpsc::Receiver<(VolumeId, VolumeEvent)>,
-    /// What metad has said last.
+    /// The last desired state from metad.
     desired: Vec<DesiredAttachment>,
-    /// Volumes that are let go although they are wanted, so that they get another device.
+    /// Volumes that are being detached although they are wanted, so that their device is recreated.
     renewing: BTreeSet<VolumeId>,
-    /// For other programs of this host.
+    /// The state that is published to other programs on this host.
     shown: watch::Sender<HostState>,
 }
 
 impl Control {
-    /// Puts the parts together.
+    /// Creates the control thread's state, and looks for devices that an earlier clientd may have left.
     pub(crate) fn new(
         config: ClientdConfig,
         (identity, numbers): (Identity, Numbers),
@@ -94,8 +95,8 @@ impl Control {
         })
     }
 
-    /// Runs until the reactor thread is gone.
-    /// Fails where waiting does not help: metad refuses.
+    /// Runs until the reactor thread is gone. Returns an error if retrying cannot help, such as when metad refuses the
+    /// host.
     pub(crate) async fn run(mut self) -> Result<()> {
         service::notify_ready("waiting for metad");
         let (id, cluster) = self.register().await?;
@@ -137,7 +138,8 @@ impl Control {
         }
     }
 
-    /// Answers other programs of this host; they may ask for devices to be made anew.
+    /// Serves the local socket for other programs on this host. Returns the channel of their requests to recreate
+    /// devices.
     fn serve_programs(&self, cluster: Uuid) -> Result<mpsc::Receiver<VolumeId>> {
         self.shown.send_modify(|shown| {
             shown.name.clone_from(&self.config.name);
@@ -156,7 +158,8 @@ impl Control {
         Ok(renewed)
     }
 
-    /// What metad wants of this host, but for devices that are to be made anew: these go first.
+    /// Returns metad's desired state as an event. Volumes whose device is to be recreated count as unwanted, so that
+    /// they are detached first.
     fn wish(&self) -> Event {
         let mut desired = self.desired.clone();
         for volume in &mut desired {
@@ -165,7 +168,7 @@ impl Control {
         Event::Desired(desired)
     }
 
-    /// Of volumes that were let go for another device, those that are gone may come again.
+    /// Lets volumes be attached again once their old device is gone. Returns true if there were any.
     fn forget_renewed(&mut self) -> bool {
         if self.renewing.is_empty() {
             return false;
@@ -177,7 +180,7 @@ impl Control {
         self.renewing.len() < before
     }
 
-    /// Tells the programs of this host what has changed.
+    /// Publishes the state of the volumes to other programs on this host, if it has changed.
     fn show(&self) {
         let volumes = held_volumes(&self.host, &self.desired);
         self.shown.send_if_modified(|shown| {
@@ -214,7 +217,7 @@ impl Control {
         }
     }
 
-    /// Lets the host decide, and carries out what it wants.
+    /// Passes an event to the host's state machine and carries out its effects.
     async fn step(&mut self, id: HostId, event: Event) {
         if let Event::Volume(volume, event) = &event {
             log(*volume, event);
@@ -235,7 +238,7 @@ impl Control {
         }
     }
 
-    /// A volume keeps the number of its device as long as it is to be here.
+    /// Saves the device number of a volume for as long as the volume is wanted on this host.
     fn note_numbers(&mut self, event: &Event) {
         let changed = match event {
             Event::Volume(volume, VolumeEvent::Live(device)) => {
@@ -262,7 +265,7 @@ impl Control {
         });
     }
 
-    /// Tells metad that the volume is no longer here.
+    /// Reports the detach of a volume to metad.
     fn release(&self, volume: VolumeId, epoch: Epoch) {
         let client = self.client.clone();
         self.answer(volume, async move {
@@ -280,24 +283,24 @@ impl Control {
             .then(|| mark_of(self.identity.uuid, volume));
         let runtime_dir = self.config.runtime_dir.clone();
         self.answer(volume, async move {
-            // The driver may take its time over a device with requests.
+            // The driver may block for a long time on a device with outstanding requests.
             let removed = tokio::task::spawn_blocking(move || remove(mark, volume, runtime_dir));
             let removed = removed.await;
             VolumeEvent::Cleared(removed.unwrap_or_else(|error| Err(error.to_string())))
         });
     }
 
-    /// Begins something that ends in an event for the host.
+    /// Spawns a task whose result is an event for the host's state machine.
     fn answer(&self, volume: VolumeId, task: impl Future<Output = VolumeEvent> + 'static) {
         let answers = self.answers.clone();
         tokio::task::spawn_local(async move {
             let event = task.await;
-            // Control is gone only when the program ends.
+            // The receiver is gone only when the program exits.
             drop(answers.send((volume, event)).await);
         });
     }
 
-    /// Takes in what is not for the host; gives back what is.
+    /// Handles a notice from the reactor. Returns it as an event if it is for the host's state machine.
     fn on_message(&mut self, message: Notice) -> Option<Event> {
         match message {
             Notice::Volume(volume, event) => {
@@ -328,7 +331,7 @@ impl Control {
         None
     }
 
-    /// Passes a request for another in-sync set on to metad, and the answer back.
+    /// Sends a request for a new in-sync set to metad, and passes the answer back to the reactor.
     fn ask_for_membership(&self, ask: MembershipRequest) {
         let (client, to_reactor) = (self.client.clone(), Arc::clone(&self.to_reactor));
         tokio::task::spawn_local(async move {
@@ -358,7 +361,7 @@ fn wanted_of(desired: &[DesiredAttachment]) -> BTreeSet<VolumeId> {
         .collect()
 }
 
-/// Volumes that are here, on their way in or out, or waited for.
+/// Returns the volumes that are attached, being attached or detached, or still awaited.
 fn held_volumes(host: &Host, desired: &[DesiredAttachment]) -> Vec<HeldVolume> {
     let waited_for = desired.iter().map(|d| VolumeReport {
         volume: d.volume,
@@ -380,12 +383,12 @@ fn held_volumes(host: &Host, desired: &[DesiredAttachment]) -> Vec<HeldVolume> {
     held.collect()
 }
 
-/// The host's time, so long after it began.
+/// Converts the time since the start into a time of the state machine's clock.
 fn moment_of(elapsed: Duration) -> Moment {
     Moment(u64::try_from(elapsed.as_nanos()).expect("up for less than 585 years"))
 }
 
-/// Ends at a moment of the host's time; never, if there is none.
+/// Sleeps until `due` on the state machine's clock, or forever if it is `None`.
 async fn sleep_until(started: Instant, due: Option<Moment>) {
     match due {
         Some(due) => tokio::time::sleep_until(started + Duration::from_nanos(due.0)).await,
@@ -393,14 +396,15 @@ async fn sleep_until(started: Instant, due: Option<Moment>) {
     }
 }
 
-/// `mark` is `None` if ublk is disabled: then clientd may not even be allowed to ask the driver.
+/// Removes a leftover device and its takeover state. `mark` is `None` if ublk is disabled, because clientd may then
+/// lack the permission to use the driver.
 fn remove(mark: Option<u64>, volume: VolumeId, runtime_dir: PathBuf) -> Result<(), String> {
     mark.map_or(Ok(()), left_behind::remove)?;
     Survival::new(&runtime_dir).forget(volume);
     Ok(())
 }
 
-/// What an operator looks for when a volume does not come, or does not go.
+/// Logs the events that explain to the operator why a volume is not attached or not detached.
 fn log(volume: VolumeId, event: &VolumeEvent) {
     match event {
         VolumeEvent::NotGranted(why) | VolumeEvent::AttachFailed(why) => {
@@ -410,7 +414,7 @@ fn log(volume: VolumeId, event: &VolumeEvent) {
         VolumeEvent::Cleared(Err(why)) => {
             tracing::warn!(%volume, why, "the device of an earlier clientd stays");
         }
-        // Said where it happened.
+        // These are logged where they occur.
         VolumeEvent::Granted(_)
         | VolumeEvent::Released
         | VolumeEvent::Cleared(Ok(()))

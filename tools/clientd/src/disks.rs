@@ -1,5 +1,5 @@
-//! The ublk front end of clientd: attached volumes become block devices, and requests of the kernel become requests to the
-//! volume.
+//! The ublk front end of clientd. Attached volumes become block devices. This is the start of the ublk request path:
+//! each request of the kernel is submitted to the gate, and completed when the volume answers.
 
 use crate::config::UblkKnobs;
 use crate::left_behind;
@@ -17,8 +17,8 @@ use ublk::{Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIn
 use uuid::Uuid;
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
-/// The number that the kernel keeps with a device of ours: whose and which volume it is. Another
-/// clientd on this machine leaves it alone.
+/// Returns the owner tag (`mark`) that the kernel stores with a device. It identifies the host and the volume, so that
+/// another clientd on this machine leaves the device alone.
 pub(crate) fn mark_of(host: Uuid, volume: VolumeId) -> u64 {
     let half = |bytes: &[u8; 16]| {
         let (head, _) = bytes.split_first_chunk::<8>().expect("a UUID has 16 bytes");
@@ -27,15 +27,15 @@ pub(crate) fn mark_of(host: Uuid, volume: VolumeId) -> u64 {
     half(host.as_bytes()) ^ half(&volume.0)
 }
 
-// What the kernel may hand us as one request, a volume takes as one operation.
+// The largest request of the kernel must fit into one operation of a volume.
 const _: () = assert!(ublk::limits::IO_BYTES_MAX == volume::limits::IO_BLOCKS_MAX * BLOCK_BYTES);
 const _: () =
     assert!(ublk::limits::RANGE_BYTES_MAX == volume::limits::ZERO_BLOCKS_MAX * BLOCK_BYTES);
 
-/// Requests that all devices together may have in flight: each takes an op of the reactor.
+/// The maximum number of in-flight requests of all devices together. Each needs an op of the reactor.
 pub(crate) const REQUESTS_MAX: u32 = 16 * 1024;
 
-/// Whether a device with so many requests fits beside others.
+/// Checks that a device with this many requests fits beside the other devices.
 pub(crate) fn check_room(
     others: impl Iterator<Item = u32> + Clone,
     requests: u32,
@@ -51,7 +51,7 @@ pub(crate) fn check_room(
     ))
 }
 
-/// How many new devices fit on this host.
+/// Returns how many new devices fit on this host.
 pub(crate) fn devices_max(knobs: &UblkKnobs) -> u32 {
     REQUESTS_MAX / requests_of_new(knobs)
 }
@@ -69,11 +69,11 @@ struct Disk {
     device: Device,
 }
 
-/// What is known of the device of a volume before it is made.
+/// The properties of a volume's device, reserved before it is created.
 #[derive(Debug)]
 struct Reserved {
     name: String,
-    /// Device that an earlier clientd left.
+    /// The number of the device that an earlier clientd left, if any.
     left_behind: Option<u32>,
     requests: u32,
     read_only: bool,
@@ -88,9 +88,9 @@ pub(crate) struct Disks {
     numbers: Numbers,
     udev: Udev,
     survival: Survival,
-    /// Of volumes that are attached, or about to be.
+    /// The reservations of the volumes that are attached or about to be.
     reserved: BTreeMap<VolumeId, Reserved>,
-    /// By token index; indices are not used again within a life.
+    /// The devices by token index. A process never reuses an index.
     disks: BTreeMap<u32, Disk>,
     next_index: u32,
     scratch: Vec<UblkEvent>,
@@ -98,7 +98,7 @@ pub(crate) struct Disks {
 }
 
 impl Disks {
-    /// No devices yet. `host` is this clientd's identity.
+    /// Creates the front end without devices. `host` is this clientd's identity.
     pub(crate) fn new(
         room: u8,
         host: Uuid,
@@ -121,14 +121,14 @@ impl Disks {
         }
     }
 
-    /// If an earlier clientd may have left a device of the volume, no later one takes it over.
+    /// Prevents any later takeover of the volume's device, if an earlier clientd may have left one.
     pub(crate) fn distrust_if_left_behind(&mut self, volume: VolumeId) {
         if self.survival.has(volume) {
             self.distrust(volume);
         }
     }
 
-    /// Requests that a device may have in flight: one that an earlier clientd left, or a new one.
+    /// Returns the maximum number of in-flight requests of a leftover device, or of a new one.
     fn requests_of(&self, left_behind: Option<&DeviceInfo>) -> u32 {
         left_behind.map_or_else(
             || requests_of_new(&self.knobs),
@@ -136,7 +136,7 @@ impl Disks {
         )
     }
 
-    /// Makes a device, or takes over the one that an earlier clientd left.
+    /// Creates a device, or takes over the one that an earlier clientd left.
     fn make(
         &mut self,
         io: &mut dyn Driver,
@@ -202,7 +202,7 @@ impl Disks {
             .map(|(index, _)| *index)
     }
 
-    /// A request of the kernel has ended.
+    /// Completes a request to the kernel.
     fn complete(
         &mut self,
         io: &mut dyn Driver,
@@ -223,7 +223,7 @@ impl Disks {
             .complete(io, tag, result.map_err(fault_of), data);
     }
 
-    /// Lets a device do something, and handles what comes of it.
+    /// Calls `act` on a device and handles the resulting events.
     fn with(
         &mut self,
         io: &mut dyn Driver,
@@ -306,7 +306,7 @@ impl FrontEnd for Disks {
             read_only: granted.view.is_some(),
             sector_size: granted.sector_size,
         };
-        // A view is the same on every store for ever: there is nothing to be trusted or not.
+        // A view is immutable and identical on every store, so it needs no takeover state.
         let asks = reserved.left_behind.is_some() && !reserved.read_only;
         let survived = asks.then(|| self.survival.recall(volume, granted.held_since));
         self.reserved.insert(volume, reserved);
@@ -320,7 +320,7 @@ impl FrontEnd for Disks {
         size_blocks: u64,
     ) -> Result<(), String> {
         if self.reserved[&volume].read_only {
-            // Nothing is trusted of its stores; that there may be a device is what has to be known.
+            // A view trusts no stores, but a record is still needed to show that a device may exist.
             self.distrust(volume);
         }
         self.make(io, volume, size_blocks)
@@ -396,7 +396,7 @@ impl FrontEnd for Disks {
         });
     }
 
-    /// Requests that waited for a buffer try again.
+    /// Retries the requests that waited for a buffer.
     fn on_turn_end(&mut self, io: &mut dyn Driver, gate: &mut Gate) {
         let indices: Vec<u32> = self.disks.keys().copied().collect();
         for index in indices {
@@ -411,7 +411,7 @@ impl FrontEnd for Disks {
     }
 }
 
-/// A request's name towards the volume: device and tag.
+/// Builds the request ID for the volume from the device index and the tag.
 fn join(index: u32, tag: TagIndex) -> u64 {
     u64::from(index) << 32 | u64::from(tag.0)
 }
@@ -473,7 +473,7 @@ fn device_op(op: RequestOp) -> DeviceOp {
     }
 }
 
-/// What a volume's fault is called towards the kernel.
+/// Converts a volume's error into the error for the kernel.
 fn fault_of(fault: HostFault) -> Fault {
     match fault {
         HostFault::NoSpace => Fault::NoSpace,
@@ -496,7 +496,7 @@ mod test {
     }
 
     #[test]
-    fn two_hosts_mark_a_volume_differently_and_one_host_two_volumes() {
+    fn the_owner_tag_differs_between_hosts_and_between_volumes() {
         let (host, other) = (Uuid::from_u128(1 << 100), Uuid::from_u128(2 << 100));
         let (one, two) = (VolumeId([1; 16]), VolumeId([2; 16]));
         assert_ne!(mark_of(host, one), mark_of(other, one));
@@ -514,7 +514,7 @@ mod test {
     }
 
     #[test]
-    fn as_many_devices_are_promised_as_fit() {
+    fn the_reported_device_limit_is_the_number_that_fits() {
         let knobs = UblkKnobs::default();
         let most = devices_max(&knobs);
         let each = requests_of_new(&knobs);
@@ -524,7 +524,7 @@ mod test {
     }
 
     #[test]
-    fn only_a_full_store_is_no_space() {
+    fn only_a_full_store_is_reported_as_no_space() {
         assert_eq!(fault_of(HostFault::NoSpace), Fault::NoSpace);
         assert_eq!(fault_of(HostFault::Medium), Fault::Io);
     }

@@ -40,7 +40,7 @@ impl FrontEnds {
     }
 }
 
-/// Whether an attachment is served by NBD.
+/// Returns whether an attachment is served by NBD.
 fn is_nbd(via: Via, has_ublk: bool) -> Result<bool, String> {
     match via {
         Via::Auto => Ok(!has_ublk),

@@ -1,8 +1,8 @@
-//! Devices that an earlier clientd left in the kernel.
+//! Finds, stops and removes the ublk devices that an earlier clientd left in the kernel.
 
 use ublk::{Control, ControlError, DeviceInfo, DeviceState};
 
-/// What is asked of the driver.
+/// The operations of the ublk driver that this module uses.
 trait Driver {
     fn list(&mut self) -> Result<Vec<DeviceInfo>, ControlError>;
     fn stop(&mut self, device: u32, force: bool) -> Result<(), ControlError>;
@@ -23,14 +23,15 @@ impl Driver for Control {
     }
 }
 
-/// The device with this mark, if there is one. One that never lived is removed.
+/// Returns the device with this owner tag (`mark`), if there is one. A device that never became live is removed
+/// instead.
 pub(crate) fn find(mark: u64) -> Result<Option<DeviceInfo>, String> {
     let found = Control::open().and_then(|mut control| find_by(&mut control, mark));
     found.map_err(|error| error.to_string())
 }
 
-/// Removes the devices with this mark; whoever has them open gets errors instead of waiting for
-/// ever. Blocks until the driver is through.
+/// Removes the devices with this owner tag, so that programs that have them open get errors instead of hanging. Blocks
+/// until the driver has finished.
 pub(crate) fn remove(mark: u64) -> Result<(), String> {
     let removed = match Control::open() {
         // Without the driver there are no devices.
@@ -41,7 +42,8 @@ pub(crate) fn remove(mark: u64) -> Result<(), String> {
     removed.map_err(|error| error.to_string())
 }
 
-/// Stops the devices with this mark: who has them open gets errors from now on, and is not waited for.
+/// Stops the devices with this owner tag by force. Programs that have them open get errors from now on, and are not
+/// waited for.
 pub(crate) fn fail(mark: u64) -> Result<(), String> {
     let failed = match Control::open() {
         Err(ControlError::ModuleMissing) => return Ok(()),
@@ -76,7 +78,7 @@ fn remove_by(driver: &mut impl Driver, mark: u64) -> Result<(), ControlError> {
     for device in all.iter().filter(|d| d.mark == mark) {
         match device.state {
             DeviceState::Dead => {}
-            // Nobody serves it, so nobody's writes can be saved by asking politely.
+            // No process serves the device, so a graceful stop could not save any writes.
             DeviceState::Waiting | DeviceState::Failing => driver.stop(device.id, true)?,
             // The kernel has not noticed yet that its daemon is gone.
             DeviceState::Live => driver.stop(device.id, false)?,
@@ -97,7 +99,7 @@ mod test {
     const OURS: u64 = 1;
     const OTHER: u64 = 2;
 
-    /// Remembers what was asked.
+    /// A fake driver that records its calls.
     struct Fake {
         devices: Vec<DeviceInfo>,
         asked: Vec<String>,
@@ -141,7 +143,7 @@ mod test {
     }
 
     #[test]
-    fn a_waiting_device_is_stopped_whoever_has_it_open_and_others_stay() {
+    fn a_waiting_device_is_stopped_by_force_and_other_devices_stay() {
         let mut driver = fake(&[
             (3, OTHER, DeviceState::Waiting),
             (4, OURS, DeviceState::Waiting),
@@ -151,14 +153,14 @@ mod test {
     }
 
     #[test]
-    fn a_device_that_is_served_and_in_use_is_not_taken_away() {
+    fn a_live_device_that_is_in_use_is_not_removed() {
         let mut driver = fake(&[(4, OURS, DeviceState::Live)]);
         assert!(remove_by(&mut driver, OURS).is_err());
         assert_eq!(driver.asked, ["stop 4 false"]);
     }
 
     #[test]
-    fn what_nobody_will_serve_fails_and_its_openers_are_not_waited_for() {
+    fn failing_devices_stops_them_by_force_without_waiting_for_their_users() {
         let mut driver = fake(&[
             (3, OTHER, DeviceState::Waiting),
             (4, OURS, DeviceState::Dead),
@@ -170,7 +172,7 @@ mod test {
     }
 
     #[test]
-    fn only_a_device_that_lived_is_taken_over() {
+    fn a_dead_device_is_deleted_instead_of_taken_over() {
         let mut driver = fake(&[(4, OURS, DeviceState::Dead)]);
         assert!(find_by(&mut driver, OURS).unwrap().is_none());
         assert_eq!(driver.asked, ["delete 4"]);

@@ -1,4 +1,5 @@
-//! clientd: volumes as `/dev/ublkbN` or as NBD exports. One reactor thread for data, one thread for control.
+//! clientd serves volumes as `/dev/ublkbN` or as NBD exports. It has one reactor thread for the data path and one
+//! control thread.
 
 mod app;
 mod bridge;
@@ -40,21 +41,22 @@ use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 use volume::VolumesConfig;
 
-/// Ops in flight beside the requests of devices: for each server a few on two connections, and a cluster
-/// has up to 1024 servers.
+/// The reactor's ops in addition to those for device requests. Each server needs a few on two connections, and a
+/// cluster has up to 1024 servers.
 const OTHER_OPS_MAX: u32 = 8 * 1024;
 
 pub(crate) fn host_nqn(host: Uuid) -> String {
     format!("{}{host}", control_state::CLIENTD_NQN_PREFIX)
 }
 
-/// Serves ublkstor volumes on this host, as block devices or as NBD exports
+/// Serve ublkstor volumes on this host as block devices or NBD exports
 #[derive(clap::Parser)]
 #[command(name = "clientd", version)]
 struct Line {
     #[command(flatten)]
     common: Cli,
-    /// For its unit, when it has ended: if the host shuts down, devices answer with errors, and nothing waits for them
+    /// Fail the remaining block devices if the host is shutting down, so that they cannot block the shutdown (run by
+    /// the systemd unit after clientd has stopped)
     #[arg(long)]
     after_stop: bool,
 }
@@ -83,7 +85,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Starts both threads. The devices outlive the process: the next clientd takes them over.
+/// Starts both threads. The devices outlive the process, and the next clientd takes them over.
 fn serve(config: ClientdConfig) -> Result<()> {
     let runtime_dir = &config.runtime_dir;
     let _own = [
@@ -126,8 +128,8 @@ fn serve(config: ClientdConfig) -> Result<()> {
         .name("control".to_owned())
         .spawn(move || {
             let ended = run_control(config, (identity, numbers), to_reactor, from_reactor);
-            // Sessions and devices end with the process, without being drained: that is what leaves
-            // the devices to the next clientd.
+            // The process exits without draining its sessions and devices, so that the next clientd can take the
+            // devices over.
             match ended {
                 Ok(()) => std::process::exit(0),
                 Err(error) => {
@@ -143,7 +145,8 @@ fn serve(config: ClientdConfig) -> Result<()> {
         .map_err(|_| anyhow::anyhow!("the control thread panicked"))
 }
 
-/// Must run before the first thread starts, because threads inherit what it sets.
+/// Applies the protections that a process serving ublk devices needs. It must run before the first thread starts,
+/// because threads inherit the settings.
 fn protect_process(config: &ClientdConfig) -> Result<()> {
     let (notify_socket, nbd_socket) = (service::notify_socket(), config.nbd_socket());
     let mut needed: Vec<&Path> = vec![&config.data_dir, &config.runtime_dir];
@@ -162,7 +165,7 @@ fn initiator(config: &ClientdConfig, host: Uuid) -> InitiatorConfig {
     initiator
 }
 
-/// The control thread: metad, metrics, signals.
+/// Runs the control thread, which talks to metad, serves metrics and handles signals.
 fn run_control(
     config: ClientdConfig,
     own: (Identity, Numbers),

@@ -1,4 +1,4 @@
-//! clientd's figures for a scrape, gathered on the reactor thread when asked.
+//! The Prometheus metrics of clientd, collected on the reactor thread for each scrape.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -72,7 +72,7 @@ impl EncodeMetric for Histograms {
     }
 }
 
-/// Everything, as of now.
+/// Returns a registry with the current values of all metrics.
 pub(crate) fn registry(volumes: &Volumes, reactor: reactor::Counters) -> Registry {
     let mut registry = Registry::with_prefix("ubs");
     let labels = vec![
@@ -150,7 +150,7 @@ mod test {
 
     const STORE: StoreId = StoreId(1);
 
-    /// A volume whose only store does not answer.
+    /// Returns the grant of a volume whose only store does not answer.
     fn grant() -> AttachGrant {
         let shape = Shape::single(1024);
         let path = SlicePath {

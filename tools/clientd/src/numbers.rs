@@ -1,5 +1,5 @@
-//! Which `/dev/ublkbN` a volume has. It keeps its number over a reboot, as long as this host is to have it: people mount
-//! devices by it.
+//! Stable device numbers: the N of each volume's `/dev/ublkbN`. A volume keeps its number across reboots for as long as
+//! it is attached to this host, because users mount devices by that path.
 
 use anyhow::{Context, Result};
 use shardmap::units::VolumeId;
@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Sender};
 use uuid::Uuid;
 
-/// In the data directory. One volume per line: UUID, a space, the number.
+/// The file in the data directory. Each line has a volume's UUID, a space and the number.
 const FILE: &str = "devices";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Numbers(BTreeMap<VolumeId, u32>);
 
 impl Numbers {
-    /// Those of the clientd before; none before the first start.
+    /// Loads the numbers that the previous clientd saved. There are none before the first start.
     pub(crate) fn load(data_dir: &Path) -> Result<Self> {
         let path = data_dir.join(FILE);
         let text = match std::fs::read_to_string(&path) {
@@ -44,7 +44,8 @@ impl Numbers {
         write().with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// The number for a new device: the one that the volume had, or the first that no other volume had.
+    /// Chooses the number for a new device: the volume's previous number if it is free, or else the first free number
+    /// that is not recorded for another volume.
     pub(crate) fn choose(&self, volume: VolumeId, is_free: impl Fn(u32) -> bool) -> u32 {
         if let Some(had) = self.0.get(&volume).filter(|n| is_free(**n)) {
             return *had;
@@ -54,12 +55,12 @@ impl Numbers {
         free.expect("the kernel has fewer devices than there are numbers")
     }
 
-    /// The volume has this one. False if that was known.
+    /// Records a volume's number. Returns false if it is unchanged.
     pub(crate) fn keep(&mut self, volume: VolumeId, number: u32) -> bool {
         self.0.insert(volume, number) != Some(number)
     }
 
-    /// Only these volumes are to be here any more. False if there were no others.
+    /// Forgets the volumes that are no longer wanted. Returns false if there were none.
     pub(crate) fn keep_only(&mut self, wanted: impl Fn(VolumeId) -> bool) -> bool {
         let before = self.0.len();
         self.0.retain(|volume, _| wanted(*volume));
@@ -67,8 +68,8 @@ impl Numbers {
     }
 }
 
-/// Writes numbers to the data directory, the newest last, on a thread of its own: nothing that serves volumes may wait
-/// for the system's disk.
+/// Saves the numbers to the data directory on a thread of its own, because code that serves volumes must never wait for
+/// the system disk. The newest numbers are written last.
 #[derive(Debug)]
 pub(crate) struct Keeper(Sender<Numbers>);
 
@@ -98,7 +99,7 @@ impl Keeper {
     }
 }
 
-/// The N of `/dev/ublkbN`.
+/// Returns the N of `/dev/ublkbN`.
 pub(crate) fn number_of(device: &str) -> Option<u32> {
     device.strip_prefix("/dev/ublkb")?.parse().ok()
 }
@@ -111,7 +112,7 @@ mod test {
     const LOGS: VolumeId = VolumeId([2; 16]);
 
     #[test]
-    fn volumes_get_their_numbers_back_in_whatever_order_they_come() {
+    fn volumes_get_their_numbers_back_in_any_attach_order() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Numbers::load(dir.path()).unwrap(), Numbers::default());
         let mut numbers = Numbers::default();
@@ -122,12 +123,12 @@ mod test {
         assert_eq!(numbers.choose(DB, free), 1);
         assert_eq!(numbers.choose(LOGS, free), 0);
         assert_eq!(numbers.choose(VolumeId([3; 16]), free), 2);
-        // Somebody else's device has the number: better another one than none.
+        // An unrelated device has the number, so the volume gets another one.
         assert_eq!(numbers.choose(DB, |n| n != 1), 2);
     }
 
     #[test]
-    fn a_volume_that_is_to_be_elsewhere_gives_its_number_back() {
+    fn a_volume_that_is_no_longer_wanted_releases_its_number() {
         let mut numbers = Numbers(BTreeMap::from([(LOGS, 0), (DB, 1)]));
         assert!(numbers.keep_only(|volume| volume == DB));
         assert!(!numbers.keep_only(|volume| volume == DB));

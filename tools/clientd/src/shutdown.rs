@@ -1,7 +1,7 @@
-//! What is left to do when clientd has ended because the host shuts down.
+//! The cleanup after clientd has stopped for a shutdown of the host (`--after-stop`).
 //!
-//! Its devices wait for the next clientd, and none will come. systemd flushes what lies over them, as encrypted and logical
-//! volumes do, before it switches the machine off, and would wait for ever.
+//! The devices wait for the next clientd, which will never start. Before it powers off, systemd flushes the devices
+//! stacked on top of them, such as encrypted and logical volumes, and would hang forever.
 
 use crate::config::ClientdConfig;
 use crate::disks::mark_of;
@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use daemon::identity::Identity;
 use std::process::Command;
 
-/// Lets the devices that are left fail, if the host shuts down.
+/// Fails the remaining devices if the host is shutting down.
 pub(crate) fn after_stop(config: &ClientdConfig) -> Result<()> {
     if !host_stops()? {
         return Ok(());
@@ -26,7 +26,7 @@ pub(crate) fn after_stop(config: &ClientdConfig) -> Result<()> {
 }
 
 fn host_stops() -> Result<bool> {
-    // Its exit code is not 0 then.
+    // systemctl exits with a nonzero code during a shutdown, so only its output is checked.
     let said = Command::new("systemctl").arg("is-system-running").output();
     let said = said.context("cannot ask systemctl whether the host shuts down")?;
     Ok(said.stdout.trim_ascii() == b"stopping")

@@ -1,9 +1,9 @@
-//! What outlives this process and not the machine: of which volumes there may be a block device, and
-//! under which incarnations their stores were trusted, for the clientd that takes the device over, or
-//! removes it.
+//! The takeover state, which survives a restart of clientd but not a reboot. It records which volumes may have a block
+//! device, and the incarnations under which their stores are trusted. The next clientd uses it to take over or remove
+//! each device.
 //!
-//! The directory must be emptied by a reboot (tmpfs), not because an old file would be believed (it
-//! is believed only where an old device is found) but so that writing it never waits for a disk.
+//! The directory must be on tmpfs, so that writing to it never waits for a disk. A file from before a reboot would do
+//! no harm, because a file is used only if the old device is found too.
 
 use host::Remembered;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ pub(crate) struct Survival {
 #[serde(deny_unknown_fields)]
 struct Record {
     epoch: u64,
-    /// Incarnation by store id; TOML wants keys to be text.
+    /// The incarnation of each store, by store ID. TOML keys must be strings.
     stores: BTreeMap<String, u64>,
 }
 
@@ -37,8 +37,7 @@ impl Survival {
         self.dir.join(format!("{volume}.toml"))
     }
 
-    /// Keeps what is trusted. A file that could not be written leaves an older one, which trusts fewer
-    /// stores.
+    /// Saves the trusted stores of a volume. If the write fails, the older file remains, which trusts fewer stores.
     pub(crate) fn remember(
         &self,
         volume: VolumeId,
@@ -57,8 +56,8 @@ impl Survival {
         std::fs::rename(new, path)
     }
 
-    /// What is trusted of a volume that this host has held, without a break, since an epoch. Nothing if
-    /// that is not known: then the device that was left behind has to fail.
+    /// Returns the trusted stores of a volume that this host has held without interruption since `held_since`. The
+    /// result is empty if they are unknown, and the leftover device must then fail.
     pub(crate) fn recall(
         &self,
         volume: VolumeId,
@@ -91,17 +90,17 @@ impl Survival {
         })
     }
 
-    /// The device must not be taken over any more, and is still there.
+    /// Records that the volume's device still exists but must not be taken over.
     pub(crate) fn distrust(&self, volume: VolumeId) -> io::Result<()> {
-        self.remember(volume, Epoch(0), &BTreeMap::new()) // 0: no attachment ever had it
+        self.remember(volume, Epoch(0), &BTreeMap::new()) // no attachment has epoch 0
     }
 
-    /// Whether the volume may have a device on this machine.
+    /// Returns whether the volume may have a device on this machine.
     pub(crate) fn has(&self, volume: VolumeId) -> bool {
         self.path(volume).try_exists().unwrap_or(true)
     }
 
-    /// The volumes that may have a device on this machine. A directory that is not there holds none.
+    /// Returns the volumes that may have a device on this machine. A missing directory counts as empty.
     pub(crate) fn volumes(&self) -> io::Result<Vec<VolumeId>> {
         let entries = match std::fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -136,7 +135,7 @@ mod test {
     }
 
     #[test]
-    fn the_last_record_of_the_same_holding_is_trusted() {
+    fn the_last_record_is_trusted_if_the_host_has_held_the_volume_since() {
         let dir = tempfile::tempdir().unwrap();
         let survival = Survival::new(dir.path());
         survival
@@ -171,7 +170,7 @@ mod test {
         assert_eq!(Survival::new(Path::new("/nowhere")).volumes().unwrap(), []);
     }
 
-    /// Earlier releases leave word for later ones, too (`tests/stored`).
+    /// A later release must be able to read the takeover state of earlier ones (`tests/stored`).
     #[test]
     fn records_of_earlier_releases_are_trusted() {
         let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/stored");
@@ -202,7 +201,7 @@ mod test {
     }
 
     #[test]
-    fn nothing_is_trusted_without_a_record_or_with_a_damaged_one() {
+    fn nothing_is_trusted_without_a_record_or_with_a_corrupt_one() {
         let dir = tempfile::tempdir().unwrap();
         let survival = Survival::new(dir.path());
         assert_eq!(survival.recall(VOLUME, Epoch(1)), BTreeMap::new());

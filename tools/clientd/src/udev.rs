@@ -1,10 +1,11 @@
-//! What udev is told of the devices. `deploy/udev/61-ublkstor.rules` makes `/dev/ublkstor/NAME` of it.
+//! Publishes each device's volume name and ID for udev. `deploy/udev/61-ublkstor.rules` uses them to create the link
+//! `/dev/ublkstor/NAME`.
 
 use shardmap::units::VolumeId;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A file for each device, in a directory that a reboot empties.
+/// The udev properties: one file per device, in a directory that a reboot empties.
 #[derive(Debug)]
 pub(crate) struct Udev {
     dir: PathBuf,
@@ -21,10 +22,10 @@ impl Udev {
         self.dir.join(format!("ublkb{number}"))
     }
 
-    /// Says which volume `/dev/ublkbN` is. To be called before the kernel announces the device.
+    /// Records which volume `/dev/ublkbN` serves. Call it before the kernel announces the device.
     pub(crate) fn describe(&self, number: u32, volume: VolumeId, name: &str) -> io::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
-        // Names have no character that would have to be quoted.
+        // Volume names contain no characters that need quoting.
         let text = format!("UBLKSTOR_NAME={name}\nUBLKSTOR_ID={volume}\n");
         std::fs::write(self.path(number), text)
     }

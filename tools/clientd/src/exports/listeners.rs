@@ -60,7 +60,7 @@ impl Addresses {
         Ok(Self { socket, tcp })
     }
 
-    /// Volume names need no escaping.
+    /// Returns the URI of an export. Volume names need no escaping.
     pub(super) fn uri(&self, transport: Transport, name: &str) -> Result<String, String> {
         match (transport, self.tcp) {
             (Transport::Unix, _) => Ok(format!("nbd+unix:///{name}?socket={}", escape(&self.socket))),
@@ -73,8 +73,8 @@ impl Addresses {
     }
 }
 
-/// The kernel closes the listeners of the previous clientd some time after that process has ended, because they belong to
-/// its ring.
+/// Retries `listen` while the address is in use, up to a timeout. The kernel closes the listeners of the previous
+/// clientd some time after that process has ended, because they belong to its ring.
 fn once_free<T>(listen: impl Fn() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + PREDECESSOR_WAIT;
     loop {
@@ -102,7 +102,7 @@ fn escape(path: &Path) -> String {
     path.as_os_str().as_bytes().iter().map(escape).collect()
 }
 
-/// The mode and the group are set before the socket accepts connections.
+/// Listens on a Unix socket. The mode and the group are set before the socket accepts connections.
 fn listen_unix(path: &Path, group: Option<&str>) -> Result<OwnedFd> {
     let address =
         SocketAddrUnix::new(path).context("the path of a socket may have 107 bytes at most")?;
@@ -162,7 +162,7 @@ fn group_id(group: &str, etc_group: &str) -> Option<u32> {
         .ok()
 }
 
-/// Accepted sockets inherit the keep-alive settings.
+/// Listens on a TCP address. Accepted sockets inherit the keep-alive settings.
 fn listen_tcp(address: SocketAddr) -> Result<TcpListener> {
     let listener = TcpListener::bind(address)?;
     sockopt::set_socket_keepalive(&listener, true)?;

@@ -32,7 +32,7 @@ const _: () = assert!((nbd::limits::EXPORT_PIECES_MAX as usize) < HOST_OPS_MAX);
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The request id of the flush that follows the last client. No piece has it.
 const OWN_FLUSH: u64 = 1 << 63;
-/// The note that names them has to fit in a report to metad.
+/// The maximum number of clients that a refused detach names. The message must fit in a report to metad.
 const CLIENTS_NAMED_MAX: usize = 4;
 
 /// Whether a client may rely on writes that are not flushed.
@@ -50,7 +50,7 @@ enum Usage {
 struct Export {
     spec: ExportSpec,
     uri: String,
-    /// Set while the server offers it.
+    /// Set while the server offers the export.
     id: Option<ExportId>,
     usage: Usage,
     has_flush_in_flight: bool,
@@ -98,7 +98,8 @@ impl Exports {
         })
     }
 
-    /// Other volumes than these get no new clients, and what an earlier clientd has recorded about them is forgotten.
+    /// Sets the volumes that are wanted on this host. Other exports accept no new clients, and the records of an
+    /// earlier clientd about other volumes are deleted.
     pub(crate) fn set_wanted(&mut self, wanted: &BTreeSet<VolumeId>) {
         let Table {
             exports, records, ..
@@ -155,7 +156,7 @@ impl Table {
     }
 }
 
-/// The volumes as the server's storage.
+/// The storage back end of the NBD server, which sends its requests to the volumes.
 struct Backend<'a> {
     table: &'a mut Table,
     gate: &'a mut Gate,
@@ -385,7 +386,7 @@ fn device_op(piece: Piece) -> DeviceOp {
     }
 }
 
-/// The first run of allocated bytes that ends after an offset.
+/// Returns the first run of allocated bytes that ends after an offset.
 fn next_data(blocks: &BlockSet, offset_bytes: u64) -> Option<Range<u64>> {
     let run = blocks.first_run(Lba(offset_bytes / BLOCK), u32::MAX)?;
     Some(run.offset_bytes()..run.offset_bytes() + run.len_bytes())

@@ -56,7 +56,7 @@ impl Records {
         })
     }
 
-    /// The name under which a volume is exported: the one that it had when it was attached.
+    /// Returns the export name of a volume, which is the name that it had when it was attached.
     pub(super) fn claim_name(&mut self, volume: VolumeId, current: &str) -> Result<String, String> {
         let record = self.records.get(&volume);
         if let Some(record) = record.filter(|record| !record.name.is_empty()) {
@@ -81,8 +81,8 @@ impl Records {
             .is_some_and(|record| record.in_use && record.boot_id == self.boot_id)
     }
 
-    /// If a client of the previous clientd may come back: the stores that hold every acknowledged write. An error if there
-    /// are none.
+    /// Returns the stores that hold every acknowledged write, if a client of the previous clientd may reconnect. Fails
+    /// if there are no such stores.
     pub(super) fn survivors(
         &self,
         granted: &AttachGrant,
@@ -123,7 +123,7 @@ impl Records {
         }
     }
 
-    /// No later clientd may continue with the clients of this export.
+    /// Prevents any later clientd from continuing with the clients of this export.
     pub(super) fn distrust(&self, volume: VolumeId) {
         self.trusted.forget(volume);
     }
@@ -158,7 +158,7 @@ fn path(dir: &Path, volume: VolumeId) -> PathBuf {
     dir.join(format!("{volume}.{EXTENSION}"))
 }
 
-/// A record that cannot be read counts as that of an export in use, without a name.
+/// Reads a record. One that cannot be read counts as an export that is in use and has no name.
 fn read(path: &Path, boot_id: &str) -> Record {
     let text = std::fs::read_to_string(path);
     let record = text.and_then(|text| toml::from_str(&text).map_err(io::Error::other));
