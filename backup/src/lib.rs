@@ -1,8 +1,9 @@
-//! Backups of volumes to a bucket, and restores from it.
+//! Full and incremental backups of volumes to an S3 bucket, and restores from them.
 //!
 //! [`mod@format`] reads and writes the objects of a backup. [`reader`] reads snapshots, and their changes, from the
-//! storage servers. [`jobs`] creates, finds and deletes backups.
-//! [`restore`] restores, exports and verifies them, and [`instant_restore`] is the storage server's part of a restore.
+//! storage servers. [`jobs`] creates, finds and deletes backups. [`restore`] restores, exports and verifies them, and
+//! [`instant_restore`] is the storage server's part of a restore. `schedule` runs scheduled backups and snapshots and
+//! applies their retention.
 
 pub mod format;
 pub mod instant_restore;

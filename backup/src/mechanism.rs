@@ -17,7 +17,7 @@ pub(crate) enum Mechanism {
     KeyCheck,
     /// An interrupted full backup is resumed from its checkpoint.
     Resume,
-    /// A "not found" answer is believed only if a listing confirms it.
+    /// A "not found" response is trusted only if a listing confirms it.
     ConfirmNotFound,
     /// An empty page does not end a listing.
     CompleteListing,

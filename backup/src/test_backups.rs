@@ -1,5 +1,5 @@
-//! For tests that read backups: a virtual clock, a slow network in front of a bucket in memory, and backups whose
-//! content is known.
+//! Fixtures for tests that read backups: a virtual clock, a slow network in front of an in-memory bucket, and backups
+//! with known content.
 
 use crate::format::{
     Cipher, Claim, Clock, Job, Lease, Place, Point, Sizes, Snapshot, Volume, VolumeOptions,
@@ -70,7 +70,7 @@ pub(crate) struct Traffic {
     free_at: Duration,
 }
 
-/// A bucket behind a network with latency, whose downloads share one rate. Clones share it, too.
+/// A bucket behind a network with latency. All downloads share the bandwidth, including those of clones.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     pub(crate) memory: Memory,
@@ -144,7 +144,7 @@ pub(crate) fn volume(size_blocks: u64) -> Volume {
     }
 }
 
-/// The content of a block. Version 0 is zero, odd versions do not compress, and even ones do.
+/// Returns the content of a block. Version 0 is zero, odd versions do not compress, and even ones do.
 pub(crate) fn content(lba: u64, version: u32) -> Vec<u8> {
     let mut block = vec![0; 4096];
     let length = match version {
@@ -220,7 +220,7 @@ impl Chain {
         (lease.job(), point.unwrap())
     }
 
-    /// The names of the packs (`'p'`) or maps (`'m'`), in ascending order.
+    /// Returns the names of the packs (`'p'`) or maps (`'m'`), in ascending order.
     pub(crate) fn objects(&self, kind: char) -> Vec<String> {
         let names = self.memory.objects().into_keys();
         let infix = format!("/{kind}0");

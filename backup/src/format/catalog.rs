@@ -1,4 +1,4 @@
-//! Finds the backups in a bucket and reads their `point` records.
+//! The backup catalog: lists the backups in a bucket and reads their `point` records.
 
 use super::inventory::Inventory;
 use super::job_states::{Jobs, State};
@@ -10,7 +10,7 @@ use bucket::{Bucket, Fault, uuids};
 use futures::future::ready;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
-/// Concurrent requests.
+/// The maximum number of concurrent requests.
 const REQUESTS_MAX: usize = 8;
 
 /// A backup in the bucket.
@@ -34,7 +34,7 @@ pub enum Encryption {
     OtherKey,
 }
 
-/// All volumes that have objects in the bucket.
+/// Returns all volumes that have objects in the bucket.
 pub async fn places(bucket: &impl Bucket) -> Result<Vec<Place>, Fault> {
     let mut places = Vec::new();
     for cluster in uuids(bucket, "").await? {
@@ -44,13 +44,13 @@ pub async fn places(bucket: &impl Bucket) -> Result<Vec<Place>, Fault> {
     Ok(places)
 }
 
-/// The jobs that have created a volume's backups, oldest first.
+/// Returns the jobs that have created a volume's backups, oldest first.
 pub async fn complete_jobs(bucket: &impl Bucket, place: &Place) -> Result<Vec<Job>, Fault> {
     let jobs = Jobs::list(bucket, place).await?;
     Ok(jobs.in_state(State::Complete).collect())
 }
 
-/// The backups of a volume, oldest first. Their layers are left out, because they are large.
+/// Returns the backups of a volume, oldest first. Their layers are left out, because they are large.
 pub async fn points(
     bucket: &impl Bucket,
     place: &Place,
@@ -59,7 +59,7 @@ pub async fn points(
     summaries(bucket, place, complete_jobs(bucket, place).await?, cipher).await
 }
 
-/// The newest backup of a volume, without its layers.
+/// Returns the newest backup of a volume, without its layers.
 pub async fn newest(
     bucket: &impl Bucket,
     place: &Place,
@@ -122,17 +122,17 @@ async fn summaries(
 }
 
 impl<B: Bucket> Lease<'_, B> {
-    /// The jobs of the backups that existed when the lease was taken, oldest first.
+    /// Returns the jobs of the backups that existed when the lease was taken, oldest first.
     pub fn complete(&self) -> Vec<Job> {
         self.jobs.in_state(State::Complete).collect()
     }
 
-    /// These backups, without their layers.
+    /// Returns the backups that existed when the lease was taken, without their layers.
     pub async fn summaries(&self, cipher: &Cipher) -> Result<Vec<Stored>, BackupError> {
         summaries(self.bucket, &self.place, self.complete(), cipher).await
     }
 
-    /// The whole record of one of them.
+    /// Reads the complete record of one backup, including its layers.
     pub async fn read_point(&self, job: Job, cipher: &Cipher) -> Result<Point, BackupError> {
         let found = stored(self.bucket, &self.place, job, cipher).await?;
         found.ok_or_else(|| self.missing(job, Object::Point))?.point
@@ -142,7 +142,7 @@ impl<B: Bucket> Lease<'_, B> {
         BackupError::damaged(&self.place.name(job, object), "it has disappeared")
     }
 
-    /// Says why a backup cannot be restored, as far as a listing shows that.
+    /// Returns the reason why a backup cannot be restored, if a listing of the bucket reveals one.
     pub async fn find_loss(
         &self,
         job: Job,

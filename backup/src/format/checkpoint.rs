@@ -20,7 +20,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// A checkpoint that only records which snapshot a job has created.
+    /// Creates a checkpoint without data, which only records the snapshot that a job has created.
     pub fn empty(volume: Volume, snapshot: Snapshot) -> Self {
         let point = Point {
             volume,
@@ -42,9 +42,9 @@ impl Checkpoint {
 pub struct SavedCheckpoint {
     pub job: Job,
     number: u32,
-    /// Without its layers.
+    /// The checkpoint's record, without its layers.
     pub point: Point,
-    /// It has data, and is encrypted as a new backup would be.
+    /// Whether the checkpoint has data and is encrypted as a new backup would be.
     pub resumable: bool,
 }
 
@@ -72,12 +72,12 @@ impl<B: Bucket> Lease<'_, B> {
         Ok(())
     }
 
-    /// Whether this job has saved a checkpoint with data.
+    /// Returns whether this job has saved a checkpoint with data.
     pub fn is_resumable(&self) -> bool {
         self.state().is_resumable
     }
 
-    /// The readable checkpoints of earlier jobs, oldest first.
+    /// Returns the readable checkpoints of earlier jobs, oldest first.
     pub async fn checkpoints(&self, cipher: &Cipher) -> Result<Vec<SavedCheckpoint>, BackupError> {
         let mut all = Vec::new();
         for job in self.jobs.with_checkpoints() {
@@ -124,7 +124,7 @@ impl<B: Bucket> Lease<'_, B> {
         point::read(Kind::Point, self.place.cluster, (&name, cipher), &object)
     }
 
-    /// The numbers of a job's checkpoints, in ascending order.
+    /// Returns the numbers of a job's checkpoints, in ascending order.
     pub(super) async fn checkpoint_numbers(&self, job: Job) -> Result<Vec<u32>, Fault> {
         let found = list_all(self.bucket, &self.place.checkpoints(job)).await?;
         let numbers = found.iter().filter_map(|found| {

@@ -1,5 +1,7 @@
-//! Encryption with AES-256-GCM. Each object has its own key, derived from the key file and the object's name, and the nonce
-//! is the offset in the object. No name is used twice, so no key and nonce are either.
+//! Backup encryption with AES-256-GCM.
+//!
+//! Each object has its own key, derived from the key file and the object's name, and the nonce is the offset in the
+//! object. Object names are never reused, so a pair of key and nonce is never reused either.
 
 use super::BackupError;
 use bucket::frame::{Header, Kind};
@@ -56,7 +58,7 @@ impl Cipher {
         Self(Some(Key { prk, mark }))
     }
 
-    /// The identifier of the key, or zeroes without a key.
+    /// Returns the identifier of the key, or zeroes without a key.
     pub fn mark(&self) -> [u8; 32] {
         self.0.as_ref().map_or([0; 32], |key| key.mark)
     }
@@ -65,7 +67,8 @@ impl Cipher {
         self.0.is_some()
     }
 
-    /// The header of a new object. Release 0.2 cannot read sealed frame headers, so encrypted objects have version 2.
+    /// Returns the header for a new object. Release 0.2 cannot read sealed frame headers, so encrypted objects have
+    /// version 2.
     pub(super) fn header(&self, kind: Kind, cluster: Uuid) -> Header {
         Header {
             version: if self.has_key() { 2 } else { 1 },
@@ -74,7 +77,7 @@ impl Cipher {
         }
     }
 
-    /// The cipher of an existing object and of all objects that it refers to: this one, or no encryption.
+    /// Returns the cipher for an existing object and for all objects that it refers to: `self`, or no encryption.
     pub(super) fn of(&self, name: &str, header: &Header) -> Result<Self, BackupError> {
         let why = match &self.0 {
             _ if header.salt == [0; 32] => return Ok(Self(None)),
@@ -86,7 +89,7 @@ impl Cipher {
         Err(BackupError::Key { object, why })
     }
 
-    /// The key for one object.
+    /// Derives the key for one object.
     pub(super) fn seal(&self, name: &str) -> Seal {
         Seal(self.0.as_ref().map(|key| {
             let mut bytes = [0; 32];
@@ -104,7 +107,7 @@ fn expand(prk: &Prk, what: &[u8], into: &mut [u8; 32]) {
     okm.fill(into).expect("as long as the digest");
 }
 
-/// See [`Cipher::seal`].
+/// Encrypts and decrypts the pieces of one object. See [`Cipher::seal`].
 pub(super) struct Seal(Option<LessSafeKey>);
 
 impl Seal {
@@ -120,7 +123,7 @@ impl Seal {
         }
     }
 
-    /// Seals the end of an object in place, from offset `at`.
+    /// Encrypts an object in place from offset `at` to its end, and appends the tag.
     pub(super) fn close_tail(&self, object: &mut Vec<u8>, at: usize) {
         if let Some(key) = &self.0 {
             let tag =
@@ -152,7 +155,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn only_the_same_key_name_and_place_open_a_piece() {
+    fn decryption_needs_the_same_key_name_and_offset() {
         let cipher = Cipher::with_key(&[7; 32]);
         let mut piece = b"hush".to_vec();
         cipher.seal("a").close(64, &mut piece);

@@ -46,13 +46,13 @@ impl PackUse {
         self.bytes.saturating_sub(used)
     }
 
-    /// From 0 for an empty pack to `RANKS` for one without garbage.
+    /// Ranks the pack by its live fraction, from 0 for a pack without live data to `RANKS` for one without garbage.
     fn rank(self) -> u64 {
         (self.bytes - self.garbage_bytes()) * RANKS / self.bytes.max(1)
     }
 }
 
-/// The lowest rank of the packs to keep. The sparsest packs are dropped until the garbage is within the target.
+/// Returns the lowest rank of the packs to keep. The sparsest packs are dropped until the garbage is within the target.
 fn lowest_rank(packs: impl Iterator<Item = PackUse>, resent_bytes: u64) -> u64 {
     let mut garbage_by_rank: BTreeMap<u64, u64> = BTreeMap::new();
     let mut live_bytes = resent_bytes;
@@ -75,7 +75,7 @@ pub(super) struct Survey {
     inventory: Inventory,
     /// The live bytes of each object, in the order of the inventory.
     live_bytes: BTreeMap<Job, Vec<u32>>,
-    /// The live bytes that are sent again however full their packs are.
+    /// The live bytes that are sent again regardless of the rank of their packs.
     resent_bytes: u64,
     lowest_rank: u64,
     /// The first lost pack that had live data.
@@ -83,7 +83,7 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Reads all maps of a backup.
+    /// Runs the first pass, which reads all maps of a backup.
     pub(super) async fn of<B: Bucket>(
         reader: &Reader<'_, B>,
         inventory: Inventory,
@@ -109,7 +109,7 @@ impl Survey {
         Ok(survey)
     }
 
-    /// The index of a piece's pack in the inventory and the pack's size, or why the piece cannot be read.
+    /// Returns the index of a piece's pack in the inventory and the pack's size, or why the piece cannot be read.
     fn locate(&self, piece: &Piece) -> Result<(usize, u32), super::LossKind> {
         let end = u64::from(piece.frame.offset + piece.frame.length) + END_BYTES as u64;
         self.inventory
@@ -146,7 +146,7 @@ impl Survey {
         })
     }
 
-    /// Whether the new layer refers to this piece instead of sending its blocks again.
+    /// Returns whether the new layer refers to this piece instead of sending its blocks again.
     fn keeps(&self, piece: &Piece) -> bool {
         self.locate(piece).is_ok_and(|(index, bytes)| {
             let pack = PackUse {
@@ -157,7 +157,7 @@ impl Survey {
         })
     }
 
-    /// The usage of the packs that are kept.
+    /// Returns the usage of the packs that are kept.
     fn usage(&self) -> Usage {
         let kept = self.packs().filter(|pack| pack.rank() >= self.lowest_rank);
         kept.fold(Usage::default(), |sum, pack| Usage {
@@ -166,7 +166,8 @@ impl Survey {
         })
     }
 
-    /// The second pass. If it fails with damage, the writer has an incomplete layer and no others.
+    /// Runs the second pass, which writes the merged layer. If it fails on a corrupt map, the writer is left with an
+    /// incomplete layer and no others.
     pub(super) async fn rewrite<B: Bucket, S: Source>(
         &self,
         reader: &Reader<'_, impl Bucket>,

@@ -1,4 +1,4 @@
-//! Why a backup was not made, read or deleted.
+//! Errors that occur when a backup is created, read or deleted.
 
 use super::Claim;
 use bucket::Fault;
@@ -7,7 +7,7 @@ use bucket::Fault;
 pub enum BackupError {
     #[error(transparent)]
     Bucket(#[from] Fault),
-    /// An object differs from what was written.
+    /// An object is corrupt: it differs from what was written.
     #[error(
         "{object} in the bucket is damaged: {what}; backups that do not need it are not affected"
     )]

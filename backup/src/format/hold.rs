@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long a durable hold is valid: a weekend without the bucket.
+/// How long a durable hold is valid. It is long enough to outlast a weekend-long outage of the bucket.
 const DURABLE_HOLD: Duration = Duration::from_secs(72 * 3600);
 
 /// The record in a hold object.
@@ -144,7 +144,8 @@ impl<'a, B: Bucket> Hold<'a, B> {
         }
     }
 
-    /// Withdraws the hold on a deleted backup. The deletion is the error to report, even if the key may not delete.
+    /// Releases the hold on a deleted backup and returns the error to report. That error is the deletion, even if the
+    /// access key lacks the permission to delete the hold.
     async fn end(self) -> BackupError {
         match self.release().await {
             Ok(()) | Err(BackupError::Bucket(Fault::Refused { .. })) => BackupError::Deleted,
@@ -152,7 +153,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
         }
     }
 
-    /// Whether the backup exists or has a durable hold. A sweep sees that hold, or else ours.
+    /// Returns whether the backup exists or has a durable hold. A concurrent sweep sees either that hold or this one.
     async fn is_kept(&self) -> Result<bool, BackupError> {
         if counts(self.bucket, &self.place, self.job).await? {
             return Ok(true);
@@ -167,7 +168,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
         self.place.name(self.job, object)
     }
 
-    /// The prefix of one reader's hold objects.
+    /// Returns the prefix of one reader's hold objects.
     fn prefix((place, job): (&Place, Job), who: u64) -> String {
         format!("{}{who:016x}-", place.readers(job))
     }
@@ -216,7 +217,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
     }
 }
 
-/// The end of the longest durable hold among these, or zero if none is durable.
+/// Returns the end of the longest durable hold among these, or zero if none is durable.
 async fn durable_until(
     bucket: &impl Bucket,
     place: &Place,
@@ -235,7 +236,7 @@ async fn durable_until(
     Ok(until)
 }
 
-/// The hold objects of these backups.
+/// Returns the hold objects of these backups.
 pub(super) async fn hold_objects(
     bucket: &impl Bucket,
     place: &Place,
@@ -249,7 +250,7 @@ pub(super) async fn hold_objects(
     Ok(objects)
 }
 
-/// The reader of a deleted backup, if it has one.
+/// Returns the reader of a deleted backup, if it has one.
 pub(super) async fn reading(
     bucket: &impl Bucket,
     place: &Place,

@@ -1,4 +1,5 @@
-//! All objects of a volume according to one listing, and the comparison with what a backup needs.
+//! An inventory of a volume's objects, built from one listing. Comparing it with the objects that a backup needs
+//! reveals missing, truncated and archived objects.
 
 use super::job_states::Jobs;
 use super::listing::next_page;
@@ -37,7 +38,7 @@ impl fmt::Display for Loss {
     }
 }
 
-/// An object without its name, because a large volume has millions.
+/// A listed object. Its name is not stored, to save memory: a large volume has millions of objects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Listed {
     pub(super) object: Object,
@@ -45,7 +46,7 @@ pub(super) struct Listed {
     archived: bool,
 }
 
-/// Foreign objects are left out, so no job can delete them.
+/// The objects of a volume. Objects with unrecognized names are left out, so no job can delete them.
 #[derive(Debug)]
 pub(super) struct Inventory {
     place: Place,

@@ -5,7 +5,7 @@ use super::{Job, Object, Place};
 use bucket::{Bucket, Fault};
 use std::collections::BTreeMap;
 
-/// The objects of a job, other than heartbeats, maps and packs.
+/// Records which objects a job has, apart from heartbeats, maps and packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Seen {
     claim: bool,
@@ -27,8 +27,10 @@ pub(super) enum State {
     Gone,
 }
 
-/// A backup exists while its job has a `claim`, a `point` and no `void`. Each is a single object, so a backup appears and
-/// disappears atomically, and a job that has lost its lease cannot create one.
+/// The jobs of a volume.
+///
+/// A backup exists while its job has a `claim`, a `point` and no `void`. Each is a single object, so a backup appears
+/// and disappears atomically, and a job that has lost its lease cannot create one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Jobs(BTreeMap<Job, Seen>);
 
@@ -91,13 +93,13 @@ impl Jobs {
         }
     }
 
-    /// The jobs in a state, oldest first.
+    /// Returns the jobs in a state, oldest first.
     pub(super) fn in_state(&self, state: State) -> impl DoubleEndedIterator<Item = Job> {
         let jobs = self.0.keys().copied();
         jobs.filter(move |job| self.state(*job) == state)
     }
 
-    /// Deleted backups that may still have a reader.
+    /// Returns the deleted backups that may still have a reader.
     pub(super) fn void_with_readers(&self) -> impl Iterator<Item = Job> {
         self.in_state(State::Void).filter(|job| self.0[job].reader)
     }
@@ -107,12 +109,12 @@ impl Jobs {
         jobs.filter_map(|(job, seen)| seen.checkpoint.then_some(*job))
     }
 
-    /// Whether some job has failed before it wrote its `point`.
+    /// Returns whether some job has failed before it wrote its `point`.
     pub(super) fn has_failed(&self) -> bool {
         self.in_state(State::Void).any(|job| !self.0[&job].point)
     }
 
-    /// Whether another job has the same number or a higher one.
+    /// Returns whether another job has the same number or a higher one.
     pub(super) fn is_overtaken(&self, job: Job) -> bool {
         let mut others = self.0.keys().rev();
         others.any(|other| *other != job && other.number >= job.number)

@@ -25,15 +25,16 @@ use std::time::{Duration, Instant, SystemTime};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A job without a new heartbeat for this long is considered dead.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a waiting job looks for a new heartbeat.
+/// How often a waiting job polls for a new heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a job trusts a confirmation of its lease. The rest of `LEASE_TIMEOUT` is the margin for a slow request.
 const CONFIRMATION_VALID: Duration = Duration::from_secs(25);
-/// Attempts to take the lease when several jobs start together.
+/// The maximum number of attempts to take the lease when several jobs start together.
 const ATTEMPTS_MAX: u32 = 20;
 
 pub trait Clock: std::fmt::Debug + Sync {
-    /// Reads two clocks, because the first stops while the machine is suspended and the second can be set.
+    /// Reads the monotonic clock and the wall clock. Both are needed: the first stops while the machine is suspended,
+    /// and the second can be changed.
     fn now(&self) -> (Instant, SystemTime) {
         (Instant::now(), SystemTime::now())
     }
@@ -41,16 +42,17 @@ pub trait Clock: std::fmt::Debug + Sync {
 
 /// What a job needs from its program to wait for other jobs.
 pub trait Waiting: Clock {
-    /// Sleeps.
+    /// Sleeps for the given time.
     fn pass(&self, time: Duration) -> impl Future<Output = ()> + Send;
 
-    /// Whether the process that wrote a claim is known to have exited.
+    /// Returns whether the process that wrote a claim is known to have exited.
     fn is_dead(&self, other: &Claim) -> bool;
 
     /// Reports that the job will wait up to a minute for a heartbeat of another process.
     fn watches(&self, other: &Claim);
 
-    /// The random part of a job's name. Encryption keys are derived from it, so only tests replace this.
+    /// Returns the random part of a job's name. Encryption keys are derived from it, so only tests override this
+    /// method.
     fn random(&self) -> u64 {
         system_random()
     }
@@ -107,7 +109,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
         .await
     }
 
-    /// Like [`Self::take`], for a job that a named schedule may have started.
+    /// Takes the lease like [`Self::take`], for a job that a named schedule may have started.
     pub async fn take_with(
         bucket: &'a B,
         place: Place,
@@ -212,7 +214,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
         self.job
     }
 
-    /// The number of the job, which is also the number of its backup.
+    /// Returns the number of the job, which is also the number of its backup.
     pub const fn number(&self) -> u32 {
         self.job.number
     }
@@ -257,7 +259,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
         self.confirm().await
     }
 
-    /// The claim of another job, or `None` if it cannot be read.
+    /// Returns the claim of another job, or `None` if it cannot be read.
     pub async fn claim_of(&self, job: Job) -> Result<Option<ClaimRecord>, BackupError> {
         read_claim(self.bucket, &self.place, job).await
     }
@@ -311,8 +313,8 @@ impl<'a, B: Bucket> Lease<'a, B> {
         Ok(cleaned.and(deleted)?)
     }
 
-    /// Whether the job's backup may exist. Such a job must not be abandoned: another job may have deleted the older
-    /// backups already, because it has seen this one.
+    /// Returns whether the job's backup may exist. Such a job must not be abandoned: another job may have deleted the
+    /// older backups already, because it has seen this one.
     pub fn may_have_committed(&self) -> bool {
         self.state().may_have_committed
     }
@@ -328,7 +330,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
     }
 }
 
-/// Withdraws a claim. If the key may not delete, the job is marked as void instead.
+/// Withdraws a claim. If the access key lacks the permission to delete, marks the job as void instead.
 async fn withdraw(bucket: &impl Bucket, place: &Place, job: Job) -> Result<(), Fault> {
     match bucket.delete(&place.name(job, Object::Claim)).await {
         Err(Fault::Refused { .. }) => void(bucket, place, job).await,
@@ -345,7 +347,8 @@ async fn void(bucket: &impl Bucket, place: &Place, job: Job) -> Result<(), Fault
     }
 }
 
-/// Deletes an obsolete object that does no harm if it stays. If the key may not delete, a later sweep reports that.
+/// Deletes an obsolete object that does no harm if it stays. If the access key lacks the permission to delete, a later
+/// sweep reports that.
 pub(super) async fn delete_if_allowed(bucket: &impl Bucket, name: &str) -> Result<(), Fault> {
     match bucket.delete(name).await {
         Err(Fault::Refused { .. }) => Ok(()),
@@ -373,19 +376,19 @@ pub async fn with_heartbeats<T, E: From<BackupError>>(
     }
 }
 
-/// Whether a job has a claim and is not void.
+/// Returns whether a job has a claim and is not void.
 pub(super) async fn counts(bucket: &impl Bucket, place: &Place, job: Job) -> Result<bool, Fault> {
     // A sweep deletes the claim before the `void`, so this order cannot miss both changes.
     Ok(!exists(bucket, &place.name(job, Object::Void)).await?
         && exists(bucket, &place.name(job, Object::Claim)).await?)
 }
 
-/// The content of an object whose name says everything.
+/// Returns the content of a marker object, which carries information only in its name.
 fn marker(place: &Place) -> bytes::Bytes {
     frame::finish(frame::begin(&Header::plain(Kind::Claim, place.cluster)))
 }
 
-/// Whether the objects below a prefix change within the lease timeout.
+/// Returns whether the objects below a prefix change within the lease timeout.
 pub(super) async fn shows_life(
     bucket: &impl Bucket,
     prefix: &str,
@@ -403,7 +406,7 @@ pub(super) async fn shows_life(
     Ok(false)
 }
 
-/// Returns `None` if the claim is missing, corrupt or archived.
+/// Reads a job's claim. Returns `None` if the claim is missing, corrupt or archived.
 async fn read_claim(
     bucket: &impl Bucket,
     place: &Place,

@@ -1,16 +1,16 @@
-//! Questions about which objects exist.
+//! Listings and reads that reliably determine whether an object exists.
 //!
 //! Only a complete listing proves that an object is absent. A GET cannot: a proxy may answer 404 for an object that
-//! exists, and a key that is limited to a prefix gets 403 for one that does not.
+//! exists, and an access key that is limited to a prefix gets 403 for one that does not.
 
 use super::BackupError;
 use crate::mechanism::{Mechanism, enabled};
 use bucket::{Bucket, Fault, Page, Part};
 use bytes::Bytes;
 
-/// Attempts to get past a page that is empty and not the last.
+/// The maximum number of requests for a page of a listing that is empty but is not the last page.
 const EMPTY_PAGES_MAX: u32 = 32;
-/// Attempts to read an object that is listed and reported as not found.
+/// The maximum number of attempts to read an object that is listed but reported as not found.
 const GETS_MAX: u32 = 4;
 
 /// Returns a page that is empty only at the end of the listing.
@@ -36,7 +36,7 @@ pub(super) async fn exists(bucket: &impl Bucket, name: &str) -> Result<bool, Fau
     Ok(page.found.iter().any(|found| found.name == name))
 }
 
-/// A checksum of the names below a prefix.
+/// Returns a checksum of the names below a prefix.
 pub(super) async fn fingerprint(bucket: &impl Bucket, prefix: &str) -> Result<u32, Fault> {
     let (mut checksum, mut after) = (0, String::new());
     loop {

@@ -12,12 +12,12 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 pub(super) const PAGE_EXTENTS: u64 = 1024;
-/// The most entries in a page: each block in its own frame.
+/// The maximum number of entries in a page, reached when each block is in its own frame.
 const PAGE_ENTRIES_MAX: usize = 1024 * 16;
 const _: () = assert!(PAGE_ENTRIES_MAX as u64 == PAGE_EXTENTS * 16);
-/// The most packs that one map may refer to: 128 TiB of data.
+/// The maximum number of packs that one map may refer to, which corresponds to 128 TiB of data.
 const PACKS_MAX: usize = 1 << 24;
-/// The longest directory. It is enough for a map in which every entry has its own page.
+/// The maximum size of a directory. It is enough for a map in which every entry has its own page.
 const DIRECTORY_BYTES_MAX: u32 = 16 << 20;
 
 /// The stored form of an entry, 32 bytes.
@@ -29,7 +29,7 @@ pub(super) struct EntryRecord {
     zero: U16,   // blocks that are zero
     lost: U16,   // reserved for blocks that no store could read
     frame: U16,  // all blocks in the frame
-    pack: U32,   // number in the map's list
+    pack: U32,   // index into the map's list of packs
     offset: U32,
     length: U32,
     digest: U32, // CRC32C over the CRC32Cs of the frame's blocks
@@ -41,9 +41,9 @@ pub(super) struct EntryRecord {
 pub(super) struct PageRecord {
     page: U32,
     offset: U32,
-    length: U32, // compressed and sealed
+    length: U32, // after compression and encryption
     entries: U32,
-    checksum: U32, // CRC32C over these bytes
+    checksum: U32, // CRC32C of the stored page
     codec: U16,
     reserved: U16,
 }
@@ -73,7 +73,7 @@ pub struct Map {
     pub directory_bytes: u32,
     /// CRC32C of the directory.
     pub directory_crc: u32,
-    /// The packs that it refers to. An entry has an index into this sequence.
+    /// The packs that the map refers to. Each entry stores an index into this sequence.
     pub packs: Vec<Packs>,
 }
 
@@ -99,12 +99,12 @@ impl Entry {
         self.piece.map_or(0, |piece| piece.blocks)
     }
 
-    /// The blocks that the entry covers.
+    /// Returns the blocks that the entry covers.
     pub(super) fn known(&self) -> u16 {
         self.blocks() | self.zero
     }
 
-    /// The stored form. `packs` are the sorted packs of the map.
+    /// Converts the entry to its stored form. `packs` are the sorted packs of the map.
     fn record(&self, packs: &[(Job, u32)]) -> EntryRecord {
         let frame = self.piece.map(|piece| piece.frame);
         let of = |field: fn(Frame) -> u32| frame.map_or(0, field).into();
@@ -153,7 +153,7 @@ impl MapWriter {
         }
     }
 
-    /// Whether the next entry should begin a new map.
+    /// Returns whether the next entry should begin a new map.
     pub(super) fn is_full(&self, next: &Entry, entries_max: usize) -> bool {
         let ends_page = |last: &Entry| page_of(last.extent) != page_of(next.extent);
         self.entries.len() >= entries_max && self.entries.last().is_some_and(ends_page)
@@ -227,7 +227,7 @@ fn short(length: usize) -> u32 {
     u32::try_from(length).expect("a map is cut before")
 }
 
-/// The pages of a map.
+/// The index of a map's pages.
 #[derive(Debug)]
 pub(super) struct Directory {
     pages: Vec<PageRecord>,
@@ -282,14 +282,14 @@ impl Directory {
         self.pages.iter().map(|page| page.page.get())
     }
 
-    /// The pages at or after `from`, each with its number of entries.
+    /// Returns the pages at or after `from`, each with its number of entries.
     pub(super) fn entry_counts(&self, from: u32) -> impl Iterator<Item = (u32, u32)> {
         let first = self.pages.partition_point(|page| page.page.get() < from);
         let pages = self.pages[first..].iter();
         pages.map(|page| (page.page.get(), page.entries.get()))
     }
 
-    /// Where a page is, if the map has it.
+    /// Returns the location of a page, if the map has that page.
     pub(super) fn find(&self, page: u32) -> Option<&PageRecord> {
         let at = self
             .pages
@@ -370,7 +370,7 @@ impl Directory {
 }
 
 impl PageRecord {
-    /// The page's bytes in its map.
+    /// Returns the byte range of the page in its map object.
     pub(super) fn range(&self) -> std::ops::Range<u64> {
         let from = u64::from(self.offset.get());
         from..from + u64::from(self.length.get())
@@ -461,7 +461,7 @@ mod test {
     }
 
     #[test]
-    fn no_flipped_bit_is_read() {
+    fn every_flipped_bit_is_detected() {
         let cipher = Cipher::default();
         let entries = [entry(3, 5, 1, 2), entry(1024, 7, 0xff, 0)];
         let (object, map) = written(&entries, &cipher);
@@ -474,7 +474,7 @@ mod test {
     }
 
     #[test]
-    fn entries_that_make_no_sense_are_refused() {
+    fn invalid_entries_are_rejected() {
         let cipher = Cipher::default();
         let mut past = entry(5, 0, 1, 0);
         past.piece.as_mut().unwrap().frame.offset = u32::MAX;

@@ -1,4 +1,4 @@
-//! The objects of a backup, and the operations on them.
+//! The storage format of full and incremental volume backups in a bucket, and the operations on it.
 //!
 //! Each job has a directory below `CLUSTER/vol/VOLUME/`. Every object is written once:
 //!
@@ -13,8 +13,9 @@
 //! void        the job failed, or its backup was deleted      until a sweep has deleted the rest
 //! ```
 //!
-//! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`Reader`] reads one
-//! while a [`Hold`] protects it. [`Lease::mark_deleted`] and [`Lease::sweep`] delete. `docs/formats.md` has the bytes.
+//! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`Reader`] reads
+//! one while a [`Hold`] protects it. [`Lease::mark_deleted`] deletes backups, and [`Lease::sweep`] frees their data.
+//! `docs/formats.md` specifies the byte layout.
 
 mod catalog;
 mod checkpoint;

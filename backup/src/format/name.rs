@@ -63,7 +63,7 @@ impl FromStr for Job {
 pub enum Object {
     /// A heartbeat.
     Beat(u32),
-    /// The process that runs the job.
+    /// Identifies the process that runs the job.
     Claim,
     /// Maps blocks to frames.
     Map(u32),
@@ -170,12 +170,12 @@ pub struct Place {
 }
 
 impl Place {
-    /// The prefix of the volume's objects.
+    /// Returns the prefix of the volume's objects.
     pub fn prefix(&self) -> String {
         format!("{}/vol/{}/", self.cluster, self.volume)
     }
 
-    /// The prefix of a job's objects.
+    /// Returns the prefix of a job's objects.
     pub fn of_job(&self, job: Job) -> String {
         format!("{}{job}/", self.prefix())
     }
@@ -184,23 +184,24 @@ impl Place {
         format!("{}{object}", self.of_job(job))
     }
 
-    /// The inverse of [`Self::name`]. Returns `None` for a foreign object.
+    /// Parses an object name; the inverse of [`Self::name`]. Returns `None` for a name that is not part of this
+    /// volume's backups.
     pub fn parse(&self, name: &str) -> Option<(Job, Object)> {
         let (job, object) = name.strip_prefix(&self.prefix())?.split_once('/')?;
         Some((job.parse().ok()?, object.parse().ok()?))
     }
 
-    /// The prefix of a job's [`Object::Reader`] objects.
+    /// Returns the prefix of a job's [`Object::Reader`] objects.
     pub(super) fn readers(&self, job: Job) -> String {
         format!("{}r", self.of_job(job))
     }
 
-    /// The prefix of a job's checkpoints.
+    /// Returns the prefix of a job's checkpoints.
     pub(super) fn checkpoints(&self, job: Job) -> String {
         format!("{}s", self.of_job(job))
     }
 
-    /// A name that sorts after all maps and packs of a job, and before its `point`.
+    /// Returns a name that sorts after all maps and packs of a job, and before its `point`.
     pub(super) fn after_packs(&self, job: Job) -> String {
         format!("{}p:", self.of_job(job))
     }
@@ -211,7 +212,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn names_sort_as_what_they_name_and_read_back() {
+    fn names_sort_in_object_order_and_parse_back() {
         let place = Place {
             cluster: Uuid::from_u128(1),
             volume: Uuid::from_u128(2),

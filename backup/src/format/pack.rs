@@ -1,4 +1,5 @@
-//! Packs: frames of changed blocks, each compressed and sealed by itself, so that one can be read without the others.
+//! Packs are the objects that hold a backup's data, as frames of changed blocks. Each frame is compressed and encrypted
+//! separately, so that it can be read without the others.
 
 use super::cipher::Seal;
 use bucket::frame::END_BYTES;
@@ -16,12 +17,12 @@ const ZSTD_LEVEL: i32 = 1;
 
 /// The header of a frame, 24 bytes. The blocks follow in ascending order, compressed if that saves enough.
 ///
-/// With a key, pack version 2 seals header and blocks together. Version 1 sealed only the blocks.
+/// With a key, pack version 2 encrypts the header and the blocks together. Version 1 encrypted only the blocks.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct FrameHead {
-    checksum: U32, // CRC32C over the rest of the head and what follows
-    length: U32,   // of what follows
+    checksum: U32, // CRC32C of the rest of the header and the payload
+    length: U32,   // length of the payload
     extent: U64,
     blocks: U16, // bit i: block i of the extent
     codec: U16,
@@ -31,10 +32,10 @@ pub(super) struct FrameHead {
 pub(super) const HEAD_BYTES: usize = size_of::<FrameHead>();
 const _: () = assert!(HEAD_BYTES == 24);
 
-/// Longest frame: an extent that cannot be compressed, sealed.
+/// The maximum size of a frame: an incompressible extent, encrypted.
 pub(super) const FRAME_BYTES_MAX: usize = HEAD_BYTES + EXTENT_BYTES as usize + 16;
 
-/// The most that one block takes in a pack: alone in its frame, uncompressed and sealed.
+/// The maximum space that one block takes in a pack: alone in its frame, uncompressed and encrypted.
 pub(super) const BLOCK_BYTES_MAX: u64 = (HEAD_BYTES + BLOCK_BYTES as usize + 16) as u64;
 
 /// How bytes are compressed.
@@ -52,14 +53,14 @@ impl Codec {
     }
 }
 
-/// Compresses, if that saves enough and the result decompresses to the input.
+/// Compresses the bytes, if that saves enough space and the result decompresses to the input.
 pub(super) fn squeeze(bytes: &[u8]) -> (Codec, Vec<u8>) {
     let worth = |small: &Vec<u8>| {
         small.len() + bytes.len() / WORTH <= bytes.len()
             && expand(Codec::Zstd, small, bytes.len()).is_some_and(|back| back == bytes)
     };
     thread_local! {
-        /// Creating a context costs about as much as finding that an extent does not compress.
+        /// The context is reused, because creating one costs about as much as finding that an extent does not compress.
         static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(ZSTD_LEVEL).ok());
     }
     let compressed = COMPRESSOR.with_borrow_mut(|it| it.as_mut()?.compress(bytes).ok());
@@ -69,7 +70,7 @@ pub(super) fn squeeze(bytes: &[u8]) -> (Codec, Vec<u8>) {
     }
 }
 
-/// Decompresses. Returns `None` unless the result has this length.
+/// Decompresses the bytes. Returns `None` unless the result has the given length.
 pub(super) fn expand(codec: Codec, bytes: &[u8], length: usize) -> Option<Vec<u8>> {
     let bytes = match codec {
         Codec::Raw => bytes.to_vec(),
@@ -78,7 +79,7 @@ pub(super) fn expand(codec: Codec, bytes: &[u8], length: usize) -> Option<Vec<u8
     (bytes.len() == length).then_some(bytes)
 }
 
-/// Where a frame is, and what it holds.
+/// The location of a frame in its pack, and the blocks that it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) extent: u64,
@@ -152,11 +153,11 @@ fn split(frame: &[u8]) -> Result<(&FrameHead, &[u8]), &'static str> {
     Ok((head, body))
 }
 
-/// Returns the blocks of the frame that a map entry describes, in ascending order.
-/// A frame that is neither compressed nor encrypted is not copied.
+/// Returns the blocks of the frame that a map entry describes, in ascending order. A frame that is neither compressed
+/// nor encrypted is not copied.
 ///
 /// A reader fetches frames without the header of their pack, so the frame itself shows the version: ciphertext does not
-/// pass for a header with the right length and checksum.
+/// parse as a header with a valid length and checksum.
 pub(super) fn read<'a>(
     bytes: &'a [u8],
     seal: &Seal,
@@ -194,7 +195,7 @@ pub(super) fn read<'a>(
     Ok(data)
 }
 
-/// Whether the largest frame would make the pack too large.
+/// Returns whether the largest frame would make the pack too large.
 pub(super) fn is_full(pack: &[u8], pack_bytes: usize) -> bool {
     pack.len() + FRAME_BYTES_MAX + END_BYTES > pack_bytes
 }
@@ -230,7 +231,7 @@ mod test {
     }
 
     #[test]
-    fn frames_read_back_and_are_compressed_where_it_pays() {
+    fn frames_read_back_and_are_compressed_if_that_saves_space() {
         for cipher in [Cipher::default(), Cipher::with_key(&[1; 32])] {
             let seal = cipher.seal("p");
             let mut pack = vec![0; 64];
@@ -247,7 +248,7 @@ mod test {
     }
 
     #[test]
-    fn no_flipped_bit_and_no_other_frame_is_taken_for_it() {
+    fn a_corrupt_truncated_or_wrong_frame_is_rejected() {
         let seal = Cipher::default().seal("p");
         let mut pack = Vec::new();
         let frame = append(&mut pack, &seal, 7, 1, &blocks(&[1]));
@@ -311,7 +312,7 @@ mod test {
     }
 
     #[test]
-    fn blocks_are_chosen_by_their_place() {
+    fn blocks_are_selected_by_their_index_in_the_extent() {
         let data = Bytes::from(blocks(&[1, 2, 3]));
         assert_eq!(choose(&data, 0b1011, 0b1010), blocks(&[2, 3]));
         assert_eq!(choose(&data, 0b1011, 0b0001), blocks(&[1]));

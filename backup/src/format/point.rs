@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use uuid::Uuid;
 
-/// The longest record, decompressed.
+/// The maximum size of a record after decompression.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 
 /// The record of a backup. Later releases only add fields.
@@ -27,7 +27,7 @@ pub struct Point {
     pub sent_bytes: u64,
     /// Newest first. A block comes from the first layer that covers it, and is zero if none does.
     pub layers: Vec<Layer>,
-    /// Backups of release 0.2 do not have it.
+    /// Absent in backups of release 0.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Usage>,
     /// The named schedule that made the backup. Only that schedule's retention deletes it.
@@ -41,7 +41,7 @@ pub struct Point {
 #[serde(rename_all = "camelCase")]
 pub struct Usage {
     pub pack_bytes: u64,
-    /// An upper bound on the part of that which newer blocks have replaced.
+    /// An upper bound on the part of `pack_bytes` that newer blocks have replaced.
     pub garbage_bytes_max: u64,
 }
 
@@ -54,7 +54,7 @@ pub struct Volume {
     pub size_blocks: u64,
     pub replicas: u8,
     pub shard_bytes: u64,
-    /// That of the snapshot. It is omitted if it is 4096, so such a record is the same as in release 0.2.
+    /// The sector size of the snapshot. It is omitted if it is 4096, so such a record is the same as in release 0.2.
     #[serde(
         default,
         with = "sector_size",
@@ -104,7 +104,7 @@ mod sector_size {
     }
 }
 
-/// A snapshot of the cluster.
+/// The snapshot from which a backup was made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Snapshot {
@@ -148,7 +148,7 @@ pub struct ClaimRecord {
 }
 
 impl Claim {
-    /// Stands in for a claim that is corrupt or archived.
+    /// Returns a placeholder for a claim that is corrupt or archived.
     pub(super) fn unreadable() -> Self {
         Self {
             what: "unknown command".into(),

@@ -25,11 +25,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Data in one batch of a sequential read: about one pack.
+/// The amount of data in one batch of a sequential read: about one pack.
 const BATCH_BYTES: u64 = 8 << 20;
-/// Batches in flight. With the bytes fetched and the bytes decoded, each takes at most 20 MiB.
+/// The maximum number of batches in flight. Each takes at most 20 MiB, counting both fetched and decoded bytes.
 const BATCHES_MAX: usize = 6;
-/// Concurrent requests for the maps of a page, or for the packs of a batch. The client may allow fewer.
+/// The maximum number of concurrent requests for the maps of a page, or for the packs of a batch. The client may allow
+/// fewer.
 const REQUESTS_MAX: usize = 32;
 
 /// The blocks of a batch, or the reason why they cannot be read.
@@ -83,7 +84,8 @@ impl<'a, B: Bucket> Reader<'a, B> {
         })
     }
 
-    /// A reader of the same backup that sends its requests through `bucket`. The two never wait for each other.
+    /// Returns a reader of the same backup that sends its requests through `bucket`. The two readers never wait for
+    /// each other.
     pub fn through<'b, C>(&self, bucket: &'b C) -> Reader<'b, C> {
         Reader {
             bucket,
@@ -98,7 +100,7 @@ impl<'a, B: Bucket> Reader<'a, B> {
         &self.point
     }
 
-    /// All maps. Those of the newest layer come first.
+    /// Returns all maps. Those of the newest layer come first.
     fn maps(&self) -> impl Iterator<Item = &Map> {
         self.point.layers.iter().flat_map(|layer| &layer.maps)
     }
@@ -136,7 +138,7 @@ impl<'a, B: Bucket> Reader<'a, B> {
         let seal = self.cipher.seal(&name);
         let is_large = batch::is_worth_a_thread(&run);
         let decode = move || batch::decode(&name, &seal, &run, &bytes);
-        // While the runtime's thread decodes, it does not receive, and all connections stand still.
+        // Decode large runs on another thread: while the runtime's thread decodes, all connections stall.
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) if is_large => {
                 let decoded = runtime.spawn_blocking(decode).await;
@@ -146,7 +148,7 @@ impl<'a, B: Bucket> Reader<'a, B> {
         }
     }
 
-    /// All batches, in ascending order. A damaged page yields an error, and the stream continues.
+    /// Returns all batches, in ascending order. A damaged page yields an error, and the stream continues.
     fn batches(&self) -> impl Stream<Item = Result<Batch, BackupError>> {
         // No `buffered` here: a request that is started and then not polled would keep its connection.
         let groups = self.page_groups();
@@ -165,7 +167,7 @@ impl<'a, B: Bucket> Reader<'a, B> {
         })
     }
 
-    /// All blocks that are not zero, in ascending order. After damage the stream continues with the next batch.
+    /// Returns all blocks that are not zero, in ascending order. After damage the stream continues with the next batch.
     ///
     /// Requests make progress only while the stream is polled. A consumer that waits uses [`Self::read_all`].
     pub fn blocks(&self) -> impl Stream<Item = BatchResult> {
@@ -174,8 +176,8 @@ impl<'a, B: Bucket> Reader<'a, B> {
         self.batches().map(read).buffered(BATCHES_MAX)
     }
 
-    /// Passes the items of [`Self::blocks`] to `consume`, until it fails. The next batches are fetched meanwhile, so a
-    /// slow consumer does not make requests time out.
+    /// Passes the items of [`Self::blocks`] to `consume`, until it fails. The next batches are fetched concurrently, so
+    /// a slow consumer does not make requests time out.
     pub async fn read_all<E>(
         &self,
         mut consume: impl AsyncFnMut(BatchResult) -> Result<(), E>,
@@ -206,7 +208,7 @@ impl<'a, B: Bucket> Reader<'a, B> {
 }
 
 impl BackupError {
-    /// Whether the error concerns one object, so that the rest of the backup may still be readable.
+    /// Returns whether the error concerns one object, so that the rest of the backup may still be readable.
     pub const fn is_damage(&self) -> bool {
         matches!(
             self,

@@ -109,7 +109,7 @@ pub(super) struct Maps {
     /// The number of the next map.
     number: u32,
     current: Option<MapWriter>,
-    /// The maps that have ended.
+    /// The completed maps.
     pub(super) done: Vec<Map>,
 }
 

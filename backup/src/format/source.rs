@@ -8,8 +8,9 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation
 pub trait Source {
     type Error: From<BackupError>;
 
-    /// The blocks from `from` on that may differ from the snapshot of generation `after`. For generation 0 these are the
-    /// blocks that may not be zero. The sets come in ascending order, and no extent is split between two of them.
+    /// Returns the blocks from `from` on that may differ from the snapshot of generation `after`. For generation 0
+    /// these are the blocks that may not be zero. The sets come in ascending order, and no extent is split between two
+    /// of them.
     fn changes(
         &self,
         after: Generation,
@@ -20,7 +21,7 @@ pub trait Source {
     fn read(&self, range: BlockRange) -> impl Future<Output = Result<Vec<u8>, Self::Error>>;
 }
 
-/// The extents of a set in ascending order, each with its blocks: bit i is block i.
+/// Returns the extents of a set in ascending order, each with its blocks: bit i is block i.
 pub(super) fn extents(set: BlockSet) -> impl Iterator<Item = (u64, u16)> {
     let unit = u64::from(EXTENT_BLOCKS);
     let mut from = Lba(0);

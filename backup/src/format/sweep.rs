@@ -1,4 +1,4 @@
-//! Deletes the objects that no backup needs.
+//! Garbage collection of a volume's backups: a sweep deletes the objects that no backup needs.
 
 use super::catalog::stored;
 use super::inventory::Inventory;
@@ -10,9 +10,9 @@ use bucket::{Bucket, Fault};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::collections::BTreeSet;
 
-/// Concurrent deletions.
+/// The maximum number of concurrent deletions.
 const REQUESTS_MAX: usize = 8;
-/// Concurrent reads of `point` records, each of which can take megabytes.
+/// The maximum number of concurrent reads of `point` records, each of which can take megabytes.
 const RECORDS_MAX: usize = 4;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Swept {
     pub other_key: Option<Job>,
 }
 
-/// Decides which objects stay.
+/// Decides which objects a sweep retains.
 struct Keep {
     jobs: Jobs,
     /// The number of the sweeping job.
@@ -57,7 +57,8 @@ impl Keep {
     }
 }
 
-/// The order of deletion. The objects that mark a job as void go last, so that an interrupted sweep is repeated.
+/// Returns the phase in which an object is deleted. The objects that mark a job as void go last, so that an interrupted
+/// sweep is repeated.
 fn phase(object: Object) -> usize {
     match object {
         Object::Beat(_) | Object::Checkpoint(_) | Object::Map(_) | Object::Pack(_) => 0,
@@ -68,13 +69,13 @@ fn phase(object: Object) -> usize {
 }
 
 impl<B: Bucket> Lease<'_, B> {
-    /// Whether earlier jobs have left something to sweep.
+    /// Returns whether earlier jobs have left something to sweep.
     pub fn has_leftovers(&self) -> bool {
         let mut leftovers = self.jobs.in_state(State::Void);
         leftovers.next().is_some() || self.jobs.with_checkpoints().next().is_some()
     }
 
-    /// Whether the data of failed jobs is among that.
+    /// Returns whether the objects left to sweep include the data of failed jobs.
     pub fn has_failed_jobs(&self) -> bool {
         self.jobs.has_failed()
     }
@@ -107,7 +108,7 @@ impl<B: Bucket> Lease<'_, B> {
         jobs.add_live(&inventory.jobs);
         let keep = self.keep(jobs, &swept.read, cipher).await?;
         swept.other_key = keep.other_key;
-        // A reader that was silent for a long time may have returned meanwhile.
+        // A reader that sent no heartbeat for a long time may have renewed its hold in the meantime.
         let now = Jobs::list(bucket, place).await?;
         let now = hold::hold_objects(bucket, place, now.void_with_readers()).await?;
         let mut new = now

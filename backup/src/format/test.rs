@@ -1,5 +1,5 @@
-//! Random backups and deletions against a bucket that is busy and loses responses, with jobs that die between any two
-//! requests. Every backup reads back exactly, and deleting all of them leaves nothing.
+//! Tests of random backups and deletions against a bucket that throttles requests and loses responses, with jobs that
+//! die between any two requests. Every backup must read back exactly, and deleting all backups must leave no objects.
 
 mod disk;
 mod hold;
@@ -74,7 +74,7 @@ impl Bucket for Line {
     }
 }
 
-/// Time passes at once, and no process is known to be dead.
+/// A clock whose sleeps return immediately. It considers no process dead.
 #[derive(Debug)]
 struct Now;
 
@@ -196,7 +196,7 @@ async fn contents<B: Bucket>(
 }
 
 #[test]
-fn every_backup_reads_back_whatever_dies_and_in_the_end_nothing_is_left() {
+fn backups_read_back_after_killed_jobs_and_deleting_all_leaves_no_objects() {
     let (mut died, mut merged, mut most) = (0, 0, 0);
     for seed in 0..24 {
         let mut world = World::new(seed);
@@ -241,7 +241,7 @@ fn every_backup_reads_back_whatever_dies_and_in_the_end_nothing_is_left() {
 }
 
 #[test]
-fn damage_is_an_error_and_never_other_data() {
+fn corruption_returns_an_error_and_never_wrong_data() {
     let mut errors = 0;
     for seed in 0..80 {
         let mut world = World::new(seed);
@@ -338,7 +338,7 @@ fn a_live_job_keeps_its_lease_and_a_job_that_lost_it_cannot_commit() {
 }
 
 #[test]
-fn volumes_are_found_and_packs_are_not_listed_for_that() {
+fn volumes_are_found_without_listing_their_packs() {
     block_on(async {
         let memory = Memory::default();
         let volumes = [(1, 5), (1, 6), (2, 3)];
@@ -396,7 +396,7 @@ fn a_damaged_record_stops_the_sweep_until_its_backup_is_deleted() {
 }
 
 #[test]
-fn backups_are_made_where_nothing_can_be_deleted() {
+fn backups_succeed_in_a_bucket_that_forbids_deletion() {
     let mut world = World::new(5);
     block_on(async {
         world.disk.write();
@@ -431,7 +431,7 @@ fn backups_are_made_where_nothing_can_be_deleted() {
     });
 }
 
-/// Another job creates a backup between our first listing and our claim.
+/// A bucket in which another job creates a backup between this job's first listing and its claim.
 struct Overtaken {
     line: Line,
     by: std::sync::Mutex<Option<Job>>,

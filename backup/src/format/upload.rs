@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
-/// How often a backup repairs itself before it fails.
+/// The maximum number of repair rounds before a backup fails.
 const REPAIRS_MAX: u32 = 4;
 /// The shortest time between two checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
@@ -241,7 +241,7 @@ impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
     }
 }
 
-/// Whether all objects are readable and the packs have the recorded size. A base of release 0.2 records none.
+/// Returns whether all objects are readable and the packs have the recorded size. A base of release 0.2 records none.
 fn is_intact(audit: &Audit, usage: Option<Usage>) -> bool {
     let has_size = usage.is_some_and(|usage| usage.pack_bytes == audit.pack_bytes);
     let is_listed = audit.lost_map.is_none() && audit.lost_pack.is_none();

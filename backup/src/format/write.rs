@@ -12,13 +12,13 @@ use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS};
 /// Size limits. Only tests use other values than the default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// The largest pack.
+    /// The maximum size of a pack.
     pub pack_bytes: usize,
     /// A map ends with the page in which it reaches this many entries.
     pub map_entries: usize,
     /// A backup with more layers is compacted.
     pub layers: usize,
-    /// Concurrent uploads.
+    /// The maximum number of concurrent uploads.
     pub sending: usize,
 }
 
@@ -42,7 +42,7 @@ pub struct Writer<'a, B> {
     pub(super) layers: Vec<Layer>,
     /// These layers have no data at or after this block.
     pub(super) layers_end_block: u64,
-    /// Includes the layer that is being written.
+    /// The pack usage, including the layer that is being written.
     pub(super) usage: Option<Usage>,
     pub(super) schedule: Option<String>,
     pub(super) sender: Sender<'a, B>,
@@ -58,7 +58,7 @@ impl<B> std::fmt::Debug for Writer<'_, B> {
 }
 
 impl<'a, B: Bucket> Writer<'a, B> {
-    /// Begins an increment of `base`, which must have the same key, or a full backup.
+    /// Begins a full backup, or an incremental backup on top of `base`, which must have the same key.
     pub async fn begin(
         lease: &'a Lease<'a, B>,
         cipher: &Cipher,
@@ -180,7 +180,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
         Ok(())
     }
 
-    /// Drops all layers. The next one is the only one, and needs existing packs of this `usage`.
+    /// Drops all layers. The next layer becomes the only one; `usage` describes the existing packs that it needs.
     pub(super) fn replace_layers(&mut self, usage: Usage) {
         assert!(self.maps.done.is_empty(), "the last layer has ended");
         self.layers.clear();
@@ -188,7 +188,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
         self.usage = Some(usage);
     }
 
-    /// The record of the layers that have ended.
+    /// Builds the backup record from the completed layers.
     pub(super) fn point(&self, volume: &Volume, snapshot: &Snapshot) -> Point {
         Point {
             volume: volume.clone(),

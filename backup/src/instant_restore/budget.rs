@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Background requests of a server, to all buckets together.
+/// The maximum number of background requests of a server, to all buckets together.
 const BACKGROUND_MAX: usize = 16;
-/// Background requests to one bucket. An unreachable bucket must not use up the budget of the server.
+/// The maximum number of background requests to one bucket. An unreachable bucket must not use up the server's budget.
 const BUCKET_BACKGROUND_MAX: usize = BACKGROUND_MAX / 2;
-/// Batches that may be on their way to a store, in addition to those that are being fetched.
+/// The maximum number of batches that are being written to a store, in addition to those that are being fetched.
 const WRITING_BATCHES_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

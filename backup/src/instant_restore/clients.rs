@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-/// What is configured for a bucket.
+/// The configuration of a bucket.
 #[derive(Debug)]
 pub struct Settings<C> {
     /// A client is reused as long as this does not change.

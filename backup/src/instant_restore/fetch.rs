@@ -21,21 +21,21 @@ use std::rc::Rc;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::{Notify, OnceCell, RwLock};
 
-/// Data in one background batch.
+/// The amount of data in one background batch.
 const BATCH_BYTES: u64 = 4 << 20;
-/// Background batches that one slice has in flight or waiting for the budget.
+/// The maximum number of background batches that one slice has in flight or waiting for the budget.
 const BATCHES_MAX: usize = 8;
-/// Pages whose missing data is fetched together.
+/// The number of pages whose missing data is fetched together.
 const GROUP_PAGES: usize = 16;
-/// Fetches for hosts that are in flight.
+/// The maximum number of concurrent fetches for host reads.
 const READS_MAX: usize = 32;
 /// A fetch for a host includes the aligned 1 MiB around its blocks.
 const READ_AROUND_BLOCKS: u64 = 256;
 /// With this many fetches for hosts in flight, further ones include only the extents that were asked for.
 const READ_AROUND_READS_MAX: usize = 4;
-/// Pages that are cached for the reads of hosts.
+/// The maximum number of pages that are cached for host reads.
 const CACHED_PAGES_MAX: usize = 16;
-/// Writes to the store that are in flight for one batch.
+/// The maximum number of concurrent store writes for one batch.
 const WRITES_MAX: usize = 16;
 
 type CachedPage = Rc<OnceCell<Page>>;
@@ -62,7 +62,7 @@ fn page_range(number: u32) -> Range<Lba> {
     Lba(first)..Lba(first + Page::BLOCKS)
 }
 
-/// The blocks to fetch for a host that waits for `range`, or `None` if a fetch in flight covers it.
+/// Returns the blocks to fetch for a host that waits for `range`, or `None` if a fetch in flight covers it.
 fn blocks_to_fetch(range: BlockRange, in_flight: &[Range<u64>]) -> Option<Range<u64>> {
     let (start, end) = (range.start().0, range.end().0);
     if in_flight.iter().any(|f| f.start <= start && end <= f.end) {
@@ -173,7 +173,8 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
         Ok(page)
     }
 
-    /// Fetches everything that the slice lacks, and finishes it. Damage is skipped, and returned at the end.
+    /// Fetches everything that the slice lacks, and finishes the slice. Corrupt data is skipped, and the first such
+    /// error is returned at the end.
     pub(super) async fn fetch_all(&self) -> Result<(), Error> {
         self.target.begin().await?;
         let incomplete = self.declare_all().await?;
@@ -239,7 +240,8 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
         shards.any(|lba| self.holds(Lba(lba)))
     }
 
-    /// The frames that the slice lacks of these pages. Fetches for hosts may have supplied some since they were declared.
+    /// Returns the batches of frames in these pages that the slice still lacks. Fetches for hosts may have supplied
+    /// some since the pages were declared.
     async fn missing_batches(&self, numbers: &[u32]) -> Result<Vec<Batch>, Error> {
         let pages = self.background.open_pages(numbers).await;
         let mut batches = Vec::new();

@@ -51,6 +51,6 @@ pub trait Target {
     /// Ends the restore. Fails unless every block is declared and written.
     fn finish(&self) -> impl Future<Output = Result<(), StoreError>>;
 
-    /// Whether the slice was deleted, so that the restore must end.
+    /// Returns whether the slice was deleted, so that the restore must end.
     fn is_deleted(&self) -> impl Future<Output = bool>;
 }

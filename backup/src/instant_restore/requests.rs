@@ -1,4 +1,4 @@
-//! The bucket as one slice sees it: requests wait for the budget, are retried, and update the slice's status.
+//! Wraps the bucket for one slice: requests wait for the budget, are retried, and update the slice's status.
 
 use super::budget::Priority;
 use super::clients::Client;
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// A request fails after its retries have failed for this long. Time spent waiting for the budget does not count, and
 /// neither does the first try, which may have transferred data for a long time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest pause between the tries of an urgent request. A host waits for 30 s in all.
+/// The longest pause between the attempts of an urgent request. A host waits for 30 s in total.
 const URGENT_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Requests<'a, B, W> {

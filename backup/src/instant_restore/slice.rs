@@ -129,7 +129,8 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
         }
     }
 
-    /// Fails if the backup cannot be opened. After a later error, hosts are still served until the next attempt.
+    /// Makes one attempt to restore the slice. Fails if the backup cannot be opened. After a later error, host reads
+    /// are still served until the next attempt.
     async fn attempt(&self, reads: &mut Receiver<BlockRange>) -> Result<Outcome, Error> {
         let address: Address = self.slice.backup.parse().map_err(Error::Config)?;
         let opened = self.restorer.clients.open(&address.bucket);
@@ -214,7 +215,8 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
     }
 }
 
-/// Distinguishes a slice from all others that read the same backup, including those of other clusters.
+/// Returns an ID that distinguishes a slice from all others that read the same backup, including those of other
+/// clusters.
 fn reader_id(slice: &DesiredSlice) -> u64 {
     let (volume, _) = slice.volume.0.split_first_chunk().expect("16 bytes");
     u64::from_le_bytes(*volume) ^ u64::from(slice.nsid.0)

@@ -45,7 +45,7 @@ struct Problem {
 }
 
 impl State {
-    /// A problem of the same kind as the previous one keeps its start time.
+    /// Records a problem. A problem of the same kind as the previous one keeps its start time.
     fn set_problem(&mut self, error: &Error, is_retrying: bool) {
         let is_unreachable = matches!(error, Error::Unreachable(..));
         let previous = self.problem.as_ref();
@@ -113,7 +113,7 @@ impl Statuses {
         }
     }
 
-    /// The progress of running and recently ended restores.
+    /// Returns the progress of running and recently ended restores.
     pub fn reports(&self, now_unix_ms: u64) -> Vec<ResilverReport> {
         let Inner { slices, log } = &mut *self.lock();
         slices.retain(|_, state| {
@@ -135,14 +135,14 @@ impl Statuses {
         log.reports()
     }
 
-    /// The problems for which no event has been raised yet.
+    /// Returns the problems for which no event has been raised yet.
     pub fn take_events(&self) -> Vec<(VolumeId, String)> {
         let mut inner = self.lock();
         let states = inner.slices.values_mut();
         states.filter_map(State::take_event).collect()
     }
 
-    /// The current problems of the restores on a store.
+    /// Returns the current problems of the restores on a store.
     pub fn problems(&self, store: StoreId, now_unix_ms: u64) -> Vec<NotRestored> {
         let inner = self.lock();
         let states = inner.slices.values().filter(|s| s.store.disk() == store);
@@ -168,7 +168,7 @@ impl Status {
         }
     }
 
-    /// The backup is open. The blocks that are still missing are counted again from now on.
+    /// Records that the backup is open. The blocks that are still missing are counted again from now on.
     pub(super) fn attempt_began(&self) {
         self.update(|state| (state.problem, state.total_blocks) = (None, state.done_blocks));
     }
@@ -194,7 +194,7 @@ impl Status {
         self.update(|state| (state.phase, state.problem) = (Phase::Deleted, None));
     }
 
-    /// An attempt, or the fetch for a host, has failed.
+    /// Records that an attempt, or a fetch for a host, has failed.
     pub(super) fn failed(&self, error: &Error) {
         self.update(|state| {
             let (why, problem) = (error.to_string(), state.problem.as_ref());
@@ -206,7 +206,8 @@ impl Status {
         });
     }
 
-    /// A request has failed and will be retried. This does not replace a problem that is already established.
+    /// Records that a request has failed and will be retried. This does not replace the problem of a failed attempt or
+    /// fetch.
     pub(super) fn request_failed(&self, error: &Error) {
         self.update(|state| {
             if state.problem.as_ref().is_none_or(|p| p.is_retrying) {

@@ -1,4 +1,5 @@
-//! The real restore code in virtual time, between a faulty bucket and a model of a slice that checks what it is given.
+//! Runs the real instant restore code in virtual time, between a faulty bucket and a model slice that checks the data
+//! it receives.
 
 use super::*;
 use crate::format::{Address, Cipher, Page, Waiting as _};
@@ -374,7 +375,7 @@ fn random_chain(seed: u64, random: &mut fastrand::Rng) -> Chain {
     chain
 }
 
-/// Outages of the bucket and a full store, while a host reads. Afterwards every read succeeds.
+/// Injects bucket outages and a full store while a host reads. After the faults end, every read must succeed.
 async fn disturb(slice: &Slice<'_>, network: &Network, random: &mut fastrand::Rng) {
     for round in (0..4).rev() {
         network.memory.set_away(round > 0 && random.u8(..3) == 0);

@@ -1,4 +1,4 @@
-//! What the jobs need from a cluster.
+//! The interface through which backup jobs access a cluster.
 
 use super::JobError;
 use crate::format::{Address, Snapshot, Source, Volume};
@@ -40,13 +40,13 @@ pub struct SnapshotInfo {
     pub sector_size: SectorSize,
 }
 
-/// Volumes are identified by their UUIDs.
+/// The cluster operations that backup jobs use. Volumes are identified by their UUIDs.
 pub trait Cluster {
     type Source: Source<Error = JobError>;
 
     fn uuid(&self) -> impl Future<Output = Result<Uuid, JobError>>;
 
-    /// All volumes, including those in the trash.
+    /// Returns all volumes, including those in the trash.
     fn volumes(&self) -> impl Future<Output = Result<Vec<VolumeInfo>, JobError>>;
 
     fn volume(&self, volume: Uuid) -> impl Future<Output = Result<VolumeInfo, JobError>>;

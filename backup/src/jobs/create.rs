@@ -1,4 +1,4 @@
-//! The job that creates a backup.
+//! The job that creates a full or incremental backup of a volume.
 
 use super::find::StoredVolume;
 use super::prune::{Deleted, after_backup};
@@ -23,9 +23,10 @@ pub struct CreateOptions<'a> {
     pub full: bool,
     /// Allows a backup without encryption, or with another key, after encrypted ones.
     pub allow_key_change: bool,
-    /// Is applied after the backup. `None` keeps all backups.
+    /// The retention policy to apply after the backup. `None` keeps all backups.
     pub retention: Option<Retention<'a>>,
-    /// Is awaited once the job has the lease. A scheduler checks here that no other machine has just made the backup.
+    /// The job awaits this once it has the lease. A scheduler checks here that no other machine has just made the
+    /// backup.
     pub still_wanted: LocalBoxFuture<'a, Result<bool, JobError>>,
     /// Aborts the upload when it completes.
     pub interrupt: LocalBoxFuture<'a, ()>,
@@ -37,7 +38,7 @@ pub struct CreateOptions<'a> {
 }
 
 impl CreateOptions<'_> {
-    /// An incremental backup without retention.
+    /// Returns the options for an incremental backup without retention.
     pub fn new(volume: Uuid) -> Self {
         Self {
             volume,
@@ -153,7 +154,7 @@ struct CreateJob<'a, B, C, R> {
     snapshot: RefCell<Option<Snapshot>>,
 }
 
-/// What the bucket and the cluster have from earlier jobs.
+/// The backups, checkpoints and snapshots of earlier jobs that this job uses.
 struct Previous {
     start: Start,
     /// The number of the backup in [`Start::Incremental`].
@@ -209,7 +210,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }
     }
 
-    /// Returns `None` if the backup is no longer wanted.
+    /// Takes the snapshot, uploads it and commits the backup. Returns `None` if the backup is no longer wanted.
     async fn back_up(&self, options: CreateOptions<'_>) -> Result<Option<Committed>, JobError> {
         if !options.still_wanted.await? {
             return Ok(None);
@@ -336,7 +337,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         Ok(snapshot)
     }
 
-    /// The stores reclaim the blocks of a deleted snapshot, so what was read from one cannot be trusted.
+    /// Fails if the snapshot has been deleted. The stores reclaim the blocks of a deleted snapshot, so data that was
+    /// read from one cannot be trusted.
     async fn check_still_exists(&self, snapshot: &Snapshot) -> Result<(), JobError> {
         let existing = self.cluster.snapshots(self.place.volume).await?;
         if existing.iter().any(|other| other.record == *snapshot)
@@ -370,7 +372,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }
     }
 
-    /// Runs after the commit, so nothing here makes the backup fail.
+    /// Records the backup, deletes obsolete snapshots and applies retention. This runs after the commit, so an error
+    /// here does not make the backup fail.
     async fn clean_up(&self, committed: Committed, retention: Option<Retention<'_>>) -> Created {
         let mut created = committed.created;
         let (volume, bucket) = (self.place.volume, &self.repository.name);

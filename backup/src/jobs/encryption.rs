@@ -1,4 +1,4 @@
-//! Keeps a machine with a missing or wrong `key_file` from changing how a volume is encrypted.
+//! Prevents a machine with a missing or wrong `key_file` from changing how a volume's backups are encrypted.
 
 use super::{JobError, Repository};
 use crate::format::{Encryption, Place, Stored, newest};
@@ -43,7 +43,7 @@ pub(super) async fn check(
     )))
 }
 
-/// Whether a sample of the cluster's other volumes has encrypted backups and no unencrypted ones.
+/// Returns whether a sample of the cluster's other volumes has encrypted backups and no unencrypted ones.
 async fn others_are_encrypted(
     repository: &Repository<impl Bucket>,
     place: Place,

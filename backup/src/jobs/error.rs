@@ -1,4 +1,4 @@
-//! Why a job failed.
+//! Errors of backup jobs.
 
 use crate::format::BackupError;
 use control_api::client::MetadError;

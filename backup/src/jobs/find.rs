@@ -53,7 +53,7 @@ impl fmt::Display for BackupId {
 }
 
 impl BackupId {
-    /// The shortest ID that distinguishes `job` from the others in `all`.
+    /// Returns the shortest ID that distinguishes `job` from the others in `all`.
     pub fn unique(job: Job, all: impl Iterator<Item = Job>) -> Self {
         match all.filter(|other| other.number == job.number).count() {
             0 | 1 => Self::Number(job.number),
@@ -154,7 +154,7 @@ impl StoredVolume {
         }
     }
 
-    /// A warning for the operator if the name could also have meant an earlier volume.
+    /// Returns a warning for the operator if the name could also have meant an earlier volume.
     pub fn ambiguity(&self) -> Option<String> {
         (!self.namesakes.is_empty()).then(|| {
             format!(
@@ -188,7 +188,7 @@ impl StoredVolume {
         Ok(())
     }
 
-    /// Its name, or its UUID if another volume in `all` has the same name.
+    /// Returns the volume's name, or its UUID if another volume in `all` has the same name.
     pub fn unique_name(&self, all: &[Self]) -> String {
         match all.iter().filter(|other| other.name == self.name).count() {
             0 | 1 => self.name.clone(),
@@ -253,7 +253,8 @@ async fn with_objects(repository: &Repository<impl Bucket>) -> Result<Vec<Stored
     found.try_collect().await
 }
 
-/// The record of a recent backup that can be read, so that one corrupt record does not hide the name of a volume.
+/// Returns the record of a recent backup that can be read, so that one corrupt record does not hide the name of a
+/// volume.
 async fn older_point(
     repository: &Repository<impl Bucket>,
     place: &Place,
@@ -269,14 +270,14 @@ async fn older_point(
     Ok(None)
 }
 
-/// All volumes that have backups in the bucket.
+/// Returns all volumes that have backups in the bucket.
 pub async fn volumes(repository: &Repository<impl Bucket>) -> Result<Vec<StoredVolume>, JobError> {
     let mut all = with_objects(repository).await?;
     all.retain(|volume| volume.has_backups);
     Ok(all)
 }
 
-/// All volumes with this name or UUID. Fails if there is none.
+/// Returns all volumes with this name or UUID. Fails if there is none.
 pub async fn volumes_named(
     repository: &Repository<impl Bucket>,
     wanted: &str,
@@ -405,7 +406,7 @@ pub(super) fn time(unix_ms: u64) -> String {
         .map_or_else(|_| unix_ms.to_string(), |time| format!("{time:.3}"))
 }
 
-/// The name of a backup, such as `data@12`.
+/// Returns the name of a backup, such as `data@12`.
 pub fn full_name(point: &Point, number: u32) -> String {
     format!("{}@{number}", point.volume.name)
 }

@@ -1,4 +1,4 @@
-//! [`Cluster`] for a real cluster: metad, and the snapshot reader for the data.
+//! Implements [`Cluster`] for a real cluster: metad provides the metadata, and the snapshot reader provides the data.
 
 use super::{Cluster, JobError, Owner, SnapshotInfo, VolumeInfo};
 use crate::format::{Snapshot, Source, Volume, VolumeOptions};

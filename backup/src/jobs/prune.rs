@@ -1,4 +1,4 @@
-//! The jobs that delete backups.
+//! The jobs that delete backups, either individually or by applying a retention policy.
 
 use super::find::{self, BackupName, ClusterVolumes, StoredVolume, time};
 use super::{BackupTime, Cluster, JobError, Repository, Retention, Runtime, snapshots};
@@ -18,7 +18,7 @@ pub struct Deleted {
 }
 
 impl Deleted {
-    /// The names of the deleted backups, such as `data@12`.
+    /// Returns the names of the deleted backups, such as `data@12`.
     pub fn names(&self) -> Vec<String> {
         let name = |number| format!("{}@{number}", self.volume);
         self.numbers.iter().map(name).collect()
@@ -31,9 +31,9 @@ enum Selection<'a> {
     /// The job only deletes objects that no backup needs.
     Nothing,
     One(&'a BackupName),
-    /// What retention does not keep. The job is refused if an instant restore reads one of these.
+    /// The backups that retention does not keep. The job is refused if an instant restore reads one of them.
     Expired(Retention<'a>),
-    /// The same, but backups that an instant restore reads are skipped.
+    /// Like `Expired`, but skips the backups that an instant restore reads.
     ExpiredAndUnused(Retention<'a>),
 }
 
@@ -178,7 +178,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         Ok(jobs)
     }
 
-    /// The backups that retention does not keep. Fails if the newest backup could not replace them.
+    /// Returns the backups that retention does not keep. Fails if there are any and the newest backup cannot be
+    /// restored.
     async fn expired(
         &self,
         lease: &Lease<'_, B>,
@@ -207,7 +208,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         })
     }
 
-    /// The volume that an instant restore fills from this backup. Volumes in the trash count, because they can return.
+    /// Returns the volume that an instant restore fills from this backup. Volumes in the trash count, because they can
+    /// be undeleted.
     fn restored_volume(&self, job: Job) -> Option<&str> {
         let (_, known) = self.cluster?;
         let restored = known.volumes.iter().find(|volume| {
@@ -217,7 +219,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         restored.map(|volume| volume.record.name.as_str())
     }
 
-    /// The snapshots that have no use once these backups and all checkpoints are deleted.
+    /// Returns the snapshots that are no longer needed once these backups and all checkpoints are deleted.
     async fn snapshots_of(
         &self,
         lease: &Lease<'_, B>,
@@ -258,7 +260,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
     }
 }
 
-/// The numbers of the backups that retention keeps. The claim stands in for a record that cannot be read.
+/// Returns the numbers of the backups that retention keeps. If a backup's record cannot be read, its claim supplies the
+/// time and the schedule.
 async fn retained(
     lease: &Lease<'_, impl Bucket>,
     backups: &[Stored],

@@ -1,4 +1,4 @@
-//! An opened bucket.
+//! A backup repository: an open bucket with its encryption key.
 
 use super::{JobError, Runtime};
 use crate::format::{BackupError, Cipher, Hold, Job, Place, with_heartbeats};

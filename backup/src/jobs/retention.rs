@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupTime {
     pub number: u32,
-    /// `None` if the backup's objects are corrupt or archived. A policy that goes by time should keep such a backup.
+    /// `None` if the backup's objects are corrupt or archived. A time-based policy should keep such a backup.
     pub created_unix_ms: Option<u64>,
-    /// The named schedule that made the backup, as far as its record or its claim can be read.
+    /// The named schedule that made the backup, if its record or its claim can be read.
     pub schedule: Option<String>,
 }
 
@@ -15,7 +15,7 @@ pub struct BackupTime {
 /// The newest backup is kept whatever the function returns.
 pub type Retention<'a> = &'a dyn Fn(&[BackupTime]) -> BTreeSet<u32>;
 
-/// The policy of `--keep N`. It neither counts nor deletes the backups of named schedules.
+/// Returns the policy of `--keep N`. It neither counts nor deletes the backups of named schedules.
 pub fn keep_newest(count: u32) -> impl Fn(&[BackupTime]) -> BTreeSet<u32> {
     move |all| {
         let newest = all.iter().rev().filter(|backup| backup.schedule.is_none());

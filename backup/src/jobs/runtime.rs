@@ -80,7 +80,7 @@ impl<O: Observer> Runtime for Process<O> {
     }
 }
 
-/// The host name of this machine.
+/// Returns the host name of this machine.
 pub fn machine() -> String {
     rustix::system::uname().nodename().to_string_lossy().into()
 }
@@ -92,8 +92,9 @@ fn pid_namespace() -> Option<String> {
     Some(format!("{} {}", boot.trim(), namespace.display()))
 }
 
-/// Whether the process that had this ID and start time has exited. `visible` is the start time that `/proc` shows for
-/// the ID now. Its absence proves nothing, because `hidepid` and systemd's `ProtectProc` hide running processes.
+/// Returns whether the process that had this ID and start time has exited. `visible` is the start time that `/proc`
+/// shows for the ID now. Its absence proves nothing, because `hidepid` and systemd's `ProtectProc` hide running
+/// processes.
 fn has_exited(pid: u32, started: &str, visible: Option<&str>) -> bool {
     match visible {
         Some(visible) => visible != started,
@@ -104,7 +105,7 @@ fn has_exited(pid: u32, started: &str, visible: Option<&str>) -> bool {
     }
 }
 
-/// The start time of a process, in ticks since boot.
+/// Returns the start time of a process, in ticks since boot.
 fn start_time(pid: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The program's name can contain any character, and ends at the last parenthesis.

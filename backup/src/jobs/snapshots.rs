@@ -19,8 +19,8 @@ pub(super) fn free_name(bucket: &str, number: u32, existing: &[SnapshotInfo]) ->
         .expect("there are more candidates than snapshots")
 }
 
-/// The highest backup number in the names of this bucket's snapshots. Numbers continue from there if the bucket has lost
-/// its backups.
+/// Returns the highest backup number in the names of this bucket's snapshots. Numbers continue from there if the bucket
+/// has lost its backups.
 pub(super) fn highest_number(bucket: &str, existing: &[SnapshotInfo]) -> u32 {
     let prefix = name_prefix(bucket);
     let owned = existing.iter().filter(|s| is_owned(bucket, s, &[]));
@@ -28,8 +28,8 @@ pub(super) fn highest_number(bucket: &str, existing: &[SnapshotInfo]) -> u32 {
     numbers.max().unwrap_or(0)
 }
 
-/// Whether a backup to this bucket created the snapshot. The name alone proves nothing: metad must record the owner, or
-/// the bucket must record exactly this snapshot.
+/// Returns whether a backup to this bucket created the snapshot. The name alone proves nothing: metad must record the
+/// owner, or the bucket must record exactly this snapshot.
 pub(super) fn is_owned(bucket: &str, snapshot: &SnapshotInfo, recorded: &[&Snapshot]) -> bool {
     match &snapshot.owner {
         Owner::Backup(owner) => owner == bucket,

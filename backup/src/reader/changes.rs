@@ -1,4 +1,5 @@
-//! Lists the blocks that differ between two snapshots, without visiting the empty ranges of the volume.
+//! Lists the blocks that differ between two snapshots, as an incremental backup needs, without visiting the empty
+//! ranges of the volume.
 
 use futures::future::try_join_all;
 use futures::stream::{Stream, TryStreamExt as _, iter, try_unfold};
@@ -7,9 +8,9 @@ use shardmap::units::{Lba, REGION_BLOCKS, RegionIndex};
 use volume::PresentBlocks;
 use volume::limits::PRESENCE_REGIONS;
 
-/// Consecutive windows that are requested at the same time.
+/// The number of consecutive windows that are requested concurrently.
 pub(super) const REQUESTS_MAX: usize = 8;
-/// The blocks that one request covers.
+/// The number of blocks that one request covers.
 const WINDOW_BLOCKS: u64 = PRESENCE_REGIONS as u64 * REGION_BLOCKS as u64;
 
 /// One item of [`Reader::changes`](super::Reader::changes): all changed blocks from the `end` of the previous item up
@@ -68,7 +69,7 @@ fn first_block_of(region: RegionIndex) -> u64 {
     u64::from(region.0) * u64::from(REGION_BLOCKS)
 }
 
-/// The contiguous runs of a set, each as its first block and its length.
+/// Returns the contiguous runs of a set, each as its first block and its length.
 pub fn runs(blocks: &BlockSet) -> Vec<(Lba, u32)> {
     let mut runs = Vec::new();
     let mut from = Lba(0);

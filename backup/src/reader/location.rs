@@ -16,7 +16,7 @@ pub(super) struct Location {
 }
 
 impl Location {
-    /// Where the volume is now.
+    /// Asks metad for the current location of the volume.
     pub(super) async fn look_up(client: &MetadClient, id: VolumeId) -> Result<Self, Fault> {
         let volumes = client.volumes(only(id)).await?.list;
         let volume = volumes.iter().find(|volume| volume.id == id);
@@ -24,7 +24,7 @@ impl Location {
         Self::of(client, volume.ok_or_else(deleted)?).await
     }
 
-    /// Where the volume was when metad returned this record.
+    /// Builds the location from a volume record that metad returned earlier.
     pub(super) async fn of(client: &MetadClient, volume: &VolumeView) -> Result<Self, Fault> {
         let servers = client.servers(Filter::default()).await?.list;
         let path = |slice: &SliceView| {
@@ -53,7 +53,7 @@ impl Location {
     }
 }
 
-/// The generations of the snapshots that a volume has now.
+/// Returns the generations of the snapshots that a volume has now.
 pub(super) async fn snapshots(
     client: &MetadClient,
     id: VolumeId,

@@ -28,9 +28,9 @@ use tokio::time::{Instant, sleep, timeout};
 use volume::HostFault;
 use volume::limits::VIEW_WAIT_MS;
 
-/// The most reads that a caller may have outstanding.
+/// The maximum number of reads that a caller may have outstanding.
 pub const READS_MAX: usize = 16;
-/// How long a request waits before the reader asks metad, and the least time between two such lookups.
+/// How long a request waits before the reader asks metad, and the minimum time between two such lookups.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long one attempt to connect may take. The volume may have moved by then.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,8 +92,8 @@ impl Reader {
         })
     }
 
-    /// The blocks that may differ from the earlier snapshot `after`, in ascending order. Generation zero stands for a
-    /// snapshot of zeroes. The list starts up to 64 MiB before `from`. Empty ranges cost no requests.
+    /// Returns the blocks that may differ from the earlier snapshot `after`, in ascending order. Generation zero stands
+    /// for a snapshot of zeroes. The list starts up to 64 MiB before `from`. Empty ranges cost no requests.
     pub fn changes(
         &self,
         after: Generation,
@@ -124,7 +124,7 @@ impl Reader {
                 biased;
                 answer = session.send(&request) => match answer? {
                     Ok(answer) => return Ok(answer),
-                    // The session's own wait for a store has ended.
+                    // The session has timed out waiting for a store; send the request again.
                     Err(HostFault::Failed) => {}
                     Err(fault) => return Err(Fault::Storageds(fault.to_string())),
                 },
@@ -135,7 +135,7 @@ impl Reader {
         }
     }
 
-    /// Follows the volume while a request is unanswered. Returns when the request has to fail.
+    /// Tracks the volume's location while a request is unanswered. Returns when the request must fail.
     async fn watch_stall(&self, base: Generation, stalled: &mut Duration) -> Fault {
         let mut lookup_error = String::new();
         while *stalled < self.stall_timeout {

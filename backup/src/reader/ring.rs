@@ -2,7 +2,7 @@
 
 use reactor::{ArenaConfig, UringConfig, UringDriver};
 
-/// `slot_counts` is the number of buffers of each size.
+/// Creates the driver. `slot_counts` is the number of buffers of each size.
 pub fn driver(slot_counts: [u32; 3]) -> Result<UringDriver, String> {
     let arena = ArenaConfig::of(slot_counts);
     let config = UringConfig {

@@ -68,7 +68,8 @@ impl Session {
         &self.location
     }
 
-    /// The outer error is a failure of the session, the inner one a failure of this request.
+    /// Sends a request and waits for the reply. The outer error is a failure of the session, and the inner error is a
+    /// failure of this request.
     pub(super) async fn send<T>(
         &self,
         request: impl FnOnce(Reply<T>) -> Request,
@@ -94,7 +95,7 @@ impl Drop for Queue {
 
 type Opened = oneshot::Sender<Result<Queue, OpenError>>;
 
-/// The body of the thread.
+/// Runs the session's reactor thread.
 fn run(grant: &ViewGrant, host_nqn: String, opened: Opened) {
     let (started, mut mailbox) = oneshot::channel();
     let mut opened = Some(opened);

@@ -33,8 +33,8 @@ pub struct ThreadState {
 /// Receives the queue of the thread, or the reason why the thread could not start.
 pub type Started<R> = oneshot::Sender<Result<Mailbox<R>, String>>;
 
-/// The body of the thread. Calls `open` to start attaching the volume, and serves requests until the handler has
-/// finished. `slots` is the number of buffers of each size, and `requests_max` the capacity of the queue.
+/// Runs the reactor thread. Calls `open` to start attaching the volume, and serves requests until the handler has
+/// finished. `slots` is the number of buffers of each size, and `requests_max` is the capacity of the queue.
 pub fn serve<H: Handler>(
     (host_nqn, host_id): (String, [u8; 16]),
     (slots, requests_max): ([u32; 3], usize),

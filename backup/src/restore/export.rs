@@ -5,11 +5,11 @@ use crate::format::{BackupError, Blocks, Reader};
 use bucket::Bucket;
 use bytes::Bytes;
 
-/// Passes all data to `write` with its offset in bytes, in ascending order. The rest of the image is zero.
-/// Returns the number of bytes of data.
+/// Passes all data to `write` with its offset in bytes, in ascending order. The rest of the image is zero. Returns the
+/// number of bytes of data.
 ///
 /// # Errors
-/// The first error of `write` or of the backup. The image is incomplete then.
+/// Returns the first error from `write` or from reading the backup. The image is then incomplete.
 pub async fn export<E: From<BackupError>>(
     reader: &Reader<'_, impl Bucket>,
     mut write: impl AsyncFnMut(u64, Bytes) -> Result<(), E>,

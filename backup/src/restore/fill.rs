@@ -12,14 +12,14 @@ use shardmap::units::VolumeId;
 use std::cell::RefCell;
 use std::time::Duration;
 
-/// Writes to the volume that are in flight.
+/// The maximum number of concurrent writes to the volume.
 const WRITES_MAX: usize = 16;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writes all data of the backup durably, and returns its size in bytes. `plan` is for [`super::Mode::Full`].
+/// Writes all data of the backup durably, and returns its size in bytes. `plan` must be for [`super::Mode::Full`].
 ///
 /// # Errors
-/// The volume is incomplete then, and the caller must delete it.
+/// After any error the volume is incomplete, and the caller must delete it.
 pub async fn fill(
     client: &MetadClient,
     reader: &Reader<'_, impl Bucket>,

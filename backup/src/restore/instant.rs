@@ -36,7 +36,7 @@ pub async fn start_instant(
 /// Waits until every storage server of the volume has opened the backup.
 ///
 /// # Errors
-/// A server reports why it cannot. The volume is kept, because the server retries.
+/// Fails if a server reports that it cannot open the backup. The volume is kept, because the server retries.
 pub async fn wait_for_servers(
     client: &MetadClient,
     plan: &Plan,

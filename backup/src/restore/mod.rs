@@ -1,4 +1,4 @@
-//! Reads a backup into a new volume, into an image, or only to verify it. Nothing here prints.
+//! Restores a backup into a new volume, exports it as a raw image, or verifies it. This module prints nothing.
 //!
 //! A restore begins with [`plan()`], which chooses the options of the volume and checks that its data fits. Then either
 //! [`fill()`] writes the data from this process, or [`start_instant`] leaves that to the storage servers
@@ -30,7 +30,7 @@ pub use volume_writer::{HostIdentity, VolumeWriter};
 pub struct Progress {
     /// The position in the volume.
     pub block: u64,
-    /// The data so far. Blocks of zeroes are not stored in a backup, and do not count.
+    /// The number of bytes read so far. Blocks of zeroes are not stored in a backup, and do not count.
     pub data_bytes: u64,
 }
 

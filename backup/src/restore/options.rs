@@ -64,7 +64,7 @@ impl Overrides {
         let (default, options) = (NewVolume::new(id, name, size_bytes), &stored.options);
         let replicas = self.replicas.unwrap_or(stored.replicas);
         let min_in_sync = options.min_in_sync.map(|stored| stored.min(replicas));
-        // A stride is chosen for a number of replicas.
+        // The recorded stride applies only to the recorded number of replicas.
         let stride = options.stride.filter(|_| replicas == stored.replicas);
         let domain = options.domain.as_deref().map(stored_domain);
         Ok(NewVolume {

@@ -79,7 +79,8 @@ pub async fn plan(
     Ok(plan)
 }
 
-/// The recorded stride affects performance, not redundancy, so it gives way if this cluster is too small for it.
+/// Asks metad for a placement. The recorded stride affects performance, not redundancy, so it is dropped if this
+/// cluster is too small for it.
 async fn place(
     client: &MetadClient,
     volume: &NewVolume,

@@ -39,7 +39,7 @@ impl Footprint {
         &mut self.bytes[index]
     }
 
-    /// The exact footprint, from all maps. Damaged pages are left out, because they cannot be restored.
+    /// Computes the exact footprint from all maps. Damaged pages are left out, because they cannot be restored.
     pub(super) async fn exact(
         reader: &Reader<'_, impl Bucket>,
         shape: Shape,
@@ -55,7 +55,7 @@ impl Footprint {
         Ok(footprint)
     }
 
-    /// An upper bound, from the directories of the maps alone.
+    /// Computes an upper bound of the footprint from the directories of the maps alone.
     pub(super) async fn upper_bound(
         reader: &Reader<'_, impl Bucket>,
         shape: Shape,
@@ -80,7 +80,7 @@ impl Footprint {
         *bytes = bytes.saturating_sub(EXTENT_BYTES.into());
     }
 
-    /// The bytes that each store needs, given the stores of each shard.
+    /// Returns the bytes that each store needs, given the stores of each shard.
     pub(super) fn by_store<S: Iterator<Item = StoreId>>(
         &self,
         stores_of: impl Fn(ShardIndex) -> S,
@@ -121,6 +121,6 @@ const fn available_bytes(size_bytes: u64, used_bytes: u64) -> u64 {
     size_bytes.saturating_sub(used_bytes + size_bytes / RESERVE_SHARE)
 }
 
-/// What the operator can do about a shortage.
+/// The advice that is shown to the operator when space is short.
 pub(super) const REMEDY: &str = "delete volumes or snapshots, enlarge the stores (`ubsctl store grow`), cordon them so \
      that others are chosen, or restore with fewer --replicas or a larger --stride";

@@ -1,4 +1,4 @@
-//! Reading, exporting, verifying and measuring backups in a bucket in memory.
+//! Tests that read, export, verify and measure backups in an in-memory bucket.
 
 use super::space::Footprint;
 use super::*;
@@ -19,7 +19,8 @@ async fn open<'a, B: Bucket>(chain: &Chain, bucket: &'a B) -> Reader<'a, B> {
     reader.await.unwrap()
 }
 
-/// One block in each of 40 pages, and an increment that changes one and erases another.
+/// Creates a backup with one block in each of 40 pages, and an incremental backup that changes one block and erases
+/// another.
 fn sparse_chain(size_blocks: u64) -> Chain {
     let mut chain = Chain::new(Memory::default(), size_blocks);
     let step = size_blocks / 40;

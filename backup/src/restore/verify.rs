@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// The number of extents of 64 KiB that a scheduled run verifies: at most 4 MiB.
 pub const SAMPLE_EXTENTS: usize = 64;
-/// The most map pages that a sample is drawn from. Each costs one request per layer of the backup.
+/// The maximum number of map pages that a sample is drawn from. Each costs one request per layer of the backup.
 const SAMPLE_PAGES_MAX: usize = 16;
 
 /// The result of a verification.

@@ -17,9 +17,9 @@ use volume::{
     AttachGrant, HostFault, HostOp, HostRequest, MetadAnswer, VolumeEvent, VolumeOptions, Volumes,
 };
 
-/// Orders that may wait for the reactor.
+/// The maximum number of requests that may wait for the reactor.
 const ORDERS_MAX: usize = 64;
-/// Attempts to attach, until the storage servers know this host.
+/// The maximum number of attach attempts while the storage servers do not know this host yet.
 const ATTEMPTS_MAX: u32 = 50;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -182,7 +182,7 @@ fn describe(fault: HostFault) -> String {
     fault.to_string()
 }
 
-/// The storage servers learn of a new host shortly after metad.
+/// Attaches the volume, with retries, because the storage servers learn of a new host shortly after metad does.
 async fn attach(
     client: &MetadClient,
     volume: VolumeId,
@@ -207,14 +207,14 @@ async fn answer(
         let answer = client.change_membership(&ask).await;
         let answer = MetadAnswer::of(ask, answer.ok());
         if orders.send(Order::Metad(answer)).is_err() {
-            return; // the core asks again
+            return; // the reactor thread no longer empties its queue
         }
     }
 }
 
 type Asks = mpsc::UnboundedSender<MembershipRequest>;
 
-/// The thread: runs until the volume is detached.
+/// Runs the reactor thread until the volume is detached.
 fn run(
     grant: &AttachGrant,
     host: (String, [u8; 16]),
@@ -254,7 +254,7 @@ impl Writing {
         }
     }
 
-    /// The volume is no longer attached.
+    /// Reports the result of the attach or detach once the volume is no longer attached, and ends the thread.
     fn end(&mut self, state: &mut ThreadState, how: Result<(), String>) {
         let reply = self.attached.take().or_else(|| self.detached.take());
         if let Some(reply) = reply {
@@ -308,7 +308,7 @@ impl Handler for Writing {
                 drop(reply.send(result.map_err(describe)));
             }
             VolumeEvent::AttachFailed { why, .. } => self.end(state, Err(why.to_string())),
-            // Writes end with errors now, and then it is detached.
+            // Writes fail from now on, and the volume is then detached.
             VolumeEvent::Failed { .. } => {}
             VolumeEvent::Detached { .. } => self.end(state, Ok(())),
             VolumeEvent::AskMetad(ask) => drop(self.ask.send(ask)),

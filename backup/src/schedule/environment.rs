@@ -35,7 +35,7 @@ impl From<MetadError> for RunError {
     }
 }
 
-/// What the scheduler tells the program that runs it.
+/// An event that the scheduler reports to the program that runs it.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
     Snapshot {
@@ -52,17 +52,17 @@ pub trait Environment {
 
     fn machine(&self) -> String;
 
-    /// The monotonic clock.
+    /// Reads the monotonic clock.
     fn elapsed(&self) -> Duration;
 
-    /// The wall clock of this machine.
+    /// Reads the wall clock of this machine.
     fn local_unix_ms(&self) -> u64;
 
     fn sleep(&self, time: Duration) -> impl Future<Output = ()>;
 
     fn report(&self, event: Event<'_>);
 
-    /// The tasks of one volume, or of all.
+    /// Returns the tasks of one volume, or of all.
     fn observe(
         &self,
         volume: Option<VolumeId>,
@@ -70,7 +70,7 @@ pub trait Environment {
 
     fn command(&self, command: Command) -> impl Future<Output = Result<(), MetadError>>;
 
-    /// The snapshots of a volume, oldest first.
+    /// Returns the snapshots of a volume, oldest first.
     fn snapshots(
         &self,
         volume: VolumeId,

@@ -28,7 +28,7 @@ const PRUNE_PAUSE: Duration = Duration::from_secs(15);
 pub trait Listener {
     fn event(&self, event: Event<'_>);
 
-    /// A backup was made and verified.
+    /// Reports a backup that was made and verified.
     fn backup(&self, created: &Created);
 }
 
@@ -95,7 +95,7 @@ impl<R, L> Live<R, L> {
         Repository::open(&self.buckets, bucket, self.cluster.timeout)
     }
 
-    /// Returns `false` if the snapshot was deleted instead.
+    /// Waits until a snapshot is complete. Returns `false` if the snapshot was deleted instead.
     async fn until_complete(&self, volume: VolumeId, name: &str) -> Result<bool, MetadError> {
         let mut filter = Filter {
             name: format!("{volume}@{name}"),

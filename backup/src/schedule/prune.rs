@@ -4,8 +4,8 @@ use super::core::Policy;
 use crate::jobs::BackupTime;
 use std::collections::BTreeSet;
 
-/// The numbers of the backups to keep. The policy applies only to the backups that the named `schedule` made, or with
-/// `None` only to those that no named schedule made. All other backups are kept.
+/// Returns the numbers of the backups to keep. The policy applies only to the backups that the named `schedule` made,
+/// or with `None` only to those that no named schedule made. All other backups are kept.
 pub fn kept_backups(policy: &Policy, schedule: Option<&str>, all: &[BackupTime]) -> BTreeSet<u32> {
     let (own, others): (Vec<_>, Vec<_>) = all
         .iter()

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const RENEW_EVERY: Duration = Duration::from_millis(limits::RUN_LEASE_MS / 4);
 
-/// Below level 13, a failed backup is recorded as an event that begins with this text, the machine and a colon.
+/// Returns the prefix of the event that records a failed backup below level 13. The machine name and a colon follow it.
 /// Release 0.2 reads and writes the same text.
 pub fn failure_note_prefix(bucket: &str) -> String {
     format!("no backup to bucket {bucket} from ")
@@ -75,7 +75,7 @@ struct Made {
 }
 
 impl<E: Environment> Run<'_, E> {
-    /// A successful run returns why its retention failed, if it did.
+    /// Performs the run. If the run succeeds but its retention fails, returns the message for that failure.
     pub(super) async fn perform(&self) -> Result<Option<String>, RunError> {
         let task = &self.job.task;
         self.begin().await?;
@@ -148,7 +148,8 @@ impl<E: Environment> Run<'_, E> {
         }
     }
 
-    /// Ends when the lease is lost. The work goes on, because the lease in the bucket protects a backup as well.
+    /// Renews the lease until it is lost. The work then continues, because the lease in the bucket also protects a
+    /// backup.
     async fn renew(&self) {
         let task = &self.job.task;
         if !task.is_leased {
@@ -213,7 +214,7 @@ impl<E: Environment> Run<'_, E> {
         Ok(Made { number, retention })
     }
 
-    /// Without its base snapshot, the next backup is full whichever machine or command makes it.
+    /// Deletes the base snapshot, so that the next backup is full whichever machine or command makes it.
     async fn discard_base(&self, bucket: &str) {
         let (volume, owner) = (
             self.job.task.volume,
@@ -290,7 +291,8 @@ impl<E: Environment> Run<'_, E> {
         result
     }
 
-    /// A run can take hours, so retention uses the schedule as it is now. `None`: nothing is to be deleted.
+    /// Reads the current retention policy, which may have changed during a run of several hours. Returns `None` if
+    /// nothing is to be deleted.
     async fn current_policy(&self) -> Result<Option<Policy>, RunError> {
         let key = self.job.task.key();
         let tasks = self.env.observe(Some(key.0)).await?.tasks;

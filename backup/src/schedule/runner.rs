@@ -27,7 +27,7 @@ pub struct Summary {
     pub obstacles: Vec<String>,
 }
 
-/// What a completed future of the loop has to say.
+/// The result of one of the futures that the loop waits for.
 enum Step {
     Observed(Result<Observation, MetadError>),
     /// A successful run may have failed to apply its retention.
@@ -77,7 +77,8 @@ impl<'a, E: Environment> Runner<'a, E> {
         self.until(stop, self.pass().once(force)).await
     }
 
-    /// Runs that are cut short are released, so that another scheduler can start them without waiting for the lease.
+    /// Runs `work` until `stop` completes. Interrupted runs are released, so that another scheduler can start them
+    /// without waiting for the lease to expire.
     async fn until<T>(
         &self,
         stop: impl Future<Output = ()>,
@@ -231,7 +232,7 @@ impl<E: Environment> Pass<'_, E> {
         }
     }
 
-    /// Returns what went wrong, if anything did.
+    /// Reports the end of a run to the planner. Returns the failure message, if there is one.
     fn finish(&mut self, task: &Task, result: Result<Option<String>, RunError>) -> Option<String> {
         let ending = result
             .as_ref()

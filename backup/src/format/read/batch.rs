@@ -16,7 +16,7 @@ const BATCH_GAP_BYTES_MAX: u32 = 4 << 20;
 /// Less data than this is decoded faster than it is handed to another thread.
 const THREAD_BYTES_MIN: u64 = 256 << 10;
 
-/// The runs of neighbouring blocks that `mask` selects in an extent.
+/// Returns the runs of neighbouring blocks that `mask` selects in an extent.
 pub(super) fn block_runs(extent: u64, mask: u16) -> impl Iterator<Item = BlockRange> {
     let mut rest = u32::from(mask);
     std::iter::from_fn(move || {
@@ -39,7 +39,7 @@ pub struct Blocks {
 }
 
 impl Blocks {
-    /// The runs of neighbouring blocks, with their content.
+    /// Returns the runs of neighbouring blocks, with their content.
     pub fn runs(&self) -> impl Iterator<Item = (BlockRange, Bytes)> + use<> {
         let mut rest = self.data.clone();
         block_runs(self.extent, self.blocks).map(move |range| {
@@ -124,7 +124,7 @@ impl Batch {
     }
 }
 
-/// The part of its pack that a run covers.
+/// Returns the part of its pack that a run covers.
 pub(super) fn byte_range(run: &[Piece]) -> Range<u64> {
     let ends = run.iter().map(|piece| piece.frame);
     let end = ends.map(|frame| frame.offset + frame.length).max();

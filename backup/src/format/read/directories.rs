@@ -9,12 +9,13 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::OnceCell;
 
-/// Directories in the cache: several for each layer.
+/// The maximum number of cached directories, which allows several for each layer.
 const CACHED_MAX: usize = 64;
-/// Pages in a group, whose entries are read with one request per map. A decoded page takes at most 1.3 MiB.
+/// The number of pages in a group. The entries of a group are read with one request per map. A decoded page takes at
+/// most 1.3 MiB.
 const GROUP_PAGES: usize = 16;
 
-/// A directory, or what is wrong with it. Concurrent readers share one request.
+/// A directory, or the reason why it is corrupt. Concurrent readers share one request.
 type Slot = Arc<OnceCell<Result<Arc<Directory>, String>>>;
 
 /// The cache, by job and map number. The most recently used directory comes first.
@@ -57,7 +58,7 @@ impl<B: Bucket> Reader<'_, B> {
         directory.map_err(damaged)
     }
 
-    /// The numbers of the pages that any layer has, in ascending order and in groups for [`Self::open_pages`].
+    /// Returns the numbers of the pages that any layer has, in ascending order and in groups for [`Self::open_pages`].
     /// The stream ends after an error.
     pub fn page_groups(&self) -> impl Stream<Item = Result<Vec<u32>, BackupError>> {
         stream::try_unfold(Some(0), move |from| async move {
@@ -78,7 +79,7 @@ impl<B: Bucket> Reader<'_, B> {
         Ok(numbers)
     }
 
-    /// The first pages of one layer at or after `from`: at least a group of them, if there are so many.
+    /// Returns the first pages of one layer at or after `from`: at least a full group, if the layer has that many.
     async fn first_pages(&self, maps: &[Map], from: u32) -> Result<Vec<u32>, BackupError> {
         let mut numbers = Vec::new();
         for map in &maps[maps.partition_point(|map| map.last_page < from)..] {

@@ -1,4 +1,4 @@
-//! Reads pages: for 64 MiB of the volume, the entries of all layers that newer layers do not hide.
+//! Reads map pages. A page holds, for 64 MiB of the volume, the entries of all layers that newer layers do not hide.
 
 use super::{Batch, REQUESTS_MAX, Reader};
 use crate::format::BackupError;
@@ -26,7 +26,7 @@ impl Page {
         self.number
     }
 
-    /// The blocks that are not zero.
+    /// Returns the blocks that are not zero.
     pub fn blocks(&self) -> BlockSet {
         let mut all = BlockSet::new();
         for piece in &self.pieces {
@@ -35,14 +35,14 @@ impl Page {
         all
     }
 
-    /// The extents that hold data, in ascending order.
+    /// Returns the extents that hold data, in ascending order.
     pub fn extents(&self) -> Vec<u64> {
         let mut extents: Vec<u64> = self.pieces.iter().map(|piece| piece.frame.extent).collect();
         extents.dedup();
         extents
     }
 
-    /// The frames for which `is_wanted` accepts the extent and at least one run of blocks.
+    /// Returns the frames for which `is_wanted` accepts the extent and at least one run of blocks.
     pub fn batch(&self, is_wanted: impl Fn(u64, BlockRange) -> bool) -> Batch {
         let pieces = self.pieces.iter().copied().filter(|piece| {
             let extent = piece.frame.extent;
@@ -55,7 +55,7 @@ impl Page {
 /// A page to which layers are added, from the newest to the oldest.
 struct Overlay {
     page: Page,
-    /// For each extent, the blocks that newer layers have decided.
+    /// For each extent, the blocks that newer layers already cover.
     decided: Vec<u16>,
 }
 
@@ -114,7 +114,7 @@ impl<B: Bucket> Reader<'_, B> {
         Ok(pages)
     }
 
-    /// The visible blocks of all frames, ordered by extent, for a group of pages at a time.
+    /// Returns the visible blocks of all frames, ordered by extent, for a group of pages at a time.
     pub(in crate::format) fn live_pieces(
         &self,
     ) -> impl Stream<Item = Result<Vec<Piece>, BackupError>> {
@@ -145,7 +145,7 @@ impl<B: Bucket> Reader<'_, B> {
         Ok(overlays.into_iter().map(Overlay::finish).collect())
     }
 
-    /// The entries that one map has for these pages, by index into `numbers`.
+    /// Returns the entries that one map has for these pages, by index into `numbers`.
     async fn read_entries(
         &self,
         map: &Map,

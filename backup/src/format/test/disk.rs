@@ -1,4 +1,4 @@
-//! A volume with its snapshots, as a cluster would have it.
+//! A model of a volume and its snapshots, which stands in for a cluster.
 
 use super::PLACE;
 use crate::format::{
@@ -12,7 +12,7 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Over three pages.
+/// The volume spans three map pages.
 const SIZE_BLOCKS: u64 = 3 * 16 * 1024 - 5;
 /// Small enough that short tests have several packs, maps and layers.
 pub(super) const SMALL: Sizes = Sizes {
@@ -22,7 +22,7 @@ pub(super) const SMALL: Sizes = Sizes {
     sending: 2,
 };
 
-/// Blocks that are not zero, by what they are filled with.
+/// The fill value of each nonzero block.
 type Contents = BTreeMap<u64, u32>;
 
 pub(super) fn block(fill: u32) -> Vec<u8> {
@@ -66,7 +66,7 @@ struct State {
     now: Contents,
     fill: u32,
     generation: u32,
-    /// What a snapshot shows.
+    /// The contents of each snapshot, by generation.
     snapshots: BTreeMap<u32, Contents>,
     /// Blocks that were written in a generation.
     written: BTreeMap<u32, BTreeSet<u64>>,
@@ -92,7 +92,7 @@ impl Disk {
         self.state().write();
     }
 
-    /// The blocks of a snapshot.
+    /// Returns the blocks of a snapshot.
     pub(super) fn shown(&self, generation: u32) -> BTreeMap<u64, Vec<u8>> {
         let state = self.state();
         let shown = state.snapshots[&generation].iter();
@@ -179,7 +179,7 @@ impl State {
         of
     }
 
-    /// A superset of the blocks that differ between two snapshots.
+    /// Returns a superset of the blocks that differ between two snapshots.
     fn changes(&self, after: Option<u32>, of: u32) -> BTreeSet<u64> {
         match after {
             None => self.snapshots[&of].keys().copied().collect(),

@@ -1,4 +1,4 @@
-//! Backups that are deleted while they are read.
+//! Tests of holds: backups that are deleted while they are being read.
 
 use super::{Line, Now, PLACE, World, claim, contents, generation};
 use crate::format::{BackupError, Claim, Clock, Hold, Job, Lease, Reader, Waiting, points};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 const WHO: u64 = 7;
 
-/// A clock that is ahead by this much. Time passes at once.
+/// A clock that is ahead by the given duration. Its sleeps return immediately.
 #[derive(Debug)]
 struct Later(Duration);
 
@@ -47,7 +47,7 @@ async fn prune(world: &World, clock: &Later) -> usize {
 }
 
 #[test]
-fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
+fn a_durable_hold_protects_a_backup_for_days_without_heartbeats() {
     let mut world = World::new(3);
     block_on(async {
         for _ in 0..3 {
@@ -91,7 +91,7 @@ fn a_restore_that_cannot_reach_the_bucket_finds_its_point_there_days_later() {
     });
 }
 
-/// A volume with two backups, and the job of the first.
+/// Creates a volume with two backups. Also returns the job of the first backup.
 async fn two_points(seed: u64) -> (World, Job) {
     let mut world = World::new(seed);
     for _ in 0..2 {
@@ -103,9 +103,9 @@ async fn two_points(seed: u64) -> (World, Job) {
     (world, first)
 }
 
-/// A sweep may be deleting its maps and packs while its record still exists.
+/// A sweep may be deleting the backup's maps and packs while its record still exists.
 #[test]
-fn a_restore_does_not_begin_with_a_point_that_is_being_deleted() {
+fn a_restore_cannot_start_from_a_backup_that_is_being_deleted() {
     block_on(async {
         let (world, first) = two_points(3).await;
         let line = Line::new(&world.memory, u64::MAX);
@@ -127,12 +127,12 @@ fn a_restore_does_not_begin_with_a_point_that_is_being_deleted() {
     });
 }
 
-/// A reader renews its durable hold while a sweep lists the objects.
+/// A bucket in which a reader renews its durable hold while a sweep lists the objects.
 #[derive(Debug)]
 struct ComesBack {
     line: Line,
     job: Job,
-    /// Listings of the whole volume until then.
+    /// The number of listings of the whole volume that remain until the reader renews its hold.
     listings: AtomicU32,
 }
 
@@ -167,7 +167,7 @@ impl Bucket for ComesBack {
 }
 
 #[test]
-fn a_restore_that_comes_back_while_its_point_is_about_to_be_deleted_finds_all_of_it() {
+fn a_hold_that_is_renewed_during_a_sweep_protects_the_whole_backup() {
     block_on(async {
         let (world, first) = two_points(5).await;
         let line = Line::new(&world.memory, u64::MAX);
@@ -182,7 +182,7 @@ fn a_restore_that_comes_back_while_its_point_is_about_to_be_deleted_finds_all_of
         let lease = Lease::take(&bucket, PLACE, (&claim(), 0), &late).await;
         let lease = lease.unwrap();
         lease.mark_deleted([first]).await.unwrap();
-        // The first listing is that of the jobs.
+        // The sweep's first listing finds the jobs, and its second builds the inventory.
         bucket.listings.store(2, Ordering::Relaxed);
         let swept = lease.sweep(&world.cipher, &late).await.unwrap();
         assert_eq!((swept.objects, swept.read.len()), (0, 1));

@@ -22,13 +22,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 const MACHINES: u32 = 3;
-/// How long a run goes on.
+/// The duration of a run.
 const RUN_MS: u64 = 20 * 60_000;
 /// A request that has timed out is executed within this time.
 const LATE_MS: u64 = 20_000;
 /// How often all backups are checked.
 const CHECK_MS: u64 = 20_000;
-/// `UBS_SEEDS` overrides this.
+/// The default number of seeds. `UBS_SEEDS` overrides it.
 const SEEDS: u64 = 12;
 /// A machine that is suspended for longer may lose its lease or its hold.
 const SHORT_MS: u64 = 30_000;
@@ -44,7 +44,7 @@ enum Missing {
     Readers,
 }
 
-/// What all machines have in common.
+/// The state that all machines share.
 #[derive(Debug)]
 struct World {
     time: Time,
@@ -197,16 +197,16 @@ impl World {
     }
 }
 
-/// A machine, and its way to the bucket.
+/// A simulated machine and its connection to the bucket.
 #[derive(Clone, Debug)]
 struct Machine {
     world: Arc<World>,
     number: u32,
-    /// Its current process.
+    /// The ID of its current process.
     pid: Arc<AtomicU32>,
     asleep_until_ms: Arc<AtomicU64>,
     slept_ms: Arc<AtomicU64>,
-    /// Claims that were made here.
+    /// The claims that this machine has written.
     claims: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -247,7 +247,7 @@ impl Machine {
         }
     }
 
-    /// A PUT or DELETE. One in fifty is executed again long after its retry.
+    /// Sends a PUT or DELETE. One in fifty is executed again long after its retry.
     async fn change(&self, name: &str, content: Option<Bytes>) -> Result<(), Fault> {
         if self.world.happens(2) {
             let at_ms = self.world.time.now_ms() + self.world.draw(LATE_MS);
@@ -430,7 +430,7 @@ impl Bucket for Machine {
     }
 
     async fn list(&self, prefix: &str, after: &str) -> Result<Page, Fault> {
-        // A listing of one name asks whether the job still counts.
+        // A job lists a single name to check that it still holds its lease.
         let (is_claim, is_void) = (prefix.ends_with("/claim"), prefix.ends_with("/void"));
         if self.world.missing == Some(Missing::Confirmation) && (is_claim || is_void) {
             let claim = is_claim.then(|| Found {

@@ -1,6 +1,6 @@
-//! Runs the real jobs against a model cluster and a bucket in memory, in virtual time.
+//! Runs the real backup jobs against a model cluster and an in-memory bucket, in virtual time.
 //!
-//! The tests here show one fault each. [`seeded`] combines them at random.
+//! Each test in this file injects one fault. [`seeded`] combines the faults at random.
 
 mod model;
 mod oracle;
@@ -19,7 +19,7 @@ use world::{Damage, World};
 
 const DATA_BYTES: u64 = 3 * 64 * 4096;
 
-/// A volume with data in three map pages.
+/// Creates a world whose volume has data in three map pages.
 fn world() -> World {
     let world = World::new(1);
     world
@@ -371,7 +371,7 @@ fn a_full_bucket_can_be_pruned_and_then_takes_backups_again() {
 }
 
 #[test]
-fn retention_does_not_trade_good_backups_for_a_broken_one() {
+fn retention_deletes_nothing_if_the_newest_backup_is_damaged() {
     for damage in Damage::ALL {
         let world = world();
         world.back_up();

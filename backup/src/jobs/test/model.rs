@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use uuid::Uuid;
 
-/// The blocks of one map page.
+/// The number of blocks in one map page.
 pub(super) const PAGE: u64 = 16 * 1024;
 
 /// The blocks that are not zero, each with the seed of its data.
 pub(super) type Contents = BTreeMap<u64, u64>;
 
-/// Incompressible, so that the size of the live data is known.
+/// Returns the data of a block. It is incompressible, so that the stored size of the live data is known.
 pub(super) fn block(seed: u64) -> Vec<u8> {
     let mut data = vec![0; 4096];
     fastrand::Rng::with_seed(seed).fill(&mut data);
@@ -100,7 +100,7 @@ impl State {
 }
 
 impl Model {
-    /// The UUIDs of the cluster and of its volume are derived from `number`.
+    /// Creates a model cluster. The UUIDs of the cluster and of its volume are derived from `number`.
     pub(super) fn new(time: &Time, number: u128, volume: &str) -> Self {
         let record = Volume {
             id: Uuid::from_u128(number << 8),

@@ -1,7 +1,7 @@
-//! What must be true of the bucket after every job.
+//! The test oracle: invariants of the bucket that are checked after every job.
 //!
-//! Every backup that was committed and not deleted on request reads back exactly, unless the bucket lost one of its objects
-//! afterwards. No job deletes an object that an existing backup needs, a foreign object, or a user's snapshot.
+//! Every backup that was committed and not deleted on request reads back exactly, unless the bucket lost one of its
+//! objects afterwards. No job deletes an object that an existing backup needs, a foreign object, or a user's snapshot.
 
 use super::world::{Damage, World};
 use crate::format::{Job, Object, stored};
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Backup {
     /// The names of its objects, including those that it shares.
     needs: BTreeSet<String>,
-    /// The bucket has damaged one of them since the commit.
+    /// Whether the test has damaged one of these objects since the commit.
     damaged: bool,
 }
 
@@ -25,7 +25,7 @@ pub(super) enum Request {
 #[derive(Default)]
 pub(super) struct Oracle {
     backups: BTreeMap<Job, Backup>,
-    /// Objects that the bucket has lost by itself.
+    /// The objects that the test has deleted to simulate data loss in the bucket.
     lost: BTreeSet<String>,
     pub(super) foreign_objects: BTreeSet<String>,
     pub(super) user_snapshots: BTreeSet<String>,

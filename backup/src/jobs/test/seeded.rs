@@ -20,7 +20,7 @@ const SEEDS: u64 = 16;
 const STEPS: u32 = 24;
 /// A job that is not meant to be killed must finish in this time.
 const JOB_MS_MAX: u64 = 3_600_000;
-/// What a bucket needs for one backup besides its data.
+/// The space that one backup needs in addition to its data.
 const OVERHEAD_BYTES: u64 = 4096;
 
 type Counts = BTreeMap<&'static str, u32>;
@@ -30,7 +30,7 @@ struct Run {
     faults: Faults,
     random: RefCell<fastrand::Rng>,
     oracle: RefCell<Oracle>,
-    /// Something has happened during the current job that may make it fail.
+    /// Whether a fault was injected during the current job that may make it fail.
     disturbed: Cell<bool>,
     counts: RefCell<Counts>,
 }
@@ -129,7 +129,7 @@ impl Run {
         }
     }
 
-    /// One thing that users, the cluster or the bucket do at any time.
+    /// Injects one random action of a user, the cluster or the bucket.
     fn event(&self) {
         let (cluster, now_ms) = (&self.world.cluster, self.world.time.now_ms());
         // A backup lists the bucket after its last read, so it must notice what happens during a read.
@@ -176,14 +176,15 @@ impl Run {
         }
     }
 
-    /// Runs a job while events happen. Returns `None` if the job was killed, or failed for a good reason.
+    /// Runs a job while random events happen. Returns `None` if the job was killed, or failed because of an injected
+    /// fault.
     fn job<T>(&self, job: impl Future<Output = Result<T, JobError>>) -> Result<Option<T>, String> {
         let is_doomed = self.draw(0..4) == 0;
         let life_ms = is_doomed.then(|| self.draw(0..90_000) >> self.draw(0..5));
         self.job_for(life_ms, job)
     }
 
-    /// The same, for a job that is killed after `life_ms`.
+    /// Runs a job like `job`, and kills it after `life_ms` if that is given.
     fn job_for<T>(
         &self,
         life_ms: Option<u64>,
@@ -305,7 +306,7 @@ impl Run {
                 self.count("machine without the key", true);
             }
             9 => {
-                // On a slow line, this is late enough for a checkpoint.
+                // On a slow network, the job is killed late enough to have saved a checkpoint.
                 let options = CreateOptions {
                     full: true,
                     ..self.options()
@@ -317,7 +318,7 @@ impl Run {
         Ok(Request::Nothing)
     }
 
-    /// The next backup is good whatever happened before, and deleting it leaves nothing.
+    /// Checks that the next backup is restorable whatever happened before, and that deleting it leaves no objects.
     fn finish(&self) -> Result<(), String> {
         let (world, newest) = (&self.world, keep_newest(1));
         let options = CreateOptions {
@@ -389,7 +390,7 @@ fn a_seed_repeats_exactly() {
     assert_eq!(run(1, None), run(1, None));
 }
 
-/// With a mechanism disabled, some seed must fail with a message that contains `symptom`.
+/// Disables a mechanism and checks that some seed then fails with a message that contains `symptom`.
 fn canary(mechanism: Mechanism, symptom: &str) {
     let failure = (0..20 * SEEDS).find_map(|seed| {
         let why = run(seed, Some(mechanism)).err()?;

@@ -1,4 +1,5 @@
-//! A cluster, a bucket behind a slow line, and the process that runs the jobs, all in virtual time.
+//! The test environment: a cluster, a bucket behind a slow network, and the process that runs the jobs, all in virtual
+//! time.
 
 use super::model::{Contents, Model, block};
 use crate::format::{Cipher, Claim, Clock, Job, Place, Reader, Sizes, Waiting, complete_jobs};
@@ -27,7 +28,7 @@ const SMALL: Sizes = Sizes {
 };
 const RETRIES_MAX: u32 = 50;
 
-/// The way to the bucket. Each request has a latency, and all share one rate.
+/// The simulated network link to the bucket. Each request has a latency, and all requests share the bandwidth.
 #[derive(Debug)]
 pub(super) struct Line {
     memory: Memory,
@@ -90,7 +91,8 @@ impl Bucket for Line {
     }
 }
 
-/// Never knows that another process is dead, so it waits for every lease to time out.
+/// The machine that runs the jobs. It never knows that another process is dead, so it waits for every lease to time
+/// out.
 #[derive(Debug)]
 pub(super) struct Machine {
     time: Time,
@@ -267,7 +269,7 @@ impl World {
             .ok_or(format!("backup {job} differs from its snapshot"))
     }
 
-    /// The names of the volume's objects.
+    /// Returns the names of the volume's objects.
     pub(super) fn objects(&self) -> Vec<String> {
         let place = self.place();
         let all = self.memory.objects().into_keys();

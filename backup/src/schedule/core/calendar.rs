@@ -1,17 +1,17 @@
-//! Converts a timing into points in time.
+//! Converts the timing of a schedule into the times at which it runs.
 
 use control_state::Timing;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
-/// Times beyond the year 9999 are treated as its end.
+/// Converts a Unix time to the given time zone. Times beyond the year 9999 are clamped to its end.
 pub(super) fn zoned(unix_ms: u64, zone: &TimeZone) -> Zoned {
     let time = i64::try_from(unix_ms).ok();
     let time = time.and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(Timestamp::MAX).to_zoned(zone.clone())
 }
 
-/// The first scheduled time that is later than `unix_ms`.
+/// Returns the first scheduled time that is later than `unix_ms`.
 ///
 /// A local time that daylight saving time skips is shifted by the length of the gap. A local time that occurs twice
 /// counts only the first time. Each selected day therefore has exactly one run.
@@ -50,7 +50,7 @@ pub(super) mod test {
         u64::try_from(time.parse::<Timestamp>().unwrap().as_millisecond()).unwrap()
     }
 
-    /// The rules of Europe/Berlin, so that the tests need no time zone database.
+    /// Returns the rules of Europe/Berlin, so that the tests need no time zone database.
     pub(in crate::schedule::core) fn berlin() -> TimeZone {
         TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap()
     }
@@ -113,7 +113,7 @@ pub(super) mod test {
     }
 
     #[test]
-    fn absurd_times_do_not_panic() {
+    fn extreme_times_do_not_panic() {
         for timing in [Timing::Every(60), at_half_past_two(1)] {
             assert_eq!(next_after(timing, &berlin(), u64::MAX), u64::MAX);
             assert!(next_after(timing, &berlin(), 0) > 0);

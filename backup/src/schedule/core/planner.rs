@@ -25,7 +25,7 @@ const RETRY_CORRUPT_MAX: Duration = Duration::from_hours(6);
 /// One reading of the three clocks that a scheduler has.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// Decides what is due.
+    /// The wall clock of metad's leader, which decides what is due.
     pub leader_unix_ms: u64,
     pub local_unix_ms: u64,
     /// This machine's monotonic clock.
@@ -38,7 +38,8 @@ pub struct Job {
     pub task: Task,
     /// The last verification failed, so the backup must not depend on earlier ones.
     pub full: bool,
-    /// Why this machine cannot perform the run. No other machine has, so the job is to record this as the failure.
+    /// Why this machine cannot perform the run. No other machine has performed it, so the job records this as the
+    /// failure.
     pub obstacle: Option<String>,
 }
 
@@ -97,8 +98,8 @@ impl History {
         }
     }
 
-    /// When a due task joined the queue. After a failure it joins again at the back, so that it neither blocks other
-    /// tasks nor starves behind them.
+    /// Returns when a due task joined the queue. After a failure it rejoins at the back, so that it neither blocks
+    /// other tasks nor starves behind them.
     fn queued_unix_ms(&self, task: &Task, now: Now) -> u64 {
         let due = task.due_unix_ms(now.leader_unix_ms);
         if self.backoff.failures > 0 {
@@ -114,7 +115,7 @@ impl History {
         due
     }
 
-    /// `previous`: the monotonic time of the previous observation.
+    /// Updates the history from the task's record. `previous` is the monotonic time of the previous observation.
     fn update(&mut self, task: &Task, previous: Duration) {
         let record = &task.record;
         if record.started_unix_ms != self.started_unix_ms {
@@ -165,7 +166,8 @@ impl Planner {
             {
                 continue;
             }
-            // Another machine may have what this one lacks, so it gets time to begin the run.
+            // Another machine may have the bucket file or time zone that this one lacks, so give it time to begin the
+            // run.
             let obstacle = obstacle(task);
             if obstacle.is_none() || status == Status::Overdue {
                 self.enqueue(task, obstacle);
@@ -176,7 +178,7 @@ impl Planner {
             .sort_by_cached_key(|job| histories[&job.task.key()].queued_unix_ms(&job.task, now));
     }
 
-    /// Like [`Self::observe`], but queues all of the tasks, whether they are due or not.
+    /// Queues all of the tasks, whether they are due or not. Otherwise it works like [`Self::observe`].
     pub fn force(&mut self, tasks: &[Task], now: Now) {
         self.remember(tasks, now);
         tasks.iter().for_each(|task| self.enqueue(task, None));
@@ -211,17 +213,18 @@ impl Planner {
         }
     }
 
-    /// The time that retention may take as the present.
+    /// Returns the time that retention may take as the present.
     pub const fn trusted_unix_ms(&self) -> u64 {
         self.trusted.0
     }
 
-    /// Whether the leader's clock is far ahead of what this machine expects. Retention then keeps all new items.
+    /// Returns whether the leader's clock is far ahead of what this machine expects. Retention then keeps all new
+    /// items.
     pub const fn distrusts_leader_clock(&self) -> bool {
         self.trusted.1
     }
 
-    /// The next job that may start now. The caller reports its end to [`Self::finish`].
+    /// Takes the next job that may start now from the queue. The caller reports its end to [`Self::finish`].
     pub fn start(&mut self, elapsed: Duration) -> Option<Job> {
         let index = self
             .queue
@@ -232,7 +235,7 @@ impl Planner {
         Some(job)
     }
 
-    /// The jobs that wait for a slot or for a bucket's back-off.
+    /// Returns the jobs that wait for a slot or for a bucket's back-off.
     pub fn waiting(&self) -> &[Job] {
         &self.queue
     }

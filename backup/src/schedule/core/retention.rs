@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 /// Clocks may differ by this much before a time counts as being in the future.
 pub(super) const CLOCK_TOLERANCE_MS: u64 = 3_600_000;
 
-/// A retention with everything that is needed to apply it.
+/// A retention policy with the time zone and the times that are needed to apply it.
 #[derive(Clone, Debug)]
 pub struct Policy {
     pub retention: Retention,

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 /// A running scheduler begins a due run within this time.
 const START_GRACE_MS: u64 = 60_000;
-/// A run that nothing is working towards needs attention after this time. It covers a restart of the scheduler.
+/// A due run that no scheduler is working towards needs attention after this time, which allows for a scheduler
+/// restart.
 const ATTENTION_GRACE_MS: u64 = 600_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +83,7 @@ impl<'a> Activity<'a> {
         }
     }
 
-    /// Whether the operator should be warned about the task.
+    /// Returns whether the operator should be warned about the task.
     pub fn needs_attention(&self, task: &Task) -> bool {
         let age_ms = task.record.age_ms(self.now_unix_ms, task.timing);
         let is_stalled = matches!(self.status(task), Status::Blocked(_) | Status::Overdue);
@@ -92,7 +93,7 @@ impl<'a> Activity<'a> {
                 || (is_stalled && self.waited_ms(task) > ATTENTION_GRACE_MS))
     }
 
-    /// How long the task has been due while its schedule was active.
+    /// Returns how long the task has been due while its schedule was active.
     fn waited_ms(&self, task: &Task) -> u64 {
         let now = self.now_unix_ms;
         let since = Some(task.record.since_unix_ms).filter(|since| *since <= now);

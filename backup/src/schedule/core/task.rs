@@ -37,7 +37,7 @@ pub struct Task {
     pub is_leased: bool,
 }
 
-/// The tasks of all volumes that are not deleted. `find_zone` looks up a time zone by name.
+/// Returns the tasks of all volumes that are not deleted. `find_zone` looks up a time zone by name.
 pub fn tasks(
     schedules: &SchedulesView,
     volumes: &[VolumeView],
@@ -67,8 +67,11 @@ pub fn tasks(
     all
 }
 
-/// An import or a restore fills a volume under a temporary name, and labels it only at the end. A schedule for all volumes
-/// must not take it meanwhile: the backup would be incomplete, and a snapshot would block the cleanup after a failure.
+/// Returns whether a schedule skips a volume that is still being filled.
+///
+/// An import or a restore fills a volume under a temporary name, and labels it only at the end. A schedule for all
+/// volumes must skip it until then: the backup would be incomplete, and a snapshot would block the cleanup after a
+/// failure.
 fn skips_incomplete(schedule: &Schedule, volume: &VolumeView) -> bool {
     let selects_all = matches!(&schedule.selector, Selector::Labels(labels) if labels.is_empty());
     selects_all
@@ -100,7 +103,8 @@ impl Task {
         }
     }
 
-    /// A manual backup to the bucket counts as a successful run of this kind of schedule.
+    /// Creates the task for a schedule of `ubsctl backup schedule`. A manual backup to the bucket counts as a
+    /// successful run of this kind of schedule.
     fn unnamed(volume: &VolumeView, backups: &BackupView, schedules: &SchedulesView) -> Self {
         let schedule = unnamed_schedule(&backups.bucket);
         let stored = volume.runs.iter().find(|run| run.schedule == schedule);
@@ -139,7 +143,7 @@ impl Task {
         (self.volume, self.record.schedule.clone())
     }
 
-    /// `None` for a snapshot schedule.
+    /// Returns the bucket of a backup schedule, or `None` for a snapshot schedule.
     pub fn bucket(&self) -> Option<&str> {
         match &self.action {
             ScheduleAction::Snapshot => None,
@@ -147,7 +151,7 @@ impl Task {
         }
     }
 
-    /// Why this machine cannot compute the task's times, if it cannot.
+    /// Returns why this machine cannot compute the task's times, if it cannot.
     pub fn zone_error(&self) -> Option<String> {
         let zone = self.unknown_zone.as_ref()?;
         Some(format!(
@@ -168,7 +172,7 @@ impl Task {
             .expect("there are more candidates than names")
     }
 
-    /// When the run is due that follows a run at `unix_ms`.
+    /// Returns the due time of the run that follows a run at `unix_ms`.
     pub(super) fn due_after(&self, unix_ms: u64) -> u64 {
         match self.name {
             Some(_) => next_after(self.timing, &self.zone, unix_ms),
@@ -176,7 +180,7 @@ impl Task {
         }
     }
 
-    /// When the next run is due, which may be in the past. However many runs were missed, one run makes up for them.
+    /// Returns when the next run is due, which may be in the past. One run makes up for any number of missed runs.
     pub fn due_unix_ms(&self, now_unix_ms: u64) -> u64 {
         let latest = now_unix_ms.saturating_add(self.timing.period_s() * 1000);
         let (succeeded, since) = (self.record.succeeded_unix_ms, self.record.since_unix_ms);

@@ -1,4 +1,4 @@
-//! The real planner, runner and metad state machine, in virtual time.
+//! Tests of the real planner, runner and metad state machine, in virtual time.
 
 mod world;
 
@@ -81,7 +81,7 @@ impl World {
         events.map(|event| event.text.clone()).collect()
     }
 
-    /// The status of each task, and whether it needs attention.
+    /// Returns the status of each task, and whether it needs attention.
     fn statuses(&self) -> Vec<(String, bool)> {
         let seen = self.observe(None);
         let activity = Activity::new(&seen.tasks, seen.leader_unix_ms);
@@ -92,7 +92,7 @@ impl World {
             .collect()
     }
 
-    /// The minutes since the start at which the backups of the first volume began.
+    /// Returns the minutes since the start at which the backups of the first volume began.
     fn minutes(&self, bucket: &str) -> Vec<u64> {
         self.backups_of(id(1), bucket)
             .iter()

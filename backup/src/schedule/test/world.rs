@@ -27,7 +27,7 @@ pub(super) struct Backup {
     pub(super) bucket: String,
     pub(super) number: u32,
     pub(super) schedule: Option<String>,
-    /// When it was really started, and what the leader's clock showed.
+    /// The true start time. `created_unix_ms` is what the leader's clock showed.
     pub(super) at: Duration,
     pub(super) created_unix_ms: u64,
     pub(super) full: bool,
@@ -39,7 +39,7 @@ pub(super) struct World {
     pub(super) time: Time,
     pub(super) random: RefCell<fastrand::Rng>,
     pub(super) state: RefCell<State>,
-    /// How far the leader's clock is wrong.
+    /// The error of the leader's clock.
     pub(super) skew_ms: Cell<i64>,
     pub(super) metad_is_down: Cell<bool>,
     pub(super) dead_buckets: RefCell<BTreeSet<String>>,
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    /// All backups that were ever made of a volume to a bucket.
+    /// Returns all backups that were ever made of a volume to a bucket.
     pub(super) fn backups_of(&self, volume: VolumeId, bucket: &str) -> Vec<Backup> {
         let all = self.backups.borrow();
         all.iter()
@@ -244,7 +244,7 @@ impl World {
         Ok(base.is_some())
     }
 
-    /// A request to metad takes some time, and fails while metad is down.
+    /// Simulates a request to metad, which takes some time and fails while metad is down.
     async fn reach_metad(&self) -> Result<(), MetadError> {
         self.sleep(Duration::from_millis(1 + self.draw(50))).await;
         if !self.metad_is_down.get() {
@@ -264,7 +264,7 @@ pub(super) struct Machine<'a> {
     pub(super) world: &'a World,
     pub(super) name: &'static str,
     pub(super) has_bucket_files: bool,
-    /// Its clock is as wrong as the leader's.
+    /// Whether this machine's clock has the same error as the leader's.
     pub(super) is_leader: bool,
 }
 
