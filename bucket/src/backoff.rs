@@ -9,7 +9,7 @@ const LONGEST: Duration = Duration::from_secs(30);
 /// An attempt counts toward the timeout with at most this duration. A longer one was making progress, or was queued.
 const ATTEMPT_COUNTED_MAX: Duration = Duration::from_secs(10);
 
-/// The pauses between the tries of one request: each up to twice as long as the one before.
+/// The pauses between the attempts of one request. The upper bound of the pause doubles with each attempt.
 #[derive(Debug)]
 pub struct Backoff {
     bound: Duration,
@@ -17,7 +17,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Same seed, same pauses; daemons that lost the same server need different ones.
+    /// Creates a backoff with jitter. The same seed gives the same pauses, so daemons that lost the same server need
+    /// different seeds.
     pub fn new(seed: u64) -> Self {
         Self {
             bound: FIRST,
@@ -60,7 +61,7 @@ pub struct Patient<B> {
 }
 
 impl<B: Bucket> Patient<B> {
-    /// The timeout limits the retries of each request. It never interrupts an attempt.
+    /// Wraps a bucket. The timeout limits the retries of each request, and never interrupts an attempt.
     pub const fn new(inner: B, timeout: Duration) -> Self {
         Self { inner, timeout }
     }
@@ -119,7 +120,7 @@ mod test {
     use crate::memory::{Faults, Memory};
 
     #[test]
-    fn pauses_grow_to_half_a_minute_and_differ() {
+    fn pauses_grow_to_30_seconds_and_have_jitter() {
         let pauses = |seed| {
             let mut backoff = Backoff::new(seed);
             (0..20).map(|_| backoff.pause()).collect::<Vec<_>>()
@@ -152,7 +153,7 @@ mod test {
     }
 
     #[test]
-    fn a_busy_server_gets_the_same_request_until_it_has_carried_it_out() {
+    fn requests_to_a_busy_server_are_retried_until_they_succeed() {
         let faults = Faults {
             busy: 30,
             lost: 10,

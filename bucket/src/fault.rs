@@ -24,12 +24,12 @@ pub enum Fault {
         "{0} is in an archive storage class; restore it with the provider's tools, and exclude the prefix from lifecycle rules"
     )]
     Archived(String),
-    /// An object ends before what was asked of it.
+    /// The object is shorter than the requested range.
     #[error("{0}: it is truncated, or was replaced")]
     TooShort(String),
     #[error("{0} is not in the bucket")]
     NotThere(String),
-    /// An object of this name is there, perhaps by an earlier try of the same request.
+    /// An object of this name already exists. An earlier attempt of the same request may have created it.
     #[error("{0} is in the bucket already")]
     AlreadyThere(String),
 }

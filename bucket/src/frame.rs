@@ -1,11 +1,13 @@
-//! What every object begins and ends with.
+//! The framing of every object in a bucket: a header that identifies the object, and a trailer with its length and
+//! checksum.
 //!
 //! ```text
 //! header   magic "UBSBUCKT" | version u16 | kind u16 | reserved u32 | cluster [16] | salt [32]   64 bytes
 //! content
 //! end      length of the object u64 | crc32c u32 of all before                                  12 bytes
 //! ```
-//! All numbers are little-endian. The end is what a writer reads back: with it the object is there, whole.
+//!
+//! All numbers are little-endian. A writer reads back the trailer (`end`) to confirm that the whole object was stored.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -14,22 +16,23 @@ pub const HEADER_BYTES: usize = 64;
 pub const END_BYTES: usize = 12;
 
 const MAGIC: &[u8; 8] = b"UBSBUCKT";
-/// The newest version that this release reads. Version 2 is that of encrypted backups with sealed frame headers.
+/// The newest version that this release reads. Version 2 is used by encrypted backups whose frame headers are encrypted
+/// too.
 const VERSION: u16 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The state of metad.
+    /// A metadata backup: the state of metad.
     Image = 1,
     /// Changed blocks of a volume.
     Pack = 2,
-    /// Where the blocks of some shards are.
+    /// The index that maps a volume's blocks to the frames in packs.
     Map = 3,
-    /// A complete snapshot of a volume.
+    /// The record that commits a volume backup.
     Point = 4,
-    /// From what a history of the cluster was begun.
+    /// The record of how a lineage of the cluster began.
     Lineage = 5,
-    /// Who is at work on the backups of a volume, or that a job there does not count.
+    /// A claim on a volume's backups, a reader's hold, or a marker such as a heartbeat or `void`.
     Claim = 6,
 }
 
@@ -38,11 +41,11 @@ pub struct Header {
     pub version: u16,
     pub kind: Kind,
     pub cluster: Uuid,
-    /// From which its key is derived; zeroes if it is not encrypted.
+    /// Identifies the key with which the object is encrypted. All zeroes if it is not encrypted.
     pub salt: [u8; 32],
 }
 
-/// Why bytes are not the object that they should be.
+/// The reason why an object is corrupt, or is not the expected object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
     #[error(
@@ -60,7 +63,7 @@ pub enum Damage {
 }
 
 impl Header {
-    /// Of an object that is not encrypted.
+    /// Creates the header of an unencrypted object.
     pub const fn plain(kind: Kind, cluster: Uuid) -> Self {
         let salt = [0; 32];
         Self {
@@ -71,7 +74,7 @@ impl Header {
         }
     }
 
-    /// As it stands in the object.
+    /// Encodes the header as it is stored in the object.
     pub fn to_bytes(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(MAGIC);
@@ -82,8 +85,8 @@ impl Header {
         bytes
     }
 
-    /// Reads the header at the beginning of `object`, of which more or less may be there.
-    /// Only [`open`] looks at the checksum.
+    /// Parses the header at the start of `object`, which may be only a part of the object. Only [`open`] verifies the
+    /// checksum.
     pub fn read(object: &[u8]) -> Result<Self, Damage> {
         let Some(bytes) = object.first_chunk::<HEADER_BYTES>() else {
             let (found, expected) = (object.len() as u64, HEADER_BYTES as u64);
@@ -118,12 +121,12 @@ impl Header {
     }
 }
 
-/// Begins an object; its content is appended.
+/// Starts an object with its header. The caller appends the content.
 pub fn begin(header: &Header) -> Vec<u8> {
     header.to_bytes().to_vec()
 }
 
-/// Ends an object that was begun here.
+/// Appends the trailer to an object that `begin` started.
 pub fn finish(mut object: Vec<u8>) -> Bytes {
     let length = (object.len() + END_BYTES) as u64;
     object.extend_from_slice(&length.to_le_bytes());
@@ -132,8 +135,8 @@ pub fn finish(mut object: Vec<u8>) -> Bytes {
     object.into()
 }
 
-/// Checks an object that was read whole, and gives its header and content.
-/// An object of another kind or cluster is damaged, too.
+/// Verifies a complete object and returns its header and content. An object of another kind or cluster is also an
+/// error.
 pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes), Damage> {
     let header = Header::read(object)?;
     let length = object.len() as u64;
@@ -146,7 +149,7 @@ pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes)
     let (_, said) = before.split_last_chunk::<8>().expect("longer than its end");
     let expected = u64::from_le_bytes(*said);
     if crc_fast::crc32_iscsi(before) != u32::from_le_bytes(*crc) {
-        // Of one that was cut off the last bytes say nothing.
+        // The last bytes of a truncated object are not a trailer, so the length in them cannot be reported.
         return Err(Damage::Checksum);
     }
     if expected != length {
@@ -166,7 +169,7 @@ pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes)
     Ok((header, content))
 }
 
-/// The end of an object, for who reads back only that.
+/// Returns the trailer of an object, for a writer that reads back only the trailer.
 pub fn end_of(object: &Bytes) -> Bytes {
     object.slice(object.len().saturating_sub(END_BYTES)..)
 }
@@ -184,7 +187,7 @@ mod test {
     }
 
     #[test]
-    fn an_object_comes_back() {
+    fn an_object_round_trips() {
         let object = object();
         let (header, content) = open(&object, Kind::Pack, CLUSTER).unwrap();
         assert_eq!(header, Header::plain(Kind::Pack, CLUSTER));
@@ -194,7 +197,7 @@ mod test {
     }
 
     #[test]
-    fn any_flipped_bit_and_any_cut_is_found() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let object = object();
         for bit in 0..object.len() * 8 {
             let mut harmed = object.to_vec();
@@ -211,7 +214,7 @@ mod test {
     }
 
     #[test]
-    fn another_kind_and_another_cluster_are_named() {
+    fn errors_name_a_wrong_kind_or_cluster() {
         let of = |kind, cluster| open(&object(), kind, cluster).unwrap_err().to_string();
         assert!(of(Kind::Map, CLUSTER).contains("holds Pack where Map"));
         let other = Uuid::from_u128(8);

@@ -22,10 +22,10 @@ pub use fault::Fault;
 pub use listed::{list_all, uuids};
 use std::ops::Range;
 
-/// Largest object that is written or read whole.
+/// The maximum size of an object that is written or read in one request.
 pub const OBJECT_BYTES_MAX: usize = 256 << 20;
 
-/// An object store, under the prefix of its configuration. Names are relative to that: `CLUSTER/meta/…`.
+/// An object store, limited to its configured prefix. Names are relative to that prefix, as in `CLUSTER/meta/…`.
 pub trait Bucket: Send + Sync {
     /// Writes an object. It is durable when this returns.
     fn put(&self, name: &str, content: Bytes) -> impl Future<Output = Result<(), Fault>> + Send;
@@ -40,43 +40,43 @@ pub trait Bucket: Send + Sync {
 
     fn get(&self, name: &str, part: Part) -> impl Future<Output = Result<Bytes, Fault>> + Send;
 
-    /// One page of the names that begin with `prefix` and come after `after`, in the order of their bytes. What was
-    /// written or deleted a moment ago may be missing or still there. Only [`Page::more`] tells whether the listing has ended.
+    /// Lists one page of the names that begin with `prefix` and sort after `after`, in byte order. A listing may not
+    /// yet reflect recent writes and deletions. Only [`Page::more`] tells whether the listing has ended.
     fn list(&self, prefix: &str, after: &str) -> impl Future<Output = Result<Page, Fault>> + Send;
 
-    /// Deletes an object. It is no fault if there is none.
+    /// Deletes an object. Deleting a missing object succeeds.
     fn delete(&self, name: &str) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 
-/// What is read of an object.
+/// The part of an object to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// All of it, up to [`OBJECT_BYTES_MAX`].
+    /// The whole object, up to [`OBJECT_BYTES_MAX`].
     All,
-    /// These bytes. An object that ends before is [`Fault::TooShort`].
+    /// A byte range. If the object ends before the range does, the read fails with [`Fault::TooShort`].
     Range(Range<u64>),
-    /// So many at its end; of a smaller object, all.
+    /// This many bytes from the end of the object, or the whole object if it is smaller.
     Last(u64),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Ascending.
+    /// The objects, in ascending order of their names.
     pub found: Vec<Found>,
-    /// Whether there is another page, after the last of these.
+    /// Whether another page follows.
     pub more: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// As it was put.
+    /// The name under which the object was written.
     pub name: String,
     pub bytes: u64,
     /// The object is in an archive storage class, so reading it fails with [`Fault::Archived`].
     pub archived: bool,
 }
 
-/// A part of an object that is here whole.
+/// Extracts a part from a complete object in memory.
 fn part_of(name: &str, object: &Bytes, part: Part) -> Result<Bytes, Fault> {
     let length = object.len() as u64;
     let range = match part {

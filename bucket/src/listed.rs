@@ -1,12 +1,12 @@
-//! Listings that take more than one page.
+//! Listings that span several pages.
 
 use crate::{Bucket, Fault, Found, Page};
 use uuid::Uuid;
 
-/// Attempts to get past a page that is empty and not the last.
+/// The maximum number of requests for a page of a listing that is empty but is not the last page.
 const EMPTY_PAGES_MAX: u32 = 32;
 
-/// All objects whose names begin with `prefix`. A listing that cannot be completed is an error.
+/// Returns all objects whose names begin with `prefix`. A listing that cannot be completed is an error.
 pub async fn list_all(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Found>, Fault> {
     let mut all: Vec<Found> = Vec::new();
     loop {
@@ -19,7 +19,7 @@ pub async fn list_all(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Found>, 
     }
 }
 
-/// A page that is empty only at the end of the listing.
+/// Returns a page that is empty only at the end of the listing.
 async fn next_page(bucket: &impl Bucket, prefix: &str, after: &str) -> Result<Page, Fault> {
     for _ in 0..EMPTY_PAGES_MAX {
         let page = bucket.list(prefix, after).await?;
@@ -32,13 +32,13 @@ async fn next_page(bucket: &impl Bucket, prefix: &str, after: &str) -> Result<Pa
     )))
 }
 
-/// The directories below `prefix` whose names are UUIDs.
+/// Returns the directories below `prefix` whose names are UUIDs.
 pub async fn uuids(bucket: &impl Bucket, prefix: &str) -> Result<Vec<Uuid>, Fault> {
     let children = children(bucket, prefix).await?;
     Ok(children.iter().flat_map(|name| name.parse()).collect())
 }
 
-/// The names of the directories below `prefix`. Takes at most one page for each directory.
+/// Returns the names of the directories below `prefix`. Takes at most one page for each directory.
 async fn children(bucket: &impl Bucket, prefix: &str) -> Result<Vec<String>, Fault> {
     let (mut children, mut after) = (Vec::new(), String::new());
     loop {
@@ -70,7 +70,7 @@ mod test {
     use bytes::Bytes;
     use futures::executor::block_on;
 
-    /// Lists one object, and then only empty pages that are not the last.
+    /// A bucket that lists one object, and then only empty pages that are not the last.
     struct Endless;
 
     impl Bucket for Endless {

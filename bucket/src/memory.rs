@@ -1,11 +1,11 @@
-//! A bucket in memory, for tests: it injects the faults of real servers, chosen by a seed.
+//! An in-memory bucket for tests. It injects the faults of real S3 servers, chosen by a seed.
 
 use crate::{Bucket, Fault, Found, Page, Part, part_of};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Names in a page of a listing: few, so that short tests see several.
+/// The number of names in a page of a listing. It is small, so that short tests see several pages.
 const PAGE: usize = 10;
 /// How many changes a stale listing may lack.
 const STALE: usize = 8;
@@ -13,15 +13,15 @@ const STALE: usize = 8;
 /// The faults to inject. Each number is a percentage of the requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// Not carried out: [`Fault::Again`].
+    /// The request is not executed and fails with [`Fault::Again`].
     pub busy: u8,
-    /// Carried out, and the answer is lost: [`Fault::Again`] too.
+    /// The request is executed but its response is lost, so it also fails with [`Fault::Again`].
     pub lost: u8,
-    /// Listings as they were some changes ago.
+    /// A listing omits some recent changes.
     pub stale: u8,
-    /// [`Bucket::put_if_absent`] writes in any case.
+    /// [`Bucket::put_if_absent`] overwrites an existing object.
     pub unconditional: bool,
-    /// Nothing may be deleted.
+    /// Every deletion is refused.
     pub undeletable: bool,
     /// A listing returns an empty page that is not the last.
     pub empty_pages: u8,
@@ -33,20 +33,20 @@ pub struct Faults {
     pub quota_bytes: Option<u64>,
 }
 
-/// How many requests there were, failed ones too.
+/// Counts of the requests that the bucket has received, including failed ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Requests {
-    /// Of both kinds.
+    /// Conditional and unconditional writes.
     pub puts: u64,
-    /// Whole or in part.
+    /// Reads of whole objects and of parts.
     pub gets: u64,
-    /// Pages.
+    /// Requests for a page of a listing.
     pub lists: u64,
-    /// Also of what was not there.
+    /// Deletions, including those of missing objects.
     pub deletes: u64,
 }
 
-/// The bucket. Clones are the same one.
+/// An in-memory bucket. Clones share the same objects.
 #[derive(Clone, Debug)]
 pub struct Memory(Arc<Mutex<Inner>>);
 
@@ -54,7 +54,7 @@ pub struct Memory(Arc<Mutex<Inner>>);
 struct Inner {
     objects: BTreeMap<String, Bytes>,
     archived: BTreeSet<String>,
-    /// The newest changes: a name, and the size before, if it was there.
+    /// The most recent changes: each object's name, and its previous size if it existed.
     changes: VecDeque<(String, Option<u64>)>,
     faults: Faults,
     random: fastrand::Rng,
@@ -69,7 +69,7 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// An empty bucket that does these things wrong. Same seed and requests, same faults.
+    /// Creates an empty bucket that injects these faults. The same seed and requests produce the same faults.
     pub fn new(seed: u64, faults: Faults) -> Self {
         Self(Arc::new(Mutex::new(Inner {
             objects: BTreeMap::new(),
@@ -86,17 +86,18 @@ impl Memory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on it does these things wrong.
+    /// Replaces the faults to inject.
     pub fn set_faults(&self, faults: Faults) {
         self.inner().faults = faults;
     }
 
-    /// While it is away, every request ends with [`Fault::Away`], and nothing is carried out.
+    /// Takes the bucket offline or back online. While it is offline, every request fails with [`Fault::Away`] and has
+    /// no effect.
     pub fn set_away(&self, away: bool) {
         self.inner().away = away;
     }
 
-    /// All that is there, as it is.
+    /// Returns all objects, without injecting faults.
     pub fn objects(&self) -> BTreeMap<String, Bytes> {
         self.inner().objects.clone()
     }
@@ -111,7 +112,7 @@ impl Memory {
         self.inner().archived.insert(name.to_owned());
     }
 
-    /// An independent copy of the bucket that injects no faults. Archived objects stay archived.
+    /// Returns an independent copy of the bucket that injects no faults. Archived objects stay archived.
     pub fn without_faults(&self) -> Self {
         let copy = Self::default();
         copy.inner().objects = self.objects();
@@ -119,7 +120,7 @@ impl Memory {
         copy
     }
 
-    /// What it was asked since it was made.
+    /// Returns the request counts since the bucket was created.
     pub fn requests(&self) -> Requests {
         self.inner().requests
     }
@@ -143,7 +144,8 @@ impl Inner {
         self.random.u8(..100) < percent
     }
 
-    /// Draws no random number for a fault that is off, so that it does not change the seeds of other tests.
+    /// Decides whether a fault happens. It draws no random number for a disabled fault, so that it does not change the
+    /// seeded runs of other tests.
     fn happens_if_on(&mut self, percent: u8) -> bool {
         percent > 0 && self.happens(percent)
     }
@@ -175,7 +177,7 @@ impl Inner {
         }
     }
 
-    /// A request, with what may go wrong around it.
+    /// Executes a request, and injects faults before and after it.
     fn carry_out<T>(
         &mut self,
         count: fn(&mut Requests) -> &mut u64,
@@ -195,7 +197,7 @@ impl Inner {
         done
     }
 
-    /// Sizes by name, as a listing has them.
+    /// Returns the sizes by name that a listing shows, which may be stale.
     fn listed(&mut self, prefix: &str) -> BTreeMap<String, u64> {
         let sizes = self.objects.range(prefix.to_owned()..);
         let sizes = sizes.take_while(|(name, _)| name.starts_with(prefix));
@@ -296,7 +298,7 @@ mod test {
     }
 
     #[test]
-    fn objects_are_there_until_they_are_deleted() {
+    fn objects_exist_until_they_are_deleted() {
         block_on(async {
             let bucket = Memory::default();
             bucket.put("a", Bytes::from_static(b"one")).await.unwrap();
@@ -332,7 +334,7 @@ mod test {
     }
 
     #[test]
-    fn each_fault_happens_and_is_what_it_says() {
+    fn each_fault_is_injected_and_has_its_documented_effect() {
         let faults = Faults {
             busy: 30,
             lost: 30,

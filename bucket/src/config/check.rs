@@ -35,7 +35,7 @@ impl BucketConfig {
         self.check_storage()
     }
 
-    /// The credentials, if the file has exactly one complete set. The error is a key and the remedy for it.
+    /// Returns the credentials, if the file has exactly one complete set. The error is a key and the remedy for it.
     pub fn credentials(&self) -> Result<Credentials<'_>, Invalid> {
         let Some(token_file) = &self.web_identity_token_file else {
             if self.role_arn.is_some() || self.sts_endpoint.is_some() {

@@ -35,7 +35,7 @@ pub struct BucketConfig {
     pub prefix: String,
     pub access_key_id: Option<String>,
     pub secret_access_key: Option<Secret>,
-    /// Accompanies temporary keys.
+    /// The session token that accompanies temporary keys.
     pub session_token: Option<Secret>,
     /// An OpenID Connect token, which is exchanged for temporary keys. Needs `role_arn` and `sts_endpoint`.
     pub web_identity_token_file: Option<PathBuf>,
@@ -47,7 +47,7 @@ pub struct BucketConfig {
     /// Whether the bucket is named in the path, as most servers expect, or in the host name.
     #[serde(default = "default_path_style")]
     pub path_style: bool,
-    /// 32 bytes or more, from which the keys of encrypted objects are derived.
+    /// A file of 32 bytes or more, from which the keys of encrypted objects are derived.
     pub key_file: Option<PathBuf>,
     /// Allows `http://` to other machines, which exposes all data to the network.
     #[serde(default)]
@@ -182,7 +182,7 @@ impl BucketConfig {
         }
     }
 
-    /// Whether any connection of this bucket needs trusted certificates.
+    /// Returns whether any connection of this bucket needs trusted certificates.
     pub fn uses_tls(&self) -> bool {
         let proxy = self.proxy.as_ref().map(Secret::reveal);
         let urls = [

@@ -1,4 +1,4 @@
-//! Valid and invalid bucket files.
+//! Tests of valid and invalid bucket files.
 
 use super::*;
 use std::fs::{self, Permissions};
@@ -21,7 +21,7 @@ fn load(text: &str, mode: u32) -> Result<BucketConfig, String> {
 }
 
 #[test]
-fn the_shortest_file_is_good_and_its_secret_is_not_shown() {
+fn a_minimal_file_loads_and_debug_output_hides_its_secret() {
     let config = load(GOOD, 0o600).unwrap();
     assert_eq!(config.connections, 8);
     assert!(config.path_style && !config.allow_plaintext);
@@ -44,7 +44,7 @@ fn a_file_that_others_may_read_is_refused() {
 }
 
 #[test]
-fn mistakes_name_the_key_and_never_the_secret() {
+fn errors_name_the_key_and_never_show_the_secret() {
     let with = |line: &str| format!("{GOOD}{line}\n");
     let cases = [
         (GOOD.replace("region = \"here\"", ""), "region"),
@@ -88,7 +88,7 @@ fn mistakes_name_the_key_and_never_the_secret() {
 }
 
 #[test]
-fn a_name_leads_nowhere_else() {
+fn a_bucket_name_cannot_escape_the_directory() {
     for name in ["", "../b", "a/b", "B", "a.b"] {
         let said = BucketConfig::load(Path::new("/nonexistent"), name).unwrap_err();
         assert!(matches!(said, ConfigError::Name(_)), "{name}: {said}");

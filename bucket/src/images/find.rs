@@ -1,4 +1,4 @@
-//! What images a bucket has, and of which clusters.
+//! Lists and reads the metadata backups in a bucket, finds the clusters that they belong to, and records lineages.
 
 use super::core::{ImageId, directory};
 use crate::frame::{self, Damage, Header, Kind};
@@ -12,22 +12,22 @@ pub async fn images(bucket: &impl Bucket, cluster: Uuid) -> Result<BTreeSet<Imag
     let directory = directory(cluster);
     let found = list_all(bucket, &directory).await?;
     let names = found.iter().filter_map(|f| f.name.strip_prefix(&directory));
-    // Nobody else writes there; what is called otherwise is not ours to judge.
+    // Ignore objects with other names: ublkstor did not write them.
     Ok(names.filter_map(|name| name.parse().ok()).collect())
 }
 
-/// A cluster that has images.
+/// A cluster that has metadata backups in the bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
     pub cluster: Uuid,
-    /// What people call it, as the newest image says that can be read.
+    /// The cluster's name, taken from the newest readable backup.
     pub name: String,
     /// Never empty.
     pub images: BTreeSet<ImageId>,
 }
 
-/// The clusters that have images in the bucket, of which one at least can be read. `name_in` finds the cluster's name in
-/// the content of an image.
+/// Returns the clusters that have at least one readable metadata backup in the bucket. `name_in` extracts the cluster's
+/// name from the content of a backup.
 pub async fn known(
     bucket: &impl Bucket,
     name_in: impl Fn(&Bytes) -> Option<String>,
@@ -38,7 +38,7 @@ pub async fn known(
         for image in images.iter().rev() {
             let content = match read(bucket, cluster, *image).await {
                 Ok(content) => content.ok(),
-                Err(Fault::NotThere(_)) => None, // deleted since
+                Err(Fault::NotThere(_)) => None, // deleted since the listing
                 Err(fault) => return Err(fault),
             };
             if let Some(name) = content.as_ref().and_then(&name_in) {
@@ -58,7 +58,7 @@ fn lineage_object(cluster: Uuid, lineage: u16) -> String {
     format!("{cluster}/lineage/{lineage:05}")
 }
 
-/// The last history of the cluster that the bucket knows of.
+/// Returns the highest lineage of the cluster that the bucket has a record or a backup of.
 pub async fn last_lineage(bucket: &impl Bucket, cluster: Uuid) -> Result<u16, Fault> {
     let begun = list_all(bucket, &format!("{cluster}/lineage/")).await?;
     let begun = begun
@@ -69,8 +69,8 @@ pub async fn last_lineage(bucket: &impl Bucket, cluster: Uuid) -> Result<u16, Fa
     Ok(begun.chain(shipped).max().unwrap_or(0))
 }
 
-/// Notes that a history begins, so that no other one gets its number.
-/// [`Fault::AlreadyThere`]: another one has it.
+/// Records the start of a lineage, so that no other restore uses its number. Fails with [`Fault::AlreadyThere`] if the
+/// number is taken.
 pub async fn record_lineage(
     bucket: &impl Bucket,
     cluster: Uuid,
@@ -83,8 +83,8 @@ pub async fn record_lineage(
         .await
 }
 
-/// Makes the requests with which a restore records its lineage, on a name that is no lineage, and deletes that object.
-/// A drill therefore fails where a restore would.
+/// Makes the requests with which a restore records its lineage, on a name that is not a lineage number, and deletes
+/// that object. A drill therefore fails where a restore would.
 pub async fn rehearse_lineage(bucket: &impl Bucket, cluster: Uuid) -> Result<(), Fault> {
     last_lineage(bucket, cluster).await?;
     let name = format!("{cluster}/lineage/drill");
@@ -108,14 +108,14 @@ fn lineage_record(cluster: Uuid, how: &str) -> Bytes {
     frame::finish(object)
 }
 
-/// An image as it is sent.
+/// Wraps a metadata backup in the object framing, ready for upload.
 pub fn seal(cluster: Uuid, content: &[u8]) -> Bytes {
     let mut object = frame::begin(&Header::plain(Kind::Image, cluster));
     object.extend_from_slice(content);
     frame::finish(object)
 }
 
-/// Reads an image; the inner error says how it is damaged.
+/// Reads a metadata backup. The inner error describes how it is corrupt.
 pub async fn read(
     bucket: &impl Bucket,
     cluster: Uuid,

@@ -1,7 +1,7 @@
-//! Images of metad's state: what they are called, which are kept, when one is sent.
+//! Metadata backups (images) of metad's state: their names, their retention, and when the leader uploads one.
 //!
-//! The leader sends the whole state a few seconds after the first change that no image has. There is no log beside
-//! it: any image is enough to begin again from.
+//! The leader uploads the whole state a few seconds after the first change that is not backed up. No log is stored with
+//! it, so any single backup is enough for a restore.
 
 pub mod core;
 mod find;

@@ -1,4 +1,5 @@
-//! Leaders that come and go, a bucket that fails, and what has to be there all the same.
+//! Tests of metadata backups: names, retention, and the recovery point objective under leader changes and bucket
+//! faults.
 
 use super::core::{Ask, Choice, Done, ImageId, NoImage, Shipper, choose, surplus};
 use super::*;
@@ -12,7 +13,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 const CLUSTER: Uuid = Uuid::from_u128(5);
-/// Promised: no older change is missing.
+/// The recovery point objective: every change older than this must be in the bucket.
 const RPO_MS: u64 = 10_000;
 
 fn image(lineage: u16, index: u64, at_unix_s: u64) -> ImageId {
@@ -26,7 +27,7 @@ fn image(lineage: u16, index: u64, at_unix_s: u64) -> ImageId {
 }
 
 #[test]
-fn a_name_says_all_and_is_ordered_as_images_are() {
+fn image_names_round_trip_and_sort_in_id_order() {
     let images = [
         image(1, 9, 5),
         image(1, 10, 4),
@@ -44,8 +45,8 @@ fn a_name_says_all_and_is_ordered_as_images_are() {
 }
 
 #[test]
-fn hours_and_days_back_there_is_an_image() {
-    // One every ten minutes, for a hundred days.
+fn retention_keeps_hourly_and_daily_images() {
+    // One backup every ten minutes, for a hundred days.
     let mut images = BTreeSet::new();
     for n in 0..100 * 144 {
         images.insert(image(1, n, n * 600));
@@ -75,9 +76,9 @@ fn hours_and_days_back_there_is_an_image() {
 }
 
 #[test]
-fn a_clock_that_jumps_deletes_nothing_new() {
+fn a_clock_jump_deletes_no_recent_image() {
     let mut images: BTreeSet<_> = (0..200).map(|n| image(1, n, n * 3600)).collect();
-    // Ten years ahead, and back again.
+    // The clock jumps ten years ahead, and then back.
     images.extend((200..220).map(|n| image(1, n, 315_360_000 + n)));
     images.extend((220..230).map(|n| image(1, n, n * 3600)));
     while let Some(old) = surplus(&images) {
@@ -87,7 +88,7 @@ fn a_clock_that_jumps_deletes_nothing_new() {
 }
 
 #[test]
-fn the_last_of_a_level_and_of_a_lineage_stay() {
+fn retention_keeps_the_last_image_of_each_level_and_lineage() {
     let mut images: BTreeSet<_> = (0..300).map(|n| image(3, n, 1_000_000 + n)).collect();
     let (other_level, other_lineage) = (
         ImageId {
@@ -105,7 +106,7 @@ fn the_last_of_a_level_and_of_a_lineage_stay() {
 }
 
 #[test]
-fn the_newest_is_chosen_unless_two_histories_went_on() {
+fn the_newest_image_is_chosen_unless_two_histories_are_recent() {
     let day = 86_400;
     let mut images = BTreeSet::from([image(1, 5, day), image(1, 6, 2 * day), image(9, 2, 4 * day)]);
     assert_eq!(choose(&images, None), Ok(image(9, 2, 4 * day)));
@@ -125,7 +126,7 @@ fn the_newest_is_chosen_unless_two_histories_went_on() {
 }
 
 #[test]
-fn clusters_and_lineages_are_found_among_others() {
+fn clusters_and_lineages_are_found_among_unrelated_objects() {
     let memory = Memory::default();
     let other = Uuid::from_u128(u128::MAX);
     let put = |name: String| memory.tamper(&name, Some(Bytes::new()));
@@ -149,7 +150,7 @@ fn clusters_and_lineages_are_found_among_others() {
 }
 
 #[test]
-fn a_cluster_has_the_name_of_its_newest_sound_image() {
+fn a_cluster_has_the_name_in_its_newest_readable_image() {
     let memory = Memory::default();
     let put = |image: ImageId, object: Bytes| memory.tamper(&image.object(CLUSTER), Some(object));
     put(image(1, 1, 1), seal(CLUSTER, b"old"));
@@ -163,7 +164,7 @@ fn a_cluster_has_the_name_of_its_newest_sound_image() {
     assert_eq!((known[0].name.as_str(), known[0].images.len()), ("new", 4));
 }
 
-/// A cluster whose leaders send images.
+/// A model of a cluster whose leaders upload metadata backups.
 struct World {
     memory: Memory,
     random: fastrand::Rng,
@@ -172,12 +173,12 @@ struct World {
     commits: Vec<Moment>,
     member: u64,
     shipper: Shipper,
-    /// Since when the same one leads and all goes well.
+    /// The time of the last leader change or failed request.
     well_since: Moment,
-    /// What the leader has in its hands, and loses when it dies.
+    /// The backup that the leader holds in memory. It is lost when the leader crashes.
     last: Option<ImageId>,
     sent: BTreeSet<ImageId>,
-    /// Those that have ever been there; of some nobody was told.
+    /// All backups that ever reached the bucket, including those whose upload was not acknowledged.
     arrived: BTreeSet<ImageId>,
     deletions: usize,
     notes: usize,
@@ -209,7 +210,7 @@ impl World {
         self.now = self.now.plus_ms(self.random.u64(0..=ms));
     }
 
-    /// The leader dies, and another one leads.
+    /// Crashes the leader and elects another member.
     fn crash(&mut self) {
         self.member += 1;
         self.last = None;
@@ -222,7 +223,7 @@ impl World {
         self.shipper.committed(self.now, self.committed());
     }
 
-    /// One request, or none. The leader may die before it, with it under way, and after it.
+    /// Performs at most one request. The leader may crash before the request, or before it sees the result.
     fn turn(&mut self, crashes: bool) {
         let Ok(ask) = self.shipper.next(self.now) else {
             return;
@@ -292,7 +293,7 @@ impl World {
 }
 
 #[test]
-fn whoever_dies_when_no_older_change_is_missing() {
+fn the_recovery_point_objective_holds_across_leader_failures() {
     let (mut deletions, mut notes, mut crashes) = (0, 0, 0);
     for seed in 0..60 {
         let mut world = World::new(seed);
@@ -339,7 +340,7 @@ fn whoever_dies_when_no_older_change_is_missing() {
 }
 
 #[test]
-fn people_are_told_once_and_when_it_is_mended() {
+fn a_failure_and_its_recovery_are_each_reported_once() {
     let mut shipper = Shipper::new(Moment(0), 1);
     let at = |s: u64| Moment(s * 1_000_000_000);
     assert_eq!(shipper.next(at(0)), Err(Some(at(5))));
@@ -363,7 +364,7 @@ fn people_are_told_once_and_when_it_is_mended() {
 }
 
 #[test]
-fn a_drill_writes_like_a_restore_and_takes_no_lineage() {
+fn a_drill_writes_like_a_restore_and_records_no_lineage() {
     let memory = Memory::default();
     block_on(async {
         rehearse_lineage(&memory, CLUSTER).await.unwrap();

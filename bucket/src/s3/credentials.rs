@@ -66,7 +66,7 @@ impl Provider {
         )
     }
 
-    /// Forgets credentials that the server calls expired. Returns whether new ones can be obtained.
+    /// Discards credentials that the server reports as expired. Returns whether new ones can be obtained.
     pub(super) async fn discard(&self) -> bool {
         let Self::WebIdentity(identity) = self else {
             return false;
@@ -147,7 +147,8 @@ impl WebIdentity {
         Err(Fault::refused(message, remedy))
     }
 
-    /// Reads the token each time, because its issuer replaces the file before the token expires.
+    /// Builds the STS request. The token is read each time, because its issuer replaces the file before the token
+    /// expires.
     fn request(&self) -> Result<HttpRequest, Fault> {
         let (token, _) = read_limited(&self.token_file, TOKEN_BYTES_MAX).map_err(|error| {
             let message = format!("cannot read {}: {error}", self.token_file.display());

@@ -46,7 +46,7 @@ impl Failure {
         }
     }
 
-    /// See [`ErrorResponse::fault`].
+    /// Converts the failure to a fault. See [`ErrorResponse::fault`].
     pub(super) fn fault(self, what: &str, name: Option<&str>) -> Fault {
         match self {
             Self::Response(response) => response.fault(what, name),
@@ -79,7 +79,8 @@ pub(super) fn without_response(what: &str, error: &(dyn Error + 'static)) -> Fau
     Fault::Again(message)
 }
 
-/// An error and its causes. `io::Error::source` skips the error that it wraps, so that one is taken directly.
+/// Iterates over an error and its causes. `io::Error::source` skips the error that it wraps, so that one is taken
+/// directly.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     iter::successors(Some(error), |&error| {
         match error.downcast_ref::<io::Error>() {
@@ -89,7 +90,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     })
 }
 
-/// The two innermost causes. The outer ones only name layers of the SDK.
+/// Formats the two innermost causes. The outer ones only name layers of the SDK.
 fn describe(error: &(dyn Error + 'static)) -> String {
     let mut texts: Vec<String> = causes(error)
         .map(|cause| printable(&cause.to_string()))
@@ -105,7 +106,7 @@ fn printable(text: &str) -> String {
         .collect()
 }
 
-/// The text of the first XML element with this name in a response.
+/// Returns the text of the first XML element with this name in a response.
 pub(super) fn element(response: &HttpResponse, name: &str) -> Option<String> {
     let mut document = Document::try_from(response.body().bytes()?).ok()?;
     while !document.next_start_element()?.matches(name) {}
@@ -162,7 +163,7 @@ impl ErrorResponse {
         self.status == 403 && self.code == "AccessDenied"
     }
 
-    /// Whether the same request may succeed later without a change by the operator.
+    /// Returns whether the same request may succeed later without a change by the operator.
     pub(super) fn is_transient(&self) -> bool {
         let codes = [
             "RequestTimeout",
@@ -187,7 +188,8 @@ impl ErrorResponse {
             || (self.status == 403 && says_full)
     }
 
-    /// `what` describes the request. `name` is the object, if the request needs one that exists.
+    /// Classifies the response as a fault. `what` describes the request. `name` is the object, if the request needs one
+    /// that exists.
     pub(super) fn fault(&self, what: &str, name: Option<&str>) -> Fault {
         let message = format!("{what}: {self}");
         match (self.status, self.code.as_str(), name) {

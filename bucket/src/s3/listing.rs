@@ -39,7 +39,7 @@ impl<'a> Listing<'a> {
         }
     }
 
-    /// The token for the next request; `None` for the first.
+    /// Returns the token for the next request; `None` for the first.
     pub(super) fn continuation_token(&self) -> Option<String> {
         self.token.clone()
     }

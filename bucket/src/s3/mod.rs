@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use transport::Transport;
 
-/// Attempts to upload an object that the server receives corrupt.
+/// The maximum number of attempts to upload an object that the server receives corrupt.
 const CORRUPT_ATTEMPTS_MAX: u32 = 3;
 /// Larger uploads are hashed on another thread, and never occupy all connections.
 const SMALL_UPLOAD_BYTES_MAX: usize = 256 << 10;
@@ -47,7 +47,8 @@ pub struct S3 {
     kms_key_id: Option<String>,
     storage_class: Option<StorageClass>,
     connections: Semaphore,
-    /// One fewer than `connections`. On a slow line an upload takes minutes, and a lease renewal cannot wait that long.
+    /// Allows one fewer than `connections`. On a slow network an upload takes minutes, and a lease renewal cannot wait
+    /// that long.
     large_uploads: Semaphore,
 }
 
@@ -141,13 +142,14 @@ impl S3 {
         }
     }
 
-    /// Asks by listing, which also works where a GET of a missing object is denied.
+    /// Checks whether an object exists by listing it, which also works where a GET of a missing object is denied.
     async fn exists(&self, name: &str) -> Result<bool, Fault> {
         let page = self.list_page(name, "").await?;
         Ok(page.found.iter().any(|found| found.name == name))
     }
 
-    /// Some servers answer 403 instead of 404 if the key may list only below a prefix.
+    /// Determines whether a denied GET means a missing object. Some servers answer 403 instead of 404 if the access key
+    /// may list only below a prefix.
     async fn missing_or_denied(&self, what: &str, name: &str, response: &ErrorResponse) -> Fault {
         match self.exists(name).await {
             Ok(false) => Fault::NotThere(name.to_owned()),

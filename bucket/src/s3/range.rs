@@ -3,7 +3,7 @@
 use crate::{Fault, Part, part_of};
 use bytes::Bytes;
 
-/// HTTP cannot express an empty range.
+/// Returns whether the part has no bytes. HTTP cannot express an empty range.
 pub(super) fn is_empty(part: &Part) -> bool {
     match part {
         Part::All => false,
@@ -12,7 +12,7 @@ pub(super) fn is_empty(part: &Part) -> bool {
     }
 }
 
-/// The `Range` header for a part that is not empty.
+/// Returns the `Range` header for a part that is not empty.
 pub(super) fn header(part: &Part) -> Option<String> {
     match part {
         Part::All => None,

@@ -12,7 +12,7 @@ pub(super) const TICK: Duration = Duration::from_secs(1);
 const IDLE_TICKS_MAX: u64 = 10;
 /// The rate at which a peer is assumed to pass on the bytes that it has acknowledged.
 const FORWARDED_BYTES_PER_TICK: u64 = 128 << 10;
-/// How often that rate may be halved.
+/// The maximum number of times that this rate is halved.
 pub(super) const HALVINGS_MAX: u32 = 4;
 
 /// The state of a request at one moment.
@@ -34,7 +34,7 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// `halvings` lowers the rate that is expected of the peer.
+    /// Creates a watchdog. `halvings` lowers the rate that is expected of the peer.
     pub(super) fn new(halvings: u32) -> Self {
         Self {
             last: Sample::default(),
@@ -55,7 +55,7 @@ impl Watchdog {
         (self.idle_ticks >= IDLE_TICKS_MAX + self.extra_ticks()).then_some(self.idle_ticks)
     }
 
-    /// Whether the peer has acknowledged all of a large upload and may still be passing it on.
+    /// Returns whether the peer has acknowledged all of a large upload and may still be passing it on.
     pub(super) fn peer_may_be_forwarding(&self) -> bool {
         self.extra_ticks() > 0 && self.last.unacknowledged.is_none_or(|bytes| bytes == 0)
     }
@@ -74,7 +74,7 @@ impl Watchdog {
     }
 }
 
-/// The send queue of a TCP connection of this process, or `None` if the kernel does not show it.
+/// Returns the send queue of a TCP connection of this process, or `None` if the kernel does not show it.
 ///
 /// The SDK does not expose its sockets. `/proc/self/net` is visible even with systemd's `ProcSubset=pid`.
 pub(super) fn unacknowledged_bytes(local: SocketAddr, remote: SocketAddr) -> Option<u64> {

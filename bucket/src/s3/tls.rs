@@ -8,7 +8,7 @@ use rustls::pki_types::pem::PemObject as _;
 use std::io;
 use std::path::Path;
 
-/// Several times the size of a distribution's whole bundle.
+/// The maximum size of `ca_file`: several times the size of a distribution's whole bundle.
 const CA_FILE_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) fn context(config: &BucketConfig) -> io::Result<TlsContext> {
@@ -43,7 +43,7 @@ fn has_system_roots() -> bool {
     certificates.any(|certificate| RootCertStore::empty().add(certificate).is_ok())
 }
 
-/// Makes the same checks as the SDK, which panics if one fails.
+/// Reads and validates `ca_file`. It makes the same checks as the SDK, which panics if one fails.
 fn read_ca_file(path: &Path) -> Result<String, String> {
     let (pem, _) = read_limited(path, CA_FILE_BYTES_MAX).map_err(|e| e.to_string())?;
     let mut roots = RootCertStore::empty();

@@ -26,7 +26,7 @@ use std::time::Duration;
 /// A request body is passed to the connection in pieces of this size, so that its progress is visible.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Clones share their connections.
+/// The HTTP transport of the S3 client. Clones share their connections.
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     connector: Arc<Connector>,

@@ -1,5 +1,5 @@
-//! The client against an S3 server that others wrote: `tests/conform/s3.sh` starts one, and names the file of a bucket on it
-//! in `UBS_TEST_BUCKET`.
+//! Conformance tests of the S3 client against a third-party S3 server. `tests/conform/s3.sh` starts the server, and
+//! sets `UBS_TEST_BUCKET` to the bucket file for it.
 
 #[cfg(test)]
 mod test {

@@ -1,4 +1,5 @@
-//! The decisions, without IO.
+//! The decisions about metadata backups (images), without IO: their names, when to upload one, their retention, and
+//! which one to restore.
 
 mod retention;
 mod shipper;
@@ -11,19 +12,20 @@ use std::fmt;
 use std::str::FromStr;
 use uuid::Uuid;
 
-/// Two histories that both went on within so long are told apart by people.
+/// If several lineages uploaded metadata backups within this time, the operator must choose the one to restore.
 const DAY_S: u64 = 86_400;
 
-/// Which image, as its name says it. Ordered by what they hold: the last one is the newest.
+/// Identifies a metadata backup by the fields of its object name. IDs are ordered by lineage and log index, so the last
+/// one has the newest state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ImageId {
-    /// The history of the cluster that it belongs to.
+    /// The lineage of the cluster that the backup belongs to.
     pub lineage: u16,
-    /// Of the last entry that was applied.
+    /// The index of the last applied log entry.
     pub index: u64,
-    /// When it was made, by the clock of who made it.
+    /// When the backup was made, by the clock of the member that made it.
     pub at_unix_s: u64,
-    /// The level that it is written at.
+    /// The level at which the backup is written.
     pub level: u16,
     pub member: u64,
 }
@@ -54,7 +56,7 @@ impl fmt::Display for ImageId {
     }
 }
 
-/// Not the name of an image.
+/// The text is not the name of a metadata backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an image is called as `ubsctl meta images` shows it")]
 pub struct NoImage;
@@ -75,7 +77,8 @@ impl FromStr for ImageId {
             level: number(parts.next())?,
             member: number(parts.next())?,
         };
-        // Only one way to write it, or a deletion would miss it.
+        // Accept only the canonical spelling. A deletion formats the name from the ID, and would miss any other
+        // spelling.
         (id.to_string() == text).then_some(id).ok_or(NoImage)
     }
 }
@@ -86,7 +89,7 @@ pub enum Choice {
     None,
     #[error("the bucket has no image {0}; `ubsctl meta images` lists those that it has")]
     NotThere(ImageId),
-    /// Two histories of the cluster have gone on at the same time, or nearly.
+    /// Several lineages of the cluster were active at about the same time.
     #[error(
         "{} lineages of this cluster have sent images within a day: say with --image which one is to go on: {}",
         .0.len(), .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
@@ -94,7 +97,7 @@ pub enum Choice {
     Several(Vec<ImageId>),
 }
 
-/// The image to begin again from.
+/// Chooses the metadata backup to restore: the requested one, or else the newest if that is unambiguous.
 pub fn choose(images: &BTreeSet<ImageId>, asked: Option<ImageId>) -> Result<ImageId, Choice> {
     if let Some(asked) = asked {
         let there = images.contains(&asked);

@@ -1,20 +1,22 @@
-//! Which images are kept. Numbers count, not ages: a wrong clock deletes nothing that is needed.
+//! Retention of metadata backups. It keeps a number of backups and does not expire them by age, so a wrong clock
+//! deletes nothing that is needed.
 
 use super::ImageId;
 use std::collections::BTreeSet;
 
 const NEWEST: usize = 100;
-/// So long a time, and of how many of them the last image is kept.
+/// The retention tiers: the length of a period in seconds, and the number of periods whose last backup is kept.
 const SPANS: [(u64, usize); 2] = [(3_600, 48), (86_400, 30)];
 
-/// The oldest image that need not be kept.
+/// Returns the oldest metadata backup that retention does not keep.
 pub fn surplus(images: &BTreeSet<ImageId>) -> Option<ImageId> {
     let newest = || images.iter().rev();
     let mut kept: BTreeSet<ImageId> = newest().take(NEWEST).copied().collect();
     for (seconds, count) in SPANS {
         kept.extend(last_of_each(newest(), |image| image.at_unix_s / seconds).take(count));
     }
-    // A release reads the levels that it knows, and a lineage may have been begun by mistake.
+    // Keep the last backup of each level and each lineage: a release reads only the levels that it knows, and a lineage
+    // may have been started by mistake.
     kept.extend(last_of_each(newest(), |image| image.level));
     kept.extend(last_of_each(newest(), |image| image.lineage));
     images.difference(&kept).next().copied()

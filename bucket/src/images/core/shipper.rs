@@ -1,63 +1,64 @@
-//! When the leader sends an image, and what it deletes. No IO: who drives it carries out one [`Ask`] at a time.
+//! Decides when metad's leader uploads a metadata backup, and which old ones it deletes. This core does no IO: its
+//! caller performs one [`Ask`] at a time.
 
 use super::{ImageId, surplus};
 use crate::Fault;
 use shardmap::units::Moment;
 use std::collections::BTreeSet;
 
-/// From the first change that no image has to the next image.
+/// The delay between the first change that is not backed up and the next upload.
 const DELAY_MS: u64 = 5_000;
-/// Before something is tried again that somebody has to mend.
+/// The delay before retrying after a failure that the operator must fix, or after any failed cleanup.
 const MENDING_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// Make an image of the state as it is, and send it.
+    /// Make a backup of the current state and upload it.
     Send,
-    /// Send the last one once more, as it was: it may have arrived.
+    /// Upload the previous backup again, unchanged, because the failed attempt may have succeeded.
     SendAgain,
-    /// Say which images there are.
+    /// List the metadata backups in the bucket.
     List,
     Delete(ImageId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Done {
-    /// This image is in the bucket.
+    /// This backup has been uploaded.
     Sent(ImageId),
     Listed(BTreeSet<ImageId>),
-    /// It is not there any more.
+    /// The backup has been deleted.
     Deleted,
 }
 
-/// Something that did not succeed the last time, and is known to people.
+/// A kind of work whose failure is reported once, until it succeeds again: uploading backups, or deleting old ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Duty {
     Send,
     Tidy,
 }
 
-/// The decisions of one leader, as long as it leads.
+/// Schedules the metadata backups of one leader, for as long as it remains the leader.
 #[derive(Debug, Default)]
 pub struct Shipper {
     committed: u64,
-    /// When the first change was seen that no image has.
+    /// When the first change that is not backed up was seen.
     behind_since: Option<Moment>,
-    /// The same of those that came after the image on its way was asked for.
+    /// Like `behind_since`, for the changes that came after the current upload was requested.
     next_since: Option<Moment>,
     sending: bool,
-    /// What there is, once a listing has told.
+    /// The backups in the bucket, or `None` before the first listing.
     known: Option<BTreeSet<ImageId>>,
-    /// An image was added since the last deletion.
+    /// Whether a backup was uploaded since the last deletion.
     may_delete: bool,
-    /// Not before, each.
+    /// The earliest time for the next upload. `tidy_from` is the earliest time for the next listing or deletion.
     send_from: Moment,
     tidy_from: Moment,
     troubles: BTreeSet<Duty>,
 }
 
 impl Shipper {
-    /// A member leads from now on; nobody knows what the last leader has sent.
+    /// Creates the state for a new leader. What the previous leader uploaded is unknown, so a backup is due.
     pub fn new(now: Moment, committed: u64) -> Self {
         Self {
             committed,
@@ -68,7 +69,7 @@ impl Shipper {
         }
     }
 
-    /// The state has come up to this entry.
+    /// Records that the state has advanced to this log index.
     pub fn committed(&mut self, now: Moment, index: u64) {
         if index <= self.committed {
             return;
@@ -80,13 +81,13 @@ impl Shipper {
         }
     }
 
-    /// Since when there is a change that no image has.
+    /// Returns the time of the oldest change that is not backed up.
     pub const fn behind_since(&self) -> Option<Moment> {
         self.behind_since
     }
 
-    /// What is to be done now.
-    /// `Err`: nothing, and when to ask again; `None`: when there is a change.
+    /// Returns the next action. If there is none, `Err` holds the time at which to call again, or `None` to wait for
+    /// the next change.
     pub fn next(&mut self, now: Moment) -> Result<Ask, Option<Moment>> {
         let due = |since: Moment| since.plus_ms(DELAY_MS).max(self.send_from);
         let send_at = self.behind_since.map(due);
@@ -114,7 +115,7 @@ impl Shipper {
         Err(send_at.into_iter().chain(tidy_at).min())
     }
 
-    /// What came of an ask. Gives a sentence if people should know.
+    /// Records the result of an action. Returns a message for the operator when a kind of work starts or stops failing.
     pub fn done(&mut self, now: Moment, ask: Ask, done: Result<Done, Fault>) -> Option<String> {
         let duty = match ask {
             Ask::Send | Ask::SendAgain => Duty::Send,
@@ -132,7 +133,7 @@ impl Shipper {
             Err(fault) => fault,
         };
         let from = match fault {
-            // Whoever asks has waited long already.
+            // The caller has already waited, so no further delay is needed.
             Fault::Again(_) | Fault::Away(_) => now,
             Fault::Refused { .. }
             | Fault::Full(_)

@@ -1,4 +1,4 @@
-//! Web identity against a mock of STS, and independence from the environment.
+//! Tests of web identity credentials against a mock of STS, and of independence from environment variables.
 
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};
 use crate::Bucket as _;

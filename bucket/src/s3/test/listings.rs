@@ -1,4 +1,4 @@
-//! Listings as real servers produce them, and listings that cannot be completed.
+//! Tests of listings as real servers produce them, and of listings that cannot be completed.
 
 use super::{Reply, Request, assert_refused, assert_retried, with};
 use crate::{Bucket as _, list_all};

@@ -1,4 +1,4 @@
-//! The client against scripted servers on loopback.
+//! Tests of the S3 client against scripted servers on loopback.
 
 mod credentials;
 mod listings;
@@ -13,7 +13,7 @@ use server::{Reply, Request, Server};
 
 const KEYS: &str = "access_key_id = 'operator'\nsecret_access_key = 'hush'\n";
 
-/// A bucket file with these additional lines.
+/// Builds a bucket configuration with these additional lines.
 fn config(endpoint: &str, lines: &str) -> BucketConfig {
     let base = format!(
         "endpoint = '{endpoint}'\nregion = 'site_1'\nbucket = 'safe'\nprefix = 'some/where'\n"

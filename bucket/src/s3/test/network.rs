@@ -1,4 +1,4 @@
-//! Broken and stalled connections, TLS and proxies.
+//! Tests of broken and stalled connections, TLS and proxies.
 
 use super::server::CERTIFICATE;
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};

@@ -1,4 +1,4 @@
-//! Writing, reading and deleting objects, and the meaning of each error response.
+//! Tests of writing, reading and deleting objects, and of the classification of each error response.
 
 use super::{KEYS, Reply, S3, Server, assert_refused, assert_retried, config, run, with};
 use crate::{Bucket as _, Fault, Part};

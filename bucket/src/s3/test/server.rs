@@ -27,7 +27,7 @@ impl Reply {
         Self::with_headers(status, "", body)
     }
 
-    /// Each header ends with CRLF.
+    /// Builds a response with additional headers. Each header must end with CRLF.
     pub(super) fn with_headers(status: u16, headers: &str, body: &str) -> Self {
         Self::Send(format!(
             "HTTP/1.1 {status} -\r\n{headers}content-length: {}\r\n\r\n{body}",
@@ -50,7 +50,7 @@ impl Reply {
         Self::Send(String::new())
     }
 
-    /// A listing with these elements, and with an object of five bytes for each name.
+    /// Builds a listing with these elements, and with an object of five bytes for each name.
     pub(super) fn listing(elements: &str, names: &[&str]) -> Self {
         let object =
             |name| format!("<Contents><Key>some/where/{name}</Key><Size>5</Size></Contents>");
@@ -150,7 +150,7 @@ impl Server {
         Ok(())
     }
 
-    /// Returns whether the connection continues as a tunnel.
+    /// Serves requests until the connection ends or becomes a tunnel. Returns whether it became a tunnel.
     fn serve(&self, stream: impl Read + Write) -> io::Result<bool> {
         let mut stream = BufReader::new(stream);
         while let Some(request) = read_request(&mut stream)? {

@@ -1,4 +1,4 @@
-//! What is relied on.
+//! Checks the behaviour of S3 servers that ublkstor relies on.
 
 use super::proxy;
 use bucket::config::{BucketConfig, Secret};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The bucket, with a prefix of the test's own.
+/// Loads the bucket configuration, with a prefix that is unique to the test.
 fn config(prefix: &str) -> BucketConfig {
     let file = std::env::var_os("UBS_TEST_BUCKET").expect("run tests/conform/s3.sh");
     let file = PathBuf::from(file);
@@ -35,7 +35,7 @@ fn content(seed: u64, bytes: usize) -> Bytes {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
-fn an_object_is_there_whole_and_in_parts_until_it_is_deleted() {
+fn an_object_is_readable_whole_and_in_parts_until_it_is_deleted() {
     let client = S3::new(&config("parts")).unwrap();
     run(async {
         let whole = content(1, 9 << 20);
@@ -61,7 +61,7 @@ fn an_object_is_there_whole_and_in_parts_until_it_is_deleted() {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
-fn listings_go_on_after_any_name() {
+fn a_listing_continues_after_any_name() {
     let client = S3::new(&config("pages")).unwrap();
     run(async {
         let names: Vec<String> = (0..1_050).map(|n| format!("m/{n:04}")).collect();
@@ -78,7 +78,7 @@ fn listings_go_on_after_any_name() {
         assert!(all.iter().all(|f| f.bytes == 3));
         let page = client.list("m/", "").await.unwrap();
         assert!(page.more && page.found.len() < names.len());
-        // Not a name that is there.
+        // Continue after a name that does not exist.
         let page = client.list("m/", "m/1047x").await.unwrap();
         assert_eq!(
             (page.found[0].name.as_str(), page.found.len(), page.more),
@@ -108,7 +108,7 @@ fn foreign_names_are_listed_exactly_and_folder_markers_are_not() {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
-fn what_is_there_already_is_told_or_written_again() {
+fn a_conditional_write_of_an_existing_object_is_refused_or_overwrites_it() {
     let client = S3::new(&config("absent")).unwrap();
     run(async {
         client
@@ -116,7 +116,7 @@ fn what_is_there_already_is_told_or_written_again() {
             .await
             .unwrap();
         let second = client.put_if_absent("a", Bytes::from_static(b"2")).await;
-        // Some end the connection with the refusal.
+        // Some servers close the connection when they refuse the write.
         let client = Patient::new(client, Duration::from_secs(10));
         let there = client.get("a", Part::All).await.unwrap();
         match second {
@@ -132,7 +132,7 @@ fn what_is_there_already_is_told_or_written_again() {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
-fn wrong_keys_and_buckets_are_refused_with_what_helps() {
+fn wrong_keys_and_buckets_are_refused_with_a_remedy() {
     let good = config("refused");
     let no_bucket = BucketConfig {
         bucket: "no-such-bucket".into(),
@@ -156,7 +156,7 @@ fn wrong_keys_and_buckets_are_refused_with_what_helps() {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
-fn a_bad_network_loses_and_spoils_nothing() {
+fn a_bad_network_loses_and_corrupts_no_data() {
     let direct = config("faults");
     let server = direct.endpoint.rsplit('/').next().unwrap().parse().unwrap();
     let proxy = proxy::begin(server, 3);

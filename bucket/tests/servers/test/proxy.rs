@@ -1,4 +1,5 @@
-//! A bad network between the client and a server: connections that are cut, 503, slow answers, by seed.
+//! A TCP proxy that injects seeded faults between the client and a server: dropped connections, 503 responses and
+//! delays.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,7 +12,8 @@ const BUSY: &[u8] = b"HTTP/1.1 503 Slow Down\r\ncontent-length: 0\r\nconnection:
 
 #[derive(Clone, Copy)]
 enum Fault {
-    /// After so many bytes in this direction.
+    /// Drops the connection after `after` bytes, counted towards the server if `up` is set and towards the client
+    /// otherwise.
     Cut {
         up: bool,
         after: usize,
@@ -26,7 +28,7 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// How often it has cut, said 503 and been slow.
+    /// Returns the numbers of dropped connections, 503 responses and delays.
     pub(super) fn done(&self) -> [usize; 3] {
         self.counts
             .each_ref()
@@ -34,7 +36,7 @@ impl Proxy {
     }
 }
 
-/// Runs as long as the process.
+/// Starts the proxy, which runs until the process exits.
 pub(super) fn begin(server: SocketAddr, seed: u64) -> Proxy {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap();
@@ -43,7 +45,7 @@ pub(super) fn begin(server: SocketAddr, seed: u64) -> Proxy {
     thread::spawn(move || {
         let mut random = fastrand::Rng::with_seed(seed);
         for client in listener.incoming().flatten() {
-            // No connection lasts: the next one has another fault.
+            // Every connection ends early, so that the client meets a new fault on the next one.
             let fault = match random.u8(..4) {
                 0 => Fault::Busy,
                 1 => Fault::Slow,
@@ -53,7 +55,7 @@ pub(super) fn begin(server: SocketAddr, seed: u64) -> Proxy {
                 },
             };
             let counts = Arc::clone(&counted);
-            // What fails here is what the client is to get over.
+            // Errors are ignored here: the client under test must recover from them.
             thread::spawn(move || drop(serve(client, server, fault, &counts)));
         }
     });
@@ -71,11 +73,11 @@ fn serve(
     match fault {
         Fault::Busy => {
             count(1);
-            // A first piece of the request is enough.
+            // Reading the start of the request is enough.
             client.read_exact(&mut [0; 16])?;
             client.write_all(BUSY)?;
             client.shutdown(Shutdown::Write)?;
-            // A reset would overtake the answer.
+            // Drain the request, because a connection reset could arrive before the response.
             std::io::copy(&mut client, &mut std::io::sink())?;
             return Ok(());
         }
@@ -97,7 +99,7 @@ fn serve(
     Ok(())
 }
 
-/// Until one of them ends, or so many bytes have passed; then neither goes on.
+/// Forwards data until either stream ends or `bytes` have passed, and then shuts down both streams.
 fn forward(mut from: TcpStream, mut to: TcpStream, mut bytes: usize) {
     let mut buffer = [0; 16_384];
     while bytes > 0 {
