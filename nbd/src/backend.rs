@@ -4,11 +4,12 @@ use crate::proto::reply::Fault;
 use reactor::{Buf, BufMut, Driver};
 use std::ops::Range;
 
-/// The server's name for an export. Names are not reused.
+/// Identifies an export in the server. IDs are not reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExportId(pub(crate) u64);
 
-/// Names a piece until it completes. The highest bit is never set, so the backend can use it for requests of its own.
+/// Identifies a piece until it completes. The highest bit is never set, so the backend can use it for requests of its
+/// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PieceId(pub u64);
 
@@ -33,7 +34,7 @@ pub enum Piece {
         no_hole: bool,
         fua: bool,
     },
-    /// Asks what is allocated from here to the next multiple of [`crate::limits::RANGE_BYTES_MAX`].
+    /// Queries the allocated ranges from this offset to the next multiple of [`crate::limits::RANGE_BYTES_MAX`].
     Allocation {
         offset_bytes: u64,
     },
@@ -67,9 +68,9 @@ pub trait Backend {
         piece: Piece,
     ) -> Result<(), Fault>;
 
-    /// A client is about to use the export. An error refuses the client, and is shown to its user.
+    /// Decides whether a new client may use the export. An error refuses the client, and is shown to its user.
     fn admit(&mut self, export: ExportId) -> Result<(), String>;
 
-    /// The last client of the export has left, and all its pieces have completed.
+    /// Reports that the last client of the export has disconnected, and that all its pieces have completed.
     fn on_unused(&mut self, export: ExportId);
 }

@@ -20,7 +20,7 @@ pub enum Transport {
 #[derive(Clone, Debug)]
 pub struct ExportSpec {
     pub name: String,
-    /// A second name, which is not listed.
+    /// A second name, which does not appear in the list of exports.
     pub alias: String,
     pub transport: Transport,
     pub size_bytes: u64,
@@ -46,12 +46,12 @@ impl Member {
 #[derive(Debug)]
 pub(crate) struct Export {
     pub(crate) spec: ExportSpec,
-    /// In the order in which they joined.
+    /// The connections, in the order in which they joined.
     pub(crate) members: Vec<Member>,
     /// Pieces at the backend.
     pub(crate) pieces: u32,
     pub(crate) held: Held,
-    /// It is removed as soon as it has no members, and gets no new ones.
+    /// Whether the export is being removed. It accepts no new connections, and is removed when the last one ends.
     pub(crate) is_leaving: bool,
 }
 
@@ -66,8 +66,8 @@ impl Export {
         }
     }
 
-    /// Whether a connection must wait for an older one whose client has left. The client may have reconnected and be about
-    /// to write newer data, which a request of the old connection would overwrite.
+    /// Returns whether a connection must wait for an older one whose client has left. The client may have reconnected
+    /// and be about to write newer data, which a request of the old connection would overwrite.
     pub(crate) fn must_wait(&self, io: &dyn Driver, connection: u32) -> bool {
         let mut older = self
             .members

@@ -8,25 +8,25 @@ pub const REQUEST_BYTES_MAX: u32 = 32 << 20;
 pub const PIECE_BYTES_MAX: u32 = 128 << 10;
 /// The largest piece of a trim, a write of zeroes or a block status query. Pieces do not cross a multiple of this.
 pub const RANGE_BYTES_MAX: u32 = 64 << 20;
-/// The most data of one option in the handshake.
+/// The maximum data length of one option in the handshake.
 pub const OPTION_BYTES_MAX: u32 = 4096;
-/// The most extents in one block status reply. The client asks again for the rest.
+/// The maximum number of extents in one block status reply. The client asks again for the rest.
 pub const EXTENTS_MAX: usize = 1024;
 
 pub const CONNECTIONS_MAX: usize = 256;
-/// For an export on a Unix socket. An export on TCP has one connection.
+/// The maximum number of connections to an export on a Unix socket. An export on TCP has one connection.
 pub const EXPORT_CONNECTIONS_MAX: usize = 16;
-/// Pieces that one export has at the backend.
+/// The maximum number of pieces that one export has at the backend.
 pub const EXPORT_PIECES_MAX: u32 = 1000;
-/// Pieces that one connection has at the backend.
+/// The maximum number of pieces that one connection has at the backend.
 pub const CONNECTION_PIECES_MAX: u32 = 128;
-/// Payload buffers that one connection holds.
+/// The maximum total size of the payload buffers that one connection holds.
 pub const CONNECTION_BUFFER_BYTES_MAX: u32 = 4 << 20;
-/// Reply headers that wait to be sent. Beyond this the server reads no more from the connection.
+/// The maximum size of the reply headers that wait to be sent. Beyond it, the server stops reading from the connection.
 pub const BACKLOG_BYTES_MAX: usize = 64 << 10;
-/// The most bytes in one send, so that a slow client still shows progress within [`STALL_NS`].
+/// The maximum size of one send, so that a slow client still shows progress within [`STALL_NS`].
 pub const SEND_BYTES_MAX: u32 = 1 << 20;
-/// The buffer for reply headers, and the receive buffer of a connection that does not get a large one.
+/// The size of the buffer for reply headers, and of the receive buffer of a connection that does not get a large one.
 pub const SMALL_BUFFER_BYTES: u32 = 16 << 10;
 
 pub const HANDSHAKE_NS: u64 = 10_000_000_000;
@@ -35,5 +35,6 @@ pub const STALL_NS: u64 = 30_000_000_000;
 /// The pause after a failed accept, which usually means that the process is out of descriptors.
 pub const ACCEPT_PAUSE_NS: u64 = 100_000_000;
 
-/// Reactor operations in flight: a receive, a send and a close for each connection, and a few for the listeners.
+/// The maximum number of reactor operations in flight: a receive, a send and a close for each connection, and a few for
+/// the listeners.
 pub const OPS_MAX: u32 = 3 * 256 + 64;

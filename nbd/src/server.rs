@@ -1,4 +1,4 @@
-//! The server: listeners, the table of connections, and the life of exports.
+//! The NBD server: its listeners, its table of connections, and the lifecycle of exports.
 
 use crate::backend::{Backend, ExportId, Outcome, PieceId};
 use crate::connection::{Client, Connection, Shared};
@@ -8,7 +8,7 @@ use crate::proto::reply::Fault;
 use reactor::{BufMut, Completion, Done, Driver, Event, Handle, Op, Token};
 use std::collections::BTreeMap;
 
-/// `Token::value` says what `Token::index` names.
+/// `Token::value` holds one of these kinds, which determines what `Token::index` refers to.
 const KIND_CONNECTION: u64 = 0;
 const KIND_LISTENER: u64 = 1;
 /// The close of a socket that was refused.
@@ -18,9 +18,9 @@ const KIND_REFUSED: u64 = 2;
 pub struct Server {
     room: u8,
     listeners: Vec<(Handle, Transport)>,
-    /// By index, which is the lowest that was free.
+    /// The connections by index. A new connection takes the lowest free index.
     connections: BTreeMap<u32, Connection>,
-    /// Connections to drive at the end of the turn.
+    /// The connections to drive at the end of the reactor iteration.
     active: Vec<u32>,
     exports: Exports,
     next_export: u64,
@@ -28,7 +28,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server without listeners or exports. Its completions carry this `Token::room`.
+    /// Creates a server without listeners or exports. Its completions carry this `Token::room`.
     pub fn new(room: u8) -> Self {
         Self {
             room,
@@ -62,8 +62,8 @@ impl Server {
         spec.size_bytes = spec.size_bytes.max(size_bytes);
     }
 
-    /// Removes an export unless clients use it; the error names them. [`Self::take_removed`] reports the export once the
-    /// requests of clients that have left are over.
+    /// Removes an export, or returns the names of the clients that still use it. [`Self::take_removed`] reports the
+    /// export once the requests of disconnected clients have completed.
     pub fn remove_export(&mut self, io: &dyn Driver, export: ExportId) -> Result<(), Vec<String>> {
         let users = self
             .connections
@@ -84,7 +84,7 @@ impl Server {
         std::mem::take(&mut self.removed)
     }
 
-    /// Ends a piece that [`Backend::submit`] accepted. The reply is sent at the end of the turn.
+    /// Completes a piece that [`Backend::submit`] accepted. The reply is sent at the end of the reactor iteration.
     pub fn complete(&mut self, id: PieceId, result: Result<Outcome<'_>, Fault>) {
         let connection = self.connections.get_mut(&id.connection());
         let connection = connection.expect("a connection outlives its pieces");
@@ -106,10 +106,10 @@ impl Server {
         }
     }
 
-    /// Submits the requests that have arrived in this turn, and sends the replies that are ready.
+    /// Submits the requests that have arrived in this reactor iteration, and sends the replies that are ready.
     pub fn on_turn_end(&mut self, io: &mut dyn Driver, backend: &mut dyn Backend) {
         let mut active = std::mem::take(&mut self.active);
-        // First, because other connections may be waiting for these to end.
+        // Remove finished connections first, because other connections may be waiting for them to end.
         active.retain(|index| !self.remove_if_over(backend, *index));
         let mut shared = Shared {
             exports: &mut self.exports,
@@ -126,7 +126,7 @@ impl Server {
         self.active = active;
     }
 
-    /// Whether no connection is left, and every buffer has been accounted for.
+    /// Returns whether no connection is left, and every buffer has been accounted for.
     #[cfg(test)]
     pub(crate) fn is_idle(&self) -> bool {
         self.connections.is_empty() && self.active.is_empty() && self.exports.held.bytes() == 0
@@ -228,9 +228,9 @@ impl Server {
     }
 }
 
-/// The receive buffer and the header buffer of a connection, which it keeps for life. A large receive buffer takes many
-/// requests per system call. Only the first connections get one. All connections together hold at most an eighth of the
-/// large buffers and half of the small ones.
+/// Allocates the receive buffer and the header buffer of a connection, which keeps them until it closes. A large
+/// receive buffer takes many requests per system call. Only the first connections get one. All connections together
+/// hold at most an eighth of the large buffers and half of the small ones.
 fn buffers_for(io: &dyn Driver, index: u32) -> Option<[BufMut; 2]> {
     let arena = io.arena();
     if index >= (arena.slot_count(SMALL_BUFFER_BYTES) / 4).max(1) {

@@ -1,4 +1,4 @@
-//! The server against scripted clients and a backend in memory, under virtual time.
+//! Tests of the server against scripted clients and an in-memory backend, in virtual time.
 
 mod client;
 mod fuzz;

@@ -46,7 +46,7 @@ pub(super) struct InFlight {
     entries: BTreeMap<u32, Entry>,
     /// The key of the newest request.
     newest: u32,
-    /// Requests that are ready for their reply, in that order.
+    /// Requests that are ready for their reply, in the order in which they became ready.
     complete: VecDeque<u32>,
     streaming: Option<u32>,
 }
@@ -106,7 +106,7 @@ impl InFlight {
         }
     }
 
-    /// Returns the payload buffers that are free now.
+    /// Records the result of a piece. Returns the payload buffers that are now free.
     pub(super) fn on_piece_done(
         &mut self,
         (key, index): (u32, u16),
@@ -179,7 +179,7 @@ impl InFlight {
         }
     }
 
-    /// The connection is closed: no reply is sent any more. Returns the payload buffers that are free now.
+    /// Discards the replies of a closed connection. Returns the payload buffers that are now free.
     pub(super) fn abandon(&mut self) -> Held {
         let mut freed = Held::default();
         for entry in self.entries.values_mut() {

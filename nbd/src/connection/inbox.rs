@@ -5,7 +5,7 @@ use std::ops::Range;
 
 #[derive(Debug)]
 pub(super) struct Inbox {
-    /// `None` while a receive has it.
+    /// `None` while a receive operation owns the buffer.
     buffer: Option<BufMut>,
     unread: Range<usize>,
 }
@@ -35,7 +35,7 @@ impl Inbox {
         result
     }
 
-    /// The buffer for the next receive, once everything in it has been read.
+    /// Hands out the buffer for the next receive, once everything in it has been read.
     pub(super) fn lend(&mut self) -> Option<BufMut> {
         self.buffer.take_if(|_| self.unread.is_empty())
     }

@@ -16,7 +16,7 @@ use outbox::Outbox;
 use reactor::{BufMut, Done, Driver, Errno, Event, Handle, Hangup, Op, TimerId, Token};
 use session::Session;
 
-/// What all connections use.
+/// The state that all connections share.
 pub(crate) struct Shared<'a> {
     pub(crate) exports: &'a mut Exports,
     pub(crate) backend: &'a mut dyn Backend,
@@ -27,9 +27,10 @@ pub(crate) struct Shared<'a> {
 pub(crate) enum Pause {
     /// It needs more bytes from the client.
     Input,
-    /// It has reached a limit, or waits for another connection. It tries again at the end of the next turn.
+    /// It has reached a limit, or waits for another connection. It tries again at the end of the next reactor
+    /// iteration.
     Limit,
-    /// The client has said that it sends no more.
+    /// The client has requested a disconnect.
     Disconnect,
 }
 
@@ -60,7 +61,7 @@ pub(crate) struct Client {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) client: Client,
-    /// Of all its completions; the index names the connection.
+    /// The token of all its completions. The token's index identifies the connection.
     token: Token,
     socket: Socket,
     phase: Phase,
@@ -108,12 +109,12 @@ impl Connection {
         self.session().map(|session| session.export)
     }
 
-    /// Whether the client is gone, or has said that it is leaving.
+    /// Returns whether the client has disconnected or requested a disconnect.
     pub(crate) fn is_leaving(&self, io: &dyn Driver) -> bool {
         self.socket != Socket::Open || io.peer_hangup(self.client.handle) != Hangup::None
     }
 
-    /// The socket is closed and no piece is at the backend.
+    /// Returns whether the socket is closed and no piece is at the backend.
     pub(crate) fn is_over(&self) -> bool {
         self.socket == Socket::Closed && self.session().is_none_or(|session| session.pieces == 0)
     }
@@ -167,9 +168,11 @@ impl Connection {
         session.complete(exports, id, result);
     }
 
-    /// Does everything that can be done now. Returns whether it has reached a limit and has to be driven again.
+    /// Processes input and sends replies as far as possible. Returns whether the connection has reached a limit and
+    /// must be driven again.
     pub(crate) fn drive(&mut self, io: &mut dyn Driver, shared: &mut Shared<'_>) -> bool {
-        // Replies first, because they make room for requests; and again for the requests that failed at once.
+        // Send replies first, because that frees capacity for requests. Send again afterwards, for the requests that
+        // failed immediately.
         self.reply(io, shared.exports);
         if self.may_be_superseded(io, shared.exports) {
             self.on_socket_ended(io, shared.exports, None);
@@ -202,8 +205,8 @@ impl Connection {
         pause == Some(Pause::Limit)
     }
 
-    /// Whether the client has closed this connection while the export has others. It may have repeated its unanswered
-    /// requests there and written newer data since, so what is still unread here must be dropped.
+    /// Returns whether the client has closed this connection while the export has others. It may have repeated its
+    /// unanswered requests there and written newer data since, so what is still unread here must be dropped.
     fn may_be_superseded(&self, io: &dyn Driver, exports: &mut Exports) -> bool {
         let Some(session) = self.session().filter(|_| self.socket == Socket::Open) else {
             return false;
@@ -299,7 +302,7 @@ impl Connection {
         }
     }
 
-    /// When the client has kept the server waiting for too long, and for what.
+    /// Returns the time at which the client will have kept the server waiting for too long, and the reason to log.
     fn deadline(&self) -> Option<(u64, &'static str)> {
         let Some(session) = self.session() else {
             return Some((
@@ -354,7 +357,7 @@ impl Connection {
         self.close(io, exports);
     }
 
-    /// Drops unread requests and unsent replies. Pieces at the backend run to their end.
+    /// Closes the socket, and drops unread requests and unsent replies. Pieces at the backend run to completion.
     fn close(&mut self, io: &mut dyn Driver, exports: &mut Exports) {
         if matches!(self.socket, Socket::Closing | Socket::Closed) {
             return;

@@ -1,4 +1,4 @@
-//! What a connection has to send. Headers are copied into one buffer per send; the payload of reads is not copied.
+//! The send queue of a connection. Headers are copied into one buffer per send; the payload of reads is not copied.
 
 use crate::budget::Held;
 use crate::limits::{BACKLOG_BYTES_MAX, SEND_BYTES_MAX};
@@ -15,7 +15,7 @@ pub(super) struct Outbox {
     payloads: VecDeque<(usize, Buf)>,
     /// Shared with the send in flight, if there is one.
     buffer: Option<Buf>,
-    /// `None` while a send has it.
+    /// `None` while a send operation owns the list.
     parts: Option<Vec<Buf>>,
     /// The payloads of the send in flight.
     sending: Held,
@@ -38,7 +38,7 @@ impl Outbox {
             .push_back((self.headers_sent + self.headers.len(), data));
     }
 
-    /// The client does not read its replies, so the server stops reading its requests.
+    /// Returns whether the backlog of replies is full. The server then stops reading the client's requests.
     pub(super) const fn is_full(&self) -> bool {
         self.headers.len() >= BACKLOG_BYTES_MAX
     }
@@ -51,7 +51,7 @@ impl Outbox {
         self.headers.is_empty() && self.payloads.is_empty()
     }
 
-    /// The parts of the next send, unless one is in flight or there is nothing to send.
+    /// Returns the parts of the next send, unless one is in flight or there is nothing to send.
     pub(super) fn next_send(&mut self) -> Option<Vec<Buf>> {
         if self.is_empty() {
             return None;
@@ -90,7 +90,7 @@ impl Outbox {
         Some(parts)
     }
 
-    /// The send has ended. Returns the payload buffers that are free now.
+    /// Records the end of a send. Returns the payload buffers that are now free.
     pub(super) fn on_sent(&mut self, mut parts: Vec<Buf>) -> Held {
         parts.clear();
         self.parts = Some(parts);

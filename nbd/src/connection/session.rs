@@ -76,12 +76,12 @@ impl Session {
         self.current.is_some()
     }
 
-    /// Since when a buffer has been waiting for the rest of a write's payload.
+    /// Returns the time since which a buffer has been waiting for the rest of a write's payload.
     pub(super) fn awaits_payload_since_ns(&self) -> Option<u64> {
         self.filling.as_ref().map(|(_, _, since_ns)| *since_ns)
     }
 
-    /// Consumes input until something is missing.
+    /// Consumes input and submits pieces until it needs more input or reaches a limit.
     pub(super) fn receive(
         &mut self,
         io: &mut dyn Driver,
@@ -252,14 +252,14 @@ impl Session {
         self.release(exports, freed);
     }
 
-    /// Takes buffers that have become free out of the accounts.
+    /// Subtracts freed buffers from the budgets of the connection, the export and the server.
     pub(super) fn release(&mut self, exports: &mut Exports, freed: Held) {
         self.held.subtract(freed);
         exports.held.subtract(freed);
         exports.get_mut(self.export).held.subtract(freed);
     }
 
-    /// The connection is closed. What has not been submitted is dropped.
+    /// Drops the unsubmitted work and the unsent replies of a closed connection.
     pub(super) fn abandon(&mut self, exports: &mut Exports) {
         let mut freed = self.in_flight.abandon();
         if let Some((buffer, ..)) = self.filling.take() {

@@ -156,7 +156,7 @@ impl Handshake {
         Ok(())
     }
 
-    /// Everything but the final acknowledgement or error.
+    /// Handles an option and encodes its replies, except for the final acknowledgement or error.
     fn answer(
         &mut self,
         data: &[u8],
@@ -186,7 +186,8 @@ impl Handshake {
         Ok(Progress::Negotiating)
     }
 
-    /// `NBD_OPT_INFO` and `NBD_OPT_GO`. The block sizes are always sent, whatever the client has asked for.
+    /// Handles `NBD_OPT_INFO` and `NBD_OPT_GO`. The block sizes are always sent, even if the client has not asked for
+    /// them.
     fn info(
         &self,
         data: &[u8],
@@ -282,7 +283,7 @@ fn describe(exports: &dyn Directory, name: &[u8]) -> Result<Geometry, Refusal> {
     })
 }
 
-/// The export's name and the queries of a meta context option.
+/// Parses the export's name and the queries of a meta context option.
 fn parse_queries(data: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
     let mut fields = Fields(data);
     let (name, count) = (fields.string()?, fields.u32()?);

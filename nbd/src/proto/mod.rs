@@ -13,7 +13,7 @@ pub(crate) struct Geometry {
     pub(crate) multi_conn: bool,
 }
 
-/// What the handshake has agreed on.
+/// The result of the handshake's negotiation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Terms {
     pub(crate) geometry: Geometry,
@@ -33,7 +33,7 @@ pub(crate) enum Violation {
     OptionTooLong(u32),
     #[error("a write has {0} bytes, which is more than 32 MiB")]
     WriteTooLong(u32),
-    /// `NBD_OPT_EXPORT_NAME` has no error reply.
+    /// The export was refused. `NBD_OPT_EXPORT_NAME` has no error reply, so the connection must be closed.
     #[error("{0}")]
     ExportRefused(String),
 }
@@ -59,14 +59,14 @@ impl<'a> Fields<'a> {
         self.bytes(8)?.try_into().ok().map(u64::from_be_bytes)
     }
 
-    /// A string with a 32-bit length before it.
+    /// Reads a string that is prefixed with its 32-bit length.
     pub(crate) fn string(&mut self) -> Option<&'a [u8]> {
         let len = self.u32()?;
         self.bytes(len as usize)
     }
 }
 
-/// Moves bytes from `input` to `message` until that has `len` of them. Returns whether it has.
+/// Moves bytes from `input` to `message` until `message` has `len` bytes. Returns whether it is complete.
 pub(crate) fn gather(message: &mut Vec<u8>, input: &mut &[u8], len: usize) -> bool {
     let missing = len.saturating_sub(message.len());
     let (taken, rest) = input.split_at(missing.min(input.len()));

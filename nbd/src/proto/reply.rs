@@ -16,7 +16,7 @@ const STATE_DATA: u32 = 0;
 /// `NBD_STATE_HOLE | NBD_STATE_ZERO`.
 const STATE_HOLE: u32 = 3;
 
-/// An error that a client is told, with its number in the protocol.
+/// An error that is reported to a client, with its number in the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// `EPERM`
@@ -61,7 +61,8 @@ pub(crate) fn error_chunk(out: &mut Vec<u8>, cookie: u64, fault: Fault) {
     out.extend([0; 2]);
 }
 
-/// Describes `range` from its start on. `next_data` returns the first run of allocated bytes that ends after an offset.
+/// Encodes a block status reply for `range`, or for a prefix of it. `next_data` returns the first run of allocated
+/// bytes that ends after an offset.
 pub(crate) fn block_status(
     out: &mut Vec<u8>,
     cookie: u64,

@@ -1,4 +1,4 @@
-//! Requests: their header, their validation, and how they are cut into pieces.
+//! Parses and validates NBD requests, and splits them into pieces.
 
 use super::reply::Fault;
 use super::{Fields, Terms, Violation};
@@ -118,7 +118,8 @@ impl Request {
         }
     }
 
-    /// The length of the first piece. Pieces end on block boundaries, so only the ends of a request are partial blocks.
+    /// Returns the length of the first piece. Pieces end on block boundaries, so only the ends of a request are partial
+    /// blocks.
     pub(crate) fn first_piece_bytes(&self) -> u32 {
         let (most, boundary) = match self.command {
             Command::Read | Command::Write { .. } if self.len_bytes <= PIECE_BYTES_MAX => {
@@ -135,7 +136,8 @@ impl Request {
         self.len_bytes.min(most - past_boundary)
     }
 
-    /// What remains after the first piece. A block status query has one piece; the client asks again for the rest.
+    /// Returns the remainder of the request after its first piece. A block status query has one piece; the client asks
+    /// again for the rest.
     pub(crate) fn rest(&self) -> Option<Self> {
         let first = self.first_piece_bytes();
         let has_more =
@@ -148,7 +150,8 @@ impl Request {
     }
 }
 
-/// The protocol allows FUA on every command; it has no effect on those that write nothing.
+/// Decodes the command and its flags. The protocol allows FUA on every command; it has no effect on those that write
+/// nothing.
 fn command_of(kind: u16, flags: u16) -> Command {
     let fua = flags & FLAG_FUA != 0;
     match (kind, flags & !FLAG_FUA) {

@@ -44,7 +44,7 @@ pub(super) fn select_allocation(name: &str) -> Vec<u8> {
     )
 }
 
-/// A whole handshake.
+/// Encodes the client's side of a complete handshake.
 pub(super) fn hello(name: &str, structured: bool) -> Vec<u8> {
     let extensions = [option(8, &[]), select_allocation(name)].concat();
     [
@@ -76,13 +76,13 @@ pub(super) fn write(cookie: u64, offset: u64, data: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// A whole reply, simple or put together from its chunks.
+/// A complete reply, either simple or assembled from its chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Reply {
     pub(super) cookie: u64,
     pub(super) error: u32,
     pub(super) data: Vec<u8>,
-    /// Length and state.
+    /// The length and the state of each extent.
     pub(super) extents: Vec<(u32, u32)>,
 }
 
@@ -121,7 +121,7 @@ impl Rig {
         replies.collect()
     }
 
-    /// The error, if the server refuses.
+    /// Connects to an export. Returns the server's message if it refuses the client.
     pub(super) fn try_open(&mut self, name: &str, structured: bool) -> Result<usize, String> {
         let socket = self.greet(if name == "remote" {
             Transport::Tcp
@@ -186,7 +186,7 @@ impl Rig {
 }
 
 impl Reply {
-    /// Returns whether that was the last chunk.
+    /// Parses one chunk of a structured reply. Returns whether it was the last.
     fn add_chunk(
         &mut self,
         fields: &mut Fields<'_>,

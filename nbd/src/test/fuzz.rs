@@ -10,7 +10,7 @@ use reactor::{Arena, ArenaConfig};
 use std::time::{Duration, Instant};
 
 const CASES: u64 = 300;
-/// The honest client reads from here on. Sectors that another client has overwritten are not compared.
+/// The offset from which the well-behaved client reads. Sectors that another client has overwritten are not compared.
 const PATTERN_OFFSET: u64 = 1 << 20;
 
 fn pick<T: Clone>(prng: &mut Prng, among: &[T]) -> T {

@@ -1,4 +1,4 @@
-//! Options, and who may join an export.
+//! Tests of the handshake options, and of which clients may connect to an export.
 
 use super::client::*;
 use super::rig::{Rig, SECOND_NS, SIZE_BYTES};
@@ -122,7 +122,7 @@ fn a_slow_handshake_is_closed_and_an_idle_client_costs_no_timer() {
 }
 
 #[test]
-fn connections_are_limited_per_export_and_in_all() {
+fn connections_are_limited_per_export_and_in_total() {
     let mut rig = Rig::new();
     (0..16).for_each(|_| assert!(rig.try_open("disk", true).is_ok()));
     assert!(

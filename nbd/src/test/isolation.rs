@@ -1,4 +1,4 @@
-//! A client that misbehaves, stalls or vanishes does no harm to other clients or to its own later writes.
+//! Tests that a client that misbehaves, stalls or disappears harms neither other clients nor its own later writes.
 
 use super::client::*;
 use super::rig::{Rig, SECOND_NS};

@@ -1,4 +1,4 @@
-//! Requests and their replies.
+//! Tests of requests and their replies.
 
 use super::client::*;
 use super::rig::{Rig, SIZE_BYTES};

@@ -1,4 +1,5 @@
-//! A driver whose sockets are byte queues, a backend whose pieces complete when the test says so, and the server between.
+//! The test rig: the server between a driver whose sockets are byte queues and a backend whose pieces the test
+//! completes.
 
 use crate::{Backend, ExportId, ExportSpec, Fault, Outcome, Piece, PieceId, Server, Transport};
 use reactor::{
@@ -30,15 +31,15 @@ pub(super) struct Io {
     ops: Vec<(Token, Op)>,
     pub(super) timers: BTreeMap<TimerId, (u64, Token)>,
     next_timer: u64,
-    /// By handle index. The first two are the listeners.
+    /// The sockets by handle index. The first two are the listeners.
     pub(super) sockets: Vec<Socket>,
     backlog: [VecDeque<u32>; 2],
-    /// The most that one receive returns.
+    /// The maximum number of bytes that one receive returns.
     pub(super) receive_bytes: usize,
 }
 
 impl Io {
-    /// The result of an operation, if it can complete.
+    /// Performs an operation. Returns `None` if it cannot complete yet.
     fn perform(&mut self, op: &mut Op) -> Option<Result<Done, Errno>> {
         match op {
             Op::Accept { listener } => {
@@ -167,7 +168,7 @@ impl Driver for Io {
     }
 }
 
-/// All exports show the same sectors. Those that are absent are holes.
+/// An in-memory backend. All exports share the same sectors, and absent sectors are holes.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     pub(super) sectors: BTreeMap<u64, Vec<u8>>,
@@ -228,7 +229,8 @@ impl Rig {
         Self::with(Arena::new(&ArenaConfig::of([1024, 1024, 256])).unwrap())
     }
 
-    /// Exports: "disk" and "other" with 512-byte sectors, "large" with 4096, "view" read-only, and "remote" on TCP.
+    /// Creates a rig with these exports: "disk" and "other" with 512-byte sectors, "large" with 4096, "view" read-only,
+    /// and "remote" on TCP.
     pub(super) fn with(arena: Arena) -> Self {
         let mut io = Io {
             arena,
@@ -265,7 +267,7 @@ impl Rig {
         }
     }
 
-    /// Connects a socket. The server accepts it in a later turn.
+    /// Connects a socket. The server accepts it in a later iteration.
     pub(super) fn dial(&mut self, transport: Transport) -> usize {
         let index = self.io.sockets.len();
         self.io.sockets.push(Socket::default());
@@ -274,7 +276,7 @@ impl Rig {
         index
     }
 
-    /// One turn. Returns whether anything had completed; a real reactor would have slept otherwise.
+    /// Runs one reactor iteration. Returns whether anything had completed; a real reactor would have slept otherwise.
     pub(super) fn turn(&mut self) -> bool {
         let completions = self.io.completions();
         let is_awake = !completions.is_empty();
@@ -321,7 +323,7 @@ impl Rig {
         self.run();
     }
 
-    /// Completes one of the pending pieces, in a turn of its own.
+    /// Completes one of the pending pieces, in an iteration of its own.
     pub(super) fn complete(&mut self, nth: usize, result: Result<(), Fault>) {
         let (id, piece) = self.memory.pending.remove(nth).unwrap();
         let sectors = &mut self.memory.sectors;
