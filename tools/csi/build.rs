@@ -1,4 +1,4 @@
-//! Makes Rust types of `proto/csi.proto`; needs no other program.
+//! Generates the Rust types and gRPC services from `proto/csi.proto`, without needing `protoc`.
 
 use std::error::Error;
 

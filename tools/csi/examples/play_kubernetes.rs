@@ -1,5 +1,6 @@
-//! Plays the sidecars and kubelet, for tests on a real kernel: calls have their time-outs, and are repeated, also when
-//! the driver has died meanwhile, until they are answered. With `KUBE_TWICE` each is made twice at once.
+//! Simulates the Kubernetes sidecars and kubelet, for tests of the CSI driver on a real kernel. Each call has a timeout
+//! and is retried until it is answered, even if the driver dies in the meantime. With `KUBE_TWICE`, each call is made
+//! twice concurrently.
 //!
 //! ```text
 //! play_kubernetes claim NAME MIB [--from SNAPSHOT-OR-VOLUME] [--block]     prints the volume's identity
@@ -22,9 +23,9 @@ use ubs_csi::proto::volume_capability::access_mode::Mode;
 use ubs_csi::proto::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use ubs_csi::proto::*;
 
-/// Of one call, as the manifests have it.
+/// The timeout of one call, as set in the manifests.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two tries.
+/// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Parser)]
@@ -33,15 +34,15 @@ struct Cli {
     controller: String,
     #[arg(long, env = "KUBE_NODE", default_value = "/run/node.sock")]
     node: String,
-    /// Where staged volumes and those of pods are.
+    /// Put the staging paths and the pods' volume paths in this directory.
     #[arg(long, env = "KUBE_DIR", default_value = "/var/lib/kubelet")]
     dir: String,
-    /// How long calls are repeated, in seconds; 0: not at all.
+    /// Retry calls for this many seconds; 0 disables retries.
     #[arg(long, env = "KUBE_PATIENCE", default_value_t = 180)]
     patience: u64,
     #[arg(long, env = "KUBE_TWICE", default_value_t = false)]
     twice: bool,
-    /// The class says that volumes are encrypted, and its Secret has this passphrase.
+    /// Encrypt volumes, as a StorageClass whose Secret has this passphrase would.
     #[arg(long, env = "KUBE_KEY")]
     key: Option<String>,
     #[command(subcommand)]
@@ -50,7 +51,7 @@ struct Cli {
 
 #[derive(Clone, Debug, Subcommand)]
 enum Verb {
-    /// Make a volume.
+    /// Create a volume.
     Claim {
         name: String,
         mib: i64,
@@ -59,7 +60,7 @@ enum Verb {
         #[arg(long)]
         block: bool,
     },
-    /// Give a volume to a pod of this node.
+    /// Attach, stage and publish a volume for a pod on this node.
     Up {
         volume: String,
         pod: String,
@@ -67,27 +68,27 @@ enum Verb {
         block: bool,
         #[arg(long, default_value = "")]
         fs: String,
-        /// kubelet has staged it for an earlier pod, and does not do that again.
+        /// Skip staging, as kubelet does if it has staged the volume for an earlier pod.
         #[arg(long)]
         staged: bool,
-        /// No other pod may have it (ReadWriteOncePod).
+        /// Allow no other pod to use the volume (ReadWriteOncePod).
         #[arg(long)]
         alone: bool,
-        /// The pod may only read.
+        /// Publish the volume read-only.
         #[arg(long)]
         read_only: bool,
     },
-    /// Take it back.
+    /// Unpublish, unstage and detach a pod's volume.
     Down {
         volume: String,
         pod: String,
-        /// The next pod is there already, and kubelet leaves it staged.
+        /// Leave the volume staged and attached, as kubelet does if the next pod already exists.
         #[arg(long)]
         staged: bool,
     },
-    /// Take a volume from a node, as when a node is dead.
+    /// Detach a volume from a node without unstaging it, as after a node failure.
     Detach { volume: String, node: String },
-    /// Let a volume and a pod's file system grow.
+    /// Expand a volume and the pod's file system.
     Grow {
         volume: String,
         pod: String,
@@ -95,23 +96,23 @@ enum Verb {
         #[arg(long)]
         block: bool,
     },
-    /// Size of what a pod has in bytes, and whether the volume is as it should be.
+    /// Print the size of a pod's volume in bytes, and its health.
     Stats { volume: String, pod: String },
     /// Delete a volume.
     Delete { volume: String },
-    /// Make a snapshot.
+    /// Create a snapshot.
     Snapshot { volume: String, name: String },
-    /// Make snapshots of several volumes, of one moment.
+    /// Create a crash-consistent group snapshot of several volumes.
     Group { name: String, volumes: Vec<String> },
-    /// Delete one.
+    /// Delete a snapshot.
     DeleteSnapshot { snapshot: String },
-    /// Ranges that a snapshot has otherwise than an earlier one, or all that it has.
+    /// List the ranges that changed since an earlier snapshot, or all allocated ranges of a snapshot.
     Changes {
         target: String,
         #[arg(long)]
         since: Option<String>,
     },
-    /// Identities of all volumes.
+    /// List the IDs of all volumes.
     Volumes,
 }
 
@@ -175,7 +176,8 @@ impl Kubernetes {
         })
     }
 
-    /// Calls until there is an answer. What is wrong with the call itself is not repeated.
+    /// Retries a call until it succeeds or the retry time ends. Errors that a retry cannot fix are returned
+    /// immediately.
     async fn call<Q: Clone, A>(
         &self,
         question: Q,
@@ -223,7 +225,7 @@ impl Kubernetes {
         )
     }
 
-    /// One entry, if volumes are encrypted.
+    /// Returns a map with this one entry if volumes are encrypted, and an empty map otherwise.
     fn encrypted(&self, key: &str, value: &str) -> BTreeMap<String, String> {
         let entry = self.cli.key.is_some();
         let entry = entry.then(|| (key.to_owned(), value.to_owned()));

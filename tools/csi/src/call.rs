@@ -1,4 +1,4 @@
-//! One call: how long it may take, and what is wrong with it before anybody is asked.
+//! Helpers that all CSI calls share: the deadline of a call, and the validation of its arguments.
 
 use crate::core::stage::Fs;
 use crate::proto::volume_capability::AccessType;
@@ -9,16 +9,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-/// A caller that does not say how long it waits.
+/// The timeout for a caller that sends no `grpc-timeout`.
 const USUAL: Duration = Duration::from_secs(50);
-/// An answer comes so long before the caller gives up, so that it says what was waited for.
+/// The driver responds this long before the caller's timeout, so that the error can say what the call was waiting for.
 const AHEAD: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience(Instant);
 
 impl Patience {
-    /// What the caller has said.
+    /// Derives the deadline from the request's `grpc-timeout`.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         let said = request.metadata().get("grpc-timeout");
         let said = said.and_then(|value| read_timeout(value.to_str().ok()?));
@@ -26,7 +26,7 @@ impl Patience {
         Self(Instant::now() + wait.saturating_sub(AHEAD))
     }
 
-    /// The same, but at most so long from now.
+    /// Limits the deadline to at most `wait` from now.
     pub(crate) fn at_most(self, wait: Duration) -> Self {
         Self(self.0.min(Instant::now() + wait))
     }
@@ -40,7 +40,7 @@ impl Patience {
     }
 }
 
-/// A number of up to eight digits and a unit, as gRPC writes it.
+/// Parses a gRPC timeout, which is a number of up to eight digits followed by a unit.
 fn read_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let number: u64 = digits.parse().ok()?;
@@ -55,7 +55,7 @@ fn read_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// A field that must be there.
+/// Returns the value of a required field, or an error if it is empty.
 pub(crate) fn given<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
     if value.is_empty() {
         return Err(Status::invalid_argument(format!("{field} is missing")));
@@ -63,7 +63,8 @@ pub(crate) fn given<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> 
     Ok(value)
 }
 
-/// Least size in whole blocks, and the most; without a limit `u64::MAX`.
+/// Returns the minimum size in bytes, rounded up to whole blocks, and the maximum size. Without a limit, the maximum is
+/// `u64::MAX`.
 pub(crate) fn sizes(range: CapacityRange) -> Result<(u64, u64), Status> {
     let bytes = |field: &str, value: i64| {
         let wrong = |_| Status::invalid_argument(format!("capacity_range.{field} is {value}"));
@@ -82,7 +83,7 @@ pub(crate) fn sizes(range: CapacityRange) -> Result<(u64, u64), Status> {
     )))
 }
 
-/// What a pod is to get: a file system, or the device itself.
+/// Validates a volume capability. Returns the requested file system, or `None` for a raw block device.
 pub(crate) fn usage(capability: &VolumeCapability) -> Result<Option<Fs>, Status> {
     let mode = capability.access_mode.as_ref().map(|mode| mode.mode());
     match mode {
@@ -114,7 +115,7 @@ pub(crate) fn usage(capability: &VolumeCapability) -> Result<Option<Fs>, Status>
     }
 }
 
-/// Whether a pod gets the device itself.
+/// Returns whether the capability requests a raw block device.
 pub(crate) const fn is_block(capability: &VolumeCapability) -> bool {
     matches!(capability.access_type, Some(AccessType::Block(_)))
 }
@@ -129,7 +130,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn grpc_timeouts_are_parsed() {
         for (text, wait) in [
             ("60S", Some(Duration::from_secs(60))),
             ("14999m", Some(Duration::from_millis(14_999))),

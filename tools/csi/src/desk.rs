@@ -1,16 +1,17 @@
-//! Where work is done with what only one thread may have: clients of metad and of clientd.
+//! Runs work on the thread that owns the metad or clientd client. These clients are not `Send`, while gRPC handlers
+//! must be.
 
 use std::fmt;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
-/// Pieces of work that may wait to be begun.
+/// The maximum number of jobs that wait to start.
 const WAITING_MAX: usize = 64;
 
 type Job<C> = Box<dyn FnOnce(C) + Send>;
 
-/// Hands work to the thread that has opened it. Work that was begun comes to its end, also if nobody waits for the
-/// answer any more.
+/// Sends jobs to the thread that created it. A job that has started runs to completion, even if the caller no longer
+/// waits for the result.
 pub(crate) struct Desk<C>(mpsc::Sender<Job<C>>);
 
 impl<C> fmt::Debug for Desk<C> {
@@ -20,7 +21,7 @@ impl<C> fmt::Debug for Desk<C> {
 }
 
 impl<C: Clone + 'static> Desk<C> {
-    /// Needs a `LocalSet`.
+    /// Starts the task that runs the jobs. Must be called inside a `LocalSet`.
     pub(crate) fn open(client: C) -> Self {
         let (jobs, mut waiting) = mpsc::channel::<Job<C>>(WAITING_MAX);
         tokio::task::spawn_local(async move {
@@ -50,7 +51,7 @@ impl<C: Clone + 'static> Desk<C> {
     {
         let (tell, told) = oneshot::channel();
         self.begin(|client| async move {
-            // Who has asked may be gone.
+            // The caller may have disconnected.
             drop(tell.send(work(client).await));
         })
         .await?;

@@ -1,4 +1,4 @@
-//! Who the driver is, as both programs say it.
+//! The CSI `Identity` service, which both the controller and the node plugin provide.
 
 use crate::DRIVER;
 use crate::proto::identity_server::Identity;
@@ -9,7 +9,7 @@ use crate::proto::{
 };
 use tonic::{Request, Response, Status};
 
-/// The same for everybody.
+/// Reports the driver's name, version and capabilities, which are the same in both programs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Driver;
 
@@ -51,7 +51,7 @@ impl Identity for Driver {
         }))
     }
 
-    /// That metad or clientd is away is no reason to start a program anew.
+    /// Always reports readiness: an unreachable metad or clientd is no reason to restart the plugin.
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
     }

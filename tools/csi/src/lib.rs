@@ -1,12 +1,13 @@
-//! The CSI driver: a claim of Kubernetes becomes a volume.
+//! The CSI driver, which provides ublkstor volumes for Kubernetes persistent volume claims.
 //!
 //! ```text
 //! sidecars ─gRPC─► ubs-csi-controller ─► metad
 //! kubelet  ─gRPC─► ubs-csi-node ─► clientd ─► /dev/ublkbN
 //! ```
 //!
-//! Neither program keeps anything. Each call looks at what there is and does the next thing towards what is asked
-//! ([`core`] decides which), so that a killed program, a repeated call and two at once are ordinary cases.
+//! Both programs are stateless. Each call reads the current state and performs the next step towards the requested
+//! state ([`core`] decides which). A killed program, a retried call and concurrent calls therefore need no special
+//! handling.
 
 mod call;
 pub mod controller;
@@ -18,10 +19,10 @@ mod serve;
 
 pub use serve::{Endpoint, Service, serve};
 
-/// Of the driver, in every object of Kubernetes that means it.
+/// The name by which Kubernetes objects refer to the driver.
 pub const DRIVER: &str = "csi.ublkstor.io";
-/// Key of the driver's topology; the value is the cluster's UUID. All hosts reach all stores, so a volume can be used
-/// wherever a clientd of its cluster is.
+/// The driver's topology key, whose value is the cluster's UUID. All hosts can reach all stores, so a volume is usable
+/// on every node that runs a clientd of its cluster.
 pub const TOPOLOGY: &str = "csi.ublkstor.io/cluster";
 
 #[allow(
@@ -33,6 +34,6 @@ pub const TOPOLOGY: &str = "csi.ublkstor.io/cluster";
     reason = "made by tonic-prost-build"
 )]
 pub mod proto {
-    //! Types and services of `proto/csi.proto`.
+    //! The types and services that are generated from `proto/csi.proto`.
     tonic::include_proto!("csi.v1");
 }

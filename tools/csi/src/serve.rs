@@ -1,4 +1,4 @@
-//! The socket of a program.
+//! Serves the gRPC services of a driver program on a Unix socket.
 
 use anyhow::{Context as _, Result};
 use clap::Args;
@@ -12,7 +12,7 @@ use tokio::task::LocalSet;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::server::Router;
 
-/// Where sidecars and kubelet reach a program, as `unix:///csi/csi.sock`.
+/// The socket at which the sidecars and kubelet reach a program, such as `unix:///csi/csi.sock`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint(pub PathBuf);
 
@@ -30,19 +30,20 @@ impl FromStr for Endpoint {
     }
 }
 
-/// What both programs of the driver can be told.
+/// The command-line options that both programs of the driver share.
 #[derive(Debug, Args)]
 pub struct Service {
-    /// Socket to answer at.
+    /// Listen on this Unix socket.
     #[arg(long, env = "CSI_ENDPOINT", default_value = "unix:///csi/csi.sock")]
     endpoint: Endpoint,
-    /// Log filter, e.g. `info` or `ubs_csi=debug`.
+    /// Set the log filter, e.g. `info` or `ubs_csi=debug`.
     #[arg(long, env = "UBS_LOG", default_value = "info", value_name = "FILTER")]
     log: String,
 }
 
 impl Service {
-    /// Answers calls on one thread, until the program is told to end. What is under way then is asked for again.
+    /// Serves calls on one thread until SIGTERM or SIGINT. Calls that are in progress then are dropped, and their
+    /// callers retry them.
     pub fn run(&self, services: impl FnOnce() -> Router) -> ExitCode {
         let begun = service::init_logging(&self.log).map_err(anyhow::Error::msg);
         let ended = begun.and_then(|()| {
@@ -62,7 +63,7 @@ impl Service {
     }
 }
 
-/// Answers calls until the program is told to end.
+/// Serves calls until SIGTERM or SIGINT.
 pub async fn serve(endpoint: &Endpoint, services: Router) -> Result<()> {
     let path = &endpoint.0;
     match std::fs::remove_file(path) {

@@ -1,4 +1,4 @@
-//! The CSI driver's controller: volumes, snapshots and where they are, for the sidecars of Kubernetes.
+//! The CSI controller plugin. It creates, attaches and snapshots volumes for the Kubernetes sidecars.
 
 use clap::Parser;
 use control_api::client::{ClientConfig, MetadClient};
@@ -7,18 +7,18 @@ use input::Address;
 use std::process::ExitCode;
 use ubs_csi::{Service, controller};
 
-/// Makes volumes for Kubernetes.
+/// Run the CSI controller, which manages volumes and snapshots for Kubernetes.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {
     #[command(flatten)]
     service: Service,
-    /// Members of metad, host:port, separated by commas.
+    /// Connect to these metad members (host:port, separated by commas).
     #[arg(long, env = "UBS_METAD", value_delimiter = ',', required = true)]
     metad: Vec<Address>,
 }
 
-/// A call waits so long for metad, and is then told that it does not answer.
+/// How long a call waits for metad before it fails and reports that metad is unreachable.
 const ANSWER_MS: u64 = 10_000;
 
 fn main() -> ExitCode {

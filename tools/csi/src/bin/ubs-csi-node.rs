@@ -1,4 +1,4 @@
-//! The CSI driver's node program: devices and file systems for the pods of a host, for kubelet.
+//! The CSI node plugin. It provides block devices and file systems to the pods of a host when kubelet asks for them.
 
 use clap::Parser;
 use daemon::service;
@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use ubs_csi::{Service, node};
 
-/// Gives the pods of a host their volumes.
+/// Run the CSI node plugin, which provides volumes to the pods of this host.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {
     #[command(flatten)]
     service: Service,
-    /// Socket of this host's clientd.
+    /// Connect to this host's clientd at this socket.
     #[arg(
         long,
         env = "UBS_HOST",

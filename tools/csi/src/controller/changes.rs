@@ -1,4 +1,5 @@
-//! What a snapshot holds, and what it holds otherwise than an earlier one: for backups that take only that.
+//! The CSI `SnapshotMetadata` service (changed block tracking). It lists the allocated ranges of a snapshot, or the
+//! ranges that changed since an earlier one, so that backup tools can make incremental backups.
 
 use super::metad::{self, named, signed, status};
 use super::{Answer, Controller};
@@ -19,9 +20,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// Ranges of one message, unless the caller wants fewer.
+/// The maximum number of ranges in one message. The caller may ask for fewer.
 const RANGES_MAX: usize = 1024;
-/// Messages that may wait for the caller.
+/// The maximum number of messages that are queued for the caller.
 const WAITING_MAX: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +33,7 @@ struct Asked {
     most: i32,
 }
 
-/// Part of an answer.
+/// One message of the response stream.
 #[derive(Debug)]
 struct Part {
     volume_bytes: i64,
@@ -47,7 +48,7 @@ fn snapshot_id(field: &str, id: &str) -> Result<Origin, Status> {
 }
 
 impl Controller {
-    /// Reads in the background; parts wait for the caller.
+    /// Starts listing the ranges in the background, and returns the stream of messages.
     async fn changes<T: Send + 'static>(
         &self,
         (asked, patience): (Asked, Patience),
@@ -57,7 +58,7 @@ impl Controller {
         self.metad
             .begin(move |client| async move {
                 if let Err(why) = read(&client, patience, asked, &parts).await {
-                    drop(parts.send(Err(why)).await); // who has asked may be gone
+                    drop(parts.send(Err(why)).await); // the caller may have disconnected
                 }
             })
             .await?;
@@ -153,7 +154,7 @@ async fn read(
     tell(&reader, (after, from), (asked.most, size_bytes), parts).await
 }
 
-/// Tells the ranges that end behind `from`.
+/// Sends the changed ranges that end after byte offset `from`.
 async fn tell(
     reader: &Reader,
     (after, from): (Generation, u64),
@@ -185,12 +186,12 @@ async fn tell(
         for some in ranges.chunks(most) {
             told = true;
             if parts.send(Ok(part(some))).await.is_err() {
-                return Ok(()); // nobody listens any more
+                return Ok(()); // the caller has disconnected
             }
         }
     }
     if !told {
-        drop(parts.send(Ok(part(&[]))).await); // how large the volume is
+        drop(parts.send(Ok(part(&[]))).await); // the caller still needs the volume's size
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Snapshots of several volumes, of one moment.
+//! The CSI `GroupController` service: crash-consistent snapshots of several volumes.
 
 use super::metad::{named, pursue, status};
 use super::snapshots::{self, origin, present, shown, time};
@@ -121,8 +121,8 @@ async fn create(
     show(&client, name, &made).await.map_err(status)
 }
 
-/// Snapshots of a group: those that the caller names, since a metad that was restored from a backup may have
-/// forgotten the group's name.
+/// Returns the snapshots of a group. The IDs that the caller lists take precedence over the group's name, because a
+/// metad that was restored from a backup may have lost the name.
 async fn members(
     client: &MetadClient,
     group: &str,

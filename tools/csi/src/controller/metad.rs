@@ -1,4 +1,4 @@
-//! Asks metad, and goes on until it is as wanted.
+//! The controller's access to metad: lookups, error mapping, and the loop that reconciles metad's state with a request.
 
 use crate::call::Patience;
 use crate::core::{Next, names};
@@ -9,12 +9,13 @@ use shardmap::units::VolumeId;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// What a call waits for may come without a change at metad: a host becomes silent.
+/// The poll interval. A call may wait for something that changes no state in metad, such as a host going offline.
 const AGAIN: Duration = Duration::from_secs(1);
-/// No volume is called so.
+/// A name that no volume can have.
 const NOBODY: &str = "-";
 
-/// Looks, decides and does, until there is an answer.
+/// Reconciles a request: reads the state with `look`, asks `decide` for the next step and performs it, until the call
+/// has a result or its deadline passes.
 pub(super) async fn pursue<Seen, Reply>(
     client: &MetadClient,
     patience: Patience,
@@ -43,7 +44,7 @@ pub(super) async fn pursue<Seen, Reply>(
     }
 }
 
-/// Whether a refusal may be over when one looks again: somebody else was faster, or something is not that far.
+/// Returns whether a refusal may be transient, because a concurrent call won a race or something is not ready yet.
 fn may_pass(command: &Command, code: RefusalCode) -> bool {
     let by_force = matches!(
         command,
@@ -58,7 +59,7 @@ fn may_pass(command: &Command, code: RefusalCode) -> bool {
     ) || by_force && code == RefusalCode::StillUsed
 }
 
-/// Waits for another version, and not for long.
+/// Waits briefly for metad's state to change, and returns the latest known version.
 async fn changed(client: &MetadClient, version: u64) -> u64 {
     let filter = Filter {
         name: NOBODY.into(),
@@ -70,7 +71,7 @@ async fn changed(client: &MetadClient, version: u64) -> u64 {
     }
 }
 
-/// What a caller is told when metad does not do something.
+/// Converts an error from metad to a gRPC status.
 pub(super) fn status(error: MetadError) -> Status {
     let code = match error.refusal() {
         None if matches!(error, MetadError::Unreachable { .. }) => Code::Unavailable,
@@ -103,7 +104,7 @@ pub(super) fn named(name: impl ToString) -> Filter {
     }
 }
 
-/// The volume of an identity.
+/// Looks up a volume by its ID.
 pub(super) async fn volume(
     client: &MetadClient,
     id: VolumeId,
@@ -112,7 +113,7 @@ pub(super) async fn volume(
     Ok(found.into_iter().find(|v| v.id == id))
 }
 
-/// The same for what a caller says it is.
+/// Looks up a volume by the ID string that a caller sent. An invalid ID matches no volume.
 pub(super) async fn volume_called(
     client: &MetadClient,
     id: &str,
@@ -123,7 +124,7 @@ pub(super) async fn volume_called(
     }
 }
 
-/// The same, or a refusal.
+/// Looks up a volume by its ID string. Fails with `NotFound` if it is missing or deleted.
 pub(super) async fn existing(client: &MetadClient, id: &str) -> Result<VolumeView, Status> {
     let found = volume_called(client, id).await.map_err(status)?;
     let found = found.filter(|v| !v.is_deleted());
@@ -135,7 +136,7 @@ pub(super) async fn host(client: &MetadClient, name: &str) -> Result<Option<Host
     Ok(found.into_iter().find(|h| h.name == name))
 }
 
-/// The snapshot of an identity, if it is not deleted.
+/// Looks up a snapshot by its volume and generation. Returns `None` if it is missing or deleted.
 pub(super) async fn snapshot(
     client: &MetadClient,
     wanted: Origin,
@@ -145,7 +146,7 @@ pub(super) async fn snapshot(
     Ok(all.into_iter().find(is_it))
 }
 
-/// Sizes, as the interface has them.
+/// Converts a size to the signed type that CSI uses.
 pub(super) fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Volumes, snapshots and where they are, for the sidecars.
+//! The CSI `Controller` service, which the Kubernetes sidecars call to manage volumes, snapshots and attachments.
 
 mod changes;
 mod groups;
@@ -26,13 +26,13 @@ use tonic::{Request, Response, Status};
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// Answers the sidecars.
+/// Implements the controller's gRPC services.
 #[derive(Debug)]
 struct Controller {
     metad: Desk<MetadClient>,
 }
 
-/// The services of the controller. Needs a `LocalSet`.
+/// Builds the gRPC services of the controller. Must be called inside a `LocalSet`.
 pub fn services(metad: MetadClient) -> Router {
     let controller = Arc::new(Controller {
         metad: Desk::open(metad),
@@ -44,7 +44,7 @@ pub fn services(metad: MetadClient) -> Router {
         .add_service(SnapshotMetadataServer::from_arc(controller))
 }
 
-/// What the sidecars may ask for. Not `PUBLISH_READONLY`: the node mounts read-only by itself.
+/// The controller's capabilities. `PUBLISH_READONLY` is absent because the node plugin mounts read-only by itself.
 const CAPABILITIES: [rpc::Type; 14] = [
     rpc::Type::CreateDeleteVolume,
     rpc::Type::PublishUnpublishVolume,
@@ -225,7 +225,7 @@ impl controller_server::Controller for Controller {
             let content = metad::existing(&client, &volume).await?.content;
             Ok((size_bytes, is_encrypted(content) == Some(true)))
         };
-        // An encrypted device is one of the node's own, over that of the volume.
+        // An encrypted volume has a LUKS mapping on the node, which must be expanded even for a raw block volume.
         let (size_bytes, has_own_device) = self.metad.run(work).await?;
         Ok(Response::new(ControllerExpandVolumeResponse {
             capacity_bytes: metad::signed(size_bytes),

@@ -1,4 +1,4 @@
-//! Snapshots of single volumes.
+//! The controller's calls for snapshots of single volumes.
 
 use super::metad::{self, named, pursue, signed, status, volume_called};
 use super::volumes::{most, size_of, wrong_token};
@@ -23,7 +23,8 @@ pub(super) const fn origin(snapshot: &SnapshotView) -> Origin {
     }
 }
 
-/// `size_bytes`: of its volume now; a volume that begins with the snapshot has at least that.
+/// Converts a snapshot to its CSI form. `size_bytes` is the current size of its volume, which is the minimum size of a
+/// volume that is created from the snapshot.
 pub(super) fn shown(snapshot: &SnapshotView, size_bytes: u64) -> Snapshot {
     Snapshot {
         size_bytes: signed(size_bytes),
@@ -63,7 +64,7 @@ pub(super) async fn create(
     Ok(shown(&made, size_bytes))
 }
 
-/// Those of these that are there.
+/// Returns those of the `wanted` snapshots that exist.
 pub(super) async fn present(
     client: &MetadClient,
     wanted: &[Origin],
@@ -122,7 +123,8 @@ pub(super) async fn list(
     })
 }
 
-/// Snapshots of which the request wants a page. What is not there is no error.
+/// Returns all snapshots that match the request's filter, before pagination. An unknown ID gives an empty list, not an
+/// error.
 async fn wanted(
     client: &MetadClient,
     request: &ListSnapshotsRequest,

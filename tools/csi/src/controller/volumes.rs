@@ -1,4 +1,4 @@
-//! Volumes, between the interface's words and metad's.
+//! The controller's calls for volumes: translates between CSI messages and metad's commands and views.
 
 use super::metad::{self, existing, named, pursue, signed, status};
 use crate::TOPOLOGY;
@@ -25,19 +25,19 @@ use std::num::NonZeroUsize;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-/// A claim that says nothing of its size gets this much.
+/// The default size for a claim that specifies none.
 const USUAL_BYTES: u64 = 1 << 30;
-/// `mkfs.xfs` makes none smaller.
+/// The smallest file system that `mkfs.xfs` creates.
 const XFS_BYTES_MIN: u64 = 300 << 20;
-/// What `cryptsetup` keeps at the beginning of an encrypted volume.
+/// The size of the LUKS header at the start of an encrypted volume.
 const LUKS_BYTES: u64 = 16 << 20;
 
-/// A claim, and what is said of it besides.
+/// A validated `CreateVolume` request.
 #[derive(Debug)]
 pub(super) struct Wanted {
     claim: Claim,
     source: Option<VolumeContentSource>,
-    /// Where it is to be usable; empty: wherever.
+    /// The topologies from which the volume must be accessible. Empty means no restriction.
     places: Vec<Topology>,
 }
 
@@ -86,7 +86,7 @@ impl Wanted {
     }
 }
 
-/// Whether what the volume is for fits into it.
+/// Checks that the volume is large enough for its file system and its LUKS header.
 fn check_room(bytes: u64, class: &Class, usages: &[Option<Fs>]) -> Result<(), Status> {
     let header = if class.encrypted { LUKS_BYTES } else { 0 };
     let xfs_bytes = XFS_BYTES_MIN + header;
@@ -104,7 +104,7 @@ fn check_room(bytes: u64, class: &Class, usages: &[Option<Fs>]) -> Result<(), St
     Ok(())
 }
 
-/// What a volume is to begin with.
+/// Parses the snapshot or volume that a new volume is cloned from.
 fn source(said: &VolumeContentSource) -> Result<Source, Status> {
     let not_found = |kind: &str, id: &str| Status::not_found(format!("there is no {kind} {id}"));
     match &said.r#type {
@@ -132,7 +132,7 @@ fn topology(cluster: Uuid) -> Topology {
     }
 }
 
-/// Whether a volume of the cluster can be used there.
+/// Returns whether the cluster's volumes are accessible from this topology.
 fn reaches(cluster: Uuid, place: &Topology) -> bool {
     let wanted = place.segments.get(TOPOLOGY);
     wanted.is_none_or(|wanted| *wanted == cluster.to_string())
@@ -158,7 +158,7 @@ pub(super) async fn create(
     let made = pursue(&client, patience, &look, |seen| create_next(claim, seen)).await;
     let volume = match made {
         Ok(volume) => volume,
-        // What metad refuses is not asked for again: nothing of it may stay.
+        // The caller may not retry after a final refusal, so delete what the call has created.
         Err(refused) if claim.source.is_some() && is_final(refused.code()) => {
             pursue(&client, patience, &look, |seen| clear(claim, seen)).await?;
             return Err(refused);
@@ -212,7 +212,7 @@ pub(super) async fn detach(
     let from = match &host {
         Some(host) => Place::Host(host),
         None if node.is_empty() => Place::Anywhere,
-        None => return Ok(()), // a host that is forgotten has nothing
+        None => return Ok(()), // an unknown host has no attached volume
     };
     let look = async || metad::volume(&client, volume).await;
     pursue(&client, patience, look, |v| {
@@ -235,7 +235,8 @@ fn shown(volume: &VolumeView, cluster: Uuid) -> Volume {
     }
 }
 
-/// Where it was published, also if an operator has taken it away since: the attacher would attach it again.
+/// Returns the node that the volume was published on, even if an operator has detached it since. Otherwise the external
+/// attacher would attach it again.
 fn published(volume: &VolumeView) -> Vec<String> {
     let host = Some(&volume.published_on).filter(|host| !host.is_empty());
     host.cloned().into_iter().collect()
@@ -274,7 +275,8 @@ pub(super) async fn list(
     })
 }
 
-/// The interface wants this answer, and the list to be asked for from its beginning.
+/// Returns the error for an invalid `starting_token`. CSI requires `Aborted`, after which the caller restarts the
+/// listing.
 pub(super) fn wrong_token(token: &str) -> Status {
     Status::aborted(format!(
         "starting_token {token:?} is none of ours; begin without one"
@@ -302,7 +304,7 @@ pub(super) async fn show(
     })
 }
 
-/// How large a volume of the class could be.
+/// Returns the size of the largest volume of this class that could be created.
 pub(super) async fn room(
     client: MetadClient,
     class: Class,
@@ -318,7 +320,8 @@ pub(super) async fn room(
     Ok(signed(bytes))
 }
 
-/// What cannot be is refused before anything is changed. What lasts longer than the call goes on, and the call is repeated.
+/// Applies a VolumeAttributesClass. An infeasible request is refused before anything is changed. Work that outlasts the
+/// call continues in the cluster, and the caller retries the call.
 pub(super) async fn modify(
     client: MetadClient,
     patience: Patience,
@@ -344,7 +347,8 @@ pub(super) async fn modify(
     pursue(&client, patience, look, decide).await
 }
 
-/// The interface has one answer for all that a volume cannot have; Kubernetes says then that the class is infeasible.
+/// Maps refusals of the requested attributes to `InvalidArgument`, the only CSI code for them. Kubernetes then marks
+/// the class as infeasible.
 fn infeasible(error: MetadError) -> Status {
     let status = status(error);
     let is_final = matches!(
@@ -357,7 +361,7 @@ fn infeasible(error: MetadError) -> Status {
     }
 }
 
-/// What a snapshot is restored to at least.
+/// Returns the restore size of a snapshot, which is the current size of its volume.
 pub(super) async fn size_of(client: &MetadClient, snapshot: Origin) -> Result<u64, MetadError> {
     let volume = metad::volume(client, snapshot.volume).await?;
     Ok(volume.map_or(0, |v| v.map.size_bytes()))

@@ -1,13 +1,13 @@
-//! On which host a volume is.
+//! Decides the steps that attach, detach and expand a volume.
 //!
-//! A volume is taken from a host that lives only when that has let it go, and from one that metad does not hear by
-//! force: the next host fences it.
+//! A volume is detached from an online host only after that host has released it. It is force-detached from a host that
+//! is not reporting to metad, and the next host that attaches it fences the old one.
 
 use super::{Code, Next};
 use control_api::{HostView, Liveness, VolumeView};
 use control_state::{Command, HostId, VolumeChange};
 
-/// Towards a volume on a host. `asked`: names, for sentences.
+/// Returns the next step to attach a volume to a host. `asked` holds the requested volume and host, for error messages.
 pub fn attach(
     volume: Option<&VolumeView>,
     host: Option<&HostView>,
@@ -53,10 +53,10 @@ pub fn attach(
     }
 }
 
-/// From where a volume is to go.
+/// The host from which a volume is to be detached.
 #[derive(Clone, Copy, Debug)]
 pub enum Place<'a> {
-    /// Wherever it is.
+    /// Whichever host has the volume.
     Anywhere,
     Host(&'a HostView),
 }
@@ -77,7 +77,8 @@ impl Place<'_> {
     }
 }
 
-/// Towards a volume that is not on a host. A late repeat for a host that had it before takes it from nobody.
+/// Returns the next step to detach a volume from a host. A late retry for a previous host does not detach the volume
+/// from its current host.
 pub fn detach(volume: Option<&VolumeView>, from: Place<'_>) -> Next<Command, ()> {
     let Some(volume) = volume else {
         return Next::Done(());
@@ -96,7 +97,7 @@ pub fn detach(volume: Option<&VolumeView>, from: Place<'_>) -> Next<Command, ()>
         return Next::Done(());
     }
     if volume.holder_liveness != Liveness::Online {
-        return release(true); // refused as long as metad has heard the host lately
+        return release(true); // metad refuses this if the host has reported recently
     }
     let (name, host) = (&volume.name, &volume.held_by);
     let note = volume.report.as_ref().map_or("", |r| r.note.as_str());
@@ -111,7 +112,7 @@ pub fn detach(volume: Option<&VolumeView>, from: Place<'_>) -> Next<Command, ()>
     ))
 }
 
-/// Towards a volume of at least this size; answers with the size that it has.
+/// Returns the next step to expand a volume to at least `least_bytes`. The result is the volume's actual size.
 pub fn expand(
     volume: Option<&VolumeView>,
     asked: &str,

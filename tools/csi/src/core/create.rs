@@ -1,4 +1,4 @@
-//! From a claim to its volume.
+//! Decides the steps that create the volume for a claim.
 //!
 //! ```text
 //! blank:            CreateVolume ─► its slices are there ─► labels
@@ -6,7 +6,7 @@
 //! from a volume:    a snapshot named after the new volume ─► the same ─► the snapshot goes; metad keeps it for the clone
 //! ```
 //!
-//! The name of the volume is what a repeated call finds it by.
+//! A retried call finds the volume by its name.
 
 use super::params::{Attributes, Class};
 use super::stage::is_encrypted;
@@ -19,40 +19,40 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// Of the volume, as metad takes it.
+    /// The name of the volume, in a form that metad accepts.
     pub name: String,
-    /// Whole blocks.
+    /// The minimum size, a multiple of the block size.
     pub least_bytes: u64,
-    /// `u64::MAX`: as much as it likes.
+    /// The maximum size, or `u64::MAX` for no limit.
     pub most_bytes: u64,
-    /// With its attributes.
+    /// The StorageClass, with the attributes already applied.
     pub class: Class,
     pub attributes: Attributes,
     pub labels: BTreeMap<String, String>,
     pub source: Option<Source>,
-    /// The identity that it gets if this call makes it.
+    /// The ID that the volume gets if this call creates it.
     pub id: VolumeId,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Snapshot(Origin),
-    /// What another volume shows now.
+    /// The current contents of another volume.
     Volume(VolumeId),
 }
 
-/// What there is of a claim.
+/// The objects in metad that relate to a claim.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// The volume of its name, if that is not deleted.
+    /// The volume with the claim's name, unless it is deleted.
     pub made: Option<VolumeView>,
-    /// The source, or the volume whose snapshot it is.
+    /// The source volume, or the volume of the source snapshot.
     pub origin: Option<VolumeView>,
-    /// The source, or the snapshot of it that was made for the claim.
+    /// The source snapshot, or the snapshot of the source volume that was created for this claim.
     pub snapshot: Option<SnapshotView>,
 }
 
-/// The next step towards the volume.
+/// Returns the next step to create the volume.
 pub fn create(claim: &Claim, seen: &Seen) -> Next<Command, VolumeView> {
     match (&seen.made, claim.source) {
         (Some(made), _) => finish(claim, seen, made),
@@ -65,7 +65,7 @@ pub fn create(claim: &Claim, seen: &Seen) -> Next<Command, VolumeView> {
     }
 }
 
-/// There is a volume of the name: whatever it still lacks.
+/// Returns the next step for a volume that already exists under the claim's name.
 fn finish(claim: &Claim, seen: &Seen, made: &VolumeView) -> Next<Command, VolumeView> {
     let (volume, size_bytes) = (made.id, made.map.size_bytes());
     if !is_the_same(claim, made) {
@@ -103,7 +103,8 @@ fn finish(claim: &Claim, seen: &Seen, made: &VolumeView) -> Next<Command, Volume
     Next::Done(made.clone())
 }
 
-/// Whether a volume may be what an earlier call has made of the claim. A clone grows to what is claimed.
+/// Returns whether an earlier call for this claim may have created the volume. A clone may still be smaller than
+/// claimed, because it is expanded afterwards.
 fn is_the_same(claim: &Claim, made: &VolumeView) -> bool {
     let size_bytes = made.map.size_bytes();
     let same_source = match (claim.source, made.begins_with) {
@@ -119,7 +120,7 @@ fn is_the_same(claim: &Claim, made: &VolumeView) -> bool {
     same_source && same_sectors && size_bytes <= claim.most_bytes
 }
 
-/// Why a volume is not ready, as far as that can be seen.
+/// Explains which servers have not yet created the slices of a volume that is not ready.
 pub(super) fn waits_for_slices(volume: &VolumeView) -> String {
     let missing = volume.slices.iter().filter(|s| s.in_sync && !s.confirmed);
     let servers: BTreeSet<&str> = missing.map(|s| s.server_name.as_str()).collect();
@@ -131,7 +132,7 @@ pub(super) fn waits_for_slices(volume: &VolumeView) -> String {
     )
 }
 
-/// A larger volume, as soon as all its stores have grown their slices.
+/// Returns the next step to expand a volume. The expansion completes when all its stores have grown their slices.
 pub(super) fn grow<R>(volume: &VolumeView, size_bytes: u64) -> Next<Command, R> {
     if volume.growing_to >= size_bytes / u64::from(BLOCK_BYTES) {
         return Next::Wait(format!(
@@ -151,7 +152,7 @@ fn delete_snapshot(snapshot: &SnapshotView) -> Command {
     }
 }
 
-/// There is no volume of the name yet.
+/// Returns the next step to clone the source, while no volume has the claim's name yet.
 fn clone(claim: &Claim, source: Source, seen: &Seen) -> Next<Command, VolumeView> {
     let gone = |of: &VolumeView| matches!(source, Source::Volume(_)) && of.is_deleted();
     let Some(of) = seen.origin.as_ref().filter(|of| !gone(of)) else {
@@ -203,8 +204,8 @@ fn clone(claim: &Claim, source: Source, seen: &Seen) -> Next<Command, VolumeView
     })
 }
 
-/// What a class says that a clone cannot have: it lies as its source does, which may have got other attributes than its
-/// own class says.
+/// Returns an error message if the class asks for a layout that a clone cannot have. A clone has the layout of its
+/// source, whose replicas and stride may have been modified since it was created from its class.
 fn differs(claim: &Claim, of: &VolumeView) -> Option<String> {
     let (class, attributes, shape) = (&claim.class, claim.attributes, of.map.shape);
     let Shape {
@@ -234,7 +235,8 @@ fn differs(claim: &Claim, of: &VolumeView) -> Option<String> {
     ))
 }
 
-/// A clone has the sector size of its snapshot, so the class must not ask for another one.
+/// Returns an error message if the class asks for another sector size than that of the snapshot, which a clone
+/// inherits.
 fn other_sector_size(claim: &Claim, of: &VolumeView, seen: &Seen) -> Option<String> {
     let inherited = seen
         .snapshot
@@ -248,7 +250,8 @@ fn other_sector_size(claim: &Claim, of: &VolumeView, seen: &Seen) -> Option<Stri
     ))
 }
 
-/// The keys of a copy are those of its source.
+/// Builds the error message for a class whose encryption differs from that of the source. A clone has the keys of its
+/// source.
 fn covered_otherwise(of: &VolumeView, is_encrypted: bool) -> String {
     let (is, class) = if is_encrypted {
         (
@@ -264,8 +267,8 @@ fn covered_otherwise(of: &VolumeView, is_encrypted: bool) -> String {
     )
 }
 
-/// What is left of a claim that metad has refused: a clone that cannot grow to what was claimed, a snapshot that was
-/// made for it. A refusal may be the last that is heard of the claim.
+/// Returns the next step to clean up after a claim that metad has refused. It deletes a clone that cannot grow to the
+/// claimed size, and the snapshot that was created for it. The caller may never send the claim again.
 pub fn clear(claim: &Claim, seen: &Seen) -> Next<Command, ()> {
     let half_made = |v: &&VolumeView| {
         let begun = claim.source.is_some() && is_the_same(claim, v);

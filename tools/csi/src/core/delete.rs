@@ -1,10 +1,11 @@
-//! A volume that is not claimed any more.
+//! Decides the steps that delete a volume.
 
 use super::{Code, Next};
 use control_api::VolumeView;
 use control_state::{Command, VolumeChange};
 
-/// Its snapshots live on, as Kubernetes has it: the volume goes with the last of them.
+/// Returns the next step to delete a volume. Its snapshots remain usable, as Kubernetes requires, and the volume is
+/// removed together with the last of them.
 pub fn delete(volume: Option<&VolumeView>) -> Next<Command, ()> {
     let Some(volume) = volume.filter(|v| !v.is_deleted()) else {
         return Next::Done(());

@@ -1,4 +1,5 @@
-//! Snapshots of several volumes, of one moment. They have one name, which is the identity of the group.
+//! Decides the steps that create a group snapshot: crash-consistent snapshots of several volumes. The snapshots share
+//! one name, which is also the ID of the group.
 
 use super::snapshot::waits;
 use super::{Code, Next};
@@ -7,8 +8,9 @@ use control_state::Command;
 use shardmap::units::VolumeId;
 use std::collections::BTreeSet;
 
-/// Towards snapshots of all these volumes. `named`: all snapshots that have the group's name. One that metad has given
-/// up, because not all volumes could be cut at one moment, is not among them, and is asked for again.
+/// Returns the next step to snapshot all these volumes. `named` holds all snapshots that have the group's name. If
+/// metad aborted the group because it could not cut all volumes at the same moment, its snapshots are not in `named`
+/// and are requested again.
 pub fn create(
     name: &str,
     volumes: &BTreeSet<VolumeId>,

@@ -1,18 +1,18 @@
-//! Lists in pages, and how a volume is.
+//! Pagination of list calls, and the health condition of a volume.
 
 use control_api::VolumeView;
 use std::num::NonZeroUsize;
 
-/// A part of a list, and whether there is more.
+/// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
-    /// In order.
+    /// The items, sorted by key.
     pub items: Vec<T>,
-    /// There are others behind them.
+    /// Whether more items follow.
     pub has_more: bool,
 }
 
-/// The next items after a key. Whatever was deleted or made between two pages, no item comes twice.
+/// Returns the page of items after a key. No item appears twice, even if items are created or deleted between pages.
 pub fn page<T, K: Ord>(
     all: impl Iterator<Item = T>,
     key: impl Fn(&T) -> K,
@@ -29,7 +29,7 @@ pub fn page<T, K: Ord>(
     Page { items, has_more }
 }
 
-/// Whether something is wrong with a volume, and a sentence.
+/// Returns whether a volume is abnormal, and a message that describes its condition.
 pub fn condition(volume: &VolumeView) -> (bool, String) {
     if let Some(report) = &volume.report {
         return (report.health.is_abnormal(), report.note.clone());

@@ -1,7 +1,7 @@
-//! What a call does next, from what there is: total functions without IO.
+//! The decisions of the CSI driver: total functions without IO that compute a call's next step from the observed state.
 //!
-//! A caller looks, asks one of these, does what it says and looks again, until it has an answer. It may end anywhere
-//! in between: whoever calls next goes on from there.
+//! A call reads the state, asks one of these functions, performs the step and reads the state again, until it has a
+//! result. It may be interrupted at any point, and the next call continues from there.
 
 pub mod attach;
 pub mod create;
@@ -17,19 +17,19 @@ pub mod stage;
 
 pub use tonic::Code;
 
-/// What comes next.
+/// The next step of a call.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Next<Deed, Reply> {
-    /// Do this, then look again.
+    /// Perform this action, then read the state again.
     Do(Deed),
-    /// Look again when something has changed. The sentence says what is waited for.
+    /// Read the state again when something has changed. The message says what the call is waiting for.
     Wait(String),
     Done(Reply),
     Refuse(Code, String),
 }
 
 impl<Deed, Reply> Next<Deed, Reply> {
-    /// The volume, snapshot or host of a call is not there.
+    /// Refuses a call because its volume, snapshot or host does not exist.
     fn not_found(kind: &str, name: impl std::fmt::Display) -> Self {
         Self::Refuse(Code::NotFound, format!("there is no {kind} {name}"))
     }

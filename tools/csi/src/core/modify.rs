@@ -1,10 +1,11 @@
-//! A volume gets what a VolumeAttributesClass says.
+//! Decides the steps that apply a VolumeAttributesClass to a volume. The steps below are, in order: lower `minInSync`,
+//! request the new replicas and stride, wait for the missing replicas, and raise `minInSync`.
 //!
 //! ```text
 //! IO is held below fewer replicas ─► other replicas are wanted ─► those that are lacking come ─► IO is held below more
 //! ```
 //!
-//! Replicas that are not needed any more go afterwards, by themselves.
+//! The cluster removes surplus replicas afterwards on its own.
 
 use super::Next;
 use super::params::{Attributes, domain};
@@ -12,7 +13,7 @@ use control_api::{MoveStage, MoveView, VolumeView};
 use control_state::{Command, Copies, VolumeChange};
 use shardmap::map::NOBODY;
 
-/// What the volume is to have, if that is not what it has.
+/// Returns the requested replicas and stride, or `None` if the volume already has them.
 pub fn copies(volume: &VolumeView, wanted: Attributes) -> Option<Copies> {
     let (replicas, stride) = (volume.map.replicas(), volume.map.stride());
     let copies = Copies {
@@ -24,7 +25,8 @@ pub fn copies(volume: &VolumeView, wanted: Attributes) -> Option<Copies> {
     ((copies.replicas, copies.stride) != (replicas, stride)).then_some(copies)
 }
 
-/// What speaks against it before anything is changed, beside what metad says. `planned`: what would move for it.
+/// Checks, before anything is changed, for problems that metad does not refuse by itself. `planned` holds the moves
+/// that the change would cause.
 pub fn check(volume: &VolumeView, wanted: Attributes, planned: &[MoveView]) -> Result<(), String> {
     let name = &volume.name;
     let replicas = wanted.replicas.unwrap_or_else(|| volume.map.replicas());
@@ -45,7 +47,7 @@ pub fn check(volume: &VolumeView, wanted: Attributes, planned: &[MoveView]) -> R
     }
 }
 
-/// The next step; `moves`: what moves in the cluster.
+/// Returns the next step to apply the attributes. `moves` holds the cluster's current moves.
 pub fn modify(
     volume: Option<&VolumeView>,
     asked: &str,
@@ -88,7 +90,7 @@ pub fn modify(
     Next::Done(())
 }
 
-/// Whether it is a part of the volume that comes to a store, and from none.
+/// Returns whether a move adds a replica to the volume, as opposed to relocating an existing one.
 fn is_lacking(volume: &VolumeView, part: &MoveView) -> bool {
     part.volume == volume.id && part.from == NOBODY
 }

@@ -1,15 +1,15 @@
-//! Names and identities, as Kubernetes and as metad have them.
+//! Converts names and IDs between Kubernetes and metad.
 
 use control_state::{Origin, limits};
 use shardmap::units::{Generation, VolumeId};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// What the name of a snapshot begins with that is one of several of one moment.
+/// The name prefix of the snapshots that belong to a group snapshot.
 const GROUP: &str = "group.";
 
-/// What metad calls something that Kubernetes calls so: the same, if metad takes it, or else a digest of it. Either
-/// way a repeated call finds what the first one has made.
+/// Converts a Kubernetes name to a metad name: the same name if it is valid there, and otherwise a hash of it. The
+/// result is deterministic, so a retried call finds what the first call created.
 pub fn name(asked: &str) -> String {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let first = asked.bytes().next();
@@ -21,12 +21,12 @@ pub fn name(asked: &str) -> String {
     format!("csi-{:032x}", xxh3_128(asked.as_bytes()))
 }
 
-/// Name of each snapshot of a group: the identity of the group, too.
+/// Returns the name of each snapshot in a group, which is also the ID of the group.
 pub fn group_name(asked: &str) -> String {
     format!("{GROUP}{}", name(asked))
 }
 
-/// The group that a snapshot of this name belongs to; empty: none.
+/// Returns the group that a snapshot of this name belongs to, or an empty string if there is none.
 pub fn group_of(snapshot: &str) -> &str {
     if snapshot.starts_with(GROUP) {
         snapshot
@@ -35,19 +35,19 @@ pub fn group_of(snapshot: &str) -> &str {
     }
 }
 
-/// Reads the identity of a volume; `None`: no volume of ours has it.
+/// Parses a volume ID. Returns `None` if the text cannot be the ID of a ublkstor volume.
 pub fn volume_id(text: &str) -> Option<VolumeId> {
     let id = Uuid::try_parse(text).ok()?;
     Some(VolumeId(id.into_bytes()))
 }
 
-/// The identity of a snapshot: `VOLUME@GENERATION`. It is still right when metad was restored from a backup and has
-/// forgotten the snapshot's name.
+/// Formats a snapshot ID as `VOLUME@GENERATION`. The ID stays valid even if metad is restored from a backup and loses
+/// the snapshot's name.
 pub fn snapshot_id(snapshot: Origin) -> String {
     format!("{}@{}", snapshot.volume, snapshot.generation.0)
 }
 
-/// The opposite of [`snapshot_id`].
+/// Parses a snapshot ID; the inverse of [`snapshot_id`].
 pub fn snapshot_of(text: &str) -> Option<Origin> {
     let (volume, generation) = text.split_once('@')?;
     Some(Origin {
@@ -61,7 +61,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn names_that_metad_takes_stay_and_others_are_told_apart() {
+    fn valid_names_are_unchanged_and_invalid_names_get_distinct_hashes() {
         let claim = "pvc-0b0e6e5c-3cbb-4b26-9be1-0f4c6f4d3f5e";
         assert_eq!(name(claim), claim);
         let long = "a".repeat(128);
@@ -75,7 +75,7 @@ mod test {
     }
 
     #[test]
-    fn a_snapshot_is_found_by_its_identity_and_nothing_else_is_one() {
+    fn snapshot_ids_round_trip_and_malformed_ids_are_rejected() {
         let snapshot = Origin {
             volume: VolumeId([7; 16]),
             generation: Generation(12),
@@ -89,7 +89,7 @@ mod test {
     }
 
     #[test]
-    fn a_snapshot_of_a_group_says_so_by_its_name() {
+    fn the_name_of_a_snapshot_identifies_its_group() {
         let group = group_name("groupsnapshot-1");
         assert_eq!(group_of(&group), group);
         assert_eq!(group_of("snapshot-1"), "");

@@ -1,4 +1,4 @@
-//! What classes of Kubernetes say about volumes.
+//! Parses the parameters of a StorageClass and of a VolumeAttributesClass.
 
 use control_state::{Domain, NewVolume, limits};
 use input::size;
@@ -8,34 +8,35 @@ use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU16};
 
-/// Keys that a StorageClass may have.
+/// The parameters that a StorageClass may have.
 const KEYS: &str = "replicas, minInSync, shard, stride, layout, domain, sectorSize, encrypted";
-/// The one that nodes are told, too.
+/// The only parameter that is also passed to the nodes, in the volume context.
 const ENCRYPTED: &str = "encrypted";
-/// What keys begin with that the sidecars add.
+/// The prefix of the parameters that the sidecars add.
 const ADDED: &str = "csi.storage.k8s.io/";
-/// Of those that they add, what becomes a label of the volume.
+/// The sidecars' parameters that become volume labels, each with the key of its label.
 const LABELS: [(&str, &str); 2] = [
     ("csi.storage.k8s.io/pvc/name", "claim"),
     ("csi.storage.k8s.io/pvc/namespace", "namespace"),
 ];
 
-/// A StorageClass. What it does not say is as with `ubsctl volume create`; a clone has it from its source.
+/// The parameters of a StorageClass. An omitted parameter has the default of `ubsctl volume create`, or, for a clone,
+/// the value of its source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Class {
-    /// Of each shard.
+    /// The number of replicas of each shard.
     pub replicas: Option<u8>,
-    /// Below which IO is held.
+    /// IO is paused while fewer replicas than this are in sync.
     pub min_in_sync: Option<u8>,
     pub shard_bytes: Option<u64>,
-    /// Stores of a volume.
+    /// The number of stores that a volume is spread over.
     pub stride: Option<u16>,
-    /// How shards are dealt.
+    /// How shards are distributed over the stores.
     pub layout: Option<Layout>,
-    /// What must differ between a volume's stores.
+    /// The failure domain, which must differ between a volume's stores.
     pub domain: Option<Domain>,
     pub sector_size: Option<SectorSize>,
-    /// Nodes encrypt what they write.
+    /// Whether the nodes encrypt the volume with LUKS.
     pub encrypted: bool,
 }
 
@@ -81,7 +82,7 @@ impl Class {
         Ok(())
     }
 
-    /// A volume of this class.
+    /// Builds the specification of a new volume of this class.
     pub fn volume(&self, id: VolumeId, name: String, size_bytes: u64) -> NewVolume {
         NewVolume {
             replicas: self.replicas.unwrap_or(3),
@@ -96,13 +97,13 @@ impl Class {
     }
 }
 
-/// What nodes are told of a volume, each time that a pod gets it.
+/// Builds the volume context, which Kubernetes passes to the node each time a pod gets the volume.
 pub fn context(is_encrypted: bool) -> BTreeMap<String, String> {
     let said = is_encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned()));
     said.into_iter().collect()
 }
 
-/// The opposite of [`context`]; others add keys of their own.
+/// Reads the encryption flag that [`context`] wrote. Keys that other components add are ignored.
 pub fn is_encrypted(context: &BTreeMap<String, String>) -> Result<bool, String> {
     let value = context.get(ENCRYPTED);
     value.map_or(Ok(false), |value| truth(ENCRYPTED, value))
@@ -113,7 +114,8 @@ fn truth(key: &str, value: &str) -> Result<bool, String> {
     read.map_err(|_| format!("{key}: {value:?} is neither \"true\" nor \"false\""))
 }
 
-/// A VolumeAttributesClass: what of a StorageClass can be changed while a volume is used. What it does not say stays.
+/// The parameters of a VolumeAttributesClass: the StorageClass parameters that can change while a volume is in use. An
+/// omitted parameter keeps its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
     pub replicas: Option<u8>,
@@ -142,12 +144,12 @@ impl Attributes {
         Ok(attributes)
     }
 
-    /// Whether it says where a volume is to have its replicas.
+    /// Returns whether the attributes set the number of replicas or the stride.
     pub const fn changes_copies(self) -> bool {
         self.replicas.is_some() || self.stride.is_some()
     }
 
-    /// A new volume begins with what it is to have.
+    /// Applies the attributes to the class, so that a new volume is created with them.
     pub fn put_into(self, class: &mut Class) {
         class.replicas = self.replicas.or(class.replicas);
         class.min_in_sync = self.min_in_sync.or(class.min_in_sync);
@@ -155,7 +157,8 @@ impl Attributes {
     }
 }
 
-/// Whose volume it is, so that people find it: labels of a volume, cut to what metad takes.
+/// Builds the labels that let an operator find the claim and namespace of a volume. Values are truncated to the length
+/// that metad accepts.
 pub fn labels(parameters: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let label = |(added, label): (&str, &str)| {
         let value = parameters.get(added).filter(|value| !value.is_empty())?;
@@ -170,7 +173,7 @@ fn number<N: std::str::FromStr>(key: &str, value: &str) -> Result<N, String> {
     number.map_err(|_| format!("{key}: {value:?} is no number that it can be; use one, as \"2\""))
 }
 
-/// As `ubsctl` reads it, and metad writes it.
+/// Parses a failure domain in the form that `ubsctl` accepts and metad reports.
 pub(super) fn domain(value: &str) -> Domain {
     match value {
         "store" => Domain::Store,
@@ -189,7 +192,7 @@ mod test {
     }
 
     #[test]
-    fn a_class_says_what_ubsctl_can_say() {
+    fn a_storage_class_accepts_the_options_of_ubsctl() {
         let class = Class::read(&map(&[
             ("replicas", "2"),
             ("minInSync", "2"),
@@ -258,7 +261,7 @@ mod test {
     }
 
     #[test]
-    fn what_makes_no_sense_is_named_with_what_would() {
+    fn errors_name_the_invalid_parameter_and_the_valid_choices() {
         for (key, value, said) in [
             ("replica", "2", "minInSync"),
             ("replicas", "two", "replicas"),
@@ -286,7 +289,7 @@ mod test {
     }
 
     #[test]
-    fn attributes_are_what_can_change_and_a_new_volume_begins_with_them() {
+    fn attributes_override_the_storage_class_of_a_new_volume() {
         let attributes = Attributes::read(&map(&[
             ("replicas", "2"),
             ("stride", "6"),
@@ -304,7 +307,7 @@ mod test {
         assert_eq!(Attributes::read(&map(&[])), Ok(Attributes::default()));
     }
 
-    /// Lines such as `  replicas: "3"` below `parameters:`.
+    /// Parses lines such as `  replicas: "3"` below `parameters:`.
     fn parameters(object: &str) -> BTreeMap<String, String> {
         let (_, below) = object.split_once("parameters:\n").unwrap();
         let lines = below.lines().filter_map(|line| line.split_once(": "));
@@ -313,7 +316,7 @@ mod test {
     }
 
     #[test]
-    fn the_classes_of_the_manifests_are_taken() {
+    fn the_classes_in_the_manifests_are_valid() {
         let classes = include_str!("../../../../deploy/kubernetes/classes.yaml");
         let mut seen = 0;
         for object in classes.split("\n---\n") {
@@ -330,7 +333,7 @@ mod test {
     }
 
     #[test]
-    fn a_volume_says_whose_it_is() {
+    fn a_volume_is_labelled_with_its_claim_and_namespace() {
         let long = "n".repeat(200);
         let labels = labels(&map(&[
             ("csi.storage.k8s.io/pvc/name", &long),

@@ -1,4 +1,4 @@
-//! From a staged volume to the path of a pod.
+//! Decides the steps that publish a staged volume at a pod's path.
 
 use super::{Code, Next};
 
@@ -6,7 +6,7 @@ use super::{Code, Next};
 pub enum At {
     Nothing,
     Volume,
-    /// Something else: the volume's device before this one.
+    /// Something else is mounted there, such as the volume's previous device.
     Other,
 }
 
@@ -16,7 +16,8 @@ pub enum Deed {
     Bind,
 }
 
-/// The next step towards the volume at a pod's path. `others`: where other pods have it; `alone`: there may be none.
+/// Returns the next step to publish the volume at a pod's path. `others` holds the paths at which other pods have it,
+/// and `alone` forbids such pods (ReadWriteOncePod).
 pub fn publish(at_target: At, others: &[String], alone: bool) -> Next<Deed, ()> {
     match at_target {
         At::Volume => Next::Done(()),
@@ -38,7 +39,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_pod_has_the_volume_at_its_path_and_may_want_it_alone() {
+    fn publishing_binds_the_volume_and_enforces_single_pod_access() {
         let others = ["/pods/a".to_owned()];
         for (alone, others) in [(false, &others[..]), (true, &[]), (false, &[])] {
             assert_eq!(publish(At::Nothing, others, alone), Next::Do(Deed::Bind));

@@ -1,14 +1,16 @@
-//! Snapshots of single volumes.
+//! Decides the steps that create and delete the snapshot of a single volume, and chooses the base for changed block
+//! tracking.
 
 use super::{Code, Next};
 use control_api::{SnapshotView, VolumeView};
 use control_state::{Command, Origin};
 use shardmap::units::VolumeId;
 
-/// Towards a snapshot of this name. `named`: all snapshots that have it, of any volume.
+/// Returns the next step to create a snapshot of this name. `named` holds all snapshots that have the name, on any
+/// volume.
 ///
-/// It is answered when it is complete: before that it may still get writes that come after the call, and whoever has
-/// frozen a file system for it thaws that with the answer.
+/// The call returns only when the snapshot is complete. A pending snapshot may still receive later writes, and a caller
+/// that froze a file system for the snapshot thaws it when the call returns.
 pub fn create(
     name: &str,
     (asked, source): (VolumeId, Option<&VolumeView>),
@@ -39,7 +41,7 @@ pub fn create(
     })
 }
 
-/// What a pending snapshot needs.
+/// Builds the message for a call that waits for a pending snapshot.
 pub(super) fn waits(snapshot: &SnapshotView) -> String {
     let (of, name) = (&snapshot.volume_name, &snapshot.name);
     format!(
@@ -47,7 +49,7 @@ pub(super) fn waits(snapshot: &SnapshotView) -> String {
     )
 }
 
-/// Towards none of these snapshots.
+/// Returns the next step to delete all of these snapshots.
 pub fn delete(snapshots: &[SnapshotView]) -> Next<Command, ()> {
     match snapshots.first() {
         None => Next::Done(()),
@@ -58,8 +60,9 @@ pub fn delete(snapshots: &[SnapshotView]) -> Next<Command, ()> {
     }
 }
 
-/// Which snapshot a backup compares with: the base, or if that was deleted the newest before it. Then more is named
-/// than has changed, and never less. `of_volume`: the snapshots of the target's volume.
+/// Chooses the snapshot that an incremental backup is compared with: the base, or the newest earlier snapshot if the
+/// base was deleted. In that case the listed ranges are a superset of the changes. `of_volume` holds the snapshots of
+/// the target's volume.
 pub fn base(
     of_volume: &[SnapshotView],
     base: Origin,

@@ -1,19 +1,19 @@
-//! From a volume that a node is to have to a file system at the staging path, or to a device that a pod may have.
+//! Decides the steps that stage a volume on a node: as a file system at the staging path, or as a raw block device.
 //!
-//! | seen | next |
+//! | observed state | next step |
 //! |---|---|
-//! | the device has failed | unmount, close the mapping, then another device |
-//! | the volume is to go | unmount, close the mapping, and wait |
+//! | the device has failed | unmount, close the mapping, then request a new device |
+//! | the volume is being detached | unmount, close the mapping, and wait |
 //! | an NBD export instead of a block device | refuse |
 //! | no device yet | wait |
-//! | mounted, or mapped, from another device than the present one | unmount, close the mapping |
-//! | mounted | grow the file system to its device |
-//! | to be encrypted, and not open | `cover` |
-//! | never given to anybody | format, record that, then mount |
-//! | a file system of ours | check and mount it |
-//! | unknown, or used as a device before | mount what is found there, else refuse |
+//! | mounted or mapped from a previous device | unmount, close the mapping |
+//! | mounted | grow the file system to the size of its device |
+//! | to be encrypted, and not open | set up or open LUKS; see `cover` |
+//! | never given to a pod | format, record that in metad, then mount |
+//! | a file system that the driver created | check and mount it |
+//! | unknown content, or previously a raw device | mount the file system that is detected, or refuse |
 //!
-//! A failure is an error, and never a reason to format: a device that cannot be read looks blank.
+//! A failure is always an error and never a reason to format, because an unreadable device looks blank.
 
 use super::{Code, Next};
 use control_api::VolumeHealth;
@@ -21,17 +21,17 @@ use control_api::host::HeldVolume;
 use control_state::Content;
 use shardmap::units::Epoch;
 
-/// A file system that the driver makes.
+/// A file system that the driver can create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fs {
-    /// `ext4`, the usual one.
+    /// `ext4`, the default.
     Ext4,
     /// `xfs`.
     Xfs,
 }
 
 impl Fs {
-    /// Reads its name; empty: the usual one.
+    /// Parses the name of a file system. An empty name selects the default.
     pub fn read(name: &str) -> Result<Self, String> {
         match name {
             "" | "ext4" => Ok(Self::Ext4),
@@ -42,7 +42,7 @@ impl Fs {
         }
     }
 
-    /// As `mount` calls it.
+    /// Returns the type name that `mount` uses.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",
@@ -60,65 +60,65 @@ impl Fs {
     }
 }
 
-/// Major and minor number of a block device. The kernel does not use one again as long as a mount or a mapping has the
-/// device.
+/// The major and minor number of a block device. The kernel does not reuse a number while a mount or a mapping still
+/// refers to the device.
 pub type Number = (u32, u32);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
-    /// `None`: the device itself.
+    /// The file system, or `None` for a raw block device.
     pub fs: Option<Fs>,
     pub encrypted: bool,
-    /// The call has brought a key.
+    /// Whether the call includes a passphrase.
     pub has_key: bool,
 }
 
-/// The device through which an encrypted volume is read and written.
+/// The LUKS mapping: the device through which an encrypted volume is read and written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mapping {
-    /// Its own.
+    /// The device number of the mapping itself.
     pub number: Number,
-    /// It lies over the volume's present device.
+    /// Whether the mapping is on top of the volume's current device.
     pub is_current: bool,
 }
 
-/// What there is of a volume on a node.
+/// The observed state of a volume on a node.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// What clientd says; `None`: it knows nothing of the volume.
+    /// The state that clientd reports, or `None` if clientd does not know the volume.
     pub volume: Option<HeldVolume>,
-    /// Its device, if that is there.
+    /// The volume's block device, if it exists.
     pub device: Option<Number>,
-    /// What was opened of it.
+    /// The volume's LUKS mapping, if one is open.
     pub mapping: Option<Mapping>,
     /// The device whose file system is mounted at the staging path.
     pub mounted: Option<Number>,
-    /// What this call has done.
+    /// The steps that this call has completed.
     pub done: Done,
 }
 
-/// What a call has done and need not do again.
+/// The steps that a call has completed and need not repeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Done {
-    /// It is encrypted anew, which is not recorded.
+    /// This call has written a new LUKS header.
     pub encrypted: bool,
-    /// A new file system is there, and not recorded.
+    /// This call has created a file system.
     pub formatted: bool,
-    /// metad knows this; clientd may not have heard of it.
+    /// The content that metad has recorded. clientd may not have received it yet.
     pub recorded: Option<Content>,
-    /// What is on the device: `None`: not looked; empty: nothing that is known.
+    /// The detected type of the device's content: `None` before probing, and empty if nothing was recognized.
     pub found: Option<String>,
     /// The file system was checked.
     pub checked: bool,
-    /// It is as large as its device.
+    /// The file system has been grown to the size of its device.
     pub grown: bool,
-    /// Another device was asked for in place of the one that was here under this epoch.
+    /// This call has requested a replacement for the device of this epoch.
     pub renewed: Option<Epoch>,
 }
 
 impl Done {
-    /// Whether the next call would make anew what this one has made. If that takes longer than a call may last, no
-    /// call would ever come to an end.
+    /// Returns whether this call has encrypted or formatted the volume without recording that in metad yet. The next
+    /// call would repeat that work, so if it takes longer than a call's timeout, no call would ever finish.
     pub const fn is_unrecorded(&self) -> bool {
         (self.encrypted || self.formatted) && self.recorded.is_none()
     }
@@ -126,24 +126,25 @@ impl Done {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deed {
-    /// Take what is mounted at the staging path away.
+    /// Unmount the staging path.
     Unmount,
     Close,
-    /// Ask clientd for another device.
+    /// Ask clientd for a new device.
     Renew,
-    /// Encrypt the volume anew, if metad says now that nobody can have written to it; a mapping is closed before.
+    /// Close any mapping and write a new LUKS header, provided that metad confirms that no pod can have written to the
+    /// volume.
     Encrypt,
     Open,
-    /// Make a file system, if metad says now that nobody can have written to the volume.
+    /// Create a file system, provided that metad confirms that no pod can have written to the volume.
     Format(Fs),
-    /// Let metad know what the volume holds, before a pod gets it.
+    /// Record the volume's content type in metad, before a pod gets the volume.
     Record(Content),
     Find,
-    /// Repair what a power cut leaves.
+    /// Check the file system and repair the effects of a power loss.
     Check(Fs),
-    /// At the staging path.
+    /// Mount the file system at the staging path.
     Mount(Fs),
-    /// Let the mapping and the file system have all of the device.
+    /// Grow the mapping and the file system to the size of the device.
     Grow,
 }
 
@@ -203,13 +204,13 @@ fn not_a_block_device(uri: &str) -> String {
     )
 }
 
-/// What is here of a device that is to go: from above to below.
+/// Returns the next step to release a device, from the top down: first the mount, then the mapping.
 fn take_away(seen: &Seen) -> Option<Deed> {
     let unmount = seen.mounted.map(|_| Deed::Unmount);
     unmount.or(seen.mapping.map(|_| Deed::Close))
 }
 
-/// Why a volume has no device that can be used.
+/// Explains why a volume has no usable device.
 fn waits(volume: &HeldVolume) -> String {
     let note = &volume.report.note;
     let why = if !volume.wanted {
@@ -222,7 +223,7 @@ fn waits(volume: &HeldVolume) -> String {
     format!("the volume has no device yet: {why}")
 }
 
-/// Whether a volume is encrypted; `None`: nobody knows, or nobody has written to it.
+/// Returns whether a volume is encrypted, or `None` if its content is unknown or it has never been written.
 pub const fn is_encrypted(content: Content) -> Option<bool> {
     match content {
         Content::Unknown | Content::Unmade => None,
@@ -231,9 +232,11 @@ pub const fn is_encrypted(content: Content) -> Option<bool> {
     }
 }
 
-/// What is missing until an encrypted volume is open; `None`: nothing, or it is not encrypted.
+/// Returns the next step to set up and open LUKS. Returns `None` if the mapping is open, or if the volume is not
+/// encrypted.
 ///
-/// One that nobody has had is encrypted anew until its content is recorded: a call may have died in between.
+/// A volume that no pod has used gets a new LUKS header in every call until its content is recorded, because an earlier
+/// call may have died partway.
 fn cover(wanted: Wanted, content: Content, seen: &Seen) -> Option<Next<Deed, ()>> {
     if !is_encrypted(content).unwrap_or(wanted.encrypted) {
         return if wanted.encrypted {
@@ -263,7 +266,7 @@ fn cover(wanted: Wanted, content: Content, seen: &Seen) -> Option<Next<Deed, ()>
     }
 }
 
-/// The device is there, and nothing is mounted.
+/// Returns the next step to mount a device that exists and is not mounted.
 fn mount(wanted: Fs, content: Content, seen: &Seen) -> Next<Deed, ()> {
     let there = |fs| {
         let deed = if seen.done.checked {

@@ -1,4 +1,4 @@
-//! Decisions against metad's real state machine, and against a dull model of a node.
+//! Tests of the driver's decisions against metad's real state machine, and against a simple model of a node.
 
 mod condition;
 mod histories;

@@ -1,4 +1,4 @@
-//! Encrypted volumes: LUKS2, by `cryptsetup`. A key is in its standard input, and nowhere else.
+//! Encrypts volumes with LUKS2 by running `cryptsetup`. The passphrase is passed only on its standard input.
 
 use super::mounts::Device;
 use super::programs::{failed, run, succeed};
@@ -11,16 +11,17 @@ use std::io;
 use std::path::Path;
 use tonic::Status;
 
-/// Where the Secret of a class has the key.
+/// The entry of a StorageClass's Secret that holds the passphrase.
 const PASSPHRASE: &str = "passphrase";
-/// What `cryptsetup` answers when no key slot fits.
+/// The exit code of `cryptsetup` if the passphrase matches no key slot.
 const WRONG_KEY: i32 = 2;
-/// What `cryptsetup` answers when something has a mapping open.
+/// The exit code of `cryptsetup` if the mapping is in use.
 const BUSY: i32 = 5;
-/// Memory in KiB that guessing a key takes, and opening a volume: several may be opened at once on a small node.
+/// The memory cost of the key derivation, in KiB. Opening a volume needs this much, and a small node may open several
+/// volumes at once.
 const GUESS_KIB: &str = "65536";
 
-/// What opens a volume. It is not shown.
+/// The passphrase of a volume. Debug output does not show it.
 #[derive(Clone)]
 pub(super) struct Key(String);
 
@@ -31,7 +32,7 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// The one of a call, if that has brought any.
+    /// Takes the passphrase from the secrets of a call. Returns `None` if the call has no secrets.
     pub(super) fn of(mut secrets: BTreeMap<String, String>) -> Result<Option<Self>, Status> {
         match secrets.remove(PASSPHRASE) {
             Some(key) if key.is_empty() => Err(Status::invalid_argument(format!(
@@ -46,26 +47,26 @@ impl Key {
     }
 }
 
-/// An encrypted volume that is open.
+/// The open LUKS mapping of a volume.
 #[derive(Clone, Debug)]
 pub(super) struct Mapped {
-    /// As `cryptsetup` calls it.
+    /// The name of the mapping in `cryptsetup`.
     pub(super) name: String,
-    /// What file systems are made on.
+    /// The decrypted device, which holds the file system.
     pub(super) device: Device,
-    /// It lies over the device that was asked about.
+    /// Whether the mapping is on top of the device that was passed to `mapped`.
     pub(super) is_current: bool,
 }
 
-/// The name of a volume's mapping.
+/// Returns the name of a volume's mapping.
 fn name(volume: &str) -> Option<String> {
     names::volume_id(volume).map(|id| format!("ublkstor-{id}"))
 }
 
-/// What is open of a volume, whose device is `below` now.
+/// Finds the open mapping of a volume whose current device is `below`.
 ///
-/// The kernel says by the device who is over it. By name that could not be told: a new device may be called as the one
-/// that has gone.
+/// The holders that sysfs lists for the device number show whether the mapping is on top of that device. The device
+/// name could not show this, because a new device may reuse the name of a removed one.
 pub(super) fn mapped(volume: &str, below: Option<&Device>) -> io::Result<Option<Mapped>> {
     let Some(ours) = name(volume) else {
         return Ok(None);
@@ -93,7 +94,7 @@ fn logical_sector_size(device: &Path) -> io::Result<u32> {
     Ok(rustix::fs::ioctl_blksszget(fs::File::open(device)?)?)
 }
 
-/// Whatever the device seems to hold is gone.
+/// Writes a new LUKS header. This destroys any data on the device.
 pub(super) async fn encrypt(device: &Path, key: &Key) -> Result<(), Status> {
     // By default cryptsetup uses the physical sector size, which would hide 512-byte sectors from the pod.
     let sector_size = logical_sector_size(device).map_err(|error| {
@@ -117,7 +118,8 @@ pub(super) async fn encrypt(device: &Path, key: &Key) -> Result<(), Status> {
     succeed("cryptsetup", &args, &key.0).await
 }
 
-/// Discards go through, so that space comes back. The kernel's keyring is left out: a mapping grows without the key.
+/// Opens the mapping. Discards are passed through, so that the stores can reclaim space. The kernel keyring is
+/// disabled, so that the mapping can be resized without the passphrase.
 pub(super) async fn open(volume: &str, device: &Path, key: &Key) -> Result<(), Status> {
     let name = name(volume).unwrap_or_default();
     let options = [
@@ -141,7 +143,7 @@ pub(super) async fn open(volume: &str, device: &Path, key: &Key) -> Result<(), S
     }
 }
 
-/// What is busy stays, and the answer names it.
+/// Closes a mapping. If it is in use, it stays open and the error names it.
 pub(super) async fn close(name: &str) -> Result<(), Status> {
     let args = ["close", name].map(OsStr::new);
     let ended = run("cryptsetup", &args, "").await?;
@@ -154,7 +156,7 @@ pub(super) async fn close(name: &str) -> Result<(), Status> {
     }
 }
 
-/// Lets a mapping have all of its device.
+/// Grows a mapping to the size of its device.
 pub(super) async fn grow(name: &str) -> Result<(), Status> {
     let args = ["resize", name].map(OsStr::new);
     succeed("cryptsetup", &args, "").await
@@ -170,7 +172,7 @@ mod test {
     }
 
     #[test]
-    fn a_key_is_found_and_shown_to_nobody() {
+    fn the_passphrase_is_read_from_the_secret_and_never_shown() {
         let key = Key::of(secrets(&[("passphrase", "hush"), ("user", "x")])).unwrap();
         assert_eq!(format!("{key:?}"), "Some(Key)");
         assert!(Key::of(secrets(&[])).unwrap().is_none());
@@ -182,7 +184,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_no_volume_of_ours_is_not_open() {
+    fn an_unknown_volume_has_no_mapping() {
         assert!(mapped("x", None).unwrap().is_none());
         assert!(
             mapped("11111111-2222-4333-8444-555555555555", None)

@@ -1,4 +1,4 @@
-//! Volumes of a node, for kubelet.
+//! The CSI `Node` service, which kubelet calls to stage, publish and expand volumes on its node.
 
 mod luks;
 mod mounts;
@@ -28,13 +28,13 @@ use work::{Expansion, Publishing, Work};
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// Answers kubelet.
+/// Implements the node's gRPC service.
 #[derive(Debug)]
 struct Node {
     work: Desk<Rc<Work>>,
 }
 
-/// The services of a node, whose clientd listens at `host`. Needs a `LocalSet`.
+/// Builds the gRPC services of a node whose clientd listens at `host`. Must be called inside a `LocalSet`.
 pub fn services(host: PathBuf) -> Router {
     let work = Desk::open(Rc::new(Work::new(host)));
     Server::builder()
@@ -42,7 +42,7 @@ pub fn services(host: PathBuf) -> Router {
         .add_service(NodeServer::new(Node { work }))
 }
 
-/// What kubelet may ask for. Not `VOLUME_MOUNT_GROUP`: it gives files to a group by itself.
+/// The node's capabilities. `VOLUME_MOUNT_GROUP` is absent because kubelet changes the group of the files by itself.
 const CAPABILITIES: [rpc::Type; 5] = [
     rpc::Type::StageUnstageVolume,
     rpc::Type::GetVolumeStats,
@@ -51,7 +51,7 @@ const CAPABILITIES: [rpc::Type; 5] = [
     rpc::Type::SingleNodeMultiWriter,
 ];
 
-/// What is said of a volume when it is staged, and again for each pod.
+/// The request fields that kubelet sends both when it stages a volume and when it publishes the volume for a pod.
 struct Said {
     path: String,
     capability: Option<VolumeCapability>,

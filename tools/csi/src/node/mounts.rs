@@ -1,4 +1,4 @@
-//! The table of mounts, and what is a device.
+//! Reads the mount table and identifies block devices.
 
 use crate::core::publish::At;
 use crate::core::stage::Number;
@@ -11,9 +11,10 @@ use std::path::{Path, PathBuf};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mount {
-    /// Of the file system's device.
+    /// The device number of the mounted file system.
     pub(super) number: Number,
-    /// The device that is shown as such. By name that could not be told: one may have several.
+    /// The block device, if this is a bind mount of a device node. It is identified by number, because a device may
+    /// have several names.
     shown: Option<Number>,
     pub(super) path: PathBuf,
     pub(super) kind: String,
@@ -35,13 +36,13 @@ impl Mounts {
         Ok(Self(mounts.collect()))
     }
 
-    /// What is on top at a path.
+    /// Returns the topmost mount at a path.
     pub(super) fn at(&self, path: &Path) -> Option<&Mount> {
         let path = resolved(path);
         self.0.iter().rev().find(|mount| mount.path == path)
     }
 
-    /// What a pod has at its path.
+    /// Returns whether the device, something else or nothing is mounted at a pod's path.
     pub(super) fn shows(&self, path: &Path, device: &Device) -> At {
         match self.at(path) {
             None => At::Nothing,
@@ -50,7 +51,7 @@ impl Mounts {
         }
     }
 
-    /// Where else a volume is shown.
+    /// Returns the paths at which the device is mounted, except those in `but`.
     pub(super) fn others(&self, device: &Device, but: [&Path; 2]) -> Vec<String> {
         let but = but.map(resolved);
         let others = self.0.iter().filter(|m| m.shows(device));
@@ -59,8 +60,8 @@ impl Mounts {
     }
 }
 
-/// As the table has it: kubelet's directory may be a link. The last part may be a mount whose device is gone, and is not
-/// looked at.
+/// Resolves a path to its form in the mount table, because kubelet's directory may be a symbolic link. The last
+/// component is not accessed, because it may be a mount whose device is gone.
 fn resolved(path: &Path) -> PathBuf {
     let folder = path.parent().and_then(|folder| folder.canonicalize().ok());
     match (folder, path.file_name()) {
@@ -70,13 +71,13 @@ fn resolved(path: &Path) -> PathBuf {
 }
 
 impl Mount {
-    /// The file system on a device, or the device itself.
+    /// Returns whether this mounts the device's file system, or is a bind mount of the device itself.
     fn shows(&self, device: &Device) -> bool {
         [Some(self.number), self.shown].contains(&Some(device.number))
     }
 }
 
-/// A line of `mountinfo`: `ID PARENT MAJOR:MINOR ROOT PATH OPTIONS TAGS... - KIND SOURCE OPTIONS`.
+/// Parses a line of `mountinfo`: `ID PARENT MAJOR:MINOR ROOT PATH OPTIONS TAGS... - KIND SOURCE OPTIONS`.
 fn parse(line: &str) -> Option<Mount> {
     let (ours, theirs) = line.split_once(" - ")?;
     let mut words = ours.split(' ').skip(2);
@@ -89,7 +90,7 @@ fn parse(line: &str) -> Option<Mount> {
     })
 }
 
-/// Blanks and backslashes are written as three octal digits.
+/// Decodes a path from `mountinfo`, which escapes whitespace and backslashes as three octal digits.
 fn unescape(word: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(word.len());
     let mut rest = word.as_bytes();
@@ -119,7 +120,7 @@ pub(super) struct Device {
 }
 
 impl Device {
-    /// `None`: there is no block device.
+    /// Returns the block device at a path, or `None` if there is none.
     pub(super) fn at(path: &Path) -> Option<Self> {
         let found = std::fs::metadata(path).ok()?;
         let is_block = FileType::from_raw_mode(found.mode()) == FileType::BlockDevice;
@@ -153,7 +154,7 @@ broken line";
     }
 
     #[test]
-    fn the_table_says_what_is_where() {
+    fn the_mount_table_shows_what_is_mounted_at_each_path() {
         let mut mounts = Mounts(TABLE.lines().filter_map(parse).collect());
         mounts.0[2].shown = Some((98, 7));
         let (zero, one) = (device("ublkb0", 0), device("ublkb1", 7));
@@ -168,7 +169,7 @@ broken line";
     }
 
     #[test]
-    fn a_path_is_found_through_a_link() {
+    fn a_path_is_resolved_through_a_symlink() {
         let folder = tempfile::tempdir().unwrap();
         let there = folder.path().canonicalize().unwrap().join("there");
         std::fs::create_dir(&there).unwrap();
@@ -178,7 +179,7 @@ broken line";
     }
 
     #[test]
-    fn only_a_block_device_is_one() {
+    fn only_block_devices_are_recognized_as_devices() {
         assert_eq!(Device::at(Path::new("/dev/null")), None);
         assert_eq!(Device::at(Path::new("/")), None);
     }

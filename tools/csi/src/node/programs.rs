@@ -1,4 +1,5 @@
-//! Programs that make, check, grow and mount file systems. They run on threads of their own, to their end.
+//! Runs the external programs that create, check, grow and mount file systems. Each runs to completion on a blocking
+//! thread.
 
 use crate::core::stage::Fs;
 use std::ffi::OsStr;
@@ -7,12 +8,12 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use tonic::Status;
 
-/// What `e2fsck` answers when the file system is good, or was repaired.
+/// The exit code of `e2fsck` after it has repaired the file system. It exits with 0 if the file system is clean.
 const REPAIRED: i32 = 1;
-/// What `blkid` answers when it knows nothing of a device.
+/// The exit code of `blkid` if it recognizes nothing on a device.
 const NOTHING_FOUND: i32 = 2;
 
-/// `input`: what the program reads.
+/// Runs a program with `input` as its standard input, and returns its output.
 pub(super) async fn run(program: &str, args: &[&OsStr], input: &str) -> Result<Output, Status> {
     let mut command = Command::new(program);
     command.args(args);
@@ -34,14 +35,14 @@ fn tell(mut command: Command, input: &str) -> io::Result<Output> {
         .spawn()?;
     let mut to = child.stdin.take().expect("it is piped");
     match to.write_all(input.as_bytes()) {
-        // It has ended without reading, and says why.
+        // A broken pipe means that the program exited without reading its input. Its output explains why.
         Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error),
         _ => drop(to),
     }
     child.wait_with_output()
 }
 
-/// The last thing that a program said, with what it was asked for.
+/// Builds the error for a failed program from its command line, its exit status and its output.
 pub(super) fn failed(program: &str, args: &[&OsStr], ended: &Output) -> Status {
     let said = [&ended.stderr, &ended.stdout].map(|said| String::from_utf8_lossy(said));
     let said = said.iter().find(|said| !said.trim().is_empty());
@@ -62,7 +63,8 @@ pub(super) async fn succeed(program: &str, args: &[&OsStr], input: &str) -> Resu
     Err(failed(program, args, &ended))
 }
 
-/// Whatever the device seems to hold is gone. Nothing was written there that could be discarded.
+/// Creates a file system, which destroys any data on the device. The discard pass is skipped, because the volume has no
+/// data to discard.
 pub(super) async fn format(fs: Fs, device: &Path) -> Result<(), Status> {
     let (program, options) = match fs {
         Fs::Ext4 => ("mkfs.ext4", ["-F", "-Enodiscard"]),
@@ -73,7 +75,7 @@ pub(super) async fn format(fs: Fs, device: &Path) -> Result<(), Status> {
     succeed(program, &args, "").await
 }
 
-/// Repairs what a power cut leaves. An xfs does that when it is mounted.
+/// Checks a file system and repairs the effects of a power loss. XFS does that itself when it is mounted.
 pub(super) async fn check(fs: Fs, device: &Path) -> Result<(), Status> {
     if fs == Fs::Xfs {
         return Ok(());
@@ -86,7 +88,7 @@ pub(super) async fn check(fs: Fs, device: &Path) -> Result<(), Status> {
     Err(failed("e2fsck", &args, &ended))
 }
 
-/// What is on a device; empty: nothing that is known.
+/// Detects the type of a device's content. Returns an empty string if nothing is recognized.
 pub(super) async fn find(device: &Path) -> Result<String, Status> {
     let args = ["-p", "-s", "TYPE", "-o", "value"].map(OsStr::new);
     let args: Vec<&OsStr> = args.into_iter().chain([device.as_os_str()]).collect();
@@ -97,7 +99,8 @@ pub(super) async fn find(device: &Path) -> Result<String, Status> {
     Err(failed("blkid", &args, &ended))
 }
 
-/// With `_netdev`, so that the host unmounts it before clientd ends: systemd learns that from what `mount` notes.
+/// Mounts a file system with `_netdev`, so that systemd unmounts it before it stops clientd. systemd reads that option
+/// from the record that `mount` keeps.
 pub(super) async fn mount(
     fs: Fs,
     device: &Path,
@@ -116,8 +119,8 @@ pub(super) async fn mount(
     succeed("mount", &args, "").await
 }
 
-/// Shows a mount, or a device, at another path too. systemd unmounts each place by itself: the last one, too, must go
-/// before clientd ends.
+/// Bind-mounts a mount or a device at another path. This also uses `_netdev`, because systemd unmounts each mount point
+/// separately, and all of them must be unmounted before clientd stops.
 pub(super) async fn bind(from: &Path, to: &Path, read_only: bool) -> Result<(), Status> {
     let options = if read_only {
         "bind,_netdev,ro"
@@ -130,7 +133,7 @@ pub(super) async fn bind(from: &Path, to: &Path, read_only: bool) -> Result<(), 
     succeed("mount", &args, "").await
 }
 
-/// What is busy stays, and the answer names it.
+/// Unmounts a path. If the mount is in use, it stays and the error names it.
 pub(super) async fn unmount(path: &Path) -> Result<(), Status> {
     let args = [path.as_os_str()];
     let ended = run("umount", &args, "").await?;
@@ -144,11 +147,11 @@ pub(super) async fn unmount(path: &Path) -> Result<(), Status> {
     )))
 }
 
-/// Lets a mounted file system have all of its device.
+/// Grows a mounted file system to the size of its device.
 pub(super) async fn grow(kind: &str, device: &Path, at: &Path) -> Result<(), Status> {
     match kind {
         "ext4" => succeed("resize2fs", &[device.as_os_str()], "").await,
         "xfs" => succeed("xfs_growfs", &[at.as_os_str()], "").await,
-        _ => Ok(()), // nothing that we have made
+        _ => Ok(()), // not a file system that the driver creates
     }
 }

@@ -1,4 +1,4 @@
-//! Does what [`stage::stage`] says until a volume is staged.
+//! Stages a volume by performing the steps that [`stage::stage`] decides.
 
 use super::luks::{self, Key, Mapped};
 use super::mounts::{Device, Mounts};
@@ -15,17 +15,17 @@ use tonic::Status;
 
 #[derive(Clone, Debug)]
 pub(super) struct Staging {
-    /// `None`: the device as such.
+    /// The file system, or `None` for a raw block device.
     pub(super) fs: Option<Fs>,
     pub(super) path: PathBuf,
-    /// For `mount`.
+    /// The mount options.
     pub(super) options: Vec<String>,
-    /// Its class says so.
+    /// Whether the StorageClass requests encryption.
     pub(super) encrypted: bool,
     pub(super) key: Option<Key>,
 }
 
-/// What a deed is about.
+/// The volume and the devices that a staging action operates on.
 struct Subject<'a> {
     held: HeldVolume,
     below: Option<Device>,
@@ -38,7 +38,7 @@ impl Subject<'_> {
         &self.below.as_ref().expect("the core has seen it").path
     }
 
-    /// What pods write to.
+    /// Returns the device that pods write to: the LUKS mapping if one is open.
     fn device(&self) -> &Path {
         let open = self.mapped.as_ref();
         open.map_or_else(|| self.below(), |open| &open.device.path)
@@ -58,7 +58,7 @@ impl Subject<'_> {
 }
 
 impl Work {
-    /// Answers with the device that pods write to.
+    /// Stages the volume, and returns the device that pods write to.
     pub(super) async fn staged(
         &self,
         patience: Patience,
@@ -113,7 +113,8 @@ impl Work {
         }
     }
 
-    /// False: it is not to be done now; one has to look again.
+    /// Performs one action. Returns `false` if metad does not allow it now, in which case the caller must read the
+    /// state again.
     async fn carry_out(
         &self,
         deed: Deed,
@@ -172,7 +173,8 @@ impl Work {
         Ok(true)
     }
 
-    /// As metad says now: clientd may not have heard what somebody else has done.
+    /// Asks metad whether the volume may be formatted. clientd's cached state may not yet show what another call or
+    /// host has done.
     async fn may_format(&self, held: &HeldVolume) -> Result<bool, Status> {
         let clientd = self.clientd().await?;
         let may = clientd.may_format(held.report.volume, held.epoch).await;
@@ -180,7 +182,7 @@ impl Work {
     }
 }
 
-/// Lets what is open, and what is mounted, have all of the volume.
+/// Grows the LUKS mapping and the mounted file system to the size of the volume.
 pub(super) async fn grow(open: Option<&Mapped>, device: &Path, path: &Path) -> Result<(), Status> {
     if let Some(open) = open {
         luks::grow(&open.name).await?;

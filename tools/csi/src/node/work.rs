@@ -1,4 +1,4 @@
-//! What kubelet asks for, done on this host.
+//! Performs kubelet's requests on this host: stages, publishes, inspects and expands volumes.
 
 use super::luks::{self, Mapped};
 use super::mounts::{Device, Mounts};
@@ -18,27 +18,28 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// A clientd that is silent for so long is away: whatever touches its devices would hang.
+/// clientd counts as unavailable if it does not respond within this time. Any access to its devices would then hang.
 const SILENCE: Duration = Duration::from_secs(5);
-/// What a call waits for may come without news of clientd.
+/// The poll interval. A call may wait for something that clientd sends no update for.
 const AGAIN: Duration = Duration::from_secs(1);
-/// A live device grows at once, or, before Linux 6.16, not at all.
+/// How long a call waits for a device to grow. An attached device grows immediately, or, before Linux 6.16, not at all.
 const GROWTH: Duration = Duration::from_secs(10);
 
-/// What a pod gets.
+/// A request to publish a volume for a pod.
 #[derive(Clone, Debug)]
 pub(super) struct Publishing {
     pub(super) staging: Staging,
     pub(super) target: PathBuf,
-    /// No other pod may have it.
+    /// Whether the pod must be the only one that uses the volume (ReadWriteOncePod).
     pub(super) alone: bool,
     pub(super) read_only: bool,
 }
 
-/// How large a volume of a pod is to be.
+/// A request to expand a pod's volume.
 #[derive(Clone, Debug)]
 pub(super) struct Expansion {
-    /// Where the pod has it. Of a pod that has the device kubelet may name the staging path, where nothing is.
+    /// The volume's path in the pod. For a raw block volume kubelet may send the staging path, where nothing is
+    /// mounted.
     pub(super) path: PathBuf,
     pub(super) is_block: bool,
     pub(super) least_bytes: u64,
@@ -46,13 +47,13 @@ pub(super) struct Expansion {
 
 #[derive(Debug)]
 pub(super) struct Work {
-    /// Where clientd listens.
+    /// The path of clientd's socket.
     host: PathBuf,
-    /// Volumes that a call is under way for.
+    /// The volumes for which a call is in progress.
     busy: RefCell<BTreeSet<String>>,
 }
 
-/// A volume is one call's.
+/// A lock that reserves a volume for one call until it is dropped.
 struct Turn<'a>(&'a Work, String);
 
 impl Drop for Turn<'_> {
@@ -62,7 +63,7 @@ impl Drop for Turn<'_> {
 }
 
 struct Here {
-    /// Of clientd's news.
+    /// The version of clientd's state.
     turn: u64,
     held: HeldVolume,
     below: Device,
@@ -70,7 +71,7 @@ struct Here {
 }
 
 impl Here {
-    /// What pods write to.
+    /// Returns the device that pods write to: the LUKS mapping if one is open.
     fn device(&self) -> &Device {
         let open = self.mapped.as_ref();
         open.map_or(&self.below, |open| &open.device)
@@ -97,7 +98,7 @@ pub(super) fn mounts() -> Result<Mounts, Status> {
     Mounts::read().map_err(|e| failed("read", Path::new("mountinfo"), &e))
 }
 
-/// What is open of an encrypted volume, whose device is `below` now.
+/// Finds the open LUKS mapping of a volume whose current device is `below`.
 pub(super) fn mapped(volume: &str, below: Option<&Device>) -> Result<Option<Mapped>, Status> {
     let found = luks::mapped(volume, below);
     found.map_err(|e| failed("read", Path::new("/sys/block"), &e))
@@ -129,7 +130,7 @@ impl Work {
         connected.map_err(|error| away(&self.host, error))
     }
 
-    /// The host as its clientd knows it now.
+    /// Fetches the host's current state from clientd.
     pub(super) async fn host(&self) -> Result<HostState, Status> {
         let clientd = self.clientd().await?;
         let state = timeout(SILENCE, clientd.state(0)).await;
@@ -137,7 +138,7 @@ impl Work {
         state.map_err(|error| away(&self.host, error))
     }
 
-    /// The volume and its device, as they are now.
+    /// Returns the version of clientd's state, and the current state of the volume if this host has it.
     pub(super) async fn held(&self, id: &str) -> Result<(u64, Option<HeldVolume>), Status> {
         let state = self.host().await?;
         let id = names::volume_id(id);
@@ -148,7 +149,7 @@ impl Work {
         Ok((state.turn, held))
     }
 
-    /// Waits for news of clientd, and not for long.
+    /// Waits briefly for clientd's state to change.
     pub(super) async fn news(&self, turn: u64) -> Result<(), Status> {
         let clientd = self.clientd().await?;
         match timeout(AGAIN, clientd.state(turn)).await {
@@ -189,7 +190,7 @@ impl Work {
         wanted: Publishing,
     ) -> Result<(), Status> {
         let _turn = self.turn(&volume)?;
-        // kubelet does not stage anew when a device has failed and a pod comes back.
+        // Stage again here, because kubelet does not when a pod restarts after its device has failed.
         let device = self.staged(patience, &volume, &wanted.staging).await?;
         let (target, staged) = (&wanted.target, &wanted.staging.path);
         let mut is_bound = false;
@@ -223,7 +224,7 @@ impl Work {
         }
     }
 
-    /// Needs the table of mounts only, so that pods end while clientd is away.
+    /// Unmounts and removes a pod's path. This needs only the mount table, so pods can terminate while clientd is down.
     pub(super) async fn unpublish(&self, volume: String, target: PathBuf) -> Result<(), Status> {
         let _turn = self.turn(&volume)?;
         unmount_all(&target).await?;
@@ -240,7 +241,7 @@ impl Work {
         }
     }
 
-    /// A volume of this host, if there is such a path.
+    /// Looks up a volume of this host. Fails unless the volume has a device and `path` exists.
     async fn here(&self, id: &str, path: &Path) -> Result<Here, Status> {
         let (turn, held) = self.held(id).await?;
         let held = held.filter(|_| path.exists());
@@ -255,7 +256,7 @@ impl Work {
         })
     }
 
-    /// The same, if the volume is at this path.
+    /// Looks up a volume like `here`, and also checks that it is mounted at `path`.
     async fn shown(&self, id: &str, path: &Path) -> Result<Here, Status> {
         let here = self.here(id, path).await?;
         match mounts()?.shows(path, here.device()) {
@@ -288,7 +289,7 @@ impl Work {
         })
     }
 
-    /// Lets what a pod has follow its volume; answers with the size.
+    /// Grows a pod's mapping and file system after its volume has grown. Returns the new size.
     pub(super) async fn expand(
         &self,
         patience: Patience,
@@ -312,7 +313,7 @@ impl Work {
                 return Ok(size);
             }
             if patience.is_over() {
-                // kubelet stops asking, and the next staging lets it grow.
+                // kubelet does not retry after this error, and the next staging grows the file system.
                 let note = &here.held.report.note;
                 let says = if note.is_empty() {
                     ""
@@ -335,7 +336,7 @@ pub(super) fn device_of(held: &HeldVolume) -> Option<Device> {
     Device::at(Path::new(path))
 }
 
-/// More than one is there if two calls came at once.
+/// Unmounts everything at a path. Mounts can be stacked there if two calls ran concurrently.
 async fn unmount_all(path: &Path) -> Result<(), Status> {
     loop {
         if mounts()?.at(path).is_none() {
@@ -345,7 +346,7 @@ async fn unmount_all(path: &Path) -> Result<(), Status> {
     }
 }
 
-/// Something to bind a device to.
+/// Creates an empty file as the mount point for a raw block device.
 fn create_file(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;

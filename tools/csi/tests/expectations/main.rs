@@ -1,5 +1,5 @@
-//! The driver over gRPC, against a real metad whose daemons are played: what sidecars and kubelet expect, and what every
-//! wrong call is answered.
+//! Tests of the CSI driver over gRPC, against a real metad with simulated daemons. They check the behaviour that the
+//! sidecars and kubelet expect, and the response to every invalid call.
 
 #[cfg(test)]
 mod test {

@@ -1,4 +1,4 @@
-//! How volumes are.
+//! Tests of the health condition that the driver reports for a volume.
 
 use super::world::World;
 use crate::core::list::condition;
@@ -8,7 +8,7 @@ use control_state::Command;
 use shardmap::units::VolumeId;
 
 #[test]
-fn a_volume_is_well_unless_who_has_it_or_its_replicas_say_otherwise() {
+fn a_volume_is_healthy_unless_its_host_or_its_replicas_report_a_problem() {
     let mut world = World::new();
     let new = Class::default().volume(VolumeId([1; 16]), "v".into(), 64 << 20);
     world.run(Command::CreateVolume(new)).unwrap();

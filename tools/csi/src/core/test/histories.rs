@@ -1,5 +1,6 @@
-//! Random orders of single steps of any calls, for the same things: whoever asks may end anywhere, and two may ask at
-//! once. Afterwards everything comes to its end, and nothing is left.
+//! Interleaves single steps of random calls on the same volumes and snapshots, because a call may be interrupted at any
+//! point and two calls may run concurrently. Afterwards every call must finish, and deleting everything must leave
+//! nothing behind.
 
 use super::world::{HOSTS, World};
 use crate::core::attach::{Place, attach, detach, expand};
@@ -13,10 +14,10 @@ use shardmap::units::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 const MIB: u64 = 1 << 20;
-/// Steps after which a call must have ended if nobody else does anything.
+/// The number of steps within which a call must finish if no other call interferes.
 const STEPS_MAX: usize = 100;
 
-/// Volumes that are claimed: two blank ones, one made of a snapshot of the first, and a copy of the second.
+/// The claimed volumes: two blank ones, one created from a snapshot of the first, and a clone of the second.
 const CLAIMS: [&str; 4] = ["a", "b", "restored", "copied"];
 const SNAPSHOTS: [(&str, usize); 3] = [("s1", 0), ("s2", 0), ("s3", 1)];
 
@@ -33,25 +34,25 @@ enum Call {
 
 #[derive(Debug, PartialEq)]
 enum End {
-    /// The call goes on.
+    /// The call is still in progress.
     Open,
     Done,
-    /// It is refused, and not asked for again.
+    /// The call was refused and is not retried.
     Refused,
 }
 
 #[derive(Default)]
 struct Kubernetes {
     world: World,
-    /// Identities that were answered: those that Kubernetes knows.
+    /// The volume IDs that the driver has returned to Kubernetes.
     volumes: BTreeMap<usize, VolumeId>,
     snapshots: BTreeMap<usize, Origin>,
-    /// What a claim begins with, and what a snapshot is of, from the first call to the last.
+    /// The source of each claim. It stays the same across retries, as does the volume of each snapshot in `targets`.
     sources: BTreeMap<usize, Source>,
     targets: BTreeMap<usize, VolumeId>,
-    /// Claims whose volume is to go: nobody asks for it any more.
+    /// The claims whose volumes are being deleted. Kubernetes sends no more create calls for them.
     deleting: BTreeSet<usize>,
-    /// The same of snapshots.
+    /// The snapshots that are being deleted. Kubernetes sends no more create calls for them.
     discarding: BTreeSet<usize>,
     made: u8,
 }
@@ -109,7 +110,7 @@ impl Kubernetes {
         }
     }
 
-    /// Does what comes next; the answer, if there is one.
+    /// Performs the next step. Returns the state of the call, and its reply if it is done.
     fn follow<R>(&mut self, next: Next<Command, R>) -> (End, Option<R>) {
         match next {
             Next::Done(reply) => (End::Done, Some(reply)),
@@ -248,7 +249,7 @@ impl Kubernetes {
         end
     }
 
-    /// Nobody else asks for anything.
+    /// Runs a call to its end while no other call runs.
     fn finish(&mut self, call: Call) -> End {
         for _ in 0..STEPS_MAX {
             match self.step(call) {
@@ -273,7 +274,8 @@ fn any_call() -> impl Strategy<Value = Call> {
     ]
 }
 
-/// Each step is followed by the daemons if its number is 0.
+/// Runs the steps, deletes everything, and checks that no volume remains. The daemons run after each step whose number
+/// is 0.
 fn ends_with_nothing_left(steps: Vec<(Call, u8)>) {
     let mut all = Kubernetes {
         world: World::new(),
@@ -285,7 +287,7 @@ fn ends_with_nothing_left(steps: Vec<(Call, u8)>) {
             all.world.daemons();
         }
     }
-    // The sidecars ask until they have an answer, and Kubernetes deletes what it has got.
+    // The sidecars retry until they get a response, and Kubernetes then deletes everything that it was given.
     for at in 0..SNAPSHOTS.len() {
         all.finish(Call::Snapshot(at));
     }
@@ -311,7 +313,7 @@ fn ends_with_nothing_left(steps: Vec<(Call, u8)>) {
 }
 
 #[test]
-fn a_snapshot_that_is_being_deleted_is_not_asked_for_again() {
+fn a_snapshot_that_is_being_deleted_is_not_created_again() {
     use Call::{Create, Delete, DeleteSnapshot, Snapshot};
     let made = [Create(1), Create(1), Create(1), Snapshot(2), Snapshot(2)];
     let gone = [

@@ -1,5 +1,5 @@
-//! Staging on a dull model of a node: whatever fails, is repeated or is heard late, no file system is made over what a
-//! pod has written.
+//! Tests of staging on a simple model of a node. Despite failures, retries and delayed updates, the driver must never
+//! format a volume that a pod has written to.
 
 use crate::core::Next;
 use crate::core::stage::{Deed, Done, Fs, Mapping, Number, Seen, Wanted, is_encrypted, stage};
@@ -11,32 +11,32 @@ use shardmap::units::{Epoch, VolumeId};
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// Staging for a file system, one step.
+    /// One step of staging as a file system.
     Mount,
-    /// Staging for a device, one step.
+    /// One step of staging as a raw block device.
     Block,
-    /// The program is killed.
+    /// The node plugin is killed and restarted.
     Restart,
-    /// clientd hears what metad knows.
+    /// clientd receives metad's current state.
     Hear,
-    /// The pod's volume is staged, and the pod writes.
+    /// The pod writes, if its volume is staged.
     Write,
-    /// The beginning of the device cannot be read any more.
+    /// The start of the device becomes unreadable.
     Spoil,
-    /// The device answers with errors.
+    /// The device starts to return IO errors.
     Fail,
-    /// The volume is attached anew.
+    /// The volume is attached again, under a new epoch.
     Attach,
 }
 
 struct Node {
-    /// The class says so.
+    /// Whether the StorageClass requests encryption.
     encrypted: bool,
     has_key: bool,
-    /// LUKS is on the volume, and open over the device of this epoch.
+    /// Whether the volume has a LUKS header. `open` is the epoch of the device that the mapping is open on.
     luks: bool,
     open: Option<u64>,
-    /// What metad knows, and what clientd has heard.
+    /// The content that metad has recorded. `heard` is the content that clientd has received.
     known: Content,
     heard: Content,
     epoch: u64,
@@ -73,7 +73,7 @@ impl Node {
         (259, u32::try_from(self.epoch).expect("small"))
     }
 
-    /// Through which the volume is written.
+    /// Returns the device through which the volume is written: the mapping if one is open.
     fn shown(&self) -> Number {
         let mapping = |epoch| (253, u32::try_from(epoch).expect("small"));
         self.open.map_or(self.device(), mapping)
@@ -107,7 +107,7 @@ impl Node {
         }
     }
 
-    /// One step; the answer, if there is one.
+    /// Performs one step. Returns the result if the call has ended.
     fn step(&mut self, fs: Option<Fs>) -> Option<Result<(), String>> {
         match stage(self.wanted(fs), &self.seen()) {
             Next::Done(()) => {
@@ -135,7 +135,7 @@ impl Node {
         }
     }
 
-    /// As metad says, which is asked before.
+    /// Returns whether metad, which the driver asks first, allows formatting.
     fn may_format(&mut self) -> bool {
         self.heard = self.known;
         assert!(self.known != Content::Unmade || !self.has_data, "over data");
@@ -156,7 +156,7 @@ impl Node {
                 (self.luks, self.readable, self.done.encrypted) = (true, true, true);
             }
             Deed::Open if self.luks && self.readable => self.open = Some(self.epoch),
-            Deed::Open => self.done = Done::default(), // the call fails, and is repeated
+            Deed::Open => self.done = Done::default(), // the call fails and is retried
             Deed::Format(_) if !self.may_format() => {}
             Deed::Format(fs) => {
                 assert_eq!(self.luks, self.open == Some(self.epoch), "LUKS is lost");
@@ -175,7 +175,7 @@ impl Node {
                 if self.fs == Some(fs) && self.readable {
                     self.mounted = Some(self.shown());
                 } else {
-                    self.done = Done::default(); // the call fails, and is repeated
+                    self.done = Done::default(); // the call fails and is retried
                 }
             }
             Deed::Grow => self.done.grown = true,
@@ -220,7 +220,7 @@ fn any_event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn random_histories_of_a_node_never_cost_data(
+    fn random_histories_of_a_node_never_lose_data(
         events in prop::collection::vec(any_event(), 0..60),
         encrypted in any::<bool>(),
     ) {
@@ -228,7 +228,7 @@ proptest! {
         for event in events {
             node.happen(event);
         }
-        // In the end, of a volume that can be read, the call ends well, or says that there is no file system.
+        // Finally, staging a readable volume must succeed, or report that there is no file system.
         node.readable = true;
         node.done = Done::default();
         let ended = (0..50).find_map(|_| node.step(Some(Fs::Ext4)));
@@ -254,7 +254,7 @@ fn a_new_volume_is_formatted_recorded_and_mounted_in_this_order() {
     );
 }
 
-/// All until there is an answer.
+/// Performs all actions until the call ends or waits, and returns them.
 fn deeds(node: &mut Node, fs: Option<Fs>) -> Vec<Deed> {
     let mut deeds = Vec::new();
     while let Next::Do(deed) = stage(node.wanted(fs), &node.seen()) {
@@ -265,7 +265,7 @@ fn deeds(node: &mut Node, fs: Option<Fs>) -> Vec<Deed> {
 }
 
 #[test]
-fn an_encrypted_volume_is_opened_before_all_else_and_encrypted_once() {
+fn an_encrypted_volume_is_opened_first_and_encrypted_only_once() {
     let mut node = Node::new(true);
     let first = deeds(&mut node, Some(Fs::Ext4));
     assert_eq!(
@@ -291,9 +291,10 @@ fn an_encrypted_volume_is_opened_before_all_else_and_encrypted_once() {
     );
 }
 
-/// The pod before had the device when it failed: its mount keeps that device, and a new pod would get the same one.
+/// The previous pod was using the device when it failed. Its mount pins that device, and a new pod would get the same
+/// one.
 #[test]
-fn a_failed_device_is_let_go_and_replaced_before_the_next_pod_gets_it() {
+fn a_failed_device_is_released_and_replaced_before_the_next_pod_gets_it() {
     for encrypted in [false, true] {
         let mut node = Node::new(encrypted);
         deeds(&mut node, Some(Fs::Ext4));
@@ -312,7 +313,7 @@ fn a_failed_device_is_let_go_and_replaced_before_the_next_pod_gets_it() {
 }
 
 #[test]
-fn a_call_that_died_while_it_encrypted_is_begun_again() {
+fn encryption_restarts_after_an_interrupted_call() {
     let mut node = Node::new(true);
     for deed in [Deed::Encrypt, Deed::Open, Deed::Format(Fs::Ext4)] {
         node.carry_out(deed);
@@ -324,9 +325,9 @@ fn a_call_that_died_while_it_encrypted_is_begun_again() {
     );
 }
 
-/// On a slow node one deed takes longer than a caller waits.
+/// On a slow node, one action takes longer than the caller's timeout.
 #[test]
-fn what_takes_longer_than_a_call_is_made_once() {
+fn encrypting_and_formatting_run_once_even_if_they_outlast_the_call() {
     for encrypted in [false, true] {
         let mut node = Node::new(encrypted);
         let mut made = Vec::new();
@@ -336,7 +337,7 @@ fn what_takes_longer_than_a_call_is_made_once() {
             if !node.done.is_unrecorded() {
                 node.heard = node.known;
                 node.done = Done {
-                    checked: node.done.checked, // what is clean is checked at once
+                    checked: node.done.checked, // a clean file system is checked immediately
                     ..Done::default()
                 };
             }
@@ -352,7 +353,7 @@ fn what_takes_longer_than_a_call_is_made_once() {
 }
 
 #[test]
-fn without_a_key_and_with_the_wrong_class_nothing_is_touched() {
+fn a_missing_key_or_a_wrong_class_is_refused_without_changes() {
     let refused = |node: &mut Node, fs| {
         let Next::Refuse(_, why) = stage(node.wanted(fs), &node.seen()) else {
             panic!("it is not refused")
@@ -375,7 +376,7 @@ fn without_a_key_and_with_the_wrong_class_nothing_is_touched() {
 }
 
 #[test]
-fn what_is_not_known_to_be_encrypted_is_what_the_class_says() {
+fn the_class_decides_encryption_if_the_content_is_unknown() {
     let mut node = Node::new(true);
     deeds(&mut node, Some(Fs::Xfs));
     (node.known, node.heard) = (Content::Unknown, Content::Unknown); // metad was restored
@@ -390,7 +391,7 @@ fn what_is_not_known_to_be_encrypted_is_what_the_class_says() {
 }
 
 #[test]
-fn what_a_backup_has_restored_as_a_device_is_mounted_as_what_it_is() {
+fn a_volume_restored_as_a_raw_device_is_mounted_with_the_detected_file_system() {
     let mut node = Node::new(false);
     (node.known, node.heard, node.fs) = (Content::Raw, Content::Raw, Some(Fs::Xfs));
     while node.step(Some(Fs::Ext4)).is_none() {}

@@ -1,4 +1,4 @@
-//! metad's state machine, with daemons that do what they are told when it is their turn.
+//! metad's real state machine, with simulated daemons that perform their pending work when the test runs them.
 
 use control_api::{HostView, Liveness, SliceView, SnapshotView, VolumeView};
 use control_state::{
@@ -20,7 +20,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Three servers with a store each, and two hosts.
+    /// Creates a cluster of three servers with one store each, and two hosts.
     pub(super) fn new() -> Self {
         let mut world = Self::default();
         let cluster = Uuid::from_u128(1);
@@ -77,7 +77,7 @@ impl World {
         self.run(command).expect("what daemons do is right");
     }
 
-    /// Everything that daemons have to do now.
+    /// Performs all work that the daemons currently have.
     pub(super) fn daemons(&mut self) {
         let state = self.state.clone();
         for (nsid, slice) in state.slices.iter() {
@@ -100,7 +100,7 @@ impl World {
         }
     }
 
-    /// The host or the storaged that a volume is dealt out to.
+    /// Acts as the host or the storaged that the volume is assigned to.
     fn serve(&mut self, volume: VolumeId) {
         let Some(now) = self.state.volumes.get(&volume).cloned() else {
             return;
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    /// As metad shows it, as far as the driver looks.
+    /// Builds the volume view as metad does, limited to the fields that the driver reads.
     fn view(&self, id: VolumeId, volume: &Volume) -> VolumeView {
         let host =
             |id: Option<HostId>| id.map_or(String::new(), |id| self.state.hosts[&id].name.clone());

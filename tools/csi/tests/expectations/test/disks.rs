@@ -1,4 +1,4 @@
-//! Devices of played hosts: files, as loop devices. They want root.
+//! Block devices for simulated hosts: loop devices on files. They require root.
 
 use shardmap::units::{BLOCK_BYTES, VolumeId};
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// A device for each volume that a host has.
+/// One loop device for each volume that is attached to a host.
 #[derive(Debug)]
 pub(super) struct Disks {
     pub(super) dir: PathBuf,

@@ -1,4 +1,4 @@
-//! Where volumes are.
+//! Tests that attach volumes to hosts and detach them.
 
 use super::lab::{until, with_lab};
 use control_api::host::{HostClient, SOCKET};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 #[test]
-fn a_volume_is_on_one_host_until_that_has_let_it_go() {
+fn a_volume_stays_on_one_host_until_that_host_releases_it() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         for _ in 0..10 {
@@ -40,7 +40,7 @@ fn a_volume_is_on_one_host_until_that_has_let_it_go() {
 }
 
 #[test]
-fn what_an_operator_has_taken_away_stays_listed_and_comes_back_when_it_is_asked_for() {
+fn a_volume_detached_by_an_operator_stays_published_and_can_be_attached_again() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         lab.publish(&volume, "h1").await.unwrap();
@@ -55,7 +55,7 @@ fn what_an_operator_has_taken_away_stays_listed_and_comes_back_when_it_is_asked_
 }
 
 #[test]
-fn a_silent_host_loses_its_volume_and_gets_none() {
+fn an_offline_host_is_force_detached_and_gets_no_new_volume() {
     with_lab(async |lab| {
         let (held, other) = (lab.create("v").await, lab.create("w").await);
         lab.publish(&held, "h2").await.unwrap();
@@ -78,7 +78,7 @@ fn a_silent_host_loses_its_volume_and_gets_none() {
 }
 
 #[test]
-fn only_a_volume_that_nobody_has_had_may_be_formatted() {
+fn only_a_volume_that_was_never_used_may_be_formatted() {
     with_lab(async |lab| {
         let clientd = HostClient::connect(&lab.dir.path().join(SOCKET))
             .await

@@ -1,4 +1,4 @@
-//! A metad of one member, daemons that do what they are told, and the driver's programs at their sockets.
+//! The test environment: a single-member metad, simulated daemons, and the driver's services on their sockets.
 
 use super::disks::Disks;
 use control_api::client::{ClientConfig, MetadClient, MetadError};
@@ -28,7 +28,7 @@ use ubs_csi::proto::volume_capability::{AccessMode, AccessType, BlockVolume, Mou
 use ubs_csi::proto::*;
 use uuid::Uuid;
 
-/// Looks each time something has changed at metad, until it is so.
+/// Waits until a condition holds, and checks it after each change in metad.
 pub(super) async fn until<V>(
     look: impl AsyncFn(Filter) -> Result<Versioned<V>, MetadError>,
     is_so: impl Fn(&[V]) -> bool,
@@ -45,7 +45,7 @@ pub(super) async fn until<V>(
 
 pub(super) const GIB: i64 = 1 << 30;
 const STORE_BYTES: u64 = 64 << 30;
-/// A daemon that is silent for so long may be taken for dead.
+/// A daemon that has not reported for this long becomes suspect.
 const SILENCE_MS: u64 = 3_000;
 
 pub(super) struct Lab {
@@ -55,19 +55,19 @@ pub(super) struct Lab {
     pub(super) identity: IdentityClient<Channel>,
     pub(super) node: NodeClient<Channel>,
     pub(super) metad: MetadClient,
-    /// Hosts that live, by name.
+    /// The tasks of the running hosts, by name.
     hosts: BTreeMap<String, JoinHandle<()>>,
     has_disks: bool,
     address: String,
     pub(super) dir: TempDir,
 }
 
-/// Runs a test with all of it on one thread. `h1` and `h2` are hosts; the node program is that of `h1`.
+/// Runs a test with the whole environment on one thread. The hosts are `h1` and `h2`, and the node plugin runs on `h1`.
 pub(super) fn with_lab(test: impl AsyncFnOnce(&mut Lab)) {
     run(test, false);
 }
 
-/// The same, with devices that can be mounted on `h1`.
+/// Runs a test like `with_lab`, with mountable devices on `h1`.
 pub(super) fn with_disks(test: impl AsyncFnOnce(&mut Lab)) {
     run(test, true);
 }
@@ -89,7 +89,7 @@ fn client(address: &str) -> MetadClient {
     MetadClient::new(config)
 }
 
-/// A channel to a program that answers from now on.
+/// Starts serving on a socket, and returns a channel that is connected to it.
 pub(super) async fn program(socket: &Path, services: tonic::transport::server::Router) -> Channel {
     let endpoint = ubs_csi::Endpoint(socket.to_owned());
     spawn_local(async move { ubs_csi::serve(&endpoint, services).await.unwrap() });
@@ -151,7 +151,7 @@ impl Lab {
         lab
     }
 
-    /// Another host, or one that comes back.
+    /// Starts a new host, or restarts an offline one.
     pub(super) async fn host(&mut self, name: &str) {
         let client = client(&self.address);
         let number = u128::from(name.as_bytes()[1]);
@@ -192,7 +192,7 @@ impl Lab {
         until(look, |hosts| hosts.iter().any(is_alive)).await;
     }
 
-    /// The host falls silent, and keeps what it has.
+    /// Takes a host offline without detaching its volumes.
     pub(super) async fn lose(&mut self, name: &str) {
         let task = self.hosts.remove(name).unwrap();
         task.abort();
@@ -233,7 +233,7 @@ impl Lab {
         published.await.map(drop)
     }
 
-    /// The host that has the volume says what it holds, as the node program lets it.
+    /// Records the volume's content type on behalf of its host, as the node plugin does.
     pub(super) async fn hold(&mut self, volume: &str, content: Content) {
         let id = ubs_csi::core::names::volume_id(volume).unwrap();
         let look = |filter| self.metad.volumes(filter);
@@ -284,7 +284,7 @@ pub(super) const fn size(required_bytes: i64, limit_bytes: i64) -> Option<Capaci
     })
 }
 
-/// A volume of a GiB.
+/// Builds a request for a volume of 1 GiB.
 pub(super) fn claim(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest {
         name: name.into(),
@@ -312,7 +312,7 @@ pub(super) fn from_volume(id: &str) -> Option<VolumeContentSource> {
     })
 }
 
-/// The call must be refused so, with these words.
+/// Asserts that the call failed with this code, and that its message contains these words.
 pub(super) fn refused<T: std::fmt::Debug>(
     answer: Result<Response<T>, Status>,
     code: Code,
@@ -347,7 +347,7 @@ async fn register_server(client: &MetadClient, i: u16) -> ServerId {
     server
 }
 
-/// Makes and removes slices, and completes snapshots of volumes that no host has.
+/// Simulates storaged: creates and removes slices, and completes the snapshots of detached volumes.
 async fn storaged(client: MetadClient, server: ServerId) {
     let _alive = client.reporter(Reporter::Server(server));
     let mut after = 0;
@@ -360,7 +360,7 @@ async fn storaged(client: MetadClient, server: ServerId) {
                 Some(epoch) => epoch,
                 None => match client.maintain(m.volume, server).await {
                     Ok(grant) => grant.epoch,
-                    Err(_) => continue, // a host may want it by now
+                    Err(_) => continue, // a host may be attaching it by now
                 },
             };
             go_on(&client, m.volume, epoch, &m.generations).await;
@@ -374,14 +374,14 @@ async fn storaged(client: MetadClient, server: ServerId) {
             if s.remove {
                 client.confirm_slice_gone(s.store, s.nsid).await.unwrap();
             } else if !s.confirmed || s.has_blocks < s.size_blocks {
-                // One that is being deleted by now needs none.
+                // The slice may be being deleted by now, and then needs no confirmation.
                 drop(client.confirm_slice(s.store, s.nsid, s.size_blocks).await);
             }
         }
     }
 }
 
-/// Who has the volume goes on with its pending snapshot.
+/// Advances the volume's pending snapshot, as the holder of the volume does.
 async fn go_on(client: &MetadClient, volume: VolumeId, epoch: Epoch, now: &VolumeGenerations) {
     let Some(pending) = now.pending() else { return };
     if now.hold {
@@ -391,7 +391,7 @@ async fn go_on(client: &MetadClient, volume: VolumeId, epoch: Epoch, now: &Volum
     }
 }
 
-/// Attaches what is wanted, and shows it to the programs of its host.
+/// Simulates clientd: attaches the desired volumes, and publishes their state to the programs on its host.
 async fn clientd(
     client: &MetadClient,
     host: HostId,

@@ -1,11 +1,11 @@
-//! What kubelet asks for that needs no device; the rest is in `tests/vm/scripts/csi_*.sh`.
+//! Tests of the node calls that need no device. The others are in `tests/vm/scripts/csi_*.sh`.
 
 use super::lab::{refused, with_lab};
 use tonic::Code;
 use ubs_csi::proto::*;
 
 #[test]
-fn a_node_has_its_capabilities() {
+fn a_node_reports_its_capabilities() {
     with_lab(async |lab| {
         let can = NodeGetCapabilitiesRequest {};
         let can = lab.node.node_get_capabilities(can).await.unwrap();
@@ -14,7 +14,7 @@ fn a_node_has_its_capabilities() {
 }
 
 #[test]
-fn what_is_not_on_a_node_is_not_found_and_is_gone_already() {
+fn a_volume_that_is_not_on_the_node_is_not_found_and_removing_it_succeeds() {
     with_lab(async |lab| {
         let volume_id = lab.create("v").await;
         let path = lab.dir.path().join("pod").join("volume");

@@ -1,12 +1,12 @@
-//! What others expect of a driver: `csi-sanity` of kubernetes-csi/csi-test, which is built from its own source.
+//! Runs `csi-sanity`, the conformance suite of kubernetes-csi/csi-test, which is built from its own source.
 
 use super::lab::with_disks;
 use std::process::Command;
 
-/// As root, in a mount namespace of its own.
+/// Must run as root, in its own mount namespace.
 #[test]
 #[ignore = "wants root and UBS_CSI_SANITY=PATH"]
-fn csi_sanity_is_content() {
+fn csi_sanity_passes() {
     let program = std::env::var_os("UBS_CSI_SANITY").expect("the path of csi-sanity");
     with_disks(async |lab| {
         let dir = lab.dir.path();

@@ -1,11 +1,11 @@
-//! Snapshots, what is made of them, and groups.
+//! Tests of snapshots, clones and group snapshots.
 
 use super::lab::{GIB, claim, from_snapshot, from_volume, refused, size, with_lab};
 use tonic::Code;
 use ubs_csi::proto::*;
 
 #[test]
-fn a_snapshot_is_complete_when_it_is_answered_and_found_by_all_that_is_said_of_it() {
+fn a_snapshot_is_complete_when_returned_and_is_found_by_every_filter() {
     with_lab(async |lab| {
         let (one, other) = (lab.create("one").await, lab.create("other").await);
         lab.publish(&one, "h1").await.unwrap();
@@ -73,7 +73,7 @@ fn a_snapshot_is_complete_when_it_is_answered_and_found_by_all_that_is_said_of_i
 }
 
 #[test]
-fn snapshots_outlive_their_volume_which_goes_with_the_last() {
+fn snapshots_outlive_their_volume_which_is_removed_with_the_last_snapshot() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         let snapshot = lab.snapshot(&volume, "s").await.snapshot_id;
@@ -112,7 +112,7 @@ fn snapshots_outlive_their_volume_which_goes_with_the_last() {
 }
 
 #[test]
-fn a_copy_of_a_volume_leaves_no_snapshot_behind() {
+fn cloning_a_volume_leaves_no_snapshot_behind() {
     with_lab(async |lab| {
         let source = lab.create("source").await;
         lab.publish(&source, "h1").await.unwrap();
@@ -133,7 +133,7 @@ fn a_copy_of_a_volume_leaves_no_snapshot_behind() {
 }
 
 #[test]
-fn a_copy_that_is_claimed_without_a_size_is_as_large_as_its_source() {
+fn a_clone_without_a_requested_size_is_as_large_as_its_source() {
     with_lab(async |lab| {
         let small = CreateVolumeRequest {
             capacity_range: size(64 << 20, 0),
@@ -155,7 +155,7 @@ fn a_copy_that_is_claimed_without_a_size_is_as_large_as_its_source() {
 }
 
 #[test]
-fn a_group_is_made_shown_and_deleted_as_one() {
+fn a_group_snapshot_is_created_read_and_deleted_as_a_unit() {
     with_lab(async |lab| {
         let volumes = vec![lab.create("a").await, lab.create("b").await];
         lab.publish(&volumes[0], "h1").await.unwrap();
@@ -220,7 +220,7 @@ fn a_group_is_made_shown_and_deleted_as_one() {
 }
 
 #[test]
-fn a_copy_inherits_the_sector_size_and_a_class_cannot_change_it() {
+fn a_clone_inherits_the_sector_size_and_a_class_cannot_change_it() {
     with_lab(async |lab| {
         let with_sectors = |name: &str, bytes: &str| CreateVolumeRequest {
             parameters: [("sectorSize".to_owned(), bytes.to_owned())].into(),

@@ -1,11 +1,11 @@
-//! Volumes from the claim to the end.
+//! Tests of a volume's lifecycle, from its claim to its deletion.
 
 use super::lab::{GIB, block, claim, from_snapshot, from_volume, refused, size, with_lab};
 use tonic::{Code, Request};
 use ubs_csi::proto::*;
 
 #[test]
-fn the_driver_says_who_it_is_and_what_it_can_do() {
+fn the_driver_reports_its_name_and_capabilities() {
     with_lab(async |lab| {
         let who = lab.identity.get_plugin_info(GetPluginInfoRequest {}).await;
         assert_eq!(who.unwrap().into_inner().name, "csi.ublkstor.io");
@@ -22,7 +22,7 @@ fn the_driver_says_who_it_is_and_what_it_can_do() {
 }
 
 #[test]
-fn a_repeated_claim_gets_the_same_volume_and_another_one_is_refused() {
+fn a_repeated_claim_gets_the_same_volume_and_a_conflicting_one_is_refused() {
     with_lab(async |lab| {
         let long = "n".repeat(128);
         for name in ["pvc-1", &long] {
@@ -51,7 +51,7 @@ fn a_repeated_claim_gets_the_same_volume_and_another_one_is_refused() {
 }
 
 #[test]
-fn a_claim_says_whose_volume_it_is_and_where_it_can_be_used() {
+fn a_claim_sets_the_labels_and_the_topology_of_its_volume() {
     with_lab(async |lab| {
         let mut request = claim("pvc-1");
         let added = [
@@ -114,7 +114,7 @@ fn a_claim_says_whose_volume_it_is_and_where_it_can_be_used() {
 }
 
 #[test]
-fn lists_have_every_volume_once_and_none_that_is_deleted() {
+fn lists_contain_every_volume_once_and_no_deleted_volume() {
     with_lab(async |lab| {
         let mut all = Vec::new();
         for name in ["a", "b", "c", "d", "e"] {
@@ -158,7 +158,7 @@ fn lists_have_every_volume_once_and_none_that_is_deleted() {
 }
 
 #[test]
-fn volumes_grow_and_take_other_attributes() {
+fn volumes_can_be_expanded_and_modified() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         let grow = |capacity_range, capability| ControllerExpandVolumeRequest {
@@ -213,9 +213,9 @@ fn volumes_grow_and_take_other_attributes() {
     });
 }
 
-/// The other servers have nothing of the volume, and nobody copies anything here.
+/// The other servers have no data of the volume, and this test environment copies none, so new replicas never complete.
 #[test]
-fn a_volume_gets_other_replicas_while_it_is_used() {
+fn the_number_of_replicas_can_be_changed_while_a_volume_is_in_use() {
     with_lab(async |lab| {
         let mut request = claim("v");
         request.parameters = [("replicas".to_owned(), "2".to_owned())].into();
@@ -259,7 +259,7 @@ fn a_volume_gets_other_replicas_while_it_is_used() {
 }
 
 #[test]
-fn what_cannot_be_had_leaves_nothing_behind() {
+fn a_refused_clone_leaves_nothing_behind() {
     with_lab(async |lab| {
         let source = lab.create("source").await;
         let snapshot = lab.snapshot(&source, "s").await.snapshot_id;
@@ -284,7 +284,7 @@ fn what_cannot_be_had_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_deleted_claim_is_kept_as_long_as_the_cluster_says_and_its_name_is_free() {
+fn a_deleted_volume_stays_in_the_trash_and_its_name_can_be_reused() {
     with_lab(async |lab| {
         let limits = control_state::NewSpaceLimits {
             keep_deleted_s: Some(3600),
@@ -319,7 +319,7 @@ fn a_deleted_claim_is_kept_as_long_as_the_cluster_says_and_its_name_is_free() {
 }
 
 #[test]
-fn who_waits_is_told_what_for() {
+fn a_call_that_times_out_reports_what_it_was_waiting_for() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         let mut stage = Request::new(NodeStageVolumeRequest {

@@ -1,4 +1,5 @@
-//! Wrong calls: each is answered with the code that the interface has for it, and a sentence, and changes nothing.
+//! Tests of invalid calls. Each must fail with the code that CSI specifies and a clear message, and must change
+//! nothing.
 
 use super::lab::{
     GIB, Lab, block, claim, from_snapshot, from_volume, program, refused, size, usage, with_lab,
@@ -13,9 +14,9 @@ use ubs_csi::proto::*;
 
 const NOBODY: &str = "11111111-2222-4333-8444-555555555555";
 
-/// Every call without one of the fields that it needs.
+/// Sends every call with each of its required fields missing.
 #[test]
-fn what_is_missing_is_named() {
+fn the_error_names_the_missing_field() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         let before = lab.list().await;
@@ -103,7 +104,7 @@ async fn without_fields(lab: &mut Lab, volume: &str) -> Vec<(&'static str, Resul
 }
 
 #[test]
-fn claims_that_make_no_sense_are_refused() {
+fn invalid_claims_are_refused() {
     with_lab(async |lab| {
         let parameter = |key: &str, value: &str| CreateVolumeRequest {
             parameters: [(key.to_owned(), value.to_owned())].into(),
@@ -171,7 +172,7 @@ fn claims_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn a_copy_lies_as_its_source_does_and_is_not_smaller() {
+fn a_clone_has_the_layout_of_its_source_and_is_not_smaller() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         let snapshot = lab.snapshot(&volume, "s").await.snapshot_id;
@@ -216,7 +217,7 @@ fn a_copy_lies_as_its_source_does_and_is_not_smaller() {
 }
 
 #[test]
-fn a_restore_of_a_restore_comes_to_an_end() {
+fn the_depth_of_a_clone_chain_is_limited() {
     with_lab(async |lab| {
         let mut volume = lab.create("v0").await;
         for depth in 1.. {
@@ -241,7 +242,7 @@ fn a_restore_of_a_restore_comes_to_an_end() {
 }
 
 #[test]
-fn copies_of_what_is_encrypted_are_too() {
+fn a_clone_must_match_the_encryption_of_its_source() {
     with_lab(async |lab| {
         let encrypted = |name: &str| CreateVolumeRequest {
             parameters: [("encrypted".to_owned(), "true".to_owned())].into(),
@@ -297,7 +298,7 @@ fn copies_of_what_is_encrypted_are_too() {
 }
 
 #[test]
-fn what_is_not_there_is_not_found_and_is_gone_already() {
+fn missing_objects_are_not_found_and_deleting_them_succeeds() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
         for (volume, node) in [(NOBODY, "h1"), ("x", "h1"), (&volume, "nobody")] {
@@ -356,7 +357,7 @@ fn what_is_not_there_is_not_found_and_is_gone_already() {
 }
 
 #[test]
-fn what_a_volume_can_be_used_for_is_confirmed() {
+fn supported_volume_capabilities_are_confirmed() {
     with_lab(async |lab| {
         let volume_id = lab.create("v").await;
         let mut ask = async |capability: VolumeCapability| {
@@ -376,7 +377,7 @@ fn what_a_volume_can_be_used_for_is_confirmed() {
 }
 
 #[test]
-fn changes_are_told_between_two_snapshots_of_one_volume_in_order() {
+fn a_delta_needs_two_snapshots_of_one_volume_in_order() {
     with_lab(async |lab| {
         let (one, other) = (lab.create("one").await, lab.create("other").await);
         let mut ids = Vec::new();
@@ -425,7 +426,7 @@ fn changes_are_told_between_two_snapshots_of_one_volume_in_order() {
 }
 
 #[test]
-fn without_metad_and_without_clientd_callers_are_told_to_come_again() {
+fn calls_fail_as_unavailable_while_metad_or_clientd_is_down() {
     with_lab(async |lab| {
         let mut config = ClientConfig::new(vec!["127.0.0.1:1".into()], "test");
         config.deadline_ms = 300;
