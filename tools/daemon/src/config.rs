@@ -1,4 +1,5 @@
-//! One TOML file per daemon, one typed struct, unknown keys refused.
+//! The command line and the configuration of a daemon. Each daemon reads one TOML file into a typed struct, and unknown
+//! keys are errors.
 
 use clap::{CommandFactory as _, FromArgMatches as _};
 use serde::de::DeserializeOwned;
@@ -7,22 +8,22 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Exit code for a wrong command line or configuration.
+/// The exit code for an invalid command line or configuration.
 pub const EXIT_USAGE: u8 = 2;
 
 /// The command line that all daemons share.
 #[derive(Debug, clap::Parser)]
 pub struct Cli {
-    /// Configuration file (TOML).
+    /// Read the configuration from this TOML file.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Read and check the configuration, then exit: 0 if it is good, 2 if not.
+    /// Check the configuration and exit: with 0 if it is valid, and with 2 if it is not.
     #[arg(long)]
     pub check_config: bool,
     /// Print the configuration with all defaults filled in, then exit.
     #[arg(long)]
     pub print_config: bool,
-    /// Log filter, e.g. `info` or `volume=debug,info`.
+    /// Set the log filter, e.g. `info` or `volume=debug,info`.
     #[arg(
         long,
         env = "UBS_LOG",
@@ -33,18 +34,18 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Reads the command line of a daemon; `--help` and `--version` speak in its name. Ends the
-    /// process with [`EXIT_USAGE`] if the line is wrong.
+    /// Parses the command line of a daemon. `--help` and `--version` show the given name, version and description.
+    /// Exits with [`EXIT_USAGE`] if the command line is invalid.
     pub fn of(program: &'static str, version: &'static str, about: &'static str) -> Self {
         let command = Self::command().name(program).version(version).about(about);
         Self::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
     }
 }
 
-/// Why a configuration is refused. Every text names the file.
+/// The reason why a configuration is rejected. Every message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read, or is no configuration of this program.
+    /// The file cannot be read, or is not a configuration for this program.
     #[error(transparent)]
     File(#[from] input::FileError),
     #[error("{path}: {key} = {value}: {remedy}")]
@@ -56,7 +57,7 @@ pub enum ConfigError {
     },
 }
 
-/// A value that parses and makes no sense, before the file is known.
+/// A value that parses but is invalid. The loader adds the path of the file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Senseless {
     pub key: String,
@@ -65,7 +66,7 @@ pub struct Senseless {
 }
 
 impl Senseless {
-    /// Shorthand for the three texts.
+    /// Creates the error from the key, its value and the remedy.
     pub fn new(key: &str, value: impl std::fmt::Display, remedy: &str) -> Self {
         Self {
             key: key.to_owned(),
@@ -76,7 +77,7 @@ impl Senseless {
 }
 
 pub trait Config: DeserializeOwned + Serialize {
-    /// Checks what types cannot say: ranges, relations between keys.
+    /// Checks the constraints that types cannot express: ranges, and relations between keys.
     fn check(&self) -> Result<(), Senseless>;
 }
 
@@ -93,9 +94,9 @@ pub fn load<C: Config>(path: &Path) -> Result<C, ConfigError> {
     }
 }
 
-/// Does what the command line asks for before a daemon starts: `Ok` holds the configuration to run
-/// with, `Err` the exit code of a run that ends here.
-/// That is success after `--check-config` and `--print-config`, [`EXIT_USAGE`] otherwise.
+/// Loads the configuration, and handles `--check-config` and `--print-config`. `Ok` holds the configuration to run
+/// with. `Err` holds the code to exit with: success after one of these options, or [`EXIT_USAGE`] if the configuration
+/// is invalid.
 pub fn load_or_exit<C: Config>(cli: &Cli) -> Result<C, ExitCode> {
     let config: C = load(&cli.config).map_err(|error| {
         eprintln!("error: {error}");
@@ -128,7 +129,7 @@ pub struct ArenaConfig {
     pub slots_4k: u32,
     pub slots_16k: u32,
     pub slots_128k: u32,
-    /// Try huge pages first.
+    /// Whether to try huge pages first.
     pub huge_pages: bool,
 }
 
@@ -146,7 +147,7 @@ impl Default for ArenaConfig {
 }
 
 impl ArenaConfig {
-    /// As the reactor wants it.
+    /// Converts the settings to the reactor's configuration type.
     pub fn to_reactor(&self) -> reactor::ArenaConfig {
         reactor::ArenaConfig {
             slot_counts: [self.slots_4k, self.slots_16k, self.slots_128k],
@@ -154,7 +155,7 @@ impl ArenaConfig {
         }
     }
 
-    /// Enough for one connection and one store to make progress.
+    /// Checks that the arena is large enough for one connection and one store to make progress, and is not too large.
     pub fn check(&self) -> Result<(), Senseless> {
         let is_enough = self.slots_4k >= 64 && self.slots_16k >= 16 && self.slots_128k >= 16;
         if is_enough && self.to_reactor().len_bytes() <= ARENA_BYTES_MAX {
@@ -172,10 +173,10 @@ impl ArenaConfig {
     }
 }
 
-/// The whole arena is resident in memory from the start.
+/// The maximum size of the arena. The whole arena is resident in memory from the start.
 const ARENA_BYTES_MAX: u64 = 1 << 40;
 
-/// Checks that `metrics_listen` can be bound beside the listener of another key. Port 0 is any free port.
+/// Checks that `metrics_listen` does not conflict with the listen address of another key. Port 0 means any free port.
 pub fn check_metrics_listen(
     metrics: SocketAddr,
     key: &str,
@@ -192,10 +193,10 @@ pub fn check_metrics_listen(
     Ok(())
 }
 
-/// Waking takes less than that anywhere.
+/// The maximum `spin_us`. Waking a sleeping thread takes less time than this on any machine.
 const SPIN_US_MAX: u32 = 1000;
 
-/// Checks `spin_us`, which storaged and clientd have.
+/// Checks `spin_us`, which both storaged and clientd have.
 pub fn check_spin(spin_us: u32) -> Result<(), Senseless> {
     if spin_us <= SPIN_US_MAX {
         return Ok(());
@@ -244,7 +245,7 @@ mod test {
     }
 
     #[test]
-    fn a_senseless_value_names_key_value_and_remedy() {
+    fn the_error_for_an_invalid_value_names_key_value_and_remedy() {
         let error = load_text("queue_depth = 0\n").unwrap_err();
         assert_eq!(error, "DIR/sample.toml: queue_depth = 0: use 1 to 4096");
     }

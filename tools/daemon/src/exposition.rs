@@ -1,6 +1,7 @@
-//! The text format of Prometheus (0.0.4), from OpenMetrics text. Samples have the same names in both.
+//! Converts OpenMetrics text to the Prometheus text format (0.0.4). Samples have the same names in both.
 
-/// Families are called as their samples are, and there is nothing but help, type and samples.
+/// Converts the text. Each metric family takes the name of its samples, and only help lines, type lines and samples are
+/// kept.
 pub(crate) fn classic(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = None;
@@ -36,7 +37,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn families_are_called_as_their_samples_and_samples_stay_as_they_are() {
+    fn families_take_the_names_of_their_samples_and_samples_are_unchanged() {
         let openmetrics = "# HELP a_bytes Room.\n# TYPE a_bytes gauge\n# UNIT a_bytes bytes\na_bytes{k=\"x y\"} 7\n\
             # HELP a_build Version of it.\n# TYPE a_build info\na_build_info{v=\"1\"} 1\n\
             # HELP a_reads Reads.\n# TYPE a_reads counter\na_reads_total 3\n# EOF\n";

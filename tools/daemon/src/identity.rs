@@ -1,4 +1,4 @@
-//! Who a daemon is, kept in its data directory: chosen once, at its first start.
+//! The persistent identity of a daemon. It is generated at the first start and stored in the data directory.
 
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -6,25 +6,25 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// The file in the data directory.
+/// The name of the identity file in the data directory.
 const FILE: &str = "identity.toml";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Of this server or host.
+    /// The UUID of this server or host.
     pub uuid: Uuid,
-    /// The cluster it joined; absent before it has.
+    /// The cluster that the daemon has joined, or `None` before it joins one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Uuid>,
 }
 
-/// The identity cannot be read or kept.
+/// The identity cannot be read or stored.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot {what} {path}: {source}")]
     System {
-        /// "read", "write" …
+        /// The failed operation, such as "read" or "write".
         what: &'static str,
         path: PathBuf,
         source: io::Error,
@@ -37,7 +37,7 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Reads the identity of a data directory, or makes one.
+    /// Reads the identity from a data directory, or creates one if there is none.
     pub fn load_or_create(data_dir: &Path) -> Result<Self, IdentityError> {
         let path = data_dir.join(FILE);
         match std::fs::read_to_string(&path) {
@@ -61,7 +61,7 @@ impl Identity {
         }
     }
 
-    /// Makes the identity durable before it returns.
+    /// Writes the identity atomically. It is durable when this returns.
     pub fn save(&self, data_dir: &Path) -> Result<(), IdentityError> {
         let path = data_dir.join(FILE);
         let text = toml::to_string(self).expect("two UUIDs always serialise");
@@ -87,7 +87,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn an_identity_is_chosen_once_and_remembers_its_cluster() {
+    fn an_identity_is_generated_once_and_stores_its_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::load_or_create(dir.path()).unwrap();
         assert_eq!(first.cluster, None);

@@ -1,5 +1,5 @@
-//! What storaged, clientd and metad do the same: read a configuration, log, tell systemd that they
-//! are ready, answer `/metrics`, stop on a signal. No daemon's own business is in here.
+//! Code that storaged, clientd and metad share: reading the configuration, logging, notifying systemd of readiness,
+//! serving `/metrics`, and stopping on a signal. Nothing here is specific to one daemon.
 
 pub mod config;
 mod exposition;

@@ -1,5 +1,6 @@
-//! `/metrics`, pulled: a scrape is the only thing that makes work. Who asks for OpenMetrics text gets that, and
-//! everybody else the older text of Prometheus, which all tools read. A daemon may show pages of its own beside it.
+//! The HTTP server for `/metrics`. Metrics are gathered only when they are scraped. A client that asks for OpenMetrics
+//! text gets it, and all others get the older Prometheus text format, which all tools read. A daemon may also serve
+//! pages of its own.
 
 use crate::exposition;
 use futures::StreamExt as _;
@@ -20,20 +21,21 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Connections at a time. Browsers hold some that they do not use yet.
+/// The maximum number of concurrent connections. Browsers open some in advance and leave them idle.
 const CONNECTIONS_MAX: usize = 32;
-/// Who takes longer than this is hung up on.
+/// A connection is closed if its request takes longer than this.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Pages load nothing from elsewhere, and run no script that came with a name.
+/// The content security policy: pages load nothing from other origins, and run no script that was injected through a
+/// name.
 const POLICY: HeaderValue =
     HeaderValue::from_static("default-src 'self'; img-src data:; frame-ancestors 'none'");
 
-/// What is at a path.
+/// The response for a path other than `/metrics`.
 #[derive(Debug)]
 pub struct Page {
-    /// Media type.
+    /// The media type.
     pub kind: &'static str,
-    /// Whether it is what was asked for, or an excuse.
+    /// Whether the body is the requested content. Otherwise it is an error message, and the status is 503.
     pub ok: bool,
     pub body: Bytes,
 }
@@ -47,7 +49,7 @@ where
     serve_with_pages(listen, gather, async |_: &str| None).await
 }
 
-/// The same, and what `page` has at other paths.
+/// Serves `/metrics` like `serve`, and the pages that `page` returns for other paths.
 pub async fn serve_with_pages<F, G>(
     listen: SocketAddr,
     gather: F,
@@ -65,7 +67,7 @@ where
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, peer)) => connections.push(converse(stream, peer, &gather, &page)),
                 Err(error) => {
-                    // Out of descriptors or memory: scraping can wait, the daemon's work cannot.
+                    // The process is out of descriptors or memory. Pause, so that the daemon's own work takes priority.
                     tracing::warn!(%error, "metrics: cannot accept");
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
@@ -96,7 +98,7 @@ async fn converse<F, G>(
     }
 }
 
-/// Registers what the reactor of a daemon did: requests of its shells and calls into the kernel.
+/// Registers the counters of a daemon's reactor: operations that its shells requested, and calls into the kernel.
 pub fn register_reactor(registry: &mut Registry, c: reactor::Counters) {
     let events = Family::<[(&'static str, &'static str); 1], Counter>::default();
     for (kind, value) in [
@@ -205,7 +207,7 @@ mod test {
     }
 
     #[test]
-    fn a_scrape_gathers_and_other_paths_do_not() {
+    fn only_the_metrics_path_gathers_metrics() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -236,7 +238,7 @@ mod test {
                 let hit = get(at, asked).await;
                 assert!(hit.contains("content-type: application/openmetrics-text"), "{hit}");
                 assert!(hit.contains("# TYPE ubs_turns counter\nubs_turns_total 7\n# EOF\n"), "{hit}");
-                // One that says nothing yet keeps nobody waiting.
+                // An idle connection must not block other clients.
                 let _silent = TcpStream::connect(at).await.unwrap();
                 let page = get(at, "GET / HTTP/1.1\r\n\r\n").await;
                 assert!(page.contains("content-type: text/html") && page.ends_with("<p>"), "{page}");

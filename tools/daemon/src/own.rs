@@ -1,10 +1,10 @@
-//! A directory belongs to one process at a time.
+//! An exclusive lock on a directory, so that only one process uses it at a time.
 
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Holds a directory until it is dropped, or the process ends in whatever way.
+/// Holds the lock on a directory until it is dropped, or until the process ends for any reason.
 #[derive(Debug)]
 pub struct OwnDir {
     _lock: File,
@@ -19,7 +19,7 @@ pub enum OwnDirError {
 }
 
 impl OwnDir {
-    /// Makes the directory if it is not there, and takes it.
+    /// Creates the directory if necessary, and locks it.
     pub fn take(dir: &Path) -> Result<Self, OwnDirError> {
         let path = dir.join("lock");
         let open = || {

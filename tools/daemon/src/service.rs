@@ -1,4 +1,4 @@
-//! Life with a service manager: logging, readiness, signals.
+//! Integration with systemd: logging, readiness notification and signals.
 
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
@@ -8,7 +8,8 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// Logs to standard error, one line per event, without colours or time when systemd adds its own.
+/// Logs to standard error, one line per event and without colours. Timestamps are omitted under systemd, which adds its
+/// own.
 pub fn init_logging(filter: &str) -> Result<(), String> {
     let filter = log_filter(filter)?;
     let builder = tracing_subscriber::fmt()
@@ -23,7 +24,7 @@ pub fn init_logging(filter: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// At the trace level the AWS SDK logs whole requests and responses, which hold volume data.
+/// Filters out the AWS SDK's trace events, which log whole requests and responses and therefore volume data.
 fn without_sdk_traces(subscriber: impl Subscriber) -> impl Subscriber {
     subscriber.with(filter_fn(|event| {
         *event.level() != Level::TRACE || !event.target().starts_with("aws_")
@@ -35,8 +36,8 @@ pub(crate) fn log_filter(text: &str) -> Result<EnvFilter, String> {
         .map_err(|error| format!("the log filter \"{text}\" is not understood: {error}"))
 }
 
-/// From now on a panic of any thread ends the process: a daemon that has lost a thread, or a task, must not go on
-/// without it. Release builds abort anyway; builds for tests unwind.
+/// Makes a panic in any thread abort the process, because a daemon must not keep running after it has lost a thread or
+/// a task. Release builds abort anyway; test builds would unwind.
 pub fn abort_on_panic() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -45,13 +46,13 @@ pub fn abort_on_panic() {
     }));
 }
 
-/// The socket by which the service manager hears of us, if that is a path.
+/// Returns the service manager's notification socket, if it is a path in the file system.
 pub fn notify_socket() -> Option<PathBuf> {
     let socket = PathBuf::from(std::env::var_os("NOTIFY_SOCKET")?);
     socket.is_absolute().then_some(socket)
 }
 
-/// Tells systemd that the daemon serves. Without systemd this does nothing.
+/// Tells systemd that the daemon is ready. Without systemd this does nothing.
 pub fn notify_ready(status: &str) {
     notify(&[
         sd_notify::NotifyState::Ready,
@@ -64,7 +65,7 @@ pub fn notify_status(status: &str) {
     notify(&[sd_notify::NotifyState::Status(status)]);
 }
 
-/// Tells systemd that the daemon is on its way out.
+/// Tells systemd that the daemon is shutting down.
 pub fn notify_stopping() {
     notify(&[sd_notify::NotifyState::Stopping]);
 }
@@ -92,7 +93,7 @@ mod test {
 
     const ABORTED: i32 = 6; // SIGABRT
 
-    /// Runs itself once more, there with this variable.
+    /// The test runs itself in a child process with this variable set.
     const PANICS: &str = "UBS_TEST_DAEMON_PANICS";
 
     #[test]
