@@ -1,4 +1,4 @@
-//! The configurations of a cluster's daemons.
+//! Generates the ports, directories and configuration files of a development cluster's daemons.
 
 use crate::plan::{Daemon, FrontEnd, Kind, Plan};
 use crate::{Fault, trying};
@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 
 const CLIENTD: &str = "clientd";
 
-/// Below the ports that Linux gives to outgoing connections, which could take the port of a daemon that is not running.
+/// The ports for daemons. They are below the ephemeral range, because an outgoing connection could otherwise take the
+/// port of a stopped daemon.
 const PORTS: Range<u16> = 10_000..32_000;
 /// How far apart two processes begin their search, so that clusters which are created at the same time do not collide.
 const PORTS_PER_PROCESS: usize = 32;
 
-/// Ports that are free now, and are not `taken` by daemons that may be stopped. A daemon keeps its ports for good, because
-/// it must be found at the same address after a restart.
+/// Finds ports that are free now and are not `taken` by daemons that may be stopped. A daemon keeps its ports
+/// permanently, because it must be reachable at the same address after a restart.
 fn free_ports(count: usize, taken: &[SocketAddr]) -> Result<Vec<SocketAddr>, Fault> {
     let first = std::process::id() as usize * PORTS_PER_PROCESS % PORTS.len();
     let ports = PORTS.cycle().skip(first).take(PORTS.len());
@@ -32,7 +33,7 @@ fn free_ports(count: usize, taken: &[SocketAddr]) -> Result<Vec<SocketAddr>, Fau
     )
 }
 
-/// Makes directories and configurations; returns the daemons in starting order.
+/// Creates the directories and configuration files. Returns the daemons in start order.
 pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
     let count = usize::from(plan.metads)
         + usize::from(plan.storageds)
@@ -73,7 +74,7 @@ pub(crate) fn lay_out(dir: &Path, plan: &Plan) -> Result<Vec<Daemon>, Fault> {
     Ok(all)
 }
 
-/// Makes further storageds, up to those of the plan, of a cluster that has these daemons.
+/// Adds storageds to a cluster that has the daemons in `there`, until it has as many as the plan. Returns the new ones.
 pub(crate) fn lay_out_more(
     dir: &Path,
     plan: &Plan,
@@ -125,7 +126,7 @@ fn write_config(dir: &Path, daemon: &Daemon, text: &str) -> Result<(), Fault> {
     )
 }
 
-/// A string as TOML writes it.
+/// Quotes a string for TOML.
 fn quoted(text: impl std::fmt::Display) -> String {
     // JSON's escapes are a subset of those of TOML's basic strings.
     serde_json::Value::String(text.to_string()).to_string()
@@ -187,7 +188,7 @@ fn clientd_runtime_dir(dir: &Path) -> PathBuf {
     dir.join(CLIENTD).join("run")
 }
 
-/// clientd binds `host.sock` and `nbd.sock` in its runtime directory.
+/// Returns the longest socket path of the cluster. clientd binds `host.sock` and `nbd.sock` in its runtime directory.
 pub(crate) fn longest_socket_path(dir: &Path) -> PathBuf {
     clientd_runtime_dir(dir).join("host.sock")
 }

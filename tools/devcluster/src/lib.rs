@@ -1,6 +1,6 @@
-//! A whole cluster of child processes in one directory: `ubsctl dev`, the demo and the process tests
-//! stand on it. Everything listens on loopback. The directory holds configurations, logs, data and
-//! `cluster.json`, so any later process can go on from there.
+//! Runs a development cluster of child processes in one directory, for `ubsctl dev`, the demo and the process tests.
+//! All daemons listen on loopback. The directory holds the configurations, logs, data and `cluster.json`, so any later
+//! process can manage the cluster.
 
 mod daemons;
 mod plan;
@@ -14,14 +14,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long a daemon may take to end after SIGTERM.
+/// How long a daemon may take to exit after SIGTERM.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 /// How long a killed process may take to disappear.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
 /// The size of `sockaddr_un.sun_path`, without the terminating zero.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// Why something could not be done. Every text names the thing.
+/// The reason why an operation on the cluster failed. Every message names the daemon, file or directory concerned.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
     #[error(
@@ -30,7 +30,7 @@ pub enum Fault {
     Exists { dir: PathBuf },
     #[error("{dir} holds no cluster (no cluster.json); create one with `dev up`")]
     None { dir: PathBuf },
-    /// The directory was copied or moved: what its daemons are told leads elsewhere.
+    /// The directory was copied or moved, so the daemons' configurations point to another directory.
     #[error(
         "{dir} is a copy of {of}, or was moved from there, and its daemons would act on that directory; make a cluster \
          of its own with `dev up --dir`"
@@ -83,7 +83,7 @@ pub enum Fault {
     },
 }
 
-/// Says what was tried when the system refuses.
+/// Adds a description of the attempted operation to an IO error.
 pub(crate) fn trying<T>(what: impl Into<String>, result: io::Result<T>) -> Result<T, Fault> {
     result.map_err(|source| Fault::System {
         what: what.into(),
@@ -99,7 +99,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Lays out the directory: ports, configurations, data directories. Starts nothing.
+    /// Creates the cluster's directory with its ports, configurations and data directories. Starts no daemon.
     pub fn create(plan: &Plan) -> Result<Self, Fault> {
         if plan.dir.join(STATE_FILE).exists() {
             return Err(Fault::Exists {
@@ -136,8 +136,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Adds storageds until there are as many as the plan has; tells their names. The rest of the plan holds for them
-    /// alone. Starts nothing.
+    /// Adds storageds until the cluster has as many as the plan, and returns their names. The rest of the plan applies
+    /// only to the new storageds. Starts no daemon.
     pub fn add_storageds(&mut self, plan: &Plan) -> Result<Vec<String>, Fault> {
         let there = self.daemons.iter().filter(|d| d.kind == Kind::Storaged);
         let there = u8::try_from(there.count()).unwrap_or(u8::MAX);
@@ -149,13 +149,13 @@ impl Cluster {
         let new = daemons::lay_out_more(&self.dir, plan, &self.daemons)?;
         let names = new.iter().map(|d| d.name.clone()).collect();
         self.daemons.extend(new);
-        // In the order in which they are started.
+        // Keep the daemons in start order.
         self.daemons.sort_by_key(|d| d.kind);
         self.save()?;
         Ok(names)
     }
 
-    /// Goes on with what an earlier process created.
+    /// Opens a cluster that an earlier process created.
     pub fn open(dir: &Path) -> Result<Self, Fault> {
         let path = dir.join(STATE_FILE);
         let text = match std::fs::read_to_string(&path) {
@@ -186,7 +186,7 @@ impl Cluster {
         Ok(Self { dir, daemons })
     }
 
-    /// The daemons, in starting order.
+    /// Returns the daemons in start order.
     pub fn daemons(&self) -> &[Daemon] {
         &self.daemons
     }
@@ -203,9 +203,9 @@ impl Cluster {
         &self.dir
     }
 
-    /// Starts every daemon that does not run, once: `started` has those that were. One that was being killed when it
-    /// was looked at first is started by a later call.
-    /// [`Fault::Ended`]: one has ended that was started.
+    /// Starts every daemon that is not running, at most once each; `started` records their names across calls. A daemon
+    /// that is still being killed during one call is started by a later call. Fails with [`Fault::Ended`] if a daemon
+    /// in `started` has exited.
     pub fn start_missing(&mut self, started: &mut BTreeSet<String>) -> Result<(), Fault> {
         let missing = self.daemons.iter().filter(|d| d.alive().is_none());
         let missing: Vec<String> = missing.map(|d| d.name.clone()).collect();
@@ -223,8 +223,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a daemon; returns its process id. It lives on when the caller ends. What is left of the process before
-    /// it is waited for.
+    /// Starts a daemon and returns its process ID. The daemon outlives the caller. If its previous process is still
+    /// exiting, this waits for that first.
     pub fn start(&mut self, name: &str) -> Result<i32, Fault> {
         let at = self.position(name)?;
         if let Some(alive) = self.daemons[at].alive() {
@@ -242,13 +242,13 @@ impl Cluster {
         Ok(alive.pid)
     }
 
-    /// Stops a daemon in order and waits for its end. `Ok(false)`: it did not run.
-    /// It is not killed if that takes longer than 30 s.
+    /// Stops a daemon with SIGTERM and waits until it has exited. Returns `Ok(false)` if it was not running. After 30 s
+    /// this fails, and does not kill the daemon.
     pub fn stop(&mut self, name: &str) -> Result<bool, Fault> {
         self.end(name, process::Signal::Terminate, STOP_DEADLINE)
     }
 
-    /// Kills a daemon (SIGKILL) and waits for its end. `Ok(false)`: it did not run.
+    /// Kills a daemon with SIGKILL and waits until it has exited. Returns `Ok(false)` if it was not running.
     pub fn kill(&mut self, name: &str) -> Result<bool, Fault> {
         self.end(name, process::Signal::Kill, KILL_DEADLINE)
     }
@@ -320,7 +320,7 @@ impl Cluster {
 
 const STATE_FILE: &str = "cluster.json";
 
-/// Whether the stores of so many storageds fit into the directory.
+/// Checks that the directory's file system has enough free space for the stores of this many storageds.
 fn has_room(dir: &Path, plan: &Plan, storageds: u8) -> Result<(), Fault> {
     let room = trying(
         format!("look for room in {}", dir.display()),
@@ -369,7 +369,7 @@ mod test {
     }
 
     #[test]
-    fn a_cluster_gets_more_storageds_beside_those_that_it_has() {
+    fn storageds_can_be_added_to_an_existing_cluster() {
         let dir = tempfile::tempdir().unwrap();
         for program in ["metad", "storaged", "clientd"] {
             std::fs::write(dir.path().join(program), "").unwrap();
@@ -416,7 +416,7 @@ mod test {
     }
 
     #[test]
-    fn a_daemon_that_was_being_killed_is_started_and_one_that_ends_again_is_told() {
+    fn a_killed_daemon_is_restarted_once_and_a_second_exit_is_reported() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         for program in ["metad", "storaged"] {
@@ -481,7 +481,7 @@ mod test {
     }
 
     #[test]
-    fn stores_that_do_not_fit_are_refused_before_anything_is_made() {
+    fn stores_that_do_not_fit_are_refused_before_anything_is_created() {
         let dir = tempfile::tempdir().unwrap();
         for program in ["metad", "storaged"] {
             std::fs::write(dir.path().join(program), "").unwrap();

@@ -1,4 +1,4 @@
-//! What a cluster consists of.
+//! Describes a development cluster: the plan from which it is created, and its daemons.
 
 use crate::process::Alive;
 use serde::{Deserialize, Serialize};
@@ -8,9 +8,9 @@ use std::path::PathBuf;
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub dir: PathBuf,
-    /// Where the daemons' programs are.
+    /// The directory that holds the daemons' executables.
     pub programs: PathBuf,
-    /// metad members: 1 or 3.
+    /// The number of metad members: 1 or 3.
     pub metads: u8,
     /// `raft.heartbeat_ms` of the members, or `None` for the default.
     pub heartbeat_ms: Option<u64>,
@@ -30,7 +30,7 @@ pub enum FrontEnd {
     Nbd,
 }
 
-/// In the order in which they are started.
+/// The kind of a daemon. The variants are in start order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -57,25 +57,25 @@ pub struct Daemon {
     pub kind: Kind,
     pub program: PathBuf,
     pub config: PathBuf,
-    /// Where its standard error goes.
+    /// The file that receives its standard output and standard error.
     pub log: PathBuf,
-    /// Where it serves its peers. For clientd, this is where it serves NBD over TCP.
+    /// The address at which it serves its peers. For clientd, this is the address of NBD over TCP.
     pub address: SocketAddr,
-    /// Where `/metrics` answers.
+    /// The address at which it serves `/metrics`.
     pub metrics: SocketAddr,
-    /// The process started last, if any.
+    /// Its most recently started process, if any.
     pub process: Option<Alive>,
 }
 
 impl Daemon {
-    /// The last thing it said, if it said anything.
+    /// Returns the last non-empty line of the daemon's log.
     pub fn last_words(&self) -> Option<String> {
         let text = std::fs::read_to_string(&self.log).ok()?;
         let last = text.lines().rev().find(|line| !line.trim().is_empty())?;
         Some(last.to_owned())
     }
 
-    /// The process, if it still runs. A process id that was given to somebody else does not count.
+    /// Returns the process if it is still running. Another process that has reused its ID does not count.
     pub fn alive(&self) -> Option<Alive> {
         self.process.filter(|alive| alive.is_running())
     }

@@ -1,4 +1,5 @@
-//! Processes that outlive who started them, and that are never mistaken for others.
+//! Starts, signals and waits for daemon processes. They outlive their parent, and are never confused with a process
+//! that reuses their ID.
 
 use crate::plan::Daemon;
 use crate::{Fault, trying};
@@ -10,7 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// A process, told from a later one with the same number by its start time.
+/// Identifies a process. Its start time distinguishes it from a later process with the same ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alive {
     pub pid: i32,
@@ -18,7 +19,7 @@ pub struct Alive {
     pub started_ticks: u64,
 }
 
-/// How a process is asked to end.
+/// The signal with which a process is stopped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Signal {
     Terminate,
@@ -35,14 +36,15 @@ impl Signal {
 }
 
 impl Alive {
-    /// Whether that very process still runs. A zombie does not.
+    /// Returns whether this exact process is still running. A zombie does not count.
     pub fn is_running(self) -> bool {
         matches!(stat_of(self.pid), Some((started, state))
             if started == self.started_ticks && state != 'Z' && state != 'X')
     }
 }
 
-/// Start time and state letter from `/proc/PID/stat`; the name in the middle may hold anything.
+/// Reads the start time and the state letter from `/proc/PID/stat`. The program name before them may contain any
+/// character.
 fn stat_of(pid: i32) -> Option<(u64, char)> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let after_name = text.rsplit_once(") ")?.1;
@@ -52,7 +54,7 @@ fn stat_of(pid: i32) -> Option<(u64, char)> {
     Some((started, state))
 }
 
-/// Starts a daemon in a process group of its own, its output going to its log.
+/// Starts a daemon in its own process group, with its output redirected to its log.
 pub(crate) fn spawn(daemon: &Daemon) -> Result<Alive, Fault> {
     let open = File::options().create(true).append(true).open(&daemon.log);
     let log = trying(format!("open {}", daemon.log.display()), open)?;
@@ -68,23 +70,23 @@ pub(crate) fn spawn(daemon: &Daemon) -> Result<Alive, Fault> {
     let child = trying(format!("start {}", daemon.program.display()), spawned)?;
     let pid = i32::try_from(child.id()).expect("process ids fit i32");
     let started_ticks = stat_of(pid).map_or(0, |(started, _)| started);
-    // Reaps the child when it ends while we live; otherwise init does.
+    // Reap the child if it exits while this process runs; otherwise init reaps it.
     reap_in_background(child);
     Ok(Alive { pid, started_ticks })
 }
 
 fn reap_in_background(mut child: std::process::Child) {
     let waiter = std::thread::Builder::new().name("reaper".to_owned());
-    // The exit status is in the daemon's log; nobody waits for it here.
+    // The exit status is ignored, because the daemon's log shows why it exited.
     let spawned = waiter.spawn(move || drop(child.wait()));
     drop(spawned);
 }
 
-/// `None`: the process is gone, and nobody waits for its end any more.
+/// Opens a pidfd for the process. Returns `None` if the process has exited and has been reaped.
 fn pidfd(of: Alive) -> Option<OwnedFd> {
     let pid = Pid::from_raw(of.pid)?;
     let fd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
-    // Opened first, compared after: from here on the descriptor means this very process.
+    // Compare the start time after opening the descriptor, which from then on refers to this exact process.
     let (started, _) = stat_of(of.pid)?;
     (started == of.started_ticks).then_some(fd)
 }
@@ -104,8 +106,8 @@ pub(crate) fn signal(alive: Alive, how: Signal) -> Result<(), Fault> {
     )
 }
 
-/// Waits until the process is gone with all its threads; `false` if it is not at the deadline. The first thread may
-/// have ended long before the last one, which keeps ports and locks until then.
+/// Waits until all threads of the process have exited. Returns `false` at the deadline. The main thread may exit long
+/// before the last thread, and the process keeps its ports and locks until then.
 pub(crate) fn wait_gone(alive: Alive, deadline: Instant) -> Result<bool, Fault> {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let Some(fd) = pidfd(alive) else {
@@ -146,7 +148,7 @@ mod test {
     }
 
     #[test]
-    fn a_killed_process_is_gone_and_its_number_means_nobody_else() {
+    fn a_killed_process_is_gone_and_a_reused_pid_is_not_signalled() {
         let dir = tempfile::tempdir().unwrap();
         let alive = spawn(&sleeper(dir.path())).unwrap();
         assert!(alive.is_running());
