@@ -1,9 +1,9 @@
-//! Something that happened.
+//! The JSON document for an entry of the cluster's event log.
 
 use control_state::{EventRecord, Subject};
 use serde_json::{Value, json};
 
-/// As an item of `ubsctl events`.
+/// Formats an event as an item of `ubsctl events`.
 pub fn to_json(e: &EventRecord) -> Value {
     let subject = match e.subject {
         Subject::Cluster => json!({ "kind": "cluster" }),

@@ -1,9 +1,9 @@
-//! A client host.
+//! The state and the JSON document of a client host.
 
 use control_api::HostView;
 use serde_json::{Value, json};
 
-/// `online` …, or `standard` for a host that reports to nobody.
+/// Returns the host's liveness, such as `online`, or `standard` for a standard NVMe host, which sends no reports.
 pub fn state(h: &HostView) -> String {
     if h.standard {
         return "standard".into();
@@ -11,7 +11,7 @@ pub fn state(h: &HostView) -> String {
     format!("{:?}", h.liveness).to_lowercase()
 }
 
-/// As an item of `ubsctl host ls`.
+/// Formats a host as an item of `ubsctl host ls`.
 pub fn to_json(h: &HostView) -> Value {
     json!({
         "id": h.id.0,

@@ -1,6 +1,8 @@
-//! What metad's views are as documents for scripts: `ubsctl -o json` prints them, and metad's status page reads them.
+//! Converts metad's views to JSON documents for scripts. `ubsctl -o json` prints them, and metad's status page reads
+//! them.
 //!
-//! One module per thing, each with `state`, a word, and `to_json`. Fields are only added.
+//! There is one module per kind of object. Each has `to_json`, and most have `state`, which summarizes the object in a
+//! word. Fields may be added, but are never removed or renamed.
 
 pub mod event;
 pub mod host;
@@ -11,5 +13,5 @@ pub mod server;
 pub mod store;
 pub mod volume;
 
-/// Version of all documents; fields are only added within it.
+/// The version of all documents. Within a version, fields are only added.
 pub const API_VERSION: &str = "ublkstor/v1";

@@ -1,10 +1,10 @@
-//! A member of metad, as it sees itself.
+//! The JSON document for the status that a metad member reports about itself.
 
 use control_api::MemberStatus;
 use control_api::client::MetadError;
 use serde_json::{Value, json};
 
-/// As an item of `ubsctl cluster status`.
+/// Formats a member as an item of `ubsctl cluster status`.
 pub fn to_json(address: &str, status: &Result<MemberStatus, MetadError>) -> Value {
     let s = match status {
         Ok(s) => s,

@@ -1,21 +1,21 @@
-//! A part of a volume that moves to another store.
+//! The state and the JSON document of a move, which copies part of a volume to another store.
 
 use control_api::{MoveStage, MoveView};
 use serde_json::{Value, json};
 
-/// `running`, `next`, `waits`, `stuck`.
+/// Returns `running`, `next`, `waits` or `stuck`.
 pub fn state(m: &MoveView) -> String {
     format!("{:?}", m.stage).to_lowercase()
 }
 
-/// Seconds that are left at the rate so far; `None` if nothing is known of it.
+/// Estimates the remaining seconds from the rate so far. Returns `None` if the move is not running or has no rate yet.
 pub fn eta_s(m: &MoveView) -> Option<u64> {
     let left = m.total_bytes.saturating_sub(m.copied_bytes);
     let running = m.stage == MoveStage::Running && m.total_bytes > 0;
     left.checked_div(m.bytes_per_s).filter(|_| running)
 }
 
-/// As an item of `ubsctl moves`.
+/// Formats a move as an item of `ubsctl moves`.
 pub fn to_json(m: &MoveView) -> Value {
     json!({
         "volume": m.volume_name,

@@ -1,21 +1,22 @@
-//! A replica being brought up to date.
+//! The state and the JSON document of a resilver, which resynchronizes a stale replica.
 
 use control_api::{ResilverOutcome, ResilverReport, ResilverView};
 use serde_json::{Value, json};
 
-/// Seconds that are left at the rate so far; `None` if it does not run or has not moved yet.
+/// Estimates the remaining seconds from the rate so far. Returns `None` if the resilver is not running or has no rate
+/// yet.
 pub fn eta_s(report: &ResilverReport) -> Option<u64> {
     let left = report.total_bytes.saturating_sub(report.done_bytes);
     let running = report.outcome == ResilverOutcome::Running;
     left.checked_div(report.bytes_per_s).filter(|_| running)
 }
 
-/// `running`, `complete`, `failed`.
+/// Returns `running`, `complete` or `failed`.
 pub fn state(r: &ResilverView) -> String {
     format!("{:?}", r.report.outcome).to_lowercase()
 }
 
-/// As an item of `ubsctl resilver ls`.
+/// Formats a resilver as an item of `ubsctl resilver ls`.
 pub fn to_json(r: &ResilverView) -> Value {
     let report = r.report;
     json!({

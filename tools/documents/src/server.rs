@@ -1,10 +1,10 @@
-//! A storage server.
+//! The state and the JSON document of a storage server.
 
 use control_api::ServerView;
 use control_state::Standing;
 use serde_json::{Value, json};
 
-/// `online`, `suspect,cordoned` …
+/// Returns the server's liveness and admin state, such as `online` or `suspect,cordoned`.
 pub fn state(s: &ServerView) -> String {
     let live = format!("{:?}", s.liveness).to_lowercase();
     match s.standing {
@@ -17,7 +17,7 @@ pub fn state(s: &ServerView) -> String {
     }
 }
 
-/// As `ubsctl server show`.
+/// Formats a server as `ubsctl server show` prints it.
 pub fn to_json(s: &ServerView) -> Value {
     json!({
         "id": s.id.0,

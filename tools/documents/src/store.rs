@@ -1,10 +1,11 @@
-//! A store.
+//! The state and the JSON document of a store.
 
 use control_api::{Liveness, StoreView};
 use control_state::Standing;
 use serde_json::{Value, json};
 
-/// `online`, `faulted`, or how its server is if that does not report.
+/// Returns the store's health, such as `online` or `faulted`, or its server's liveness if the server is not reporting.
+/// The admin state is appended, as in `online,cordoned`.
 pub fn state(s: &StoreView) -> String {
     let is = match (&s.report, s.liveness) {
         (Some(report), Liveness::Online) => format!("{:?}", report.health).to_lowercase(),
@@ -17,7 +18,7 @@ pub fn state(s: &StoreView) -> String {
     }
 }
 
-/// As `ubsctl store show`.
+/// Formats a store as `ubsctl store show` prints it.
 pub fn to_json(s: &StoreView) -> Value {
     json!({
         "id": s.id.0,

@@ -1,4 +1,4 @@
-//! A volume.
+//! The state, the health and the JSON document of a volume.
 
 use control_api::health::{Health, assess};
 use control_api::{Liveness, VolumeHealth, VolumeView};
@@ -6,7 +6,7 @@ use control_state::Phase;
 use serde_json::{Value, json};
 use shardmap::units::BLOCK_BYTES;
 
-/// What [`state`] says; `detached,degraded` is two of them.
+/// The words that [`state`] can return. `detached,degraded` combines two of them.
 pub const STATES: [&str; 13] = [
     "attaching",
     "creating",
@@ -23,8 +23,9 @@ pub const STATES: [&str; 13] = [
     "unknown",
 ];
 
-/// One word: `creating`, `deleting`, `rolling-back`, `detached`, `attaching`, `online`, `degraded`, `stalled`,
-/// `failed`, `open`, `unknown` (attached, and its host does not report), `deleted` (and still kept).
+/// Returns the volume's state: `creating`, `deleting`, `rolling-back`, `detached`, `attaching`, `detaching`, `online`,
+/// `degraded`, `stalled`, `failed`, `open`, `unknown` (attached to a host that is not reporting) or `deleted` (in the
+/// trash).
 pub fn state(v: &VolumeView) -> String {
     let degraded = v.slices.iter().any(|s| !s.in_sync && !s.joining);
     let word = match v.phase {
@@ -61,12 +62,12 @@ pub fn state(v: &VolumeView) -> String {
     word.into()
 }
 
-/// `healthy`, `degraded` or `unavailable`; `-` while the volume is being removed.
+/// Returns `healthy`, `degraded` or `unavailable`, or `-` while the volume is being removed.
 pub fn health(v: &VolumeView) -> &'static str {
     assess(v).map_or("-", |found| found.health().name())
 }
 
-/// `2/3`: replicas that are available, and replicas that are wanted.
+/// Formats the numbers of available and desired replicas, such as `2/3`.
 pub fn replicas(v: &VolumeView) -> String {
     assess(v).map_or_else(
         || "-".into(),
@@ -87,8 +88,8 @@ pub fn add_health(object: &mut Value, v: &VolumeView) {
     object["replicasAvailable"] = found.map(|found| found.available).into();
 }
 
-/// The JSON key `health`. Releases 0.1 and 0.2 gave the host's report there, and scripts compare it with `online`.
-/// The report therefore stays, unless there is none or it is better than the volume really is.
+/// Computes the JSON key `health`. Releases 0.1 and 0.2 gave the host's report there, and scripts compare it with
+/// `online`. The report is therefore kept, unless there is none or it is better than the volume's real health.
 fn released_health(reported: Option<VolumeHealth>, overall: Option<Health>) -> Option<String> {
     match (reported, overall) {
         (None, _)
@@ -100,7 +101,7 @@ fn released_health(reported: Option<VolumeHealth>, overall: Option<Health>) -> O
     }
 }
 
-/// A volume, as `ubsctl volume show`.
+/// Formats a volume as `ubsctl volume show` prints it.
 pub fn to_json(v: &VolumeView) -> Value {
     let slices: Vec<Value> = v
         .slices
