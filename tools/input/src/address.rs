@@ -1,10 +1,10 @@
-//! `host:port`, with a name or a number.
+//! Parses `host:port` addresses, in which the host is a name or an IP address.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Where something is reached. A name is resolved by whoever connects, each time anew.
+/// A network address. A host name is resolved again for each connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(String);
@@ -50,7 +50,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn names_and_numbers_are_taken_and_what_lacks_a_port_is_not() {
+    fn host_names_and_ip_addresses_are_accepted_only_with_a_port() {
         for good in ["127.0.0.1:7700", "[::1]:7700", "meta1.example.org:7700"] {
             assert_eq!(good.parse::<Address>().unwrap().to_string(), good);
         }

@@ -1,4 +1,5 @@
-//! Configuration files as editors save them.
+//! Reads TOML configuration files. It accepts a byte order mark, and explains errors that come from a wrong encoding or
+//! from look-alike characters.
 
 use serde::de::DeserializeOwned;
 use std::fs::File;
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// The largest configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Why a configuration cannot be read. Every text names the file.
+/// The reason why a configuration cannot be read. Every message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("cannot read the configuration {path}: {source}")]
@@ -18,13 +19,13 @@ pub enum FileError {
     TooLarge { path: PathBuf },
     #[error("{path} is {what}; save it as UTF-8")]
     Encoding { path: PathBuf, what: &'static str },
-    /// Not TOML, an unknown key, a value of the wrong type.
+    /// Invalid TOML, an unknown key, or a value of the wrong type.
     #[error("{path}: {source}{hint}")]
     Malformed {
         path: PathBuf,
-        /// Where and what, with the line.
+        /// The parser's error, which quotes the line.
         source: Box<toml::de::Error>,
-        /// A character there that does not look like what it is; may be empty.
+        /// A hint about the likely cause, such as a look-alike character. May be empty.
         hint: String,
     },
 }
@@ -59,7 +60,8 @@ pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
     })
 }
 
-/// Returns `None` if the file is too large. Devices and pipes have no length, so the read has a limit as well.
+/// Reads a file, or returns `None` if it is too large. Devices and pipes have no length, so the read has a limit as
+/// well.
 fn read_bounded(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let file = File::open(path)?;
     if file.metadata()?.len() > FILE_BYTES_MAX {
@@ -82,7 +84,7 @@ fn encoding(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// Names the first character of the lines with the error that is easily taken for another one.
+/// Returns a hint that names the first look-alike or invisible character on the lines of the error.
 fn deceptive(text: &str, at: Option<Range<usize>>) -> String {
     let Some(at) = at else {
         return String::new();
@@ -103,8 +105,8 @@ fn deceptive(text: &str, at: Option<Range<usize>>) -> String {
     )
 }
 
-/// Daemons listen where they are told to and tell others that address, so a name will not do: that of this machine
-/// often stands for 127.0.1.1 on it.
+/// Returns a hint for a host name where an IP address is required. A daemon advertises its listen address to others,
+/// and a machine's own name often resolves to 127.0.1.1 on that machine.
 fn numeric(message: &str) -> &'static str {
     if message.contains("socket address") {
         "write IP:PORT here, as 192.0.2.1:4420: a name may mean 127.0.1.1 on this machine, and nobody else reaches that\n"
@@ -144,7 +146,7 @@ mod test {
     }
 
     #[test]
-    fn files_of_other_editors_are_read_or_the_cause_is_named() {
+    fn crlf_and_a_byte_order_mark_are_accepted_and_wrong_encodings_are_named() {
         assert_eq!(read(b"name = \"a\"\r\n"), Ok("a".into()));
         assert_eq!(read(b"\xef\xbb\xbfname = \"a\""), Ok("a".into()));
         let wide: Vec<u8> = "name = \"a\""
@@ -181,7 +183,7 @@ mod test {
     }
 
     #[test]
-    fn a_name_where_an_address_is_needed_is_told_so() {
+    fn a_host_name_in_place_of_an_ip_address_gets_a_hint() {
         #[derive(Debug, Deserialize)]
         struct Listens {
             #[expect(dead_code, reason = "only read")]

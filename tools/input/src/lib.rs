@@ -1,4 +1,5 @@
-//! What people write, on command lines and in configurations: every program reads it the same way.
+//! Parses user input from command lines and configuration files, so that every program reads addresses, sizes and TOML
+//! files in the same way.
 
 mod address;
 mod file;

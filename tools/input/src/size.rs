@@ -1,4 +1,4 @@
-//! Sizes: `4096`, `512M`, `1.5TiB`.
+//! Parses sizes such as `4096`, `512M` and `1.5TiB`.
 
 use bytesize::ByteSize;
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
@@ -7,7 +7,7 @@ use std::fmt;
 /// Sizes of devices and volumes are multiples of this.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Reads a size in bytes. K, M, G … and Ki, KiB … are powers of 1024, KB, MB … of 1000.
+/// Parses a size and returns it in bytes. K, M, G … and Ki, KiB … are powers of 1024; KB, MB … are powers of 1000.
 pub fn parse(text: &str) -> Result<u64, String> {
     let wrong = |what: &str| Err(format!("{text:?} {what}"));
     let word = text.trim();
@@ -19,7 +19,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
     if unit.is_empty() && number.contains('.') {
         return wrong("is no number of whole bytes; use a unit, as 1.5GiB");
     }
-    // To bytesize a letter alone is a power of 1000.
+    // The `bytesize` crate reads a single letter as a power of 1000, so append `i`.
     let binary = unit.len() == 1 && !unit.eq_ignore_ascii_case("b");
     let i = if binary { "i" } else { "" };
     let Ok(size) = format!("{number}{unit}{i}").parse::<ByteSize>() else {
@@ -31,17 +31,17 @@ pub fn parse(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The next size that a device or volume can have.
+/// Rounds a size up to whole blocks, as devices and volumes require.
 pub const fn whole_blocks(bytes: u64) -> u64 {
     bytes.saturating_add(BLOCK_BYTES - 1) / BLOCK_BYTES * BLOCK_BYTES
 }
 
-/// For `deserialize_with`: a number of bytes, or a text that [`parse`] takes.
+/// Deserializes a number of bytes, or a string that [`parse`] accepts. Use it with `deserialize_with`.
 pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     from.deserialize_any(Bytes)
 }
 
-/// The same for a key that may be missing: with `default`.
+/// Deserializes the size of an optional key. Use it with `deserialize_with` and `default`.
 pub fn deserialize_some<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     deserialize(from).map(Some)
 }
@@ -74,7 +74,7 @@ mod test {
     use serde::Deserialize;
 
     #[test]
-    fn sizes_are_read_as_people_write_them() {
+    fn sizes_are_parsed_with_binary_and_decimal_units() {
         for (text, bytes) in [
             ("4096", 4096),
             ("4k", 4096),
@@ -125,7 +125,7 @@ mod test {
     }
 
     #[test]
-    fn a_configuration_has_bytes_or_a_size_with_a_unit() {
+    fn a_configuration_accepts_bytes_or_a_size_with_a_unit() {
         let read = |text: &str| toml::from_str::<Sample>(text).map(|s| s.size);
         assert_eq!(read("").unwrap(), None);
         assert_eq!(read("size = 4096").unwrap(), Some(4096));
