@@ -1,12 +1,15 @@
-//! Switches that take single mechanisms of the cores away, to prove that the simulator would miss
-//! them. Only builds with debug assertions have them: tests and the simulator. In what holds data [`stands`]
-//! is a constant, and what asks it is compiled away.
+//! Canaries: switches that each disable one safety mechanism of the cores, to prove that the simulator detects its
+//! absence.
 //!
-//! These are the one global of the cores. Each thread has its own, as a simulated cluster has its thread.
+//! Only builds with debug assertions (tests and the simulator) have the switches. In a release build [`stands`], which
+//! returns whether a mechanism is enabled, is a constant, so the compiler removes the checks.
+//!
+//! The switches are the only global state of the cores. They are thread-local, because each simulated cluster runs on
+//! its own thread.
 
 macro_rules! mechanisms {
     ($($(#[doc = $doc:literal])* $variant:ident = $name:literal;)*) => {
-        /// A mechanism that can be switched off. `Model` names the constant that does the same in `tla/`.
+        /// A mechanism that can be disabled. `Model` names the constant that disables the same mechanism in `tla/`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mechanism {
             $($(#[doc = $doc])* $variant,)*
@@ -27,97 +30,98 @@ macro_rules! mechanisms {
 mechanisms! {
     /// Hazard: a superseded client opens sessions again. Model: `FFence`.
     EpochFence = "epoch-fence";
-    /// Hazard: commands of a session that is over are admitted. Model: `FSession`.
+    /// Hazard: a store admits commands from a session that has ended. Model: `FSession`.
     SessionFence = "session-fence";
-    /// Hazard: a session opens while commands of its predecessor are on their way to the medium.
+    /// Hazard: a session opens while commands of the previous session are still in flight to the device.
     OpenDrain = "open-drain";
-    /// Hazard: an acknowledgement without the member that is being removed, before metad knows.
+    /// Hazard: a write is acknowledged without a member before metad has recorded the removal of that member.
     /// Model: `FWitness`.
     Witness = "witness";
-    /// Hazard: a write without a durable mark is not reconciled. Model: `FMark`.
+    /// Hazard: a write without a durable write-intent bit is not reconciled. Model: `FMark`.
     Mark = "mark";
-    /// Hazard: an attach does not look at the marks.
+    /// Hazard: an attach ignores the write-intent bits.
     AttachMarks = "attach-marks";
-    /// Hazard: a mark is cleaned although its region was written since. Model: `FTick`.
+    /// Hazard: a write-intent bit is cleared although its region was written after the tick. Model: `FTick`.
     Tick = "tick";
-    /// Hazard: marks are cleaned while a member is out. Model: `FSticky`.
+    /// Hazard: write-intent bits are cleared while a member is out of sync. Model: `FSticky`.
     StickyMarks = "sticky-marks";
     /// Hazard: a store that lost its volatile state is trusted. Model: `FInc`.
     Incarnation = "incarnation";
     /// Hazard: a resilver copies over a newer write. Model: `FLock`.
     CopyLock = "copy-lock";
-    /// Hazard: copies of an abandoned choice land after those of the next. Model: `FDrain`.
+    /// Hazard: copies from an abandoned reconcile source land after the copies from the next source. Model: `FDrain`.
     ReconcileDrain = "reconcile-drain";
-    /// Hazard: neither the copies nor the stream bring a target what is being written when its resilver
-    /// begins. Model: `FInflight`.
+    /// Hazard: a resilver target misses the writes that are in flight when its resilver begins, because neither the
+    /// copies nor the stream of new writes include them. Model: `FInflight`.
     InflightWrites = "inflight-writes";
-    /// Hazard: a store that is out loses acknowledged writes with its cache, and joins without them. Model:
-    /// `FLost`.
+    /// Hazard: an out-of-sync store loses acknowledged writes with its cache, and rejoins without them. Model: `FLost`.
     LostAgain = "lost-again";
-    /// Hazard: a target keeps what nobody else has, since only it marked that. Model: `FOwn`.
+    /// Hazard: a resilver target keeps data that no other replica has, because only the target marked that region.
+    /// Model: `FOwn`.
     OwnMarks = "own-marks";
-    /// Hazard: the same, of a target that is blank: only it holds that. Model: `FOwnPresence`.
+    /// Hazard: a blank resilver target keeps data that no other replica has, because the blocks are present only there.
+    /// Model: `FOwnPresence`.
     OwnPresence = "own-presence";
-    /// Hazard: what an earlier attempt has left on a target passes for what the source has now.
+    /// Hazard: data that an earlier resilver attempt left on the target is assumed to match the source.
     KeptDigests = "kept-digests";
-    /// Hazard: a target joins with what it copied in its cache. Model: `FJoinFl`.
+    /// Hazard: a resilver target joins the in-sync set while the copied data is only in its cache. Model: `FJoinFl`.
     JoinFlush = "join-flush";
-    /// Hazard: a blank store passes for a whole one. Model: `FBlank`.
+    /// Hazard: a blank store is mistaken for one that has all the data. Model: `FBlank`.
     Incomplete = "incomplete";
-    /// Hazard: a store that lost its medium unnoticed stays, and the whole one goes. Model: `FHear`.
+    /// Hazard: a store that has silently lost its data stays in the in-sync set, and the intact store is removed.
+    /// Model: `FHear`.
     Hear = "hear";
-    /// Hazard: acknowledged before the last replica has it.
+    /// Hazard: a write is acknowledged before the last replica has it.
     AckAll = "ack-all";
     /// Hazard: a flush takes credit for writes that completed after it was sent.
     FlushCredit = "flush-credit";
-    /// Hazard: a flush asks one member only.
+    /// Hazard: a flush is sent to only one member.
     FlushAll = "flush-all";
-    /// Hazard: a durable write is sent as any other, and counts as durable.
+    /// Hazard: a FUA write is sent as an ordinary write, but counts as durable.
     Fua = "fua";
     /// Hazard: overlapping writes land in different orders on different replicas.
     RangeLock = "range-lock";
-    /// Hazard: a read of a store that lost acknowledged writes.
+    /// Hazard: a read is served by a store that has lost acknowledged writes.
     SuspectRead = "suspect-read";
-    /// Hazard: a resilver forgets what was written while its target was away.
+    /// Hazard: a resilver omits blocks that were written while its target was offline.
     FineBitmap = "fine-bitmap";
-    /// Hazard: a flush of the store does not flush the device, and the map names data that never
-    /// reached the medium.
+    /// Hazard: a store flush does not flush the device, so the extent map refers to data that never became durable.
     DeviceFlush = "device-flush";
-    /// Hazard: what was discarded or zeroed comes back with a restart of its store.
+    /// Hazard: discarded or zeroed data reappears when its store restarts.
     ZeroEntry = "zero-entry";
-    /// Hazard: a blank store that took a zero passes for equal there. Model: `FZeroMark`.
+    /// Hazard: a blank store that has executed a zero command is assumed to match the other replicas in that region.
+    /// Model: `FZeroMark`.
     ZeroMark = "zero-mark";
-    /// Hazard: a rotten block is written again from bytes that nobody compared with its checksum.
+    /// Hazard: a corrupt block is overwritten with data that was not compared with its checksum.
     HealCompare = "heal-compare";
-    /// Hazard: what a write that failed has left at the device is read, and taken for what was written.
+    /// Hazard: a read returns what a failed write left on the device as valid data.
     FailedList = "failed-list";
-    /// Hazard: a clone is made over a parent that is not whole, and shows zeroes where there is data.
+    /// Hazard: a clone is created on an incomplete parent, and reads zeroes instead of the parent's data.
     CloneParent = "clone-parent";
-    /// Hazard: a store that was set back to an older image passes for what it was.
+    /// Hazard: a store that was reverted to an older image is treated as up to date.
     Lives = "lives";
-    /// Hazard: a superblock counts on what a growth has written and a power cut takes away.
+    /// Hazard: the superblock refers to metadata that a store growth has written but a power cut can still lose.
     GrowthFlush = "growth-flush";
-    /// Hazard: a rollback is over, and power that is lost takes it back in part.
+    /// Hazard: a rollback is reported as complete, and a power cut then undoes part of it.
     RollbackFlush = "rollback-flush";
-    /// Hazard: a rollback leaves what was written for the first time since the snapshot.
+    /// Hazard: a rollback keeps blocks that were first written after the snapshot.
     RollbackZero = "rollback-zero";
-    /// Hazard: writes carry a generation that a store has not begun, which takes them into the one before.
+    /// Hazard: writes carry a generation that a store has not begun, so the store applies them to the previous one.
     BeginAll = "begin-all";
-    /// Hazard: of a snapshot of several volumes one has an effect, and another one lacks its cause.
+    /// Hazard: in a group snapshot, one volume contains a write while another lacks the earlier write that caused it.
     GroupHold = "group-hold";
-    /// Hazard: a snapshot is complete while writes to it are under way.
+    /// Hazard: a snapshot is declared complete while writes to it are in flight.
     SnapshotDrain = "snapshot-drain";
-    /// Hazard: a snapshot is complete with some of it in caches.
+    /// Hazard: a snapshot is declared complete while some of its data is only in volatile caches.
     SnapshotFlush = "snapshot-flush";
-    /// Hazard: doubtful regions are made equal in the head, and stay different in the pending snapshot.
+    /// Hazard: regions that may differ are reconciled in the head, but stay different in the pending snapshot.
     SnapshotReconcile = "snapshot-reconcile";
-    /// Hazard: a store that was out completes snapshots that lack what it missed.
+    /// Hazard: a store that was out of sync completes snapshots that lack the writes it missed.
     CatchUp = "catch-up";
-    /// Hazard: a restored metad is believed about a membership that the stores know to be old. Model:
-    /// `FStamp`.
+    /// Hazard: a restored metad is trusted about a membership that the stores know to be outdated. Model: `FStamp`.
     Stamps = "stamps";
-    /// Hazard: a store joins, and is left alone before an older member knows: a restored metad and that
-    /// member agree on a membership without it. Model: `FVouch`.
+    /// Hazard: a store joins and becomes the only in-sync member before an older member has recorded the join. A
+    /// restored metad and that older member then agree on a membership without it. Model: `FVouch`.
     Vouch = "vouch";
     /// Hazard: a restored metad serves a volume at the size that it had in the metadata backup. Model: `FSize`.
     RestoredSize = "restored-size";
@@ -132,17 +136,17 @@ mechanisms! {
     ExpiryGuard = "expiry-guard";
     /// Hazard: a restored metad abandons a group snapshot that has completed since the metadata backup.
     RestoredGroup = "restored-group";
-    /// Hazard: a clientd takes over a device and trusts a store that restarted unseen.
+    /// Hazard: a clientd takes over a device and trusts a store whose restart it did not observe.
     Remembered = "remembered";
     /// Hazard: the read-modify-write of a partial block undoes a concurrent write to other sectors of that block.
     RmwLock = "rmw-lock";
     /// Hazard: moves that cannot make progress occupy all slots of a store, and no other volume is repaired.
     /// Model: `FProgress`.
     MoveSlots = "move-slots";
-    /// Hazard: a volume stays `creating` for ever, because one of its stores failed before it created its slice.
+    /// Hazard: a volume stays `creating` forever, because one of its stores failed before it created its slice.
     /// Model: `FPlaceAgain`.
     PlaceAgain = "place-again";
-    /// Hazard: the replicas of a store that is lost for good are never created elsewhere.
+    /// Hazard: the replicas of a permanently lost store are never created elsewhere.
     Replacement = "replacement";
     /// Hazard: a store that returns for a moment before each timeout is never replaced.
     OutageSum = "outage-sum";
@@ -169,7 +173,7 @@ pub fn stands(mechanism: Mechanism) -> bool {
     OFF.get() & (1 << mechanism as u64) == 0
 }
 
-/// Switches one mechanism off on this thread and all others on; `None`: all on.
+/// Disables one mechanism on this thread and enables all others. `None` enables all of them.
 #[cfg(debug_assertions)]
 pub fn switch_off(mechanism: Option<Mechanism>) {
     OFF.set(mechanism.map_or(0, |m| 1 << m as u64));

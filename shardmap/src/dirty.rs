@@ -1,7 +1,7 @@
-//! Sets of blocks and of regions: what is dirty, unflushed, marked or present.
+//! Sets of blocks and of regions, used to track dirty, unflushed and present blocks and write-intent bits.
 //!
-//! Both are compressed bitmaps; their size follows how scattered the members are, not how large
-//! the volume is. Iteration is ascending, so cores that walk them stay deterministic.
+//! Both are compressed bitmaps, so their size depends on how scattered the members are, not on the size of the volume.
+//! Iteration is in ascending order, which keeps the cores deterministic.
 
 use crate::units::{BlockRange, Blocks, Lba, REGION_BLOCKS, RegionIndex};
 use roaring::{RoaringBitmap, RoaringTreemap};
@@ -43,7 +43,7 @@ impl BlockSet {
         self.0 &= &other.0;
     }
 
-    /// Takes every block of the range out and hands out those that were there.
+    /// Removes the blocks of the range from the set and returns those that were members.
     pub fn take(&mut self, range: BlockRange) -> Self {
         let (start, end) = (range.start().0, range.end().0);
         let mut iter = self.0.iter();
@@ -53,7 +53,7 @@ impl BlockSet {
         Self(taken)
     }
 
-    /// Adds blocks given relative to `base`, as a store reports presence.
+    /// Adds blocks that are numbered relative to `base`, which is how a store reports presence.
     pub fn insert_relative(&mut self, base: Lba, blocks: &RoaringBitmap) {
         let mut iter = blocks.iter();
         while let Some(run) = iter.next_range() {
@@ -83,7 +83,7 @@ impl BlockSet {
         self.0.contains_range(range.start().0..range.end().0)
     }
 
-    /// The first run of neighbouring members at or after `from`, cut to `blocks_max`.
+    /// Returns the first run of consecutive members at or after `from`, limited to `blocks_max` blocks.
     pub fn first_run(&self, from: Lba, blocks_max: u32) -> Option<BlockRange> {
         assert!(blocks_max > 0);
         let mut iter = self.0.iter();
@@ -112,7 +112,7 @@ impl BlockSet {
         self.0.clear();
     }
 
-    /// Packs runs; worth it once after a large set was built.
+    /// Compresses runs of blocks. Worth calling once after building a large set.
     pub fn optimize(&mut self) {
         self.0.optimize();
     }
@@ -145,12 +145,12 @@ impl RegionSet {
         Self::default()
     }
 
-    /// Adds a region; true if it was not there.
+    /// Adds a region. Returns true if it was not already a member.
     pub fn insert(&mut self, region: RegionIndex) -> bool {
         self.0.insert(region.0)
     }
 
-    /// Takes a region out; true if it was there.
+    /// Removes a region. Returns true if it was a member.
     pub fn remove(&mut self, region: RegionIndex) -> bool {
         self.0.remove(region.0)
     }
@@ -167,12 +167,12 @@ impl RegionSet {
         self.0.retain(|r| keep(RegionIndex(r)));
     }
 
-    /// Members in ascending order.
+    /// Iterates over the members in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = RegionIndex> + '_ {
         self.0.iter().map(RegionIndex)
     }
 
-    /// The lowest member.
+    /// Returns the lowest member.
     pub fn first(&self) -> Option<RegionIndex> {
         self.0.min().map(RegionIndex)
     }
@@ -189,7 +189,7 @@ impl RegionSet {
         self.0.clear();
     }
 
-    /// The bitmap in the portable roaring format, as it travels (`docs/protocol.md`).
+    /// Serializes the set in the portable roaring format, which is its wire format (`docs/protocol.md`).
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.0.serialized_size());
         self.0
@@ -198,7 +198,7 @@ impl RegionSet {
         bytes
     }
 
-    /// Reads what [`Self::to_bytes`] wrote.
+    /// Parses the output of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadBitmap> {
         RoaringBitmap::deserialize_from(bytes)
             .map(Self)
@@ -206,7 +206,7 @@ impl RegionSet {
     }
 }
 
-/// A peer sent bytes that are no bitmap.
+/// A peer sent bytes that are not a valid bitmap.
 #[derive(Debug, thiserror::Error)]
 #[error("not a roaring bitmap")]
 pub struct BadBitmap(#[source] pub std::io::Error);
@@ -223,7 +223,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn a_block_set_behaves_like_a_tree_of_blocks(
+        fn a_block_set_behaves_like_a_btree_set_of_blocks(
             steps in proptest::collection::vec((any::<bool>(), 0u64..200, 1u32..20), 1..60),
             from in 0u64..220,
             blocks_max in 1u32..12,
@@ -256,7 +256,7 @@ mod test {
     }
 
     #[test]
-    fn a_region_at_the_end_of_the_volume_is_cut() {
+    fn the_last_region_is_truncated_at_the_end_of_the_volume() {
         let mut set = BlockSet::new();
         set.insert_region(RegionIndex(1), 1030);
         assert_eq!(set.first_run(Lba(0), 100), Some(range(1024, 6)));
@@ -265,14 +265,14 @@ mod test {
     }
 
     #[test]
-    fn regions_survive_the_wire_and_garbage_does_not() {
+    fn regions_survive_serialization_and_garbage_is_rejected() {
         let set: RegionSet = [3, 9, 4096].map(RegionIndex).into_iter().collect();
         assert_eq!(RegionSet::from_bytes(&set.to_bytes()).unwrap(), set);
         assert!(RegionSet::from_bytes(b"nonsense").is_err());
     }
 
     #[test]
-    fn relative_presence_lands_at_its_base() {
+    fn relative_presence_is_offset_by_its_base() {
         let mut set = BlockSet::new();
         set.insert_relative(Lba(1 << 32), &RoaringBitmap::from_iter([0, 1, 2, 70_000]));
         assert_eq!(set.first_run(Lba(0), 32), Some(range(1 << 32, 3)));

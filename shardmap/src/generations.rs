@@ -1,4 +1,7 @@
-//! Generations of a volume: the head takes writes, each snapshot is a generation that has ended.
+//! Generations of a volume, on which snapshots are built.
+//!
+//! The head generation receives writes, and each snapshot is a generation that has ended. metad creates a pending
+//! snapshot. The volume's owner (the host or storaged that has it attached) completes it.
 //!
 //! ```text
 //! created by metad's commit:  head g ──► snapshot g, pending + head g+1
@@ -10,36 +13,37 @@ use crate::units::{Epoch, Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Generation of a volume that never had a snapshot.
+/// The generation of a volume that has never had a snapshot.
 pub const FIRST_GENERATION: Generation = Generation(1);
 
-/// Snapshots of one volume. A store has room for 1024 of a slice; the rest is for those that were
-/// deleted while it was away.
+/// The maximum number of snapshots of one volume. A store can hold 1024 per slice; the difference is reserved for
+/// snapshots that were deleted while the store was offline.
 pub const SNAPSHOTS_MAX: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotState {
-    /// Writes of its generation may still be under way.
+    /// Writes to its generation may still be in flight.
     Pending,
-    /// It never changes any more.
+    /// The snapshot is immutable.
     Complete,
 }
 
-/// What who has a volume tells metad of its pending snapshot.
+/// What a volume's owner reports to metad about the pending snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStep {
-    /// No write begins until metad says that all volumes of the group are cut (ADR 0012).
+    /// The owner starts no new write until metad reports that all volumes of the group are holding their writes, which
+    /// is called the cut (ADR 0012).
     Held,
-    /// It is the same on every in-sync store, for ever.
+    /// The snapshot is identical on every in-sync store and will never change.
     Complete {
-        /// Writes waited, from [`Self::Held`] until the cut was heard of.
+        /// Whether writes were held from [`Self::Held`] until the owner learned of the cut.
         held: bool,
     },
-    /// A store has dropped it: it had been deleted, and metad was restored from a backup since.
+    /// A store has already dropped the snapshot: it was deleted, and metad was then restored from an older backup.
     Deleted,
 }
 
-/// How far a snapshot is, under the epoch of who has its volume.
+/// A report on the progress of a snapshot, sent under the epoch of the volume's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotNews {
     pub volume: VolumeId,
@@ -48,24 +52,25 @@ pub struct SnapshotNews {
     pub step: SnapshotStep,
 }
 
-/// What a volume is rolled back with (ADR 0015).
+/// The parameters of a volume rollback (ADR 0015).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollback {
-    /// The snapshot that it is to show.
+    /// The snapshot to roll back to.
     pub to: Generation,
-    /// The snapshot of what it showed before. What differs between the two is to be written.
+    /// A snapshot of the volume just before the rollback. The rollback writes the blocks that differ between the two.
     pub before: Generation,
 }
 
-/// The generations of a volume. One below the head that is not among the snapshots is deleted.
+/// The generations of a volume. A generation below the head that is not in `snapshots` has been deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeGenerations {
-    /// Takes the writes.
+    /// The generation that receives writes.
     pub head: Generation,
     /// The snapshots. At most one is pending: the generation before the head.
     pub snapshots: BTreeMap<Generation, SnapshotState>,
-    /// The pending snapshot is to be of one moment with those of other volumes, and not all of these
-    /// are known to wait: no write may carry the head (ADR 0012). Of metad only; a store knows no groups.
+    /// The pending snapshot belongs to a group snapshot, and not all volumes of the group are known to be holding their
+    /// writes yet. No write may carry the head generation until they are (ADR 0012). Only metad sets this; stores do
+    /// not know about groups.
     pub hold: bool,
 }
 
@@ -80,7 +85,7 @@ impl Default for VolumeGenerations {
 }
 
 impl VolumeGenerations {
-    /// Nothing is held.
+    /// Builds the generations from plain numbers, with `hold` unset.
     pub fn of(head: u32, snapshots: impl IntoIterator<Item = (u32, SnapshotState)>) -> Self {
         let snapshots = snapshots.into_iter();
         Self {
@@ -96,14 +101,15 @@ impl VolumeGenerations {
         pending.map(|(generation, _)| *generation)
     }
 
-    /// The complete snapshots, ascending.
+    /// Iterates over the complete snapshots in ascending order.
     pub fn complete(&self) -> impl DoubleEndedIterator<Item = Generation> + '_ {
         let all = self.snapshots.iter();
         all.filter(|(_, state)| **state == SnapshotState::Complete)
             .map(|(generation, _)| *generation)
     }
 
-    /// The head ends and this generation is the head; the head again does nothing.
+    /// Turns the current head into a pending snapshot and makes `head` the new head. Does nothing unless `head` is
+    /// newer than the current head.
     pub fn begin(&mut self, head: Generation) {
         if head > self.head {
             self.snapshots.insert(self.head, SnapshotState::Pending);
@@ -111,18 +117,19 @@ impl VolumeGenerations {
         }
     }
 
-    /// A snapshot that is there is complete.
+    /// Marks a snapshot as complete, if it exists.
     pub fn set_complete(&mut self, snapshot: Generation) {
         if let Some(state) = self.snapshots.get_mut(&snapshot) {
             *state = SnapshotState::Complete;
         }
     }
 
-    /// What a volume has according to its stores: those that are in sync, and others that have answered. A
-    /// snapshot that one lacks although it has a later generation was deleted.
+    /// Reconstructs the generations of a volume from the reports of its stores: the in-sync `members`, and `others`
+    /// that have responded. If a store has a later generation but lacks a snapshot, that snapshot was deleted.
     ///
-    /// A store that has not answered may have begun the next generation, which nobody has written to: so if
-    /// not `all` have, the head ends here, and that number is not used for anything else.
+    /// A store that has not responded may have begun the next generation, which has not received any write. So unless
+    /// `all` stores have responded, the current head is ended, which keeps that generation number from being used for
+    /// anything else.
     pub fn found(members: &[&Self], others: &[&Self], all: bool) -> Self {
         let stores = || members.iter().chain(others);
         let head = stores().map(|s| s.head).max().unwrap_or(FIRST_GENERATION);
@@ -150,8 +157,8 @@ impl VolumeGenerations {
         found
     }
 
-    /// What metad has, restored from a backup, once it has heard what was [`found`](Self::found): that, and a
-    /// snapshot that no store had begun to make.
+    /// Merges the generations that a restored metad has with those [`found`](Self::found) on the stores. The result is
+    /// what was found, plus any snapshot that no store had begun to create.
     #[must_use]
     pub fn adopt(&self, found: &Self) -> Self {
         let ours = self.snapshots.iter().filter(|(g, _)| **g >= found.head);
@@ -163,8 +170,9 @@ impl VolumeGenerations {
         }
     }
 
-    /// Whether this is what metad can have: a head from the first on, snapshots below it and not too
-    /// many, none pending but the one before the head, and nothing held without one.
+    /// Checks the invariants that metad maintains: the head is at least the first generation, all snapshots are below
+    /// the head and within the limit, only the generation before the head can be pending, and `hold` requires a pending
+    /// snapshot.
     pub fn is_sound(&self) -> bool {
         let pending =
             |(_, state): &(&Generation, &SnapshotState)| **state == SnapshotState::Pending;
@@ -192,7 +200,7 @@ mod test {
     fn what_the_stores_have_is_what_no_member_lacks() {
         use SnapshotState::{Complete, Pending};
         let backup = generations(4, &[(1, Complete), (2, Complete), (3, Complete)]);
-        // 2 was deleted, 5 is being made: one member has not begun 6, one has completed 5 already.
+        // Snapshot 2 was deleted and 5 is being created: one member has not begun 6, another has already completed 5.
         let early = generations(5, &[(1, Complete), (3, Complete), (4, Complete)]);
         let late = [
             (1, Complete),
@@ -208,7 +216,7 @@ mod test {
             let found = VolumeGenerations::found(&[&early, &late], &[], all);
             assert_eq!(backup.adopt(&found), now);
         }
-        // A store that is out has begun it alone, or may have: nobody has answered for it.
+        // An out-of-sync store is the only one that has begun generation 6, or it has not responded and may have.
         let mut whole = early.clone();
         let mut alone = early.clone();
         alone.begin(Generation(6));
@@ -219,7 +227,7 @@ mod test {
     }
 
     #[test]
-    fn a_snapshot_that_only_the_backup_knows_of_is_still_to_be_made() {
+    fn a_snapshot_known_only_to_the_backup_stays_pending() {
         use SnapshotState::{Complete, Pending};
         let backup = generations(3, &[(1, Complete), (2, Pending)]);
         let stores = generations(2, &[(1, Complete)]);

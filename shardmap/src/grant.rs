@@ -1,5 +1,5 @@
-//! What metad grants with an attachment: words of the control plane that the data path takes as
-//! they are.
+//! What metad grants when a volume is attached, and the messages that change its membership. These are control-plane
+//! types that the data path uses unchanged.
 
 use crate::device::{SectorSize, Via};
 use crate::generations::{Rollback, VolumeGenerations};
@@ -11,65 +11,65 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// Where the slice at a position is reached.
+/// The network address and role of one slice of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SliceAddress {
     pub store: StoreId,
-    /// Its seat.
+    /// The slice's replica slot.
     pub position: u16,
     pub nsid: Nsid,
     pub server: ServerId,
     pub address: SocketAddr,
     pub subsystem_nqn: String,
-    /// The volume moves away from there: the store goes when others have all that it has.
+    /// The volume is moving off this store. The store is removed once other stores have all of its data.
     #[serde(with = "Since::<12>")]
     pub leaving: bool,
-    /// The store has not all of it yet, and no copy is missing: it is to take the place of another one, or to be one more.
+    /// The store is still being filled, but no replica is missing: it will replace another store or add a replica.
     #[serde(with = "Since::<12>")]
     pub joining: bool,
-    /// Of its seat.
+    /// The replica set that the slot belongs to.
     #[serde(with = "Since::<12>")]
     pub layer: Layer,
-    /// Replicas that shards of the volume should have; 0: as its shape has.
+    /// The desired number of replicas of each shard. Zero means the number in the volume's shape.
     #[serde(with = "Since::<12>")]
     pub replicas: u8,
-    /// In-sync replicas below which IO of the volume is held; 0: as it was granted.
+    /// IO of the volume is held while it has fewer in-sync replicas than this. Zero means the value in the grant.
     #[serde(with = "Since::<12>")]
     pub min_in_sync: u8,
 }
 
-/// Everything that runs a volume without metad: what it grants with an attachment, to a clientd or
-/// to a storaged that brings the volume up to date.
+/// Everything that is needed to serve a volume without contacting metad. metad sends it with an attachment, either to a
+/// clientd or to a storaged that performs an offline resilver or a rollback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachGrant {
     pub volume: VolumeId,
-    /// Its name, for logs.
+    /// The volume's name, for logs.
     pub name: String,
     pub map: VolumeMap,
-    /// Minted for this attachment.
+    /// The epoch that metad assigned to this attachment.
     pub epoch: Epoch,
     /// Version of the membership.
     pub seq: MembershipSeq,
     pub isr: BTreeSet<StoreId>,
-    /// The membership is sure; otherwise the stores must be asked first.
+    /// The membership is known to be current. If false, the owner must first verify it with the stores.
     pub verified: bool,
-    /// The epoch since which nobody else has held the volume.
+    /// The first epoch of the period in which no other owner has had the volume attached.
     pub held_since: Epoch,
     pub generations: VolumeGenerations,
-    /// In-sync replicas of a shard below which IO is held.
+    /// IO is held while a shard has fewer in-sync replicas than this.
     pub min_in_sync: u8,
-    /// Where the slices are, by position.
+    /// The addresses of the slices, by position.
     pub slices: Vec<SliceAddress>,
-    /// It is a view: to be read is this snapshot of the volume whose slices these are, and nothing is
-    /// written.
+    /// Set for a read-only view: the snapshot to read from the volume that owns these slices.
     pub view: Option<Generation>,
-    /// To a storaged: the volume is to be rolled back under this epoch. What it was told that it is wanted for
-    /// may be older, and the rollback over.
+    /// For a storaged: the rollback to perform under this epoch. The storaged must rely on this field, because its
+    /// desired state may be older and may name a rollback that has already finished.
     pub rollback: Option<Rollback>,
-    /// The last life that metad was told of each store, to be told to it.
+    /// The last open ID that each store reported to metad. The owner passes it to the store, so that a store that was
+    /// reverted to an older image can detect it.
     #[serde(with = "Since::<12>")]
     pub lives: BTreeMap<StoreId, Life>,
-    /// Stores that will never answer, as people say: an unverified membership is sure without them.
+    /// Stores that the operator has declared lost. An unverified membership can be verified without their response.
     #[serde(with = "Since::<12>")]
     pub given_up: BTreeSet<StoreId>,
     #[serde(with = "Since::<13>")]
@@ -78,36 +78,37 @@ pub struct AttachGrant {
     pub sector_size: SectorSize,
 }
 
-/// metad's answer to a change of the in-sync set.
+/// metad's response to a request to change the in-sync set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IsrAnswer {
-    /// It is as asked now; its version.
+    /// The in-sync set is now as requested. Carries its version.
     Set(MembershipSeq),
-    /// Somebody newer has the volume: stop.
+    /// The volume is attached under a newer epoch, so the requester must stop.
     Fenced { epoch: Epoch },
-    /// It had changed already.
+    /// The in-sync set had already changed.
     Stale {
-        /// Its version.
+        /// The current version.
         seq: MembershipSeq,
         isr: BTreeSet<StoreId>,
     },
 }
 
-/// A change of membership that whoever has a volume wants.
+/// A request from a volume's owner to change the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipRequest {
     pub volume: VolumeId,
-    /// The asker's name for the request.
+    /// An ID that the requester chose for this request.
     pub request: u64,
-    /// The epoch it has the volume under.
+    /// The epoch under which the requester has the volume attached.
     pub epoch: Epoch,
     pub seq: MembershipSeq,
     pub new_isr: BTreeSet<StoreId>,
-    /// The set is not wanted but found, with this.
+    /// Set if `new_isr` was read from the stores instead of being a requested change. Holds the rest of what they
+    /// reported.
     pub found: Option<Found>,
 }
 
-/// What the stores of a volume know that a metad restored from a backup may not.
+/// State read from the stores of a volume, which a metad restored from a backup may lack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     /// The newest version of the membership.

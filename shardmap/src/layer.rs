@@ -1,22 +1,23 @@
-//! Layers of the seats of a volume, by numbers that also say over how many stores each one is spread.
+//! Replica sets (`Layer`) of a volume. The number of a replica set also encodes its stride, which is the number of
+//! stores that it is spread over.
 
 use serde::{Deserialize, Serialize};
 
-/// Further layers that have the same stride.
+/// The number of additional replica sets that share one stride.
 const OF_ONE_STRIDE: u8 = 10;
 
-/// Seats that came together. The first layer is what a volume begins with. The next ten have its stride, ten more have
-/// twice that, and so on.
+/// A replica set: replica slots that were added to a volume together. A volume is created with the first set. The next
+/// ten sets have the same stride, the ten after those have twice that stride, and so on.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Layer(pub u8);
 
 impl Layer {
-    /// What a volume begins with.
+    /// The replica set that a volume is created with.
     pub const FIRST: Self = Self(0);
 
-    /// All whose stride is so many times that of the first one, in order.
+    /// Iterates in order over all replica sets whose stride is `widening` times that of the first set.
     pub fn widened(widening: u8) -> impl Iterator<Item = Self> {
         let before = widening.saturating_sub(1).checked_mul(OF_ONE_STRIDE);
         let first = (widening == 1).then_some(Self::FIRST);
@@ -24,7 +25,7 @@ impl Layer {
         first.into_iter().chain(further.map(Self))
     }
 
-    /// Its stride, as a multiple of that of the first one.
+    /// Returns the stride of this set as a multiple of the stride of the first set.
     pub const fn widening(self) -> u8 {
         self.0.saturating_sub(1) / OF_ONE_STRIDE + 1
     }
@@ -35,9 +36,9 @@ mod test {
     use super::*;
     use crate::placement::{REPLICAS_MAX, STRIDE_MAX};
 
-    /// As many as a volume can need, and as many that it is just leaving.
+    /// Each stride needs as many sets as a volume can have replicas, and as many again for sets that are being removed.
     #[test]
-    fn every_stride_has_layers_enough_of_its_own() {
+    fn every_stride_has_enough_replica_sets() {
         let mut all = Vec::new();
         for widening in 1..=u8::try_from(STRIDE_MAX).unwrap() {
             let layers: Vec<Layer> = Layer::widened(widening).collect();

@@ -27,12 +27,12 @@ use std::fmt;
 pub struct Level(pub u16);
 
 impl Level {
-    /// That of the first release.
+    /// The level of the first release.
     pub const FIRST: Self = Self(11);
-    /// The one that this release adds.
+    /// The level that this release adds.
     pub const NEWEST: Self = Self(13);
 
-    /// The one that can be raised to from here.
+    /// Returns the level to which a cluster at this level can be raised.
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
@@ -45,11 +45,12 @@ impl fmt::Display for Level {
 }
 
 thread_local! {
-    /// The level in which this thread writes or reads a record just now.
+    /// The level at which this thread is currently serializing or deserializing a record.
     static OF_RECORD: Cell<Level> = const { Cell::new(Level::NEWEST) };
 }
 
-/// Writes or reads records of a level in `work`; elsewhere they have all fields.
+/// Runs `work` so that it serializes and deserializes records at the given level. Outside such a call, records have all
+/// fields.
 pub fn at<T>(level: Level, work: impl FnOnce() -> T) -> T {
     let before = OF_RECORD.replace(level);
     let done = work();
@@ -57,13 +58,13 @@ pub fn at<T>(level: Level, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// For `#[serde(with = "Since::<12>")]`: a field that records have from that level on.
+/// Marks a field that records contain from `LEVEL` on. Use it as `#[serde(with = "Since::<12>")]`.
 #[derive(Debug)]
 pub struct Since<const LEVEL: u16>;
 
 impl<const LEVEL: u16> Since<LEVEL> {
-    /// Writes nothing below the level.
-    /// Refuses a value there that is not the default: it would be lost.
+    /// Serializes the field. Below `LEVEL` it writes nothing, and fails if the value is not the default, because the
+    /// value would be lost.
     pub fn serialize<T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
     where
         T: Serialize + Default + PartialEq,
@@ -81,7 +82,7 @@ impl<const LEVEL: u16> Since<LEVEL> {
         }
     }
 
-    /// The default below the level.
+    /// Deserializes the field. Below `LEVEL` it returns the default.
     pub fn deserialize<'de, T, D>(from: D) -> Result<T, D::Error>
     where
         T: Deserialize<'de> + Default,

@@ -1,10 +1,9 @@
-//! Words of the data path and what all its cores share about a volume.
+//! Types that the cores of the data path share to describe a volume.
 //!
-//! `units` names every number; the rest of the crate answers questions about a volume's shape:
-//! which store holds which shard ([`map`]), where a new volume goes ([`placement`]), which blocks
-//! differ ([`dirty`]), which snapshots there are ([`generations`]), what whoever has it was granted
-//! ([`grant`]), how records change from one release to the next ([`level`]). It owns no IO, no clock and
-//! no thread.
+//! `units` gives every kind of number its own type. The other modules describe which store holds which shard ([`map`]),
+//! how a new volume is placed ([`placement`]), which blocks differ between replicas ([`dirty`]), which snapshots exist
+//! ([`generations`]), what metad grants with an attachment ([`grant`]), and how records change from one release to the
+//! next ([`level`]). This crate performs no IO, reads no clock and starts no thread.
 
 pub mod canary;
 pub mod device;

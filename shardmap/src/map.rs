@@ -1,41 +1,42 @@
-//! Which store holds which shard of a volume.
+//! The volume map: which store holds which shard of a volume.
 //!
-//! A volume is spread over the stores of its *stride set* by a fixed rule, so its whole map is a
-//! handful of numbers, the same for metad, clientd and storaged, and a slice knows by itself which
-//! shards it holds.
+//! A fixed rule distributes the shards of a volume over the stores of its *stride set*. The whole map is therefore a
+//! few numbers, identical in metad, clientd and storaged, and a slice can compute by itself which shards it holds.
 //!
-//! A store has a *seat*, whose number says which position it is at: seat `s` is at position `s mod stride`. The first
-//! `stride` seats are those that a volume begins with. A volume that moves to another store gets one more.
+//! Each store occupies a *replica slot* (`seat` in the code). Slot `s` is at position `s mod stride`. A volume is
+//! created with the first `stride` slots, and gets another slot when it moves to another store.
 //!
-//! Seats are in *layers*. The first one has as many replicas as the volume began with, dealt by its rule. If it is to
-//! have more, each further layer has one of each shard: at position `p` every `stride`-th one, from shard `p` on. So
-//! nothing that is there changes its place. If it is to have fewer, some seats are left for good.
+//! Slots are grouped into *replica sets* (`Layer`). The first set holds as many replicas as the volume was created
+//! with, distributed by its layout. To raise the replica count, metad adds sets that each hold one replica of every
+//! shard: position `p` holds every `stride`-th shard, starting with shard `p`. Existing data therefore never moves. To
+//! lower the replica count, metad permanently vacates some slots.
 //!
-//! A further layer can have a wider stride, a multiple of the first one. A volume that is to lie on more stores gets such
-//! layers, and leaves the others when it has all of them.
+//! An additional set can have a wider stride, which is a multiple of the first one. To spread a volume over more
+//! stores, metad adds such sets, and removes the old ones once the volume has all the new ones.
 
 use crate::layer::Layer;
 use crate::level::Since;
 use crate::units::{BLOCK_BYTES, BlockRange, Lba, ShardIndex, StoreId};
 
-/// Who has a seat that is free.
+/// The store ID that marks a free replica slot.
 pub const NOBODY: StoreId = StoreId(0);
-/// Seats are bits of one word, as in stamps.
+/// The maximum number of replica slots. Stamps represent slots as the bits of one word.
 pub const SEATS_MAX: u16 = 64;
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How the shards of a volume are dealt to the positions of its stride set.
+/// How the shards of a volume are distributed over the positions of its stride set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Layout {
-    /// Shard `i` on positions `i, i+1 … i+R-1` modulo the stride: every neighbour helps a resilver.
+    /// Shard `i` is on positions `i, i+1 … i+R-1` modulo the stride, so every neighbour contributes to a resilver.
     Ring,
-    /// Positions in fixed groups of R, shard `i` on group `i mod (stride / R)`: fewest copysets.
+    /// Positions form fixed groups of R, and shard `i` is on group `i mod (stride / R)`. This gives the fewest
+    /// copysets.
     Block,
 }
 
-/// The rule alone, without the stores: what a slice needs besides its own position.
+/// The distribution rule without the stores. With this and its own position, a slice knows which shards it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     /// Blocks in a shard; a power of two.
@@ -47,7 +48,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// Of a volume on one store.
+    /// Returns the shape of a volume on a single store.
     pub const fn single(shard_blocks: u32) -> Self {
         Self {
             shard_blocks,
@@ -57,7 +58,7 @@ impl Shape {
         }
     }
 
-    /// Positions of the stride set that hold the shard, in replica order.
+    /// Returns the positions of the stride set that hold the shard, in replica order.
     pub fn positions_of(self, shard: ShardIndex) -> impl Iterator<Item = u16> {
         let (stride, replicas) = (u32::from(self.stride), u32::from(self.replicas));
         assert!(
@@ -71,12 +72,12 @@ impl Shape {
         (0..replicas).map(move |k| u16::try_from((first + k) % stride).expect("below stride"))
     }
 
-    /// Whether the slice of a seat holds the shard.
+    /// Returns whether the slice in a replica slot holds the shard.
     pub fn holds(self, seat: u16, shard: ShardIndex) -> bool {
         self.positions_of(shard).any(|p| p == seat % self.stride)
     }
 
-    /// The same of a layer.
+    /// Returns the shape of one replica set of a volume with this shape.
     pub fn of_layer(self, layer: Layer) -> Self {
         if layer == Layer::FIRST {
             return self;
@@ -89,7 +90,7 @@ impl Shape {
         }
     }
 
-    /// What a seat of a layer is for.
+    /// Returns the shard group that a slot of a replica set holds.
     pub fn place(self, layer: Layer, seat: u16) -> Place {
         Place {
             layer,
@@ -97,20 +98,21 @@ impl Shape {
         }
     }
 
-    /// Shards that stand for all: what layers deal that are so much wider repeats after so many.
+    /// Returns one period of shards: the distribution of replica sets with these stride multiples repeats after it, so
+    /// these shards are representative of all.
     fn round(self, widenings: impl Iterator<Item = u8>) -> Shards {
         let all = widenings.map(u32::from).fold(1, least_common_multiple);
         (0..u32::from(self.stride) * all).map(ShardIndex)
     }
 
-    /// The shard of a block.
+    /// Returns the shard that contains a block.
     pub fn shard_of(self, lba: Lba) -> ShardIndex {
         let shard = lba.0 / u64::from(self.shard_blocks);
         ShardIndex(u32::try_from(shard).expect("volume of at most 16 PiB"))
     }
 }
 
-/// Some that follow each other.
+/// A range of consecutive shards.
 pub type Shards = std::iter::Map<std::ops::Range<u32>, fn(u32) -> ShardIndex>;
 
 fn least_common_multiple(a: u32, b: u32) -> u32 {
@@ -120,11 +122,11 @@ fn least_common_multiple(a: u32, b: u32) -> u32 {
         .expect("a times b is one")
 }
 
-/// What seats are for: who has one at the same place has the same shards.
+/// A shard group, identified by a replica set and a position. Stores in the same group hold the same shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
     pub layer: Layer,
-    /// Below the stride of the layer.
+    /// The position, which is less than the stride of the replica set.
     pub position: u16,
 }
 
@@ -132,23 +134,23 @@ pub struct Place {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeMap {
     pub size_blocks: u64,
-    /// The dealing rule of the first layer; there are at least `shape.stride` seats.
+    /// The distribution rule of the first replica set. There are at least `shape.stride` replica slots.
     pub shape: Shape,
-    /// Who has which seat; [`NOBODY`] where it is free.
+    /// The store in each replica slot, or [`NOBODY`] if the slot is free.
     pub stores: Vec<StoreId>,
-    /// In which layer seats are; those past the end are in the first one.
+    /// The replica set of each slot. Slots past the end of this list belong to the first set.
     #[serde(with = "Since::<12>")]
     pub layers: Vec<Layer>,
-    /// Replicas that each shard should have, if people have said so since; 0: as many as it began with.
+    /// The desired number of replicas per shard, if the operator has changed it. Zero means the original number.
     #[serde(with = "Since::<12>")]
     pub wanted: u8,
-    /// By what the first stride is multiplied in the layers that it should have, if people have said so since; 0: by 1.
+    /// The desired stride as a multiple of the original stride, if the operator has changed it. Zero means 1.
     #[serde(with = "Since::<12>")]
     pub widened: u8,
 }
 
 impl VolumeMap {
-    /// Replicas that each shard should have.
+    /// Returns the desired number of replicas per shard.
     pub const fn replicas(&self) -> u8 {
         match self.wanted {
             0 => self.shape.replicas,
@@ -156,12 +158,12 @@ impl VolumeMap {
         }
     }
 
-    /// Stores that each layer should be spread over.
+    /// Returns the desired number of stores per replica set.
     pub const fn stride(&self) -> u16 {
         self.shape.stride * self.widening() as u16
     }
 
-    /// The same as a multiple of what it began with.
+    /// Returns the desired stride as a multiple of the original stride.
     pub const fn widening(&self) -> u8 {
         match self.widened {
             0 => 1,
@@ -169,53 +171,55 @@ impl VolumeMap {
         }
     }
 
-    /// Shards that stand for all: the dealing of its layers repeats after so many.
+    /// Returns one period of shards: the distribution of the volume's replica sets repeats after it.
     pub fn round(&self) -> Shards {
         let layers = self.layers.iter().map(|layer| layer.widening());
         self.shape.round(layers.chain([self.widening()]))
     }
 
-    /// The same without those that a small volume does not have.
+    /// Returns the shards of `round` that exist. A small volume has fewer shards than one period.
     pub fn round_there(&self) -> impl Iterator<Item = ShardIndex> + Clone + use<> {
         let there = self.shard_count();
         self.round().take_while(move |shard| shard.0 < there)
     }
 
-    /// The seats that are taken, and who has them.
+    /// Iterates over the occupied replica slots and their stores.
     pub fn seats(&self) -> impl Iterator<Item = (u16, StoreId)> + '_ {
         let seats = (0..).zip(self.stores.iter().copied());
         seats.filter(|(_, store)| *store != NOBODY)
     }
 
-    /// What a seat is for.
+    /// Returns the shard group of a replica slot.
     pub fn place_of(&self, seat: u16) -> Place {
         let layer = self.layers.get(usize::from(seat));
         self.shape.place(layer.copied().unwrap_or_default(), seat)
     }
 
-    /// Whether who is at a place holds the shard.
+    /// Returns whether a shard group contains the shard.
     pub fn holds(&self, place: Place, shard: ShardIndex) -> bool {
         let shape = self.shape.of_layer(place.layer);
         shape.holds(place.position, shard)
     }
 
-    /// Whether some shard is at both places.
+    /// Returns whether two shard groups have a shard in common.
     pub fn overlap(&self, one: Place, other: Place) -> bool {
         let widenings = [one, other].map(|place| place.layer.widening());
         if widenings[0] == widenings[1] && one.layer.min(other.layer) != Layer::FIRST {
-            return one.position == other.position; // each layer has a shard once
+            return one.position == other.position; // a replica set has each shard once
         }
         let mut shards = self.shape.round(widenings.into_iter());
         shards.any(|shard| self.holds(one, shard) && self.holds(other, shard))
     }
 
-    /// Whether stores at both places must be in different failure domains: some shard has replicas there that count
-    /// together. Those of another stride are to take their place, and can be beside them.
+    /// Returns whether the stores of two shard groups must be in different failure domains. They must be if the groups
+    /// share a shard and have the same stride. Replicas with a different stride are replacements, so they may share a
+    /// domain with the replicas that they replace.
     pub fn are_apart(&self, one: Place, other: Place) -> bool {
         one.layer.widening() == other.layer.widening() && self.overlap(one, other)
     }
 
-    /// Replicas of a shard at places that count, as many as are surely in different failure domains: those of one stride.
+    /// Counts the replicas of a shard that are guaranteed to be in different failure domains, among the shard groups
+    /// that `counts` accepts. This is the largest number of them that have the same stride.
     pub fn replicas_apart(&self, shard: ShardIndex, counts: impl Fn(Place) -> bool) -> usize {
         let mut by_stride = BTreeMap::<u8, usize>::new();
         for place in self.places_of(shard).filter(|place| counts(*place)) {
@@ -224,7 +228,7 @@ impl VolumeMap {
         by_stride.into_values().max().unwrap_or_default()
     }
 
-    /// Stores at a place: one, or more while the volume moves.
+    /// Returns the stores that hold a shard group: one, or more while the volume moves.
     pub fn stores_at(&self, place: Place) -> impl Iterator<Item = StoreId> + '_ {
         let seats = self
             .seats()
@@ -232,7 +236,7 @@ impl VolumeMap {
         seats.map(|(_, store)| store)
     }
 
-    /// Places that a shard has, in replica order.
+    /// Returns the shard groups that contain a shard, in replica order.
     pub fn places_of(&self, shard: ShardIndex) -> impl Iterator<Item = Place> + '_ {
         let first = self.shape.positions_of(shard);
         let first = first.map(|position| Place {
@@ -249,14 +253,14 @@ impl VolumeMap {
         first.chain(further)
     }
 
-    /// Stores that hold the shard, in replica order.
+    /// Returns the stores that hold the shard, in replica order.
     pub fn stores_of(&self, shard: ShardIndex) -> impl Iterator<Item = StoreId> + '_ {
         let places = self.places_of(shard);
         places.flat_map(|place| self.stores_at(place))
     }
 
-    /// Who has each position of the first layer, in this order, if that is one store each and nobody shares a place
-    /// elsewhere.
+    /// Returns the store at each position of the first replica set, in order. Returns `None` if any shard group is held
+    /// by more than one store.
     pub fn settled(&self) -> Option<Vec<StoreId>> {
         let at = |position| {
             self.stores_at(Place {
@@ -268,7 +272,7 @@ impl VolumeMap {
         settled.then(|| (0..self.shape.stride).flat_map(at).collect())
     }
 
-    /// Whether no two stores are at one place.
+    /// Returns whether every shard group is held by at most one store.
     pub fn is_settled(&self) -> bool {
         let places = self.seats().map(|(seat, _)| self.place_of(seat));
         let places: BTreeSet<Place> = places.collect();
@@ -280,12 +284,12 @@ impl VolumeMap {
         seats.find_map(|(seat, other)| (other == store).then_some(seat))
     }
 
-    /// Where a store is.
+    /// Returns the shard group that a store holds.
     pub fn place_of_store(&self, store: StoreId) -> Option<Place> {
         self.seat_of(store).map(|seat| self.place_of(seat))
     }
 
-    /// A store takes a seat that is free, in this layer.
+    /// Assigns a free replica slot to a store, in the given replica set.
     pub fn seat(&mut self, seat: u16, store: StoreId, layer: Layer) {
         let at = usize::from(seat);
         self.stores.resize(self.stores.len().max(at + 1), NOBODY);
@@ -295,7 +299,7 @@ impl VolumeMap {
         self.forget_first_layer();
     }
 
-    /// A seat is free again.
+    /// Frees a replica slot.
     pub fn free(&mut self, seat: u16) {
         self.seat(seat, NOBODY, Layer::FIRST);
     }
@@ -305,7 +309,7 @@ impl VolumeMap {
         self.layers.truncate(last.map_or(0, |last| last + 1));
     }
 
-    /// Forgets free seats beyond the stride.
+    /// Removes trailing free slots beyond the stride.
     pub fn trim(&mut self) {
         let taken = self.stores.iter().rposition(|store| *store != NOBODY);
         let taken = taken.map_or(0, |last| last + 1);
@@ -317,7 +321,7 @@ impl VolumeMap {
         self.size_blocks * u64::from(BLOCK_BYTES)
     }
 
-    /// Number of shards; the last one may be short.
+    /// Returns the number of shards. The last shard may be short.
     pub fn shard_count(&self) -> u32 {
         let count = self
             .size_blocks
@@ -325,7 +329,7 @@ impl VolumeMap {
         u32::try_from(count).expect("volume of at most 16 PiB")
     }
 
-    /// Whether the range lies inside the volume.
+    /// Returns whether the range lies inside the volume.
     pub fn contains(&self, range: BlockRange) -> bool {
         range.end().0 <= self.size_blocks
     }
@@ -347,7 +351,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn every_shard_has_r_distinct_homes_inside_the_stride(
+        fn every_shard_has_r_distinct_positions_within_the_stride(
             stride in 1u16..40, r in 1u8..6, shard in 0u32..10_000, ring: bool
         ) {
             prop_assume!(u16::from(r) <= stride);
@@ -362,7 +366,7 @@ mod test {
     }
 
     #[test]
-    fn a_seat_beyond_the_stride_has_the_shards_of_its_position() {
+    fn a_slot_beyond_the_stride_holds_the_shards_of_its_position() {
         let mut map = VolumeMap {
             size_blocks: 16_384 * 9,
             shape: shape(3, 2, Layout::Ring),
@@ -381,9 +385,9 @@ mod test {
         assert_eq!(map.seat_of(NOBODY), None);
     }
 
-    /// Three stores with two replicas get a third one each: of what it lacks.
+    /// A volume with two replicas on three stores gets a third replica: each store receives the shards that it lacked.
     #[test]
-    fn a_further_layer_has_one_replica_of_each_shard() {
+    fn an_additional_replica_set_has_one_replica_of_each_shard() {
         let mut map = VolumeMap {
             size_blocks: 16_384 * 9,
             shape: shape(3, 2, Layout::Ring),

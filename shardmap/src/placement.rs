@@ -1,15 +1,21 @@
-//! Which stores a new volume lives on.
+//! Placement: chooses the stores of a new volume.
 //!
-//! Volumes share a *catalogue* of stride sets instead of each taking random stores: with random sets
-//! nearly every R-tuple of servers is a copyset of some volume, so nearly every simultaneous loss of
-//! R servers loses data of someone; with a shared catalogue few tuples are. The choice is a pure
-//! function of its arguments (ties go to the lowest id), so every member of metad makes the same.
+//! Volumes share a *catalogue* of stride sets instead of each taking random stores. With random sets, nearly every
+//! R-tuple of servers is a copyset of some volume, so nearly every simultaneous loss of R servers loses data. With a
+//! shared catalogue, few tuples are copysets. The choice is a pure function of its arguments (ties go to the lowest
+//! ID), so every member of metad makes the same choice.
 //!
-//! Order of preference: a new set that shares no store with the catalogue (spreads load), then one with a store that
-//! is in none yet, then the emptiest existing set that has room, then a new set that overlaps others. Volumes of few
-//! shards do not need all of a set: each begins where it is emptiest.
+//! The order of preference is:
 //!
-//! Stores of a set are in different failure domains, or, if there are fewer of those, at least the replicas of each shard.
+//! 1. A new set that shares no store with the catalogue, which spreads the load.
+//! 2. A new set that includes a store which is not yet in any set.
+//! 3. The emptiest existing set with enough free capacity.
+//! 4. A new set that overlaps others.
+//!
+//! A volume with few shards does not use its whole set, so each volume starts at the emptiest part of the set.
+//!
+//! The stores of a set are in different failure domains. If there are too few domains for that, at least the replicas
+//! of each shard are.
 
 mod shared;
 
@@ -18,33 +24,33 @@ use crate::units::{BLOCK_BYTES, ServerId, ShardIndex, StoreId, in_units};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most stores in one stride set.
+/// The maximum number of stores in one stride set.
 pub const STRIDE_MAX: u16 = 24;
-/// Most replicas of a shard.
+/// The maximum number of replicas of a shard.
 pub const REPLICAS_MAX: u8 = 5;
-/// Rate at which one peer is assumed to feed a resilver, for [`Forecast::resilver_s`], bytes/s.
+/// The assumed rate at which one peer feeds a resilver, in bytes per second. Used for [`Forecast::resilver_s`].
 pub const PEER_RESILVER_BYTES_PER_S: u64 = 200 * 1024 * 1024;
 
-/// A store that may take a slice.
+/// A store on which a slice can be placed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub store: StoreId,
     pub server: ServerId,
-    /// Its failure domain under the volume's rule. No two stores that have replicas of one shard share one.
+    /// The store's failure domain under the volume's rule. Replicas of one shard never share a domain.
     pub domain: String,
-    /// Bytes that may still be promised to slices.
+    /// Bytes that can still be provisioned for slices.
     pub room_bytes: u64,
-    /// Bytes that are promised already.
+    /// Bytes that are already provisioned.
     pub promised_bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownSet {
-    /// Its id in the catalogue.
+    /// The set's ID in the catalogue.
     pub id: u32,
     /// Its stores, by position.
     pub stores: Vec<StoreId>,
-    /// Whether it was made under the same failure-domain rule.
+    /// Whether the set was created under the same failure-domain rule.
     pub same_rule: bool,
 }
 
@@ -53,22 +59,22 @@ pub struct Wish {
     pub size_blocks: u64,
     pub shard_blocks: u32,
     pub replicas: u8,
-    /// Stores in the set; `None`: as many as there are domains, up to twice the replicas (one for
-    /// one replica).
+    /// The number of stores in the set. `None` means one per failure domain, up to twice the number of replicas, or a
+    /// single store for a volume with one replica.
     pub stride: Option<u16>,
     pub layout: Layout,
-    /// As from level 12 on: neighbours in a set are on different servers where that can be, and volumes begin where
-    /// their set is emptiest. A set can have more stores than there are failure domains.
+    /// Use the placement rules of level 12 and later: neighbours in a set are on different servers where possible,
+    /// volumes start at the emptiest part of their set, and a set can have more stores than there are failure domains.
     pub even: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// The set of the catalogue that is used again; `None`: a new one.
+    /// The ID of the catalogue set that is reused, or `None` for a new set.
     pub reused: Option<u32>,
     /// Stores by position.
     pub stores: Vec<StoreId>,
-    /// The rule, with the stride filled in.
+    /// The distribution rule, with the chosen stride.
     pub shape: Shape,
     /// Bytes that each position's slice can grow to.
     pub slice_bytes: Vec<u64>,
@@ -78,7 +84,7 @@ pub struct Choice {
 pub enum NoPlace {
     #[error("{needed} distinct failure domains are needed and {found} have a usable store")]
     TooFewDomains { needed: u16, found: u16 },
-    /// Fewer than the stride, or too many of them in one failure domain.
+    /// There are fewer stores than the stride, or too many of them are in one failure domain.
     #[error(
         "a stride of {stride} needs as many stores, of which those with one shard are in different failure domains, and \
          {stores} can be used"
@@ -86,7 +92,7 @@ pub enum NoPlace {
     TooFewStores {
         stride: u16,
         stores: u16,
-        /// What would work.
+        /// The largest stride that would work.
         largest: u16,
     },
     #[error(
@@ -101,7 +107,8 @@ pub enum NoPlace {
     BadStride { stride: u16, replicas: u8 },
 }
 
-/// Chooses the stores of a new volume. If nobody has said over how many it spreads, those that have room are enough.
+/// Chooses the stores of a new volume. If the request names no stride and too few stores have free capacity, tries
+/// narrower strides.
 pub fn choose(
     wish: Wish,
     candidates: &[Candidate],
@@ -154,7 +161,8 @@ fn choose_as_wide(
         };
         stores.map(|stores| (None, stores))
     };
-    // Each set that overlaps others is one more way to lose data: there are no more than stores.
+    // Each overlapping set adds copysets. Requiring an unused store keeps the number of such sets at or below the
+    // number of stores.
     let with_untouched = || {
         let (new, stores) = fresh(&mut roomy.iter().copied()).filter(|_| wish.even)?;
         let any = stores.iter().any(|store| !taken.contains(store));
@@ -196,7 +204,7 @@ fn shape_for(wish: Wish, domains: u16) -> Result<Shape, NoPlace> {
         wish.replicas
     );
     let stride = wish.stride.unwrap_or_else(|| {
-        // Unreplicated data on many stores would only be lost more often.
+        // Spreading unreplicated data over many stores would only make its loss more likely.
         let widest = if replicas == 1 { 1 } else { replicas * 2 };
         let wide = domains.min(widest).max(replicas);
         match wish.layout {
@@ -226,14 +234,14 @@ fn shape_for(wish: Wish, domains: u16) -> Result<Shape, NoPlace> {
     })
 }
 
-/// Bytes that the slice at each position can grow to: its shards, counted whole.
+/// Returns the size to which the slice at each position can grow, counting each of its shards in full.
 pub fn slice_bytes(shape: Shape, size_blocks: u64) -> Vec<u64> {
     let shards = size_blocks.div_ceil(u64::from(shape.shard_blocks));
     let round = u64::from(shape.stride);
     let shard_bytes = u64::from(shape.shard_blocks) * u64::from(BLOCK_BYTES);
     (0..shape.stride)
         .map(|position| {
-            // The rule repeats every `stride` shards (Block repeats sooner, and its period divides).
+            // The distribution repeats every `stride` shards. (The period of the block layout divides the stride.)
             let held = (0..round).map(|i| {
                 let i = u32::try_from(i).expect("below the stride");
                 let times = shards / round + u64::from(u64::from(i) < shards % round);
@@ -248,7 +256,7 @@ pub fn slice_bytes(shape: Shape, size_blocks: u64) -> Vec<u64> {
         .collect()
 }
 
-/// The emptiest store of each domain; the emptiest first.
+/// Returns the emptiest store of each failure domain, emptiest first.
 fn best_of_domains<'a>(candidates: &mut dyn Iterator<Item = &'a Candidate>) -> Vec<&'a Candidate> {
     let mut best: BTreeMap<&str, &Candidate> = BTreeMap::new();
     for c in candidates {
@@ -262,8 +270,8 @@ fn best_of_domains<'a>(candidates: &mut dyn Iterator<Item = &'a Candidate>) -> V
     best
 }
 
-/// One store of each server, then a second of each, and so on, the emptiest first; within each round by server. So
-/// the replicas of a shard, which are neighbours, are on different servers as long as there are enough.
+/// Builds a set in rounds. Each round takes the emptiest remaining store of each server, and is ordered by server. The
+/// replicas of a shard are neighbours in the set, so they are on different servers if there are enough servers.
 fn even_set(candidates: &mut dyn Iterator<Item = &Candidate>, stride: u16) -> Option<Vec<StoreId>> {
     let mut of_server: BTreeMap<ServerId, usize> = BTreeMap::new();
     let mut rounds: BTreeMap<usize, Vec<(ServerId, StoreId)>> = BTreeMap::new();
@@ -282,8 +290,8 @@ fn even_set(candidates: &mut dyn Iterator<Item = &Candidate>, stride: u16) -> Op
     (stores.len() == usize::from(stride)).then_some(stores)
 }
 
-/// Lets the volume begin at another position of its set, if stores get fuller otherwise than they need to. Stores that
-/// hold a shard together stay together, so that there are no more ways to lose data.
+/// Rotates the set so that the fullest store that the volume uses ends up as empty as possible. A rotation keeps
+/// together the stores that share a shard, so it adds no copysets.
 fn begin_where_empty(
     stores: &mut [StoreId],
     shape: Shape,
@@ -308,7 +316,7 @@ fn begin_where_empty(
     stores.rotate_left(begin.unwrap_or(0));
 }
 
-/// The emptiest store of each domain, then the emptiest `stride` of those; ordered by store id.
+/// Takes the emptiest store of each failure domain, and returns the emptiest `stride` of them, ordered by store ID.
 fn fresh_set(
     candidates: &mut dyn Iterator<Item = &Candidate>,
     stride: u16,
@@ -338,7 +346,7 @@ fn emptiest_known<'a>(
                 .map(|s| by_store.get(s).copied())
                 .collect();
             let members = members?;
-            // A store may have moved since the set was made: its domains must still be distinct.
+            // A store may have changed its failure domain since the set was created, so check the domains again.
             let domains: Vec<&str> = members.iter().map(|c| c.domain.as_str()).collect();
             let distinct = domains.iter().collect::<BTreeSet<_>>().len();
             let is_sound = match shares {
@@ -346,7 +354,7 @@ fn emptiest_known<'a>(
                 false => distinct == members.len(),
             };
             let promised = members.iter().map(|c| c.promised_bytes);
-            // Sets that overlap have their fullest store in common.
+            // Overlapping sets can share their fullest store, so the sum distinguishes them better than the maximum.
             let fill = if wish.even {
                 promised.sum()
             } else {
@@ -358,21 +366,21 @@ fn emptiest_known<'a>(
         .map(|(_, _, set)| set)
 }
 
-/// What a placement means, for `--dry-run` and `explain`.
+/// The expected durability and resilver time of a placement, for `--dry-run` and `explain`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Forecast {
     /// Distinct groups of stores that hold all replicas of some shard.
     pub copysets: u32,
-    /// Probability that some shard of the volume is lost when 1, 2, 3 servers chosen at random are
-    /// lost for good at the same time.
+    /// The probability of losing some shard of the volume if 1, 2 or 3 random servers are permanently lost at the same
+    /// time.
     pub loss_probability: [f64; 3],
     /// Seconds to fill a blank replacement of the largest slice, if full, at
     /// [`PEER_RESILVER_BYTES_PER_S`] per peer.
     pub resilver_s: u64,
 }
 
-/// Computes the forecast. `servers` are the servers of the set by position, `servers_total` how
-/// many the cluster has.
+/// Computes the forecast. `servers` lists the server at each position of the set. `servers_total` is the number of
+/// servers in the cluster.
 pub fn forecast(choice: &Choice, servers: &[ServerId], servers_total: u32) -> Forecast {
     let shape = choice.shape;
     assert_eq!(servers.len(), usize::from(shape.stride));

@@ -1,7 +1,8 @@
-//! Numbers that cannot be swapped. Imports nothing of ours; everything else imports it.
+//! A distinct type for every kind of number, so that the compiler catches mix-ups. This module imports nothing else
+//! from the project, and the rest of the project builds on it.
 //!
-//! A *block* is 4 KiB everywhere above the medium: it is the logical block of `/dev/ublkbN`, of the
-//! NVMe namespaces, the unit of presence, dirtiness and atomicity (ADR 0004).
+//! A *block* is 4 KiB everywhere above the backing device. It is the logical block of the NVMe namespaces and, by
+//! default, of `/dev/ublkbN`. It is also the unit of presence, dirtiness and atomicity (ADR 0004).
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -22,7 +23,7 @@ const _: () = assert!(REGION_BYTES == REGION_BLOCKS as u64 * BLOCK_BYTES as u64)
 const _: () = assert!(EXTENT_BYTES.is_multiple_of(BLOCK_BYTES));
 const _: () = assert!(REGION_BYTES.is_multiple_of(EXTENT_BYTES as u64));
 
-/// Bytes for people: `1.5 GiB`.
+/// Formats a byte count for display, for example `1.5 GiB`.
 pub fn in_units(bytes: u64) -> impl fmt::Display {
     bytesize::ByteSize::b(bytes).display().iec()
 }
@@ -49,55 +50,56 @@ number!(
 );
 number!(Blocks(u32), "");
 number!(
-    /// Ordinal of a shard in its volume.
+    /// The index of a shard in its volume.
     ShardIndex(u32), "shard "
 );
 number!(
-    /// Ordinal of a 4 MiB write-intent region in its volume.
+    /// The index of a 4 MiB write-intent region in its volume.
     RegionIndex(u32), "region "
 );
 number!(
-    /// A storage server, minted by metad, never reused.
+    /// The ID of a storage server. metad assigns it and never reuses it.
     ServerId(u32), "server-"
 );
-/// A store (one backing device), minted by metad, never reused.
+/// The ID of a store (one backing device). metad assigns it and never reuses it.
 ///
-/// One that has several parts of a volume takes part in it once for each: as itself, and under a further number, from
-/// which [`Self::disk`] leads back.
+/// A store that holds several parts of one volume is a member of that volume once per part: first under its own ID,
+/// then under alias IDs. [`Self::disk`] maps an alias back to the real ID.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct StoreId(pub u32);
 
-/// Stores have lower numbers.
+/// Real store IDs are below this value. Aliases add multiples of it.
 const FURTHER_PARTS: u32 = 1 << 24;
 
 impl StoreId {
-    /// The store, whichever part of a volume is meant.
+    /// Returns the real ID of the store, for an alias or for the ID itself.
     pub const fn disk(self) -> Self {
         Self(self.0 % FURTHER_PARTS)
     }
 
-    /// What the store is called for its parts of one volume, in order.
+    /// Iterates over the IDs that the store uses for its parts of one volume: its real ID, then its aliases.
     pub fn parts(self) -> impl Iterator<Item = Self> {
         let first = self.disk().0;
         (0..=u32::MAX / FURTHER_PARTS).map(move |part| Self(first + part * FURTHER_PARTS))
     }
 }
 
-/// As people know it, whichever part of a volume is meant.
+/// Shows the real ID that operators know, even for an alias.
 impl fmt::Display for StoreId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "store-{}", self.disk().0)
     }
 }
 number!(
-    /// NVMe namespace id of a slice, minted by metad, never reused. Zero is no slice.
+    /// The NVMe namespace ID of a slice. metad assigns it and never reuses it. Zero means no slice.
     Nsid(u32), "nsid "
 );
 number!(
-    /// Attachment count of a volume. High 16 bits: lineage (which metad history minted it); low 48
-    /// bits: counter within the lineage. Ordered as one number, so a newer lineage always wins.
+    /// The attachment counter of a volume, which fences older writers. The high 16 bits are the lineage (the history of
+    /// metad that assigned it), and the low 48 bits count within the lineage. Epochs compare as one number, so a newer
+    /// lineage always wins.
     Epoch(u64), "epoch "
 );
 number!(
@@ -105,24 +107,26 @@ number!(
     MembershipSeq(u64), "seq "
 );
 number!(
-    /// One life of a storaged's volatile state; persisted, kept only by a clean stop.
+    /// Identifies one lifetime of a store's volatile state. It is persisted, and only a clean stop preserves it.
     Incarnation(u64), "incarnation "
 );
 number!(
-    /// One opening of a store, or its end in order: a number that grows, and below it 32 random bits; zero: not known. Who
-    /// was told of a life can tell later whether the store was set back to before it.
+    /// An open ID: identifies one opening or one clean stop of a store. The high 32 bits increase and the low 32 bits
+    /// are random. Zero means unknown. metad and clients remember the last open ID, which lets them detect later that
+    /// the store was reverted to an older image.
     Life(u64), "life "
 );
 number!(
-    /// Snapshot lineage position of a volume; the head generation takes writes.
+    /// A position in a volume's sequence of snapshots. The head generation receives writes.
     Generation(u32), "generation "
 );
 number!(
-    /// A logical moment of a store, handed out to bound "last write before" questions (rule M2).
+    /// A value of a store's logical clock. A client uses it to refer to regions that were last written before some
+    /// moment (rule M2).
     WriteTick(u64), "tick "
 );
 
-/// A volume's identity for life: UUID, 16 bytes, as stored in layer pages.
+/// The permanent identity of a volume: a 16-byte UUID, as stored in layer pages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VolumeId(pub [u8; 16]);
 
@@ -139,7 +143,7 @@ impl fmt::Display for VolumeId {
 }
 
 impl Epoch {
-    /// Builds from lineage and counter; `None` if the counter passes 48 bits.
+    /// Builds an epoch from a lineage and a counter. Returns `None` if the counter exceeds 48 bits.
     pub const fn new(lineage: u16, counter: u64) -> Option<Self> {
         if counter >> 48 != 0 {
             None
@@ -148,12 +152,13 @@ impl Epoch {
         }
     }
 
-    /// The history of metad that it belongs to: 1, and one more with each restore from a backup.
+    /// Returns the lineage of metad that assigned the epoch. Lineages start at 1 and increase with each restore from a
+    /// backup.
     pub const fn lineage(self) -> u64 {
         self.0 >> 48
     }
 
-    /// The epoch after this one in the same lineage. Panics after 2^48 attaches.
+    /// Returns the next epoch in the same lineage. Panics after 2^48 attaches.
     pub const fn next(self) -> Self {
         assert!(
             self.0 & 0xffff_ffff_ffff != 0xffff_ffff_ffff,
@@ -164,7 +169,7 @@ impl Epoch {
 }
 
 impl MembershipSeq {
-    /// The history of metad in which the stores have confirmed it; 0: nobody had to ask them.
+    /// Returns the lineage of metad in which the stores confirmed this membership, or 0 if it never needed confirming.
     pub const fn lineage(self) -> u64 {
         self.0 >> 48
     }
@@ -175,12 +180,12 @@ impl MembershipSeq {
 pub struct Moment(pub u64);
 
 impl Moment {
-    /// This moment plus `ms` milliseconds, saturating.
+    /// Returns this moment plus `ms` milliseconds, saturating.
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms.saturating_mul(1_000_000)))
     }
 
-    /// Nanoseconds since `earlier`; zero if `earlier` is later.
+    /// Returns the nanoseconds since `earlier`, or zero if `earlier` is later.
     pub const fn since_ns(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -221,7 +226,8 @@ impl fmt::Display for BlockRange {
 }
 
 impl BlockRange {
-    /// `None` if `blocks` is zero or the end passes 2^52 (so byte offsets always fit 64 bits).
+    /// Creates a range. Returns `None` if `blocks` is zero or the end exceeds 2^52, so that byte offsets always fit in
+    /// 64 bits.
     pub const fn new(start: Lba, blocks: Blocks) -> Option<Self> {
         if blocks.0 == 0 {
             return None;
@@ -236,7 +242,7 @@ impl BlockRange {
         self.start
     }
 
-    /// Number of blocks, at least one.
+    /// Returns the number of blocks, which is at least one.
     pub const fn blocks(self) -> Blocks {
         self.blocks
     }
@@ -245,7 +251,7 @@ impl BlockRange {
         Lba(self.start.0 + self.blocks.0 as u64)
     }
 
-    /// Byte offset of the first block in the volume.
+    /// Returns the byte offset of the first block in the volume.
     pub const fn offset_bytes(self) -> u64 {
         self.start.0 << BLOCK_SHIFT
     }
@@ -254,12 +260,12 @@ impl BlockRange {
         (self.blocks.0 as u64) << BLOCK_SHIFT
     }
 
-    /// True if the two share a block.
+    /// Returns whether the two ranges share a block.
     pub const fn overlaps(self, other: Self) -> bool {
         self.start.0 < other.end().0 && other.start.0 < self.end().0
     }
 
-    /// Pieces of this range that do not cross a multiple of `unit_blocks`, in order.
+    /// Splits the range, in order, into pieces that do not cross a multiple of `unit_blocks`.
     pub fn split_at_multiples(self, unit_blocks: u32) -> impl Iterator<Item = BlockRange> {
         assert!(unit_blocks > 0);
         let unit = u64::from(unit_blocks);
@@ -280,7 +286,7 @@ impl BlockRange {
         })
     }
 
-    /// The regions that the range touches, in order.
+    /// Returns the regions that the range touches, in order.
     pub fn regions(self) -> impl Iterator<Item = RegionIndex> {
         let unit = u64::from(REGION_BLOCKS);
         let first = self.start.0 / unit;

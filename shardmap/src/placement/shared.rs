@@ -1,4 +1,5 @@
-//! Stride sets with more stores than there are failure domains: stores share one if no shard is on both.
+//! Stride sets with more stores than there are failure domains. Two stores may share a domain if they have no shard in
+//! common.
 
 use super::{Candidate, NoPlace, Wish};
 use crate::map::{Layout, Shape};
@@ -6,13 +7,13 @@ use crate::units::{ShardIndex, StoreId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So many stores of one failure domain can be in a set: as many as fit between the replicas of a shard, which are
-/// neighbours.
+/// Returns how many stores of one failure domain a set can contain. The replicas of a shard are neighbours, so stores
+/// of one domain must be at least `replicas` positions apart.
 fn most_of_domain(stride: u16, replicas: u8) -> usize {
     usize::from(stride / u16::from(replicas))
 }
 
-/// Refuses a stride for which there are not stores enough, with the largest that works.
+/// Checks that there are enough stores for the stride. If not, the error names the largest stride that works.
 pub(super) fn check(wish: Wish, shape: Shape, candidates: &[Candidate]) -> Result<(), NoPlace> {
     let mut domains: BTreeMap<&str, usize> = BTreeMap::new();
     for c in candidates {
@@ -39,7 +40,7 @@ pub(super) fn check(wish: Wish, shape: Shape, candidates: &[Candidate]) -> Resul
     })
 }
 
-/// One store of each domain, then a second of each, and so on, the emptiest first; by position.
+/// Picks one store from each domain, then a second from each, and so on, emptiest first. Returns them by position.
 pub(super) fn shared_set(
     candidates: &mut dyn Iterator<Item = &Candidate>,
     shape: Shape,
@@ -67,8 +68,8 @@ pub(super) fn shared_set(
     }
     let mut chosen: Vec<Vec<StoreId>> = chosen.into_values().collect();
     chosen.sort_by_key(|stores| Reverse(stores.len()));
-    // Dealt like cards, the largest domains first: stores of one domain get into different hands, at least as far from
-    // each other as a hand is long, and a hand has `replicas` stores or more.
+    // Deal the stores like cards, largest domains first. Stores of one domain end up in different hands, at least one
+    // hand's length apart, and a hand has at least `replicas` stores.
     let mut hands = vec![Vec::new(); most];
     for (nth, store) in chosen.into_iter().flatten().enumerate() {
         hands[nth % most].push(store);
@@ -76,7 +77,7 @@ pub(super) fn shared_set(
     Some(hands.concat())
 }
 
-/// Whether the replicas of each shard are in different domains, which are given by position.
+/// Returns whether the replicas of each shard are in different failure domains. `domains` is indexed by position.
 pub(super) fn are_apart(shape: Shape, domains: &[&str]) -> bool {
     let mut shards = (0..u32::from(shape.stride)).map(ShardIndex);
     shards.all(|shard| {

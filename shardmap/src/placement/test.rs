@@ -60,9 +60,9 @@ fn two_stores_of_one_server_are_never_in_one_set() {
     );
 }
 
-/// As when a volume is spread over more stores later.
+/// The same rule applies when a volume is later spread over more stores.
 #[test]
-fn a_set_can_have_more_stores_than_there_are_domains_if_no_shard_is_twice_in_one() {
+fn a_set_can_have_more_stores_than_domains_if_each_shard_has_distinct_domains() {
     let servers = |disks: &[u32]| {
         let all = disks.iter().zip(1..).flat_map(|(disks, server)| {
             (0..*disks).map(move |disk| store(10 * server + disk, server, 0))
@@ -104,7 +104,7 @@ fn a_set_can_have_more_stores_than_there_are_domains_if_no_shard_is_twice_in_one
         }
     }
     assert!(made > 200, "{made}");
-    // The next one shares the set, and an older release makes none.
+    // The next volume reuses the set. The placement of an older release cannot create such a set.
     let (stores, wide) = (servers(&[2, 2, 2]), wish(3, Some(6), Layout::Ring));
     let (_, choices) = fill(wide, stores.clone(), 2);
     assert_eq!(choices[1].reused, Some(0));
@@ -121,7 +121,7 @@ fn a_set_can_have_more_stores_than_there_are_domains_if_no_shard_is_twice_in_one
     );
 }
 
-/// Makes so many volumes one after the other. Gives what each store has promised then, and the choices.
+/// Creates `volumes` volumes in sequence. Returns the bytes then provisioned on each store, and the choices.
 fn fill(wish: Wish, mut stores: Vec<Candidate>, volumes: usize) -> (Vec<u64>, Vec<Choice>) {
     let mut catalogue = Vec::new();
     let mut choices = Vec::new();
@@ -142,7 +142,7 @@ fn fill(wish: Wish, mut stores: Vec<Candidate>, volumes: usize) -> (Vec<u64>, Ve
 }
 
 #[test]
-fn small_volumes_fill_all_stores_alike() {
+fn small_volumes_fill_all_stores_evenly() {
     for layout in [Layout::Ring, Layout::Block] {
         let one_shard = Wish {
             size_blocks: 100,
@@ -152,7 +152,7 @@ fn small_volumes_fill_all_stores_alike() {
         let (promised, _) = fill(one_shard, six(), 10);
         let shard_bytes = u64::from(SHARD_BLOCKS) * u64::from(BLOCK_BYTES);
         assert_eq!(promised, [5 * shard_bytes; 6], "{layout:?}");
-        // As the first release does it, and goes on to do at its level.
+        // The placement of the first release, which still applies at its level.
         let first = Wish {
             even: false,
             ..one_shard
@@ -162,9 +162,9 @@ fn small_volumes_fill_all_stores_alike() {
     }
 }
 
-/// Nine servers are no multiple of the six that a volume spreads over.
+/// The number of servers is not a multiple of the stride, for example nine servers with a stride of six.
 #[test]
-fn no_store_stays_empty_because_it_is_left_over() {
+fn leftover_stores_do_not_stay_empty() {
     for (servers, replicas) in [(9, 3), (7, 3), (6, 2), (5, 2)] {
         let stores = || (1..=servers).map(|i| store(i, i, 0)).collect();
         let (promised, choices) = fill(wish(replicas, None, Layout::Ring), stores(), 60);
@@ -176,9 +176,9 @@ fn no_store_stays_empty_because_it_is_left_over() {
     }
 }
 
-/// Four of six are full.
+/// Four of the six stores are full.
 #[test]
-fn a_volume_spreads_over_fewer_stores_if_no_others_have_room() {
+fn a_volume_gets_a_narrower_stride_if_the_other_stores_are_full() {
     let mut stores: Vec<_> = (1..=6).map(|i| store(i, i, 0)).collect();
     stores[..4].iter_mut().for_each(|full| full.room_bytes = 10);
     let sets = [known(0, &[1, 2, 3, 4])];
@@ -231,7 +231,7 @@ fn the_emptier_of_two_sets_is_shared() {
 }
 
 #[test]
-fn a_set_with_a_full_member_is_not_shared_and_the_numbers_are_named() {
+fn a_set_with_a_full_store_is_not_shared_and_the_error_has_the_numbers() {
     let mut stores = vec![store(1, 1, 0), store(2, 2, 0), store(3, 3, 0)];
     stores[2].room_bytes = 10;
     let refused = choose(
@@ -288,7 +288,7 @@ fn one_replica_is_lost_with_its_server() {
 
 proptest! {
     #[test]
-    fn replicas_are_on_stores_of_distinct_domains_with_room(
+    fn replicas_are_on_stores_in_distinct_domains_with_enough_capacity(
         servers in 1u32..12, per_server in 1u32..4, replicas in 1u8..=5,
         stride in proptest::option::of(1u16..30), ring: bool, promised in 0u64..1 << 41,
     ) {
