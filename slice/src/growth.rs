@@ -1,28 +1,29 @@
-//! A store takes in what its device has become larger by: the one command that is of a store and of no slice.
+//! The wire format of the command that grows a store into the added space of an enlarged device. It is the only command
+//! that addresses a store instead of a slice.
 
 use crate::wire::opcode::GROW_STORE;
 use crate::wire::{Field, Frame, Malformed, PROTOCOL_VERSION, Reader, Writer, head, take_head};
 
-/// Fewer bytes more are not worth a growth.
+/// The minimum number of added bytes for which a store grows.
 pub const BYTES_MIN: u64 = 16 << 20;
-/// How often a store can grow.
+/// The maximum number of times that a store can grow.
 pub const TIMES_MAX: u32 = 84;
 const ANSWER_BYTES: u32 = 48;
 
-/// What a store has of its device, before and after a growth.
+/// The size of a store before and after a growth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
-    /// Bytes of the device that it used.
+    /// Bytes of the device that the store used before.
     pub device_bytes_before: u64,
     pub device_bytes: u64,
     pub capacity_bytes_before: u64,
     pub capacity_bytes: u64,
 }
 
-/// Why a store does not grow. Nothing has changed.
+/// The reason why a store did not grow. The store is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GrowthFault {
-    /// The device is not larger than what the store uses, or not by much.
+    /// The device exceeds the size that the store uses by less than the minimum.
     #[error(
         "the device has {device_bytes} bytes and the store uses {used_bytes} of them; enlarge it by at least {BYTES_MIN} bytes"
     )]
@@ -41,7 +42,7 @@ pub enum GrowthFault {
     TooLarge { device_bytes: u64 },
     #[error("the store is growing already; wait for that")]
     Running,
-    /// What is new of the device cannot be used, or its size is not known.
+    /// The added part of the device cannot be written, or the size of the device cannot be determined.
     #[error(
         "the device failed with errno {errno}; the store is as it was, see that the device is sound"
     )]
@@ -50,20 +51,20 @@ pub enum GrowthFault {
 
 pub type Outcome = Result<Growth, GrowthFault>;
 
-/// Asks the store with this UUID.
+/// Encodes a request to grow the store with this UUID.
 pub fn ask(store: [u8; 16]) -> Frame {
     let mut out = Writer::default();
     store.put(out.words());
     out.finish(GROW_STORE, ANSWER_BYTES)
 }
 
-/// The UUID of the store that is asked.
+/// Decodes a request and returns the UUID of the store to grow.
 pub fn asked(cdw10_15: [u32; 6]) -> Result<[u8; 16], Malformed> {
     let from = Reader::new(GROW_STORE, cdw10_15, &[])?;
     Field::take(&mut from.words()?)
 }
 
-/// The data of the answer. What is not known, or not of interest to the refusal, is zero.
+/// Encodes the response. Fields that are unknown, or irrelevant to the error, are zero.
 pub fn answer(outcome: &Outcome) -> Vec<u8> {
     let (refusal, sizes, errno) = match *outcome {
         Ok(growth) => {
@@ -94,7 +95,7 @@ pub fn answer(outcome: &Outcome) -> Vec<u8> {
     data
 }
 
-/// Reads what [`answer`] wrote.
+/// Decodes the output of [`answer`].
 pub fn read(mut data: &[u8]) -> Result<Outcome, Malformed> {
     let from = &mut data;
     let (version, _, refusal) = take_head(from)?;
@@ -134,7 +135,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_growth_names_its_store() {
+    fn a_grow_request_carries_the_store_uuid() {
         let store = std::array::from_fn(|byte| u8::try_from(byte + 1).unwrap());
         let frame = ask(store);
         let words = [0x0403_0201, 0x0807_0605, 0x0c0b_0a09, 0x100f_0e0d];
@@ -147,7 +148,7 @@ mod test {
     }
 
     #[test]
-    fn it_is_told_by_sizes_or_why_not() {
+    fn a_grow_response_carries_the_sizes_or_the_error() {
         let grown = Growth {
             device_bytes_before: 1,
             device_bytes: 2,

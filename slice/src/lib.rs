@@ -1,7 +1,8 @@
-//! What can be asked of a slice, the part of a volume that one store holds.
+//! The commands that a slice accepts, and their responses and errors. A slice is the part of a volume that one store
+//! holds.
 //!
-//! [`Command`], [`Answer`] and [`Fault`] are the only list of it: who has the volume, the store, `storaged` and `ubsctl`
-//! use these types. [`wire`] says how they travel.
+//! [`Command`], [`Answer`] and [`Fault`] are the only definition of this interface. The volume's owner, the store,
+//! `storaged` and `ubsctl` all use these types. [`wire`] defines their encoding as NVMe commands.
 
 pub mod growth;
 pub mod members;
@@ -18,16 +19,18 @@ use shardmap::units::{
 };
 use std::convert::Infallible;
 
-/// A command to a slice. `R` names what a read fills, `W` what a write takes; `L` is what a server asks its own store.
+/// A command to a slice. `R` identifies the buffer of a read, and `W` the buffer of a write. `L` is the type of the
+/// local commands that a server sends to its own store.
 ///
-/// Most need a session, which [`Self::OpenSlice`] begins. Without one, whoever is admitted may ask for facts, generations,
-/// space and what a rollback takes, and read, compare and diff complete snapshots, which never change.
+/// Most commands need a session, which [`Self::OpenSlice`] begins. Without a session, any admitted host may query the
+/// slice's status, generations, space usage and rollback cost. It may also read, hash and diff complete snapshots,
+/// because they never change.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command<R, W, L = Infallible> {
     Read {
         range: BlockRange,
         into: R,
-        /// Of which generation; zero: the head that the store has.
+        /// The generation to read. Zero means the store's current head.
         generation: Generation,
     },
     Write {
@@ -42,7 +45,8 @@ pub enum Command<R, W, L = Infallible> {
         fua: bool,
         generation: Generation,
     },
-    /// A block of a generation whose content nobody has: reads of it fail until it is written again.
+    /// Records a block of a generation as lost, because no replica has its content. Reads of the block fail until it is
+    /// written again.
     Lose(Lba, Generation),
     Flush,
     OpenSlice {
@@ -50,70 +54,73 @@ pub enum Command<R, W, L = Infallible> {
     },
     SliceState,
     CloseSlice,
-    /// Make the membership durable on the store.
+    /// Persists the membership on the store.
     Stamp(Stamp),
-    /// Take a moment on the store's own logical clock.
+    /// Advances the store's logical clock and returns the new tick.
     Tick,
-    /// Unmark regions last written more than `idle_ticks` before the tick, and as many of those
-    /// last written before the tick as it takes to keep at most `keep_max`.
+    /// Clears the write-intent bits of regions that were last written more than `idle_ticks` before `tick`. If more
+    /// than `keep_max` bits would remain, it also clears those of other regions last written before `tick`, until
+    /// `keep_max` remain.
     Stable {
-        /// Taken earlier on this session.
+        /// A tick that was obtained earlier in this session.
         tick: WriteTick,
-        /// How long a region must have been idle.
+        /// How many ticks a region must have been idle.
         idle_ticks: u32,
-        /// Marks that may stay; zero is no limit.
+        /// How many write-intent bits may remain. Zero means no limit.
         keep_max: u32,
     },
-    /// Ask for the marks at and above a region.
+    /// Reads the write-intent bits of region `from` and later regions.
     ReadMarks {
         from: RegionIndex,
     },
-    /// Mark regions durably.
+    /// Durably sets the write-intent bits of these regions.
     AddMarks(RegionSet),
-    /// The slice is whole again; clears `incomplete` durably.
+    /// Durably clears the `incomplete` flag and persists the membership: the slice has all its data again.
     CompleteSlice(Stamp),
-    /// Which blocks of some regions are present or zero.
+    /// Reads which blocks in a window of regions have been written or zeroed.
     ReadPresence {
         from: RegionIndex,
         regions: u32,
-        /// Of generations after this snapshot only; zero: of all.
+        /// Considers only generations after this snapshot. Zero means all generations.
         after: Generation,
-        /// Up to this one; zero: the head.
+        /// Considers only generations up to this one. Zero means the head.
         upto: Generation,
-        /// With `after` zero: what shows of the parents of a clone, too. A copy of a slice needs its own
-        /// layers only.
+        /// Also includes the blocks that a clone inherits from its parents. Applies only if `after` is zero. Copying a
+        /// slice needs only the slice's own blocks.
         shown: bool,
     },
-    /// One digest per 64 KiB of the range, as a generation shows it.
+    /// Computes one digest per 64 KiB of the range, as it reads in the given generation.
     Hash(BlockRange, Generation),
     ReadGenerations,
-    /// Durably: the head from now on; the one before is a snapshot that takes what carries its tag.
+    /// Durably makes this generation the head. The previous head becomes a pending snapshot, which still accepts writes
+    /// that carry its generation.
     BeginGeneration(Generation),
-    /// Durably: the snapshot takes no more writes; answered when it has what it took.
+    /// Durably stops the snapshot from accepting writes. The store responds when the writes that it had accepted have
+    /// finished.
     CompleteGeneration(Generation),
-    /// Durably: the slice must be resilvered before it is trusted.
+    /// Durably records that the slice must be resilvered before it is trusted.
     SetIncomplete,
-    /// Ask what the slice's space is for: a bounded part.
+    /// Reads the space usage of a bounded part of the slice.
     ReadSpace {
-        /// First extent of the volume.
+        /// The extent of the volume at which to start.
         from: u64,
     },
-    /// Ask what it would take to write back what a complete snapshot shows: a bounded part.
+    /// Reads how much space a rollback to a complete snapshot would need, for a bounded part of the slice.
     ReadCost {
-        /// First extent of the volume.
+        /// The extent of the volume at which to start.
         from: u64,
         to: Generation,
     },
-    /// One block as the store has it at the moment, without a session: to heal another replica.
+    /// Reads the current content of one block without a session, to heal another replica.
     ReadReplica(Lba, Generation),
-    /// What never travels.
+    /// A command from a server to its own store. It is never sent over the network.
     Local(L),
 }
 
-/// A membership as stores keep it.
+/// A volume's membership as it is persisted on the stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
-    /// Its version.
+    /// The version of the membership.
     pub seq: MembershipSeq,
     pub isr: Members,
     /// Every store of the volume.
@@ -123,27 +130,28 @@ pub struct Stamp {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SliceFacts {
     pub clean: bool,
-    /// It must be resilvered before it may be trusted.
+    /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
-    /// Life of the store's volatile state.
+    /// The current incarnation of the store's volatile state.
     pub incarnation: Incarnation,
     /// The last incarnation that began after an unclean stop.
     pub lost_at: Incarnation,
-    /// Newest that opened it.
+    /// The newest epoch that has opened the slice.
     pub epoch: Epoch,
-    /// Newest membership it was told of.
+    /// The version of the newest membership that the slice has received.
     pub stamp_seq: MembershipSeq,
     /// That membership's in-sync set.
     pub stamp_isr: Members,
-    /// All of that membership.
+    /// All members of that membership.
     pub stamp_members: Members,
-    /// The generation that takes its writes.
+    /// The generation that receives writes.
     pub head: Generation,
     pub mark_count: u32,
-    /// The tick that it would hand out now.
+    /// The current value of the slice's logical clock.
     pub tick: WriteTick,
     pub snapshot_count: u32,
-    /// The store's life, to be told to it with the next opening; zero: it does not tell.
+    /// The store's open ID, which the client sends back when it next opens the slice. Zero if the store does not report
+    /// one.
     pub life: Life,
     /// The size of the volume that the slice was created or grown for, in blocks. Release 0.2 and earlier report 0.
     pub size_blocks: u64,
@@ -156,7 +164,7 @@ pub struct Presence {
     pub from: RegionIndex,
     /// Blocks, counted from the start of the window.
     pub blocks: RoaringBitmap,
-    /// First region behind the window where anything may be present.
+    /// The first region after the window in which blocks may be present.
     pub next: Option<RegionIndex>,
 }
 
@@ -169,69 +177,73 @@ impl From<Presence> for BlockSet {
     }
 }
 
-/// What the space of a part of a slice is for: extents that are allocated, in bytes, as they will be when
-/// all deleted generations are merged. The three sum up to what is allocated.
+/// The space usage of a part of a slice. The figures count allocated extents, in bytes, as they will be once all
+/// deleted generations are merged. Live, snapshot and reclaimable bytes add up to the allocated space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SliceSpace {
-    /// What the head needs: this would be left if all snapshots were deleted.
+    /// The space that the head needs, which would remain if all snapshots were deleted.
     pub live_bytes: u64,
-    /// What the snapshots need beyond that.
+    /// The additional space that the snapshots need.
     pub snapshots_bytes: u64,
-    /// What is on its way back, from deleted snapshots.
+    /// The space of deleted snapshots that merges have yet to free.
     pub reclaimable_bytes: u64,
-    /// By snapshot, ascending: what its deletion alone would free; those that would free nothing are left out.
+    /// For each snapshot, in ascending order, the space that deleting only that snapshot would free. Snapshots that
+    /// would free nothing are omitted.
     pub exclusive: Vec<(Generation, u64)>,
-    /// Where to go on, an extent of the volume; `None`: nothing follows.
+    /// The extent of the volume at which to continue, or `None` at the end.
     pub next: Option<u64>,
 }
 
-/// What a rollback takes of a store for a part of a slice, and what the store has left.
+/// The space that a rollback needs on a store for a part of a slice, and the store's free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RollbackCost {
-    /// Extents that are to be written, in bytes: less, if the snapshot has zeroes there that somebody wrote.
+    /// The size of the extents to write, in bytes. This is an upper bound: blocks that the snapshot holds as written
+    /// zeroes need no space.
     pub needed_bytes: u64,
-    /// Metadata pages that this takes at least.
+    /// The minimum number of metadata pages needed.
     pub needed_pages: u64,
-    /// What comes back from deleted snapshots counts as soon as it is merged.
+    /// The store's free space. The space of deleted snapshots counts once it has been merged.
     pub free_bytes: u64,
     pub free_pages: u64,
-    /// Where to go on, an extent of the volume; `None`: nothing follows.
+    /// The extent of the volume at which to continue, or `None` at the end.
     pub next: Option<u64>,
 }
 
-/// A store's successful answer. `P` says which blocks are present; `L` is what a server is told by its own store.
+/// A store's successful response. `P` represents a set of present blocks. `L` is the type of the responses to local
+/// commands.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer<P = BlockSet, L = Infallible> {
     Done,
-    /// To [`Command::OpenSlice`].
+    /// The response to [`Command::OpenSlice`].
     Opened(Incarnation),
-    /// To [`Command::SliceState`].
+    /// The response to [`Command::SliceState`].
     Facts(SliceFacts),
-    /// To [`Command::Read`] into a copy buffer: whether every byte is zero.
+    /// The response to a [`Command::Read`] into a copy buffer: whether every byte is zero.
     Copied {
         all_zero: bool,
     },
-    /// To [`Command::Tick`].
+    /// The response to [`Command::Tick`].
     Tick(WriteTick),
-    /// To [`Command::ReadMarks`]: the marks, and where to go on if there are more.
+    /// The response to [`Command::ReadMarks`]: the marked regions, and the region at which to continue if there are
+    /// more.
     Marks(RegionSet, Option<RegionIndex>),
-    /// To [`Command::ReadPresence`].
+    /// The response to [`Command::ReadPresence`].
     Presence(P),
-    /// To [`Command::Hash`].
+    /// The response to [`Command::Hash`].
     Hashes(Vec<u64>),
-    /// To [`Command::Stable`]: marks that stayed.
+    /// The response to [`Command::Stable`]: the number of write-intent bits that remain.
     MarksLeft(u64),
-    /// To [`Command::ReadGenerations`].
+    /// The response to [`Command::ReadGenerations`].
     Generations(VolumeGenerations),
-    /// To [`Command::ReadSpace`].
+    /// The response to [`Command::ReadSpace`].
     Space(SliceSpace),
-    /// To [`Command::ReadCost`].
+    /// The response to [`Command::ReadCost`].
     Cost(RollbackCost),
-    /// What never travels.
+    /// The response to a local command. It is never sent over the network.
     Local(L),
 }
 
-/// Why a store did not do a command.
+/// The reason why a store did not execute a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     #[error("a newer attachment holds the slice")]
@@ -240,7 +252,7 @@ pub enum Fault {
     NotOpen,
     #[error("medium error")]
     Medium,
-    /// The store has lost a block to a write that failed, for good: until it is written again.
+    /// A failed write has destroyed a block. Reads of it fail until it is written again.
     #[error("a block was lost")]
     Lost,
     #[error("the store is full")]
@@ -252,13 +264,15 @@ pub enum Fault {
     Refused,
     #[error("the store is busy")]
     Transient,
-    /// The volume is restored from a backup, of which this has not come yet. The store has waited for it for a while.
+    /// The volume is being restored from a backup, and the data has not been fetched yet. The store has already waited
+    /// for it and timed out.
     #[error("it has not come from the backup yet")]
     Awaited,
 }
 
 impl Fault {
-    /// What an NVMe status means: type and code as `docs/protocol.md` writes them, and whether trying again is of no use.
+    /// Maps an NVMe status to a fault. `code` combines status type and code as in `docs/protocol.md`, and `dnr` is the
+    /// "do not retry" bit.
     pub const fn of_status(code: u16, dnr: bool) -> Self {
         match code {
             0x701 => Self::Fenced,

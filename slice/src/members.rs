@@ -1,8 +1,8 @@
-//! A set of a volume's stores, by position in its stride set.
+//! A bit set of a volume's stores, identified by their position in the stride set.
 
 use std::fmt;
 
-/// Most stores a volume may live on: positions are bits of one word, as in stamps.
+/// The maximum number of stores of a volume. Stamps represent positions as the bits of one word.
 pub const STRIDE_MAX: usize = 64;
 
 /// A store's position in the volume's stride set, below [`STRIDE_MAX`].
@@ -10,7 +10,7 @@ pub const STRIDE_MAX: usize = 64;
 pub struct Position(u8);
 
 impl Position {
-    /// Panics from [`STRIDE_MAX`] on.
+    /// Creates a position. Panics if `index` is [`STRIDE_MAX`] or more.
     pub fn new(index: usize) -> Self {
         assert!(
             index < STRIDE_MAX,
@@ -98,7 +98,7 @@ impl Members {
         self.0 & (1 << member.0) != 0
     }
 
-    /// Whether every member of `other` is one of this set.
+    /// Returns whether this set contains every member of `other`.
     pub const fn covers(self, other: Self) -> bool {
         other.0 & !self.0 == 0
     }
@@ -111,7 +111,7 @@ impl Members {
         self.0.count_ones()
     }
 
-    /// Members in ascending order.
+    /// Iterates over the members in ascending order.
     pub fn iter(self) -> impl Iterator<Item = Position> {
         let mut rest = self.0;
         std::iter::from_fn(move || {

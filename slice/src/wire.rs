@@ -1,5 +1,7 @@
-//! How slice commands travel: as NVMe vendor commands. The table below is read in both directions, and is the one list
-//! of opcodes; `docs/protocol.md` describes the same bytes.
+//! The wire format of slice commands, which are sent as NVMe vendor commands.
+//!
+//! The table below is the only list of opcodes, and both the encoder and the decoder are generated from it.
+//! `docs/protocol.md` describes the same bytes.
 
 mod answers;
 mod field;
@@ -10,29 +12,29 @@ use crate::Command;
 pub(crate) use field::{Field, Reader, Writer, head, take_head};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Life, VolumeId};
 
-/// The version this release speaks.
+/// The protocol version of this release.
 pub const PROTOCOL_VERSION: u16 = 2;
 
-/// Most data a vendor command moves, in bytes.
+/// The maximum data transfer of a vendor command, in bytes.
 pub const DATA_BYTES_MAX: u32 = 64 * 1024;
 
-/// Snapshots and head of a slice: what a store has room for.
+/// The maximum number of generations that a store holds for one slice: the snapshots and the head.
 const GENERATIONS_MAX: u32 = 1025;
 
 /// A vendor command, as NVMe carries it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Bits 1:0 say which way data goes.
+    /// The opcode. Bits 1:0 give the direction of the data transfer.
     pub opcode: u8,
     /// Command dwords 10 to 15; the first begins with [`PROTOCOL_VERSION`].
     pub cdw10_15: [u32; 6],
-    /// To the store.
+    /// The data that is sent to the store.
     pub data: Option<Vec<u8>>,
-    /// Most data from the store; a shorter answer is padded with zeroes.
+    /// The maximum length of the store's response. A shorter response is padded with zeroes.
     pub reply_len_bytes: u32,
 }
 
-/// Why what was received cannot be read.
+/// The reason why a received message cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     #[error("protocol version is not {PROTOCOL_VERSION}")]
@@ -45,8 +47,9 @@ pub enum Malformed {
     Length,
 }
 
-/// Rows are: opcode, its name, where the fields are, the command with its fields in their order and, behind an arrow, the
-/// most bytes of an answer. `words` are CDW11 and on, `record` is data behind a head with the version, `bytes` is data.
+/// Generates the opcodes and the codec from a table. Each row has the opcode, its name, the location of the fields, the
+/// command with its fields in wire order and, after an arrow, the maximum response length in bytes. The location is
+/// `words` (CDW11 onwards), `record` (data after a header with the version) or `bytes` (plain data).
 macro_rules! commands {
     (
         $($(#[$doc:meta])* $opcode:literal $name:ident $place:ident
@@ -62,7 +65,8 @@ macro_rules! commands {
         }
 
         impl<R, W, L> Command<R, W, L> {
-            /// As a vendor command; `None`: NVMe has one of its own. [`Opener::add_to`] completes an OpenSlice.
+            /// Encodes the command as a vendor command. Returns `None` for standard NVMe commands and local commands.
+            /// An OpenSlice must be completed with [`Opener::add_to`].
             pub fn frame(&self) -> Option<Frame> {
                 let mut out = Writer::default();
                 let (opcode, answer_bytes) = match self {
@@ -79,7 +83,7 @@ macro_rules! commands {
                 Some(out.finish(opcode, answer_bytes))
             }
 
-            /// The same command with other names for its buffers.
+            /// Converts the buffers and the local command to other types.
             pub fn map<S, X, M>(
                 self,
                 read: impl FnOnce(R) -> S,
@@ -104,7 +108,7 @@ macro_rules! commands {
                 }
             }
 
-            /// Reads what [`Self::frame`] has made.
+            /// Decodes the output of [`Self::frame`].
             pub fn read(opcode: u8, cdw10_15: [u32; 6], data: &[u8]) -> Result<Self, Malformed> {
                 let from = Reader::new(opcode, cdw10_15, data)?;
                 match from.opcode {
@@ -124,46 +128,46 @@ macro_rules! commands {
 commands! {
     /// Begins a session. Result: the store's incarnation.
     0xc1 OPEN_SLICE record OpenSlice { epoch };
-    /// What the slice says of itself.
+    /// Reads the status of the slice.
     0xc2 SLICE_STATE words SliceState -> 128;
     /// Ends this association's session.
     0xc4 CLOSE_SLICE words CloseSlice;
-    /// A membership, durable before the answer.
+    /// Persists a membership before it responds.
     0xc5 STAMP_SLICE record Stamp(stamp);
-    /// Marked regions from one on.
+    /// Reads the write-intent bits, starting at a region.
     0xc6 READ_MARKS words ReadMarks { from } -> DATA_BYTES_MAX;
-    /// Result: a tick.
+    /// Advances the logical clock. Result: the tick.
     0xc8 TICK words Tick;
-    /// Regions to mark, durably before the answer.
+    /// Sets write-intent bits, durably before it responds.
     0xc9 ADD_MARKS bytes AddMarks(regions);
-    /// Which blocks are present or zero.
+    /// Reads which blocks have been written or zeroed.
     0xca READ_PRESENCE words ReadPresence { from, regions, after, upto, shown } -> DATA_BYTES_MAX;
-    /// Unmarks idle regions. Result: marks left.
+    /// Clears the write-intent bits of idle regions. Result: the number of bits that remain.
     0xcc STABLE words Stable { tick, idle_ticks, keep_max };
-    /// A membership, and the slice is complete again; durable before the answer.
+    /// Persists a membership and clears the `incomplete` flag before it responds.
     0xcd COMPLETE_SLICE record CompleteSlice(stamp);
-    /// A digest per 64 KiB.
+    /// Computes one digest per 64 KiB.
     0xce HASH_RANGE words Hash(range, generation) -> chunks(*range) * 8;
-    /// The slice must be resilvered, durably before the answer.
+    /// Records that the slice must be resilvered, durably before it responds.
     0xd0 SET_INCOMPLETE words SetIncomplete;
-    /// The snapshots and the head.
+    /// Reads the snapshots and the head.
     0xd2 READ_GENERATIONS words ReadGenerations -> GENERATIONS_MAX * 8;
-    /// The head from now on, durably before the answer.
+    /// Begins a new head generation, durably before it responds.
     0xd4 BEGIN_GENERATION words BeginGeneration(head);
-    /// The snapshot takes no more writes, durably before the answer.
+    /// Stops a snapshot from accepting writes, durably before it responds.
     0xd8 COMPLETE_GENERATION words CompleteGeneration(snapshot);
-    /// A block of another server's replica.
+    /// Reads one block, for another server that is healing its replica.
     0xda READ_REPLICA words ReadReplica(lba, generation) -> BLOCK_BYTES;
-    /// As NVMe's Write Uncorrectable, of one block.
+    /// Records one block as lost, like NVMe's Write Uncorrectable.
     0xdc LOSE_BLOCK words Lose(lba, generation);
-    /// What space is for. Result: the extent where to go on.
+    /// Reads the space usage. Result: the extent at which to continue.
     0xde READ_SPACE words ReadSpace { from } -> DATA_BYTES_MAX;
-    /// What a rollback takes. Result: the extent where to go on.
+    /// Reads the space that a rollback needs. Result: the extent at which to continue.
     0xe6 READ_COST words ReadCost { from, to } -> 40;
     others:
-    /// [`READ_PRESENCE`] with what shows of the parents of a clone's slice.
+    /// Like [`READ_PRESENCE`], but includes the blocks that a clone inherits from its parents.
     0xd6 READ_SHOWN;
-    /// Of a store, not of a slice: [`growth`](crate::growth).
+    /// Grows a store, and addresses no slice: see [`growth`](crate::growth).
     0xe2 GROW_STORE;
 }
 
@@ -172,28 +176,29 @@ fn chunks(range: BlockRange) -> u32 {
     u32::try_from(chunks).expect("fewer than blocks")
 }
 
-/// Who opens a slice: what follows the epoch in the data of an OpenSlice.
+/// Information about the client that opens a slice. It follows the epoch in the data of an OpenSlice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opener {
-    /// The slice must belong to it.
+    /// The volume to which the slice must belong.
     pub volume: VolumeId,
-    /// What metad gave the client to prove the attach.
+    /// The proof of the attachment that metad gave the client.
     pub ticket: [u8; 32],
-    /// Older clients know none.
+    /// The store's known open IDs. Older clients do not send them.
     pub known: Option<KnownLives>,
 }
 
-/// A store that has not gone on from these lives was set back. Zero: none is known.
+/// Open IDs that the store must have in its history. If it lacks one, it was reverted to an older image. Zero means
+/// that none is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownLives {
-    /// The last one that the store has told the client while that had the slice open.
+    /// The last open ID that the store reported to the client while the client had the slice open.
     pub heard: Life,
-    /// The last one that metad was told.
+    /// The last open ID that was reported to metad.
     pub told: Life,
 }
 
 impl Opener {
-    /// Completes an OpenSlice.
+    /// Appends these fields to an OpenSlice frame.
     pub fn add_to(&self, open: &mut Frame) {
         let data = open.data.get_or_insert_default();
         self.volume.put(data);
@@ -204,7 +209,7 @@ impl Opener {
         }
     }
 
-    /// Who sent an OpenSlice with these data.
+    /// Decodes these fields from the data of an OpenSlice.
     pub fn read(open: &[u8]) -> Result<Self, Malformed> {
         let from = &mut open.get(16..).ok_or(Malformed::Length)?;
         let (volume, ticket) = (Field::take(from)?, Field::take(from)?);

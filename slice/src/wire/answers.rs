@@ -1,4 +1,4 @@
-//! Answers as result and data, and back.
+//! Encodes responses as an NVMe result value plus data, and decodes them.
 
 use super::field::{Field, head, take_head};
 use super::{Malformed, PROTOCOL_VERSION, chunks};
@@ -26,7 +26,7 @@ impl<L> Answer<Presence, L> {
 }
 
 impl<R, W, L> Command<R, W, L> {
-    /// Reads what was answered to this command. Behind the data may be padding.
+    /// Decodes the response to this command. The data may be followed by padding.
     #[allow(
         clippy::wildcard_enum_match_arm,
         reason = "to most commands success is all that is answered"
@@ -72,7 +72,7 @@ fn bytes(field: &impl Field) -> Vec<u8> {
     data
 }
 
-/// Where to go on, plus one; zero: nothing follows.
+/// Encodes the region at which to continue as its index plus one. Zero means that nothing follows.
 fn following(next: Option<RegionIndex>) -> u64 {
     next.map_or(0, |region| u64::from(region.0) + 1)
 }
@@ -135,7 +135,8 @@ impl Field for SliceFacts {
     }
 }
 
-/// The snapshots, ascending, and the head: a number and whether it is pending. No number is zero, as padding is.
+/// Encodes the snapshots in ascending order and then the head, each as a generation number and a pending flag. No
+/// generation is zero, so a zero marks the start of the padding.
 impl Field for VolumeGenerations {
     fn put(&self, to: &mut Vec<u8>) {
         for (snapshot, state) in &self.snapshots {
@@ -172,7 +173,7 @@ impl Field for VolumeGenerations {
     }
 }
 
-/// Without where to go on, which is the result.
+/// The encoding omits `next`, which is sent as the NVMe result value.
 impl Field for SliceSpace {
     fn put(&self, to: &mut Vec<u8>) {
         let count = u32::try_from(self.exclusive.len()).expect("as many as there are snapshots");
@@ -205,7 +206,7 @@ impl Field for SliceSpace {
     }
 }
 
-/// Without where to go on, which is the result.
+/// The encoding omits `next`, which is sent as the NVMe result value.
 impl Field for RollbackCost {
     fn put(&self, to: &mut Vec<u8>) {
         head(0, 0).put(to);

@@ -1,4 +1,4 @@
-//! Values as they stand in command dwords and in data: one after the other, little-endian.
+//! The encoding of single values in command dwords and in data: consecutive and little-endian.
 
 use super::opcode::{READ_PRESENCE, READ_SHOWN};
 use super::{Frame, Malformed, PROTOCOL_VERSION};
@@ -102,18 +102,18 @@ impl Field for RegionSet {
     }
 }
 
-/// What every record begins with: the version, flags, and a number of its own.
+/// Builds the header of a record: the protocol version, flags, and a number whose meaning depends on the record.
 pub(crate) fn head(flags: u16, number: u32) -> u64 {
     u64::from(PROTOCOL_VERSION) | u64::from(flags) << 16 | u64::from(number) << 32
 }
 
-/// Version, flags and number.
+/// Decodes the header of a record into version, flags and number.
 pub(crate) fn take_head(from: &mut &[u8]) -> Result<(u16, u16, u32), Malformed> {
     let half = |from: &mut &[u8]| Ok(u16::from_le_bytes(Field::take(from)?));
     Ok((half(from)?, half(from)?, Field::take(from)?))
 }
 
-/// The fields of a command by where they stand: in CDW11 and on, in data behind a [`head`], or in data alone.
+/// Collects the fields of a command by location: in CDW11 onwards, in data after a [`head`], or in plain data.
 #[derive(Default)]
 pub(crate) struct Writer {
     words: Vec<u8>,
@@ -140,7 +140,7 @@ impl Writer {
         for (cdw, word) in cdw10_15[1..].iter_mut().zip(self.words.as_chunks().0) {
             *cdw = u32::from_le_bytes(*word);
         }
-        // That parents show, too, is said by the opcode. After a generation there is no such question.
+        // The `shown` flag (include a clone's parents) is encoded in the opcode. It applies only if `after` is zero.
         let shown = std::mem::take(&mut cdw10_15[5]) != 0 && cdw10_15[3] == 0;
         Frame {
             opcode: if shown { READ_SHOWN } else { opcode },

@@ -22,10 +22,10 @@ fn presence(after: u32, shown: bool) -> Asked {
     }
 }
 
-/// Opcode, CDW11 to CDW14, data and longest answer of every command.
+/// Checks the opcode, CDW11 to CDW14, the data and the maximum response length of every command.
 #[test]
 #[allow(clippy::too_many_lines, reason = "one case per command")]
-fn commands_have_these_bytes() {
+fn commands_encode_to_the_expected_bytes() {
     let range = BlockRange::new(Lba(1 << 33 | 16), Blocks(1024)).unwrap();
     let stamp = Stamp {
         seq: MembershipSeq(0x0102_0304_0506),
@@ -135,13 +135,13 @@ fn commands_have_these_bytes() {
             "{command:?}"
         );
         assert_eq!(frame.data.is_none(), data.is_empty(), "{command:?}");
-        // As NVMe demands: bits 1:0 are 1 for data to the store, 2 for data from it.
+        // NVMe requires bits 1:0 to be 1 for data sent to the store, and 2 for data received from it.
         let direction = u8::from(!data.is_empty()) | u8::from(reply_len_bytes > 0) << 1;
         assert_eq!(opcode & 3, direction, "{command:?}");
         let data = frame.data.unwrap_or_default();
         assert_eq!(Asked::read(opcode, frame.cdw10_15, &data), Ok(command));
     }
-    // There is no question for what parents show after a generation.
+    // A clone's parents cannot be included when `after` is set.
     assert_eq!(presence(5, true).frame(), presence(5, false).frame());
     assert_eq!(
         Asked::read(0xd6, [2, 3, 16, 5, 6, 0], &[]),
@@ -150,7 +150,7 @@ fn commands_have_these_bytes() {
 }
 
 #[test]
-fn an_opening_says_who_opens() {
+fn open_slice_carries_the_volume_the_ticket_and_the_known_open_ids() {
     let command: Asked = Command::OpenSlice { epoch: Epoch(3) };
     let mut opener = Opener {
         volume: VolumeId([7; 16]),
@@ -176,7 +176,7 @@ fn an_opening_says_who_opens() {
 }
 
 #[test]
-fn what_cannot_be_read_is_told_apart() {
+fn each_kind_of_malformed_command_has_its_own_error() {
     let read = |opcode, version, data: &[u8]| Asked::read(opcode, [version, 0, 0, 0, 0, 0], data);
     assert_eq!(read(opcode::TICK, 1, &[]), Err(Malformed::Version));
     assert_eq!(read(0xc3, 2, &[]), Err(Malformed::Opcode));
@@ -192,10 +192,10 @@ fn what_cannot_be_read_is_told_apart() {
     assert_eq!(read(opcode::HASH_RANGE, 2, &[]), Err(Malformed::Field));
 }
 
-/// Result and data of every answer.
+/// Checks the result value and the data of every response.
 #[test]
 #[allow(clippy::too_many_lines, reason = "one case per answer")]
-fn answers_have_these_bytes() {
+fn responses_encode_to_the_expected_bytes() {
     let facts = SliceFacts {
         clean: true,
         incomplete: true,
@@ -321,7 +321,7 @@ fn answers_have_these_bytes() {
     assert!(marks().answer::<Presence, ()>(1 << 33, &[]).is_err());
 }
 
-/// A number as the manual writes it, at the start of a cell.
+/// Parses a hexadecimal number in the manual's notation at the start of a table cell.
 fn coded(cell: &str, digits: usize) -> Option<u16> {
     let code = cell.split(' ').next()?.strip_suffix('h')?;
     let number = u16::from_str_radix(code, 16).ok();
