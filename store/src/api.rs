@@ -1,4 +1,4 @@
-//! What storaged asks of a store and what it gets.
+//! The interface between storaged and a store: requests, replies and events.
 
 use crate::core::facts::{OpenFacts, Rot, SliceSpec, StoreFault};
 use crate::core::format::geometry::GROWTH_BYTES_MIN;
@@ -8,97 +8,101 @@ use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
 use uuid::Uuid;
 
-/// One command to a store. Answered by exactly one [`StoreEvent::Reply`] with the same id.
+/// One command to a store. It produces exactly one [`StoreEvent::Reply`] with the same ID.
 #[derive(Debug)]
 pub struct StoreRequest {
-    /// The caller's; unique among those it has outstanding.
+    /// Chosen by the caller, and unique among its outstanding requests.
     pub id: u64,
-    /// Which slice. Ignored by [`LocalOp::AssociationGone`].
+    /// The target slice. Ignored by [`LocalOp::AssociationGone`].
     pub slice: Nsid,
-    /// Who asks: sessions are bound to it.
+    /// The NVMe association that sent the request. Sessions are bound to it.
     pub association: u64,
     pub op: StoreOp,
 }
 
-/// What is asked. A read or a write has at most 32 blocks, and a buffer that is exactly as long; a zeroed range has at
-/// most 2^18, a hash 1024 (aligned to 16, or ending with the volume), a window of presence 16 regions.
+/// The operation of a request. A read or write covers at most 32 blocks, and its buffer has exactly that length. A zero
+/// command covers at most 2^18 blocks. A hash covers at most 1024 blocks, and is aligned to 16 blocks or ends at the
+/// end of the volume. A presence query covers at most 16 regions.
 pub type StoreOp = slice::Command<BufMut, Buf, LocalOp>;
 
-/// What only the store's own server asks. Needs no session.
+/// Operations that only the store's own server sends. They need no session.
 #[derive(Debug)]
 pub enum LocalOp {
-    /// Creates the slice, durably; the same description again is fine, a larger size grows it.
+    /// Durably creates the slice. Repeating the same description succeeds, and a larger size grows the slice.
     Create {
         spec: SliceSpec,
-        /// If it does not exist yet: it must be resilvered before it may be trusted, because a slice
-        /// that was here is lost. Says nothing about one that exists.
+        /// Creates the slice as incomplete, for example because it replaces a lost slice: it must be resilvered before
+        /// it may be trusted. Ignored if the slice already exists.
         incomplete: bool,
     },
-    /// Revokes sessions, drains, frees everything, durably.
+    /// Durably deletes the slice: revokes its sessions, waits for its commands and frees its space.
     Remove,
-    /// The association is gone: its sessions on all slices end. What they had admitted goes on and is answered.
+    /// Reports that the association has closed, which ends its sessions on all slices. Commands that were already
+    /// admitted still run and get a reply.
     AssociationGone,
-    /// The snapshot is gone, durably; one that is gone already is fine. What no other generation shows is given
-    /// back in the background.
+    /// Durably deletes a snapshot, and succeeds if it is already deleted. Space that no other generation needs is freed
+    /// in the background.
     DropGeneration(Generation),
-    /// What somebody else has of a block that was found not to be what was written there. It is written in place,
-    /// durably, if it is that. Answer: [`LocalAnswer::Healed`](crate::LocalAnswer::Healed).
+    /// Repairs a corrupt block with data from another replica. The block is durably overwritten in place if the data
+    /// matches its checksum. The response is [`LocalAnswer::Healed`](crate::LocalAnswer::Healed).
     Heal {
         lba: Lba,
-        /// The generation that wrote it, or a later one up to the one that shows it; zero: the head.
+        /// The generation that wrote the block, or a later generation that reads the same block. Zero means the head.
         generation: Generation,
         /// One block.
         data: Buf,
     },
-    /// Of a slice that is [arriving](SliceSpec::arriving): which blocks its first snapshot has in a range. Ranges may
-    /// come in any order, and repeatedly. Answer: [`LocalAnswer::Awaited`](crate::LocalAnswer::Awaited).
+    /// Tells a slice that is [arriving](SliceSpec::arriving), meaning that it is being restored, which blocks of a
+    /// range the backup contains. Ranges may be sent in any order, and more than once. The response is
+    /// [`LocalAnswer::Awaited`](crate::LocalAnswer::Awaited).
     Expect {
         /// The range. It may reach beyond the end of the slice.
         range: std::ops::Range<Lba>,
-        /// The blocks of the snapshot in that range.
+        /// The blocks in that range that the backup contains.
         blocks: BlockSet,
     },
-    /// Blocks of that snapshot, at most 32. Those that are there already stay as they are.
+    /// Writes up to 32 blocks from the backup into the slice's first snapshot. The request is skipped if none of them
+    /// is missing.
     Arrive {
-        /// Where.
+        /// The blocks to write.
         range: BlockRange,
-        /// What they hold.
+        /// Their content.
         data: Buf,
     },
-    /// All blocks of that snapshot have come: from then on it is a slice like any other. Refused until they are durable.
+    /// Ends the restore, after which the slice is an ordinary one. Fails until all blocks of the backup are durable.
     Arrived,
-    /// The store takes in what its device has become larger by; the slice does not matter. Durable when answered, by
-    /// [`LocalAnswer::Grown`](crate::LocalAnswer::Grown).
+    /// Grows the store into the added space of an enlarged device. The request's slice is ignored. The growth is
+    /// durable when the store responds with [`LocalAnswer::Grown`](crate::LocalAnswer::Grown).
     Grow,
 }
 
 #[derive(Debug)]
 pub enum StoreReply {
     Read(BufMut),
-    /// Everything else.
+    /// The response to any command that returns no buffer.
     Said(Answer),
 }
 
 #[derive(Debug)]
 pub enum StoreEvent {
     Opened(Box<OpenFacts>),
-    /// The device is closed.
+    /// The store could not be opened, and its device has been closed.
     OpenFailed(StoreFault),
     Reply {
         id: u64,
         result: Result<StoreReply, StoreFault>,
     },
-    /// The scrub found an extent with blocks that are not what was written, or cannot be read.
+    /// The scrub found an extent with corrupt or unreadable blocks.
     Rotten {
         blocks: Vec<Rot>,
     },
-    /// What the store has acknowledged may be gone. Every request is answered with this fault from now on, and
-    /// the device is given back: [`StoreEvent::Released`]. Whoever opens the store again opens a new incarnation,
-    /// which tells its clients.
+    /// The store has failed, and writes that it acknowledged may be lost. Every request fails with this fault from now
+    /// on, and [`StoreEvent::Released`] follows when the device is closed. Reopening the store starts a new
+    /// incarnation, from which its clients learn of the loss.
     Poisoned(StoreFault),
-    /// Nothing of a poisoned store is on its way to its device any more, and that is closed.
+    /// A poisoned store has no more IO in flight, and its device is closed.
     Released,
-    /// `Store::stop` is through: all is durable, the device is closed.
+    /// `Store::stop` has finished: everything is durable and the device is closed.
     Stopped,
 }
 
@@ -109,16 +113,16 @@ pub struct PrepareOptions {
     pub store: Uuid,
     /// For a regular file: create it with this size if it does not exist, in bytes.
     pub size_bytes: Option<u64>,
-    /// Overwrite whatever signature is there.
+    /// Overwrite the device even if it has a known signature.
     pub wipe: bool,
-    /// Journal ring in bytes; `None`: 1/256 of the device within 4 ..= 256 MiB.
+    /// The size of the journal ring in bytes. `None` means 1/256 of the device, clamped to 4 ..= 256 MiB.
     pub journal_bytes: Option<u64>,
-    /// Keep a checksum of every block: 0.1 % of the device.
+    /// Keep a checksum of every block, which takes 0.1 % of the device.
     pub checksums: bool,
 }
 
 impl PrepareOptions {
-    /// A device that is there, with checksums.
+    /// Returns the options for an existing device, with checksums enabled.
     pub const fn new(cluster: Uuid, store: Uuid) -> Self {
         Self {
             cluster,
@@ -131,7 +135,7 @@ impl PrepareOptions {
     }
 }
 
-/// What the superblock of a prepared device says.
+/// A summary of the superblock of a prepared device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreInfo {
     /// Format version.
@@ -146,15 +150,15 @@ pub struct StoreInfo {
     pub journal_bytes: u64,
     pub pages: u32,
     pub checksums: bool,
-    /// Current life's number.
+    /// The current incarnation.
     pub incarnation: u64,
-    /// Last life that began uncleanly.
+    /// The last incarnation that began after an unclean stop.
     pub lost_at: u64,
     pub clean: bool,
 }
 
 impl StoreInfo {
-    /// Bytes of the device that a growth would take in; zero if these are too few.
+    /// Returns the bytes of the device that a growth would add to the store, or zero if they are below the minimum.
     pub const fn unused_bytes(&self) -> u64 {
         let unused = self.device_bytes_now.saturating_sub(self.device_bytes);
         if unused < GROWTH_BYTES_MIN { 0 } else { unused }

@@ -1,5 +1,5 @@
-//! The few buffers through which metadata and hashes go: taken once, at open, so that a checkpoint or a
-//! journal record never waits for the arena.
+//! The buffers for metadata, hashes, the scrub and merges. They are allocated once when the store opens, so a
+//! checkpoint or a journal record never waits for the arena.
 
 use crate::limits::{
     CHECKPOINT_WRITES_MAX, CHECKSUM_READS_MAX, CHECKSUM_WRITES_MAX, META_READ_BYTES_MAX,
@@ -9,12 +9,13 @@ use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 
 const PAGE_BUFFER_BYTES: u32 = 16 * 1024;
 
-/// Checksum blocks that are moved at once, and one more: a block that was read is looked at while the next is asked for.
+/// One buffer per checksum read or write in flight, plus one, because the next read is issued while a completed one is
+/// still being processed.
 const CHECKSUM_BUFFERS: usize = CHECKSUM_READS_MAX + CHECKSUM_WRITES_MAX + 1;
 /// Two for metadata, and one each for hashes, the scrub and copies.
 const LARGE_BUFFERS: usize = 5;
 
-/// What an open store keeps of the arena, in slots of 4, 16 and 128 KiB.
+/// The number of arena slots of 4, 16 and 128 KiB that an open store holds.
 pub const SLOTS: [usize; 3] = [CHECKSUM_BUFFERS, CHECKPOINT_WRITES_MAX + 1, LARGE_BUFFERS];
 
 /// Metadata buffers by size.
@@ -22,7 +23,7 @@ pub const SLOTS: [usize; 3] = [CHECKSUM_BUFFERS, CHECKPOINT_WRITES_MAX + 1, LARG
 pub(crate) struct Buffers {
     small: Vec<BufMut>,
     large: Vec<BufMut>,
-    /// For checksum blocks: as many as are moved at once.
+    /// For checksum blocks, one per operation in flight.
     checksums: Vec<BufMut>,
     /// For hash requests, one at a time.
     pub(crate) hash: Option<BufMut>,
@@ -33,7 +34,7 @@ pub(crate) struct Buffers {
 }
 
 impl Buffers {
-    /// `None` if the arena has no room.
+    /// Allocates the buffers. Returns `None` if the arena has too few free slots.
     pub(crate) fn new(arena: &Arena) -> Option<Self> {
         let small = (0..=CHECKPOINT_WRITES_MAX).map(|_| arena.take(PAGE_BUFFER_BYTES));
         let large = (0..2).map(|_| arena.take(META_READ_BYTES_MAX));
@@ -49,7 +50,7 @@ impl Buffers {
         })
     }
 
-    /// A free buffer that holds so many bytes.
+    /// Takes a free buffer for `len_bytes` bytes, if there is one.
     pub(crate) fn take(&mut self, len_bytes: usize) -> Option<BufMut> {
         let small = len_bytes <= PAGE_BUFFER_BYTES as usize;
         let first = if small { self.small.pop() } else { None };

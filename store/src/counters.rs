@@ -1,4 +1,5 @@
-//! What a store has done and how long it took. Read by the program's metrics; never on the data path.
+//! Operation counters and latency histograms of a store. The program reads them for its metrics, never on the data
+//! path.
 
 use crate::core::CoreCounts;
 use crate::scrub::ScrubCounters;
@@ -40,9 +41,9 @@ pub struct Counters {
     pub read_bytes: u64,
     pub write_bytes: u64,
     pub faults: u64,
-    /// Device operations that had to wait for a place.
+    /// Device operations that were queued because the limit on operations in flight was reached.
     pub device_ops_queued: u64,
-    /// Of reads, from submission to answer.
+    /// The latency of reads, from submission to response.
     pub read_latency: Latency,
     pub write_latency: Latency,
     pub flush_latency: Latency,

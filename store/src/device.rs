@@ -1,4 +1,5 @@
-//! Device operations of the shell: a bounded number at the device, metadata through its own buffers.
+//! Device IO of the store's shell. It limits the number of operations in flight, and transfers metadata through
+//! dedicated buffers.
 
 use crate::core::io::{CommandId, IoId};
 use crate::limits::DEVICE_OPS_MAX;
@@ -7,7 +8,7 @@ use reactor::{Buf, BufMut, Done, Driver, Op, Token};
 
 const EIO: i32 = 5;
 
-/// What an outstanding device operation carries besides its op.
+/// The context that the shell keeps for an outstanding device operation.
 #[derive(Debug)]
 pub(crate) enum Note {
     ReadPart {
@@ -15,14 +16,14 @@ pub(crate) enum Note {
         part: usize,
     },
     Data,
-    /// The rest of the metadata buffer, if it was not all of it.
+    /// A metadata read, with the unused rest of its buffer.
     MetaRead {
         rest: Option<BufMut>,
     },
     MetaWrite {
         whole: Buf,
     },
-    /// The rest of the copy buffer, and where the data goes.
+    /// The read half of a copy, with the destination offset and the unused rest of the copy buffer.
     CopyRead {
         to_bytes: u64,
         rest: BufMut,
@@ -33,7 +34,7 @@ pub(crate) enum Note {
     Plain,
 }
 
-/// Metadata that waits for a buffer.
+/// A metadata read or write that is waiting for a buffer.
 #[derive(Debug)]
 pub(crate) enum MetaJob {
     Read {
@@ -49,7 +50,7 @@ pub(crate) enum MetaJob {
     },
 }
 
-/// Data that is copied from one place to another when the copy buffer is free.
+/// A copy within the device that is waiting for the copy buffer.
 #[derive(Debug)]
 pub(crate) struct CopyJob {
     pub(crate) id: IoId,
@@ -127,7 +128,7 @@ impl Store {
         self.start(io, job.id, Note::CopyRead { to_bytes, rest }, op);
     }
 
-    /// The data of a copy was read: it is written to where it goes.
+    /// Writes the data of a copy to its destination after it was read.
     pub(crate) fn write_copy(
         &mut self,
         io: &mut dyn Driver,
@@ -147,7 +148,7 @@ impl Store {
         self.start(io, id, Note::CopyWrite { whole }, op);
     }
 
-    /// Checksum blocks have buffers of their own: metadata never waits for them.
+    /// Reads a checksum block. Checksum blocks have their own buffers, so they never delay other metadata.
     pub(crate) fn read_checksums(&mut self, io: &mut dyn Driver, id: IoId, offset_bytes: u64) {
         let op = Op::Read {
             file: self.file,
@@ -175,7 +176,7 @@ impl Store {
         self.start(io, id, Note::MetaWrite { whole }, op);
     }
 
-    /// Metadata goes as far as there are buffers.
+    /// Starts queued metadata operations while buffers are available.
     pub(crate) fn start_meta(&mut self, io: &mut dyn Driver) {
         let file = self.file;
         while let Some(job) = self.meta.pop_front() {
@@ -221,7 +222,7 @@ impl Store {
     }
 }
 
-/// A read or write that ended short has failed: devices and preallocated files have no end in the middle.
+/// Treats a short read or write as a failure, because all IO lies within the device or the preallocated file.
 pub(crate) fn full_length(op: &Op, result: Result<Done, reactor::Errno>) -> Result<(), i32> {
     let wanted = match op {
         Op::Read { into, .. } => Some(into.len_bytes()),

@@ -1,5 +1,4 @@
-//! A store that nobody has open, looked at without changing it: what `ubs-verify compare` reads and
-//! `ubsctl store fsck` checks.
+//! Read-only offline access to a store that is not in use, for `ubs-verify compare` and `ubsctl store fsck`.
 
 use crate::core::Core;
 use crate::core::facts::{OpenFacts, OpenFault, Rot, SliceState, StoreFault};
@@ -12,7 +11,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Metadata in memory, data on demand. Blocking.
+/// A store opened for offline inspection. Its metadata is in memory, and data is read on demand. All calls block.
 #[derive(Debug)]
 pub struct Examined {
     core: Core,
@@ -22,8 +21,8 @@ pub struct Examined {
 }
 
 impl Examined {
-    /// Reads and checks all metadata, as [`Store::check`](crate::Store::check).
-    /// [`OpenFault::Setup`]: a storaged has it open.
+    /// Reads and checks all metadata, like [`Store::check`](crate::Store::check). Fails with [`OpenFault::Setup`] if a
+    /// storaged has the store open.
     pub fn open(path: &Path) -> Result<Self, StoreFault> {
         let (core, file, facts) = open_checked(path)?;
         Ok(Self {
@@ -38,18 +37,18 @@ impl Examined {
         &self.facts
     }
 
-    /// All slices, ascending by namespace id.
+    /// Iterates over all slices in order of namespace ID.
     pub fn slices(&self) -> impl Iterator<Item = SliceState> + '_ {
         self.core.slices()
     }
 
-    /// Fills `into`, as long as the range, with what the slice holds: absent blocks are zeroes. Asks
-    /// neither for a session nor whether the slice is complete.
+    /// Reads a range of the slice's head into `into`, which must have the length of the range. Absent blocks read as
+    /// zeroes. This needs no session and also works on an incomplete slice.
     pub fn read(&self, nsid: Nsid, range: BlockRange, into: &mut [u8]) -> Result<(), StoreFault> {
         self.read_in(nsid, Generation(0), range, into)
     }
 
-    /// The same of a generation; zero: the head.
+    /// Like `read`, but for a given generation. Zero means the head.
     pub fn read_in(
         &self,
         nsid: Nsid,
@@ -79,26 +78,26 @@ impl Examined {
     }
 }
 
-/// What reading all data of a stopped store found.
+/// The result of verifying all data of a stopped store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
     pub blocks: u64,
-    /// Of those: no checksum is known.
+    /// Blocks without a known checksum.
     pub unknown: u64,
-    /// Of those: the device did not read them.
+    /// Blocks that could not be read.
     pub unreadable: u64,
-    /// Of those: not what was written there.
+    /// Blocks that did not match their checksum.
     pub rotten: u64,
-    /// The first of the last two kinds, at most 1 000.
+    /// The locations of the first 1 000 unreadable or corrupt blocks.
     pub found: Vec<Rot>,
 }
 
-/// Most findings that are listed.
+/// The maximum number of bad blocks that are listed.
 const FOUND_MAX: usize = 1000;
 
 impl Examined {
-    /// Reads all data of all generations and compares it with its checksums. `progress` is told how many
-    /// blocks were read, once in a while. Changes nothing.
+    /// Reads all data of all generations and verifies its checksums, without changing anything. Calls `progress`
+    /// periodically with the number of blocks read so far.
     pub fn verify(&self, progress: &mut dyn FnMut(u64)) -> Verified {
         let mut verified = Verified::default();
         let mut buffer = vec![0; EXTENT_BYTES as usize];
@@ -139,7 +138,7 @@ impl Examined {
         verified
     }
 
-    /// What is known of an extent's blocks; `home` is the checksum block looked at last.
+    /// Returns the stored checksums of an extent's blocks. `home` caches the last checksum block that was read.
     fn known(&self, physical: u32, home: &mut Option<(u32, Option<Box<Checksums>>)>) -> [u32; 16] {
         let Some((number, offset)) = self.core.home_of(physical) else {
             return [UNKNOWN; 16];

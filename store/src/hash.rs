@@ -1,12 +1,13 @@
-//! Hashes of content: the one by which replicas are compared, the same on every store and release, and
-//! the one that stays beside each block.
+//! Content hashes: the digest for comparing replicas, which must be identical across stores and releases, and the
+//! checksum that is stored for each block.
 
-/// Hashes one chunk of content (`Hash`); two replicas compare equal chunk by chunk.
+/// Hashes one chunk of data for the `Hash` command. Replicas are compared chunk by chunk.
 pub fn content_hash(bytes: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(bytes)
 }
 
-/// The checksum of one block: its CRC32C. Zero means "not known", so a CRC of zero counts as `ffff ffff`.
+/// Returns the checksum of one block, which is its CRC32C. Zero means "unknown", so a CRC of zero is stored as
+/// `ffff ffff`.
 pub fn block_checksum(bytes: &[u8]) -> u32 {
     match crc_fast::crc32_iscsi(bytes) {
         0 => u32::MAX,

@@ -1,5 +1,5 @@
-//! Hash requests: read piece by piece through one buffer, one request after the other. Comparing replicas
-//! is background work; it must not take buffers from the data path.
+//! Hash requests, which clients use to compare replicas. They run one at a time and read their range piece by piece
+//! through a single buffer. Comparing replicas is background work, so it must not take buffers from the data path.
 
 use crate::api::{StoreEvent, StoreReply};
 use crate::core::facts::StoreFault;
@@ -18,7 +18,7 @@ pub(crate) struct HashJob {
     association: u64,
     range: BlockRange,
     generation: Generation,
-    /// First block not yet asked for.
+    /// The first block that has not been requested yet.
     next: Lba,
     hashes: Vec<u64>,
     fault: Option<StoreFault>,
@@ -44,7 +44,7 @@ impl HashJob {
         }
     }
 
-    /// The next piece to read: at most one large buffer, cut at multiples of its size.
+    /// Returns the next piece to read. A piece fits into one large buffer and does not cross a multiple of its size.
     fn take_piece(&mut self) -> Option<BlockRange> {
         let left = u32::try_from(self.range.end().0 - self.next.0).expect("at most the range");
         let rest = BlockRange::new(self.next, Blocks(left))?;
@@ -91,8 +91,8 @@ impl Store {
         }
     }
 
-    /// Reads on as long as the buffer is here; what is neither present nor on its way ends at once, so
-    /// this is a loop and not a recursion.
+    /// Submits pieces while the hash buffer is free. A piece that needs no device IO completes immediately, so this is
+    /// a loop instead of a recursion.
     pub(crate) fn continue_hashes(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         while let Some(job) = self.hashes.front_mut() {
             let piece = if job.fault.is_some() {
@@ -128,7 +128,7 @@ impl Store {
         }
     }
 
-    /// A piece was read (or not); the buffer is here again.
+    /// Hashes a piece that was read, or records its error, and takes the buffer back.
     pub(crate) fn on_compared(&mut self, result: Result<Answer, StoreFault>, mut buffer: BufMut) {
         let job = self.hashes.front_mut().expect("it asked for the piece");
         match result {

@@ -1,7 +1,8 @@
-//! The data store: one backing device, cut into slices of volumes.
+//! The storage engine: keeps the slices of many volumes on one backing device or file.
 //!
-//! [`core`] decides (extent map, journal, sessions, marks, recovery) and performs no IO; the shell
-//! performs what it decided on a [`reactor::Driver`]. `docs/formats.md` describes the medium.
+//! [`core`] holds the logic (extent map, snapshots, journal, sessions, write-intent bits, checksums, crash recovery)
+//! and performs no IO. The shell, `Store`, executes the core's effects on a [`reactor::Driver`]. `docs/formats.md`
+//! describes the on-disk format.
 //!
 //! ```text
 //! Store::open(io, (room, index), &Path, cluster: Uuid, &mut Vec<StoreEvent>) -> Result<Store, StoreFault>
@@ -18,7 +19,7 @@
 //! examined.verify(&mut FnMut(u64)) -> Verified                                 // blocking, read-only
 //! Store::check(&Path) -> Result<OpenFacts, StoreFault>                         // blocking, fsck
 //! ```
-//! Every call that takes the event vector may append to it; the caller handles them afterwards.
+//! Every call that takes the event vector may append to it. The caller handles the events afterwards.
 
 pub mod api;
 mod buffers;

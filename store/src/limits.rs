@@ -1,77 +1,80 @@
-//! Every bound of a store, with its reason.
+//! The limits of a store, each with its reason.
 
 use shardmap::units::{BLOCK_BYTES, EXTENT_BYTES};
 
-/// Commands that may be active in one store. Beyond it a command is answered
-/// [`StoreFault::Busy`](crate::StoreFault::Busy), which initiators retry: 32 associations of depth 128.
+/// The maximum number of active commands in one store: 32 associations with a queue depth of 128. Further commands fail
+/// with [`StoreFault::Busy`](crate::StoreFault::Busy), and initiators retry them.
 pub const COMMANDS_MAX: usize = 4096;
-/// Device operations a store keeps in flight at its backing; the rest waits in order. Deep enough
-/// for an NVMe drive's queue, shallow enough that a flush does not wait behind thousands of writes.
+/// The maximum number of device operations in flight. Further operations wait in order. This is deep enough for the
+/// queue of an NVMe drive, and shallow enough that a flush does not wait behind thousands of writes.
 pub const DEVICE_OPS_MAX: usize = 256;
-/// Most blocks of one read or write: the arena's largest window.
+/// The maximum number of blocks in one read or write, which is the arena's largest window.
 pub const IO_BLOCKS_MAX: u32 = 32;
-/// Most blocks of one zero or discard (1 GiB): bounds the work of one step.
+/// The maximum number of blocks in one zero or discard (1 GiB). It bounds the work of one step.
 pub const ZERO_BLOCKS_MAX: u32 = 1 << 18;
-/// Most blocks of one hash request (4 MiB: one region).
+/// The maximum number of blocks in one hash request (4 MiB, or one region).
 pub const HASH_BLOCKS_MAX: u32 = 1024;
-/// Most regions of one presence request (64 MiB of volume).
+/// The maximum number of regions in one presence request (64 MiB of the volume).
 pub const PRESENCE_REGIONS_MAX: u32 = 16;
-/// Most regions reported or added at once: a serialised bitmap of so many stays within 64 KiB
-/// even if every region sits in a container of its own half (2 bytes each plus headers).
+/// The maximum number of write-intent bits that one command reports or sets. A serialized bitmap of this many regions
+/// stays within 64 KiB even if they are scattered (2 bytes each, plus container headers).
 pub const MARKS_PER_CALL_MAX: usize = 16_384;
-/// Slices of one store. Each has a descriptor in memory and a metadata page.
+/// The maximum number of slices in one store. Each has a descriptor in memory and a metadata page.
 pub const SLICES_MAX: usize = 16_384;
-/// Parents a read may go on to, one after the other: each costs a look-up for what is absent so far.
+/// The maximum length of a clone's chain of parents. Each parent costs a read one more lookup for absent blocks.
 pub const PARENTS_MAX: usize = 8;
-/// One journal record, at most. Large enough for a group commit of hundreds of changes, small
-/// enough for one arena window.
+/// The maximum size of a journal record. It is large enough for a group commit of hundreds of changes, and small enough
+/// for one arena window.
 pub const RECORD_BYTES_MAX: u32 = 64 * 1024;
-/// Extents whose map change waits for a flush nobody asked for; then the store flushes by itself,
-/// so that memory and the size of the next commit stay bounded.
+/// The number of extents with unflushed map changes at which the store starts a flush by itself. It bounds memory use
+/// and the size of the next commit.
 pub const CHANGES_UNFLUSHED_MAX: usize = 16_384;
-/// Metadata pages written at once by a checkpoint.
+/// The maximum number of concurrent page writes of a checkpoint.
 pub const CHECKPOINT_WRITES_MAX: usize = 4;
-/// Extents that merges go through before they wait for the journal.
+/// The maximum number of merge steps before merging waits for the journal.
 pub const MERGE_STEPS_MAX: usize = 256;
-/// How long a write waits in a full store for what merges give back: within the 3 s after which a client goes on
-/// without a slow store (`slow_ms`).
+/// How long a write to a full store waits for merges to free space. This is below the 3 s after which a client
+/// continues without a slow store (`slow_ms`).
 pub const SPACE_WAIT_MS: u64 = 2000;
-/// This part of a store only slices take that are whole: what is copied here must not cost replicas that are in sync
-/// their writes. Less than that is left only after the alert `UblkstorStoreFull`.
+/// One in this many extents is reserved for complete slices, so that a resilver or restore cannot make writes to
+/// in-sync replicas fail. The alert `UblkstorStoreFull` fires before only the reserve is left.
 pub const KEPT_FOR_WHOLE_SHARE: u32 = 40;
-/// Extents whose blocks a merge copies before their checksums are written in one go. Writes to them wait
-/// for all, so these are few.
+/// The maximum number of extents that a merge copies before it writes their checksums together. Writes to any of them
+/// wait for the whole batch, so the number is small.
 pub const MERGE_COPIES_MAX: usize = 8;
-/// Cells that one question for space, or for what a rollback takes, looks at: well below a millisecond of the data path.
+/// The maximum number of cells that one space or rollback-cost query examines. This blocks the data path for well under
+/// a millisecond.
 pub const SPACE_CELLS_MAX: u64 = 4096;
-/// Checksum blocks read at once: reads of blocks whose checksums are not in memory wait for them.
+/// The maximum number of concurrent reads of checksum blocks. A data read whose checksums are not cached waits for one.
 pub const CHECKSUM_READS_MAX: usize = 16;
-/// How often a checksum block is read that cannot be read, before its blocks pass for unknown: once more
-/// than a drive that recovers needs, and few enough that a dead sector holds reads up for moments only.
+/// The number of attempts to read a checksum block before its checksums count as unknown. This is one more than a
+/// recovering drive needs, and few enough that a dead sector delays reads only briefly.
 pub const CHECKSUM_READ_TRIES_MAX: u32 = 3;
-/// Checksum blocks written at once: background work, except for merges and the end of marks.
+/// The maximum number of concurrent writes of checksum blocks. They are background work, except when a merge or the
+/// clearing of write-intent bits waits for them.
 pub const CHECKSUM_WRITES_MAX: usize = 8;
-/// Fewest and most checksum blocks in memory (4 KiB each: 16 to 64 MiB, for 16 to 64 GiB of data).
+/// The minimum and maximum size of the checksum cache, in 4 KiB blocks: 16 to 64 MiB, covering 16 to 64 GiB of data.
 pub const CHECKSUM_BLOCKS_RANGE: std::ops::RangeInclusive<usize> = 4096..=16_384;
-/// In between: one for so many extents of the store, 16 MiB for a TiB.
+/// Within that range, the cache has one checksum block per this many extents of the store, or 16 MiB per TiB.
 pub const CHECKSUM_EXTENTS_PER_BLOCK_IN_MEMORY: u32 = 4096;
-/// Extents that a scrub reads in a row: few wake-ups, and a small part of a second of any disk.
+/// The number of extents that a scrub reads between pauses. This needs few wake-ups, and takes a small fraction of a
+/// second on any disk.
 pub const SCRUB_EXTENTS_AT_ONCE: u32 = 16;
-/// Longest pause of a scrub: how soon it notices that there is something in an empty store.
+/// The longest pause of a scrub, which bounds how long it takes to notice new data in an empty store.
 pub const SCRUB_PAUSE_MAX: std::time::Duration = std::time::Duration::from_secs(60);
-/// Blocks that one store heals at once: background work.
+/// The maximum number of blocks that one store heals at a time. Healing is background work.
 pub const HEALS_MAX: usize = 1;
 pub const TRIMS_MAX: usize = 2;
-/// Extents in one trim (64 MiB).
+/// The maximum number of extents in one trim (64 MiB).
 pub const TRIM_EXTENTS_MAX: u32 = 1024;
-/// Extents sorted for the next trims (1 GiB). A deletion may free millions, and to sort them all at once would
-/// hold up every other volume.
+/// The maximum number of extents in the sorted trim queue (1 GiB). A deletion may free millions, and sorting them all
+/// at once would stall every other volume.
 pub const TRIM_SORTED_MAX: usize = 16 * TRIM_EXTENTS_MAX as usize;
-/// Extents that wait untrimmed to be used again, at most (4 GiB) ...
+/// The maximum number of untrimmed extents in the reuse pool (4 GiB).
 pub const POOL_EXTENTS_MAX: u32 = 65_536;
-/// ... and this part of the store.
+/// The pool also holds at most one in this many extents of the store.
 pub const POOL_SHARE: u32 = 32;
-/// Bytes of one metadata read during open.
+/// The maximum size of one metadata read while the store opens.
 pub const META_READ_BYTES_MAX: u32 = 128 * 1024;
 pub const META_READS_MAX: usize = 2;
 

@@ -1,4 +1,5 @@
-//! Preparing a device and asking what it is: blocking, for `ubsctl` and tests; never on a reactor.
+//! Formatting (preparing), inspecting and checking a device. These calls block. They are for `ubsctl` and tests, and
+//! must never run on a reactor.
 
 use crate::api::{PrepareOptions, StoreInfo};
 use crate::core::facts::{OpenFacts, OpenFault, StoreFault, give_up};
@@ -20,7 +21,7 @@ use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 use uuid::Uuid;
 
-/// Why a device cannot be prepared or inspected. Nothing was changed unless the text says so.
+/// The reason why a device cannot be prepared or inspected. Nothing was changed unless the message says so.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     #[error("{path}: {what}: {source}")]
@@ -29,7 +30,7 @@ pub enum PrepareError {
         what: &'static str,
         source: io::Error,
     },
-    /// Somebody has it open exclusively: it is mounted, part of an array, or a running store.
+    /// The device is open exclusively: it is mounted, is part of an array, or is a running store.
     #[error(
         "{path}: in use (mounted, part of an array or volume group, or an open store); release it first"
     )]
@@ -84,7 +85,7 @@ pub enum PrepareError {
 /// How many bytes at each end of a device are zeroed when it is prepared.
 const WIPED_BYTES: usize = 128 * 1024;
 
-/// `O_EXCL` without `O_CREAT`: on a block device, fail if anyone else holds it.
+/// On a block device, `O_EXCL` without `O_CREAT` makes the open fail if the device is in use.
 const O_EXCL: i32 = 0o200;
 
 struct Target<'a> {
@@ -106,7 +107,7 @@ impl Target<'_> {
         })
     }
 
-    /// What is recognised on it.
+    /// Returns a description of the file system or other known content on the device, if any.
     fn occupant(&self) -> Result<Option<&'static str>, PrepareError> {
         let tail_at = self.bytes.saturating_sub(TAIL_BYTES as u64);
         let (head, tail) = (self.read(0, HEAD_BYTES)?, self.read(tail_at, TAIL_BYTES)?);
@@ -123,9 +124,8 @@ impl Target<'_> {
 }
 
 impl Store {
-    /// Makes a device or file a store: empty, clean, ready to be opened. A file that does not exist is
-    /// created (and its space reserved) if a size is given. Blocking.
-    /// A device that holds something recognisable is refused unless `wipe`.
+    /// Formats a device or file as an empty, clean store. If the file does not exist and a size is given, creates it
+    /// and reserves its space. Refuses a device with a known signature unless `wipe` is set. This call blocks.
     pub fn prepare(path: &Path, options: &PrepareOptions) -> Result<StoreInfo, PrepareError> {
         let target = open_target(path, Access::Write, options.size_bytes)?;
         let name = || target.name();
@@ -147,7 +147,8 @@ impl Store {
         Ok(info_of(&sb, target.bytes))
     }
 
-    /// Whether a device or file could be prepared without losing anything; changes nothing. Blocking.
+    /// Checks that a device or file is not in use and has no known signature, so that preparing it would lose nothing.
+    /// This call blocks and changes nothing.
     pub fn vacancy(path: &Path) -> Result<(), PrepareError> {
         let target = open_target(path, Access::Claim, None)?;
         match target.occupant()? {
@@ -159,13 +160,13 @@ impl Store {
         }
     }
 
-    /// How large a device or file is. Blocking.
+    /// Returns the size of a device or file. This call blocks.
     pub fn device_bytes(path: &Path) -> Result<u64, PrepareError> {
         Ok(open_target(path, Access::Read, None)?.bytes)
     }
 
-    /// What makes a device of that size a store if it reads as zeroes: bytes, by byte offset. For
-    /// devices that exist in memory only; [`Store::prepare`] does the same and more to real ones.
+    /// Returns the writes, as byte offset and content, that turn an all-zero device of this size into a store. This is
+    /// for in-memory devices. Use [`Store::prepare`] for real ones.
     pub fn blank(
         device_bytes: u64,
         options: &PrepareOptions,
@@ -184,11 +185,11 @@ impl Store {
         Ok(directory_of(&sb).chain(superblocks).collect())
     }
 
-    /// What the superblock says, without opening the store. Works while it is in use. Blocking.
+    /// Reads the superblock without opening the store, which also works while the store is in use. This call blocks.
     pub fn inspect(path: &Path) -> Result<StoreInfo, PrepareError> {
         let target = open_target(path, Access::Read, None)?;
         let [a, b] = SUPERBLOCK_OFFSETS.map(|offset| target.read(offset, SUPERBLOCK_BYTES));
-        // One is enough.
+        // One readable copy is enough.
         let (a, b) = match (a, b) {
             (Err(error), Err(_)) => return Err(error),
             (a, b) => (a.unwrap_or_default(), b.unwrap_or_default()),
@@ -221,20 +222,20 @@ impl Store {
 }
 
 impl Store {
-    /// Reads and checks all metadata of a store that nobody has open, with the code that opens it, and
-    /// writes nothing. Blocking.
+    /// Reads and checks all metadata of a store that is not in use (fsck). It runs the code that opens a store, but
+    /// writes nothing. This call blocks.
     pub fn check(path: &Path) -> Result<OpenFacts, StoreFault> {
         open_checked(path).map(|(_, _, facts)| facts)
     }
 }
 
-/// The core of a store after a check-only open, with the device.
+/// Opens a store in check-only mode, and returns its core, its device and its status.
 pub(crate) fn open_checked(path: &Path) -> Result<(Core, File, OpenFacts), StoreFault> {
     let setup = |e: &dyn std::fmt::Display| OpenFault::Setup {
         path: path.display().to_string(),
         reason: e.to_string(),
     };
-    // What a running store is writing would look like damage.
+    // Refuse a running store, because its writes in progress would look like corruption.
     let target = open_target(path, Access::Examine, None).map_err(|e| {
         if matches!(e, PrepareError::InUse { .. }) {
             setup(&"in use by a running store; stop it first")
@@ -285,13 +286,13 @@ const EIO: i32 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// Beside whoever uses it.
+    /// Read without a lock, even while the device is in use.
     Read,
-    /// Beside nobody who writes: alone, if it is a device.
+    /// Read while excluding writers: a shared lock on a file, or exclusive access to a block device.
     Examine,
-    /// Alone, to know that nobody uses it.
+    /// Read with exclusive access, to prove that the device is not in use.
     Claim,
-    /// Alone, to write.
+    /// Write with exclusive access.
     Write,
 }
 
@@ -346,7 +347,7 @@ fn open_target(
     Ok(Target { path, file, bytes })
 }
 
-/// A new file with its space reserved: a store must not meet a full file system later.
+/// Creates a file and reserves its space, so that the store does not run into a full file system later.
 fn create_file(path: &Path, bytes: u64) -> Result<Target<'_>, PrepareError> {
     let name = || path.display().to_string();
     let target = |file| Target { path, file, bytes };
@@ -423,7 +424,7 @@ fn check_alignment(target: &Target<'_>) -> Result<(), PrepareError> {
     Ok(())
 }
 
-/// From sysfs; a partition asks its disk.
+/// Reads the logical block size from sysfs. For a partition, uses that of its disk.
 fn logical_block_bytes(metadata: &std::fs::Metadata) -> io::Result<u32> {
     use std::os::unix::fs::MetadataExt;
     let (major, minor) = (
@@ -437,7 +438,7 @@ fn logical_block_bytes(metadata: &std::fs::Metadata) -> io::Result<u32> {
     text.trim().parse().map_err(io::Error::other)
 }
 
-/// The layout of a device of that size.
+/// Computes the layout for a device of the given size.
 fn plan(
     path: &Path,
     found_bytes: u64,
@@ -459,7 +460,7 @@ fn plan(
     })
 }
 
-/// The directory of a store without pages, with its places.
+/// Returns the directory pages of an empty store, each with its byte offset.
 fn directory_of(sb: &Superblock) -> impl Iterator<Item = (u64, Vec<u8>)> {
     (0..sb.geometry.directory_pages()).map(|index| {
         let bytes = directory::encode(sb.store, index, 0, std::iter::empty());
@@ -467,13 +468,13 @@ fn directory_of(sb: &Superblock) -> impl Iterator<Item = (u64, Vec<u8>)> {
     })
 }
 
-/// Everything else first, the superblock last: half a store is none.
+/// Writes a new store. The superblock comes last, so a partly written store is not recognised as a store.
 fn write_store(target: &Target<'_>, sb: &Superblock) -> Result<(), PrepareError> {
     let write = |bytes: &[u8], offset| target.io("write", target.file.write_all_at(bytes, offset));
     let blank = vec![0; WIPED_BYTES];
     write(&blank, 0)?;
     write(&blank, target.bytes - WIPED_BYTES as u64)?;
-    // The ring must not hold records of an earlier life of the same store.
+    // The ring must not contain records from an earlier store with the same UUID.
     let ring = crate::core::format::geometry::JOURNAL_OFFSET;
     let mut at = 0;
     while at < sb.geometry.journal_bytes {
@@ -495,7 +496,7 @@ fn write_store(target: &Target<'_>, sb: &Superblock) -> Result<(), PrepareError>
     target.io("flush", target.file.sync_all())
 }
 
-/// Of a store that has grown, the tract table tells the rest.
+/// Builds the summary of a store, reading its segment table first if it has grown.
 fn inspect_growths(target: &Target<'_>, mut sb: Superblock) -> Result<StoreInfo, PrepareError> {
     if sb.growths > 0 {
         let bytes = target.read(tracts::table_offset(sb.growths), SUPERBLOCK_BYTES)?;
@@ -538,7 +539,7 @@ mod test {
     }
 
     #[test]
-    fn a_prepared_file_tells_who_it_is_and_is_not_prepared_twice() {
+    fn a_prepared_file_reports_its_identity_and_is_not_prepared_twice() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         let made = Store::prepare(&path, &options()).unwrap();
@@ -562,7 +563,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_of_an_older_format_tells_which() {
+    fn inspect_reports_an_older_format_version() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         Store::prepare(&path, &options()).unwrap();
@@ -580,7 +581,7 @@ mod test {
     }
 
     #[test]
-    fn foreign_content_small_and_odd_files_and_locked_files_are_refused() {
+    fn files_with_foreign_content_a_bad_size_or_a_lock_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         let file = File::create_new(&path).unwrap();

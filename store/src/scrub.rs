@@ -1,5 +1,5 @@
-//! When the scrub reads: a few extents in a row, then a pause, so that a pass takes about as long as it
-//! may and no second has more than its share. Nothing is due while the store is empty.
+//! The pacing of the scrub. It reads a few extents and then pauses, so that a pass takes about the configured period
+//! without exceeding the rate limit. An empty store causes no reads.
 
 use crate::api::StoreEvent;
 use crate::core::facts::{Scrubbed, StoreFault};
@@ -16,9 +16,9 @@ const SCRUB: u64 = u64::MAX - 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubPace {
-    /// In how long all data shall have been read once.
+    /// The target duration of one pass over all data.
     pub period: Duration,
-    /// Not more than this, even if a pass takes longer then; in bytes per second.
+    /// The rate limit in bytes per second. It applies even if a pass then takes longer than `period`.
     pub bytes_per_s_max: u64,
 }
 
@@ -26,14 +26,14 @@ pub struct ScrubPace {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubCounters {
     pub passes: u64,
-    /// Blocks read in the pass that is under way.
+    /// Blocks read in the current pass.
     pub pass_blocks: u64,
     pub blocks: u64,
-    /// Of those: no checksum was known (before), or they were being written.
+    /// Blocks that had no known checksum before the scrub read them, or were being written.
     pub unknown: u64,
-    /// Of those: the device did not read them.
+    /// Blocks that could not be read, or were lost by a failed write.
     pub unreadable: u64,
-    /// Of those: not what was written there.
+    /// Blocks that did not match their checksum.
     pub rotten: u64,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Scrub {
 }
 
 impl ScrubPace {
-    /// The pause after so many bytes, in a store with so many bytes in use.
+    /// Returns the pause after reading `bytes`, in a store with `used_bytes` in use.
     fn pause(self, bytes: u64, used_bytes: u64) -> Duration {
         let period_s = self.period.as_secs().max(1);
         let rate = (used_bytes / period_s).clamp(1, self.bytes_per_s_max.max(1));
@@ -59,7 +59,7 @@ impl ScrubPace {
 }
 
 impl Store {
-    /// Scrubs from now on, until it is stopped. What is found is told by [`StoreEvent::Rotten`].
+    /// Starts scrubbing, which continues until the store stops. Bad blocks are reported by [`StoreEvent::Rotten`].
     pub fn scrub(&mut self, io: &mut dyn Driver, pace: ScrubPace) {
         self.scrub.pace = Some(pace);
         if self.scrub.timer.is_none() && !self.scrub.running {
@@ -93,7 +93,7 @@ impl Store {
         }
     }
 
-    /// The store's only timer: the scrub goes on.
+    /// Handles the store's only timer, which resumes the scrub.
     pub(crate) fn on_timer(
         &mut self,
         io: &mut dyn Driver,
@@ -111,7 +111,7 @@ impl Store {
         }
     }
 
-    /// Reads the next extent. Its answer comes with a completion, or at once at the end of a pass.
+    /// Scrubs the next extent. The result arrives with a completion, or immediately at the end of a pass.
     fn scrub_next(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         let Some(rest) = self.buffers.scrub.take() else {
             return;
@@ -134,7 +134,7 @@ impl Store {
         self.step(io, event, out);
     }
 
-    /// An extent was scrubbed; the buffer is here again.
+    /// Records the result for a scrubbed extent, takes the buffer back, and schedules the next read.
     pub(crate) fn on_scrubbed(
         &mut self,
         io: &mut dyn Driver,
@@ -146,7 +146,7 @@ impl Store {
         self.scrub.running = false;
         let tally = match result {
             Ok(Answer::Local(LocalAnswer::Scrubbed(tally))) => tally,
-            // Stopping, or too much to do: later.
+            // The store is stopping or busy, so try again later.
             Ok(_) | Err(_) => {
                 return self.pause_scrub(io, EXTENT_BYTES.into());
             }
@@ -165,7 +165,7 @@ impl Store {
         }
     }
 
-    /// Goes on outside of the step that ended the extent before.
+    /// Starts the next scrub read. It runs outside the core step that finished the previous extent.
     pub(crate) fn continue_scrub(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         while std::mem::take(&mut self.scrub.wanted) {
             self.scrub_next(io, out);
@@ -191,7 +191,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_pass_takes_its_period_unless_that_is_too_fast() {
+    fn a_pass_takes_its_period_unless_that_exceeds_the_rate_limit() {
         let pace = ScrubPace {
             period: Duration::from_secs(1000),
             bytes_per_s_max: 4 << 20,

@@ -23,7 +23,7 @@ enum Offsets {
         step: usize,
         count: usize,
     },
-    /// The same, for distances from the end of the device.
+    /// Like `Every`, but for distances from the end of the device.
     EveryFromEnd {
         first: usize,
         step: usize,
@@ -139,7 +139,7 @@ const SIGNATURES: &[Signature] = &[
 ];
 
 impl Offsets {
-    /// The bytes from each offset to the end of `head` or `tail`. Offsets beyond a small device are left out.
+    /// Returns the bytes from each offset to the end of `head` or `tail`. Offsets beyond a small device are left out.
     fn select<'a>(self, head: &'a [u8], tail: &'a [u8]) -> Vec<&'a [u8]> {
         let from_start = |offset: usize| head.get(offset..);
         let from_end = |distance: usize| tail.get(tail.len().checked_sub(distance)?..);
@@ -157,7 +157,7 @@ impl Offsets {
     }
 }
 
-/// What is on the device, judged by its first and last bytes.
+/// Identifies what is on the device from its first and last bytes.
 pub(crate) fn find(head: &[u8], tail: &[u8]) -> Option<&'static str> {
     let found = SIGNATURES.iter().find(|(_, offsets, magics)| {
         let has_magic = |bytes: &[u8]| magics.iter().any(|magic| bytes.starts_with(magic));

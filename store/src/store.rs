@@ -1,5 +1,5 @@
-//! The shell: what the core decided becomes operations of the driver, their completions become its
-//! events. It owns the buffers and decides nothing.
+//! The store's shell. It turns the core's effects into driver operations, and their completions into events for the
+//! core. It owns the buffers and makes no decisions.
 
 use crate::api::{LocalOp, StoreEvent, StoreOp, StoreReply, StoreRequest};
 use crate::buffers::Buffers;
@@ -26,13 +26,14 @@ use std::collections::VecDeque;
 use std::path::Path;
 use uuid::Uuid;
 
-/// `Token::value` of the final close; ids of device operations are 32 bits.
+/// The `Token::value` of the final close. It cannot collide with the 32-bit IDs of device operations.
 const CLOSE: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(crate) enum Body {
     None,
-    /// Parts of the buffer in order (`None`: with the driver), and what is not yet cut.
+    /// The buffer of a read: its parts in order (`None` while the driver has one), and the rest that is not yet split
+    /// off.
     Read {
         parts: SmallVec<[Option<BufMut>; 2]>,
         rest: BufMut,
@@ -46,7 +47,8 @@ impl Body {
         Self::Read { parts, rest: into }
     }
 
-    /// A buffer whose length is not its range's would be cut wrongly.
+    /// Returns whether the buffer has exactly the length of the command's range. Otherwise it would be split
+    /// incorrectly.
     fn fits(&self, bytes: u64) -> bool {
         let len_bytes = match self {
             Self::None => 0,
@@ -60,7 +62,7 @@ impl Body {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
     Request(u64),
-    /// A chunk of the hash request at the front.
+    /// A piece of the hash request at the front of the queue.
     Hash,
     Scrub,
 }
@@ -74,7 +76,7 @@ pub(crate) struct Slot {
     pub(crate) body: Body,
 }
 
-/// What comes after the device is closed.
+/// The event to report once the device is closed.
 #[derive(Debug)]
 enum Ending {
     Failed(StoreFault),
@@ -107,27 +109,27 @@ pub struct Store {
     pub(crate) meta: VecDeque<MetaJob>,
     /// Copies that wait for the copy buffer.
     pub(crate) copies: VecDeque<CopyJob>,
-    /// Operations that wait for a place at the device.
+    /// Operations that wait because the limit on operations in flight is reached.
     pub(crate) queue: VecDeque<(Token, Op)>,
     pub(crate) in_flight: usize,
-    /// When the device ended something last, or was given something after a pause.
+    /// The time of the last completion, or of the first submission after the device was idle.
     pub(crate) heard_ns: u64,
     pub(crate) hashes: VecDeque<HashJob>,
-    /// What a short piece left of the hash buffer.
+    /// The unused rest of the hash buffer while a short piece is being read.
     pub(crate) hash_rest: Option<BufMut>,
     pub(crate) scrub: Scrub,
     effects: Vec<Effect>,
     opened: bool,
     stop_wanted: bool,
-    /// It is poisoned: the core is not asked any more, and every request is answered with this.
+    /// Set if the store is poisoned. The core is then no longer called, and every request fails with this fault.
     poisoned: Option<StoreFault>,
     ending: Option<Ending>,
     pub(crate) counters: Counters,
 }
 
 impl Store {
-    /// Opens the device and begins to open the store on it. Ends with [`StoreEvent::Opened`] or
-    /// [`StoreEvent::OpenFailed`]. Completions carry `room` and `index` in their token.
+    /// Opens the device and starts opening the store on it. The result is reported by [`StoreEvent::Opened`] or
+    /// [`StoreEvent::OpenFailed`]. Completions carry the owner (`room`) and `index` given in `at` in their token.
     pub fn open(
         io: &mut dyn Driver,
         at: (u8, u32),
@@ -138,14 +140,15 @@ impl Store {
         Self::open_known(io, at, path, (cluster, Witness::default()), out)
     }
 
-    /// A store on a file keeps all its blocks, instead of punching holes where space is freed. Call this right after opening.
+    /// Makes a store on a file keep all its blocks, instead of punching holes where space is freed. Call this right
+    /// after opening.
     pub fn keep_file_blocks(&mut self) {
         if self.facts.kind == FileKind::File {
             self.core.disable_trims();
         }
     }
 
-    /// The same as [`Self::open`], of a store of which others know something: whether it was set back.
+    /// Like [`Self::open`], but also takes the known open IDs, to detect a revert to an older image.
     pub fn open_known(
         io: &mut dyn Driver,
         (room, index): (u8, u32),
@@ -215,12 +218,12 @@ impl Store {
         Ok(store)
     }
 
-    /// What the driver found out about the device.
+    /// Returns the properties of the device, as the driver detected them.
     pub const fn device(&self) -> &FileFacts {
         &self.facts
     }
 
-    /// All slices, ascending by namespace id.
+    /// Iterates over all slices in order of namespace ID.
     pub fn slices(&self) -> impl Iterator<Item = SliceState> + '_ {
         self.core.slices()
     }
@@ -229,8 +232,8 @@ impl Store {
         self.core.slice(nsid)
     }
 
-    /// Byte offset on the device of a block as a read of the generation (zero: the head) would find it;
-    /// `None`: it reads as zeroes. For checkers that compare replicas behind the stores' backs.
+    /// Returns the device offset from which a generation (zero means the head) would read a block, or `None` if the
+    /// block reads as zeroes. For test checkers that compare replicas by reading the devices directly.
     pub fn place_of(
         &self,
         nsid: Nsid,
@@ -242,65 +245,65 @@ impl Store {
         Ok(runs[0].1)
     }
 
-    /// What a block of a generation (zero: the head) must have as its checksum, if the store knows it
-    /// without reading. For checkers that spoil blocks behind the store's back.
+    /// Returns the expected checksum of a block in a generation (zero means the head), if it is known and cached. For
+    /// test checkers that corrupt blocks directly on the device.
     pub fn known_checksum(&self, nsid: Nsid, lba: Lba, generation: Generation) -> Option<u32> {
         self.core.known_checksum(nsid, (lba, generation))
     }
 
-    /// Whether the last write of a block that a generation shows has failed at the device. For the same.
+    /// Returns whether the last write to a block of a generation failed at the device. For test checkers.
     pub fn has_failed(&self, nsid: Nsid, lba: Lba, generation: Generation) -> bool {
         self.core.has_failed(nsid, (lba, generation))
     }
 
-    /// Whether the region of a block is marked. For the same.
+    /// Returns whether the write-intent bit of a block's region is set. For test checkers.
     pub fn is_marked(&self, nsid: Nsid, lba: Lba) -> bool {
         self.core.is_marked(nsid, lba)
     }
 
-    /// What a command needs that is still on its way from a backup: it would be answered by
-    /// [`StoreFault::Awaited`] now.
+    /// Returns the range that a command needs if its data has not been restored from the backup yet. The command would
+    /// currently fail with [`StoreFault::Awaited`].
     pub fn awaited_by(&self, slice: Nsid, op: &StoreOp) -> Option<BlockRange> {
         self.core.awaited_by(slice, op)
     }
 
-    /// The generations of a slice.
+    /// Returns the generations of a slice.
     pub fn generations(&self, nsid: Nsid) -> Option<VolumeGenerations> {
         self.core.generations_of(nsid)
     }
 
-    /// Its identity; nil until its superblock is read.
+    /// Returns the store's UUID, which is nil until the superblock has been read.
     pub const fn uuid(&self) -> Uuid {
         Uuid::from_bytes(self.core.store())
     }
 
-    /// What it is to somebody who was told of a life of it.
+    /// Returns how an open ID relates to the store's history, which reveals whether the store was reverted.
     pub fn kinship(&self, life: Life) -> Kinship {
         self.core.kinship(life)
     }
 
-    /// The life that is under way, or how it ended.
+    /// Returns the open ID of the current opening or, after a clean stop, of that stop.
     pub fn life(&self) -> Life {
         self.core.life()
     }
 
-    /// A command that is submitted now is not [`StoreFault::Busy`].
+    /// Returns whether a command slot is free. Without one, a command fails with [`StoreFault::Busy`].
     pub const fn has_room(&self) -> bool {
-        // One place is kept for the hash request at the front.
+        // One slot is reserved for the hash request at the front of the queue.
         self.slots.len() - self.free.len() + 1 < COMMANDS_MAX
     }
 
-    /// It takes commands: it is open, and not on its way out.
+    /// Returns whether the store accepts commands: it is open, and is neither stopping nor poisoned.
     pub const fn is_serving(&self) -> bool {
         self.opened && !self.stop_wanted && self.poisoned.is_none()
     }
 
-    /// It is out of service: [`StoreEvent::Poisoned`].
+    /// Returns whether the store is out of service. See [`StoreEvent::Poisoned`].
     pub const fn is_poisoned(&self) -> bool {
         self.poisoned.is_some()
     }
 
-    /// For how long the device has had something to do and has ended nothing.
+    /// Returns how long the device has had operations in flight without completing any.
     pub const fn silent_ns(&self, now_ns: u64) -> u64 {
         if self.in_flight == 0 {
             return 0;
@@ -312,7 +315,7 @@ impl Store {
         self.core.usage()
     }
 
-    /// What slices hold, from a spot on, with so many looks at the map.
+    /// Counts the allocated space per slice, starting at `from` and doing about `looks` units of work.
     pub fn tally(&self, from: Spot, looks: usize) -> Tally {
         self.core.tally(from, looks)
     }
@@ -324,7 +327,7 @@ impl Store {
         }
     }
 
-    /// Starts a request. It is answered by one [`StoreEvent::Reply`], maybe at once.
+    /// Starts a request. It produces one [`StoreEvent::Reply`], possibly during this call.
     pub fn submit(
         &mut self,
         io: &mut dyn Driver,
@@ -426,7 +429,7 @@ impl Store {
         CommandId(index)
     }
 
-    /// One completion of this store's room and index.
+    /// Handles one completion whose token has this store's owner (`room`) and `index`.
     pub fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -441,7 +444,7 @@ impl Store {
             return;
         }
         if self.poisoned.is_some() {
-            return; // its buffers go with it
+            return; // dropping the operation releases its buffers
         }
         self.in_flight -= 1;
         self.heard_ns = io.now_ns();
@@ -503,7 +506,7 @@ impl Store {
         self.go_on(io, out);
     }
 
-    /// What waited for a buffer or for a place at the device.
+    /// Starts the work that was waiting for a buffer or for a free device queue slot.
     fn go_on(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         self.start_meta(io);
         self.start_copies(io);
@@ -512,7 +515,7 @@ impl Store {
         self.continue_scrub(io, out);
     }
 
-    /// The checksums of blocks that were moved, if the store keeps them.
+    /// Computes the checksums of the transferred blocks, if the transfer succeeded and the store keeps checksums.
     fn sums_of(&self, result: Result<(), i32>, bytes: &[u8]) -> Option<SmallVec<[u32; 32]>> {
         let wanted = result.is_ok() && self.core.has_checksums();
         wanted.then(|| {
@@ -521,7 +524,7 @@ impl Store {
         })
     }
 
-    /// Data was moved, or not.
+    /// Reports a finished data transfer to the core.
     fn moved(
         &mut self,
         io: &mut dyn Driver,
@@ -542,8 +545,8 @@ impl Store {
         }
     }
 
-    /// Stops cleanly: everything submitted is answered, all is durable, the device is closed, then
-    /// [`StoreEvent::Stopped`].
+    /// Stops the store cleanly. It replies to all submitted requests, makes everything durable, closes the device, and
+    /// then reports [`StoreEvent::Stopped`].
     pub fn stop(&mut self, io: &mut dyn Driver, out: &mut Vec<StoreEvent>) {
         self.stop_wanted = true;
         self.stop_scrub(io);
@@ -561,7 +564,7 @@ impl Store {
         if self.poisoned.is_some() {
             return;
         }
-        // Reused; a step within a step (a stop that was waiting) finds it empty and makes its own.
+        // The vector is reused. A nested step, such as a deferred stop, finds it empty and allocates its own.
         let mut effects = std::mem::take(&mut self.effects);
         self.core.step(Moment(io.now_ns()), event, &mut effects);
         for effect in effects.drain(..) {
@@ -573,8 +576,8 @@ impl Store {
         }
     }
 
-    /// Whatever waits is answered and nothing new reaches the device, which is given back as soon as it has
-    /// ended what it was asked.
+    /// Shuts down a poisoned store. It fails all waiting requests, issues no new IO, and closes the device once the
+    /// operations in flight have finished.
     fn give_up(&mut self, io: &mut dyn Driver, fault: &StoreFault, out: &mut Vec<StoreEvent>) {
         self.stop_scrub(io);
         self.scrub = Scrub::default();
@@ -749,7 +752,7 @@ impl Store {
         }
     }
 
-    /// A window over a part of a write's data.
+    /// Returns a view of a part of a write's data.
     fn data_of(&self, command: CommandId, at_blocks: u32, blocks: u32) -> Buf {
         let slot = self.slots[command.0 as usize]
             .as_ref()
@@ -780,7 +783,7 @@ impl Store {
         parts
     }
 
-    /// The next part of a read's buffer and its number.
+    /// Splits off the next part of a read's buffer, and returns it with its index.
     fn cut(&mut self, command: CommandId, blocks: u32) -> (BufMut, usize) {
         let slot = self.slots[command.0 as usize]
             .as_mut()
@@ -834,7 +837,7 @@ fn rejoin(parts: SmallVec<[Option<BufMut>; 2]>, rest: BufMut) -> BufMut {
     whole.expect("at least the rest")
 }
 
-/// The core gets the command, and the shell keeps its bytes.
+/// Splits an operation into the command for the core and the payload that stays in the shell.
 fn split(op: StoreOp, device_bytes: impl FnOnce() -> Result<u64, i32>) -> (Command, Body) {
     let body = Cell::new(Body::None);
     let local = |op| match op {
@@ -870,7 +873,7 @@ fn split(op: StoreOp, device_bytes: impl FnOnce() -> Result<u64, i32>) -> (Comma
     (command, body.into_inner())
 }
 
-/// How a command is counted, and how many bytes it moves.
+/// Returns the counter category of a command and the number of bytes that it transfers.
 fn sort_of(command: &Command) -> (Sort, u64) {
     if let Command::Write { range, .. } = command {
         (Sort::Write, range.len_bytes())
@@ -891,8 +894,8 @@ fn sort_of(command: &Command) -> (Sort, u64) {
     }
 }
 
-/// Commands about one block come without a buffer, and what is lost reads as zeroes if it is read all the same. Others
-/// have one that does not fit.
+/// Allocates the buffer for `ReadReplica` and `Lose`, which come without one. For `Lose` it is filled with zeroes. Any
+/// other command that gets here has a buffer of the wrong length, and fails.
 fn own_block(io: &dyn Driver, command: &Command, bytes: u64) -> Result<Body, StoreFault> {
     let loses = matches!(command, Command::Lose(..));
     if !loses && !matches!(command, Command::ReadReplica(..)) {

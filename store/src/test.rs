@@ -1,4 +1,4 @@
-//! The whole store over the io_uring driver, on a file.
+//! Integration tests of the whole store on a file, using the io_uring driver.
 
 mod integrity;
 mod stored;
@@ -39,7 +39,7 @@ struct Rig {
     events: Vec<StoreEvent>,
     inbox: Inbox,
     next_id: u64,
-    // After the store: it holds windows of the arena.
+    // Declared after the store so that it is dropped later, because the store holds buffers of its arena.
     io: UringDriver,
 }
 
@@ -89,7 +89,7 @@ fn create(spec: SliceSpec) -> StoreOp {
     })
 }
 
-/// The store with slice 4 open.
+/// Opens the store and a session on slice 4.
 fn opened(path: &Path, epoch: u64) -> Rig {
     let mut rig = Rig::open(path).unwrap();
     rig.run(4, create(spec(4))).unwrap();
@@ -237,7 +237,7 @@ fn pattern(lba: u64, seed: u64) -> [u8; 4096] {
     block
 }
 
-/// Random writes and zeroes at depth 16, without overlaps.
+/// Runs random, non-overlapping writes and zeroes at queue depth 16.
 fn churn(rig: &mut Rig, nsid: u32, model: &mut BTreeMap<u64, u64>, rounds: u64) {
     let mut state = rounds | 1;
     let mut random = move |below: u64| {
@@ -277,7 +277,7 @@ fn churn(rig: &mut Rig, nsid: u32, model: &mut BTreeMap<u64, u64>, rounds: u64) 
 }
 
 #[test]
-fn what_was_flushed_is_there_after_a_stop_and_after_a_kill() {
+fn flushed_data_is_intact_after_a_stop_and_after_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = Rig::open(&path).unwrap();
@@ -316,7 +316,7 @@ fn what_was_flushed_is_there_after_a_stop_and_after_a_kill() {
 }
 
 #[test]
-fn hashes_marks_and_presence_tell_what_a_replica_holds() {
+fn hashes_write_intent_bits_and_presence_describe_a_replica() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = opened(&path, 1);
@@ -367,7 +367,7 @@ fn hashes_marks_and_presence_tell_what_a_replica_holds() {
 }
 
 #[test]
-fn an_incomplete_slice_is_compared_but_not_read() {
+fn an_incomplete_slice_can_be_hashed_but_not_read() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = opened(&path, 1);
@@ -394,7 +394,7 @@ fn an_incomplete_slice_is_compared_but_not_read() {
 }
 
 #[test]
-fn a_store_is_opened_once_by_its_own_cluster_and_at_full_size() {
+fn a_second_open_another_cluster_and_a_shrunk_device_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let rig = Rig::open(&path).unwrap();
@@ -427,7 +427,7 @@ fn a_store_is_opened_once_by_its_own_cluster_and_at_full_size() {
 }
 
 #[test]
-fn a_file_that_became_larger_is_taken_in_while_the_store_serves() {
+fn a_running_store_grows_into_an_enlarged_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = Rig::open(&path).unwrap();
@@ -493,7 +493,7 @@ fn a_check_reads_everything_and_changes_nothing() {
     assert!(facts.clean && facts.slices[0].used_blocks == used);
     assert_eq!(facts.capacity_bytes - facts.free_bytes, used * 4096);
     assert!(std::fs::read(&path).unwrap() == before);
-    // One flipped bit in a page or in the log is found.
+    // A single flipped bit in the journal is detected.
     let at = before
         .windows(4)
         .position(|w| w == b"UBSJ")

@@ -1,9 +1,11 @@
-//! What the space of a slice is for. Told from the map alone, a bounded part at a time, in whole extents as
-//! they will be when all merges are done: so the figures say what comes back, and what a deletion frees.
+//! Space accounting: how much of a slice's space is live, used by snapshots, or reclaimable.
 //!
-//! Of the cells of an extent, those that one generation owns become one ([`inherited`]). If that happens
-//! to all of them, as if no snapshot were left, what remains is *live*; what the snapshots keep beyond it is
-//! theirs; what disappears when each generation merges its own is *reclaimable*.
+//! The figures come from the extent map alone, a bounded part at a time. They count whole extents as they will be once
+//! all merges have finished, so they show how much space is about to be freed and how much a deletion would free.
+//!
+//! The cells of an extent that one generation owns are merged into one ([`inherited`]). *Live* space is what would
+//! remain if all cells were merged, as if no snapshot existed. Snapshot space is what the snapshots need in addition.
+//! *Reclaimable* space is what is freed when each generation merges its own cells.
 
 use super::Core;
 use super::cell::{Cell, inherited};
@@ -16,17 +18,17 @@ use crate::limits::SPACE_CELLS_MAX;
 use shardmap::units::{EXTENT_BYTES, Generation, Nsid};
 use std::collections::BTreeMap;
 
-/// Extents.
+/// Running totals, in extents.
 #[derive(Debug, Default)]
 struct Account {
     live: u64,
     snapshots: u64,
     reclaimable: u64,
-    /// By snapshot: what only it keeps.
+    /// For each snapshot, the extents that only this snapshot needs.
     exclusive: BTreeMap<u32, u64>,
 }
 
-/// What one generation will have of an extent, when it has merged its cells.
+/// The cell that one generation will have for an extent after it has merged its cells.
 #[derive(Clone, Copy, Debug)]
 struct Merged {
     owner: u32,
@@ -34,12 +36,12 @@ struct Merged {
 }
 
 impl Account {
-    /// All extents of a leaf have at most one cell each.
+    /// Adds a leaf in which every extent has at most one cell.
     fn add_single_layer(&mut self, leaf: &Leaf) {
         self.live += u64::from(leaf.bound());
     }
 
-    /// The cells of one extent, newest first. Says how many there are.
+    /// Adds the cells of one extent, given newest first. Returns the number of cells.
     fn add(&mut self, generations: &Generations, cells: impl Iterator<Item = (u32, Cell)>) -> u64 {
         let (mut count, mut bound, mut kept) = (0, 0, 0);
         let mut all: Option<Cell> = None;
@@ -70,13 +72,15 @@ impl Account {
         count
     }
 
-    /// All cells of one owner are known: whether it keeps an extent, and whether that goes with it.
+    /// Accounts for the merged cell of one generation. Returns 1 if it needs a physical extent, and counts that extent
+    /// as exclusive if deleting the generation would free it.
     fn close(&mut self, generations: &Generations, newer: Option<Merged>, merged: Merged) -> u64 {
         let Merged { owner, cell } = merged;
         if cell.physical.is_none() {
             return 0;
         }
-        // What is dropped goes to the next generation, which keeps it if it has nothing there itself.
+        // On deletion the next generation inherits the cell, and keeps the extent if it needs the data and has no
+        // extent of its own.
         let next = newer.filter(|n| n.owner == generations.heir(owner + 1));
         let frees = next.is_some_and(|next| {
             next.cell.physical.is_some() || inherited(next.cell, cell).physical.is_none()
@@ -103,7 +107,7 @@ impl Account {
 }
 
 impl Slice {
-    /// From an extent of the volume on, until about so many cells were looked at.
+    /// Computes the space usage starting at extent `from`, and stops after about `cells_max` cells.
     fn space(&self, from: u64, cells_max: u64) -> SliceSpace {
         let mut account = Account::default();
         let per_leaf = u64::from(self.leaf_extents());
@@ -174,7 +178,8 @@ mod test {
         }
     }
 
-    /// Live, snapshots, reclaimable, and what each snapshot alone keeps: in extents, of the cells of one.
+    /// Accounts for the cells of one extent. Returns the live, snapshot and reclaimable extents, and the exclusive
+    /// extents of each snapshot.
     fn account(snapshots: &[u32], cells: &[(u32, Cell)]) -> ([u64; 3], Vec<(u32, u64)>) {
         let snapshots = snapshots.iter().map(|g| (*g, false)).collect();
         let generations = Generations::load(9, snapshots);
@@ -188,14 +193,14 @@ mod test {
     }
 
     #[test]
-    fn an_extent_is_counted_once_and_for_what_it_will_be() {
+    fn an_extent_is_counted_once_as_it_will_be_after_merging() {
         let zero = Cell {
             physical: None,
             states: uniform(ZERO),
         };
-        // The head shows what a snapshot wrote: nothing comes back with that.
+        // The head reads data that a snapshot wrote, so deleting the snapshot frees nothing.
         assert_eq!(account(&[3], &[(3, cell(1, 1))]), ([1, 0, 0], vec![]));
-        // The head has blocks of its own there: those of the snapshot that it lacks would be copied.
+        // The head has its own extent. A merge would copy the blocks that it lacks and free the snapshot's extent.
         assert_eq!(
             account(&[3], &[(9, cell(2, 1)), (3, cell(1, 0xffff))]),
             ([1, 1, 0], vec![(3, 1)])
@@ -205,12 +210,12 @@ mod test {
             account(&[3], &[(9, zero), (3, cell(1, 1))]),
             ([0, 1, 0], vec![(3, 1)])
         );
-        // Two snapshots show it, and the head does not: it goes with the second only.
+        // Two snapshots share the extent and the head does not use it, so it is freed only when both are deleted.
         assert_eq!(
             account(&[3, 5], &[(9, zero), (3, cell(1, 1))]),
             ([0, 1, 0], vec![])
         );
-        // A snapshot that was dropped: its blocks are hidden in part, or as a whole.
+        // The snapshot was deleted, and the head hides some or all of its blocks.
         assert_eq!(
             account(&[], &[(9, cell(2, 1)), (3, cell(1, 0xffff))]),
             ([1, 0, 1], vec![])

@@ -1,4 +1,4 @@
-//! A command arrives: who may, where, and how much.
+//! Command admission: checks the session, range and generation of each command, and dispatches it.
 
 use super::facts::StoreFault;
 use super::generations::Change;
@@ -55,8 +55,8 @@ impl Core {
                 range, generation, ..
             } => self.admit_read(id, nsid, (range, generation), false, out),
             Command::Hash(range, generation) => {
-                // Who compares complete snapshots makes nothing equal afterwards: what is spoiled would
-                // pass for what was written (ADR 0009).
+                // A comparison of complete snapshots is not followed by a reconcile, so it must not set unknown
+                // checksums. Otherwise corrupt data could be accepted as valid (ADR 0009).
                 let learn = !self.slices[&nsid.0].has_complete(generation);
                 self.admit_read(id, nsid, (range, generation), learn, out)
             }
@@ -202,7 +202,7 @@ impl Core {
     }
 }
 
-/// Whether the association must have opened the slice, if the command is not of a complete snapshot.
+/// Returns whether the command needs a session. The caller exempts reads of complete snapshots.
 const fn needs_session(command: &Command) -> bool {
     !matches!(
         command,

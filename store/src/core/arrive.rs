@@ -1,9 +1,9 @@
-//! Slices whose first snapshot is on its way: a volume is restored from a backup, and used meanwhile.
+//! Instant restore in the store: slices that serve IO while their data is still being fetched from a backup.
 //!
-//! Such a slice begins with a complete snapshot of which nothing is here, and with a head that writes go to. What the
-//! snapshot shows never changes, so that it makes no difference when a block comes, or who has brought it: it is written
-//! to a place that no client writes to, and needs no session and no mark. A block that is absent in all generations
-//! cannot be read until it has come, or until it is known that the snapshot has nothing there.
+//! Such a slice (`arriving`) starts with an empty complete snapshot and a head that receives writes. The snapshot's
+//! content never changes, so the order and the source of its blocks do not matter. Clients never write to the snapshot,
+//! so restoring a block needs no session and no write-intent bit. A block that is absent in all generations cannot be
+//! read until it has been restored, or until the store knows that the backup does not contain it.
 //!
 //! ```text
 //! Create ──► Expect: what the snapshot has ──► Arrive: its blocks, both in any order ──► Arrived: a slice like any other
@@ -27,20 +27,20 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The snapshot that is on its way.
+/// The generation of the snapshot that is being restored.
 const SNAPSHOT: u32 = 1;
 
-/// The generations of a slice that was just made.
+/// Returns the generations of a newly created slice that is being restored.
 pub(super) fn begun() -> Generations {
     Generations::load(SNAPSHOT + 1, BTreeMap::from([(SNAPSHOT, false)]))
 }
 
-/// Ranges of blocks that neither overlap nor touch: the end of each, by its start.
+/// A set of block ranges that neither overlap nor touch. Maps the start of each range to its end.
 #[derive(Debug, Default)]
 struct Ranges(BTreeMap<u64, u64>);
 
 impl Ranges {
-    /// The first block at or after `from` that is in no range.
+    /// Returns the first block at or after `from` that is in no range.
     fn next_gap(&self, from: u64) -> u64 {
         let before = self.0.range(..=from).next_back();
         before.map_or(from, |(_, end)| from.max(*end))
@@ -61,14 +61,14 @@ impl Ranges {
     }
 }
 
-/// What is known of the snapshot in this life of the store.
+/// The progress of a restore. It is kept only in memory, and starts empty each time the store is opened.
 #[derive(Debug, Default)]
 pub(super) struct Arrival {
-    /// For these blocks it is known whether the snapshot has them.
+    /// Blocks for which it is known whether the backup contains them.
     known: Ranges,
-    /// Those that it has, and that are not here.
+    /// Blocks that the backup contains and that have not been restored yet.
     awaited: BlockSet,
-    /// Being written, or waiting for room.
+    /// Blocks that are being written, or are waiting for free space.
     landing: BlockSet,
 }
 
@@ -79,7 +79,7 @@ impl Arrival {
             || self.landing.intersects(range)
     }
 
-    /// A write of blocks has ended.
+    /// Records that a write of restored blocks has finished. If it failed, the blocks are missing again.
     pub(super) fn landed(&mut self, range: BlockRange, well: bool) {
         self.landing.remove(range);
         if well {
@@ -95,7 +95,8 @@ fn one(lba: u64) -> BlockRange {
 }
 
 impl Slice {
-    /// Blocks of a piece of an extent that have not come yet, as lanes; `states`: what all generations have of them.
+    /// Returns, as lanes, the blocks of `piece` that have not been restored yet. `piece` lies within one extent, and
+    /// `states` holds that extent's block states across all generations.
     pub(super) fn awaited(&self, piece: BlockRange, states: u32) -> u32 {
         let absent = lanes(mask_of(piece)) & !known_lanes(states);
         if !self.spec.arriving || absent == 0 || !self.arrival.awaits(piece) {
@@ -119,7 +120,7 @@ impl Slice {
         })
     }
 
-    /// Refuses to read what has not come yet.
+    /// Fails if the range contains a block that has not been restored yet.
     pub(super) fn check_arrived(
         &self,
         range: BlockRange,
@@ -132,13 +133,14 @@ impl Slice {
         }
     }
 
-    /// The first block of which it is not known whether the snapshot has it.
+    /// Returns the first block for which it is unknown whether the backup contains it.
     fn unknown(&self) -> Option<BlockRange> {
         let upto = self.arrival.known.next_gap(0);
         (self.spec.arriving && upto < self.spec.size_blocks).then(|| one(upto))
     }
 
-    /// What is on its way is present: who copies the slice reads it, and waits.
+    /// Adds the blocks that have not been restored yet to a presence response. A client that copies the slice then
+    /// reads them, and its reads wait for the restore.
     pub(super) fn add_awaited(
         &self,
         (from, regions): (RegionIndex, u32),
@@ -165,7 +167,7 @@ impl Slice {
                 presence
                     .blocks
                     .insert_range(relative(run.start().0)..relative(last));
-                // What is left of it lies behind the window, and is to be asked for next.
+                // The rest of the run may lie after the window. The next iteration then reports it in `next`.
                 at = Lba(last);
             }
         }
@@ -179,7 +181,7 @@ impl Core {
         slice.filter(|slice| slice.spec.arriving && slice.removing.is_none())
     }
 
-    /// What a command would be refused for now, as it has not come yet.
+    /// Returns the range that a command needs if the command would currently fail because data has not been restored.
     pub(crate) fn awaited_by<R, W, L>(
         &self,
         nsid: Nsid,
@@ -191,7 +193,7 @@ impl Core {
         } else if let slice::Command::ReadPresence { after, .. } = command {
             return slice.unknown().filter(|_| after.0 == 0);
         } else if slice.incomplete {
-            return None; // refused for another reason
+            return None; // the command fails for another reason
         } else if let slice::Command::Read {
             range, generation, ..
         } = command
@@ -207,7 +209,7 @@ impl Core {
         first.map(|_| range)
     }
 
-    /// Records that the snapshot has exactly these blocks in a range.
+    /// Records that the backup contains exactly these blocks within a range.
     pub(super) fn expect(
         &mut self,
         id: CommandId,
@@ -258,7 +260,7 @@ impl Core {
         Ok(())
     }
 
-    /// Blocks of the snapshot are here, to be written.
+    /// Starts writing blocks that were fetched from the backup.
     pub(super) fn arrive(
         &mut self,
         id: CommandId,
@@ -273,7 +275,7 @@ impl Core {
         let slice = slice.ok_or(StoreFault::UnknownSlice { nsid })?;
         slice.check_range(range, IO_BLOCKS_MAX)?;
         if !slice.spec.arriving || !slice.arrival.awaited.intersects(range) {
-            // They are here, or others have brought them and they are being written.
+            // The blocks have already been restored, or another request is writing them.
             out.push(Effect::Answer {
                 command: id,
                 result: Ok(Answer::Done),
@@ -299,8 +301,8 @@ impl Core {
         Ok(())
     }
 
-    /// The blocks are at their place. Their region may not be marked, so their checksums have to be right before the map
-    /// says so.
+    /// Continues after restored blocks have been written. Their region may have no write-intent bit, so their checksums
+    /// must be written before the map refers to them.
     pub(super) fn land(&mut self, id: CommandId, out: &mut Outbox) {
         let active = self.active[id.0 as usize].as_ref().expect("it was written");
         let Kind::Write { first, .. } = &active.kind else {
@@ -320,7 +322,7 @@ impl Core {
         }
     }
 
-    /// Now the map says that the blocks are here.
+    /// Records the restored blocks as present in the extent map, and completes the command.
     pub(super) fn settle_arrived(&mut self, id: CommandId, out: &mut Outbox) {
         let active = self.active_mut(id);
         let nsid = active.nsid;
@@ -337,7 +339,7 @@ impl Core {
         self.finish(id, Ok(Answer::Done), out);
     }
 
-    /// Nothing is missing any more.
+    /// Ends the restore of a slice. Fails if blocks are still missing or not yet durable.
     pub(super) fn end_arrival(
         &mut self,
         id: CommandId,
@@ -376,7 +378,7 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses to drop a snapshot that clones show, or that is on its way.
+    /// Fails if the snapshot cannot be deleted, because a clone depends on it or it is being restored.
     pub(super) fn may_drop(&self, nsid: Nsid, generation: u32) -> Result<(), StoreFault> {
         if generation == SNAPSHOT && self.arriving(nsid).is_some() {
             let lba = Lba(0);

@@ -1,20 +1,20 @@
-//! What is in flight at which extents, for the checksums.
+//! Tracks the IO in flight on each physical extent, so that checksum verification can detect concurrent writes.
 
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Busy {
     pub(super) ios: u32,
-    /// Writes in flight, by block.
+    /// The number of writes in flight, per block.
     pub(super) writing: [u16; 16],
-    /// Blocks at which writes have met: nobody knows which was the last.
+    /// Blocks that had concurrent writes, so that it is unknown which write came last.
     pub(super) met: u16,
-    /// When the last write ended, by block.
+    /// The time at which the last write finished, per block.
     pub(super) ended: [u64; 16],
 }
 
-/// The extents with something in flight. A tree of entries this large would move a few of them with each request,
-/// so it has their places in a table.
+/// The extents with IO in flight. The entries are large, and a B-tree would move several of them on each request, so
+/// the tree holds only indexes into a table.
 #[derive(Debug, Default)]
 pub(super) struct BusyExtents {
     places: BTreeMap<u32, usize>,
@@ -23,7 +23,7 @@ pub(super) struct BusyExtents {
 }
 
 impl BusyExtents {
-    /// A device operation begins there.
+    /// Records the start of a device operation on an extent.
     pub(super) fn enter(&mut self, extent: u32) {
         let place = *self.places.entry(extent).or_insert_with(|| {
             self.free.pop().unwrap_or_else(|| {
@@ -34,7 +34,7 @@ impl BusyExtents {
         self.table[place].ios += 1;
     }
 
-    /// One has ended.
+    /// Records the end of a device operation on an extent.
     pub(super) fn leave(&mut self, extent: u32) {
         let place = self.places[&extent];
         self.table[place].ios -= 1;
@@ -45,12 +45,12 @@ impl BusyExtents {
         }
     }
 
-    /// Of an extent that was entered.
+    /// Returns the state of an extent that has IO in flight.
     pub(super) fn at(&self, extent: u32) -> &Busy {
         &self.table[self.places[&extent]]
     }
 
-    /// The same, to change it.
+    /// Returns the mutable state of an extent that has IO in flight.
     pub(super) fn at_mut(&mut self, extent: u32) -> &mut Busy {
         &mut self.table[self.places[&extent]]
     }

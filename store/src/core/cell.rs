@@ -1,5 +1,5 @@
-//! What one generation holds of one extent: a physical extent, and the states of sixteen blocks as two-bit
-//! lanes of a word. Generations are looked through by arithmetic on such words.
+//! Cells of the extent map. A cell describes one extent in one generation: its physical extent, and the states of its
+//! sixteen blocks as two-bit lanes of a word. Generations are overlaid with bit arithmetic on these words.
 
 use super::format::page::ABSENT;
 
@@ -7,7 +7,7 @@ pub(super) const fn uniform(state: u32) -> u32 {
     state * 0x5555_5555
 }
 
-/// A sixteen-bit block mask as two-bit lanes.
+/// Expands a sixteen-bit block mask into two-bit lanes with the low bit set.
 pub(super) const fn lanes(mask: u16) -> u32 {
     let mut x = mask as u32;
     x = (x | x << 8) & 0x00ff_00ff;
@@ -16,28 +16,28 @@ pub(super) const fn lanes(mask: u16) -> u32 {
     (x | x << 1) & 0x5555_5555
 }
 
-/// Which blocks are present, as two-bit lanes with the low bit set.
+/// Returns the present blocks, as two-bit lanes with the low bit set.
 pub(super) const fn present_lanes(states: u32) -> u32 {
     states & 0x5555_5555
 }
 
-/// Which blocks are not absent, as two-bit lanes with the low bit set.
+/// Returns the blocks that are present or zero, as two-bit lanes with the low bit set.
 pub(super) const fn known_lanes(states: u32) -> u32 {
     (states | states >> 1) & 0x5555_5555
 }
 
-/// The states of an older cell seen through a newer one.
+/// Overlays two cells' states: a block that is absent in `newer` takes its state from `older`.
 pub(super) const fn seen_through(newer: u32, older: u32) -> u32 {
     newer | (older & !(known_lanes(newer) * 3))
 }
 
-/// `states` with the blocks of `mask` put into `state`.
+/// Returns `states` with the blocks in `mask` set to `state`.
 pub(super) const fn with_state(states: u32, mask: u16, state: u32) -> u32 {
     let lanes = lanes(mask);
     (states & !(lanes * 3)) | (lanes * state)
 }
 
-/// What one generation holds of one extent.
+/// A cell: the physical extent and the block states that one generation has for one extent of the volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cell {
     pub(super) physical: Option<u32>,
@@ -46,14 +46,14 @@ pub(super) struct Cell {
 }
 
 impl Cell {
-    /// Nothing: as if the generation had never touched the extent.
+    /// Returns whether the cell is empty, as if the generation had never touched the extent.
     pub(super) const fn is_nothing(self) -> bool {
         self.physical.is_none() && self.states == uniform(ABSENT)
     }
 }
 
-/// What two cells become of which the newer inherits the older. If both have an extent, the newer keeps its
-/// own, and blocks that it lacks have to be copied.
+/// Returns the result of merging an older cell into a newer one. If both have a physical extent, the newer cell keeps
+/// its own, and the caller must copy the blocks that it lacks.
 pub(super) fn inherited(newer: Cell, older: Cell) -> Cell {
     let states = seen_through(newer.states, older.states);
     let inherits = present_lanes(states) != present_lanes(newer.states);

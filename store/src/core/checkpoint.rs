@@ -1,10 +1,12 @@
-//! Checkpoints: dirty pages go to their alternate place, then the directory, then everything is flushed,
-//! then the superblock makes it count and the journal's tail moves. Until then the old places and the
-//! old tail stay valid.
+//! Checkpoints, which write dirty metadata pages so that the journal can be truncated.
 //!
-//! Pages are captured one by one while IO goes on. A captured page may be ahead of the journal: what it
-//! names was written before the capture and is made durable by the flush before the superblock. It may
-//! also be ahead of records that replay applies to it again; see `Leaf::replay`.
+//! A checkpoint writes each dirty page to its alternate copy, writes the directory, flushes the device, and commits by
+//! writing the superblock. The journal's tail then advances. Until the commit, the old copies and the old tail stay
+//! valid.
+//!
+//! Pages are captured one at a time while IO continues, so a captured page may be newer than the journal. This is safe
+//! because the data that it refers to was written before the capture, and the flush before the superblock makes it
+//! durable. Replay may also apply older records to such a page again; see `Leaf::replay`.
 
 use super::Core;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PagePlace};
@@ -28,13 +30,13 @@ enum Stage {
 #[derive(Debug)]
 pub(super) struct Checkpoint {
     stage: Stage,
-    /// Where replay will begin once it counts.
+    /// The position at which replay will begin once the checkpoint is committed.
     tail: Tail,
     pages: BTreeSet<u32>,
-    /// Images of pages that were captured before their turn, and where they go.
+    /// Images of pages that had to be captured early, with their byte offsets.
     ready: VecDeque<(u64, Vec<u8>)>,
     directory: VecDeque<u32>,
-    /// Directory pages that were written to their alternate place.
+    /// Directory pages that were written to their alternate copy.
     flips: Vec<u32>,
     staged: BTreeMap<u32, PagePlace>,
     in_flight: usize,
@@ -95,7 +97,7 @@ impl Core {
                 Stage::Superblock => unreachable!("ends by finish_checkpoint"),
             };
             if checkpoint.stage == Stage::Superblock {
-                // Otherwise when the superblock that is being written is.
+                // If a superblock write is in flight for the failed-block list, its completion commits the checkpoint.
                 if !self.failed.is_writing() {
                     self.switch(out);
                 }
@@ -110,7 +112,7 @@ impl Core {
         }
     }
 
-    /// The next page to write, if another write may be started.
+    /// Returns the next page to write, if another write may be started.
     fn next_page(&mut self) -> Option<(u64, Vec<u8>)> {
         let mut checkpoint = self.checkpoint.as_mut().expect("running");
         while checkpoint.in_flight < CHECKPOINT_WRITES_MAX {
@@ -127,7 +129,7 @@ impl Core {
         None
     }
 
-    /// A page as it is now is what the checkpoint has of it.
+    /// Captures the current content of a page for the running checkpoint.
     fn capture(&mut self, page: u32) -> Option<(u64, Vec<u8>)> {
         let of = self.pages.capture(page);
         let (place, captured) = match of {
@@ -147,8 +149,8 @@ impl Core {
         captured
     }
 
-    /// Makes room for a cell. What moves to another page thereby must not be in both or in neither for
-    /// a running checkpoint: it takes the pages as they were before.
+    /// Adds a cells page if the cell does not fit. That moves cells between pages, and a running checkpoint must not
+    /// see them in both pages or in neither, so the affected pages are captured first.
     pub(super) fn make_room(&mut self, nsid: u32, number: u32, key: CellKey) {
         let leaf = &self.slices[&nsid].leaves[&number];
         if leaf.has_room(key, 1) {
@@ -191,7 +193,7 @@ impl Core {
         }
     }
 
-    /// The next directory page to write, if another write may be started.
+    /// Returns the next directory page to write, if another write may be started.
     fn next_directory(&mut self) -> Option<u32> {
         let checkpoint = self.checkpoint.as_mut().expect("running");
         if checkpoint.in_flight >= CHECKPOINT_WRITES_MAX {
@@ -211,13 +213,13 @@ impl Core {
         });
     }
 
-    /// Whether it writes the superblock, or is about to.
+    /// Returns whether the checkpoint is writing the superblock, or is waiting to do so.
     pub(super) fn is_switching(&self) -> bool {
         let checkpoint = self.checkpoint.as_ref();
         checkpoint.is_some_and(|c| c.stage == Stage::Superblock)
     }
 
-    /// All of it is durable: the superblock makes it count.
+    /// Commits the checkpoint by writing the superblock. Its pages and directory are already durable.
     pub(super) fn switch(&mut self, out: &mut Outbox) {
         let checkpoint = self.checkpoint.as_ref().expect("running");
         self.sb.checkpoint += 1;

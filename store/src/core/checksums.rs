@@ -1,13 +1,14 @@
-//! The checksums of blocks: which are known, which are being changed by writes in flight, and which of
-//! the changes are on the medium (ADR 0009).
+//! The checksum cache. It tracks which block checksums are known, which are being changed by writes in flight, and
+//! which changes have been persisted (ADR 0009).
 //!
-//! What is promised, and what it rests on:
-//! - *On the medium*, the checksum of a present block of an unmarked region is its content's, or unknown.
-//!   Checksums of marked regions may be anything: after an unclean stop they are doubtful, and forgotten.
-//!   So all that has changed in a region is durable before its mark goes ([`Batch`]).
-//! - *In memory*, a checksum is the content's as it was written by the last write to the block that did
-//!   not fail, or unknown if writes met. What a failed one left is in question ([`super::failed`]). A read
-//!   is judged only if no write to the block was in flight meanwhile.
+//! It maintains these invariants:
+//!
+//! - *On disk*, the checksum of a present block in an unmarked region matches its content or is unknown. Checksums in
+//!   marked regions may be stale, so they are discarded after an unclean stop. All changed checksums of a region must
+//!   therefore be durable before its write-intent bit is cleared ([`Batch`]).
+//! - *In memory*, a checksum matches the last successful write to the block, or is unknown if writes overlapped. The
+//!   content after a failed write is undefined ([`super::failed`]). A read is verified only if no write to the block
+//!   was in flight during it.
 
 use super::busy::BusyExtents;
 use super::format::checksums::{CHECKSUM_EXTENTS, CHECKSUMS, Checksums as Values, UNKNOWN, encode};
@@ -19,22 +20,22 @@ use shardmap::units::{EXTENT_BLOCKS, Lba};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Blocks of the data area that one device operation reads or writes; all in one checksum block.
+/// The blocks of the data area that one device operation reads or writes. They all belong to one checksum block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Span {
-    /// Number of the first in the data area.
+    /// The number of the first block in the data area.
     pub(super) first: u64,
     pub(super) blocks: u32,
 }
 
 impl Span {
-    /// Their checksum block.
+    /// Returns the number of the checksum block that covers the span.
     pub(super) fn home(self) -> u32 {
         u32::try_from(self.first / CHECKSUMS as u64).expect("fewer than extents")
     }
 
-    /// The blocks one by one: number within the span, extent, block of the extent, place in their
-    /// checksum block.
+    /// Iterates over the blocks. Yields the index in the span, the extent, the index in the extent, and the index in
+    /// the checksum block.
     fn each(self) -> impl Iterator<Item = (usize, u32, usize, usize)> {
         (0..self.blocks as usize).map(move |nth| {
             let block = self.first + nth as u64;
@@ -51,22 +52,22 @@ impl Span {
     }
 }
 
-/// Checksums of blocks as they were read, in order, kept until those that were written are in memory.
+/// The checksums of the blocks that a read returned, in order. They are kept until the stored checksums are loaded.
 pub(super) type Sums = SmallVec<[u32; 32]>;
 
-/// Blocks that were read, to be compared with what was written.
+/// A read whose blocks are to be verified against the stored checksums.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Check {
     pub(super) asker: Asker,
     pub(super) span: Span,
-    /// Value of the clock when the read began.
+    /// The cache's clock when the read began.
     pub(super) since: u64,
 }
 
-/// Who waits for a check.
+/// The operation that is waiting for a verification.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Asker {
-    /// A read that begins at this block.
+    /// A command whose device read begins at block `lba`.
     Command {
         id: CommandId,
         lba: Lba,
@@ -78,21 +79,21 @@ pub(super) enum Asker {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Verdict {
-    /// Blocks that are as they were written.
+    /// The number of blocks that match their checksum.
     pub(super) good: u32,
-    /// Blocks whose checksum is not known, or not to be compared with.
+    /// The number of blocks whose checksum is unknown, or which had a concurrent write.
     pub(super) unknown: u32,
-    /// Blocks that are not as they were written, and the first of them.
+    /// The number of blocks that failed verification.
     pub(super) bad: u32,
-    /// Of those: blocks whose last write failed.
+    /// How many of the bad blocks are in the failed-block list.
     pub(super) failed: u32,
     pub(super) first_bad: Option<(u32, [u32; 2])>,
-    /// All of them: a bit per block of the span.
+    /// One bit per block of the span, set if the block is bad.
     pub(super) bad_blocks: u32,
 }
 
 impl Verdict {
-    /// The block of that number is not as it was written.
+    /// Records that block `nth` of the span is bad. `sums` holds the expected and the actual checksum.
     pub(super) fn find(&mut self, nth: usize, sums: [u32; 2]) {
         self.bad += 1;
         let nth = u32::try_from(nth).expect("blocks of a read");
@@ -104,14 +105,14 @@ impl Verdict {
 #[derive(Debug)]
 struct Resident {
     values: Box<Values>,
-    /// Counts changes over all checksum blocks; what has the same number is the same.
+    /// The cache's clock at the last change of this block. Equal versions mean equal content.
     version: u64,
-    /// The version on the medium, maybe in its cache.
+    /// The version that was last written to the device, where it may still be in the volatile cache.
     written: u64,
     writing: Option<u64>,
-    /// Device operations that will need it.
+    /// The number of device operations that need this block to stay in memory.
     pins: u32,
-    /// Since the hand last passed.
+    /// The block was used since the eviction hand last passed it.
     used: bool,
 }
 
@@ -121,45 +122,45 @@ impl Resident {
     }
 }
 
-/// A checksum block on its way into memory.
+/// A checksum block that is being loaded.
 #[derive(Debug, Default)]
 struct Loading {
     pins: u32,
-    /// Reads of it that have failed.
+    /// The number of failed attempts to read it.
     failures: u32,
-    /// What writes have changed meanwhile, in order.
+    /// Checksum changes from writes that finished during the load, in order.
     changes: Vec<(usize, u32)>,
     checks: Vec<(Check, Sums)>,
 }
 
-/// What happens when a batch is on the medium.
+/// The action to take once a batch of checksum blocks has been written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Then {
-    /// Regions may be unmarked.
+    /// Clear the write-intent bits of the command's regions.
     Unmark(CommandId),
-    /// What a merge has copied may be named.
+    /// Record the blocks that a merge has copied in the extent map.
     Copied,
-    /// Blocks of the snapshot that is on its way may be named.
+    /// Record the blocks restored from a backup in the extent map.
     Arrived(CommandId),
-    /// The store may stop.
+    /// Continue the clean stop.
     Stop,
-    /// Blocks of a failed write may be listed.
+    /// Persist the failed-block list with the blocks of a failed write.
     List(CommandId),
 }
 
-/// Checksum blocks that must be on the medium before something happens.
+/// Checksum blocks that must be written before an action can proceed.
 #[derive(Debug)]
 struct Batch {
-    /// Those that are not yet, and from which version on they are.
+    /// The blocks that are not written yet, each with the minimum version that is needed.
     left: BTreeMap<u32, u64>,
-    /// Durably: how many writes a flush must have covered.
+    /// Set if the batch must be durable: the number of completed checksum writes that a flush must cover.
     flush: Option<u64>,
     then: Then,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Checksums {
-    /// Most checksum blocks in memory.
+    /// The maximum number of cached checksum blocks.
     limit: usize,
     resident: BTreeMap<u32, Resident>,
     loading: BTreeMap<u32, Loading>,
@@ -167,25 +168,25 @@ pub(super) struct Checksums {
     reads: usize,
     wanted: BTreeSet<u32>,
     writes: usize,
-    /// Where the search for one to forget goes on.
+    /// The position of the eviction hand (clock algorithm).
     hand: u32,
     /// Writes of checksum blocks that have completed, and how many of them a flush has covered.
     completed: u64,
     flushed: u64,
-    /// The flush in flight covers so many.
+    /// The number of checksum writes that the flush in flight covers.
     flushing: Option<u64>,
     batches: Vec<Batch>,
-    /// Extents whose checksums on the medium may be of another content. Forgotten when they are loaded.
+    /// Extents whose on-disk checksums may be stale. These checksums are discarded when they are loaded.
     doubtful: RoaringBitmap,
-    /// Blocks of doubtful extents of which it is to be believed.
+    /// Blocks of those extents whose on-disk checksums are still trusted.
     spared: BTreeMap<u32, u16>,
     busy: BusyExtents,
-    /// Counts ends of writes and changes of checksum blocks.
+    /// A logical clock that advances when a write finishes or a checksum block changes.
     clock: u64,
 }
 
 impl Checksums {
-    /// Nothing in memory, and never more than `limit` checksum blocks beside those that are in use.
+    /// Creates an empty cache that holds at most `limit` checksum blocks.
     pub(super) fn new(limit: usize) -> Self {
         Self {
             limit,
@@ -197,12 +198,12 @@ impl Checksums {
         self.limit = limit;
     }
 
-    /// What the medium says of these blocks of extents is to be believed all the same.
+    /// Keeps trusting the on-disk checksums of these blocks, even if their extent is untrusted.
     pub(super) fn spare(&mut self, blocks: BTreeMap<u32, u16>) {
         self.spared = blocks;
     }
 
-    /// What the medium says of the extent's blocks is not to be believed.
+    /// Marks the on-disk checksums of an extent as untrusted.
     pub(super) fn doubt(&mut self, extent: u32) {
         self.doubtful.insert(extent);
     }
@@ -215,7 +216,7 @@ impl Checksums {
         !self.doubtful.is_empty()
     }
 
-    /// A device operation begins. Answers the time.
+    /// Records the start of a device operation, and returns the current clock.
     pub(super) fn begin(&mut self, span: Span, writes: bool) -> u64 {
         span.extents().for_each(|extent| self.busy.enter(extent));
         for (_, extent, within, _) in span.each().filter(|_| writes) {
@@ -245,7 +246,7 @@ impl Checksums {
         })
     }
 
-    /// A device operation is over: nothing will be compared with it any more.
+    /// Records that a device operation no longer needs its checksums.
     pub(super) fn end(&mut self, span: Span) {
         span.extents().for_each(|extent| self.busy.leave(extent));
         let home = span.home();
@@ -256,7 +257,8 @@ impl Checksums {
         *pins -= 1;
     }
 
-    /// A write ended, or failed: then what was known stays, to tell whether that is still there.
+    /// Records the end of a write and stores its checksums. After a failed write (`None`) the old checksums are kept,
+    /// so that a read can tell whether the old content is intact.
     pub(super) fn end_write(&mut self, span: Span, sums: Option<&[u32]>) {
         self.clock += 1;
         let home = span.home();
@@ -287,14 +289,15 @@ impl Checksums {
         self.end(span);
     }
 
-    /// What is known of the first block of a span, if it is in memory.
+    /// Returns the checksum of the first block of a span, if it is known and cached.
     pub(super) fn known(&self, span: Span) -> Option<u32> {
         let resident = self.resident.get(&span.home())?;
         let (.., place) = span.each().next()?;
         Some(resident.values[place]).filter(|value| *value != UNKNOWN)
     }
 
-    /// For the canary [`HealCompare`](shardmap::canary::Mechanism::HealCompare): what is not so.
+    /// Overwrites the stored checksums without any verification. Only the canary
+    /// [`HealCompare`](shardmap::canary::Mechanism::HealCompare) uses this.
     pub(super) fn believe(&mut self, span: Span, sum: u32) {
         self.clock += 1;
         let resident = self.resident.get_mut(&span.home());
@@ -305,7 +308,8 @@ impl Checksums {
         resident.version = self.clock;
     }
 
-    /// Whether the span can be judged now; otherwise [`wait`](Self::wait).
+    /// Returns whether the span's checksums are cached, so that it can be verified now. If not, call
+    /// [`wait`](Self::wait).
     pub(super) fn is_resident(&self, span: Span) -> bool {
         self.resident.contains_key(&span.home())
     }
@@ -316,7 +320,7 @@ impl Checksums {
         loading.expect("pinned").checks.push(waiting);
     }
 
-    /// What waits for checksums does so no longer.
+    /// Aborts all verifications that are waiting for a checksum block, and returns them.
     pub(super) fn give_up(&mut self) -> Vec<Check> {
         let all = self.loading.values_mut();
         let waiting = all.flat_map(|l| std::mem::take(&mut l.checks));
@@ -325,8 +329,8 @@ impl Checksums {
         checks
     }
 
-    /// Compares what was read with what is known. `learn`: what is not known is from now on. `failed`:
-    /// blocks (a bit each) that are bad if they are not known to be good.
+    /// Verifies the checksums of a read against the stored ones. With `learn`, unknown checksums are set from the data.
+    /// `failed` has one bit per block in the failed-block list; such a block is bad unless it matches its checksum.
     pub(super) fn judge(
         &mut self,
         check: Check,
@@ -362,7 +366,7 @@ impl Checksums {
         verdict
     }
 
-    /// The next checksum block to read, if one is wanted and there is room for it.
+    /// Returns the next checksum block to read, if one is needed and the cache has space for it.
     pub(super) fn next_read(&mut self) -> Option<u32> {
         if self.reads >= CHECKSUM_READS_MAX || self.queue.is_empty() {
             return None;
@@ -374,8 +378,8 @@ impl Checksums {
         self.queue.pop_front()
     }
 
-    /// Forgets a checksum block that nobody used for a while. If all are in use or not written yet, some
-    /// of the latter are written: there is something to wait for in either case.
+    /// Evicts a checksum block that was not used recently, and returns whether it found one. If all blocks are pinned
+    /// or dirty, it queues some dirty ones for writing. In either case a later completion leads to another attempt.
     fn forget_one(&mut self) -> bool {
         for _ in 0..2 * self.resident.len() {
             let next = self.resident.range_mut(self.hand..).next();
@@ -403,8 +407,8 @@ impl Checksums {
         false
     }
 
-    /// A checksum block could not be read. Answers whether it will be tried again: an error that goes
-    /// away must not leave 4 MiB of data unverified.
+    /// Handles a failed read of a checksum block, and returns whether the read will be retried. A transient error must
+    /// not leave 4 MiB of data unverified.
     pub(super) fn read_again(&mut self, home: u32) -> bool {
         let loading = self.loading.get_mut(&home).expect("being read");
         loading.failures += 1;
@@ -416,7 +420,8 @@ impl Checksums {
         again
     }
 
-    /// A checksum block was read; `None`: it says nothing. Answers whose checks can be made now.
+    /// Caches a checksum block that was read. `None` means that all of its checksums are unknown. Returns the
+    /// verifications that were waiting for it.
     pub(super) fn on_read(&mut self, home: u32, values: Option<Box<Values>>) -> Vec<(Check, Sums)> {
         self.reads -= 1;
         let Some(loading) = self.loading.remove(&home) else {
@@ -462,7 +467,7 @@ impl Checksums {
         loading.checks
     }
 
-    /// The next checksum block to write.
+    /// Returns the next checksum block to write, with its encoded bytes.
     pub(super) fn next_write(&mut self, store: [u8; 16]) -> Option<(u32, Vec<u8>)> {
         if self.writes >= CHECKSUM_WRITES_MAX {
             return None;
@@ -495,7 +500,7 @@ impl Checksums {
         }
     }
 
-    /// Something happens once what is known of these extents is on the medium, durably or at least written.
+    /// Schedules `then` for when the checksums of these extents have been written and, if `durable`, flushed.
     pub(super) fn start_batch(
         &mut self,
         extents: impl Iterator<Item = u32>,
@@ -511,7 +516,7 @@ impl Checksums {
                     self.wanted.insert(home);
                 }
             } else if self.loading.contains_key(&home) || self.doubtful.contains(extent) {
-                // Any write of it comes after it was loaded.
+                // Version 0 is enough, because any write of this block happens after it was loaded.
                 self.load(home);
                 left.insert(home, 0);
             }
@@ -523,14 +528,14 @@ impl Checksums {
         });
     }
 
-    /// The same for all that is known.
+    /// Schedules `then` for when all cached checksums are durable.
     pub(super) fn start_batch_of_all(&mut self, then: Then) {
         let homes = self.resident.keys().chain(self.loading.keys());
         let first: Vec<u32> = homes.map(|home| home * CHECKSUM_EXTENTS).collect();
         self.start_batch(first.into_iter(), true, then);
     }
 
-    /// What has happened to the batches: the next that is on the medium.
+    /// Removes the next completed batch and returns its action.
     pub(super) fn next_done(&mut self) -> Option<Then> {
         let written = self.batches.iter_mut().filter(|b| b.left.is_empty());
         for covers in written.filter_map(|b| b.flush.as_mut()) {
@@ -542,7 +547,7 @@ impl Checksums {
         Some(self.batches.remove(at).then)
     }
 
-    /// Whether a device flush is to be started now, which covers what has completed.
+    /// Returns whether a device flush must start now, and if so records which checksum writes it covers.
     pub(super) fn start_flush(&mut self) -> bool {
         let waits = |b: &Batch| b.left.is_empty() && b.flush.is_some_and(|c| c > self.flushed);
         let wanted = self.flushing.is_none() && self.batches.iter().any(waits);
@@ -556,7 +561,7 @@ impl Checksums {
         self.flushed = self.flushing.take().expect("it asked for the flush");
     }
 
-    /// Everything in flight has ended.
+    /// Returns whether no IO, load or batch is in progress.
     pub(super) fn is_idle(&self) -> bool {
         let quiet = self.loading.is_empty() && self.busy.is_empty();
         quiet && self.writes == 0 && self.flushing.is_none() && self.batches.is_empty()

@@ -1,4 +1,4 @@
-//! Slices come and go; stamps, ticks, marks and presence are asked and told.
+//! Control commands: creating and deleting slices, membership stamps, ticks, write-intent bits and presence queries.
 
 use super::cell::known_lanes;
 use super::checksums::Then;
@@ -31,7 +31,8 @@ impl Core {
         let nsid = spec.nsid;
         let there = self.slices.get(&nsid.0).map(|slice| slice.spec.arriving);
         let incomplete = incomplete && there.is_none();
-        // What was lost comes from the others; and what has arrived once does not do so again.
+        // An incomplete slice is resilvered from other replicas instead of restored, and a finished restore never
+        // restarts.
         let arriving = there.unwrap_or(spec.arriving && !incomplete);
         let spec = SliceSpec { arriving, ..spec };
         if let Some(why) = spec_error(&spec) {
@@ -49,7 +50,7 @@ impl Core {
                 return Err(StoreFault::SliceExists { nsid });
             }
             if slice.spec == spec {
-                // Its entry may still be on its way.
+                // The journal entry that created the slice may not be durable yet.
                 match self.journal.newest_pending() {
                     Some(ticket) => self.wait_for(ticket, Waiter::Answer(id, Answer::Done)),
                     None => out.push(Effect::answer(id, Ok(Answer::Done))),
@@ -75,7 +76,8 @@ impl Core {
         Ok(())
     }
 
-    /// Ticks of different openings of the store never meet: the high half counts superblock writes.
+    /// Returns the first tick of this opening. The high half is the superblock's update count, so ticks of different
+    /// openings never collide.
     pub(super) const fn first_tick(&self) -> u64 {
         self.sb.update << 32
     }
@@ -109,7 +111,7 @@ impl Core {
         Ok(())
     }
 
-    /// Nothing of the slice is in flight.
+    /// Deletes a slice once none of its commands is in flight.
     pub(super) fn finish_removal(&mut self, nsid: Nsid, command: CommandId, out: &mut Outbox) {
         let slice = self.slices.get_mut(&nsid.0).expect("being removed");
         for command in slice.changes.take_waiting() {
@@ -120,7 +122,8 @@ impl Core {
         self.wait_for(ticket, Waiter::Answer(command, Answer::Done));
     }
 
-    /// The slice is gone, and its space is on its way back, when the ticket is durable.
+    /// Removes a slice from memory and journals its deletion. Its space is reclaimed once the returned ticket is
+    /// durable.
     pub(super) fn drop_slice(&mut self, nsid: Nsid) -> Ticket {
         let mut slice = self.slices.remove(&nsid.0).expect("it is here");
         let extents = slice.used_extents();
@@ -152,7 +155,7 @@ impl Core {
         Ok(())
     }
 
-    /// Admits a command that waits for its journal entry only.
+    /// Admits a command that only waits for its journal entry.
     fn wait_for_entry(&mut self, id: CommandId, nsid: Nsid, entry: &Entry) {
         let slice = self.slices.get(&nsid.0).expect("admitted");
         self.pages.touch(slice.page);
@@ -172,7 +175,8 @@ impl Core {
         slice.stamp = stamp;
         if complete {
             slice.incomplete = false;
-            // The flag first: a slice that is complete but not stamped is merely removed by its client.
+            // Journal the flag first. If only that entry survives a crash, the client merely removes the complete but
+            // unstamped slice from the in-sync set.
             self.journal.append(&Entry::Incomplete(nsid, false));
         }
         self.wait_for_entry(id, nsid, &Entry::Stamp(nsid, stamp));
@@ -220,7 +224,7 @@ impl Core {
         Ok(())
     }
 
-    /// What has been written in the regions is durable with its checksums before the marks go.
+    /// Makes the checksums of the regions durable, which must happen before their write-intent bits are cleared.
     fn begin_stable(&mut self, id: CommandId, out: &mut Outbox) {
         let active = self.active[id.0 as usize].as_ref().expect("just admitted");
         let Kind::Stable { regions, .. } = &active.kind else {
@@ -236,7 +240,7 @@ impl Core {
         }
     }
 
-    /// Unmarks what has not been written again meanwhile.
+    /// Clears the write-intent bits of the regions that have not been written in the meantime.
     pub(super) fn finish_stable(&mut self, id: CommandId, out: &mut Outbox) {
         let active = self.active_mut(id);
         let nsid = active.nsid;
@@ -304,8 +308,8 @@ impl Core {
         Ok(())
     }
 
-    /// What the generations after one up to another have written; what the parents have, too, if it is
-    /// `shown` and there is no earlier generation.
+    /// Reports the blocks written or zeroed by the generations after `after`, up to `upto`. If `shown` is set and
+    /// `after` is zero, it also includes the blocks of a clone's parents.
     pub(super) fn read_presence(
         &mut self,
         id: CommandId,
@@ -335,10 +339,10 @@ impl Core {
     }
 }
 
-/// Generations of slices, of which the later ones show through the earlier.
+/// Slices with a range of generations each: the slice itself first, then its parents.
 type Layers<'a> = SmallVec<[(&'a Slice, RangeInclusive<u32>); 2]>;
 
-/// Which blocks generations have written or zeroed.
+/// Collects the blocks in a window of regions that these generations have written or zeroed.
 fn read_cells(
     layers: &[(&Slice, RangeInclusive<u32>)],
     (from, regions): (RegionIndex, u32),

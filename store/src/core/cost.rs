@@ -1,6 +1,8 @@
-//! What a rollback takes of a store, told from the map before anything is written (ADR 0015). The blocks that are newer
-//! than the snapshot are written as it shows them, into a new generation: so each extent in which it has data for one of
-//! them is taken once more. What it has not is zeroed, and takes a cell only.
+//! Estimates from the extent map how much space a rollback needs, before anything is written (ADR 0015).
+//!
+//! A rollback rewrites every block that changed after the snapshot, in a new generation. It therefore allocates one
+//! extent for each extent in which the snapshot has data for a changed block. Changed blocks that the snapshot lacks
+//! are zeroed, which needs only a cell.
 
 use super::Core;
 use super::cell::{known_lanes, present_lanes};
@@ -29,7 +31,7 @@ impl Core {
         Ok(())
     }
 
-    /// From the leaf of an extent on, until about so many cells were looked at.
+    /// Computes the cost starting at the leaf that contains extent `from`, and stops after about `cells_max` cells.
     pub(super) fn rollback_cost(
         &self,
         nsid: u32,
@@ -45,7 +47,7 @@ impl Core {
             ..RollbackCost::default()
         };
         let mut looked_at = 0;
-        // Behind the last leaf there is nothing.
+        // An out-of-range start lies after the last leaf, so the loop finds nothing.
         let first = u32::try_from(from / u64::from(slice.leaf_extents())).unwrap_or(u32::MAX);
         for (number, leaf) in slice.leaves.range(first..) {
             if looked_at >= cells_max {

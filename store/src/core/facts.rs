@@ -1,4 +1,4 @@
-//! What is said about stores and slices: descriptions, states, refusals.
+//! Descriptions, status reports and errors of stores and slices.
 
 use shardmap::map::Shape;
 use shardmap::units::{BlockRange, ShardIndex};
@@ -8,54 +8,54 @@ use slice::SliceFacts;
 pub use slice::growth::{Growth, GrowthFault};
 pub use slice::{RollbackCost, SliceSpace, Stamp};
 
-/// What a clone begins with: a complete snapshot of another slice of the same store, which has the same
-/// shards.
+/// The origin of a clone: a complete snapshot of another slice that is on the same store and holds the same shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parent {
     pub nsid: Nsid,
     pub generation: Generation,
 }
 
-/// What makes a slice: given by metad, kept for life (only the size may grow).
+/// The description of a slice, provided by metad. It never changes, except that the size can grow and a restore can
+/// end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SliceSpec {
-    /// NVMe namespace id, never reused.
+    /// The NVMe namespace ID, which is never reused.
     pub nsid: Nsid,
     pub volume: VolumeId,
     /// Size of the whole volume, in blocks.
     pub size_blocks: u64,
     pub shape: Shape,
-    /// Which position of the stride set this slice is.
+    /// The slice's replica slot. Modulo the stride, this is its position in the stride set.
     pub position: u16,
-    /// Any association may do IO without a session (volumes of one replica on standard hosts).
+    /// Any association may perform IO without a session. Used for single-replica volumes on standard NVMe hosts.
     pub open_access: bool,
-    /// What is absent in the slice itself is looked for here: the slice is a clone's.
+    /// Set for a clone. Blocks that are absent in this slice are read from the parent.
     pub parent: Option<Parent>,
-    /// What its first snapshot shows is still on its way: the volume is restored.
+    /// The volume is being restored from a backup, and the data of its first snapshot is still being fetched.
     pub arriving: bool,
 }
 
-/// What a slice says of itself, to its client and to `ubsctl`.
+/// The status of a slice, as reported to its client and to `ubsctl`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SliceState {
     pub spec: SliceSpec,
-    /// Highest epoch that ever opened it.
+    /// The highest epoch that has opened the slice.
     pub epoch: Epoch,
-    /// Newest stamp.
+    /// The newest membership that the slice has received.
     pub stamp: Stamp,
-    /// Must be resilvered before it may be trusted.
+    /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
     pub head: Generation,
     pub snapshot_count: u32,
     pub mark_count: u64,
     pub tick: WriteTick,
     pub incarnation: Incarnation,
-    /// The last incarnation that began without a clean stop before it.
+    /// The last incarnation that began after an unclean stop.
     pub lost_at: Incarnation,
-    /// The store was stopped cleanly before it was opened this time.
+    /// The store's previous stop was clean.
     pub clean: bool,
     pub life: Life,
-    /// Blocks of space given to the slice (whole extents).
+    /// The space allocated to the slice, in blocks. Always a whole number of extents.
     pub used_blocks: u64,
 }
 
@@ -80,7 +80,7 @@ impl SliceState {
     }
 }
 
-/// A block that is not what was written there, or cannot be read.
+/// The location of a corrupt or unreadable block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rot {
     pub nsid: Nsid,
@@ -89,24 +89,24 @@ pub struct Rot {
     pub lba: Lba,
 }
 
-/// What the scrub of one cell found.
+/// The result of scrubbing one cell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scrubbed {
     pub blocks: u64,
-    /// Of those: no checksum was known, or they were being written.
+    /// Blocks that had no known checksum, or were being written.
     pub unknown: u64,
-    /// Of those: the device did not read them.
+    /// Blocks that could not be read, or were lost by a failed write.
     pub unreadable: u64,
-    /// Of those: not what was written there.
+    /// Blocks that did not match their checksum.
     pub rotten: u64,
-    /// Of the last two kinds: a bit per block of the extent.
+    /// One bit per block of the extent, set if the block is unreadable or corrupt.
     pub bad: u16,
-    /// First block of the extent, bad or not.
+    /// The location of the first block of the extent, whether or not that block is bad.
     pub extent: Option<Rot>,
 }
 
 impl Scrubbed {
-    /// The blocks that are not what was written, or cannot be read.
+    /// Iterates over the corrupt and unreadable blocks.
     pub fn found(&self) -> impl Iterator<Item = Rot> {
         let (bad, extent) = (self.bad, self.extent);
         let blocks = (0..u16::BITS).filter(move |block| bad >> block & 1 == 1);
@@ -118,16 +118,16 @@ impl Scrubbed {
     }
 }
 
-/// What became of bytes that another store gave for a block.
+/// The outcome of an attempt to repair a block with data from another store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Healed {
-    /// They are what was written there, and are there again, durably.
+    /// The data matched the block's checksum and was written durably.
     Written,
-    /// They are not what was written there.
+    /// The data did not match the block's checksum.
     Other,
-    /// Nobody knows what was written there, or it is being written.
+    /// The block's checksum is unknown, or the block is being written.
     Unknown,
-    /// Nothing of the slice shows that block any more.
+    /// The slice no longer refers to that block.
     Gone,
 }
 
@@ -147,18 +147,19 @@ impl std::fmt::Display for Rot {
 pub struct OpenFacts {
     pub store: [u8; 16],
     pub cluster: [u8; 16],
-    /// This life's number.
+    /// The incarnation after this open.
     pub incarnation: Incarnation,
-    /// The last incarnation that began without a clean stop before it.
+    /// The last incarnation that began after an unclean stop.
     pub lost_at: Incarnation,
     /// The previous stop was clean.
     pub clean: bool,
-    /// What others may remember of this opening.
+    /// The open ID of this opening, which metad and clients remember.
     pub life: Life,
-    /// Somebody knew of a life that this store has never had. What can be brought up to date by others is incomplete.
+    /// The store was reverted to an older image: an open ID known elsewhere is missing from its history. Slices that
+    /// can be resilvered from other replicas are now incomplete.
     pub set_back: bool,
-    /// Copies of the superblock that were found whole, of two. A power cut can tear one; after a clean stop the
-    /// medium has damaged it. Both are written anew before the store serves.
+    /// How many of the two superblock copies were valid. A power cut can tear one copy. After a clean stop, an invalid
+    /// copy means that the device corrupted it. Both are rewritten before the store serves requests.
     pub superblocks_whole: usize,
     pub capacity_bytes: u64,
     pub free_bytes: u64,
@@ -168,14 +169,14 @@ pub struct OpenFacts {
     pub slices: Vec<SliceState>,
 }
 
-/// Space and other figures of a serving store.
+/// The space usage of a running store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreUsage {
     pub capacity_bytes: u64,
-    /// Free for data, in bytes (including what waits to be trimmed).
+    /// The free space for data in bytes, including space that is waiting to be trimmed.
     pub free_bytes: u64,
-    /// Of that: given back, and not to be used before a journal record is durable, what is in flight there
-    /// has ended, and the device was told.
+    /// The part of `free_bytes` that cannot be reused yet. It waits for a journal record to become durable, for IO in
+    /// flight to finish, or for a trim.
     pub returning_bytes: u64,
     /// Metadata pages, and how many are in use.
     pub pages: u32,
@@ -184,7 +185,7 @@ pub struct StoreUsage {
     pub journal_used_bytes: u64,
 }
 
-/// Why a command, an open or a whole store failed. Every number is in the text.
+/// The reason why a command, an open or the whole store failed. The message includes all relevant numbers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreFault {
     #[error("{nsid}: no such slice on this store")]
@@ -196,7 +197,7 @@ pub enum StoreFault {
         .parent.generation, .parent.nsid
     )]
     ParentNotComplete { nsid: Nsid, parent: Parent },
-    /// Clones on this store show what would go.
+    /// A clone on this store depends on the data that the command would remove.
     #[error("{nsid} shows through its clone {clone} on this store; remove that first")]
     HasClones { nsid: Nsid, clone: Nsid },
     #[error("{nsid}: bad slice description: {why}")]
@@ -253,11 +254,11 @@ pub enum StoreFault {
         lba: Lba,
         errno: i32,
     },
-    /// A write of a block has failed, here or on the store that it was copied from, and nothing has been
-    /// written there since.
+    /// A write to the block failed, here or on the store from which it was copied, and the block has not been written
+    /// since.
     #[error("{lba} of {nsid} was lost by a write that failed; write it again")]
     Lost { nsid: Nsid, lba: Lba },
-    /// There is no room to note one more block that is lost.
+    /// The failed-block list cannot take another block that was lost on other stores.
     #[error(
         "the store has {max} extents with lost blocks noted, and takes no more from other stores"
     )]
@@ -277,8 +278,8 @@ pub enum StoreFault {
     Busy { max: usize },
     #[error("the store is stopping")]
     Stopping,
-    /// The store lost trust in its own volatile state. What failed is never tried again (a failed flush may have
-    /// dropped what it should have saved): the store has to be opened anew, in a new incarnation.
+    /// The store can no longer trust its volatile state. The failed operation is never retried, because a failed flush
+    /// may have dropped the data that it should have persisted. The store must be reopened, in a new incarnation.
     #[error("{what} failed: {}", std::io::Error::from_raw_os_error(*errno))]
     Poisoned { what: &'static str, errno: i32 },
     #[error(transparent)]
@@ -287,14 +288,14 @@ pub enum StoreFault {
     Open(#[from] OpenFault),
 }
 
-/// What to do about a store that is damaged beyond opening.
+/// Returns the remedy for a store that is too damaged to open: wipe it, if other replicas exist.
 pub(crate) fn give_up(path: &str) -> String {
     format!(
         "if each of its volumes has another replica in sync (`ubsctl volume explain`), give it up with `ubsctl store prepare --wipe {path}`"
     )
 }
 
-/// Why a store did not open. Nothing was written.
+/// The reason why a store did not open. Except for `NoPages` and a failed write, the device is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenFault {
     #[error(
@@ -306,7 +307,8 @@ pub enum OpenFault {
         give_up(.path)
     )]
     SuperblockDamaged { path: String },
-    /// Somebody knows of a life that it has never had. It opens when metad has said what others have of it.
+    /// The store was reverted to an older image. It opens only after metad has reported which of its slices cannot be
+    /// resilvered from other replicas.
     #[error("{path}: set back to an older state; metad has to say first what others have of it")]
     SetBack { path: String },
     #[error(

@@ -1,7 +1,10 @@
-//! Blocks whose last write failed at the device. What is there is anybody's guess: the old content, the
-//! new, some of both, or whatever was spoiled before. So they are noted, on the medium before the failure
-//! is answered, and from then on read as a medium error, unless what is there has the checksum of what
-//! was written before: then it is whole (ADR 0013).
+//! The failed-block list: blocks whose last write failed at the device (ADR 0013).
+//!
+//! The content of such a block is undefined. It may be the old data, the new data, a mix, or earlier corruption. The
+//! store therefore lists the block in the superblock before it reports the failure. Reads of the block then fail with a
+//! medium error, unless its content still matches the checksum from before the write.
+//!
+//! In the diagram, "noted" means listed as failed, and "mended" means repaired.
 //!
 //! ```text
 //! shown ──write fails──► noted ──in the superblock──► answered
@@ -9,12 +12,12 @@
 //!   └─in no superblock─────┴─that is durable: the next flush takes it off the list, before it is answered
 //! ```
 //!
-//! A store that is brought up to date may be told that a block is lost, because a write of it has failed on
-//! every store that it could be copied from: it is noted in the same way, over a filler of zeroes.
+//! During a resilver, a store may be told that a block is lost, because its write failed on every possible source. The
+//! store writes zeroes as a filler and lists the block in the same way.
 //!
-//! The list in a superblock has what is noted and what is mended, or was zeroed before, and perhaps not
-//! durable. So power that is lost takes nothing back that a note was needed for, and nothing that a flush was
-//! answered for is noted.
+//! The list in the superblock also contains blocks whose repair, or whose earlier zeroing, may not be durable yet. So a
+//! power cut never exposes a failed block that is not listed, and a repair that a completed flush covers is never still
+//! listed.
 
 use super::cell::{lanes, present_lanes};
 use super::checksums::{Span, Then};
@@ -26,12 +29,12 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::units::{EXTENT_BLOCKS, Lba};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A superblock on its way, for the list.
+/// A superblock write that is in flight to persist the list.
 #[derive(Debug)]
 struct Writing {
-    /// Commands whose failure may be answered then.
+    /// Commands that can continue when it completes.
     answers: Vec<CommandId>,
-    /// The flush run may end then.
+    /// The flush run can end when it completes.
     ends_run: bool,
 }
 
@@ -39,19 +42,20 @@ struct Writing {
 #[derive(Debug, Default)]
 pub(super) struct Failed {
     blocks: BTreeMap<u64, u64>,
-    /// Mended ones that superblocks still have, and when they were.
+    /// Repaired blocks that must stay in the superblock's list until the repair is durable, with the time of each
+    /// repair.
     mended: BTreeMap<u64, u64>,
-    /// Counts failures and mendings.
+    /// A logical clock that advances with each failure and each repair.
     clock: u64,
-    /// Commands whose blocks the next superblock has to have.
+    /// Commands that wait for a superblock that lists their blocks.
     waiting: Vec<CommandId>,
-    /// The flush run waits for a superblock without what is durable.
+    /// The flush run waits for a superblock that no longer lists the durably repaired blocks.
     run_waits: bool,
     writing: Option<Writing>,
 }
 
 impl Failed {
-    /// As a superblock has them.
+    /// Loads the list from its superblock representation.
     pub(super) fn load(list: &BTreeMap<u32, u16>) -> Self {
         let blocks = list.iter().flat_map(|(extent, mask)| {
             let first = u64::from(*extent) * u64::from(EXTENT_BLOCKS);
@@ -64,7 +68,7 @@ impl Failed {
         }
     }
 
-    /// For a superblock.
+    /// Returns the list in its superblock representation.
     pub(super) fn list(&self) -> BTreeMap<u32, u16> {
         let mut list = BTreeMap::new();
         for block in self.blocks.keys().chain(self.mended.keys()) {
@@ -74,19 +78,19 @@ impl Failed {
         list
     }
 
-    /// The time, by which a write says when it began.
+    /// Returns the logical clock, with which a write records when it began.
     pub(super) const fn now(&self) -> u64 {
         self.clock
     }
 
-    /// Which blocks of a span have failed: a bit each.
+    /// Returns a bit mask of the failed blocks in a span.
     pub(super) fn mask(&self, span: Span) -> u32 {
         let end = span.first + u64::from(span.blocks);
         let failed = self.blocks.range(span.first..end);
         failed.fold(0, |mask, (block, _)| mask | 1 << (block - span.first))
     }
 
-    /// Whether superblocks have any of these blocks of an extent.
+    /// Returns whether any of these blocks of an extent is listed, either as failed or as repaired but not yet durable.
     pub(super) fn has(&self, extent: u32, mask: u16) -> bool {
         let first = u64::from(extent) * u64::from(EXTENT_BLOCKS);
         let listed = |all: &BTreeMap<u64, u64>| {
@@ -102,14 +106,16 @@ impl Failed {
         self.blocks.insert(block, self.clock);
     }
 
-    /// A block is not shown, and may be after a power cut: superblocks must have it until that is over.
+    /// Lists a failed block that was zeroed before the write. Reads do not reach it now, but a power cut could undo the
+    /// zeroing, so it stays in the superblock until the zeroing is durable.
     fn fail_hidden(&mut self, block: u64) {
         self.clock += 1;
         self.mended.insert(block, self.clock);
     }
 
-    /// Blocks have other content now, or are not shown any more, by what began at a time: what failed
-    /// since may have spoiled that too. Answers whether there were any.
+    /// Marks the failed blocks of a span as repaired, because an operation that started at `began` has overwritten or
+    /// unmapped them. Blocks that failed after `began` stay failed, because that failure may have corrupted the new
+    /// content. Returns whether any block was repaired.
     fn mend(&mut self, span: Span, began: u64) -> bool {
         let end = span.first + u64::from(span.blocks);
         let failed = self.blocks.range(span.first..end);
@@ -125,8 +131,8 @@ impl Failed {
         !mended.is_empty()
     }
 
-    /// What was mended up to a time is durable: superblocks need not have it. Answers whether the flush
-    /// run has to wait for one without it.
+    /// Unlists the blocks that were repaired up to time `upto`, because those repairs are now durable. Returns whether
+    /// the flush run must wait for a superblock with the shorter list.
     pub(super) fn forget(&mut self, upto: u64) -> bool {
         let before = self.mended.len();
         self.mended.retain(|_, at| *at > upto);
@@ -138,14 +144,15 @@ impl Failed {
         self.writing.is_some()
     }
 
-    /// The store is poisoned.
+    /// Drops the waiting commands, because the store is poisoned.
     pub(super) fn give_up(&mut self) {
         self.waiting.clear();
     }
 }
 
 impl Core {
-    /// A device operation of a command ended: its blocks are mended, or what is there is not known.
+    /// Updates the list after a command's device operation. A successful write repairs its blocks, and a failed write
+    /// lists them.
     pub(super) fn note_outcome(
         &mut self,
         id: CommandId,
@@ -163,7 +170,7 @@ impl Core {
         let Err(errno) = result else {
             self.mend(span, began);
             if self.loses(id) {
-                self.failed.fail(span.first); // shown from this step on, if it was not before
+                self.failed.fail(span.first); // present after this step, if it was not already
                 self.active_mut(id).noted = true;
             }
             return;
@@ -185,13 +192,13 @@ impl Core {
         }
     }
 
-    /// Whether a command is a write of a block whose content nobody has.
+    /// Returns whether the command records a block as lost.
     pub(super) fn loses(&mut self, id: CommandId) -> bool {
         matches!(self.active_mut(id).kind, Kind::Write { loses: true, .. })
     }
 
-    /// What is lost elsewhere may take up half of the list: the rest is for this store's own failures, beyond
-    /// which it is given up.
+    /// Fails if half of the list is used. Blocks that were lost on other stores may take only that half. The rest is
+    /// reserved for this store's own write failures, because the store is poisoned when the list overflows.
     pub(super) fn check_room_for_lost(&self) -> Result<(), StoreFault> {
         let max = FAILED_EXTENTS_MAX / 2;
         if self.failed.list().len() < max {
@@ -201,7 +208,7 @@ impl Core {
         }
     }
 
-    /// Whether any generation of a slice has this block of the data area as the content of a block.
+    /// Returns whether any generation of the slice maps `lba` to this block of the data area.
     fn shows(&self, nsid: u32, lba: Lba, block: u64) -> bool {
         let slice = &self.slices[&nsid];
         let (leaf, index) = slice.locate(lba);
@@ -214,8 +221,8 @@ impl Core {
         })
     }
 
-    /// A crash has taken back what showed some blocks that the list has: whoever gets their place must not be told
-    /// that he has lost something.
+    /// Unlists the blocks that no slice refers to, which happens when a crash has lost their mapping. Otherwise the
+    /// next user of that physical block would be told that its data is lost.
     pub(super) fn forget_unshown(&mut self) {
         let listed = self.failed.list();
         if listed.is_empty() {
@@ -238,22 +245,23 @@ impl Core {
         self.failed.blocks.retain(|block, _| shown.contains(block));
     }
 
-    /// Blocks have other content by what began at a time, or are not shown any more.
+    /// Marks the failed blocks of a span as repaired, because an operation that started at `began` has overwritten or
+    /// unmapped them.
     pub(super) fn mend(&mut self, span: Span, began: u64) {
         if self.failed.mend(span, began) {
             self.flusher.note_mended();
-            // What mended them may be in the device's cache, and its command go on with other blocks: the list
-            // must not be shorter before that is flushed.
+            // The repairing write may be in the device's cache while its command continues with other blocks. The
+            // blocks must stay listed until that write has been flushed.
             if self.config.volatile_cache {
                 self.flusher.note_write();
             }
         }
     }
 
-    /// Blocks of an extent are not shown any more.
+    /// Marks the failed blocks among `mask` in an extent as repaired, because they are no longer mapped.
     pub(super) fn mend_extent(&mut self, extent: u32, mask: u16) {
         if self.failed.blocks.is_empty() {
-            return; // almost always, and a deletion asks for millions
+            return; // the usual case; deleting a slice calls this millions of times
         }
         let first = u64::from(extent) * u64::from(EXTENT_BLOCKS);
         for block in (0..EXTENT_BLOCKS).filter(|block| mask >> block & 1 == 1) {
@@ -272,8 +280,8 @@ impl Core {
         self.finish_noted(id);
     }
 
-    /// Ends a command when what it has spoiled or lost is noted on the medium, and what is known of its
-    /// content from before.
+    /// Defers the end of a command until its failed or lost blocks are durably listed. Their checksums are made durable
+    /// first.
     pub(super) fn finish_noted(&mut self, id: CommandId) {
         match &mut self.checksums {
             Some(checksums) => {
@@ -284,12 +292,12 @@ impl Core {
         }
     }
 
-    /// What is known of a failed command's blocks is on the medium; the blocks themselves are next.
+    /// Queues a command for the next superblock write, now that the checksums of its failed blocks are durable.
     pub(super) fn list_for(&mut self, id: CommandId) {
         self.failed.waiting.push(id);
     }
 
-    /// Writes a superblock with the list if somebody waits for it.
+    /// Writes a superblock with the list if a command or the flush run is waiting for it.
     pub(super) fn start_list(&mut self, out: &mut Outbox) {
         let wanted = !self.failed.waiting.is_empty() || self.failed.run_waits;
         let busy = self.is_switching() || self.is_growth_switching();
@@ -303,7 +311,7 @@ impl Core {
         self.write_superblock(out);
     }
 
-    /// The superblock with the list is durable.
+    /// Continues the waiting commands, flush run and checkpoint, now that the superblock with the list is durable.
     pub(super) fn on_listed(&mut self, out: &mut Outbox) {
         let done = self.failed.writing.take().expect("it was being written");
         if matches!(self.phase, Phase::Poisoned(_)) {
@@ -312,7 +320,7 @@ impl Core {
         for id in done.answers {
             match self.active_mut(id).fault.take() {
                 Some(fault) => self.finish(id, Err(fault), out),
-                None => self.join_flush(id, out), // lost elsewhere: the map may have to say so, too
+                None => self.join_flush(id, out), // a lost block: its mapping must be durable, too
             }
         }
         if done.ends_run {

@@ -1,6 +1,7 @@
-//! The flush lane: one run at a time (device flush, then the journal entries whose data it made
-//! durable), one set of waiters for the next. A flush that arrives after the device flush was submitted
-//! needs the next run, unless nothing has completed in between.
+//! Flush processing. A flush run flushes the device and then journals the map changes whose data is now durable.
+//!
+//! Only one run is active at a time, and later flush commands wait together for the next one. A flush that arrives
+//! after the device flush was submitted joins the active run only if no write has completed in between.
 
 use super::format::NO_EXTENT;
 use super::format::entry::{Entry, ExtentChange};
@@ -31,47 +32,47 @@ struct Run {
     waiters: Vec<CommandId>,
     changes: Changes,
     freed: Vec<u32>,
-    /// How many writes had completed when it began.
+    /// The number of writes that had completed when the run began.
     covers: u64,
-    /// Blocks that were mended until then are durable when it is through.
+    /// The failed-block list's clock when the run began. Repairs up to that time are durable when the run ends.
     mended: u64,
 }
 
-/// State of the lane.
+/// The state of flush processing.
 #[derive(Debug, Default)]
 pub(super) struct Flusher {
-    /// Changes whose data may not be durable.
+    /// Map changes whose data may not be durable yet.
     open: Changes,
-    /// Extents that these changes give up.
+    /// Extents that these changes free.
     pub(super) freed: Vec<u32>,
-    /// Writes completed at the device that may sit in its cache.
+    /// The number of completed device writes that needed a flush to become durable.
     completed: u64,
-    /// How many of them a flush has covered.
+    /// How many of those writes a flush has covered.
     flushed: u64,
     run: Option<Run>,
     waiting: Vec<CommandId>,
     wanted: bool,
-    /// A block was mended since the last run began.
+    /// A failed block was repaired since the last run began.
     mended: bool,
 }
 
 impl Flusher {
-    /// A write ended whose data may sit in the device's cache.
+    /// Records a completed write whose data may still be in the device's cache.
     pub(super) const fn note_write(&mut self) {
         self.completed += 1;
     }
 
-    /// A block whose write had failed was written, or is not shown any more.
+    /// Records that a failed block was overwritten or unmapped.
     pub(super) const fn note_mended(&mut self) {
         self.mended = true;
     }
 
-    /// Ask for a run that nobody waits for.
+    /// Requests a flush run although no command is waiting for one.
     pub(super) const fn want(&mut self) {
         self.wanted = true;
     }
 
-    /// Notes a change of the map. The data of `present` blocks has been written.
+    /// Records a change of the extent map. The data of the `present` blocks has already been written.
     pub(super) fn record(&mut self, key: ExtentKey, physical: u32, present: u16, zero: u16) {
         assert!(present & zero == 0 && (present == 0 || physical != NO_EXTENT));
         let change = self.open.entry(key).or_insert(Change {
@@ -88,19 +89,19 @@ impl Flusher {
         );
     }
 
-    /// Whether the extent's map in memory is ahead of the journal.
+    /// Returns whether the extent has a map change that is not yet durable in the journal.
     pub(super) fn is_pending(&self, nsid: u32, extent: u64) -> bool {
         self.are_pending(nsid, extent..=extent)
     }
 
-    /// Whether the map of some extent of these is, in any generation.
+    /// Returns whether any of these extents, in any generation, has a map change that is not yet durable.
     pub(super) fn are_pending(&self, nsid: u32, extents: RangeInclusive<u64>) -> bool {
         let keys = (nsid, *extents.start(), 0)..=(nsid, *extents.end(), u32::MAX);
         let some = |changes: &Changes| changes.range(keys.clone()).next().is_some();
         some(&self.open) || self.run.as_ref().is_some_and(|r| some(&r.changes))
     }
 
-    /// Whether the map of some extent of a generation is.
+    /// Returns whether any extent of a generation has a map change that is not yet durable.
     pub(super) fn is_pending_in(&self, nsid: u32, generation: u32) -> bool {
         let keys = (nsid, 0, 0)..=(nsid, u64::MAX, u32::MAX);
         let some = |changes: &Changes| {
@@ -111,7 +112,7 @@ impl Flusher {
         some(&self.open) || self.run.as_ref().is_some_and(|r| some(&r.changes))
     }
 
-    /// Whether a block was zeroed, in any generation, and a power cut may take that back.
+    /// Returns whether a block was zeroed, in any generation, by a change that a power cut could still undo.
     pub(super) fn has_zeroed(&self, nsid: u32, lba: Lba) -> bool {
         let (extent, block) = (
             lba.0 / u64::from(EXTENT_BLOCKS),
@@ -129,7 +130,7 @@ impl Flusher {
         self.open.len() >= 4 * CHANGES_UNFLUSHED_MAX
     }
 
-    /// Nothing is ahead of the medium.
+    /// Returns whether all completed writes and map changes are durable.
     pub(super) fn is_settled(&self) -> bool {
         self.run.is_none() && !self.has_work()
     }
@@ -145,7 +146,7 @@ impl Flusher {
             || self.open.len() >= CHANGES_UNFLUSHED_MAX
     }
 
-    /// The slice is gone; what it changed need not be told any more.
+    /// Discards the pending changes of a deleted slice, which no longer need to be journaled.
     pub(super) fn forget_slice(&mut self, nsid: u32) {
         self.open.retain(|(n, ..), _| *n != nsid);
         if let Some(run) = &mut self.run {
@@ -155,7 +156,7 @@ impl Flusher {
 }
 
 impl Core {
-    /// Answers a command once everything that has completed so far is durable.
+    /// Completes a command once all writes that have completed so far are durable.
     pub(super) fn join_flush(&mut self, id: CommandId, out: &mut Outbox) {
         let flusher = &mut self.flusher;
         let nothing_new = flusher.open.is_empty() && flusher.freed.is_empty() && !flusher.mended;
@@ -203,13 +204,13 @@ impl Core {
         self.commit_run(out);
     }
 
-    /// The data is durable: now the journal may name it.
+    /// Journals the run's map changes, now that their data is durable.
     fn commit_run(&mut self, out: &mut Outbox) {
         let run = self.flusher.run.as_ref().expect("running");
         for entry in entries_of(&run.changes) {
             self.journal.append(&entry);
         }
-        // Also what others appended: an extent freed with a slice waits for the slice's entry.
+        // Also wait for entries that were appended elsewhere: an extent freed with its slice needs the slice's entry.
         match self.journal.newest_pending() {
             Some(ticket) if !run.changes.is_empty() || !run.freed.is_empty() => {
                 self.wait_for(ticket, Waiter::Flushed);
@@ -218,7 +219,8 @@ impl Core {
         }
     }
 
-    /// All is durable, except that the list of failed blocks may have some that are mended.
+    /// Ends the run once its journal entries are durable, unless repaired blocks must first be removed from the
+    /// failed-block list.
     pub(super) fn finish_flush_run(&mut self, out: &mut Outbox) {
         let run = self.flusher.run.as_ref().expect("running");
         if !self.failed.forget(run.mended) {
@@ -237,7 +239,7 @@ impl Core {
     }
 }
 
-/// Journal entries for changes; neighbouring extents that became zero as a whole share one.
+/// Converts map changes into journal entries. Consecutive extents that were entirely zeroed share one entry.
 fn entries_of(changes: &Changes) -> impl Iterator<Item = Entry> + '_ {
     let mut rest = changes.iter().peekable();
     std::iter::from_fn(move || {

@@ -1,5 +1,7 @@
-//! Generations of a slice: which there are, who may write to which, and how they come and go. A change
-//! takes effect when its journal entry is durable; one is on its way at a time, the others queue.
+//! The generations of a slice: creating, completing and deleting snapshots, and which generations accept writes.
+//!
+//! A change takes effect when its journal entry is durable. Each slice has one change in flight at a time, and the
+//! others wait in a queue.
 //!
 //! ```text
 //! Begin g+1:   head g ──► snapshot g, pending (takes what was issued before) + head g+1
@@ -21,10 +23,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::iter;
 use std::ops::RangeInclusive;
 
-/// Generation of a slice that never had a snapshot.
+/// The generation of a slice that has never had a snapshot.
 const FIRST: u32 = 1;
 
-/// A step in the life of a generation.
+/// A state change of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Begin(u32),
@@ -45,7 +47,7 @@ impl Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Generations {
     head: u32,
-    /// Whether each is pending.
+    /// The snapshots, and whether each is pending.
     snapshots: BTreeMap<u32, bool>,
 }
 
@@ -67,7 +69,7 @@ impl Generations {
         self.head
     }
 
-    /// The snapshots, ascending, and whether they are pending.
+    /// Returns the snapshots in ascending order, and whether each is pending.
     pub(super) const fn snapshots(&self) -> &BTreeMap<u32, bool> {
         &self.snapshots
     }
@@ -76,20 +78,22 @@ impl Generations {
         generation == self.head || self.snapshots.contains_key(&generation)
     }
 
-    /// The generation that shows what was written in `generation`: itself, or the next one if it was
-    /// dropped.
+    /// Returns the generation that owns the cells written in `generation`: that generation itself or, if it was
+    /// deleted, the next one that exists.
     pub(super) fn heir(&self, generation: u32) -> u32 {
         let next = self.snapshots.range(generation..).next();
         next.map_or(self.head, |(heir, _)| *heir)
     }
 
-    /// The generations whose cells a generation may change: its own, and those that it alone inherited.
+    /// Returns the generations whose cells `generation` owns and may modify: itself and the deleted generations
+    /// directly before it.
     pub(super) fn own(&self, generation: u32) -> RangeInclusive<u32> {
         let before = self.snapshots.range(..generation).next_back();
         before.map_or(1, |(before, _)| before + 1)..=generation
     }
 
-    /// The generations that others have inherited from, each range with its heir at the end; newest first.
+    /// Iterates over the ranges of deleted generations, newest first. Each range ends with the generation that
+    /// inherited them.
     pub(super) fn inherited(&self) -> impl Iterator<Item = RangeInclusive<u32>> + '_ {
         let snapshots = || self.snapshots.keys().rev().copied();
         let heirs = iter::once(self.head).chain(snapshots());
@@ -98,7 +102,7 @@ impl Generations {
         ranges.filter(|own| own.start() < own.end())
     }
 
-    /// Applies a change; on replay of an entry that is older than the page it does no harm.
+    /// Applies a change. This is harmless when replay applies an entry that is older than the slice's page.
     pub(super) fn apply(&mut self, change: Change) {
         match change {
             Change::Begin(head) if head > self.head => {
@@ -121,16 +125,18 @@ impl Generations {
 /// Changes of a slice's generations that are not durable yet.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    /// In the journal's lane. Images of the slice's page tell it as done: the checkpoint's tail may lie
-    /// behind its record.
+    /// The change whose journal entry is in flight. A checkpoint writes the slice's page with this change applied,
+    /// because the checkpoint's tail may lie after the entry's record.
     pub(super) running: Option<(Change, CommandId, Ticket)>,
     queue: VecDeque<(Change, CommandId)>,
-    /// Completed, and answered when what was admitted up to this turn has ended.
+    /// Commands that have completed a snapshot. Each gets its response when all commands admitted up to its drain
+    /// interval have finished.
     completing: Vec<(CommandId, u64)>,
 }
 
 impl Changes {
-    /// Commands that wait here, because the slice or the store is gone.
+    /// Removes and returns all waiting commands, so that they can be failed when the slice is deleted or the store is
+    /// poisoned.
     pub(super) fn take_waiting(&mut self) -> impl Iterator<Item = CommandId> {
         let running = self.running.take().map(|(_, id, _)| id).into_iter();
         let queue = std::mem::take(&mut self.queue)
@@ -140,7 +146,7 @@ impl Changes {
         running.chain(queue).chain(completing.map(|(id, _)| id))
     }
 
-    /// Whether this change is on its way into the journal.
+    /// Returns whether the journal entry of this change is in flight.
     pub(super) fn is_running(&self, change: Change) -> bool {
         self.running.is_some_and(|(running, ..)| running == change)
     }
@@ -151,7 +157,7 @@ impl Changes {
 }
 
 impl Slice {
-    /// The generation that a read, write or zero is for; zero stands for the head.
+    /// Returns the generation that a read, write or zero addresses. Zero means the head.
     pub(super) fn resolve(&self, asked: Generation) -> u32 {
         let unknown = asked.0 > self.generations.head() && !stands(Mechanism::BeginAll);
         if asked.0 == 0 || unknown {
@@ -173,14 +179,14 @@ impl Slice {
         }
     }
 
-    /// Whether that is a complete snapshot, of a slice that has all of them. It never changes, so it makes no
-    /// difference who else has the slice.
+    /// Returns whether the generation is a complete snapshot of a slice that is not incomplete. Such a snapshot never
+    /// changes, so it can be read regardless of which client has the slice open.
     pub(super) fn has_complete(&self, generation: Generation) -> bool {
         let complete = self.generations.snapshots().get(&generation.0) == Some(&false);
         complete && !self.incomplete && self.removing.is_none()
     }
 
-    /// Whether a command reads nothing else: then no session is needed.
+    /// Returns whether a command reads only complete snapshots, in which case it needs no session.
     pub(super) fn is_of_a_snapshot(&self, command: &Command) -> bool {
         if let Command::Read { generation, .. } | Command::Hash(_, generation) = command {
             self.has_complete(*generation)
@@ -191,8 +197,9 @@ impl Slice {
         }
     }
 
-    /// Writes go to the head and to snapshots that are pending: to the one before the head, or to all
-    /// that a store lacks which was away; and on an incomplete slice to any.
+    /// Checks that a generation accepts writes, and returns its number. The head and pending snapshots do. Normally
+    /// only the snapshot before the head is pending, but a store that was offline can have several. An incomplete slice
+    /// accepts writes to any of its snapshots.
     pub(super) fn check_writable(&self, asked: Generation) -> Result<u32, StoreFault> {
         let generation = self.resolve(asked);
         let snapshot = self.generations.snapshots().get(&generation);
@@ -210,7 +217,8 @@ impl Slice {
         }
     }
 
-    /// A change is durable, or was before.
+    /// Responds to a change that is now durable or was already in effect. A snapshot completion first waits for earlier
+    /// commands to finish.
     fn answer_changed(&mut self, change: Change, id: CommandId, out: &mut Outbox) {
         if let Change::Complete(_) = change {
             let turn = self.drain.next_turn();
@@ -221,7 +229,7 @@ impl Slice {
         }
     }
 
-    /// Answers completions whose predecessors have ended.
+    /// Responds to the snapshot completions whose earlier commands have all finished.
     pub(super) fn answer_completing(&mut self, out: &mut Outbox) {
         let drain = &self.drain;
         self.changes.completing.retain(|(command, turn)| {
@@ -233,7 +241,7 @@ impl Slice {
         });
     }
 
-    /// The generations as they are on the medium when all that is on its way has arrived.
+    /// Returns the generations as they will be on disk once the change in flight is durable.
     pub(super) fn generations_on_medium(&self) -> Generations {
         let mut generations = self.generations.clone();
         if let Some((change, ..)) = self.changes.running {
@@ -242,7 +250,7 @@ impl Slice {
         generations
     }
 
-    /// Whether there is anything to do for a change; `Err` if it cannot be.
+    /// Validates a change. Returns `Ok(false)` if it is already in effect.
     fn check_change(&self, change: Change) -> Result<bool, StoreFault> {
         let nsid = self.spec.nsid;
         let generations = &self.generations;
@@ -267,7 +275,7 @@ impl Slice {
                 let snapshot = generations.snapshots().get(&generation);
                 snapshot.copied().ok_or_else(|| unknown(generation))
             }
-            // One that is pending here was completed elsewhere and deleted while this store was away.
+            // A snapshot that is still pending here was completed elsewhere and deleted while this store was offline.
             Change::Drop(generation) => match generations.snapshots().get(&generation) {
                 Some(_) => Ok(true),
                 None if generation < generations.head() => Ok(false),
@@ -278,7 +286,7 @@ impl Slice {
 }
 
 impl Core {
-    /// A change of a slice's generations is asked for.
+    /// Queues a change of a slice's generations.
     pub(super) fn change_generations(
         &mut self,
         id: CommandId,
@@ -296,7 +304,7 @@ impl Core {
         Ok(())
     }
 
-    /// The next change that is waiting, if none is on its way.
+    /// Starts the next queued change, unless one is in flight.
     fn start_change(&mut self, nsid: Nsid, out: &mut Outbox) {
         loop {
             let slice = self.slices.get_mut(&nsid.0).expect("has changes");
@@ -325,11 +333,11 @@ impl Core {
         }
     }
 
-    /// The change that was on its way is durable.
+    /// Applies the change in flight, now that its journal entry is durable.
     pub(super) fn on_changed(&mut self, nsid: u32, out: &mut Outbox) {
         let journal = &self.journal;
         let Some((slice, (change, id, _))) = self.slices.get_mut(&nsid).and_then(|slice| {
-            // A slice of that number that was made anew may have a change of its own.
+            // The slice may have been recreated with the same ID, and then its own change may not be durable yet.
             let running = slice
                 .changes
                 .running
@@ -364,7 +372,7 @@ impl Core {
         })
     }
 
-    /// Asks for what [`Self::generations_of`] says.
+    /// Responds with the result of [`Self::generations_of`].
     pub(super) fn read_generations(
         &mut self,
         id: CommandId,

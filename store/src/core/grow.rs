@@ -1,13 +1,14 @@
-//! Growth: the store takes in what its device has beyond what the superblock names, while it serves. What
-//! is new is another tract, laid out behind the last one; nothing moves. Its description and its directory
-//! pages go where nothing counts, the device is flushed, and one superblock makes it count (ADR 0014).
+//! Online growth of a store into the added space of an enlarged device (ADR 0014).
+//!
+//! The new space becomes another segment after the last one, so no data moves. The store writes the segment table and
+//! the new directory pages to unused locations, flushes the device, and commits with one superblock update.
 //!
 //! ```text
 //! Waiting ──no checkpoint──► Writing ──all there──► Flushing ──► Ready ──► Superblock ──► answered
 //!                               └──a write failed──► refused: nothing has changed
 //! ```
-//! Checkpoints write superblocks, too: none begins while a growth is under way. So do failed writes: the two
-//! wait for each other.
+//! Checkpoints also write the superblock, so none starts during a growth. The failed-block list writes it too, so that
+//! update and the growth's commit wait for each other.
 
 use super::Core;
 use super::facts::{Growth, GrowthFault, StoreFault};
@@ -35,15 +36,15 @@ pub(super) struct Growing {
     stage: Stage,
     geometry: Geometry,
     facts: Growth,
-    /// What is to be written, and where.
+    /// The remaining writes, as byte offset and content.
     writes: VecDeque<(u64, Vec<u8>)>,
     in_flight: usize,
-    /// The errno of a write.
+    /// The errno of the first write that failed.
     failed: Option<i32>,
 }
 
 impl Core {
-    /// The device has so many bytes now, or does not say.
+    /// Starts a growth. `device_bytes` is the current size of the device, or the errno if it could not be determined.
     pub(super) fn grow(
         &mut self,
         id: CommandId,
@@ -90,7 +91,8 @@ impl Core {
         Ok(())
     }
 
-    /// The tract table, to the place that does not count, and new directory pages, all free.
+    /// Returns the writes of a growth: the non-current copy of the segment table, and new directory pages in which all
+    /// pages are free.
     fn writes_of_growth(&self, grown: &Geometry) -> VecDeque<(u64, Vec<u8>)> {
         let (store, checkpoint) = (self.sb.store, self.sb.checkpoint);
         let table = (
@@ -148,14 +150,14 @@ impl Core {
             }
             None => {
                 growing.stage = Stage::Flushing;
-                // Even without a cache: the size of a file must be durable, too.
+                // Flush even without a volatile cache, because the size of a backing file must be durable too.
                 let io = self.ios.start(IoKind::GrowthFlush);
                 out.push(Effect::Flush { io });
             }
         }
     }
 
-    /// Nothing counts yet: a failure harms nobody.
+    /// Records a finished write of the growth. A failure is harmless, because nothing is committed yet.
     pub(super) fn on_growth_io(&mut self, result: Result<(), i32>) {
         if let Some(growing) = &mut self.growing {
             growing.in_flight -= 1;
@@ -163,21 +165,21 @@ impl Core {
         }
     }
 
-    /// All of it is durable: the superblock may make it count.
+    /// Records that the growth's writes are durable, so that the superblock can commit them.
     pub(super) const fn on_growth_flushed(&mut self) {
-        // `None`: poisoned meanwhile.
+        // `None` means that the store was poisoned in the meantime.
         if let Some(growing) = &mut self.growing {
             growing.stage = Stage::Ready;
         }
     }
 
-    /// Whether the superblock that is being written is a growth's.
+    /// Returns whether the superblock write in flight commits a growth.
     pub(super) fn is_growth_switching(&self) -> bool {
         let growing = self.growing.as_ref();
         growing.is_some_and(|g| g.stage == Stage::Superblock)
     }
 
-    /// The superblock is durable: what is new may be used.
+    /// Makes the new space available, now that the superblock is durable.
     pub(super) fn finish_growth(&mut self, out: &mut Outbox) {
         let geometry = &self.sb.geometry;
         self.space.grow(geometry.extents());

@@ -1,14 +1,16 @@
-//! Healing: a block that is not what was written there is written again, in place, from bytes that
-//! somebody else has (ADR 0011). The checksum says whether they are what was written, so it makes no
-//! difference who gives them, and whoever has the volume need not know.
+//! Healing: repairs a corrupt block in place with data from another replica (ADR 0011).
 //!
-//! Promised, whatever comes in between (writes, discards, snapshots, merges, failures):
-//! - only bytes that have the block's own, known checksum are written, and only at a place that the slice
-//!   still shows there;
-//! - no other write of the block is in flight meanwhile: one under way is left alone, one that comes later
-//!   waits ([`Core::is_healing`]); a merge of the extent waits, too;
-//! - for the checksums it is no write: what must be there is the same before and after, also if it fails.
-//!   So a read beside it is judged, and finds either the right content or rot.
+//! The block's checksum decides whether the data is correct. The source therefore does not matter, and the volume's
+//! owner is not involved.
+//!
+//! These guarantees hold despite concurrent writes, discards, snapshots, merges and failures:
+//!
+//! - A heal writes only data that matches the block's known checksum, and only to a location that the slice still maps
+//!   for that block.
+//! - No other write to the block is in flight during a heal. If one is already in flight, the heal is refused. A later
+//!   write waits ([`Core::is_healing`]), and so does a merge of the extent.
+//! - A heal does not count as a write for the checksums, because the expected content stays the same even if the heal
+//!   fails. A concurrent read is therefore verified, and either returns the correct data or reports corruption.
 
 use super::checksums::{Asker, Check, Verdict};
 use super::facts::{Healed, StoreFault};
@@ -23,16 +25,17 @@ use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, EXTENT_BLOCKS, Generation
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Healing {
     lba: Lba,
-    /// As asked; what a deleted one wrote is looked for in the next one.
+    /// The requested generation. If it was deleted, the block is looked up in the next generation.
     generation: Generation,
-    /// Of the bytes that were given.
+    /// The checksum of the offered data.
     sum: u32,
-    /// Where the block was when they came.
+    /// The block's offset on the device when the request arrived.
     offset_bytes: u64,
 }
 
 impl Slice {
-    /// The generation that shows what was written in one that may be deleted; zero: the head.
+    /// Returns the generation that owns the blocks written in `generation`, which may have been deleted. Zero means the
+    /// head.
     fn shown_in(&self, generation: Generation) -> u32 {
         match generation.0 {
             0 => self.generations.head(),
@@ -57,8 +60,8 @@ impl Core {
         slice.ok_or(StoreFault::UnknownSlice { nsid })
     }
 
-    /// Reads a block for healing another replica's, without a session: it may be old, or be written at
-    /// the moment. Who wants it has the checksum of what it wants.
+    /// Reads a block without a session, to heal another replica. The data may be stale or in the middle of a write,
+    /// which is safe because the requester verifies it against its own checksum.
     pub(super) fn read_replica(
         &mut self,
         id: CommandId,
@@ -78,19 +81,19 @@ impl Core {
         Ok(())
     }
 
-    /// Byte offset on the device of a block that a slice has itself and shows.
+    /// Returns the device offset of a block that is present in the slice itself, as of the given generation.
     fn place_of(&self, nsid: Nsid, (lba, generation): (Lba, Generation)) -> Option<u64> {
         let slice = &self.slices[&nsid.0];
         let block = lba.0 % u64::from(EXTENT_BLOCKS);
         let within = usize::try_from(block).expect("below the extent");
-        // What a clone shows of its parent is the parent's to heal.
+        // A block that a clone inherits must be healed in the parent's slice.
         let own = [(slice, slice.shown_in(generation))];
         let extent = sources(&own, BlockRange::new(lba, Blocks(1))?)[within]?;
         let offset = self.sb.geometry.extent_offset(extent);
         Some(offset + block * u64::from(BLOCK_BYTES))
     }
 
-    /// For checkers: the checksum of a block that a slice shows, if it is known and in memory.
+    /// Returns the checksum of a block if it is known and cached. For test checkers.
     pub(crate) fn known_checksum(
         &self,
         nsid: Nsid,
@@ -101,7 +104,7 @@ impl Core {
         self.checksums.as_ref()?.known(self.span(offset_bytes, 1))
     }
 
-    /// For checkers: whether the last write of a block that a slice shows has failed.
+    /// Returns whether the last write to a block failed. For test checkers.
     pub(crate) fn has_failed(&self, nsid: Nsid, (lba, generation): (Lba, Generation)) -> bool {
         let block = self.slice_of(nsid).and_then(|slice| slice.check_block(lba));
         let place = block
@@ -110,27 +113,27 @@ impl Core {
         place.is_some_and(|offset_bytes| self.failed.mask(self.span(offset_bytes, 1)) != 0)
     }
 
-    /// For checkers: whether the region of a block is marked.
+    /// Returns whether the write-intent bit of a block's region is set. For test checkers.
     pub(crate) fn is_marked(&self, nsid: Nsid, lba: Lba) -> bool {
         let region = u32::try_from(lba.0 / u64::from(REGION_BLOCKS)).expect("in a volume");
         let slice = self.slices.get(&nsid.0);
         slice.is_some_and(|s| s.marks.contains(region) || s.marking.contains_key(&region))
     }
 
-    /// Whether a block of the range is being written for healing: nothing else may write there meanwhile.
+    /// Returns whether a heal is writing a block of the range. Nothing else may write there in the meantime.
     pub(super) fn is_healing(&self, nsid: u32, range: BlockRange) -> bool {
         self.healing.is_some_and(|(slice, lba)| {
             slice == nsid && range.start().0 <= lba.0 && lba.0 < range.end().0
         })
     }
 
-    /// Whether a block of the extent is.
+    /// Returns whether a heal is writing a block of the extent.
     pub(super) fn is_healing_extent(&self, nsid: u32, extent: u64) -> bool {
         self.healing
             .is_some_and(|(slice, lba)| slice == nsid && lba.0 / u64::from(EXTENT_BLOCKS) == extent)
     }
 
-    /// Somebody else's bytes for a block are here, with their checksum.
+    /// Starts a heal with data from another replica. `sum` is the checksum of that data.
     pub(super) fn heal(
         &mut self,
         id: CommandId,
@@ -156,7 +159,7 @@ impl Core {
             offset_bytes,
         };
         self.activate(id, nsid.0, Kind::Heal(healing));
-        // Compared like something that was read: now, or when the checksum is here.
+        // Verify the data like the result of a read: now, or once the checksum block is loaded.
         let span = self.span(offset_bytes, 1);
         let since = self.begin_io(span, false);
         self.active_mut(id).ios += 1;
@@ -166,8 +169,8 @@ impl Core {
         Ok(())
     }
 
-    /// The bytes were compared with what is known of the block. It is written in this very step, if at
-    /// all: nothing can come in between.
+    /// Continues a heal after its data was compared with the stored checksum. If the block is written at all, the write
+    /// is issued in this same step, so that nothing can intervene.
     pub(super) fn on_heal_checked(
         &mut self,
         id: CommandId,
@@ -204,7 +207,7 @@ impl Core {
             return self.finish(id, Ok(answer), out);
         }
         if self.healing.is_some() || self.is_merging(nsid.0, range) {
-            // A merge that reads the block at the moment would not know which content it has.
+            // A merge that is reading the block could not tell which content it got.
             let max = crate::limits::HEALS_MAX;
             return self.finish(id, Err(StoreFault::Busy { max }), out);
         }
@@ -225,7 +228,7 @@ impl Core {
         });
     }
 
-    /// The block was written, or the device refused.
+    /// Finishes a heal after its write has succeeded or failed.
     pub(super) fn on_healed(&mut self, id: CommandId, fault: Option<StoreFault>, out: &mut Outbox) {
         let (nsid, lba) = self.healing.take().expect("it was being written");
         if fault.is_none() {

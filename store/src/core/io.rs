@@ -1,4 +1,4 @@
-//! What goes into the core and what comes out of it.
+//! The inputs and outputs of the store's core: commands, events and effects.
 
 use super::checksums::Span;
 use super::facts::{Growth, Healed, OpenFacts, Scrubbed, SliceSpec, StoreFault};
@@ -6,19 +6,20 @@ use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
 use slice::Presence;
 
-/// A command of the shell: a slot of its table, free again after [`Effect::Answer`].
+/// Identifies a command by its slot in the shell's table. The slot is free again after [`Effect::Answer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId(pub u32);
 
-/// A device operation the core has asked for; free again after its event.
+/// Identifies a device operation that the core has requested. The ID is free again after its completion event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IoId(pub u32);
 
-/// A command without the bytes, which stay with the shell. A hash is a read for comparison: allowed on an incomplete
-/// slice, and unless it is of a complete snapshot, checksums that are not known are from then on.
+/// A command without its payload, which stays in the shell. The core treats a hash as a read for comparison. Such a
+/// read is allowed on an incomplete slice, and sets unknown checksums from the data unless it reads a complete
+/// snapshot.
 pub type Command = slice::Command<(), (), Local>;
 
-/// What only the store's own server asks.
+/// Commands that only the store's own server sends. See `LocalOp` for their meaning.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Local {
     Create {
@@ -28,11 +29,11 @@ pub enum Local {
     Remove,
     AssociationGone,
     DropGeneration(Generation),
-    /// The device has so many bytes, or does not say: its errno.
+    /// Grows the store. Carries the size of the device, or the errno if the size could not be determined.
     Grow {
         device_bytes: Result<u64, i32>,
     },
-    /// The bytes are a write's.
+    /// Repairs a corrupt block. The shell holds the data, as for a write.
     Heal {
         lba: Lba,
         generation: Generation,
@@ -43,31 +44,31 @@ pub enum Local {
         range: std::ops::Range<Lba>,
         blocks: BlockSet,
     },
-    /// The bytes are a write's.
+    /// Writes blocks that were fetched from a backup. The shell holds the data, as for a write.
     Arrive(BlockRange),
     Arrived,
-    /// Not a request: reads the next cell of the scrub into a buffer of an extent.
+    /// Reads the next cell of the scrub into an extent-sized buffer. The shell issues this command itself.
     Scrub,
 }
 
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// Begin to open the store. Once, first.
+    /// Starts opening the store. This must be the first event, and is sent only once.
     Start,
     Submitted {
-        /// A free slot of the shell.
+        /// A free slot in the shell's command table.
         id: CommandId,
         nsid: Nsid,
         association: u64,
         command: Command,
     },
-    /// A device operation other than a metadata read ended; the errno if it failed.
+    /// A device operation finished. On failure, `result` is the errno. A successful metadata read has its own event.
     IoDone {
         io: IoId,
         result: Result<(), i32>,
     },
-    /// [`Effect::ReadData`], [`Effect::WriteData`] or [`Effect::Copy`] succeeded, in a core that
-    /// [keeps checksums](super::Core::has_checksums): instead of [`Event::IoDone`].
+    /// An [`Effect::ReadData`], [`Effect::WriteData`] or [`Effect::Copy`] succeeded. Replaces [`Event::IoDone`] if the
+    /// core [keeps checksums](super::Core::has_checksums).
     DataDone {
         io: IoId,
         /// [`block_checksum`](crate::hash::block_checksum) of each block that was read, written or copied.
@@ -76,17 +77,17 @@ pub enum Event<'a> {
     /// A read of metadata or of checksums succeeded.
     MetaRead {
         io: IoId,
-        /// As many bytes as asked for.
+        /// Exactly the requested number of bytes.
         bytes: &'a [u8],
     },
     Stop,
 }
 
-/// What is to be done. Parts of a command's buffer are told as blocks from its start; the parts of a
-/// read come in order and cover it.
+/// An action for the shell to perform. Parts of a command's buffer are given in blocks from its start. The parts of a
+/// read are issued in order and cover the whole buffer.
 #[derive(Debug)]
 pub enum Effect {
-    /// Read a part of a command's buffer.
+    /// Read from the device into a part of a command's buffer.
     ReadData {
         io: IoId,
         command: CommandId,
@@ -100,7 +101,7 @@ pub enum Effect {
         at_blocks: u32,
         blocks: u32,
     },
-    /// Write a part of a command's buffer.
+    /// Write a part of a command's buffer to the device.
     WriteData {
         io: IoId,
         command: CommandId,
@@ -109,11 +110,11 @@ pub enum Effect {
         offset_bytes: u64,
         durable: bool,
     },
-    /// Read metadata; answer with [`Event::MetaRead`], or [`Event::IoDone`] if it fails.
+    /// Read metadata. Respond with [`Event::MetaRead`], or with [`Event::IoDone`] on failure.
     ReadMeta {
         io: IoId,
         offset_bytes: u64,
-        /// How much, at most 128 KiB.
+        /// The length, at most 128 KiB.
         len_bytes: u32,
     },
     WriteMeta {
@@ -123,25 +124,25 @@ pub enum Effect {
         bytes: Vec<u8>,
         durable: bool,
     },
-    /// Read a checksum block; answer with [`Event::MetaRead`], or [`Event::IoDone`] if it fails. A few at
-    /// once, so that there is always a buffer.
+    /// Read a checksum block. Respond with [`Event::MetaRead`], or with [`Event::IoDone`] on failure. The core limits
+    /// how many are in flight, so a buffer is always available.
     ReadChecksums {
         io: IoId,
         offset_bytes: u64,
     },
-    /// Write a checksum block. A few at once, too.
+    /// Write a checksum block. The core limits how many are in flight, as for reads.
     WriteChecksums {
         io: IoId,
         offset_bytes: u64,
         /// One block.
         bytes: Vec<u8>,
     },
-    /// Copy data from one place of the device to another; one answer, when all is written.
+    /// Copy data within the device. Respond once, when all of it has been written.
     Copy {
         io: IoId,
         from_bytes: u64,
         to_bytes: u64,
-        /// How much, at most 64 KiB.
+        /// The length, at most 64 KiB.
         len_bytes: u32,
     },
     Flush {
@@ -152,24 +153,24 @@ pub enum Effect {
         offset_bytes: u64,
         len_bytes: u64,
     },
-    /// The command has ended; its slot is free.
+    /// The command has finished, and its slot is free.
     Answer {
         command: CommandId,
         result: Result<Answer, StoreFault>,
     },
     Opened(Box<OpenFacts>),
-    /// The store cannot be opened; nothing follows.
+    /// The store cannot be opened. No further effects follow.
     OpenFailed(StoreFault),
-    /// Nothing that was acknowledged and not flushed can be trusted: the store must be opened anew.
+    /// Acknowledged writes that were not flushed can no longer be trusted. The store must be reopened.
     Poisoned(StoreFault),
-    /// Stopped cleanly; nothing follows.
+    /// The store has stopped cleanly. No further effects follow.
     Stopped,
 }
 
 /// Effects in the order in which they must be started.
 pub type Outbox = Vec<Effect>;
 
-/// Answers to commands.
+/// A successful response to a command.
 pub type Answer = slice::Answer<Presence, LocalAnswer>;
 
 impl Effect {
@@ -178,52 +179,53 @@ impl Effect {
     }
 }
 
-/// What is answered to [`Local`].
+/// A successful response to a [`Local`] command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LocalAnswer {
-    /// Nothing: the scrub has come to its end and begins again.
+    /// The result of scrubbing one cell. `None` means that the pass is complete and the next one starts from the
+    /// beginning.
     Scrubbed(Option<Scrubbed>),
-    /// What became of bytes for a block.
+    /// The outcome of a heal.
     Healed(Healed),
-    /// What the store has of its device now, and had before.
+    /// The size of the store before and after it grew.
     Grown(Growth),
-    /// Of the blocks that were expected, those that have not come.
+    /// The expected blocks that have not been restored yet.
     Awaited(BlockSet),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IoKind {
-    /// A part of a command, and how many of the reads and writes before it must end before an extent
-    /// freed later is used again.
+    /// A read or write for a command. `turn` is its interval in the data drain: an extent that is freed later is not
+    /// reused until this operation has finished.
     Data {
         command: CommandId,
         lba: Lba,
         turn: u64,
         span: Span,
-        /// When it began, for the checksums.
+        /// The checksum cache's clock when the operation began.
         since: u64,
-        /// When it began, for the blocks whose write failed.
+        /// The failed-block list's clock when the operation began.
         began: u64,
     },
-    /// The device flush of the flush lane.
+    /// The device flush of a flush run.
     Flush,
     /// A part of the journal record being written.
     Journal,
     /// A page or directory page of the running checkpoint, or its flush.
     Checkpoint,
     Superblock,
-    /// The lives of the store, in one of their places.
+    /// A write of one copy of the open history.
     Lives,
-    /// A write of a growth, to where nothing counts.
+    /// A metadata write of a growth, to a location that is not in use yet.
     Growth,
     GrowthFlush,
-    /// A part of the copy of a merge, and its turn among the data operations.
+    /// A part of the copy that a merge makes. `turn` is its interval in the data drain.
     Copy {
         turn: u64,
         from: Span,
         to: Span,
         since: u64,
-        /// When it began, for the blocks whose write failed.
+        /// The failed-block list's clock when the operation began.
         began: u64,
     },
     ChecksumsRead(u32),
@@ -233,7 +235,7 @@ pub(super) enum IoKind {
         first: u32,
         count: u32,
     },
-    /// A read of the open; the number tells which.
+    /// A metadata read while the store opens, identified by its number.
     Open(u64),
     OpenFlush,
 }
@@ -266,8 +268,8 @@ impl IoTable {
     }
 }
 
-/// Counts what is in flight by *turn*, so that one can wait for everything that began before now
-/// while new things begin.
+/// Counts in-flight operations per interval (`turn`). A caller can wait for all operations that began before some
+/// point, while new ones keep starting.
 #[derive(Debug, Default)]
 pub(super) struct Drain {
     turn: u64,
@@ -275,7 +277,7 @@ pub(super) struct Drain {
 }
 
 impl Drain {
-    /// Something begins; hand the number back to [`leave`](Self::leave).
+    /// Registers an operation and returns its interval, which the caller later passes to [`leave`](Self::leave).
     pub(super) fn enter(&mut self) -> u64 {
         *self.counts.entry(self.turn).or_insert(0) += 1;
         self.turn
@@ -289,13 +291,13 @@ impl Drain {
         }
     }
 
-    /// From here on things belong to a new turn; returns the one that ends now.
+    /// Starts a new interval and returns the one that has just ended.
     pub(super) fn next_turn(&mut self) -> u64 {
         self.turn += 1;
         self.turn - 1
     }
 
-    /// Nothing of that turn or an older one is in flight.
+    /// Returns whether all operations of this interval and of earlier ones have finished.
     pub(super) fn is_over(&self, turn: u64) -> bool {
         self.counts
             .keys()

@@ -1,5 +1,5 @@
-//! The journal's lane: entries gather in drafts, one record is written at a time (group commit), and who
-//! waits for an entry waits for its ticket.
+//! The journal writer. Entries are collected in draft records, and one record is written at a time (group commit). To
+//! wait for an entry to become durable, a caller waits for its ticket.
 
 use super::format::entry::Entry;
 use super::format::geometry::JOURNAL_OFFSET;
@@ -7,7 +7,7 @@ use super::format::journal::{RECORD_ENTRIES_MAX, RecordHead, encode, record_byte
 use shardmap::units::BLOCK_BYTES;
 use std::collections::VecDeque;
 
-/// Number of an entry; durable in order.
+/// The sequence number of a journal entry. Entries become durable in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket(pub(super) u64);
 
@@ -45,7 +45,7 @@ pub(super) struct Journal {
     proven: u64,
 }
 
-/// A part of a record and where it goes on the device.
+/// The device offset and the bytes of one part of a record.
 pub(super) type Part = (u64, Vec<u8>);
 
 impl Journal {
@@ -70,7 +70,7 @@ impl Journal {
         }
     }
 
-    /// Queues an entry.
+    /// Queues an entry and returns its ticket.
     pub(super) fn append(&mut self, entry: &Entry) -> Ticket {
         let mut bytes = Vec::with_capacity(32);
         entry.encode(&mut bytes);
@@ -88,7 +88,8 @@ impl Journal {
         self.appended
     }
 
-    /// The next record's parts (two if it wraps), if one can be written now.
+    /// Returns the parts of the next record, if one can be written now. A record that wraps around the ring has two
+    /// parts.
     pub(super) fn next_record(&mut self, store: [u8; 16], incarnation: u64) -> Option<Vec<Part>> {
         if self.running.is_some() {
             return None;
@@ -127,7 +128,7 @@ impl Journal {
         Some(parts)
     }
 
-    /// A part of the record is durable; the ticket up to which all is, once it is the last part.
+    /// Records that a part of the record is durable. After the last part, returns the highest durable ticket.
     pub(super) fn part_done(&mut self) -> Option<Ticket> {
         let running = self.running.as_mut().expect("a record is being written");
         running.parts -= 1;
@@ -144,12 +145,12 @@ impl Journal {
         ticket <= self.durable
     }
 
-    /// The newest entry that is not durable yet, if there is one.
+    /// Returns the newest entry that is not durable yet, if there is one.
     pub(super) fn newest_pending(&self) -> Option<Ticket> {
         (self.appended > self.durable).then_some(self.appended)
     }
 
-    /// What a checkpoint that starts now makes unnecessary: everything before the next record.
+    /// Returns the position of the next record. A checkpoint that starts now makes all earlier records unnecessary.
     pub(super) const fn head(&self) -> Tail {
         self.head
     }
@@ -158,7 +159,7 @@ impl Journal {
         self.proven
     }
 
-    /// The records before `tail` will not be replayed any more.
+    /// Frees the records before `tail`, which will never be replayed again.
     pub(super) fn move_tail(&mut self, tail: Tail) {
         let freed = if tail.sequence == self.tail.sequence {
             0
@@ -180,12 +181,12 @@ impl Journal {
         self.used_bytes
     }
 
-    /// Time for a checkpoint: half of the ring is used.
+    /// Returns whether more than half of the ring is used, which triggers a checkpoint.
     pub(super) const fn is_filling(&self) -> bool {
         self.used_bytes * 2 > self.ring_bytes
     }
 
-    /// More waits than the next record takes.
+    /// Returns whether more entries are queued than fit into the next record.
     pub(super) fn has_backlog(&self) -> bool {
         self.drafts.len() > 1
     }

@@ -1,11 +1,12 @@
-//! The extent map of one part of a shard (64 MiB at most), of all generations: a *cell* is what one
-//! generation holds of one extent. The cells of the *base*, the generation that wrote here first, take
-//! four bytes per extent, and more only where an extent is mixed; the cells of the others are sorted by
-//! extent and generation, so that what an extent has in all generations lies together and a look-up
-//! costs the same however many snapshots the volume has.
+//! A leaf of the extent map: one part of a shard (at most 64 MiB), across all generations.
 //!
-//! The cells of the others are kept in *cells pages*, each of which holds a range of them: in memory as on
-//! the medium, an array of sixteen bytes per cell.
+//! A *cell* describes one extent in one generation. The *base* is the generation that first wrote to the leaf. Its
+//! cells take four bytes per extent, and more only for extents with mixed block states. The cells of the other
+//! generations are sorted by extent and generation. All cells of one extent are therefore adjacent, and the cost of a
+//! lookup does not depend on the number of snapshots.
+//!
+//! The cells of the other generations are kept in *cells pages*. Each page holds a range of them as an array of sixteen
+//! bytes per cell, both in memory and on disk.
 
 use super::cell::{
     Cell, inherited, known_lanes, lanes, present_lanes, seen_through, uniform, with_state,
@@ -17,20 +18,20 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use zerocopy::little_endian::U32;
 
-/// Cells by which the memory of a cells page grows: few, because there are many pages.
+/// The number of cells by which the array of a cells page grows. It is small because there are many pages.
 const CELLS_SPARE: usize = 16;
 
-/// In memory only: no physical extent, all blocks zero.
+/// An entry with no physical extent in which all blocks are zero. Used only in memory.
 const ZEROED: u32 = NO_EXTENT - 1;
 
-/// Extent in the leaf and generation.
+/// Identifies a cell by the extent's index in the leaf and the generation.
 pub(super) type CellKey = (u16, u32);
 
 const fn key_of(record: &CellRecord) -> CellKey {
     (record.index, record.generation)
 }
 
-/// The order of keys as one number, which is compared faster.
+/// Converts a key to one number with the same ordering, which is faster to compare.
 const fn rank((index, generation): CellKey) -> u64 {
     (index as u64) << 32 | generation as u64
 }
@@ -46,7 +47,7 @@ fn item_of(record: &CellRecord) -> (u32, Cell) {
     (record.generation, cell_of(record))
 }
 
-/// Number and cells of a cells page that was read.
+/// The page number and the cells of a cells page that was read.
 pub(super) type CellsPage = (u32, Vec<CellRecord>);
 
 /// A cells page and its cells, in order.
@@ -62,17 +63,17 @@ impl Chunk {
         self.cells.binary_search_by_key(&rank(key), rank_of)
     }
 
-    /// Those from one key to another.
+    /// Returns the cells with keys from `first` to `last`, inclusive.
     fn between(&self, first: CellKey, last: CellKey) -> &[CellRecord] {
         let upto = &self.cells[..self.count_upto(last)];
-        // An extent has few as a rule: they are looked for from their end.
+        // An extent usually has few cells, so search backwards from the last one.
         let after = |c: &CellRecord| rank(key_of(c)) >= rank(first);
         &upto[upto.len() - count_from_end(upto, after)..]
     }
 
-    /// How many come no later than `last`. Extents have about as many cells as their neighbours, so what is
-    /// wanted is near the place where it would be if all had the same: two or three cache lines are touched,
-    /// and not one for each step of a search through all of them.
+    /// Counts the cells with keys up to and including `last`. Neighbouring extents have similar numbers of cells, so
+    /// the search starts at an interpolated position. It touches two or three cache lines, instead of one per step of a
+    /// binary search.
     fn count_upto(&self, last: CellKey) -> usize {
         let ends = self.cells.first().zip(self.cells.last());
         let Some((lowest, highest)) = ends.map(|(a, b)| (a.index, b.index)) else {
@@ -112,7 +113,8 @@ impl Chunk {
     }
 }
 
-/// How many of sorted cells are `wanted`, which those at the end are. Few are found faster than many.
+/// Counts the cells at the end that satisfy `wanted`, which must hold for a suffix of `cells`. The search is
+/// exponential, so it is fastest when the count is small.
 fn count_from_end(cells: &[CellRecord], wanted: impl Fn(&CellRecord) -> bool) -> usize {
     let len = cells.len();
     let mut step = 1;
@@ -123,7 +125,7 @@ fn count_from_end(cells: &[CellRecord], wanted: impl Fn(&CellRecord) -> bool) ->
     len - from - cells[from..upto].partition_point(|c| !wanted(c))
 }
 
-/// The same of those at the start.
+/// Like `count_from_end`, but counts the cells at the start.
 fn count_from_start(cells: &[CellRecord], wanted: impl Fn(&CellRecord) -> bool) -> usize {
     let mut step = 1;
     while step <= cells.len() && wanted(&cells[step - 1]) {
@@ -133,19 +135,19 @@ fn count_from_start(cells: &[CellRecord], wanted: impl Fn(&CellRecord) -> bool) 
     from + cells[from..upto].partition_point(wanted)
 }
 
-/// The cells of an extent, newest first. Every read walks over some, and may have to walk over a thousand: so
-/// they come from arrays, and not from a chain of iterators, which takes eight times as long.
+/// An iterator over the cells of an extent, newest first. Every read uses it and may visit a thousand cells. It
+/// therefore walks arrays directly, because a chain of iterator adapters takes eight times as long.
 pub(super) struct Cells<'a> {
     leaf: &'a Leaf,
     index: u16,
-    /// Those of one page that are left.
+    /// The remaining cells in the current page.
     run: std::slice::Iter<'a, CellRecord>,
-    /// The newest generation that comes after them.
+    /// The newest generation to visit after those cells.
     upto: Option<u32>,
 }
 
 impl Cells<'_> {
-    /// The next cell, which is the base's or in another page.
+    /// Returns the next cell when the current page is exhausted. It is the base's cell or lies in another page.
     fn turn_page(&mut self) -> Option<(u32, Cell)> {
         while let Some(upto) = self.upto {
             if upto == self.leaf.base {
@@ -164,7 +166,7 @@ impl Cells<'_> {
         None
     }
 
-    /// Takes up what one page has from generation `upto` down, as far as the base.
+    /// Selects the extent's cells in one page, from generation `upto` downwards, stopping at the base.
     fn open_page(&mut self, upto: u32) {
         let Leaf { base, chunks, .. } = self.leaf;
         let mut oldest = if upto > *base { base + 1 } else { 0 };
@@ -190,7 +192,7 @@ impl Iterator for Cells<'_> {
         }
     }
 
-    /// Looks through a page as through an array, which is what makes a long walk short.
+    /// Searches each page as a plain array, which keeps long walks fast.
     #[inline]
     fn find<P: FnMut(&Self::Item) -> bool>(&mut self, mut is_it: P) -> Option<Self::Item> {
         loop {
@@ -209,13 +211,13 @@ impl Iterator for Cells<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Layer {
     pub(super) generation: u32,
-    /// Extents of which it has a cell.
+    /// The number of extents for which this generation has a cell.
     pub(super) cells: u16,
-    /// Those of them that have a physical extent.
+    /// How many of those cells have a physical extent.
     pub(super) bound: u16,
 }
 
-/// One part of a shard.
+/// The extent map of one part of a shard.
 #[derive(Debug)]
 pub(super) struct Leaf {
     pub(super) page: u32,
@@ -224,10 +226,10 @@ pub(super) struct Leaf {
     entries: Box<[u32]>,
     /// States of extents of the base that are neither all absent, all zero nor all present.
     mixed: BTreeMap<u16, u32>,
-    /// Cells of the other generations, by the first key that their page is for; the first page is for
-    /// everything from the start.
+    /// The cells pages of the other generations, indexed by the first key that each page covers. The first page covers
+    /// all keys from the start.
     chunks: BTreeMap<CellKey, Chunk>,
-    /// First writes in flight per cell: it must not be unbound under them.
+    /// The number of first writes in flight per cell. A pinned cell must keep its physical extent.
     pins: BTreeMap<CellKey, u16>,
     /// Generations that have cells here, ascending.
     layers: Vec<Layer>,
@@ -246,10 +248,11 @@ impl Leaf {
         }
     }
 
-    /// As its page has it: physical extents, or [`NO_EXTENT`], and states of all extents of the base.
+    /// Loads a leaf from its layer page, given the physical extent (or [`NO_EXTENT`]) and the block states of each
+    /// extent of the base.
     pub(super) fn load(page: u32, base: u32, (physical, states): (&[U32], &[U32])) -> Self {
         let mut leaf = Self::new(page, 0, base);
-        // Right for what is present as a whole, or nothing.
+        // This is already correct for extents that are entirely present or entirely absent.
         leaf.entries = physical.iter().map(|physical| physical.get()).collect();
         let (mut cells, mut bound) = (0, 0);
         for (entry, states) in leaf.entries.iter().zip(states) {
@@ -293,7 +296,7 @@ impl Leaf {
         &rest[..rest.partition_point(|l| l.generation <= *generations.end())]
     }
 
-    /// Extents with a physical extent, of all generations.
+    /// Returns the number of physical extents that the leaf uses, across all generations.
     pub(super) fn bound(&self) -> u32 {
         self.layers.iter().map(|l| u32::from(l.bound)).sum()
     }
@@ -313,7 +316,7 @@ impl Leaf {
         Cell { physical, states }
     }
 
-    /// What a generation holds of an extent.
+    /// Returns the cell for an extent and generation, or an empty cell if there is none.
     pub(super) fn get(&self, key: CellKey) -> Cell {
         if key.1 == self.base {
             return self.base_cell(key.0);
@@ -323,7 +326,7 @@ impl Leaf {
         found.map_or(Cell::default(), cell_of)
     }
 
-    /// The cells of an extent of generations up to `upto`, newest first.
+    /// Iterates over the cells of an extent in generations up to `upto`, newest first.
     pub(super) fn cells(&self, index: u16, upto: u32) -> Cells<'_> {
         Cells {
             leaf: self,
@@ -333,7 +336,7 @@ impl Leaf {
         }
     }
 
-    /// The newest cell of an extent in a range of generations.
+    /// Returns the newest cell of an extent within a range of generations.
     pub(super) fn newest(
         &self,
         index: u16,
@@ -343,7 +346,7 @@ impl Leaf {
         newest.filter(|(generation, _)| generations.contains(generation))
     }
 
-    /// Whether there is a cell of the same extent beside this one in a range of generations.
+    /// Returns whether the extent has a cell other than this one within a range of generations.
     pub(super) fn has_another(
         &self,
         (index, generation): CellKey,
@@ -354,7 +357,7 @@ impl Leaf {
         cells.any(|(g, _)| g != generation)
     }
 
-    /// The states of an extent's blocks as a range of generations shows them.
+    /// Returns the block states of an extent, overlaid across a range of generations.
     pub(super) fn states(&self, index: u16, generations: &RangeInclusive<u32>) -> u32 {
         let mut states = 0;
         for (generation, cell) in self.cells(index, *generations.end()) {
@@ -366,7 +369,7 @@ impl Leaf {
         states
     }
 
-    /// Sets a cell. There must be room for it: see [`has_room`](Self::has_room).
+    /// Sets a cell. There must be space for it: see [`has_room`](Self::has_room).
     pub(super) fn set(&mut self, key: CellKey, cell: Cell) {
         let Cell { physical, states } = cell;
         assert!(
@@ -424,21 +427,21 @@ impl Leaf {
         }
     }
 
-    /// Whether so many new cells fit at a key without another page.
+    /// Returns whether `cells` new cells fit at a key without adding a page.
     pub(super) fn has_room(&self, key: CellKey, cells: usize) -> bool {
         let chunk = self.chunks.range(..=key).next_back();
         key.1 == self.base || chunk.is_some_and(|(_, c)| c.cells.len() + cells <= PAGE_CELLS)
     }
 
-    /// Pages that so many new cells of another generation than the base take at least.
+    /// Returns the minimum number of additional pages needed for `cells` new cells outside the base generation.
     pub(super) fn pages_lacking(&self, cells: usize) -> usize {
         let there: usize = self.chunks.values().map(|chunk| chunk.cells.len()).sum();
         let needed = (there + cells).div_ceil(PAGE_CELLS);
         needed.saturating_sub(self.chunks.len())
     }
 
-    /// Takes a page for cells around `key`, half of those of the page that is full now. The page that
-    /// lost cells, if any, is told.
+    /// Adds a cells page to make space at `key`, and moves half of the cells of the full page into it. Returns the page
+    /// that was split, if there was one.
     pub(super) fn add_page(&mut self, key: CellKey, page: u32) -> Option<u32> {
         let Some((_, full)) = self.chunks.range_mut(..=key).next_back() else {
             let cells = Vec::new();
@@ -453,8 +456,8 @@ impl Leaf {
         Some(split)
     }
 
-    /// Joins neighbouring cells pages that are half empty: `(page that is free now, page that grew)`. None is
-    /// empty afterwards.
+    /// Joins neighbouring cells pages that together fill at most half a page, and removes empty pages. Returns
+    /// `(freed page, page that grew)` for each.
     pub(super) fn join_pages(&mut self) -> Vec<(u32, Option<u32>)> {
         let mut joined = Vec::new();
         let mut kept: BTreeMap<CellKey, Chunk> = BTreeMap::new();
@@ -503,8 +506,8 @@ impl Leaf {
         &chunk.expect("a page of this leaf").cells
     }
 
-    /// Adds the cells pages that were read, each with its cells in order. `Err`: the first page whose cells
-    /// are not after those before, or cannot be.
+    /// Adds the cells pages that were read, each with its cells in order. Fails with the number of the first page whose
+    /// cells are out of order or invalid.
     pub(super) fn load_cells(&mut self, pages: Vec<CellsPage>) -> Result<(), u32> {
         let (extents, base) = (self.entries.len(), self.base);
         let is_possible = |c: &CellRecord| {
@@ -524,7 +527,8 @@ impl Leaf {
         Ok(())
     }
 
-    /// Counts all cells of the others at once: one by one takes longer than all else of an open.
+    /// Counts the cells of the non-base generations in bulk. Counting them one by one would take longer than the rest
+    /// of opening the store.
     fn count_others(&mut self) {
         let records = || self.chunks.values().flat_map(|c| &c.cells);
         let mut generations: Vec<u32> = records().map(|c| c.generation).collect();
@@ -566,10 +570,13 @@ impl Leaf {
         !self.pins.is_empty() && self.pins.contains_key(&key)
     }
 
-    /// Replays a change. The physical extent only ever changes when no block is present, and each that was
-    /// is named by then, as zero or as written again. So where another block is, the page was written later
-    /// than the record, and has all that the record says: it stays as it is. What is present there need not
-    /// be in any later record, and what hides it otherwise may be another generation's.
+    /// Replays a journaled change of a cell, unless the page is already newer than the record.
+    ///
+    /// A cell's physical extent changes only when no block is present. By then the record names every block that was
+    /// present, as zeroed or as rewritten. So if the extent differs and a block is present that the record does not
+    /// name, the page was written after the record and already includes its effect. The cell must then stay unchanged:
+    /// its present blocks need not appear in any later record, and the write that otherwise hides them may belong to
+    /// another generation.
     pub(super) fn replay(&mut self, key: CellKey, change: &ExtentChange) {
         let Cell {
             physical: before,
@@ -590,8 +597,9 @@ impl Leaf {
         self.set(key, Cell { physical, states });
     }
 
-    /// The older of two cells goes over to the newer: the physical extent that nothing names any more.
-    /// `Err` if data would be lost: the newer has an extent of its own and lacks blocks of the older.
+    /// Merges the extent's cell of generation `from` into that of `to`. Returns the physical extent that is no longer
+    /// used, if any. Fails if data would be lost, because the newer cell has its own extent and lacks blocks of the
+    /// older one.
     pub(super) fn merge(&mut self, index: u16, from: u32, to: u32) -> Result<Option<u32>, ()> {
         let (older, newer) = (self.get((index, from)), self.get((index, to)));
         if older.is_nothing() {
@@ -607,7 +615,7 @@ impl Leaf {
         Ok(older.physical.filter(|_| merged.physical != older.physical))
     }
 
-    /// Extents of which a generation has a cell, ascending.
+    /// Returns the extents for which a generation has a cell, in ascending order.
     pub(super) fn extents_with(&self, generation: u32) -> Vec<u16> {
         if generation == self.base {
             let all = 0..self.extents();
@@ -618,16 +626,16 @@ impl Leaf {
         own.map(|c| c.index).collect()
     }
 
-    /// Extents of which both generations have a cell, ascending.
+    /// Returns the extents for which both generations have a cell, in ascending order.
     pub(super) fn extents_of_both(&self, a: u32, b: u32) -> Vec<u16> {
-        // The base's are the dearer ones to list.
+        // Listing the base's cells is more expensive, so list those of the other generation.
         let (listed, other) = if a == self.base { (b, a) } else { (a, b) };
         let mut both = self.extents_with(listed);
         both.retain(|index| !self.get((*index, other)).is_nothing());
         both
     }
 
-    /// The pages that keep cells of one of two generations.
+    /// Returns the pages that hold cells of either generation.
     pub(super) fn pages_with(&self, a: u32, b: u32) -> Vec<u32> {
         let with = |c: &&Chunk| c.cells.iter().any(|c| [a, b].contains(&c.generation));
         let others = self.chunks.values().filter(with).map(|c| c.page);
@@ -635,8 +643,9 @@ impl Leaf {
         base.into_iter().chain(others).collect()
     }
 
-    /// Makes the cells of one generation the next one's here. No extent may have both, and no cells page be
-    /// empty. It takes no page: a store that has none left must be able to merge.
+    /// Reassigns all cells of generation `from` to `to`, the next generation in this leaf. No extent may have a cell in
+    /// both, and no cells page may be empty. This needs no new page, so that a store without free pages can still
+    /// merge.
     pub(super) fn absorb(&mut self, from: u32, to: u32) {
         if self.base == from {
             self.absorb_into_base(to);
@@ -651,7 +660,7 @@ impl Leaf {
         }
     }
 
-    /// The cells of a generation become the base's.
+    /// Moves the cells of a generation into the base.
     fn absorb_into_base(&mut self, generation: u32) {
         for index in self.extents_with(generation) {
             let cell = self.get((index, generation));
@@ -662,7 +671,8 @@ impl Leaf {
         }
     }
 
-    /// Both are in cells pages, where no cell lies between: their order stays.
+    /// Renames generation `from` to `to` when both are in cells pages. No cell lies between them, so the order is
+    /// preserved.
     fn rename(&mut self, from: u32, to: u32) {
         let Ok(at) = self.find_layer(from) else {
             return;
@@ -685,7 +695,8 @@ impl Leaf {
         for (_, mut chunk) in std::mem::take(&mut self.chunks) {
             let old = chunk.cells.iter_mut().filter(|c| c.generation == from);
             old.for_each(|cell| cell.generation = to);
-            // The last cell of the page before may have gone beyond where this one began.
+            // Recompute the page's start key, because the last cell of the previous page may now sort after the old
+            // one.
             let first = key_of(chunk.cells.first().expect("no page is empty"));
             let start = if renamed.is_empty() { (0, 0) } else { first };
             renamed.insert(start, chunk);
@@ -711,7 +722,7 @@ mod test {
 
     const PAGE: u32 = 1000;
 
-    /// A leaf of 64 extents that was first written in generation 5, with page numbers from 1000 on.
+    /// Returns a leaf of 64 extents with base generation 5 and page numbers from 1000.
     fn leaf() -> Leaf {
         Leaf::new(PAGE, 64, 5)
     }
@@ -737,7 +748,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn it_is_a_map_from_extent_and_generation_to_cells(
+        fn a_leaf_behaves_like_a_map_from_extent_and_generation_to_cell(
             ops in prop::collection::vec((0u16..64, 1u32..30, cell(), any::<bool>()), 0..1500),
             upto in 0u32..31, from in 1u32..31
         ) {
@@ -775,7 +786,7 @@ mod test {
             let cells: usize = leaf.layers().iter().map(|l| usize::from(l.cells)).sum();
             prop_assert_eq!(cells, model.len());
             prop_assert!(leaf.layers().is_sorted_by_key(|l| l.generation));
-            // Its pages hold it.
+            // The leaf can be reloaded from its pages.
             let base: Vec<_> = (0..64).map(|index| leaf.get((index, 5))).collect();
             let words = |of: fn(&Cell) -> u32| -> Vec<U32> {
                 base.iter().map(|cell| of(cell).into()).collect()
@@ -793,9 +804,9 @@ mod test {
             }
         }
 
-        /// However unevenly the extents are written.
+        /// The search must work even if the cells are very unevenly distributed over the extents.
         #[test]
-        fn what_lies_between_two_keys_is_found(
+        fn between_finds_all_cells_in_a_key_range(
             keys in prop::collection::btree_set((prop_oneof![Just(7u16), 0u16..9, any::<u16>()], 0u32..200), 0..PAGE_CELLS),
             first in (prop_oneof![5u16..9, any::<u16>()], 0u32..200), upto in 0u32..200
         ) {
@@ -810,7 +821,7 @@ mod test {
         }
 
         #[test]
-        fn a_generation_takes_over_what_the_one_before_has_without_a_page(
+        fn absorbing_the_previous_generation_needs_no_new_page(
             cells in prop::collection::btree_map((0u16..64, 1u32..14), cell(), 0..800), nth: prop::sample::Index
         ) {
             let (mut leaf, mut next_page) = (leaf(), PAGE);
@@ -841,7 +852,7 @@ mod test {
     }
 
     #[test]
-    fn half_empty_pages_are_joined_and_the_last_one_goes() {
+    fn sparse_pages_are_joined_and_the_last_empty_page_is_freed() {
         let (mut leaf, mut next_page) = (leaf(), PAGE);
         let full = Cell {
             physical: Some(1),
@@ -886,7 +897,7 @@ mod test {
         let cell = |physical, states| Cell { physical, states };
         let moved = cell(Some(9), with_state(PRESENT, 0b1000, ZERO));
         assert_eq!(leaf.get((3, 5)), moved);
-        // An older record, met by a page that is ahead of it.
+        // An older record is replayed on a page that is newer than it.
         leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b1000));
         assert_eq!(leaf.get((3, 5)), moved);
         leaf.replay((3, 5), &change(NO_EXTENT, 0, 0b0001));

@@ -1,11 +1,11 @@
-//! Clones. A slice may begin with what a complete snapshot of another slice shows, its *parent*: a block
-//! that is absent in all its generations is looked for there, and so on. Nothing is copied, and nothing
-//! of the parent's is ever changed through a clone: what a clone writes or zeroes is in cells of its own.
+//! Copy-on-write clones. A slice can start from a complete snapshot of another slice, its *parent*. A block that is
+//! absent in all generations of the clone is looked up in the parent, then in the parent's parent, and so on. Creating
+//! a clone copies nothing. A clone never modifies its parent, because its writes and zeroes go into its own cells.
 //!
-//! Nothing may be read through a parent that lacks something. So a clone's slice is made only while its
-//! parent is here, not incomplete or arriving, and has the snapshot complete; from then on the parent is neither
-//! removed nor said to be incomplete, and the snapshot is not dropped, before the clone's slice is gone.
-//! Opening checks that it is so.
+//! A clone must never read through a parent that lacks data. Its slice is therefore created only if the parent is on
+//! this store, is neither incomplete nor being restored, and has completed the snapshot. While the clone exists, the
+//! parent cannot be removed or marked incomplete, and the snapshot cannot be deleted. Opening the store verifies this
+//! invariant.
 
 use super::Core;
 use super::cell::{known_lanes, seen_through, uniform};
@@ -18,18 +18,17 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::units::{Lba, Nsid};
 use smallvec::SmallVec;
 
-/// A slice and its parents, in the order in which a block is looked for, each with the generation in which
-/// it is read.
+/// A slice and its chain of parents in lookup order, each with the generation to read.
 pub(super) type Lineage<'a> = SmallVec<[(&'a Slice, u32); 2]>;
 
-/// The states of an extent's blocks as a lineage shows them: of the extent in which this block is.
+/// Returns the block states of the extent that contains `lba`, overlaid across a slice and its parents.
 pub(super) fn shown(lineage: &[(&Slice, u32)], lba: Lba) -> u32 {
     let mut states = 0;
     for (slice, generation) in lineage {
         if known_lanes(states) == uniform(PRESENT) {
             break;
         }
-        // All have the same shards.
+        // A clone has the same shards as its parents, so the leaf numbers match.
         let (leaf, index) = slice.locate(lba);
         if let Some(leaf) = slice.leaves.get(&leaf) {
             states = seen_through(states, leaf.states(index, &(1..=*generation)));
@@ -38,7 +37,7 @@ pub(super) fn shown(lineage: &[(&Slice, u32)], lba: Lba) -> u32 {
     states
 }
 
-/// Whether a slice can be read as the parent of clones.
+/// Returns whether a snapshot of a slice has all its data, so that it can be the parent of a clone.
 fn is_whole(parent: &Slice, generation: u32) -> bool {
     let complete = parent.generations.snapshots().get(&generation) == Some(&false);
     complete && !parent.incomplete && !parent.spec.arriving
@@ -50,7 +49,7 @@ fn have_same_shards(clone: &SliceSpec, parent: &SliceSpec) -> bool {
 }
 
 impl Core {
-    /// A slice in a generation, and where a read goes on from there.
+    /// Returns the lookup chain for reading a generation of a slice: the slice itself, then its parents.
     pub(super) fn lineage(&self, nsid: u32, generation: u32) -> Lineage<'_> {
         let mut lineage = Lineage::new();
         let mut next = Some((nsid, generation));
@@ -63,7 +62,7 @@ impl Core {
         lineage
     }
 
-    /// A clone that needs the slice, or that generation of it.
+    /// Returns a clone that depends on the slice or, if `generation` is given, on that snapshot of it.
     pub(super) fn clone_of(&self, nsid: u32, generation: Option<u32>) -> Option<Nsid> {
         let shows = |p: Parent| p.nsid.0 == nsid && generation.is_none_or(|g| p.generation.0 == g);
         let mut slices = self.slices.values();
@@ -71,7 +70,7 @@ impl Core {
         clone.map(|s| s.spec.nsid)
     }
 
-    /// Refuses what would take from clones what they show.
+    /// Fails if a clone depends on the slice or, if `generation` is given, on that snapshot of it.
     pub(super) fn check_not_shown(
         &self,
         nsid: Nsid,
@@ -83,7 +82,7 @@ impl Core {
         }
     }
 
-    /// Whether a slice that is not here yet may be made: what it is a clone of is whole, and stays.
+    /// Checks that a new clone can be created: its parent snapshot has all its data and is not being deleted.
     pub(super) fn check_parent(&self, spec: &SliceSpec) -> Result<(), StoreFault> {
         let Some(parent) = spec.parent else {
             return Ok(());
@@ -108,8 +107,8 @@ impl Core {
         Ok(())
     }
 
-    /// The first slice whose parent is not as a parent must be, if any. Parents have lower numbers, so
-    /// that this ends.
+    /// Returns the first clone whose parent is missing or invalid, if any. Parents have lower IDs than their clones, so
+    /// a chain cannot contain a cycle.
     pub(super) fn lost_parent(&self) -> Option<&Slice> {
         self.slices.values().find(|slice| {
             let Some(parent) = slice.spec.parent else {

@@ -1,10 +1,13 @@
-//! A store proves that it is where it was left. Its medium cannot: one that was set back to an older image, with its
-//! machine or alone, is as sound as it was then. So the store keeps its [`Lives`], others remember the last one that
-//! they were told, and a store that has never had that one was set back.
+//! Detects and handles a store that was reverted to an older image, alone or together with its machine.
 //!
-//! Such a store opens only for somebody who has asked metad which slices nobody else has: those stay as they are. It
-//! counts as having lost everything else since: it takes another incarnation, and the other slices are incomplete until
-//! they are brought up to date. Who had a slice open that stayed is told by [`Core::kinship`].
+//! The device alone cannot reveal a revert, because an older image is fully consistent. The store therefore keeps a
+//! history of open IDs ([`Lives`]), and metad and clients remember the last ID that they received. A store whose
+//! history lacks that ID was reverted.
+//!
+//! A reverted store opens only after the server has asked metad which of its slices cannot be resilvered from other
+//! replicas. Those slices keep their data. The store treats everything else as lost: it starts a new incarnation, and
+//! the other slices are incomplete until they are resilvered. A client that had one of the retained slices open learns
+//! of the revert through [`Core::kinship`].
 //!
 //! [`Lives`]: super::format::lives::Lives
 
@@ -17,34 +20,34 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::units::{Lba, Life, Nsid, REGION_BLOCKS};
 use std::collections::BTreeSet;
 
-/// What is known outside of a store of its lives, and what tells the next ones from all others.
+/// The inputs for revert detection: the open IDs that are known outside the store, and random bits for the next IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Witness {
-    /// Random numbers for the life that begins and for its end in order; never zero, or nobody can ask for them.
+    /// The random bits for the open IDs of this opening and of its clean stop. With zero, no open ID is recorded.
     pub random: [u32; 2],
-    /// Lives of stores, by their identity, that somebody was told of.
+    /// Open IDs that are known outside the store, each with the UUID of its store.
     pub known: Vec<([u8; 16], Life)>,
-    /// If the store was set back: the slices that stay as they are, because nobody else has them. `None`: metad was not
-    /// asked yet, and such a store does not open.
+    /// The slices that keep their data if the store was reverted, because they cannot be resilvered from other
+    /// replicas. `None` means that metad has not been asked yet, and a reverted store then does not open.
     pub kept: Option<BTreeSet<Nsid>>,
 }
 
-/// There is no metadata page for the marks of what stays.
+/// No metadata page is free for the write-intent bits of the retained slices.
 #[derive(Debug)]
 pub(super) struct NoPages;
 
 impl Core {
-    /// The life that is under way, or how it ended.
+    /// Returns the open ID of the current opening or, after a clean stop, of that stop.
     pub fn life(&self) -> Life {
         self.lives.last()
     }
 
-    /// What this store is to somebody who knows of a life of it.
+    /// Returns how an open ID relates to the store's history, which reveals whether the store was reverted.
     pub fn kinship(&self, life: Life) -> Kinship {
         self.lives.kinship(life)
     }
 
-    /// Lives that others know of, and this store has never had.
+    /// Returns the open IDs that are known outside the store but missing from its history.
     pub(super) fn foreign_lives(&self) -> Vec<Life> {
         let known = self.config.witness.known.iter();
         let ours = known.filter(|(store, _)| *store == self.sb.store);
@@ -53,7 +56,7 @@ impl Core {
         foreign.filter(|_| stands(Mechanism::Lives)).collect()
     }
 
-    /// One place after the other; [`Core::on_lives_written`] follows.
+    /// Writes both copies of the open history, one after the other. [`Core::on_lives_written`] continues.
     pub(super) fn write_lives(&mut self, out: &mut Outbox) {
         let bytes = self.lives.encode(self.sb.store);
         self.lives_again = Some(bytes.clone());
@@ -92,16 +95,17 @@ impl Core {
         }
     }
 
-    /// What was lost is incomplete, durably. Only now the store has accounted for the lives that others know of: if
-    /// power is lost before, all of this is done again.
+    /// Records the foreign open IDs in the history, now that the affected slices are durably incomplete. The order
+    /// matters: if power is lost before this, the next open detects the revert again.
     pub(super) fn on_disowned(&mut self, out: &mut Outbox) {
         let (foreign, _) = self.set_back.as_ref().expect("it is being opened");
         foreign.iter().for_each(|life| self.lives.disown(*life));
         self.write_lives(out);
     }
 
-    /// All that others can bring up to date is incomplete from now on; the ticket is durable when that is. A clone may
-    /// not look through to a parent that lacks something: its slice goes, and is made anew when the parent is whole.
+    /// Marks every slice that can be resilvered from other replicas as incomplete, and returns the ticket to wait for.
+    /// A clone must not read through an incomplete parent, so its slice is deleted instead, and is recreated once the
+    /// parent is complete.
     pub(super) fn disown_slices(&mut self) -> Result<Option<Ticket>, NoPages> {
         let kept = self.config.witness.kept.take().unwrap_or_default();
         let slices = self
@@ -109,7 +113,7 @@ impl Core {
             .iter()
             .filter(|(n, _)| !kept.contains(&Nsid(**n)));
         let slices = slices.map(|(nsid, slice)| (*nsid, slice.spec.parent.is_some()));
-        // Clones have higher numbers than their parents.
+        // Clones have higher IDs than their parents, so they are handled first.
         let slices: Vec<_> = slices.rev().collect();
         let mut ticket = self.doubt_kept_slices(&kept)?;
         for (nsid, is_clone) in slices {
@@ -126,13 +130,13 @@ impl Core {
         Ok(ticket)
     }
 
-    /// Others may have written anywhere since, and be sure of it: all that stays is marked, so that it is compared, or
-    /// copied to them.
+    /// Sets all write-intent bits of the retained slices. Any region may have been written since the image was taken,
+    /// with its bit cleared on the other stores, so every region must be compared or copied to them.
     fn doubt_kept_slices(&mut self, kept: &BTreeSet<Nsid>) -> Result<Option<Ticket>, NoPages> {
         let mut ticket = None;
         for nsid in kept {
             let Some(slice) = self.slices.get(&nsid.0) else {
-                continue; // made since
+                continue; // created after the image was taken
             };
             let (shape, position) = (slice.spec.shape, slice.spec.position);
             let regions = slice.spec.size_blocks.div_ceil(u64::from(REGION_BLOCKS));

@@ -1,5 +1,7 @@
-//! Write-intent marks: durable before the first data write to a region (rule M1), cleared when the
-//! client says that all replicas agree and nobody has written since (rule M2).
+//! Write-intent bits (`marks`), which record the regions that may differ between replicas.
+//!
+//! A region's bit is durable before the first data write to the region (rule M1). It is cleared when the client reports
+//! that all replicas agree and the region has not been written since (rule M2).
 
 use super::facts::StoreFault;
 use super::format::entry::{Entry, runs_of};
@@ -25,7 +27,8 @@ impl Slice {
         note.in_flight -= 1;
     }
 
-    /// Whether Stable may unmark the region.
+    /// Returns whether the region's write-intent bit may be cleared: no write is in flight, and the last one was before
+    /// tick `before`.
     fn is_settled(&self, region: u32, before: u64) -> bool {
         self.regions
             .get(&region)
@@ -34,8 +37,8 @@ impl Slice {
 }
 
 impl Core {
-    /// Notes a write to regions and makes sure they are marked: `Some` says what to wait for. Fails
-    /// without a trace if there is no page to keep the marks in.
+    /// Registers a write to the regions and ensures that their write-intent bits are set. Returns the journal ticket to
+    /// wait for, if any. Fails without registering the write if no metadata page is free for the bits.
     pub(super) fn require_marks(
         &mut self,
         nsid: u32,
@@ -53,7 +56,7 @@ impl Core {
         Ok(wait)
     }
 
-    /// Marks regions that are not: `Some` says what to wait for.
+    /// Sets the write-intent bits of the regions. Returns the journal ticket to wait for if a bit is not durable yet.
     pub(super) fn mark(
         &mut self,
         nsid: u32,
@@ -113,7 +116,7 @@ impl Core {
         }
     }
 
-    /// Begins a write or zero, at once or when its marks are durable.
+    /// Begins a write or zero, either immediately or when its write-intent bits are durable.
     pub(super) fn begin_after(&mut self, id: CommandId, wait: Option<Ticket>, out: &mut Outbox) {
         match wait {
             Some(ticket) if !self.journal.is_durable(ticket) => {
@@ -123,8 +126,9 @@ impl Core {
         }
     }
 
-    /// Regions that may be unmarked: last written before `before` and not being written; and if too many
-    /// marks would stay, the coldest of those last written before the tick.
+    /// Returns the regions whose write-intent bits may be cleared: those last written before `before`, with no write in
+    /// flight. If more than `keep_max` bits would remain, adds the coldest regions that were last written before
+    /// `tick`.
     pub(super) fn settled_regions(
         &self,
         nsid: u32,
@@ -150,8 +154,8 @@ impl Core {
         settled
     }
 
-    /// Unmarks those of the regions, ascending, that are still marked and have not been written since:
-    /// what to wait for, and how many marks are left.
+    /// Clears the write-intent bits of the `settled` regions (ascending) that are still marked and have not been
+    /// written since `tick`. Returns the journal ticket to wait for and the number of bits that remain.
     pub(super) fn unmark(
         &mut self,
         nsid: u32,
@@ -165,7 +169,8 @@ impl Core {
             slice.marks.remove(*region);
             slice.regions.remove(region);
         }
-        // Notes of regions that never got a mark here (a zero that changed nothing) go too.
+        // Also drop the entries of regions that never got a write-intent bit here, such as after a zero that changed
+        // nothing.
         slice.regions.retain(|r, n| {
             n.in_flight > 0 || slice.marks.contains(*r) || slice.marking.contains_key(r)
         });

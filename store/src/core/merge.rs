@@ -1,13 +1,14 @@
-//! Merge forward. When a snapshot is dropped, what only it had belongs to the next generation at once:
-//! a look-up takes the newest cell there is, whatever generation wrote it (see [`Generations::own`]).
-//! What is left to do is space: where one generation has inherited a second cell of an extent, the older
-//! one goes over to the newer, by a change of the map if one of them suffices, else by copying the blocks
-//! that the newer lacks. Every step leaves what every generation reads as it was, so a crash may come
-//! between any two.
+//! Merges deleted snapshots into the next generation, to reclaim their space.
 //!
-//! Steps and checkpoints keep out of each other's way: no page of a checkpoint is ahead of the journal
-//! by a step, so that replay meets the very cells that the step met. Steps are appended only while the
-//! ring has room for them, so that a checkpoint never has to wait for one that waits for it.
+//! When a snapshot is deleted, the next generation owns its cells immediately, because a lookup takes the newest cell
+//! regardless of which generation wrote it (see [`Generations::own`]). Only the space remains to be reclaimed. Where a
+//! generation owns two cells of one extent, the older is merged into the newer. This changes only the map if one
+//! physical extent is enough, and otherwise copies the blocks that the newer cell lacks. No step changes what any
+//! generation reads, so a crash between any two steps is safe.
+//!
+//! Merge steps and checkpoints exclude each other. A checkpoint page never includes the effect of a step that replay
+//! would apply again, so replay sees exactly the cells that the step saw. Steps are appended only while the journal has
+//! space for them, so a checkpoint never waits for a step that is itself waiting for the checkpoint.
 //!
 //! [`Generations::own`]: super::generations::Generations::own
 
@@ -26,22 +27,22 @@ use std::ops::RangeInclusive;
 
 #[derive(Debug, Default)]
 pub(super) struct Merging {
-    /// Leaves where a generation may have inherited what it has already.
+    /// Leaves in which a generation may own more than one cell of an extent.
     leaves: BTreeSet<u32>,
-    /// Extents (leaf, index) whose blocks could not be copied in this life of the store, and from which
-    /// generation to which. Another pair may get by without them.
+    /// Extents, as (leaf, index), whose copy has failed since the store was opened, with the source and target
+    /// generations. A different pair of generations may be mergeable without those blocks.
     failed: BTreeMap<(u32, u16), (u32, u32)>,
 }
 
 impl Merging {
-    /// An extent has changed: it may hide now what it had inherited, also what could not be copied.
+    /// Records that an extent has changed. It may now hide inherited blocks, including those that could not be copied.
     pub(super) fn changed(&mut self, leaf: u32, index: u16) {
         self.leaves.insert(leaf);
         self.failed.remove(&(leaf, index));
     }
 
-    /// Blocks of an extent could not be copied, and what was wrong with them may be mended. False if none
-    /// had failed there.
+    /// Schedules another attempt for an extent whose copy failed, because its blocks may have been repaired. Returns
+    /// false if no copy had failed there.
     pub(super) fn may_try_again(&mut self, leaf: u32, index: u16) -> bool {
         let failed = self.failed.remove(&(leaf, index)).is_some();
         if failed {
@@ -50,14 +51,15 @@ impl Merging {
         failed
     }
 
-    /// A snapshot is gone: what could not be copied is tried once more. It may have been for a moment only.
+    /// Schedules another attempt for all failed copies, since the errors may have been transient. Called when a
+    /// snapshot is deleted.
     fn try_all_again(&mut self) {
         let failed = std::mem::take(&mut self.failed);
         self.leaves.extend(failed.into_keys().map(|(leaf, _)| leaf));
     }
 }
 
-/// Blocks of an extent on their way from a cell to a newer one.
+/// A copy in progress of one extent's blocks from an older cell to a newer one.
 #[derive(Debug)]
 struct Copy {
     extent: u64,
@@ -68,11 +70,11 @@ struct Copy {
     failed: bool,
 }
 
-/// Copies of one leaf that go together, so that their checksums are written at once.
+/// A batch of copies within one leaf, whose checksums are written together.
 #[derive(Debug)]
 struct Copying {
     nsid: u32,
-    /// Of the slice's drain.
+    /// The batch's interval in the slice's drain.
     turn: u64,
     copies: Vec<Copy>,
     ios: u32,
@@ -80,12 +82,13 @@ struct Copying {
 
 #[derive(Debug, Default)]
 pub(super) struct Merge {
-    /// Something has changed since the last look.
+    /// Something has changed since merging was last attempted.
     pub(super) ready: bool,
     slices: BTreeSet<u32>,
-    /// Not before device operations of this turn have ended: writes into cells that were inherited since.
+    /// Merging must wait until the device operations of this drain interval have finished. They may be writes into
+    /// cells that have since been inherited.
     after: Option<u64>,
-    /// Steps are in the journal's lane.
+    /// Merge steps have been appended to the journal but are not durable yet.
     unsettled: bool,
     copying: Option<Copying>,
 }
@@ -95,12 +98,13 @@ impl Merge {
         self.slices.insert(nsid);
     }
 
-    /// Whether a checkpoint has to wait.
+    /// Returns whether a checkpoint must wait for merge steps to become durable.
     pub(super) const fn is_unsettled(&self) -> bool {
         self.unsettled
     }
 
-    /// A cell has changed: it may hide now what its generation has inherited, or be hidden itself.
+    /// Schedules a merge if a changed cell's generation owns another cell of the same extent, because one may now hide
+    /// the other.
     pub(super) fn cell_changed(&mut self, slice: &mut Slice, number: u32, key: CellKey) {
         let own = slice.generations.own(slice.generations.heir(key.1));
         if slice.leaves[&number].has_another(key, own) {
@@ -109,7 +113,7 @@ impl Merge {
         }
     }
 
-    /// Blocks are being copied, or their checksums written.
+    /// Returns whether blocks are being copied, or their checksums are being written.
     pub(super) const fn is_copying(&self) -> bool {
         self.copying.is_some()
     }
@@ -118,14 +122,14 @@ impl Merge {
 enum Outcome {
     /// Nothing is left to do.
     Done,
-    /// Something is in the way: changes that are not durable, writes in flight.
+    /// The merge must wait for changes that are not durable yet, or for writes in flight.
     Blocked,
-    /// Enough for now.
+    /// Work remains for a later round, because this round's limit is reached or blocks must be copied.
     Busy,
 }
 
-/// Two generations of a leaf of which the newer has inherited the older: the newest such pair. What was
-/// inherited comes newest first, and is walked together with the leaf: there may be a thousand of each.
+/// Returns the newest pair of generations in a leaf of which the newer has inherited the older. `inherited` is ordered
+/// newest first, and is walked in step with the leaf's generations, because each list can have a thousand entries.
 fn heirs(inherited: impl Iterator<Item = RangeInclusive<u32>>, leaf: &Leaf) -> Option<(u32, u32)> {
     let mut layers = leaf.layers();
     for own in inherited {
@@ -144,12 +148,13 @@ fn heirs(inherited: impl Iterator<Item = RangeInclusive<u32>>, leaf: &Leaf) -> O
     None
 }
 
-/// The blocks that the newer cell lacks, as two-bit lanes with the low bit set.
+/// Returns the blocks that are present in the older cell and absent in the newer, as two-bit lanes with the low bit
+/// set.
 const fn lacked(older: Cell, newer: Cell) -> u32 {
     present_lanes(older.states) & !known_lanes(newer.states)
 }
 
-/// Gives cells pages back that are not needed any more.
+/// Frees the cells pages that a leaf no longer needs.
 fn give_back(leaf: &mut Leaf, pages: &mut Pages) {
     for (free, grew) in leaf.join_pages() {
         pages.release(free);
@@ -160,7 +165,7 @@ fn give_back(leaf: &mut Leaf, pages: &mut Pages) {
 }
 
 impl Core {
-    /// A snapshot was dropped: the next generation has inherited from it.
+    /// Schedules the merges after a snapshot was deleted and the next generation has inherited its cells.
     pub(super) fn inherit(&mut self, nsid: u32, generation: u32) {
         let slice = self.slices.get_mut(&nsid).expect("had the snapshot");
         let own = slice.generations.own(slice.generations.heir(generation));
@@ -174,7 +179,7 @@ impl Core {
         self.merge.ready = true;
     }
 
-    /// The store was opened: merges that were not finished go on.
+    /// Resumes unfinished merges after the store was opened.
     pub(super) fn resume_merges(&mut self) {
         self.tidy_all();
         for (nsid, slice) in &mut self.slices {
@@ -190,7 +195,8 @@ impl Core {
         self.merge.ready = true;
     }
 
-    /// Whether blocks of an extent of the range are being copied: it must not change meanwhile.
+    /// Returns whether a merge is copying blocks of an extent in the range. That extent must not change in the
+    /// meantime.
     pub(super) fn is_merging(&self, nsid: u32, range: BlockRange) -> bool {
         let copying = self.merge.copying.as_ref().filter(|c| c.nsid == nsid);
         copying.is_some_and(|c| {
@@ -201,7 +207,7 @@ impl Core {
         })
     }
 
-    /// Whether extents may come free by what is under way, or by a flush.
+    /// Returns whether merges may still free extents, either those in progress or those that wait for a flush.
     pub(super) fn merging_goes_on(&self) -> bool {
         let merge = &self.merge;
         let may_begin = merge.ready || !self.flusher.is_settled();
@@ -222,7 +228,7 @@ impl Core {
         let (mut freed, mut steps, mut blocked) = (Vec::new(), MERGE_STEPS_MAX, false);
         'all: for nsid in self.merge.slices.clone() {
             let slice = self.slices.get(&nsid);
-            // A removal waits for the copies that began before it, and for no others.
+            // Start no new copy for a slice that is being removed, because the removal waits only for earlier copies.
             let wanted = |s: &&Slice| s.removing.is_none() && !s.merging.leaves.is_empty();
             let Some(slice) = slice.filter(wanted) else {
                 self.merge.slices.remove(&nsid);
@@ -256,7 +262,7 @@ impl Core {
             self.flusher.want();
             self.start_flush_run(out);
         }
-        // Nothing may have come free, and what waits for space does not for long.
+        // Retry parked writes even if nothing was freed, so that their wait for space can time out.
         self.retry_parked(out);
         self.start_journal_record(out);
     }
@@ -266,7 +272,7 @@ impl Core {
         self.merge.ready = true;
     }
 
-    /// Takes steps in a leaf.
+    /// Performs merge steps in one leaf until it is done, is blocked, or has used up the budget in `steps`.
     fn merge_leaf(
         &mut self,
         nsid: u32,
@@ -313,7 +319,7 @@ impl Core {
         }
     }
 
-    /// One extent of which both generations have a cell. Busy: blocks of it have to be copied.
+    /// Merges one extent for which both generations have a cell. Returns `Busy` if blocks must be copied first.
     fn merge_extent(
         &mut self,
         nsid: u32,
@@ -345,7 +351,7 @@ impl Core {
         Outcome::Done
     }
 
-    /// No extent has both: the cells of one generation become the other's.
+    /// Reassigns the remaining cells of one generation to the other, once no extent has a cell in both.
     fn merge_rest(
         &mut self,
         nsid: u32,
@@ -372,7 +378,7 @@ impl Core {
         Outcome::Done
     }
 
-    /// All cells of a generation in a leaf become the next one's there; no extent has both.
+    /// Reassigns all cells of a generation in a leaf to the next generation. No extent may have a cell in both.
     pub(super) fn move_cells(&mut self, nsid: u32, number: u32, (from, to): (u32, u32)) {
         self.tidy(nsid, number);
         let slice = self.slices.get_mut(&nsid).expect("has the leaf");
@@ -399,13 +405,14 @@ impl Core {
         give_back(leaf, &mut self.pages);
     }
 
-    /// Tidies all leaves: a replay has no entries that tell it when that was done.
+    /// Compacts the cells pages of all leaves. Replay needs this, because compaction is not journaled.
     pub(super) fn tidy_all(&mut self) {
         let leaves = self.slices.values_mut().flat_map(|s| s.leaves.values_mut());
         leaves.for_each(|leaf| give_back(leaf, &mut self.pages));
     }
 
-    /// Copies blocks of extents from the older cells to the newer, whose first writes they are.
+    /// Starts copying blocks from the older cells to the newer ones. The copies count as first writes of the newer
+    /// cells.
     fn start_copying(
         &mut self,
         nsid: u32,
@@ -486,7 +493,7 @@ impl Core {
         }
     }
 
-    /// Blocks were copied, or not: they count only if they are what was written at their old place.
+    /// Handles a finished copy. The copied blocks are used only if they match the checksums of their source.
     pub(super) fn on_copy_io(
         &mut self,
         (from, to): (Span, Span),
@@ -495,7 +502,7 @@ impl Core {
         out: &mut Outbox,
     ) {
         let Some(checksums) = &mut self.checksums else {
-            let whole = self.failed.mask(from) == 0; // nothing can tell that one of them is
+            let whole = self.failed.mask(from) == 0; // without checksums, a failed block is bad
             return self.on_copied(from, result.is_ok() && whole, out);
         };
         checksums.end_write(to, result.ok());
@@ -530,7 +537,8 @@ impl Core {
         let good = good.map(|copy| target(copy.write).expect("pinned"));
         let good: Vec<u32> = good.collect();
         match &mut self.checksums {
-            // The region may be unmarked: its checksums have to be right before the map says so.
+            // The region may have no write-intent bit, so the checksums must be written before the map refers to the
+            // blocks.
             Some(checksums) if !good.is_empty() => {
                 checksums.start_batch(good.into_iter(), false, Then::Copied);
             }
@@ -538,7 +546,7 @@ impl Core {
         }
     }
 
-    /// What was copied is there, with its checksums, or it is not.
+    /// Finishes a batch of copies: records the successful ones in the map, and remembers those that failed.
     pub(super) fn settle_copies(&mut self, out: &mut Outbox) {
         let done = self.merge.copying.take().expect("just copied");
         if self.config.volatile_cache {
@@ -580,7 +588,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn heirs_are_the_newest_neighbours_without_a_snapshot_between(
+        fn the_merge_pair_is_the_newest_pair_without_a_snapshot_between(
             written in prop::collection::btree_set(1u32..40, 0..20),
             snapshots in prop::collection::btree_set(1u32..39, 0..20)
         ) {

@@ -1,14 +1,15 @@
-//! What a data store decides. No IO, no clock, no payload: [`Core::step`] takes an [`Event`] and appends
-//! [`Effect`]s. Metadata bytes (superblock, journal, pages) pass through; data never does.
+//! The core of a store: a state machine without IO, clock or payload. [`Core::step`] takes an [`Event`] and appends
+//! [`Effect`]s. The bytes of metadata (superblock, journal, pages) pass through the core, but data never does.
 //!
-//! Order on the medium, which everything here serves:
-//! 1. a mark is durable before the first data write to its region;
-//! 2. data is durable before the journal record that names it;
-//! 3. the journal record that frees an extent is durable, and everything that was in flight at the
-//!    extent has ended, before the extent is trimmed or used again;
-//! 4. the checksums of what was written in a region are durable before its mark goes;
-//! 5. pages and directory of a checkpoint, and all data they name, are durable before the superblock
-//!    that makes them count; only then the journal's tail moves.
+//! Crash consistency depends on this write ordering:
+//!
+//! 1. A region's write-intent bit is durable before the first data write to the region.
+//! 2. Data is durable before the journal record that refers to it.
+//! 3. An extent is trimmed or reused only after the journal record that frees it is durable and all IO that was in
+//!    flight on it has finished.
+//! 4. The checksums of the blocks written in a region are durable before its write-intent bit is cleared.
+//! 5. The pages and directory of a checkpoint, and all data that they refer to, are durable before the superblock that
+//!    commits the checkpoint. Only then does the journal's tail advance.
 //!
 //! ```text
 //! Opening ──superblock durable──► Serving ──Stop──► Stopping ──clean superblock durable──► Stopped
@@ -77,11 +78,11 @@ use shardmap::units::{BlockRange, EXTENT_BYTES, Lba, Life, Moment, Nsid};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
-/// What the shell found out about the device before the core begins.
+/// The properties of the device and the options for opening it, which the shell provides before the core starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CoreConfig {
     pub path: String,
-    /// The cluster the store must belong to; `None` accepts any (checking tools).
+    /// The cluster to which the store must belong. `None` accepts any cluster, for offline checks.
     pub cluster: Option<[u8; 16]>,
     pub device_bytes: u64,
     /// Completed writes may be lost without a flush.
@@ -92,10 +93,10 @@ pub struct CoreConfig {
     pub can_sweep: bool,
     /// A trim blocks other IO, as punching a hole in a file does. It waits until the store is idle or short of space.
     pub trim_blocks_io: bool,
-    /// Read and check everything, write nothing, serve nothing: the answer is
-    /// [`Effect::Opened`] with the facts as they would be, or [`Effect::OpenFailed`].
+    /// Read and check all metadata, but write nothing and serve nothing. The result is [`Effect::Opened`] with the
+    /// status that a real open would report, or [`Effect::OpenFailed`].
     pub check_only: bool,
-    /// What others know of its lives.
+    /// The open IDs that are known outside the store, used to detect a revert to an older image.
     pub witness: lives::Witness,
 }
 
@@ -105,11 +106,11 @@ enum Phase {
     Serving,
     Stopping(stop::Stage),
     Poisoned(StoreFault),
-    /// Failed to open, or stopped.
+    /// The store failed to open, or has stopped.
     Over,
 }
 
-/// The blocks of a first write that become present when its data has landed.
+/// The blocks of a first write, which become present when the data has been written to the device.
 #[derive(Clone, Copy, Debug)]
 struct FirstWrite {
     leaf: u32,
@@ -120,7 +121,7 @@ struct FirstWrite {
 #[derive(Debug)]
 enum Kind {
     Read {
-        /// For comparison: what is not known of the blocks' checksums is from then on.
+        /// The read is part of a replica comparison, so unknown checksums are set from the data that is read.
         compare: bool,
     },
     Write {
@@ -129,9 +130,9 @@ enum Kind {
         fua: bool,
         durable: bool,
         first: SmallVec<[FirstWrite; 3]>,
-        /// Nobody has the block's content; what is written is a filler.
+        /// The write records a lost block: no replica has the content, and the data is only a filler.
         loses: bool,
-        /// It is of the snapshot that is on its way.
+        /// The write belongs to the snapshot that is being restored from a backup.
         arrives: bool,
     },
     Zero {
@@ -142,14 +143,15 @@ enum Kind {
         marked: SmallVec<[u32; 2]>,
     },
     Flush,
-    /// Regions that are to be unmarked wait for their checksums; last written before this tick.
+    /// Waits for the checksums of `regions` to be durable, then clears their write-intent bits. The regions were last
+    /// written before `tick`.
     Stable {
         regions: Vec<u32>,
         tick: u64,
     },
     Scrub(scrub::Scrubbing),
     Heal(heal::Healing),
-    /// Waits for a journal entry only.
+    /// Waits only for a journal entry.
     Entry(Answer),
 }
 
@@ -157,18 +159,18 @@ enum Kind {
 #[derive(Debug)]
 struct Active {
     nsid: u32,
-    /// Of the slice's [`Drain`].
+    /// The command's interval in the slice's [`Drain`].
     turn: u64,
     kind: Kind,
     ios: u32,
     fault: Option<StoreFault>,
-    /// Blocks were there that a write has failed to replace.
+    /// The command added blocks to the failed-block list, so it must wait until that list is durable.
     noted: bool,
-    /// Since when there has been no room for it.
+    /// When the command first found too little free space.
     short_since: Option<Moment>,
 }
 
-/// What happens when a ticket is durable.
+/// The action to take when a journal entry becomes durable.
 #[derive(Debug)]
 enum Waiter {
     Marked {
@@ -181,37 +183,38 @@ enum Waiter {
     Finish(CommandId),
     /// A control command is done.
     Answer(CommandId, Answer),
-    /// An opening session may go on.
+    /// A session that is being opened may proceed.
     Open(Nsid),
-    /// The flush run is through.
+    /// The flush run is complete.
     Flushed,
-    /// Extents are free once nothing in flight reaches them.
+    /// The extents can be freed once the IO in flight on them has finished.
     Freed(reclaim::Freed),
     /// A change of a slice's generations has taken effect.
     Changed(Nsid),
     /// A step of a merge is durable.
     Merged,
-    /// What a store that was set back has lost is incomplete.
+    /// The slices of a reverted store are durably marked as incomplete.
     Disowned,
 }
 
-/// The data store's core.
+/// The state machine of a store.
 #[derive(Debug)]
 pub struct Core {
     config: CoreConfig,
-    /// When the event came that is being handled.
+    /// The time of the event that is being handled.
     now: Moment,
     phase: Phase,
     sb: Superblock,
-    /// Where the next superblock goes first: the copy that does not count.
+    /// The superblock copy that is written first in the next update, which is the one that is not current.
     sb_next: usize,
-    /// The same for the other copy, while the first is being written.
+    /// The bytes for the second superblock copy, while the first is being written.
     sb_again: Option<Vec<u8>>,
     was_clean: bool,
     lives: Lives,
-    /// The same for their other place, while the first is being written.
+    /// The bytes for the second copy of the open history, while the first is being written.
     lives_again: Option<Vec<u8>>,
-    /// While a store that was set back is being opened: lives that others know of, and what is told then.
+    /// Set while a reverted store is being opened: the open IDs that are missing from its history, and the status to
+    /// report when the open completes.
     set_back: Option<(Vec<Life>, Box<facts::OpenFacts>)>,
     slices: BTreeMap<u32, Slice>,
     space: Space,
@@ -226,15 +229,15 @@ pub struct Core {
     merge: merge::Merge,
     checksums: Option<Checksums>,
     failed: Failed,
-    /// Slice and block that is being written for healing.
+    /// The slice and block that a heal is currently overwriting.
     healing: Option<(u32, Lba)>,
-    /// All checksums are on the medium, for the stop.
+    /// All checksums are durable, so the clean stop may proceed.
     checksums_stopped: bool,
     ios: IoTable,
     data: Drain,
     active: Vec<Option<Active>>,
     active_count: usize,
-    /// Writes that wait for space or for the journal to catch up.
+    /// Writes and zeroes that wait for free space, a flush, a merge or a heal.
     parked: std::collections::VecDeque<CommandId>,
     counts: CoreCounts,
 }
@@ -252,29 +255,29 @@ pub struct CoreCounts {
     /// Writes that made blocks present.
     pub first_writes: u64,
     pub extents_allocated: u64,
-    /// Of these, such that a merge or a deletion had given back shortly before.
+    /// Allocated extents that came from the pool of extents recently freed by merges and deletions.
     pub extents_recycled: u64,
     pub extents_freed: u64,
-    /// Extents whose cell went over to the next generation by a change of the map.
+    /// Extents that were merged into the next generation by changing only the map.
     pub cells_moved: u64,
-    /// Extents of which blocks were copied to the next generation's extent.
+    /// Extents that were merged by copying blocks to the next generation's extent.
     pub cells_copied: u64,
-    /// Blocks that were read and are as they were written.
+    /// Blocks that were read and matched their checksum.
     pub blocks_verified: u64,
     /// Blocks that were read and had no known checksum, or were being written.
     pub blocks_unverified: u64,
-    /// Blocks that were read and are not as they were written.
+    /// Corrupt blocks: blocks that were read and did not match their checksum.
     pub blocks_rotten: u64,
-    /// Of those: written again from another replica's bytes.
+    /// Corrupt blocks that were repaired with data from another replica.
     pub blocks_healed: u64,
     pub checksum_blocks_read: u64,
     pub checksum_blocks_written: u64,
-    /// Checksum blocks that were damaged or could not be read.
+    /// Checksum blocks that were corrupt or unreadable.
     pub checksum_blocks_damaged: u64,
 }
 
 impl Core {
-    /// Handles one event. Total: a command that cannot be is answered with a fault.
+    /// Handles one event. An invalid command gets a fault as its response.
     pub fn step(&mut self, now: Moment, event: Event<'_>, out: &mut Outbox) {
         self.now = now;
         match event {
@@ -296,7 +299,7 @@ impl Core {
         self.check_invariants();
     }
 
-    /// Starts what has become possible.
+    /// Starts any work that has become possible.
     fn pump(&mut self, out: &mut Outbox) {
         if !matches!(self.phase, Phase::Serving | Phase::Stopping(_)) {
             return;
@@ -315,7 +318,7 @@ impl Core {
         }
     }
 
-    /// `sums`: of the blocks that were moved.
+    /// Handles a finished device operation. `sums` holds the checksums of the transferred blocks, or the errno.
     fn on_io_done(&mut self, io: IoId, sums: Result<&[u32], i32>, out: &mut Outbox) {
         let result = sums.map(|_| ());
         match (self.ios.end(io), result) {
@@ -408,8 +411,8 @@ impl Core {
         }
     }
 
-    /// Writes the superblock into the copy that does not count, and then into the other. Nothing relies on
-    /// it before both are durable, so that either may be lost.
+    /// Writes the superblock to the non-current copy and then to the other one. Nothing depends on the update until
+    /// both are durable, so the store survives the loss of either copy.
     fn write_superblock(&mut self, out: &mut Outbox) {
         self.sb.update += 1;
         self.sb.failed = self.failed.list();
@@ -430,7 +433,8 @@ impl Core {
         });
     }
 
-    /// A write of metadata or a flush failed: what is on the medium is unknown. Nothing is retried.
+    /// Takes the store out of service after a failed metadata write or flush. The state of the device is then unknown,
+    /// so nothing is retried.
     fn poison(&mut self, what: &'static str, errno: i32, out: &mut Outbox) {
         if matches!(self.phase, Phase::Poisoned(_) | Phase::Over) {
             return;
@@ -459,7 +463,7 @@ impl Core {
                 out.push(Effect::answer(command, Err(fault.clone())));
             }
         }
-        // Commands with device operations in flight are answered as these end.
+        // Commands with device operations in flight get their response when those operations finish.
         self.give_up_checks();
         for index in 0..self.active.len() {
             if self.active[index].as_ref().is_some_and(|a| a.ios == 0) {
@@ -497,7 +501,7 @@ impl Core {
             .expect("command is active")
     }
 
-    /// Ends an admitted command.
+    /// Completes an admitted command and sends its response.
     fn finish(&mut self, id: CommandId, result: Result<Answer, StoreFault>, out: &mut Outbox) {
         let active = self.active[id.0 as usize]
             .take()
@@ -531,7 +535,7 @@ impl Core {
         self.on_drained(active.nsid, out);
     }
 
-    /// A device operation of a command begins: so many blocks, from this one of the volume on.
+    /// Registers a device operation of a command. It covers `blocks` blocks, starting at block `lba` of the volume.
     fn start_data(
         &mut self,
         command: CommandId,
@@ -653,7 +657,7 @@ impl Core {
         }
     }
 
-    /// What a slice says of itself, if it is here.
+    /// Returns the status of a slice, or `None` if it does not exist or is being removed.
     pub fn slice(&self, nsid: Nsid) -> Option<SliceState> {
         self.slices
             .get(&nsid.0)
@@ -661,7 +665,7 @@ impl Core {
             .map(|s| self.state_of(s))
     }
 
-    /// All slices, ascending.
+    /// Iterates over all slices in order of namespace ID.
     pub fn slices(&self) -> impl Iterator<Item = SliceState> + '_ {
         self.slices
             .values()
@@ -673,7 +677,7 @@ impl Core {
         slice.state(&self.sb, self.lives.last(), self.was_clean)
     }
 
-    /// Identity of the store; zeroes until its superblock is read.
+    /// Returns the store's UUID, which is all zeroes until the superblock has been read.
     pub const fn store(&self) -> [u8; 16] {
         self.sb.store
     }
@@ -691,13 +695,13 @@ impl Core {
         }
     }
 
-    /// Marked regions of a slice, durable or on their way.
+    /// Returns the regions of a slice whose write-intent bits are durable.
     #[cfg(test)]
     fn marked_regions(&self, nsid: u32) -> roaring::RoaringBitmap {
         self.slices[&nsid].marks.clone()
     }
 
-    /// Snapshots of a slice and whether they are pending.
+    /// Returns the snapshots of a slice and whether each is pending.
     #[cfg(test)]
     fn generations(&self, nsid: u32) -> Option<BTreeMap<u32, bool>> {
         let slice = self.slices.get(&nsid)?;
@@ -709,7 +713,7 @@ impl Core {
         self.sb.growths
     }
 
-    /// Extents in use that growths have brought.
+    /// Counts the extents in use that lie in segments added by growths.
     #[cfg(test)]
     fn extents_used_of_growths(&self) -> u64 {
         let first = self.sb.geometry.first().extents;
@@ -718,7 +722,7 @@ impl Core {
         used.filter(|extent| *extent >= first).count() as u64
     }
 
-    /// Few checksum blocks in memory, so that they come and go.
+    /// Limits the number of cached checksum blocks, so that tests exercise eviction.
     #[cfg(test)]
     const fn limit_checksums(&mut self, blocks: usize) {
         if let Some(checksums) = &mut self.checksums {

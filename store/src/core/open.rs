@@ -1,7 +1,9 @@
-//! Opening: superblocks, directory, pages, journal; then, unless the last stop was clean, a flush (what
-//! was read may sit in a cache), and a superblock that says "in use" and counts this life. Nothing is
-//! served and nothing is written before all of it has been checked. `fsck` is this code without the
-//! last step.
+//! Opening a store, including crash recovery.
+//!
+//! The store reads the superblocks, the directory and the metadata pages, and replays the journal. After an unclean
+//! stop it then flushes the device, because what it read may only be in a cache. Finally it writes a new open ID and a
+//! superblock that marks the store as in use. Nothing is served or written until all metadata has been checked. `fsck`
+//! runs the same code without the flush and the writes.
 
 use super::facts::{OpenFacts, OpenFault};
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PagePlace};
@@ -27,14 +29,14 @@ use shardmap::units::{BLOCK_BYTES, Epoch, Incarnation, Life, Moment};
 use std::collections::{BTreeMap, VecDeque};
 use zerocopy::little_endian::U32;
 
-/// What a read of the open is about.
+/// The structure that a metadata read loads.
 #[derive(Clone, Copy, Debug)]
 enum What {
     Superblock(usize),
     Lives(usize),
     Tracts,
     Directory(u32),
-    /// So many consecutive pages, all in the same place.
+    /// Consecutive pages, starting at `first`, that are all current in the same copy.
     Pages {
         first: u32,
         place: u8,
@@ -54,20 +56,20 @@ pub(super) struct Opening {
     queue: VecDeque<MetaRead>,
     in_flight: BTreeMap<u64, MetaRead>,
     next_number: u64,
-    /// Empty: could not be read.
+    /// The two superblock copies. An unreadable copy is empty.
     supers: [Vec<u8>; 2],
     superblock_unread: bool,
     lives_unread: bool,
     superblocks_whole: usize,
-    /// Empty: could not be read.
+    /// The two copies of the open history. An unreadable copy is empty.
     lives: [Vec<u8>; 2],
-    /// Lives that somebody knows of, and the store has never had.
+    /// Open IDs that are known outside the store but missing from its history.
     foreign: Vec<Life>,
     places: BTreeMap<u32, PagePlace>,
-    /// Leaves, cells and marks until their slices are known.
+    /// Leaves, cells and write-intent bits are held here until all slices have been loaded.
     leaves: BTreeMap<(u32, u32), Leaf>,
     cells: BTreeMap<(u32, u32), Vec<CellsPage>>,
-    /// Pages of slices that are not there: they must turn out to be removed.
+    /// Pages whose slice is missing. The journal must contain the removal of that slice.
     orphans: BTreeMap<u32, Vec<u32>>,
     marks: Vec<(u32, u32, u32, RoaringBitmap)>,
     pages_read: u64,
@@ -87,9 +89,9 @@ enum Stage {
 }
 
 impl Core {
-    /// A core that will open a store when it gets [`Event::Start`](super::io::Event::Start).
+    /// Creates a core that opens a store when it receives [`Event::Start`](super::io::Event::Start).
     pub fn new(config: CoreConfig) -> Self {
-        // Replaced by what the superblock says.
+        // A placeholder until the superblock has been read.
         let nothing = Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, false).expect("constant");
         let tail = Tail {
             sequence: 1,
@@ -218,7 +220,7 @@ impl Core {
         self.start_reads(out);
     }
 
-    /// Whatever was asked for has arrived: on to the next stage.
+    /// Advances to the next stage once all reads of the current stage have completed.
     fn next_stage(&mut self, out: &mut Outbox) -> Result<(), OpenFault> {
         loop {
             let opening = self.opening();
@@ -320,7 +322,7 @@ impl Core {
             };
             self.opening().queue.push_back(read);
         }
-        // Whoever asks how full the store is meanwhile is told what fits together.
+        // Keep capacity and free space consistent, in case usage is queried while the store opens.
         self.space = Space::new(sb.geometry.extents());
         self.sb = sb;
         Ok(())
@@ -332,7 +334,7 @@ impl Core {
         complete.map_err(|corrupt| self.damaged("tract table of growth", growths, corrupt))
     }
 
-    /// The region table is known.
+    /// Queues the reads of the directory, now that the full layout is known.
     fn queue_directory(&mut self) {
         let geometry = &self.sb.geometry;
         self.space = Space::new(geometry.extents());
@@ -372,7 +374,7 @@ impl Core {
         Ok(())
     }
 
-    /// Reads of pages that lie side by side are joined.
+    /// Queues the reads of all metadata pages in use. Adjacent pages are read together.
     fn queue_pages(&mut self) {
         let geometry = self.sb.geometry.clone();
         let opening = self.opening();
@@ -491,7 +493,7 @@ impl Core {
         number: u32,
         mut pages: Vec<CellsPage>,
     ) -> Result<(), OpenFault> {
-        // Empty ones were taken for cells that never became durable.
+        // Empty pages were allocated for cells that never became durable.
         let (full, empty): (Vec<_>, Vec<_>) = pages.drain(..).partition(|(_, c)| !c.is_empty());
         empty.iter().for_each(|(page, _)| self.pages.release(*page));
         pages = full;
@@ -511,7 +513,7 @@ impl Core {
         orphans.entry(nsid).or_default().push(page);
     }
 
-    /// The slice was removed while the checkpoint was written that has these pages.
+    /// Frees the pages of a slice that was removed while the checkpoint with these pages was being written.
     pub(super) fn release_orphans(&mut self, nsid: u32) {
         let orphans = self.opening().orphans.remove(&nsid);
         for page in orphans.into_iter().flatten() {
@@ -519,7 +521,7 @@ impl Core {
         }
     }
 
-    /// The next chunk of the ring, from the tail all the way round.
+    /// Queues the read of the next chunk of the journal. The whole ring is read, starting at the tail.
     fn queue_journal(&mut self) {
         let ring = self.sb.geometry.journal_bytes;
         let reader = self.opening().journal.as_ref().expect("made before");
@@ -584,7 +586,7 @@ impl Core {
         self.check_layers()
     }
 
-    /// Nothing was written in a generation that was not begun.
+    /// Checks that no cell belongs to a generation that has not begun, and that every clone has a valid parent.
     fn check_layers(&self) -> Result<(), OpenFault> {
         for slice in self.slices.values() {
             let begun = 1..=slice.generations.head();
@@ -596,18 +598,18 @@ impl Core {
                 return Err(self.damaged("metadata page", leaf.page.into(), Corrupt::Value));
             }
         }
-        // Clones have something to show through.
+        // Every clone must have a valid parent.
         match self.lost_parent() {
             Some(slice) => Err(self.damaged("metadata page", slice.page.into(), Corrupt::Value)),
             None => Ok(()),
         }
     }
 
-    /// Free is what no layer names; what two layers name is damage.
+    /// Rebuilds the free-space bitmap. An extent is free if no cell refers to it, and two references mean corruption.
     fn rebuild_space(&mut self) -> Result<(), OpenFault> {
         let leaves = self.slices.values().flat_map(|s| s.leaves.values());
         let mut twice = None;
-        // Without an early end, which every extent would pay for.
+        // No early exit, because checking for one would slow down every iteration.
         leaves.flat_map(Leaf::physical).for_each(|extent| {
             if !self.space.take(extent) {
                 twice = Some(extent);
@@ -624,8 +626,8 @@ impl Core {
         }
     }
 
-    /// Everything is known and sound. What was read may only be in the device's cache: make it durable,
-    /// then say that the store is in use.
+    /// Takes the store into use after all metadata has been validated. What was read may only be in the device's cache,
+    /// so it is flushed before the superblock marks the store as in use.
     fn take_over(&mut self, out: &mut Outbox) {
         let foreign = self.foreign_lives();
         let set_back = !foreign.is_empty();
@@ -638,7 +640,8 @@ impl Core {
         self.lives.begin(random, &foreign);
         self.opening().foreign = foreign;
         if set_back {
-            // As the next one it could be one that somebody knows: each life had one at most.
+            // The next incarnation may already have been used in the lost history. Each open ID used at most one
+            // incarnation, so advance by as much as the open ID has advanced.
             self.sb.incarnation += (number(self.lives.last()) - before).max(1);
             self.sb.lost_at = self.sb.incarnation;
         } else if !self.was_clean {
@@ -702,8 +705,9 @@ impl Core {
         }
     }
 
-    /// Metadata cannot be read. Of the superblocks and of the lives one place is enough; without any lives the store
-    /// would pass for one that was set back, because of a fault that may be over in a moment.
+    /// Handles a failed metadata read. One readable copy of the superblock, and one of the open history, is enough. If
+    /// both copies of the history are unreadable the open fails, because a transient error would otherwise look like a
+    /// revert.
     pub(super) fn on_unread(&mut self, number: u64, errno: i32, out: &mut Outbox) {
         let Phase::Opening(opening) = &mut self.phase else {
             return;
@@ -758,7 +762,7 @@ fn load_leaf(
     let (states, states_beyond) = states.split_at(leaf_extents as usize);
     let is_empty = beyond.iter().all(|e| e.get() == NO_EXTENT)
         && states_beyond.iter().all(|states| states.get() == 0);
-    // All of them are counted: that is faster than to stop at the first.
+    // Counting all invalid extents is faster than stopping at the first.
     let strange = |e: &&U32| (e.get() >= extents) & (e.get() != NO_EXTENT);
     if !is_empty || here.iter().filter(strange).count() > 0 {
         return Err(Corrupt::Value);

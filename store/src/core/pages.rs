@@ -1,4 +1,4 @@
-//! The metadata pages: what each holds, where it is on the medium, which must be written.
+//! The table of metadata pages: what each page holds, which copy is current, and which pages are dirty.
 
 use super::format::directory::PagePlace;
 use std::collections::BTreeSet;
@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PageOf {
     Slice(u32),
-    /// A leaf of a slice: its base.
+    /// The base generation of a leaf, by slice and leaf number.
     Leaf(u32, u32),
-    /// Cells of a leaf.
+    /// Cells of a leaf, by slice and leaf number.
     Cells(u32, u32),
-    /// A window of a slice's marks.
+    /// Write-intent bits, by slice and window.
     Marks(u32, u32),
 }
 
@@ -25,7 +25,8 @@ pub(super) struct Pages {
     slots: Vec<Slot>,
     free: BTreeSet<u32>,
     dirty: BTreeSet<u32>,
-    /// Kept for slices and marks: a store full of layers must still take marks and stamps.
+    /// Pages reserved for slices and write-intent bits. A store whose extent maps have used all other pages must still
+    /// accept write-intent bits and stamps.
     reserve: usize,
 }
 
@@ -45,7 +46,7 @@ impl Pages {
         }
     }
 
-    /// There are so many pages from now on; the new ones are free.
+    /// Grows the table to `count` pages. The new pages are free.
     pub(super) fn grow(&mut self, count: u32) {
         let before = self.count();
         let slot = Slot {
@@ -57,7 +58,7 @@ impl Pages {
         self.reserve = reserve(count);
     }
 
-    /// A page read during open: it holds `of` and lies at `place`.
+    /// Registers a page that was read while the store opens. It holds `of`, and its current copy is `place`.
     pub(super) fn load(&mut self, page: u32, of: PageOf, place: PagePlace) {
         assert!(self.free.remove(&page), "page {page} loaded twice");
         self.slots[page as usize] = Slot {
@@ -66,12 +67,12 @@ impl Pages {
         };
     }
 
-    /// How many pages leaves may still take.
+    /// Returns how many pages are still available for extent maps.
     pub(super) fn free_for_leaves(&self) -> usize {
         self.free.len().saturating_sub(self.reserve)
     }
 
-    /// The page that is allocated next.
+    /// Returns the page that will be allocated next.
     pub(super) fn next_free(&self) -> Option<u32> {
         self.free.first().copied()
     }
@@ -100,12 +101,12 @@ impl Pages {
         self.dirty.insert(page);
     }
 
-    /// The pages a checkpoint that starts now must write or free.
+    /// Returns the pages that a checkpoint starting now must write or free.
     pub(super) fn dirty(&self) -> Vec<u32> {
         self.dirty.iter().copied().collect()
     }
 
-    /// Takes a page for writing: clean from now on, unless touched again.
+    /// Marks a page as clean because a checkpoint is capturing it, and returns what it holds.
     pub(super) fn capture(&mut self, page: u32) -> Option<PageOf> {
         self.dirty.remove(&page);
         self.slots[page as usize].of

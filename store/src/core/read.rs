@@ -1,4 +1,4 @@
-//! Reads: one device read per physically contiguous run; what is absent or zero touches no device.
+//! The read path. It issues one device read per physically contiguous run. Absent and zero blocks need no device IO.
 
 use super::Core;
 use super::cell::{known_lanes, lanes, present_lanes};
@@ -11,17 +11,18 @@ use crate::limits::IO_BLOCKS_MAX;
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Generation, Lba, Nsid};
 use smallvec::SmallVec;
 
-/// A part of a read: zeroes or a run of the device.
+/// A part of a read: either zeroes or a contiguous range of the device.
 #[derive(Clone, Copy)]
 struct Run {
     at_blocks: u32,
     blocks: u32,
-    /// Byte offset on the device; `None`: zeroes.
+    /// The byte offset on the device, or `None` for zeroes.
     source: Option<u64>,
 }
 
 impl Run {
-    /// Grows by `next` if that is more of the same; not over a seam.
+    /// Extends this run by `next` if that continues it, and returns whether it did. A run never crosses the boundary
+    /// between two checksum blocks.
     fn absorb(&mut self, next: &Self, geometry: &Geometry) -> bool {
         let follows = match (self.source, next.source) {
             (None, None) => true,
@@ -38,9 +39,9 @@ impl Run {
     }
 }
 
-/// The physical extent that has each block of a piece of an extent, as a lineage shows it: from the first
-/// slice, and there the newest cell, where the block is not absent. What it says of blocks beside the piece
-/// means nothing: the walk ends when those of the piece are found.
+/// Returns the physical extent that holds each block of `piece`, which lies within one extent. Each block comes from
+/// the first slice of the chain, and the newest cell of that slice, in which it is not absent. Entries for blocks
+/// outside `piece` are meaningless.
 pub(super) fn sources(lineage: &[(&Slice, u32)], piece: BlockRange) -> [Option<u32>; 16] {
     let (lba, all) = (piece.start(), lanes(mask_of(piece)));
     let (mut sources, mut wanted) = ([None; 16], all);
@@ -69,8 +70,8 @@ pub(super) fn sources(lineage: &[(&Slice, u32)], piece: BlockRange) -> [Option<u
 }
 
 impl Core {
-    /// Where the range of a generation is on the device: runs of blocks with their byte offset, or zeroes
-    /// (`None`). At most [`IO_BLOCKS_MAX`] blocks.
+    /// Maps a range of a generation to the device. Returns runs of blocks, each with its byte offset or `None` for
+    /// zeroes. The range may have at most [`IO_BLOCKS_MAX`] blocks.
     pub(crate) fn locate_range(
         &self,
         nsid: Nsid,
@@ -116,7 +117,7 @@ impl Core {
         }
     }
 
-    /// Reads a run of the device to a place in a command's buffer; `lba` is its first block.
+    /// Reads a run from the device into a part of a command's buffer. `lba` is the run's first block in the volume.
     pub(super) fn read_data(
         &mut self,
         (command, at_blocks): (CommandId, u32),

@@ -1,5 +1,5 @@
-//! Extents on their way back: freed in memory, freed durably, out of reach of everything in flight, and
-//! then into the pool, or trimmed; free.
+//! Space reclamation. An extent is first freed in memory, then durably in the journal, and then waits for the IO in
+//! flight to finish. After that it goes into the reuse pool or is trimmed, and can be allocated again.
 
 use super::io::{Effect, IoKind, Outbox};
 use super::leaf::Leaf;
@@ -8,18 +8,18 @@ use crate::limits::{TRIM_EXTENTS_MAX, TRIM_SORTED_MAX, TRIMS_MAX};
 use shardmap::units::EXTENT_BYTES;
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 
-/// Where an extent goes that nothing reaches any more.
+/// What happens to a freed extent once no IO can reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
-    /// A user gave it back: the device is to have it.
+    /// A host discarded the extent, so it is trimmed on the device.
     Device,
-    /// A merge or a deletion: the next layer will want some. What the pool has no room for goes to the
-    /// device.
+    /// A merge or a deletion freed the extent. It goes into the pool, because the next generation will need extents. If
+    /// the pool is full, it is trimmed.
     Pool,
 }
 
-/// Extents that are given up. Those of a removed slice may be many millions: they are named leaf by leaf, as they are
-/// given back.
+/// Extents that are being freed. A deleted slice can have many millions, so they are enumerated lazily, one leaf at a
+/// time.
 #[derive(Debug, Default)]
 pub(super) struct Freed {
     extents: std::vec::IntoIter<u32>,
@@ -64,19 +64,20 @@ impl Iterator for Freed {
     }
 }
 
-/// State of the way back.
+/// The state of space reclamation.
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
-    /// Extents given up and not yet free, at any stage.
+    /// The number of freed extents that cannot be allocated yet, in any stage.
     pub(super) waiting: u64,
-    /// Durably freed; device operations of that turn may still be in flight at them.
+    /// Extents that are durably freed, but on which device operations of the given drain interval may still be in
+    /// flight.
     draining: VecDeque<(u64, Freed, Way)>,
-    /// Out of reach; given back as trims make room for them, some at a time.
+    /// Extents that no IO can reach. They are released in batches, as the trim queue has space.
     returning: VecDeque<(Freed, Way)>,
     trim: BTreeSet<u32>,
     trims: usize,
-    /// Free extents below this one may not be trimmed yet: earlier lives ended with some on their way, or in the
-    /// pool. `None`: all are.
+    /// Free extents below this one may be untrimmed, because an earlier run of the store can end with extents in the
+    /// trim queue or the pool. `None` means that no sweep is needed.
     sweep: Option<u32>,
 }
 
@@ -85,7 +86,7 @@ impl Reclaim {
         self.trims > 0
     }
 
-    /// Extents sorted for the next trims.
+    /// Returns the number of extents in the trim queue.
     #[cfg(test)]
     pub(super) fn sorted(&self) -> usize {
         self.trim.len()
@@ -97,7 +98,7 @@ impl Core {
         self.reclaim.waiting
     }
 
-    /// The journal says that these extents are free; what began before may still reach them.
+    /// Holds durably freed extents until the device operations that began earlier have finished.
     pub(super) fn quarantine(&mut self, freed: Freed, way: Way, out: &mut Outbox) {
         if freed.is_empty() {
             return;
@@ -118,14 +119,15 @@ impl Core {
         self.continue_returning(out);
     }
 
-    /// The next of what has to wait: after each event there is some more.
+    /// Releases the next batch of freed extents. Called after every event.
     pub(super) fn continue_returning(&mut self, out: &mut Outbox) {
         if !self.reclaim.returning.is_empty() && self.give_some_back() {
             self.retry_parked(out);
         }
     }
 
-    /// What has to wait goes on when a trim has ended. Whether anything is free now.
+    /// Releases a bounded batch of extents, stopping while the trim queue is full. Returns whether any extent became
+    /// allocatable.
     fn give_some_back(&mut self) -> bool {
         let (mut released, mut steps) = (false, 0);
         while self.reclaim.trim.len() < TRIM_SORTED_MAX
@@ -142,7 +144,7 @@ impl Core {
         released
     }
 
-    /// Whether it is free now.
+    /// Puts one extent into the pool, the trim queue or the free bitmap. Returns whether it is now allocatable.
     fn give_back(&mut self, extent: u32, way: Way) -> bool {
         self.mend_extent(extent, u16::MAX);
         if way == Way::Pool && self.space.has_room_in_pool() {
@@ -157,14 +159,14 @@ impl Core {
         true
     }
 
-    /// The store has been opened: what is free then is trimmed once.
+    /// Starts the sweep that trims all free space once after the store was opened.
     pub(super) fn start_sweep(&mut self) {
         let extents = self.sb.geometry.extents();
         self.reclaim.sweep = self.config.can_sweep.then_some(extents);
     }
 
-    /// Another piece is trimmed, if nobody is being served at the moment. From the end, as writes take what
-    /// is free from the start; and never more than half of it, so that they need not wait.
+    /// Queues the next piece of the sweep if the store is idle. The sweep works from the end of the device, because
+    /// writes allocate from the start. It takes at most half of the free space, so that writes need not wait.
     fn continue_sweep(&mut self) {
         let idle = self.active_count == 0 && matches!(self.phase, Phase::Serving);
         if !idle || self.reclaim.is_trimming() || !self.reclaim.trim.is_empty() {
@@ -184,7 +186,7 @@ impl Core {
         self.config.can_trim = false;
     }
 
-    /// How many trims may be in flight now.
+    /// Returns how many trims may be in flight now.
     fn trims_max(&self) -> usize {
         if !self.config.trim_blocks_io {
             return TRIMS_MAX;
@@ -220,7 +222,7 @@ impl Core {
         }
     }
 
-    /// A trim is advice: whether the device took it or not, the extents are free now.
+    /// Frees the extents of a finished trim. A trim is only a hint, so it does not matter whether it succeeded.
     pub(super) fn on_trimmed(&mut self, first: u32, count: u32, out: &mut Outbox) {
         self.reclaim.trims -= 1;
         for extent in first..first + count {

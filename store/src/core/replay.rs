@@ -1,6 +1,7 @@
-//! The journal read back: records in sequence from the tail; the first that is missing or damaged ends
-//! the log, unless a later record proves that it was durable once. Then an acknowledged change is lost
-//! and the store does not open.
+//! Journal replay after a restart or crash.
+//!
+//! Records are read in sequence from the tail. The first missing or corrupt record ends the log, unless a later record
+//! proves that it was once durable. In that case an acknowledged change is lost, and the store refuses to open.
 
 use super::Core;
 use super::format::entry::{Entry, ExtentChange, Merge};
@@ -22,9 +23,9 @@ pub(super) enum Next {
         sequence: u64,
         entries: Vec<u8>,
     },
-    /// Feed more, or it is over.
+    /// The reader needs more data, or has reached the end of the ring.
     More,
-    /// Record `sequence` is damaged although record `proof` says that it was durable.
+    /// Record `sequence` is corrupt, although record `proof` shows that it was durable.
     Damaged {
         sequence: u64,
         proof: u64,
@@ -37,14 +38,14 @@ pub(super) struct JournalReader {
     ring_bytes: u64,
     tail: Tail,
     store: [u8; 16],
-    /// Sequence of the record that comes next.
+    /// The sequence number of the next record.
     expected: u64,
     /// Bytes from the tail to the first unread byte of `buffer`.
     at: u64,
     buffer: Vec<u8>,
-    /// Bytes of `buffer` that were read.
+    /// Bytes of `buffer` that have been consumed.
     consumed: usize,
-    /// Bytes from the tail to the first byte that is no record of the log.
+    /// The distance in bytes from the tail to the end of the log, once the end has been found.
     ended: Option<u64>,
 }
 
@@ -63,7 +64,7 @@ impl JournalReader {
         }
     }
 
-    /// The next piece of the ring to read: offset and length.
+    /// Returns the offset and length of the next piece of the ring to read.
     pub(super) fn wanted(&self, most: u32) -> Option<(u64, u32)> {
         let read = self.at + self.unread().len() as u64;
         let left = self.ring_bytes - read;
@@ -126,7 +127,7 @@ impl JournalReader {
         Next::More
     }
 
-    /// Where the next record will be written.
+    /// Returns the position at which the next record will be written.
     pub(super) fn head(&self) -> Tail {
         let end = self.ended.unwrap_or(self.at);
         Tail {
@@ -230,7 +231,7 @@ impl Core {
         Ok(())
     }
 
-    /// Entries of a slice that is gone by now have no effect.
+    /// Applies a change to a slice. Entries for a slice that no longer exists have no effect.
     fn replay_slice(&mut self, nsid: u32, change: impl FnOnce(&mut Slice)) {
         if let Some(slice) = self.slices.get_mut(&nsid) {
             change(slice);
@@ -276,8 +277,8 @@ impl Core {
         self.pages.allocate(of).ok_or(Corrupt::Value)
     }
 
-    /// Makes sure of a free page. What merges had given back was in use again at once, and is given back here
-    /// only when it is needed.
+    /// Ensures that a metadata page is free. Before the restart, pages freed by merges were reused immediately. Replay
+    /// frees those pages only when it needs one.
     fn find_page(&mut self) -> Result<(), Corrupt> {
         if self.pages.next_free().is_none() {
             self.tidy_all();
@@ -296,7 +297,7 @@ impl Core {
         }
     }
 
-    /// A step of a merge meets the very cells that it met when it was written.
+    /// Replays a merge step. It sees exactly the cells that the original step saw, so a mismatch means corruption.
     fn replay_merge(&mut self, merge: &Merge) -> Result<(), Corrupt> {
         let (nsid, from, to) = (merge.nsid, merge.from, merge.to);
         let Some(slice) = self.slices.get(&nsid) else {

@@ -1,6 +1,7 @@
-//! The scrub: all data is read once in a while and compared with its checksums. One cell at a time, when
-//! the shell says so; the place is kept in the superblock, so that a restart goes on (from the last
-//! checkpoint or clean stop).
+//! The scrub, which periodically reads all data and verifies its checksums to find corrupt blocks.
+//!
+//! The core scrubs one cell each time the shell asks. The position is stored in the superblock, so after a restart the
+//! scrub resumes from the last checkpoint or clean stop.
 
 use super::checksums::Verdict;
 use super::facts::Scrubbed;
@@ -11,14 +12,14 @@ use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, Lba, REGION_BLOCKS};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scrubbing {
-    /// What is not known is from now on: not while the region is marked, because then the replicas
-    /// may differ, and it is not for this one to say what is right.
+    /// Set unknown checksums from the data. This is off while the region is marked, because the replicas may then
+    /// differ, and this replica cannot decide which content is correct.
     pub(super) learn: bool,
     tally: Scrubbed,
 }
 
 impl Core {
-    /// Scrubs the next cell, or says that there is none before the end.
+    /// Scrubs the next cell, or reports that the pass is complete.
     pub(super) fn scrub(&mut self, id: CommandId, out: &mut Outbox) {
         let Some(found) = self.next_data(self.sb.scrub) else {
             self.sb.scrub = Spot::default();
@@ -49,7 +50,7 @@ impl Core {
         }
     }
 
-    /// A run was read and compared; `None`: it could not be read.
+    /// Records the result for one run of blocks. `None` means that the run could not be read.
     pub(super) fn on_scrubbed(
         &mut self,
         id: CommandId,

@@ -1,5 +1,5 @@
-//! Sessions: opening revokes what was before and waits until all it had admitted has ended on the
-//! backing, so that a predecessor can change nothing any more (rule A1).
+//! Sessions and fencing. Opening a session revokes the previous one, and waits until all commands that it had admitted
+//! have finished on the device. After that, the previous client cannot change anything (rule A1).
 
 use super::facts::StoreFault;
 use super::format::entry::Entry;
@@ -46,7 +46,7 @@ impl Core {
             self.pages.touch(slice.page);
             ticket = Some(self.journal.append(&Entry::Epoch(nsid, epoch)));
         } else {
-            // The same epoch again: its entry may still be on its way.
+            // The epoch is unchanged, but its journal entry may not be durable yet.
             ticket = ticket.or(self.journal.newest_pending());
         }
         slice.opening = Some(Opening {
@@ -83,7 +83,7 @@ impl Core {
         Ok(())
     }
 
-    /// Its sessions end; what they had admitted goes on.
+    /// Ends all sessions of a closed association. Commands that were already admitted continue.
     pub(super) fn association_gone(
         &mut self,
         id: CommandId,
@@ -105,7 +105,8 @@ impl Core {
         Ok(())
     }
 
-    /// A command of the slice ended, or something it waits for is durable: sessions may open or close.
+    /// Completes any session open or close, snapshot completion or slice removal that is no longer waiting. Called when
+    /// a command of the slice finishes or one of its journal entries becomes durable.
     pub(super) fn on_drained(&mut self, nsid: u32, out: &mut Outbox) {
         let Some(slice) = self.slices.get_mut(&nsid) else {
             return;

@@ -1,4 +1,4 @@
-//! A slice in memory.
+//! The in-memory state of a slice: extent map, generations, write-intent bits and session.
 
 use super::arrive::{self, Arrival};
 use super::facts::{SliceSpec, SliceState, Stamp, StoreFault};
@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Session {
     pub(super) association: u64,
-    /// Ticks from this one on were handed out to this session.
+    /// The first tick of this session. All later ticks were issued to it.
     pub(super) first_tick: u64,
 }
 
-/// A session that waits for its predecessors' commands to end.
+/// A session that is waiting for the commands of earlier sessions to finish.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Opening {
     pub(super) command: CommandId,
@@ -32,7 +32,7 @@ pub(super) struct Opening {
     pub(super) ticket: Option<Ticket>,
 }
 
-/// What is known of a region that was written in this life.
+/// The write activity of a region since the store was opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RegionNote {
     pub(super) last_tick: u64,
@@ -49,13 +49,13 @@ pub(super) struct Slice {
     pub(super) generations: Generations,
     pub(super) changes: Changes,
     pub(super) merging: Merging,
-    /// While it is arriving.
+    /// The progress of the restore, while the slice is being restored from a backup.
     pub(super) arrival: Arrival,
     pub(super) leaves: BTreeMap<u32, Leaf>,
     pub(super) marks: RoaringBitmap,
-    /// Marks on their way into the journal.
+    /// Write-intent bits whose journal entries are not durable yet.
     pub(super) marking: BTreeMap<u32, Ticket>,
-    /// Metadata page per window of marks.
+    /// The metadata page for each window of write-intent bits.
     pub(super) mark_pages: BTreeMap<u32, u32>,
     pub(super) regions: BTreeMap<u32, RegionNote>,
     pub(super) tick: u64,
@@ -63,9 +63,9 @@ pub(super) struct Slice {
     pub(super) opening: Option<Opening>,
     pub(super) closing: Vec<(CommandId, u64)>,
     pub(super) removing: Option<(CommandId, u64)>,
-    /// Associations whose session a newer one ended, until they are gone.
+    /// Associations whose session was revoked by a newer one. Each stays here until it closes or opens the slice again.
     pub(super) revoked: BTreeSet<u64>,
-    /// Commands in flight, by sessions.
+    /// The commands in flight, grouped so that a session change can wait for the earlier ones.
     pub(super) drain: Drain,
 }
 
@@ -100,7 +100,7 @@ impl Slice {
         }
     }
 
-    /// Blocks of one leaf: a shard, or 64 MiB of it.
+    /// Returns the number of blocks in a leaf, which covers one shard or 64 MiB, whichever is smaller.
     pub(super) fn leaf_blocks(&self) -> u32 {
         self.spec.shape.shard_blocks.min(LEAF_BLOCKS)
     }
@@ -109,7 +109,7 @@ impl Slice {
         self.leaf_blocks() / EXTENT_BLOCKS
     }
 
-    /// Leaf, and extent within it, of a block.
+    /// Returns the leaf that contains a block, and the index of the block's extent in that leaf.
     pub(super) fn locate(&self, lba: Lba) -> (u32, u16) {
         let blocks = u64::from(self.leaf_blocks());
         let leaf = u32::try_from(lba.0 / blocks).expect("volume of at most 16 PiB");
@@ -120,13 +120,13 @@ impl Slice {
         )
     }
 
-    /// Leaf and extent within it of an extent of the volume, if it exists.
+    /// Returns the leaf and the index in it for an extent of the volume, or `None` if the extent is out of range.
     pub(super) fn locate_extent(&self, extent: u64) -> Option<(u32, u16)> {
         let lba = extent.checked_mul(u64::from(EXTENT_BLOCKS))?;
         (lba < self.spec.size_blocks).then(|| self.locate(Lba(lba)))
     }
 
-    /// Number in the volume of a leaf's extent.
+    /// Converts a leaf and an index in it to the extent's number in the volume.
     pub(super) fn extent_number(&self, leaf: u32, index: u16) -> u64 {
         u64::from(leaf) * u64::from(self.leaf_extents()) + u64::from(index)
     }
@@ -136,7 +136,7 @@ impl Slice {
         (leaf / parts, leaf % parts)
     }
 
-    /// The leaf of a shard's part, if it can be.
+    /// Returns the leaf number for a part of a shard, or `None` if it is out of range.
     pub(super) fn leaf_of(&self, shard: u32, part: u32) -> Option<u32> {
         let parts = self.spec.shape.shard_blocks / self.leaf_blocks();
         if part >= parts {
@@ -161,7 +161,7 @@ impl Slice {
         }
     }
 
-    /// Whether the range lies in the volume and in shards that are here.
+    /// Checks that the range has at most `max` blocks, lies inside the volume, and touches only shards of this slice.
     pub(super) fn check_range(&self, range: BlockRange, max: u32) -> Result<(), StoreFault> {
         let spec = &self.spec;
         if range.blocks().0 > max {
@@ -192,7 +192,7 @@ impl Slice {
         self.leaves.values().map(|l| u64::from(l.bound())).sum()
     }
 
-    /// `clean`: whether the store was stopped in order before its life.
+    /// Returns the slice's status. `clean` is whether the store's previous stop was clean.
     pub(super) fn state(&self, sb: &Superblock, life: Life, clean: bool) -> SliceState {
         SliceState {
             spec: self.spec,

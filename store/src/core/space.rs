@@ -1,5 +1,5 @@
-//! Free extents: a bitmap rebuilt at open from what no layer page names, and a pool of those that
-//! merges and deletions gave back, which are taken first, untrimmed and without a search.
+//! The extent allocator. A bitmap of free extents is rebuilt from the extent maps when the store opens. Extents freed
+//! by merges and deletions also go into a pool, from which they are reused first, without a trim or a search.
 
 use crate::limits::{KEPT_FOR_WHOLE_SHARE, POOL_EXTENTS_MAX, POOL_SHARE};
 use std::collections::BTreeSet;
@@ -7,25 +7,25 @@ use std::ops::Range;
 
 #[derive(Debug)]
 pub(super) struct Space {
-    /// Bit set: free.
+    /// A set bit means that the extent is free.
     words: Vec<u64>,
-    /// Those of the free ones that are to be used again.
+    /// The free extents that are reused first.
     pool: BTreeSet<u32>,
     extents: u32,
     free: u32,
     cursor: u32,
 }
 
-/// An extent that was free.
+/// A newly allocated extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Allocated {
     pub(super) extent: u32,
-    /// From the pool.
+    /// The extent came from the pool.
     pub(super) recycled: bool,
 }
 
 impl Space {
-    /// All free.
+    /// Creates an allocator in which all extents are free.
     pub(super) fn new(extents: u32) -> Self {
         let mut words = vec![u64::MAX; (extents as usize).div_ceil(64)];
         if !extents.is_multiple_of(64)
@@ -42,20 +42,20 @@ impl Space {
         }
     }
 
-    /// There are so many extents from now on; the new ones are free.
+    /// Grows the allocator to `extents` extents. The new extents are free.
     pub(super) fn grow(&mut self, extents: u32) {
         assert!(extents >= self.extents, "{} to {extents}", self.extents);
         let grown = Self::new(extents);
         let old = std::mem::replace(&mut self.words, grown.words);
         self.words[..old.len()].copy_from_slice(&old);
-        // The word in which they begin.
+        // Set the bits of the new extents in the word that they share with old ones.
         let (index, bit) = (self.extents as usize / 64, self.extents % 64);
         if bit > 0 && extents > self.extents {
             let upto = (extents - self.extents).min(64 - bit);
             self.words[index] |= (u64::MAX >> (64 - upto)) << bit;
         }
         self.free += extents - self.extents;
-        // What is new is free in one piece.
+        // Allocate from the new space next, because it is contiguous.
         self.cursor = self.extents % extents;
         self.extents = extents;
     }
@@ -64,7 +64,8 @@ impl Space {
         self.free
     }
 
-    /// Those that a slice may take that is being filled. It leaves some to those that are whole.
+    /// Returns the free extents that a resilver or restore may use. The rest is reserved for host writes to complete
+    /// slices.
     pub(super) const fn free_while_filled(&self) -> u32 {
         self.free
             .saturating_sub(self.extents / KEPT_FOR_WHOLE_SHARE)
@@ -74,12 +75,12 @@ impl Space {
         extent < self.extents && self.words[extent as usize / 64] >> (extent % 64) & 1 == 1
     }
 
-    /// Whether the pool takes another one.
+    /// Returns whether the pool can take another extent.
     pub(super) fn has_room_in_pool(&self) -> bool {
         self.pool.len() < (self.extents / POOL_SHARE).min(POOL_EXTENTS_MAX) as usize
     }
 
-    /// Takes a particular extent; false if it is not free (or does not exist).
+    /// Allocates a specific extent. Returns false if it is not free or does not exist.
     pub(super) fn take(&mut self, extent: u32) -> bool {
         let (index, bit) = (extent as usize / 64, 1 << (extent % 64));
         let Some(word) = self.words.get_mut(index).filter(|word| **word & bit != 0) else {
@@ -93,8 +94,8 @@ impl Space {
         true
     }
 
-    /// Takes the extent `wanted` if it is free (a neighbour makes larger device operations), else one of
-    /// the pool, else the next free one after the last.
+    /// Allocates `wanted` if it is free, because adjacent extents allow larger device operations. Otherwise takes an
+    /// extent from the pool, or else the next free one after the cursor.
     pub(super) fn allocate(&mut self, wanted: Option<u32>) -> Option<Allocated> {
         let wanted = wanted.filter(|extent| self.is_free(*extent));
         let extent = wanted.or_else(|| self.pool.first().copied());
@@ -104,7 +105,7 @@ impl Space {
         Some(Allocated { extent, recycled })
     }
 
-    /// The next free extent at or after the cursor, which goes past it.
+    /// Finds the next free extent at or after the cursor, and advances the cursor past it.
     fn next_free(&mut self) -> Option<u32> {
         if self.free == 0 {
             return None;
@@ -131,7 +132,8 @@ impl Space {
         unreachable!("{} extents are counted free but none is found", self.free)
     }
 
-    /// Takes the last free extents below `upto` that lie side by side, `most` at most; none of the pool.
+    /// Allocates the last contiguous run of free extents below `upto`, at most `most` of them. Skips extents in the
+    /// pool.
     pub(super) fn take_last(&mut self, mut upto: u32, most: u32) -> Range<u32> {
         while let Some(last) = self.last_free(upto).filter(|_| most > 0) {
             upto = last;
@@ -171,7 +173,7 @@ impl Space {
         self.free += 1;
     }
 
-    /// Gives an extent back that the pool has room for.
+    /// Frees an extent and adds it to the pool, which must have space.
     pub(super) fn recycle(&mut self, extent: u32) {
         assert!(self.has_room_in_pool());
         self.release(extent);
@@ -186,7 +188,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn it_hands_out_each_extent_once(extents in 1u32..300, ops in prop::collection::vec(any::<(bool, bool, u32)>(), 0..600)) {
+        fn each_extent_is_allocated_only_once(extents in 1u32..300, ops in prop::collection::vec(any::<(bool, bool, u32)>(), 0..600)) {
             let mut space = Space::new(extents);
             let (mut taken, mut pool) = (BTreeSet::new(), BTreeSet::new());
             for (give, again, n) in ops {
@@ -213,7 +215,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_new_is_free_and_nothing_else() {
+    fn a_growth_frees_exactly_the_new_extents() {
         for (before, after) in [(1, 2), (63, 64), (64, 65), (70, 700), (128, 128)] {
             let mut space = Space::new(before);
             let taken: Vec<_> = (0..before).map(|_| extent(&mut space, None)).collect();
@@ -230,7 +232,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_free_is_taken_from_the_end_but_for_the_pool() {
+    fn take_last_allocates_from_the_end_and_skips_the_pool() {
         let mut space = Space::new(640);
         for used in (3..70).chain(128..256) {
             assert!(space.take(used));
@@ -265,7 +267,7 @@ mod test {
     }
 
     #[test]
-    fn the_pool_comes_before_what_was_never_used_and_after_the_neighbour() {
+    fn allocation_prefers_the_neighbour_then_the_pool_then_unused_space() {
         let mut space = Space::new(640);
         (0..100).for_each(|_| assert!(space.allocate(None).is_some()));
         (20..22).for_each(|e| space.recycle(e));

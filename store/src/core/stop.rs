@@ -1,4 +1,5 @@
-//! A clean stop: nothing new, everything admitted ends, all is durable, and the superblock says so.
+//! The clean shutdown of a store. It refuses new commands, finishes the admitted ones, makes everything durable, and
+//! then sets the clean flag in the superblock.
 
 use super::Core;
 use super::Phase;
@@ -20,7 +21,7 @@ impl Core {
                     slice.session = None;
                 }
                 self.phase = Phase::Stopping(Stage::Draining);
-                // Merges stop here, and give nothing back.
+                // Merges stop now and free no more space, so parked writes must not keep waiting for them.
                 self.retry_parked(out);
             }
             Phase::Opening(_) | Phase::Stopping(_) | Phase::Poisoned(_) => {}
@@ -59,7 +60,7 @@ impl Core {
                 return;
             }
         }
-        // What was never loaded is still doubtful in the next life.
+        // Untrusted checksums that were never loaded must stay untrusted after the next open.
         self.sb.doubt = self.checksums.as_ref().is_some_and(Checksums::has_doubts);
         self.phase = Phase::Stopping(Stage::Lives);
         let [_, random] = self.config.witness.random;

@@ -1,5 +1,5 @@
-//! Walking over all data there is, cell by cell, while it changes: for the scrub, and for checks of
-//! stopped stores. Cells come in order of slice, extent and generation.
+//! A cursor over all stored data that stays valid while the data changes. The scrub and offline checks use it. It
+//! visits cells in order of slice, extent and generation.
 
 use super::Core;
 use super::cell::present_lanes;
@@ -8,7 +8,7 @@ use super::format::checksums::{CHECKSUM_EXTENTS, Checksums, UNKNOWN, decode};
 use super::slice::Slice;
 use shardmap::units::{EXTENT_BLOCKS, Generation, Lba, Nsid};
 
-/// A place in the walk: the cell there, or the next one after it.
+/// A cursor position. It refers to the cell at this position or, if there is none, to the next cell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Spot {
     pub nsid: u32,
@@ -17,7 +17,7 @@ pub struct Spot {
 }
 
 impl Spot {
-    /// Right behind it.
+    /// Returns the position directly after this one.
     pub(crate) const fn after(self) -> Self {
         Self {
             generation: self.generation + 1,
@@ -26,7 +26,7 @@ impl Spot {
     }
 }
 
-/// A cell with data of its own.
+/// A cell that has a physical extent with at least one present block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) spot: Spot,
@@ -36,7 +36,7 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// Runs of present blocks: first block of the extent, and how many.
+    /// Iterates over the runs of present blocks, as the first block in the extent and the block count.
     pub(crate) fn runs(self) -> impl Iterator<Item = (u32, u32)> {
         let mut left = u32::from(self.present);
         std::iter::from_fn(move || {
@@ -52,7 +52,7 @@ impl Found {
 }
 
 impl Core {
-    /// The next cell with data at or after a spot.
+    /// Returns the next cell with data at or after a position.
     pub(crate) fn next_data(&self, from: Spot) -> Option<Found> {
         let slices = self.slices.range(from.nsid..);
         let mut slices = slices.filter(|(_, slice)| slice.removing.is_none());
@@ -76,7 +76,7 @@ impl Slice {
             let start = self.extent_number(*number, 0);
             let skipped = u16::try_from(from.extent.saturating_sub(start)).expect("in the leaf");
             (skipped..leaf.extents()).find_map(|index| {
-                // Newest first: the last that is not before the spot is wanted.
+                // Cells come newest first, so the wanted one is the last that is not before the position.
                 let spots = leaf.cells(index, u32::MAX).map(|(generation, cell)| {
                     let extent = start + u64::from(index);
                     let spot = Spot {
@@ -104,13 +104,13 @@ impl Slice {
     }
 }
 
-/// For checks of stopped stores.
+/// Accessors for offline checks of a stopped store.
 impl Core {
     pub(crate) fn extent_offset(&self, physical: u32) -> u64 {
         self.sb.geometry.extent_offset(physical)
     }
 
-    /// The checksum block of an extent and its byte offset; `None`: the store keeps no checksums.
+    /// Returns the number and byte offset of an extent's checksum block, or `None` if the store keeps no checksums.
     pub(crate) fn home_of(&self, physical: u32) -> Option<(u32, u64)> {
         let home = physical / CHECKSUM_EXTENTS;
         let geometry = &self.sb.geometry;
@@ -119,12 +119,12 @@ impl Core {
             .then(|| (home, geometry.checksums_block_offset(home)))
     }
 
-    /// What a checksum block says; nothing, if it is damaged or was never written.
+    /// Decodes a checksum block. Returns `None` if it is corrupt or was never written.
     pub(crate) fn decode_home(&self, home: u32, bytes: &[u8]) -> Option<Box<Checksums>> {
         decode(bytes, self.sb.store, home).ok()
     }
 
-    /// What it says of an extent; nothing, if that may be of another content.
+    /// Returns the checksums of an extent's blocks. All are unknown if the stored values may be stale.
     pub(crate) fn known_of(&self, values: Option<&Checksums>, physical: u32) -> [u32; 16] {
         let doubtful = self.checksums.as_ref();
         let doubtful = doubtful.is_none_or(|c| c.is_doubtful(physical));
@@ -136,7 +136,7 @@ impl Core {
         known
     }
 
-    /// Where something was found.
+    /// Returns the location of a block of a cell, for a corruption report.
     pub(crate) fn rot_at(&self, found: Found, block: u32) -> Rot {
         let slice = &self.slices[&found.spot.nsid];
         Rot {

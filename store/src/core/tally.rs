@@ -1,20 +1,21 @@
-//! How much each slice holds, counted a bounded part at a time.
+//! Counts the allocated space of each slice, in bounded steps.
 
 use super::Core;
 use super::survey::Spot;
 use shardmap::units::{EXTENT_BYTES, Nsid};
 
-/// What slices hold, from a spot on.
+/// The result of one counting step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Bytes by slice. One that takes several steps is in each of them, with what was found in it.
+    /// The allocated bytes per slice. A slice that spans several steps appears in each with the bytes counted there.
     pub held: Vec<(Nsid, u64)>,
-    /// Where it goes on; `None`: that was all.
+    /// The position at which to continue, or `None` at the end.
     pub next: Option<Spot>,
 }
 
 impl Core {
-    /// Looks at so many slices, and generations of leaves.
+    /// Counts allocated space starting at `from`. Stops after about `looks` units of work, where each slice and each
+    /// generation of a leaf counts as one.
     pub fn tally(&self, from: Spot, looks: usize) -> Tally {
         let mut tally = Tally::default();
         let mut looked_at = 0;

@@ -1,5 +1,6 @@
-//! Checksums in the course of things: reads are compared with them before they are answered, writes
-//! change them, and they are on the medium before a mark goes or a merge names what it copied.
+//! Checksum handling in the IO path. Reads are verified before they complete, and writes update the checksums.
+//! Checksums are written to the device before a write-intent bit is cleared and before a merge maps the blocks that it
+//! copied.
 
 use super::checksums::{Asker, Check, Checksums, Span, Then, Verdict};
 use super::facts::StoreFault;
@@ -16,14 +17,14 @@ pub(super) fn checksums_limit(geometry: &Geometry) -> usize {
     (wanted as usize).clamp(least, most)
 }
 
-/// The checksums of a store whose superblock was read; `None` if it keeps none.
+/// Creates the checksum cache for a layout, or returns `None` if the store keeps no checksums.
 pub(super) fn checksums_of(geometry: &Geometry) -> Option<Checksums> {
     let limit = checksums_limit(geometry);
     geometry.has_checksums().then(|| Checksums::new(limit))
 }
 
 impl Core {
-    /// Whether the shell has to hand in the checksums of what is read and written.
+    /// Returns whether the shell must supply the checksums of the data that it reads and writes.
     pub const fn has_checksums(&self) -> bool {
         self.checksums.is_some()
     }
@@ -38,7 +39,7 @@ impl Core {
         checksums.map_or(0, |c| c.begin(span, writes))
     }
 
-    /// A read or write of a command ended at the device.
+    /// Handles a finished device read or write of a command.
     pub(super) fn on_data_io(
         &mut self,
         (id, lba): (CommandId, Lba),
@@ -91,9 +92,9 @@ impl Core {
             return self.on_data_done(id, outcome, out);
         };
         match result {
-            // What must be there is the same as before, whatever became of it.
+            // A heal does not change the expected content, whether or not it succeeded.
             _ if heals => checksums.end(span),
-            // The filler is not what anybody should find there.
+            // The filler of a lost block must never pass verification.
             Ok(_) if loses => checksums.end_write(span, Some(&[UNKNOWN])),
             _ if what == "write" => checksums.end_write(span, result.ok()),
             Ok(sums) if !poisoned => {
@@ -106,7 +107,8 @@ impl Core {
         self.on_data_done(id, outcome, out);
     }
 
-    /// Blocks of a span that are lost whatever was read: without checksums nothing can tell that one is whole.
+    /// Returns the blocks of a span that count as lost whatever was read. Without checksums, a block in the
+    /// failed-block list cannot be shown to be intact.
     fn lost_for_sure(&self, span: Span) -> u32 {
         match self.checksums {
             None => self.failed.mask(span),
@@ -114,7 +116,7 @@ impl Core {
         }
     }
 
-    /// Compares what was read, now or when the checksums have been read.
+    /// Verifies a read, either now or when its checksum block has been loaded.
     pub(super) fn check(&mut self, check: Check, sums: &[u32], out: &mut Outbox) {
         let checksums = self.checksums.as_mut().expect("something is to be checked");
         if !checksums.is_resident(check.span) {
@@ -122,7 +124,7 @@ impl Core {
         }
         let learn = matches!(check.asker, Asker::Command { learn: true, .. });
         let failed = match check.asker {
-            // The bytes of a heal were not read here.
+            // The data of a heal comes from another replica, so this device's failed-block list does not apply.
             Asker::Command { id, .. } if self.is_heal(id) => 0,
             Asker::Command { .. } | Asker::Copy => self.failed.mask(check.span),
         };
@@ -174,7 +176,7 @@ impl Core {
         self.counts.blocks_rotten += u64::from(verdict.bad - verdict.failed);
     }
 
-    /// Starts what the checksums need, and what has waited for them.
+    /// Starts the pending reads and writes of checksum blocks, and runs the actions of completed batches.
     pub(super) fn pump_checksums(&mut self, out: &mut Outbox) {
         let Some(checksums) = &mut self.checksums else {
             return;
@@ -221,8 +223,8 @@ impl Core {
         checksums.next_done()
     }
 
-    /// A checksum block was read. One that is damaged, cannot be read at several tries or was never
-    /// written says nothing.
+    /// Handles the read of a checksum block. If the block is corrupt, was never written, or stays unreadable after
+    /// several attempts, all of its checksums are unknown.
     pub(super) fn on_checksums_read(
         &mut self,
         home: u32,
@@ -265,7 +267,7 @@ impl Core {
         }
     }
 
-    /// The store is poisoned: reads that wait for checksums end.
+    /// Aborts the reads that are waiting for checksums, because the store is poisoned.
     pub(super) fn give_up_checks(&mut self) {
         let checks = self.checksums.as_mut().map(Checksums::give_up);
         for check in checks.into_iter().flatten() {
@@ -275,8 +277,8 @@ impl Core {
         }
     }
 
-    /// After an unclean stop, what the medium says of marked regions may be of another content than
-    /// what it holds: the mark was durable before, the checksums are only when it goes.
+    /// Marks the on-disk checksums of marked regions as untrusted after an unclean stop. A write-intent bit is durable
+    /// before the write, but the checksums are guaranteed durable only when the bit is cleared.
     pub(super) fn doubt_marked(&mut self) {
         if self.was_clean && !self.sb.doubt {
             return;
@@ -296,7 +298,7 @@ impl Core {
 }
 
 impl super::slice::Slice {
-    /// Physical extents that any generation has of a region.
+    /// Iterates over the physical extents that any generation uses in a region.
     pub(super) fn physical_of(&self, region: u32) -> impl Iterator<Item = u32> + '_ {
         let first = u64::from(region) * u64::from(REGION_BLOCKS);
         let end = (first + u64::from(REGION_BLOCKS)).min(self.spec.size_blocks);

@@ -1,7 +1,9 @@
-//! Writes: blocks that are present in a cell of the writing generation's own are overwritten in place; a
-//! first write lands in an extent of its own before the map says so, and the map says so durably before
-//! the next flush completes. What older generations have is never touched and never copied: the blocks
-//! that a new cell lacks are theirs.
+//! The write path.
+//!
+//! A block that is present in a cell owned by the writing generation is overwritten in place. A first write goes to the
+//! generation's own extent before the map refers to it, and the map change is durable before the next flush completes.
+//! Data of older generations is never modified or copied: blocks that are absent in a new cell are still read from
+//! them.
 
 use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::facts::StoreFault;
@@ -17,7 +19,7 @@ use crate::limits::{KEPT_FOR_WHOLE_SHARE, SPACE_WAIT_MS};
 use shardmap::units::{BLOCK_BYTES, BlockRange, EXTENT_BLOCKS, Lba};
 use smallvec::SmallVec;
 
-/// The blocks of an extent that a piece of a range covers.
+/// Returns the mask of the blocks that `piece` covers within its extent.
 pub(super) fn mask_of(piece: BlockRange) -> u16 {
     let first = u32::try_from(piece.start().0 % u64::from(EXTENT_BLOCKS)).expect("small");
     let ones = (1u32 << piece.blocks().0) - 1;
@@ -28,32 +30,32 @@ pub(super) fn mask_of(piece: BlockRange) -> u16 {
 #[derive(Default)]
 struct Needs {
     extents: u32,
-    /// Metadata pages, at most.
+    /// An upper bound on the number of metadata pages.
     pages: usize,
     /// Some block becomes present.
     first: bool,
     /// Some extent has a change that is not durable.
     pending: bool,
-    /// Some block is on the list of those whose write failed.
+    /// Some block is in the failed-block list.
     failed: bool,
 }
 
 impl Slice {
-    /// The cell that a write of a generation to an extent goes into: the newest of the generation's
-    /// own, or one that is not there yet.
+    /// Returns the cell that receives a generation's write to an extent: the newest cell that the generation owns, or a
+    /// new one.
     pub(super) fn target(&self, leaf: &Leaf, index: u16, generation: u32) -> (CellKey, Cell) {
         let own = self.generations.own(generation);
         if let Some((owner, cell)) = leaf.newest(index, own.clone()) {
             return ((index, owner), cell);
         }
-        // Any of its own will do; the base's cells are the cheapest.
+        // Any generation that it owns will do, and the base's cells are the cheapest.
         let base = Some(leaf.base()).filter(|base| own.contains(base));
         ((index, base.unwrap_or(generation)), Cell::default())
     }
 }
 
 impl Core {
-    /// Marks are durable (or were): a write or zero begins.
+    /// Begins a write or zero whose write-intent bits are durable.
     pub(super) fn begin(&mut self, id: CommandId, out: &mut Outbox) {
         match self.active_mut(id).kind {
             Kind::Write {
@@ -83,7 +85,7 @@ impl Core {
             let cell = match slice.leaves.get(&leaf) {
                 Some(leaf) => {
                     let (key, cell) = slice.target(leaf, index, generation);
-                    // Three pieces may be new in one page.
+                    // A write has up to three pieces, and all may add a cell to the same page.
                     let new = cell.is_nothing() && !leaf.has_room(key, 3);
                     needs.pages += usize::from(new);
                     cell
@@ -107,7 +109,7 @@ impl Core {
         needs
     }
 
-    /// Whether a resilver or a restore would take space that is reserved for the writes of hosts.
+    /// Returns whether a resilver or a restore would take space that is reserved for the writes of hosts.
     fn takes_the_reserve(&self, id: CommandId, needs: &Needs) -> bool {
         let active = self.active[id.0 as usize].as_ref().expect("it is active");
         let takes_extents = needs.extents > self.space.free_while_filled();
@@ -179,8 +181,9 @@ impl Core {
         }
     }
 
-    /// Where blocks are on the device that are all there, sound, and in one extent of their generation's own: most
-    /// writes are small and overwrite such, and need nothing of what follows for others.
+    /// Returns the device offset of the range if it can simply be overwritten: it lies in one extent that the
+    /// generation owns, and all its blocks are present and not in the failed-block list. This is the fast path, since
+    /// most writes are small overwrites.
     fn place_of_whole(&self, nsid: u32, range: BlockRange, generation: u32) -> Option<u64> {
         let within = range.start().0 % u64::from(EXTENT_BLOCKS);
         if within + u64::from(range.blocks().0) > u64::from(EXTENT_BLOCKS) {
@@ -195,7 +198,7 @@ impl Core {
         (is_whole && !self.failed.has(extent, mask)).then(offset)
     }
 
-    /// Gives the device a run of a command's blocks.
+    /// Issues the device write for one run of a command's blocks.
     fn write_run(
         &mut self,
         id: CommandId,
@@ -216,13 +219,14 @@ impl Core {
         });
     }
 
-    /// Begins a command again when something has come free, which may take a commit.
+    /// Parks a command until space is freed. Also requests a flush run, because freeing space may need a journal
+    /// commit.
     pub(super) fn park_for_space(&mut self, id: CommandId) {
         self.flusher.want();
         self.parked.push_back(id);
     }
 
-    /// Whether a command waits for what merges may give back.
+    /// Returns whether a command should keep waiting for merges to free space.
     pub(super) fn may_wait_for_space(&mut self, id: CommandId) -> bool {
         let now = self.now;
         let since = *self.active_mut(id).short_since.get_or_insert(now);
@@ -230,7 +234,7 @@ impl Core {
         serving && self.merging_goes_on() && now < since.plus_ms(SPACE_WAIT_MS)
     }
 
-    /// Binds extents where there are none and gives the device runs of the range.
+    /// Allocates the missing physical extents for a range. Returns its first writes and its runs on the device.
     #[allow(clippy::type_complexity, reason = "two local lists")]
     fn place(
         &mut self,
@@ -290,7 +294,7 @@ impl Core {
         (first, runs)
     }
 
-    /// Makes the leaf if it is not there. A page was counted before.
+    /// Creates the leaf if it does not exist. The caller has checked that a metadata page is free.
     pub(super) fn require_leaf(&mut self, nsid: u32, number: u32, generation: u32) {
         let slice = self.slices.get_mut(&nsid).expect("admitted");
         let leaf_extents = slice.leaf_extents();
@@ -300,7 +304,7 @@ impl Core {
         });
     }
 
-    /// All device writes of a command ended.
+    /// Continues a write after all of its device writes have finished.
     pub(super) fn on_written(
         &mut self,
         id: CommandId,
@@ -337,7 +341,8 @@ impl Core {
         }
     }
 
-    /// The data of a first write has landed (or not): now the map may say so.
+    /// Updates the map after a first write. If it succeeded, the blocks become present. If it failed, the extent is
+    /// freed unless it is still in use.
     pub(super) fn settle(&mut self, nsid: u32, write: FirstWrite, landed: bool) {
         let FirstWrite { leaf, key, mask } = write;
         let slice = self.slices.get_mut(&nsid).expect("outlives its commands");
@@ -364,7 +369,7 @@ impl Core {
         self.pages.touch(page);
     }
 
-    /// Space or room in the journal came free: what waited for it tries again.
+    /// Retries the parked commands, because what they were waiting for may have become available.
     pub(super) fn retry_parked(&mut self, out: &mut Outbox) {
         if self.parked.is_empty() || !matches!(self.phase, Phase::Serving | Phase::Stopping(_)) {
             return;

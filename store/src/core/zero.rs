@@ -1,4 +1,5 @@
-//! Discard and write-zeroes: the zero state, never the absent one, and whole extents given back.
+//! Discard and write-zeroes. Blocks get the zero state instead of the absent state, so that they hide older
+//! generations. A discard also frees extents that no longer hold data.
 
 use super::cell::{Cell, lanes, present_lanes, with_state};
 use super::facts::StoreFault;
@@ -14,8 +15,9 @@ use shardmap::canary::{Mechanism, stands};
 use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation, Nsid, REGION_BLOCKS};
 use smallvec::SmallVec;
 
-/// Pieces of a range, extent by extent, where the generation shows data, or will when that has come: `(leaf, extent,
-/// blocks)`. There is nothing to do elsewhere: what is absent in all generations or zero is zeroes.
+/// Iterates over the per-extent pieces of a range in which the generation reads data, or will once it is restored.
+/// Yields `(leaf, extent, blocks)`. The rest of the range is absent in all generations or already zero, so it needs no
+/// change.
 fn present_pieces<'a>(
     lineage: &'a Lineage<'_>,
     range: BlockRange,
@@ -46,7 +48,7 @@ fn region_of(piece: BlockRange) -> u32 {
     u32::try_from(region).expect("volume of at most 16 PiB")
 }
 
-/// Regions in which something is present: only there the replica changes and must say so beforehand.
+/// Returns the regions of the range that contain data. Only these change, so only these need a write-intent bit.
 fn changed_regions(lineage: &Lineage<'_>, range: BlockRange) -> SmallVec<[u32; 2]> {
     let mut changed = SmallVec::<[u32; 2]>::new();
     for (_, _, piece) in present_pieces(lineage, range) {
@@ -58,8 +60,8 @@ fn changed_regions(lineage: &Lineage<'_>, range: BlockRange) -> SmallVec<[u32; 2
     changed
 }
 
-/// Pieces of extents that keep their place although nothing is in it any more: what zeroed them wanted
-/// that. Giving it back changes nothing that a read would find.
+/// Iterates over the pieces whose extent is still allocated but holds no data, because it was zeroed without
+/// deallocation. Freeing such an extent does not change what reads return.
 fn kept_pieces<'a>(
     lineage: &'a Lineage<'_>,
     range: BlockRange,
@@ -77,14 +79,14 @@ fn kept_pieces<'a>(
         })
 }
 
-/// Metadata pages that zeroing the pieces of a range may take, at most.
+/// Returns an upper bound on the metadata pages needed to zero the pieces of a range.
 fn pages_for(
     (slice, generation): (&Slice, u32),
     range: BlockRange,
     pieces: &[(u32, u16, BlockRange)],
 ) -> usize {
     let hides = |(leaf, index, _): &&(u32, u16, BlockRange)| {
-        // Where a clone has nothing of its own, it gets a leaf, of which this generation is the base.
+        // A clone without a leaf here gets a new one with this generation as its base, which needs no cells page.
         slice.leaves.get(leaf).is_some_and(|leaf| {
             let (key, cell) = slice.target(leaf, *index, generation);
             cell.is_nothing() && key.1 != leaf.base()
@@ -93,7 +95,7 @@ fn pages_for(
     let mut new_leaves: Vec<u32> = pieces.iter().map(|(leaf, ..)| *leaf).collect();
     new_leaves.dedup();
     new_leaves.retain(|leaf| !slice.leaves.contains_key(leaf));
-    // Every page that is there may be full, and takes 256 more cells after it was split.
+    // Every existing page may be full, and has space for 256 more cells after a split.
     let touched = range.split_at_multiples(slice.leaf_blocks());
     let leaves = touched.filter_map(|part| slice.leaves.get(&slice.locate(part.start()).0));
     let cells_pages = match pieces.iter().filter(hides).count() {
@@ -116,8 +118,8 @@ impl Core {
         slice.check_range(range, ZERO_BLOCKS_MAX)?;
         let generation = slice.check_writable(generation)?;
         let marked: SmallVec<[u32; 2]> = if slice.incomplete && stands(Mechanism::ZeroMark) {
-            // It lacks what the others may hold there: even where nothing changes here, it comes to
-            // differ from those that have not zeroed yet. Model: `ResilverRecovery`, `FZeroMark`.
+            // An incomplete slice may lack data that other replicas hold here. Even if nothing changes locally, it may
+            // now differ from replicas that have not zeroed the range yet. Model: `ResilverRecovery`, `FZeroMark`.
             range.regions().map(|r| r.0).collect()
         } else {
             changed_regions(&self.lineage(nsid.0, generation), range)
@@ -159,8 +161,8 @@ impl Core {
         }
         let (pieces, needed) = {
             let lineage = self.lineage(nsid, generation);
-            // A block that became present while the marks were written is another command's, which
-            // this one does not have to follow: either order is right.
+            // A block that became present while the write-intent bits were being written belongs to a concurrent
+            // command. Either order of the two commands is valid, so it need not be zeroed.
             let mut pieces: Vec<_> = present_pieces(&lineage, range)
                 .filter(|(_, _, piece)| marked.contains(&region_of(*piece)))
                 .collect();
@@ -209,8 +211,8 @@ impl Core {
         let physical = cell.physical.filter(|_| !release);
         leaf.set(key, Cell { physical, states });
         self.pages.touch(leaf.page_of(key));
-        // An extent that has got nothing yet is named by the write that brings something: after a crash it
-        // would be kept for nothing.
+        // If the extent has no data yet, let the write in flight journal it. Otherwise it would stay allocated but
+        // unused after a crash.
         let waits = present_lanes(states) == 0 && leaf.is_pinned(key);
         let named = physical.filter(|_| !waits).unwrap_or(NO_EXTENT);
         if told {

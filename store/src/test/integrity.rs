@@ -1,9 +1,9 @@
-//! Spoiled content on a real file, and stores of earlier formats.
+//! Tests of data corruption on a real file, and of stores in earlier formats.
 
 use super::*;
 use std::os::unix::fs::FileExt;
 
-/// Flips a bit of a block behind the store's back.
+/// Corrupts a block by flipping one bit directly in the file.
 fn spoil(path: &Path, rig: &Rig, lba: u64) {
     let place = rig.store.place_of(Nsid(4), Lba(lba), Generation(0));
     let at = place.unwrap().expect("present") + 1234;
@@ -16,7 +16,7 @@ fn spoil(path: &Path, rig: &Rig, lba: u64) {
 }
 
 #[test]
-fn a_flipped_bit_is_a_fault_also_after_a_restart_and_writing_heals_it() {
+fn a_flipped_bit_fails_reads_even_after_a_restart_until_the_block_is_rewritten() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = opened(&path, 1);
@@ -45,7 +45,7 @@ fn a_flipped_bit_is_a_fault_also_after_a_restart_and_writing_heals_it() {
 }
 
 #[test]
-fn a_store_without_checksums_serves_and_notices_nothing() {
+fn a_store_without_checksums_does_not_detect_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared_with(dir.path(), false);
     assert!(!Store::inspect(&path).unwrap().checksums);
@@ -57,7 +57,7 @@ fn a_store_without_checksums_serves_and_notices_nothing() {
     rig.stop();
 }
 
-/// Writes an earlier version into everything that has one, and seals it again. How many pages there were.
+/// Rewrites every metadata structure with an earlier version and a new checksum. Returns the number of metadata pages.
 fn make_version(path: &Path, version: u8) -> u32 {
     let mut bytes = std::fs::read(path).unwrap();
     let (mut at, mut pages) = (0, 0);
@@ -90,12 +90,12 @@ fn make_version(path: &Path, version: u8) -> u32 {
 }
 
 #[test]
-fn a_store_of_an_earlier_format_opens_keeps_its_data_and_becomes_one_of_the_newest() {
+fn a_store_in_an_earlier_format_opens_keeps_its_data_and_is_upgraded() {
     opens_as_of_version(1);
     opens_as_of_version(2);
 }
 
-/// Version 1 has no snapshots.
+/// Checks that a store of an earlier format version opens and is upgraded. Version 1 has no snapshots.
 fn opens_as_of_version(version: u8) {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared_with(dir.path(), false);
@@ -128,7 +128,7 @@ fn opens_as_of_version(version: u8) {
 }
 
 #[test]
-fn a_check_of_all_data_finds_each_spoiled_block_of_each_generation() {
+fn an_offline_verification_finds_each_corrupt_block_of_each_generation() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = opened(&path, 1);
@@ -162,14 +162,14 @@ fn a_check_of_all_data_finds_each_spoiled_block_of_each_generation() {
     let found = spoiled.found.iter();
     let found: Vec<_> = found.map(|r| (r.nsid.0, r.generation.0, r.lba.0)).collect();
     assert_eq!(found, [(4, 2, 3), (4, 1, 20)]);
-    // Killed: nothing is known of marked regions.
+    // After a kill, the checksums of marked regions are unknown.
     drop(opened(&path, 3));
     let after = verify(&path);
     assert_eq!((after.blocks, after.unknown, after.rotten), (34, 34, 0));
 }
 
 #[test]
-fn a_scrub_finds_rot_that_nobody_reads_by_itself() {
+fn a_scrub_finds_corruption_that_no_client_reads() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = opened(&path, 1);
@@ -196,7 +196,7 @@ fn a_scrub_finds_rot_that_nobody_reads_by_itself() {
 }
 
 #[test]
-fn what_another_replica_has_heals_a_block_if_it_is_what_was_written() {
+fn data_from_another_replica_heals_a_block_only_if_its_checksum_matches() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
     let mut rig = opened(&path, 1);

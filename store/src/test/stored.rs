@@ -1,5 +1,5 @@
-//! Stores with failed blocks as earlier releases have left them (`tests/stored`): their blocks stay failed
-//! until they are written, and the others are served.
+//! Compatibility test for stores with failed blocks that earlier releases wrote (`tests/stored`). Those blocks must
+//! stay failed until they are written, and all other blocks must be readable.
 
 use super::*;
 use std::process::Command;
@@ -17,7 +17,7 @@ fn expect_failed(rig: &mut Rig, lba: u64) {
 }
 
 #[test]
-fn failed_blocks_of_earlier_releases_are_known() {
+fn failed_blocks_of_earlier_releases_stay_failed_until_they_are_written() {
     let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/stored");
     let releases = std::fs::read_dir(all)
         .unwrap()

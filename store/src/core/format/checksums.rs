@@ -1,6 +1,8 @@
-//! Checksum blocks: one checksum for every 4 KiB block of the data area, by its place on the device. A
-//! checksum block has those of 63 extents and is written in place, whole or not at all. What was never
-//! written, or is damaged, says nothing about any block.
+//! The format of checksum blocks, which hold one checksum for every 4 KiB block of the data area, indexed by physical
+//! location.
+//!
+//! A checksum block covers 63 extents and is overwritten atomically in place. If it was never written or is corrupt,
+//! all of its checksums are unknown.
 
 use super::{Corrupt, VERSION, check, seal};
 use shardmap::units::EXTENT_BLOCKS;
@@ -10,12 +12,12 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 pub const CHECKSUM_EXTENTS: u32 = 63;
 pub const CHECKSUMS: usize = (CHECKSUM_EXTENTS * EXTENT_BLOCKS) as usize;
-/// A checksum that is not known. No block has it: see [`block_checksum`](crate::hash::block_checksum).
+/// The value of an unknown checksum. No block has this checksum: see [`block_checksum`](crate::hash::block_checksum).
 pub const UNKNOWN: u32 = 0;
 
 const MAGIC: [u8; 4] = *b"UBSC";
 
-/// The checksums of one checksum block, by block of its extents.
+/// The checksums in one checksum block, indexed by data block.
 pub type Checksums = [u32; CHECKSUMS];
 
 #[derive(Clone, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -25,10 +27,10 @@ struct Raw {
     magic: [u8; 4],
     version: U16,
     reserved_a: U16,
-    index: U32, // which checksum block
+    index: U32, // number of this checksum block
     store: [u8; 16],
     reserved_b: [u8; 32],
-    checksums: [U32; CHECKSUMS], // 0: not known
+    checksums: [U32; CHECKSUMS], // 0: unknown
 }
 
 const _: () = assert!(size_of::<Raw>() == 4096);
@@ -51,8 +53,8 @@ pub fn encode(store: [u8; 16], index: u32, checksums: &Checksums) -> Vec<u8> {
     bytes
 }
 
-/// Checks and decodes.
-/// A block that was never written fails in whatever way its old content does.
+/// Validates and decodes a checksum block. For a block that was never written, the error depends on the previous
+/// content of the device.
 pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Box<Checksums>, Corrupt> {
     let raw = Raw::ref_from_bytes(bytes).map_err(|_| Corrupt::Length)?;
     let head = (raw.magic, raw.version.get(), raw.store);
@@ -68,7 +70,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_and_nothing_else_passes() {
+    fn a_checksum_block_round_trips_and_corruption_is_rejected() {
         let mut checksums = [UNKNOWN; CHECKSUMS];
         (checksums[0], checksums[7], checksums[CHECKSUMS - 1]) = (1, u32::MAX, 77);
         let bytes = encode([3; 16], 9, &checksums);

@@ -1,4 +1,5 @@
-//! The directory: which of a metadata page's two places counts, two bits per page.
+//! The format of the page directory. Two bits per metadata page record whether the page is free, or which of its two
+//! copies is current.
 
 use super::{Corrupt, VERSION, check, seal};
 use shardmap::units::BLOCK_BYTES;
@@ -11,9 +12,9 @@ pub const PAGES_PER_DIRECTORY_PAGE: u32 = 4032 * 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PagePlace {
-    /// Nowhere: the page is free.
+    /// The page is free.
     Free,
-    /// In place 0 (A) or 1 (B).
+    /// The current copy is 0 (A) or 1 (B).
     At(u8),
 }
 
@@ -33,17 +34,17 @@ struct Raw {
     magic: [u8; 4],
     version: U16,
     reserved_a: U16,
-    index: U32, // which directory page
+    index: U32, // number of this directory page
     store: [u8; 16],
-    checkpoint: U64, // that wrote it
+    checkpoint: U64, // the checkpoint that wrote this page
     reserved_b: [u8; 24],
-    states: [u8; 4032], // two bits per page, lowest bits first: 0 free, 1 place A, 2 place B
+    states: [u8; 4032], // two bits per page, lowest bits first: 0 free, 1 copy A, 2 copy B
 }
 
 const _: () = assert!(size_of::<Raw>() == BLOCK_BYTES as usize);
 const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, states) == 64);
 
-/// The bytes of one directory page, sealed. `places` are those of its pages, in order.
+/// Encodes one directory page, including its checksum. `places` lists the current copy of each of its pages, in order.
 pub fn encode(
     store: [u8; 16],
     index: u32,
@@ -70,8 +71,8 @@ pub fn encode(
     bytes
 }
 
-/// Checks one directory page and gives the places of its pages, in order. All zeroes (a fresh
-/// device, written by `prepare`) is not accepted: `prepare` writes real pages.
+/// Validates one directory page and returns the current copy of each of its pages, in order. An all-zero page is
+/// invalid, because `prepare` writes real pages.
 pub fn decode(bytes: &[u8], store: [u8; 16], index: u32) -> Result<Vec<PagePlace>, Corrupt> {
     let raw = Raw::ref_from_bytes(bytes).map_err(|_| Corrupt::Length)?;
     let head = (raw.magic, raw.version.get(), raw.store);
@@ -96,7 +97,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn places_survive_and_no_flipped_bit_passes(
+        fn page_states_survive_encoding_and_a_flipped_bit_is_detected(
             places in prop::collection::vec(0u8..3, 0..200), at in 0usize..4096, bit in 0u8..8
         ) {
             let places: Vec<_> = places

@@ -1,4 +1,4 @@
-//! Journal entries: one per transition, packed into records.
+//! The format of journal entries. Each entry describes one state change, and several are packed into one record.
 
 use super::Corrupt;
 use crate::core::facts::{Parent, SliceSpec, Stamp};
@@ -9,10 +9,10 @@ use slice::Members;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Most runs of regions in one entry; more are split.
+/// The maximum number of region runs in one entry. Longer lists are split into several entries.
 pub const RUNS_MAX: usize = 1024;
 
-/// A slice's description, 64 bytes; in journal entries and at the head of every page.
+/// The 64-byte on-disk description of a slice, used in journal entries and in the header of every metadata page.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct SliceRecord {
@@ -24,15 +24,16 @@ pub struct SliceRecord {
     position: U16,
     replicas: u8,
     layout: u8,             // 0 ring, 1 block
-    flags: U16,             // bit 0: open access; bit 1, in entries only: born incomplete
+    flags: U16,             // bit 0: open access; bit 1, in entries only: created incomplete
     parent_nsid: U32,       // of a clone; otherwise zero
-    parent_generation: U32, // of a clone; without a parent 1: the first snapshot is on its way
+    parent_generation: U32, // of a clone; 1 without a parent: the slice is being restored
     reserved: [u8; 16],
 }
 
 const OPEN_ACCESS: u16 = 1;
 const BORN_INCOMPLETE: u16 = 2;
-/// As the generation of no parent: releases that do not know it refuse the store.
+/// The parent generation that, without a parent, marks a slice as being restored. Releases that do not know this value
+/// refuse to open the store.
 const ARRIVING: u32 = 1;
 const _: () = assert!(size_of::<SliceRecord>() == 64);
 
@@ -99,7 +100,7 @@ impl SliceRecord {
     }
 }
 
-/// Why a slice description cannot be, if so.
+/// Returns the reason why a slice description is invalid, or `None` if it is valid.
 pub fn spec_error(spec: &SliceSpec) -> Option<&'static str> {
     let shape = &spec.shape;
     let shard_bytes = u64::from(shape.shard_blocks) << shardmap::units::BLOCK_SHIFT;
@@ -136,25 +137,26 @@ pub fn spec_error(spec: &SliceSpec) -> Option<&'static str> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExtentChange {
     pub nsid: u32,
-    /// The layer's generation.
+    /// The generation whose cells change.
     pub generation: u32,
     /// Number of the extent in the volume (block number / 16).
     pub extent: u64,
-    /// The physical extent from now on, or [`NO_EXTENT`](super::NO_EXTENT).
+    /// The new physical extent, or [`NO_EXTENT`](super::NO_EXTENT).
     pub physical: u32,
-    /// Blocks that are present from now on.
+    /// Blocks that become present.
     pub present: u16,
-    /// Blocks that are zero from now on.
+    /// Blocks that become zero.
     pub zero: u16,
 }
 
-/// What generation `from` has of the extents goes to generation `to`, where that has nothing.
+/// Merges the cells of generation `from` into generation `to` for a range of extents. Only blocks that are absent in
+/// `to` are taken over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Merge {
     pub nsid: u32,
-    /// A generation that was dropped.
+    /// The deleted generation.
     pub from: u32,
-    /// The next one.
+    /// The next generation.
     pub to: u32,
     pub extent: u64,
     pub count: u32,
@@ -164,45 +166,45 @@ pub struct Merge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RegionRun {
     pub start: u32,
-    /// How many, at least one.
+    /// The number of regions, at least one.
     pub count: u32,
 }
 
-/// One transition.
+/// One state change in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// The slice exists with this description (created or grown).
     Slice {
         spec: SliceSpec,
-        /// If this creates it: it is incomplete from the start.
+        /// If this entry creates the slice, the slice starts as incomplete.
         incomplete: bool,
     },
-    /// The slice and all its layers and marks are gone.
+    /// The slice was deleted, with all its generations and write-intent bits.
     SliceRemoved(Nsid),
     /// The slice was opened with this epoch.
     Epoch(Nsid, Epoch),
     Stamp(Nsid, Stamp),
-    /// The slice is (not) incomplete.
+    /// The slice's `incomplete` flag was set or cleared.
     Incomplete(Nsid, bool),
-    /// An extent's map changed; the data it names is durable.
+    /// An extent's map changed. The data that the entry refers to is already durable.
     Extent(ExtentChange),
     /// Whole extents became zero and have no physical extent.
     ZeroRun {
         nsid: Nsid,
-        /// The layer's generation.
+        /// The generation whose cells change.
         generation: Generation,
         extent: u64,
         count: u32,
     },
     Marked(Nsid, Generation, Vec<RegionRun>),
     Unmarked(Nsid, Generation, Vec<RegionRun>),
-    /// The head from now on; the head before is a snapshot, pending until it is completed.
+    /// This generation is the new head. The previous head is a snapshot, which is pending until it is completed.
     GenerationBegun(Nsid, Generation),
-    /// The snapshot takes no more writes.
+    /// The snapshot no longer accepts writes.
     GenerationCompleted(Nsid, Generation),
-    /// The snapshot is gone; what only it had belongs to the next generation.
+    /// The snapshot was deleted. The next generation inherits its cells.
     GenerationDropped(Nsid, Generation),
-    /// What a dropped generation had of extents went to the next one.
+    /// Cells of a deleted generation were merged into the next generation.
     Merged(Merge),
 }
 
@@ -228,7 +230,7 @@ mod tag {
 struct Head {
     tag: u8,
     reserved: u8,
-    len_bytes: U16, // with this header
+    len_bytes: U16, // including this header
     nsid: U32,
 }
 
@@ -365,8 +367,8 @@ impl Entry {
         }
     }
 
-    /// Takes one entry off the front.
-    /// The checksum of its record was right: what is wrong here is of a format that we do not know.
+    /// Decodes the first entry and advances `bytes` past it. The record's checksum has already been verified, so an
+    /// error here indicates an unknown format.
     pub fn decode(bytes: &mut &[u8]) -> Result<Self, Corrupt> {
         let (head, _) = Head::ref_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
         let len = usize::from(head.len_bytes.get());
@@ -501,7 +503,7 @@ fn decode_runs(body: &[u8]) -> Result<(Generation, Vec<RegionRun>), Corrupt> {
     Ok((Generation(generation.get()), runs))
 }
 
-/// Ascending regions as runs, in groups that fit one entry each.
+/// Converts ascending regions into runs, in groups that each fit into one entry.
 pub fn runs_of(regions: impl IntoIterator<Item = u32>) -> Vec<Vec<RegionRun>> {
     let mut groups: Vec<Vec<RegionRun>> = Vec::new();
     for region in regions {
@@ -621,7 +623,7 @@ pub(crate) mod test {
 
     proptest! {
         #[test]
-        fn entries_survive_in_order(entries in prop::collection::vec(entry(), 0..30)) {
+        fn entries_survive_encoding_in_order(entries in prop::collection::vec(entry(), 0..30)) {
             let mut bytes = Vec::new();
             entries.iter().for_each(|e| e.encode(&mut bytes));
             let mut rest = &bytes[..];
@@ -633,7 +635,7 @@ pub(crate) mod test {
         }
 
         #[test]
-        fn hostile_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let mut rest = &bytes[..];
             while !rest.is_empty() && Entry::decode(&mut rest).is_ok() {}
         }

@@ -1,4 +1,4 @@
-//! Where everything is on a device.
+//! The layout of a device: the offsets and sizes of the journal, directory, metadata pages, checksums and data extents.
 
 use shardmap::units::{BLOCK_BYTES, EXTENT_BLOCKS, EXTENT_BYTES};
 
@@ -11,42 +11,44 @@ use super::superblock::DIRECTORY_PAGES_MAX;
 pub const SUPERBLOCK_OFFSETS: [u64; 2] = [0, 64 * 1024];
 /// First byte of the journal.
 pub const JOURNAL_OFFSET: u64 = 1 << 20;
-/// The data area and the regions before it begin at multiples of this.
+/// The data area and the areas before it begin at multiples of this.
 pub const REGION_ALIGN_BYTES: u64 = 1 << 20;
 /// Smallest and largest journal ring, in bytes.
 pub const JOURNAL_BYTES_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
-/// One metadata page per this many bytes of device: eight times what 64 MiB shards, fully written,
-/// need; enough for 8 MiB shards, many sparse layers, slices and marks.
+/// One metadata page is reserved per this many bytes of the device. That is eight times what fully written 64 MiB
+/// shards need, and is enough for 8 MiB shards and for many sparse generations, slices and write-intent bitmaps.
 pub const DEVICE_BYTES_PER_PAGE: u64 = 8 << 20;
-/// Fewest metadata pages.
+/// The minimum number of metadata pages.
 pub const PAGES_MIN: u32 = 256;
 pub const DEVICE_BYTES_MIN: u64 = 32 << 20;
 
-/// Bytes by which a device must be larger than its store for a growth: less is not worth a tract.
+/// The minimum number of bytes that a growth must add. Less is not worth a segment.
 pub const GROWTH_BYTES_MIN: u64 = slice::growth::BYTES_MIN;
 
-/// A part of a device that was laid out at once: by `prepare`, or by a growth. Directory pages, metadata
-/// pages, checksum blocks and extents are numbered through all tracts of a device.
+/// A segment: a part of the device that was laid out in one step, by `prepare` or by a growth. Directory pages,
+/// metadata pages, checksum blocks and extents are numbered consecutively across all segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tract {
-    /// First byte of its part of the directory.
+    /// The byte offset of the segment's directory pages.
     pub directory_offset: u64,
-    /// Directory pages (each in two places); zero if those before have room for its metadata pages.
+    /// The number of directory pages, each with two copies. Zero if the directory pages of earlier segments also cover
+    /// this segment's metadata pages.
     pub directory_pages: u32,
-    /// First byte of its metadata pages.
+    /// The byte offset of the segment's metadata pages.
     pub pages_offset: u64,
-    /// Metadata pages (each in two places).
+    /// The number of metadata pages, each with two copies.
     pub pages: u32,
-    /// First byte of its checksum blocks; zero: there are none.
+    /// The byte offset of the segment's checksum blocks, or zero if it has none.
     pub checksums_offset: u64,
-    /// Checksum blocks; with those before enough for all extents, or zero in all tracts.
+    /// The number of checksum blocks. Together with those of earlier segments they cover all extents so far. In a store
+    /// without checksums this is zero in every segment.
     pub checksum_blocks: u32,
-    /// First byte of its first extent.
+    /// The byte offset of the segment's first extent.
     pub data_offset: u64,
     pub extents: u32,
 }
 
-/// What the tracts before have.
+/// The totals of all earlier segments.
 #[derive(Clone, Copy, Default)]
 struct Before {
     directory_pages: u64,
@@ -69,7 +71,7 @@ const fn align(at: u64) -> u64 {
 }
 
 impl Tract {
-    /// Lays out what of a device of that size is behind `start`.
+    /// Lays out a segment from `start` to the end of a device of the given size.
     fn plan(
         start: u64,
         device_bytes: u64,
@@ -91,7 +93,7 @@ impl Tract {
             let more = all.saturating_sub(before.checksum_blocks);
             if checksums { more } else { 0 }
         };
-        // As many as all the rest would need, a little more than what is left of it does.
+        // Reserve checksum blocks as if all remaining space held extents, which is slightly more than needed.
         let checksum_blocks = blocks_for(extents_after(pages_end));
         let data_offset = align(pages_end + checksum_blocks * block);
         let extents = extents_after(data_offset);
@@ -112,13 +114,13 @@ impl Tract {
         })
     }
 
-    /// First byte behind its extents.
+    /// Returns the byte offset just past the segment's last extent.
     fn end(&self) -> u64 {
         self.data_offset + u64::from(self.extents) * u64::from(EXTENT_BYTES)
     }
 
-    /// First byte behind it, if it begins at `start` or later and its regions are aligned, in order and
-    /// disjoint.
+    /// Returns the end of the segment if it is valid: it begins at or after `start`, and its areas are aligned, ordered
+    /// and disjoint.
     fn checked_end(&self, start: u64) -> Option<u64> {
         let end = |at: u64, count: u64, each: u32| count.checked_mul(each.into())?.checked_add(at);
         let directory = 2 * u64::from(self.directory_pages);
@@ -147,31 +149,31 @@ impl Tract {
     }
 }
 
-/// The region table of a device: where its parts begin and how large they are.
+/// The layout of a device: where its areas begin and how large they are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Geometry {
-    /// Bytes of the device that are used; it may be larger, never smaller.
+    /// Bytes of the device that the store uses. The device may be larger, but never smaller.
     pub device_bytes: u64,
     /// Size of the journal ring, in bytes, a multiple of 4 KiB.
     pub journal_bytes: u64,
-    /// What `prepare` has laid out, then what each growth has; never empty.
+    /// The segment that `prepare` created, followed by one per growth. Never empty.
     tracts: Vec<Tract>,
 }
 
 /// Why a device cannot be laid out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Misfit {
-    /// Fewer bytes than [`DEVICE_BYTES_MIN`], or than the journal leaves room for; of a growth, fewer than
-    /// [`GROWTH_BYTES_MIN`] more.
+    /// The device is smaller than [`DEVICE_BYTES_MIN`], or has no space for data beside the journal. For a growth:
+    /// fewer than [`GROWTH_BYTES_MIN`] bytes were added.
     TooSmall,
-    /// More extents than a u32 names (256 TiB).
+    /// The device has more extents than a u32 can address (256 TiB).
     TooLarge,
-    /// Journal out of range or not in whole blocks.
+    /// The journal size is out of range, or is not a whole number of blocks.
     Journal,
 }
 
 impl Geometry {
-    /// Default journal size for a device: 1/256 of it within 4 ..= 256 MiB.
+    /// Returns the default journal size: 1/256 of the device, clamped to 4 ..= 256 MiB.
     pub const fn journal_bytes_default(device_bytes: u64) -> u64 {
         let wanted = device_bytes / 256;
         let clamped = if wanted < 4 << 20 {
@@ -184,7 +186,7 @@ impl Geometry {
         clamped / REGION_ALIGN_BYTES * REGION_ALIGN_BYTES
     }
 
-    /// Lays out a device, with or without room for the checksums of its blocks.
+    /// Lays out a device, with or without space for block checksums.
     pub fn plan(device_bytes: u64, journal_bytes: u64, checksums: bool) -> Result<Self, Misfit> {
         if device_bytes < DEVICE_BYTES_MIN {
             return Err(Misfit::TooSmall);
@@ -203,7 +205,7 @@ impl Geometry {
         }
     }
 
-    /// As a superblock has it.
+    /// Creates a layout with only the first segment, as the superblock describes it.
     pub fn new(device_bytes: u64, journal_bytes: u64, first: Tract) -> Self {
         Self {
             device_bytes,
@@ -212,7 +214,7 @@ impl Geometry {
         }
     }
 
-    /// The same device with more bytes: another tract behind the last one. Nothing else moves.
+    /// Returns the layout for an enlarged device, with another segment after the last one. Nothing else moves.
     pub fn grown(&self, device_bytes: u64) -> Result<Self, Misfit> {
         if device_bytes.saturating_sub(self.device_bytes) < GROWTH_BYTES_MIN {
             return Err(Misfit::TooSmall);
@@ -228,24 +230,24 @@ impl Geometry {
         grown.with_growths(&[tract]).ok_or(Misfit::TooLarge)
     }
 
-    /// With what growths have laid out; `None` if that cannot be.
+    /// Appends the segments that growths have added. Returns `None` if the result is inconsistent.
     #[must_use]
     pub fn with_growths(mut self, tracts: &[Tract]) -> Option<Self> {
         self.tracts.extend_from_slice(tracts);
         self.is_consistent().then_some(self)
     }
 
-    /// What `prepare` has laid out.
+    /// Returns the segment that `prepare` created.
     pub fn first(&self) -> &Tract {
         &self.tracts[0]
     }
 
-    /// What each growth has laid out.
+    /// Returns the segments that growths have added.
     pub fn growths(&self) -> &[Tract] {
         &self.tracts[1..]
     }
 
-    /// Whether the regions are in order, aligned, disjoint and inside the device.
+    /// Returns whether all areas are ordered, aligned, disjoint and inside the device.
     pub fn is_consistent(&self) -> bool {
         let mut sum = Before::default();
         let mut end = JOURNAL_OFFSET.saturating_add(self.journal_bytes);
@@ -254,7 +256,7 @@ impl Geometry {
                 return false;
             };
             sum.add(tract);
-            // Each tract has room for what describes it.
+            // The directory and the checksum blocks up to each segment must cover its pages and extents.
             let room = sum.directory_pages * u64::from(PAGES_PER_DIRECTORY_PAGE);
             let summed = sum.checksum_blocks * u64::from(CHECKSUM_EXTENTS);
             if sum.pages > room || self.has_checksums() && summed < sum.extents {
@@ -291,7 +293,7 @@ impl Geometry {
         self.sum(|tract| tract.extents)
     }
 
-    /// The tract that has something of that number, and its number there.
+    /// Returns the segment that contains item `number`, and the item's index in it. `of` gives a segment's item count.
     #[track_caller]
     fn locate(&self, number: u32, of: impl Fn(&Tract) -> u32) -> (&Tract, u64) {
         let mut within = number;
@@ -311,7 +313,7 @@ impl Geometry {
         tract.directory_offset + slot * u64::from(BLOCK_BYTES)
     }
 
-    /// Byte offset of a metadata page's place (0 or 1).
+    /// Returns the byte offset of copy 0 or 1 of a metadata page.
     pub fn page_offset(&self, page: u32, place: u8) -> u64 {
         assert!(place < 2);
         let (tract, within) = self.locate(page, |tract| tract.pages);
@@ -328,7 +330,7 @@ impl Geometry {
         tract.checksums_offset + within * u64::from(BLOCK_BYTES)
     }
 
-    /// Number of the block of the data area at a byte offset.
+    /// Converts a byte offset on the device to a block number in the data area.
     pub fn data_block(&self, offset_bytes: u64) -> u64 {
         let mut before = 0;
         for tract in &self.tracts {
@@ -341,8 +343,8 @@ impl Geometry {
         panic!("byte {offset_bytes} is behind the last extent")
     }
 
-    /// Whether the checksums of the blocks before and at a byte offset are in different checksum blocks:
-    /// no device operation passes there, so that each concerns one checksum block.
+    /// Returns whether the data blocks on either side of a byte offset belong to different checksum blocks. No device
+    /// operation crosses such a boundary, so each operation involves only one checksum block.
     pub fn is_seam(&self, offset_bytes: u64) -> bool {
         let per_block = u64::from(CHECKSUM_EXTENTS) * u64::from(EXTENT_BLOCKS);
         self.has_checksums() && self.data_block(offset_bytes).is_multiple_of(per_block)
@@ -353,7 +355,8 @@ impl Geometry {
         tract.data_offset + within * u64::from(EXTENT_BYTES)
     }
 
-    /// Whether an extent lies directly behind the one with the number before.
+    /// Returns whether an extent physically follows the previous extent, which is not the case at the start of a
+    /// segment.
     pub fn is_behind_the_last(&self, extent: u32) -> bool {
         extent > 0
             && self.extent_offset(extent - 1) + u64::from(EXTENT_BYTES)
@@ -384,7 +387,7 @@ mod test {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn invalid_device_and_journal_sizes_are_refused() {
         assert_eq!(
             Geometry::plan(DEVICE_BYTES_MIN - 1, 1 << 20, true),
             Err(Misfit::TooSmall)
@@ -405,7 +408,7 @@ mod test {
         assert!(Geometry::plan(DEVICE_BYTES_MIN, 1 << 20, true).is_ok());
     }
 
-    /// Every metadata page, checksum block and extent of a device, as bytes.
+    /// Returns the byte range of every directory page, metadata page, checksum block and extent.
     fn parts(geometry: &Geometry) -> Vec<std::ops::Range<u64>> {
         let (block, page) = (u64::from(BLOCK_BYTES), u64::from(PAGE_BYTES));
         let mut all = Vec::new();
@@ -424,10 +427,10 @@ mod test {
     }
 
     #[test]
-    fn a_growth_moves_nothing_and_its_parts_are_apart() {
+    fn a_growth_moves_nothing_and_its_areas_do_not_overlap() {
         for checksums in [false, true] {
             let mut geometry = Geometry::plan((700 << 20) + 4096, 4 << 20, checksums).unwrap();
-            // By little, by an odd number of bytes, and past what one directory page describes.
+            // Grow by a small amount, by an odd number of bytes, and beyond what one directory page covers.
             for device in [716u64 << 20, (1 << 30) + 12_345, 3 << 30, 130 << 30] {
                 let grown = geometry.grown(device.max(geometry.device_bytes + (16 << 20)));
                 let grown = grown.unwrap();

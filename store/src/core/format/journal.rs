@@ -1,5 +1,5 @@
-//! Journal records: a ring of blocks, each record a whole number of them, one after the other, wrapping
-//! at the ring's end in the middle of a record if need be.
+//! The format of journal records. The journal is a ring of blocks. Records are consecutive and each takes a whole
+//! number of blocks. A record may wrap around the end of the ring.
 
 use super::{Corrupt, VERSION, check, seal};
 use crate::limits::RECORD_BYTES_MAX;
@@ -31,14 +31,14 @@ const _: () = assert!(size_of::<Raw>() == RECORD_HEAD_BYTES);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHead {
-    /// Number of the record; each is one more than the one before, for the life of the store.
+    /// The sequence number, which increases by one with each record and is never reset.
     pub sequence: u64,
     /// Highest sequence known durable when this was written.
     pub proven: u64,
     pub incarnation: u64,
 }
 
-/// Bytes a record with so many bytes of entries takes in the ring.
+/// Returns the bytes that a record with `entries_bytes` of entries occupies in the ring.
 pub fn record_bytes(entries_bytes: usize) -> u32 {
     let bytes = (RECORD_HEAD_BYTES + entries_bytes).next_multiple_of(BLOCK_BYTES as usize);
     u32::try_from(bytes).expect("bounded by RECORD_BYTES_MAX")
@@ -68,8 +68,8 @@ pub fn encode(store: [u8; 16], head: RecordHead, entries: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Length of the record that seems to begin here, from its (unchecked) header: how much must be
-/// gathered before [`decode`].
+/// Returns the length that a plausible but unverified record header claims. The caller must collect that many bytes
+/// before it calls [`decode`].
 pub fn claimed_bytes(block: &[u8], store: [u8; 16]) -> Option<u32> {
     let (raw, _) = Raw::ref_from_prefix(block).ok()?;
     let len = raw.len_bytes.get();
@@ -80,7 +80,7 @@ pub fn claimed_bytes(block: &[u8], store: [u8; 16]) -> Option<u32> {
     plausible.then_some(len)
 }
 
-/// Checks a whole record and gives its header and entries.
+/// Validates a whole record and returns its header and entries.
 pub fn decode(bytes: &[u8], store: [u8; 16]) -> Result<(RecordHead, &[u8]), Corrupt> {
     let (raw, rest) = Raw::ref_from_prefix(bytes).map_err(|_| Corrupt::Length)?;
     if raw.magic == MAGIC && raw.len_bytes.get() as usize != bytes.len() {
@@ -106,7 +106,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn a_record_survives_and_any_flipped_bit_or_lost_block_is_seen(
+        fn a_record_survives_encoding_and_a_flipped_bit_or_lost_block_is_detected(
             entries in prop::collection::vec(any::<u8>(), 0..20_000),
             sequence: u64, proven: u64, at: prop::sample::Index, bit in 0u8..8
         ) {

@@ -1,11 +1,14 @@
-//! The lives of a store: one for each of its openings and stops in order, oldest first. Whoever has been told of one can
-//! tell whether the store has gone on from there, or was set back to an older image.
+//! The format of the open history, which detects that a store was reverted to an older image.
 //!
-//! They are numbered, and two that have the same number differ in random bits. So it is known of lives that are not here
-//! whether they were before all that are, or between two: then they belong to what a set-back took away.
+//! The history lists an open ID (`Life`) for each opening and each clean stop of the store, oldest first. metad and
+//! clients remember the last ID that they received. If the store lacks that ID, it was reverted.
 //!
-//! One block in two places, both with the same content, of which the newer counts. It lies where nothing else is, so
-//! that releases which do not know it leave it alone.
+//! An ID consists of an increasing number and random bits, which distinguish IDs with the same number. For an ID that
+//! is not in the list, the number shows whether it is older than the whole list or falls between two entries. In the
+//! second case it belongs to the history that a revert discarded.
+//!
+//! The history is one block with two identical copies, of which the newer is used. The copies lie in otherwise unused
+//! space, so releases that do not know the history leave it alone.
 
 use super::{Corrupt, VERSION, check, seal};
 use shardmap::units::{BLOCK_BYTES, Life};
@@ -13,20 +16,20 @@ use std::mem::offset_of;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Byte offsets of the two places.
+/// The byte offsets of the two copies.
 pub const LIVES_OFFSETS: [u64; 2] = [256 << 10, 320 << 10];
-/// Most lives that are kept. Of an older one nobody can say any more whether it was the store's.
+/// The maximum number of open IDs in the history. An older ID can no longer be verified.
 pub const LIVES_MAX: usize = 252;
 
 const MAGIC: [u8; 4] = *b"UBSV";
-/// Flag: somebody knows this life, and the store has never had it.
+/// Flag: this open ID is known elsewhere, but was not in the store's own history.
 const FOREIGN: u32 = 1;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct RawLife {
     life: U64,
-    flags: U32, // bit 0: the store has never had it
+    flags: U32, // bit 0: the ID was not in the store's own history
     reserved: U32,
 }
 
@@ -37,7 +40,7 @@ struct Raw {
     magic: [u8; 4],
     version: U16,
     reserved_a: U16,
-    count: U32, // how many of the lives count
+    count: U32, // number of valid entries in `lives`
     store: [u8; 16],
     update: U64, // counts writes of this block
     reserved_b: [u8; 24],
@@ -47,32 +50,32 @@ struct Raw {
 const _: () = assert!(size_of::<Raw>() == BLOCK_BYTES as usize);
 const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, lives) == 64);
 
-/// What a store says to somebody who knows of a life.
+/// How an open ID relates to the store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kinship {
-    /// It has gone on from there.
+    /// The store's current state descends from that opening.
     Continued,
-    /// It was set back to before that, and what it has lost is accounted for.
+    /// The store was reverted to before that opening, and has already accounted for the lost data.
     Foreign,
-    /// It has never heard of it: it was set back, and nobody has said so yet.
+    /// The store does not know the ID: it was reverted, and has not accounted for that yet.
     Unknown,
 }
 
-/// See the module.
+/// The open history of a store. See the module documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lives {
     update: u64,
-    /// With whether it is foreign.
+    /// Each open ID, and whether it is foreign.
     all: Vec<(Life, bool)>,
 }
 
 impl Lives {
-    /// The current one.
+    /// Returns the current open ID, or zero if the history is empty.
     pub fn last(&self) -> Life {
         self.all.last().map_or(Life(0), |(life, _)| *life)
     }
 
-    /// What the store is to somebody who knows of this life; zero: who knows of none.
+    /// Returns how an open ID relates to this history. Zero, which means that the caller knows no ID, always matches.
     pub fn kinship(&self, life: Life) -> Kinship {
         if life == Life(0) {
             return Kinship::Continued;
@@ -87,7 +90,7 @@ impl Lives {
             return Kinship::Unknown;
         };
         let (known, foreign) = self.all[at];
-        // Only a full list has forgotten some.
+        // Only a full list can have dropped old entries.
         let is_full = self.all.len() == LIVES_MAX;
         let long_ago = at == 0 && is_full && number(life) < number(known);
         if foreign {
@@ -99,7 +102,8 @@ impl Lives {
         }
     }
 
-    /// A life begins, or ends in order, after all of these too. `random`: zero only if nobody will ask for it.
+    /// Adds an open ID for an opening or a clean stop, numbered above all existing and all `foreign` IDs. If `random`
+    /// is zero, the caller does not track open IDs and nothing is added.
     pub fn begin(&mut self, random: u32, foreign: &[Life]) {
         if random == 0 {
             return;
@@ -111,7 +115,8 @@ impl Lives {
         self.insert(life, false);
     }
 
-    /// The store accounts for what it has lost since this life, which comes before the current one.
+    /// Records an open ID as foreign: the store has accounted for the data that the revert lost. The ID must be older
+    /// than the current one.
     pub fn disown(&mut self, life: Life) {
         self.insert(life, true);
     }
@@ -123,7 +128,7 @@ impl Lives {
         self.all.drain(..self.all.len().saturating_sub(LIVES_MAX));
     }
 
-    /// The bytes of the next write, sealed.
+    /// Increments the update counter and encodes the block, including its checksum.
     pub fn encode(&mut self, store: [u8; 16]) -> Vec<u8> {
         self.update += 1;
         let nothing = RawLife {
@@ -151,14 +156,15 @@ impl Lives {
         bytes
     }
 
-    /// The newer of what both places hold; none if neither is valid: nothing was ever written, or all was lost.
+    /// Decodes the newer valid copy. Returns an empty history if neither is valid, because none was ever written or
+    /// both were lost.
     pub fn choose(places: &[Vec<u8>; 2], store: [u8; 16]) -> Self {
         let valid = places.iter().filter_map(|place| decode(place, store).ok());
         valid.max_by_key(|lives| lives.update).unwrap_or_default()
     }
 }
 
-/// Which one it is, in the order of the store's lives.
+/// Returns the sequence number of an open ID, without its random bits.
 pub const fn number(life: Life) -> u64 {
     life.0 >> 32
 }
@@ -180,7 +186,7 @@ fn decode(bytes: &[u8], store: [u8; 16]) -> Result<Lives, Corrupt> {
 mod test {
     use super::*;
 
-    /// That life in a store that has never been set back.
+    /// Returns the open ID with this number in a store that was never reverted.
     const fn life(number: u64) -> Life {
         Life(number << 32 | 7)
     }
@@ -193,7 +199,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_knows_its_lives_and_what_was_taken_from_it() {
+    fn the_open_list_distinguishes_own_foreign_and_unknown_ids() {
         use Kinship::{Continued, Foreign, Unknown};
         let mut lives = lived(5);
         let told = |lives: &Lives, numbers: [u64; 5]| numbers.map(|n| lives.kinship(life(n)));
@@ -222,7 +228,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_without_lives_that_was_set_back_is_still_when_power_was_lost_over_it() {
+    fn a_revert_of_a_store_without_open_ids_stays_detectable_until_it_is_recorded() {
         let mut lives = Lives::default();
         lives.begin(7, &[life(9)]);
         assert_eq!(lives.kinship(life(9)), Kinship::Unknown);
@@ -231,13 +237,13 @@ mod test {
     }
 
     #[test]
-    fn who_was_told_long_ago_finds_the_same_store() {
+    fn an_open_id_older_than_a_full_list_is_accepted() {
         let lives = lived(300);
         assert_eq!(lives.kinship(life(1)), Kinship::Continued);
     }
 
     #[test]
-    fn the_newer_place_counts_and_no_flipped_byte_passes() {
+    fn the_newer_valid_copy_is_used_and_a_flipped_bit_is_detected() {
         let mut lives = lived(300);
         let old = lives.encode([3; 16]);
         lives.begin(7, &[]);

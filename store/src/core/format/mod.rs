@@ -1,4 +1,6 @@
-//! The medium, byte by byte: `docs/formats.md` links here. All integers are little-endian.
+//! The on-disk format of a store, to which `docs/formats.md` refers. All integers are little-endian.
+//!
+//! In the diagram, "tract table" is the segment table, "lives" is the open history, and a "place" is one of two copies.
 //!
 //! ```text
 //! 0        superblock A (4 KiB)
@@ -12,8 +14,8 @@
 //! …        data extents (aligned to 1 MiB)
 //! …        of every growth: directory, metadata pages, checksum blocks and extents, like these
 //! ```
-//! Every structure carries a CRC32C over all its bytes after the checksum field, the store's UUID and
-//! its own position, so that a misplaced or foreign block is never believed.
+//! Every structure carries a CRC32C of all its bytes after the checksum field, the store's UUID and its own position. A
+//! misplaced block, or a block from another store, is therefore never accepted.
 
 pub mod checksums;
 pub mod directory;
@@ -25,18 +27,18 @@ pub mod page;
 pub mod superblock;
 pub mod tracts;
 
-/// Version of the whole format, as written. A store of a newer version is refused.
+/// The format version that this release writes. A store with a newer version is refused.
 pub const VERSION: u16 = 3;
-/// Oldest version that is still read. Version 1 is version 2 of a store with one generation, version 2 is
-/// version 3 of a store without clones.
+/// The oldest version that this release reads. Version 1 equals version 2 for a store with one generation, and version
+/// 2 equals version 3 for a store without clones.
 pub const VERSION_OLDEST: u16 = 1;
-/// A physical extent number that names nothing.
+/// The physical extent number that means "no extent".
 pub const NO_EXTENT: u32 = u32::MAX;
 
-/// Why bytes are not what they should be.
+/// The reason why an on-disk structure is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corrupt {
-    /// Not even the magic is there: nothing was ever written, or something else was.
+    /// The magic number is missing: the structure was never written, or was overwritten.
     Magic,
     Checksum,
     OtherStore,
@@ -51,7 +53,7 @@ pub enum Corrupt {
 }
 
 impl Corrupt {
-    /// For texts.
+    /// Returns a description for error messages.
     pub const fn why(self) -> &'static str {
         match self {
             Self::Magic => "no magic",
@@ -65,13 +67,12 @@ impl Corrupt {
     }
 }
 
-/// Whether this release reads structures of that version.
+/// Returns whether this release can read structures of that version.
 const fn is_known(version: u16) -> bool {
     VERSION_OLDEST <= version && version <= VERSION
 }
 
-/// Checks what every structure but the superblock begins with: magic, checksum, version and store, which
-/// are to be these.
+/// Checks the fields that every structure except the superblock has: magic, checksum, version and store UUID.
 fn check(
     bytes: &[u8],
     (magic, version, store): ([u8; 4], u16, [u8; 16]),
@@ -92,7 +93,7 @@ fn check(
     Ok(())
 }
 
-/// CRC32C of everything after the first four bytes.
+/// Computes the CRC32C of everything after the first four bytes.
 fn sum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(&bytes[4..])
 }
@@ -103,7 +104,7 @@ fn seal(bytes: &mut [u8]) {
     bytes[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Whether the first four bytes are the checksum of the rest.
+/// Returns whether the first four bytes are the checksum of the rest.
 fn is_sealed(bytes: &[u8]) -> bool {
     bytes.len() > 4 && bytes[..4] == sum(bytes).to_le_bytes()
 }

@@ -1,5 +1,6 @@
-//! Metadata pages: a slice, one layer's part of one shard, or marks. Self-describing: a scan of pages
-//! alone tells volumes, shapes, epochs and memberships.
+//! The format of metadata pages. A page holds the state of a slice, a part of its extent map, or write-intent bits.
+//!
+//! Pages are self-describing: a scan of the pages alone recovers the volumes, shapes, epochs and memberships.
 
 use super::entry::SliceRecord;
 use super::{Corrupt, NO_EXTENT, VERSION, check, seal};
@@ -17,14 +18,14 @@ pub const PAGE_BYTES: u32 = 12_288;
 pub const LEAF_EXTENTS: u32 = 1024;
 /// Blocks described by one layer page.
 pub const LEAF_BLOCKS: u32 = LEAF_EXTENTS * EXTENT_BLOCKS;
-/// Regions described by one marks page (256 GiB of volume).
+/// Regions covered by one page of write-intent bits (256 GiB of the volume).
 pub const MARK_REGIONS: u32 = 65_536;
 
 pub const PAGE_CELLS: usize = 512;
-/// Snapshots in one slice page.
+/// The maximum number of snapshots in one slice page.
 pub const PAGE_SNAPSHOTS: usize = 1024;
 
-/// State of a block in a layer, two bits each. 3 is not used.
+/// Two-bit block state: this generation has not written the block. (The value 3 is unused.)
 pub const ABSENT: u32 = 0;
 /// Two-bit state: the extent holds the block's data.
 pub const PRESENT: u32 = 1;
@@ -34,12 +35,12 @@ pub const ZERO: u32 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageKind {
     Slice,
-    /// One part of a shard's layer.
+    /// The extent map of the base generation for one part of a shard.
     Layer,
-    /// Marked regions of a window of the volume.
+    /// The write-intent bits for one window of the volume.
     Marks,
     // 4: block checksums (reserved; see docs/formats.md)
-    /// Extents of one part of a shard, of any generations.
+    /// The cells of all other generations for one part of a shard.
     Cells,
 }
 
@@ -73,7 +74,7 @@ struct Raw {
     kind: U16,
     page: U32, // number of this page
     store: [u8; 16],
-    checkpoint: U64, // that wrote it
+    checkpoint: U64, // the checkpoint that wrote this page
     generation: U32,
     reserved_g: U32, // version 1: the generation again
     shard: U32,      // layer: the shard
@@ -84,7 +85,7 @@ struct Raw {
     stamp_seq: U64,
     stamp_in_sync: U64,
     stamp_members: U64,
-    flags: U32, // bit 0: incomplete; bit 1: the store was clean (no session) when this was written
+    flags: U32, // bit 0: incomplete; bit 1: the slice had no session when this was written
     reserved_b: U32,
     checksum_extents: [U32; 4], // reserved for block checksums: none = ffff ffff
     reserved_c: [u8; 3912],
@@ -99,28 +100,28 @@ const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, slice) == 
 const _: () = assert!(offset_of!(Raw, epoch) == 128 && offset_of!(Raw, first) == 4096);
 const _: () = assert!(LEAF_EXTENTS * 4 == 4096 && MARK_REGIONS / 8 == 8192);
 
-/// What every page says besides its body.
+/// The header fields of a metadata page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageHead {
     pub kind: PageKind,
-    /// Generation of the layer; the head for a slice page and for marks; 0 for cells.
+    /// The base generation for a layer page, the head for a slice page or a marks page, and 0 for a cells page.
     pub generation: u32,
     pub shard: u32,
-    /// Part of the shard, or window of marks.
+    /// The part of the shard, or the window of write-intent bits.
     pub part: u32,
     pub spec: SliceSpec,
     pub epoch: u64,
     pub stamp: Stamp,
-    /// Must be resilvered.
+    /// The slice must be resilvered before it may be trusted.
     pub incomplete: bool,
-    /// Nobody had the slice open when the page was written.
+    /// The slice had no session when the page was written.
     pub closed: bool,
 }
 
-/// What one generation holds of one extent.
+/// A cell: the physical extent and the block states that one generation has for one extent of the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CellRecord {
-    /// Extent in the part of the shard.
+    /// The index of the extent within the part of the shard.
     pub index: u16,
     pub generation: u32,
     /// Physical extent, or [`NO_EXTENT`].
@@ -149,14 +150,15 @@ const PENDING: u32 = 1;
 const _: () = assert!(size_of::<RawCell>() * PAGE_CELLS == 8192);
 const _: () = assert!(size_of::<RawSnapshot>() * PAGE_SNAPSHOTS == 8192);
 
-/// Bits of block states that cannot be: both of one block, or data without an extent. Zero for a sound cell;
-/// without a branch, because an open asks it of every extent of the store.
+/// Returns the bits of invalid block states: state 3, or a present block without a physical extent. The result is zero
+/// for a valid cell. It is branch-free because opening a store calls it for every extent.
 const fn impossible(physical: u32, states: u32) -> u32 {
     let homeless = if physical == NO_EXTENT { states } else { 0 };
     (states & states >> 1 | homeless) & 0x5555_5555
 }
 
-/// A page to be written. The body of a layer: `(physical extent, block states)` per extent.
+/// A metadata page that is being built for writing. The body of a layer page holds `(physical extent, block states)`
+/// for each extent.
 #[derive(Debug)]
 pub struct PageImage(Vec<u8>);
 
@@ -214,7 +216,7 @@ impl PageImage {
         self.put(slot, raw.as_bytes());
     }
 
-    /// Puts a snapshot into a slice page; ascending.
+    /// Stores a snapshot in a slice page. Snapshots must be in ascending order.
     pub fn set_snapshot(&mut self, slot: usize, generation: u32, pending: bool) {
         assert!(slot < PAGE_SNAPSHOTS && generation != 0);
         let raw = RawSnapshot {
@@ -229,7 +231,7 @@ impl PageImage {
         self.0[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// Marks one region of a marks page (relative to its window).
+    /// Sets the write-intent bit of a region, which is numbered relative to the page's window.
     pub fn set_mark(&mut self, region: u32) {
         assert!(region < MARK_REGIONS);
         self.0[4096 + region as usize / 8] |= 1 << (region % 8);
@@ -274,8 +276,8 @@ impl<'a> PageView<'a> {
         Ok(Self { raw, head })
     }
 
-    /// Physical extents and block states of a layer page, one of each for every extent.
-    /// Fails if a state is 3, or data is present without an extent.
+    /// Returns the physical extent and the block states of every extent in a layer page. Fails if a state is 3, or if a
+    /// block is present without a physical extent.
     pub fn extents(&self) -> Result<(&'a [U32], &'a [U32]), Corrupt> {
         let words = |half| <[U32]>::ref_from_bytes(half).map_err(|_| Corrupt::Length);
         let (physical, states) = (words(&self.raw.first)?, words(&self.raw.second)?);
@@ -290,12 +292,12 @@ impl<'a> PageView<'a> {
         }
     }
 
-    /// The cells of a cells page, ascending by extent and generation.
+    /// Returns the cells of a cells page, ordered by extent and generation.
     pub fn cells(&self) -> Result<Vec<CellRecord>, Corrupt> {
         let of = |half| <[RawCell]>::ref_from_bytes(half).map_err(|_| Corrupt::Length);
         let raws = of(&self.raw.first)?.iter().chain(of(&self.raw.second)?);
         let raws = raws.take_while(|raw| raw.generation.get() != 0);
-        // Exactly as many as there are: they stay in memory.
+        // Allocate the exact size, because the cells stay in memory.
         let mut cells: Vec<CellRecord> = Vec::with_capacity(raws.clone().count());
         for raw in raws {
             let cell = CellRecord {
@@ -314,7 +316,7 @@ impl<'a> PageView<'a> {
         Ok(cells)
     }
 
-    /// The snapshots of a slice page, ascending, and whether they are pending.
+    /// Returns the snapshots of a slice page in ascending order, and whether each is pending.
     pub fn snapshots(&self) -> Result<Vec<(u32, bool)>, Corrupt> {
         let mut snapshots: Vec<(u32, bool)> = Vec::new();
         for half in [&self.raw.first, &self.raw.second] {
@@ -334,7 +336,7 @@ impl<'a> PageView<'a> {
         Ok(snapshots)
     }
 
-    /// Marked regions of a marks page, relative to its window, ascending.
+    /// Iterates over the marked regions of a marks page in ascending order, relative to its window.
     pub fn marks(&self) -> impl Iterator<Item = u32> + '_ {
         let halves = [&self.raw.first, &self.raw.second];
         let words = halves.into_iter().flat_map(|half| half.as_chunks().0);
@@ -411,7 +413,7 @@ mod test {
     }
 
     #[test]
-    fn cells_and_snapshots_survive_and_must_ascend() {
+    fn cells_and_snapshots_survive_encoding_and_must_ascend() {
         let cell = |index, generation| CellRecord {
             index,
             generation,

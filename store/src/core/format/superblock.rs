@@ -1,4 +1,4 @@
-//! The superblock: identity, region table, life, and which checkpoint counts.
+//! The format of the superblock, which holds the store's identity, layout, incarnation and current checkpoint.
 
 use super::geometry::{Geometry, Tract};
 use super::tracts::{self, GROWTHS_MAX};
@@ -10,29 +10,29 @@ use std::mem::offset_of;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// First bytes of every store, after the checksum.
+/// The magic number that identifies a store.
 pub const MAGIC: [u8; 8] = *b"UBSSTORE";
-/// Most directory pages: one bit each in the superblock.
+/// The maximum number of directory pages. Each takes one bit in the superblock.
 pub const DIRECTORY_PAGES_MAX: u32 = 8192;
 pub const SUPERBLOCK_BYTES: usize = 4096;
 
-/// Flag: stopped cleanly, nothing was written since.
+/// Flag: the store was stopped cleanly and has not been written since.
 const CLEAN: u16 = 1;
-/// Flag: the checksums of marked regions are not to be believed, also after a clean stop.
+/// Flag: the checksums of marked regions are untrusted, even after a clean stop.
 const DOUBT: u16 = 2;
 /// Feature: the device has checksum blocks.
 const CHECKSUMS: u64 = 1;
-/// Feature: there are blocks whose last write failed. Only while there are.
+/// Feature: the failed-block list is not empty. The bit is cleared again when the list becomes empty.
 const FAILED: u64 = 2;
-/// Extents that may have blocks whose last write failed.
+/// The maximum number of extents in the failed-block list.
 pub const FAILED_EXTENTS_MAX: usize = 358;
 
 /// Blocks of an extent whose last write failed.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct RawFailed {
-    extent: U32, // of the data area, ascending
-    blocks: U16, // bit i: block i of it; never 0
+    extent: U32, // physical extent, in ascending order
+    blocks: U16, // bit i: block i of the extent; never 0
     reserved: U16,
 }
 
@@ -41,18 +41,19 @@ const NO_FAILED: RawFailed = RawFailed {
     blocks: U16::ZERO,
     reserved: U16::ZERO,
 };
-/// Feature: the store has grown; most of its region table is in the tract table.
+/// Feature: the store has grown, and the segment table describes the rest of its layout.
 const GROWN: u64 = 4;
-/// All that are known.
+/// All features that this release knows.
 const FEATURES: u64 = CHECKSUMS | FAILED | GROWN;
 
-/// The bytes. Two copies; the valid one with the larger `update` wins, the other is overwritten next.
+/// The on-disk superblock. There are two copies. The valid copy with the larger `update` is current, and the next
+/// update overwrites the other one first.
 #[derive(Clone, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Raw {
     checksum: U32, // CRC32C of every byte after this field
     version: U16,
-    flags: U16, // bit 0: clean stop; bit 1: checksums of marked regions are doubtful
+    flags: U16, // bit 0: clean stop; bit 1: checksums of marked regions are untrusted
     magic: [u8; 8],
     store: [u8; 16],
     cluster: [u8; 16],
@@ -67,22 +68,22 @@ struct Raw {
     directory_pages: U32,
     pages: U32,
     extents: U32,
-    growths: U32, // tracts in the tract table
+    growths: U32, // entries in the segment table
     incarnation: U64,
     lost_at: U64,
     checkpoint: U64,    // counts checkpoints
     tail_sequence: U64, // first journal record to replay
     tail_offset: U64,   // its byte offset in the ring
     proven: U64,        // highest journal sequence known durable when this was written
-    features: U64, // without which it must not be opened; bit 0: checksums; 1: failed; 2: grown
+    features: U64,      // required bits: 0 checksums, 1 failed blocks, 2 grown
     checksums_offset: U64,
     checksum_blocks: U32,
-    scrub_nsid: U32, // where the scrub goes on: this cell, or the next after it
+    scrub_nsid: U32, // the scrub resumes at this cell, or at the next one
     scrub_extent: U64,
     scrub_generation: U32,
-    failed_extents: U32, // how many of the following count
+    failed_extents: U32, // number of valid entries in `failed`
     failed: [RawFailed; FAILED_EXTENTS_MAX],
-    directory_current: [u8; 1024], // bit i: directory page i counts in place B
+    directory_current: [u8; 1024], // bit i: copy B of directory page i is current
 }
 
 const _: () = assert!(size_of::<Raw>() == SUPERBLOCK_BYTES);
@@ -103,16 +104,16 @@ pub struct Superblock {
     pub store: [u8; 16],
     pub cluster: [u8; 16],
     pub update: u64,
-    /// The region table; without what growths have added until the tract table is read.
+    /// The device layout. It lacks the segments added by growths until the segment table has been read.
     pub geometry: Geometry,
-    /// How often the store has grown: so many tracts are in the tract table.
+    /// How often the store has grown, which is the number of entries in the segment table.
     pub growths: u32,
     pub clean: bool,
-    /// The checksums of marked regions are not to be believed, even if it was stopped cleanly.
+    /// The checksums of marked regions are untrusted, even if the store was stopped cleanly.
     pub doubt: bool,
-    /// Current life's number.
+    /// The current incarnation.
     pub incarnation: u64,
-    /// Last life that began uncleanly.
+    /// The last incarnation that began after an unclean stop.
     pub lost_at: u64,
     pub checkpoint: u64,
     /// First journal record to replay.
@@ -121,12 +122,12 @@ pub struct Superblock {
     pub tail_offset: u64,
     /// Highest journal sequence known durable.
     pub proven: u64,
-    /// Where the scrub goes on.
+    /// The position at which the scrub resumes.
     pub scrub: Spot,
-    /// Extents and their blocks (a bit each) whose last write failed: what is there is anybody's guess.
-    /// At most [`FAILED_EXTENTS_MAX`].
+    /// The failed-block list: for each extent, a bit mask of the blocks whose last write failed and whose content is
+    /// therefore undefined. Holds at most [`FAILED_EXTENTS_MAX`] extents.
     pub failed: BTreeMap<u32, u16>,
-    /// Bit i: directory page i counts in place B.
+    /// Bit i is set if copy B of directory page i is current.
     pub directory_current: Box<[u8; 1024]>,
 }
 
@@ -143,7 +144,7 @@ impl std::fmt::Debug for Superblock {
 }
 
 impl Superblock {
-    /// A new store's: empty, clean, in its first life.
+    /// Creates the superblock of a new store: empty, clean and in its first incarnation.
     pub fn new(store: [u8; 16], cluster: [u8; 16], geometry: Geometry) -> Self {
         Self {
             store,
@@ -165,12 +166,12 @@ impl Superblock {
         }
     }
 
-    /// Which place of a directory page counts.
+    /// Returns which copy of a directory page is current.
     pub fn directory_place(&self, index: u32) -> u8 {
         (self.directory_current[index as usize / 8] >> (index % 8)) & 1
     }
 
-    /// Makes the other place count.
+    /// Makes the other copy of a directory page current.
     pub fn flip_directory(&mut self, index: u32) {
         self.directory_current[index as usize / 8] ^= 1 << (index % 8);
     }
@@ -233,9 +234,8 @@ impl Superblock {
         bytes
     }
 
-    /// Checks and decodes. A newer format is told from a damaged superblock as long as it keeps this checksum
-    /// over these 4 KiB.
-    /// [`Superblock::peek_version`] tells the version of one that is not known.
+    /// Validates and decodes a superblock. A newer format can be distinguished from a corrupt superblock as long as it
+    /// keeps this checksum over these 4 KiB. [`Superblock::peek_version`] returns the version of an unknown format.
     pub fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
         let raw = Raw::ref_from_bytes(bytes).map_err(|_| Corrupt::Length)?;
         if raw.magic != MAGIC {
@@ -271,7 +271,7 @@ impl Superblock {
         if !units || !geometry.is_consistent() || !tail_fits || !agree {
             return Err(Corrupt::Value);
         }
-        // What growths have brought is not known yet.
+        // The extents added by growths are not known until the segment table has been read.
         let extents = if grown { u32::MAX } else { geometry.extents() };
         let failed = failed_of(raw, extents)?;
         Ok(Self {
@@ -298,7 +298,7 @@ impl Superblock {
         })
     }
 
-    /// Completes the region table of a store that has grown by its tract table.
+    /// Completes the layout of a grown store from its segment table.
     pub fn complete(&mut self, table: &[u8]) -> Result<(), Corrupt> {
         let tracts = tracts::decode(table, self.store, self.growths)?;
         let grown = self.geometry.clone().with_growths(&tracts);
@@ -310,14 +310,14 @@ impl Superblock {
         Ok(())
     }
 
-    /// The version field of something that carries our magic.
+    /// Returns the version field if the bytes have the superblock's magic number, without further validation.
     pub fn peek_version(bytes: &[u8]) -> Option<u16> {
         let raw = Raw::ref_from_bytes(bytes).ok()?;
         (raw.magic == MAGIC).then(|| raw.version.get())
     }
 
-    /// The newer valid one of two copies and where it lies.
-    /// If there is none, the more telling of the two reasons.
+    /// Returns the newer valid superblock and the index of its copy. If neither copy is valid, returns the more
+    /// informative error.
     pub fn choose(a: &[u8], b: &[u8]) -> Result<(Self, usize), Corrupt> {
         match (Self::decode(a), Self::decode(b)) {
             (Ok(a), Ok(b)) if b.update > a.update => Ok((b, 1)),
@@ -379,7 +379,7 @@ mod test {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read_and_no_flipped_bit_passes(
+        fn a_superblock_round_trips_and_a_flipped_bit_is_detected(
             update: u64, incarnation: u64, tail in 0u64..256, clean: bool, doubt: bool,
             failed in proptest::collection::btree_map(0u32..500, 1u16.., 0..=FAILED_EXTENTS_MAX),
             growths in 0..=GROWTHS_MAX,

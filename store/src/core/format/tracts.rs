@@ -1,6 +1,7 @@
-//! The tract table: what growths have added to the region table of the superblock. A store that has grown
-//! *n* times has a table of *n* tracts in place *n* mod 2: the next one goes to the other place, so that
-//! this one stays valid until a superblock says that the next one counts.
+//! The format of the segment table, which lists the segments (`Tract`) that growths have added to the layout.
+//!
+//! A store that has grown *n* times has a table of *n* segments in copy *n* mod 2. The next growth writes the other
+//! copy, so the current table stays valid until a superblock commits the new one.
 
 use super::geometry::Tract;
 use super::{Corrupt, VERSION, check, seal};
@@ -9,7 +10,7 @@ use std::mem::offset_of;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Most growths of a store.
+/// The maximum number of times that a store can grow.
 pub const GROWTHS_MAX: u32 = slice::growth::TIMES_MAX;
 
 const MAGIC: [u8; 4] = *b"UBST";
@@ -35,7 +36,7 @@ struct Raw {
     magic: [u8; 4],
     version: U16,
     reserved_a: U16,
-    growths: U32, // how many of the tracts count
+    growths: U32, // number of valid entries in `tracts`
     store: [u8; 16],
     reserved_b: [u8; 32],
     tracts: [RawTract; GROWTHS_MAX as usize],
@@ -45,7 +46,7 @@ const _: () = assert!(size_of::<Raw>() == BLOCK_BYTES as usize);
 const _: () = assert!(size_of::<RawTract>() == 48);
 const _: () = assert!(offset_of!(Raw, store) == 16 && offset_of!(Raw, tracts) == 64);
 
-/// Byte offset of the table of a store that has grown so often.
+/// Returns the byte offset of the current table for a store that has grown `growths` times.
 pub const fn table_offset(growths: u32) -> u64 {
     PLACES[growths as usize % 2]
 }
@@ -81,7 +82,7 @@ pub fn encode(store: [u8; 16], tracts: &[Tract]) -> Vec<u8> {
     bytes
 }
 
-/// Checks and decodes the table of a store that has grown so often.
+/// Validates and decodes the table of a store that has grown `growths` times.
 pub fn decode(bytes: &[u8], store: [u8; 16], growths: u32) -> Result<Vec<Tract>, Corrupt> {
     let raw = Raw::ref_from_bytes(bytes).map_err(|_| Corrupt::Length)?;
     let head = (raw.magic, raw.version.get(), raw.store);
@@ -107,7 +108,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_and_no_flipped_byte_passes() {
+    fn a_segment_table_round_trips_and_a_flipped_bit_is_detected() {
         let mut geometry = Geometry::plan(32 << 20, 1 << 20, true).unwrap();
         for growth in 1..=u64::from(GROWTHS_MAX) {
             geometry = geometry.grown((32 << 20) + growth * (48 << 20)).unwrap();

@@ -1,5 +1,5 @@
-//! What space is for, and what a rollback takes of it: the figures add up at any moment, and are those of the dull model
-//! when nothing is under way.
+//! Checks of space accounting and rollback cost. The figures must add up at any moment, and must match the reference
+//! model when the store is idle.
 
 use super::device::BLOCK;
 use super::model::Model;
@@ -26,7 +26,7 @@ fn sum(parts: &[SliceSpace]) -> SliceSpace {
     }
 }
 
-/// Whatever is under way, every extent of every slice is counted once.
+/// Checks that every extent of every slice is counted exactly once, even while operations are in flight.
 pub(super) fn check_sums(world: &World) {
     check_tally(&world.core);
     for slice in world.core.slices() {
@@ -38,7 +38,7 @@ pub(super) fn check_sums(world: &World) {
     }
 }
 
-/// Whatever is under way, what slices hold is found in steps as well as at once.
+/// Checks that counting the slices' space in steps gives the same result as counting it at once.
 pub(super) fn check_tally(core: &Core) {
     let mut held: BTreeMap<Nsid, u64> = BTreeMap::new();
     let mut next = Some(Spot::default());
@@ -55,12 +55,12 @@ pub(super) fn check_tally(core: &Core) {
     }
 }
 
-/// What a slice needs by the dull model.
+/// Returns the bytes that a slice needs according to the reference model.
 fn needed(model: &Model, nsid: u32) -> u64 {
     model.extents_needed(nsid) * u64::from(EXTENT_BYTES)
 }
 
-/// All that can be merged is, and no command is under way.
+/// Compares a slice's space figures with the model. All merges must have finished, and no command may be in flight.
 pub(super) fn check(world: &mut World, nsid: u32) {
     let asked = world.ok(nsid, Command::ReadSpace { from: 0 });
     let Answer::Space(found) = asked else {
@@ -94,7 +94,8 @@ pub(super) fn check(world: &mut World, nsid: u32) {
     }
 }
 
-/// An extent is taken for each in which the snapshot has data where somebody has written, or zeroed, since.
+/// Checks that a rollback needs one extent for each extent in which the snapshot has data for a block that was written
+/// or zeroed since.
 fn check_cost(world: &mut World, nsid: u32, to: u32) {
     let command = Command::ReadCost {
         from: 0,
@@ -116,7 +117,7 @@ fn check_cost(world: &mut World, nsid: u32, to: u32) {
     assert_eq!(found.needed_bytes, wanted, "nsid {nsid} to {to}");
 }
 
-/// What the deletion of a snapshot will free.
+/// Returns the bytes that deleting a snapshot will free.
 pub(super) fn exclusive(world: &World, nsid: u32, generation: Generation) -> u64 {
     let space = sum(&world.core.space_in_parts(nsid, u64::MAX));
     let found = space.exclusive.iter().find(|(g, _)| *g == generation);

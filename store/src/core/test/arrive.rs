@@ -1,4 +1,5 @@
-//! A slice whose first snapshot is on its way: what can be read is as if all had been there from the start.
+//! Tests of instant restore. Every successful read must return the same data as if the slice had been fully restored
+//! from the start.
 
 use super::device::Content;
 use super::model::{SEED, data};
@@ -12,11 +13,11 @@ use slice::Presence;
 
 const SLICE: u32 = 3;
 const BLOCKS: u64 = 2048;
-/// Blocks of which it is told at a time what the snapshot has.
+/// The number of blocks that one `Expect` command covers.
 const WINDOW: u64 = 512;
 const ALL: Lba = Lba(u64::MAX);
 
-/// What the device is given for blocks of the snapshot.
+/// Returns the device writes for blocks of the restored snapshot.
 pub(super) fn content(
     nsid: u32,
     range: BlockRange,
@@ -29,7 +30,7 @@ pub(super) fn content(
         .collect()
 }
 
-/// Whether a block has not come yet.
+/// Returns whether a block has not been restored yet.
 pub(super) fn awaits(world: &World, nsid: u32, lba: u64, generation: u32) -> bool {
     let (range, generation) = (range(lba, 1), Generation(generation));
     let read = Command::Read {
@@ -40,12 +41,12 @@ pub(super) fn awaits(world: &World, nsid: u32, lba: u64, generation: u32) -> boo
     world.core.awaited_by(Nsid(nsid), &read).is_some()
 }
 
-/// Whether the snapshot has the block.
+/// Returns whether the backup contains the block.
 const fn has(lba: u64) -> bool {
     lba % 7 < 4 && !(lba > 600 && lba < 900)
 }
 
-/// Runs of blocks that the snapshot has, each in one extent, as a backup has them.
+/// Returns the runs of blocks that the backup contains. As in a real backup, no run crosses an extent boundary.
 fn runs(from: u64, upto: u64) -> Vec<BlockRange> {
     let mut all: Vec<(u64, u32)> = Vec::new();
     for lba in (from..upto).filter(|lba| has(*lba)) {
@@ -97,7 +98,7 @@ fn expect_all(world: &mut World) {
     }
 }
 
-/// All that is still missing comes, and each block is what it should be, also when power was lost.
+/// Finishes the restore and checks the content of every block, also after power cuts.
 fn end(world: &mut World) {
     world.settle();
     expect_all(world);
@@ -140,12 +141,12 @@ fn assert_awaited(answer: &Result<Answer, StoreFault>, lba: u64) {
 }
 
 #[test]
-fn what_has_not_come_is_asked_for_and_never_zeroes() {
+fn a_block_that_is_not_fetched_yet_fails_instead_of_reading_as_zeroes() {
     let mut world = arriving();
     assert_awaited(&world.run(SLICE, read(0, 8)), 0);
     world.ok(SLICE, write(0, 4, false));
     world.ok(SLICE, read(0, 4));
-    // Nothing is known of block 4 yet; then, that the snapshot does not have it.
+    // At first it is unknown whether the backup contains block 4. Then the store learns that it does not.
     assert_awaited(&world.run(SLICE, read(0, 8)), 4);
     let answer = world.ok(SLICE, expect(0));
     let Answer::Local(LocalAnswer::Awaited(awaited)) = answer else {
@@ -211,7 +212,7 @@ fn a_restore_stops_at_the_reserve_and_hosts_can_still_write() {
 }
 
 #[test]
-fn who_copies_the_slice_hears_of_what_is_on_its_way() {
+fn presence_includes_blocks_that_are_not_fetched_yet() {
     let mut world = arriving();
     let presence = |after| Command::ReadPresence {
         from: RegionIndex(0),
@@ -237,7 +238,7 @@ fn who_copies_the_slice_hears_of_what_is_on_its_way() {
 }
 
 #[test]
-fn what_crosses_the_end_of_a_window_is_asked_for_next() {
+fn a_run_that_crosses_the_end_of_a_window_sets_the_continuation() {
     let mut world = arriving();
     let mut blocks = BlockSet::new();
     blocks.insert(range(1020, 8));
@@ -260,7 +261,7 @@ fn what_crosses_the_end_of_a_window_is_asked_for_next() {
 }
 
 #[test]
-fn a_slice_that_is_made_for_a_lost_one_is_brought_up_to_date_by_others() {
+fn a_slice_that_replaces_a_lost_one_is_resilvered_and_skips_the_restore() {
     let mut world = arriving();
     let spec = SliceSpec {
         arriving: true,
@@ -348,7 +349,7 @@ fn apply(world: &mut World, op: &Op) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 4))]
     #[test]
-    fn whatever_comes_in_between_each_block_is_as_it_should_be(ops in prop::collection::vec(op(), 10..150)) {
+    fn every_block_is_correct_after_random_operations_during_a_restore(ops in prop::collection::vec(op(), 10..150)) {
         let mut world = arriving();
         for op in &ops {
             apply(&mut world, op);

@@ -1,11 +1,11 @@
-//! Commands, about the head of a slice unless a generation is named.
+//! Constructors for test commands. They address the head of a slice unless they take a generation.
 
 use super::world::{range, spec};
 use crate::core::facts::{Parent, SliceSpec};
 use crate::core::io::{Command, Local};
 use shardmap::units::{Generation, Nsid, WriteTick};
 
-/// A clone of a snapshot, which anybody may use.
+/// Returns the description of a clone of a snapshot, with open access.
 pub(super) fn clone_of(nsid: u32, size_blocks: u64, (parent, generation): (u32, u32)) -> SliceSpec {
     SliceSpec {
         open_access: true,
@@ -58,7 +58,7 @@ pub(super) fn read_of(generation: u32, start: u64, blocks: u32) -> Command {
     }
 }
 
-/// Unmarks all regions that were not written for so many ticks, but for `keep_max`.
+/// Returns a command that clears the write-intent bits of regions idle for `idle_ticks`, and keeps at most `keep_max`.
 pub(super) const fn stable(tick: WriteTick, idle_ticks: u32, keep_max: u32) -> Command {
     Command::Stable {
         tick,

@@ -1,4 +1,4 @@
-//! What the checksums promise: rot is never answered, and nothing else is called rot.
+//! Tests of checksums: a read never returns corrupt data, and never reports valid data as corrupt.
 
 use super::device::{BLOCK, Coin};
 use super::world::{Pending, World, range, read, stable, write, zero};
@@ -8,13 +8,13 @@ use shardmap::units::{Generation, Lba, Nsid};
 
 const SIZE: u64 = 4096;
 
-/// With checksums, 64 blocks of which may be in memory.
+/// Returns a world with checksums and a cache of 64 checksum blocks.
 pub(super) fn world() -> World {
     World::with(32 << 20, SIZE, Some(64))
 }
 
 impl World {
-    /// Block of the device that has a block of the first slice, as a generation (zero: the head) shows it.
+    /// Returns the device block that holds a block of the first slice in a generation. Zero means the head.
     pub(super) fn place(&self, lba: u64, generation: u32) -> Option<u64> {
         let generation = Generation(generation);
         let runs = self.core.locate_range(Nsid(1), range(lba, 1), generation);
@@ -27,13 +27,13 @@ pub(super) fn rot(world: &mut World, lba: u64) {
     world.device.write(block, b"rotten".to_vec(), true);
 }
 
-/// A complete snapshot of the first slice, whose head is `head` from then on.
+/// Takes a complete snapshot of the first slice, and makes `head` its new head.
 pub(super) fn snapshot(world: &mut World, head: u32) {
     world.ok(1, Command::BeginGeneration(Generation(head)));
     world.ok(1, Command::CompleteGeneration(Generation(head - 1)));
 }
 
-/// Two snapshots; a block that the first one has and both show is rotten.
+/// Returns a world with two snapshots that share a corrupt block, which the first one wrote.
 fn rotten_in_a_snapshot() -> World {
     let mut world = world();
     world.ok(1, write(0, 16, true));
@@ -44,7 +44,7 @@ fn rotten_in_a_snapshot() -> World {
     world
 }
 
-/// Lets things end until a merge copies.
+/// Completes device operations until a merge is copying.
 pub(super) fn until_copying(world: &mut World) {
     while copies(world) == 0 {
         assert!(world.complete(0));
@@ -70,7 +70,7 @@ fn compare(start: u64, blocks: u32) -> Command {
     Command::Hash(range(start, blocks), Generation(0))
 }
 
-/// All marks go.
+/// Clears all write-intent bits.
 fn unmark(world: &mut World) -> Result<Answer, StoreFault> {
     let tick = world.tick(1);
     world.must_mark.retain(|(n, _), _| *n != 1);
@@ -82,7 +82,7 @@ fn unknown(world: &World) -> u64 {
 }
 
 #[test]
-fn rot_is_a_fault_at_its_block_until_it_is_written_again() {
+fn reads_of_a_corrupt_block_fail_until_it_is_rewritten() {
     let mut world = world();
     world.ok(1, write(0, 32, false));
     world.ok(1, write(100, 4, true));
@@ -97,12 +97,12 @@ fn rot_is_a_fault_at_its_block_until_it_is_written_again() {
 }
 
 #[test]
-fn a_misdirected_write_is_found_at_both_places() {
+fn a_misdirected_write_is_detected_at_both_locations() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let before = world.device.read(world.place(3, 0).expect("present"));
     let id = world.submit(1, write(3, 1, false));
-    // The device puts it elsewhere and says that it is done.
+    // The device writes to the wrong block and reports success.
     let io = world.order[0];
     let target = world.place(9, 0).expect("present");
     let Some(Pending::Write { blocks, .. }) = world.pending.get_mut(&io) else {
@@ -136,7 +136,7 @@ fn checksums_survive_a_clean_stop_and_those_of_unmarked_regions_a_crash() {
     assert_rotten(&mut world, read(0, 16), 5);
     world.ok(1, write(0, 16, false));
     assert_eq!(unmark(&mut world), Ok(Answer::MarksLeft(0)));
-    // Marked again, and the mark is durable.
+    // The region is marked again, and its write-intent bit is durable.
     world.ok(1, write(2050, 1, true));
     world.crash(false, 0);
     rot(&mut world, 6);
@@ -147,14 +147,14 @@ fn checksums_survive_a_clean_stop_and_those_of_unmarked_regions_a_crash() {
     assert_eq!(unknown(&world), before);
 }
 
-/// After a crash, what a marked region's checksums on the medium say may be of older content.
+/// After a crash, the on-disk checksums of a marked region may belong to older content.
 #[test]
-fn marked_regions_are_not_judged_after_a_crash_until_they_are_compared() {
+fn marked_regions_are_not_verified_after_a_crash_until_they_are_compared() {
     let mut world = world();
     world.ok(1, write(0, 16, false));
     unmark(&mut world).unwrap();
     world.ok(1, write(0, 16, true));
-    // A crash that nobody looks at: nothing is compared.
+    // Crash without the usual check after the restart, so that nothing is compared.
     world.lose_power(|| false);
     world.outstanding.clear();
     world.reopen();
@@ -163,7 +163,7 @@ fn marked_regions_are_not_judged_after_a_crash_until_they_are_compared() {
     world.ok(1, read(0, 16));
     world.ok(1, read(0, 16));
     assert_eq!(unknown(&world) - before, 32);
-    // What nobody knew is forgotten for good, also where nothing was written before the mark went.
+    // Untrusted checksums are discarded permanently, even if nothing was written before the bit was cleared.
     assert_eq!(unmark(&mut world), Ok(Answer::MarksLeft(0)));
     world.lose_power(|| false);
     world.reopen();
@@ -179,10 +179,9 @@ fn marked_regions_are_not_judged_after_a_crash_until_they_are_compared() {
     assert_rotten(&mut world, read(0, 16), 4);
 }
 
-/// Nobody makes replicas of a complete snapshot equal after they were compared: what one of them has must
-/// not pass for what was written.
+/// No reconcile follows a comparison of a complete snapshot, so one replica's content must not be accepted as correct.
 #[test]
-fn a_comparison_of_a_complete_snapshot_learns_nothing() {
+fn a_comparison_of_a_complete_snapshot_sets_no_checksums() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     snapshot(&mut world, 2);
@@ -197,13 +196,13 @@ fn a_comparison_of_a_complete_snapshot_learns_nothing() {
         unknown(&world) - before
     };
     assert_eq!([1, 1].map(&mut unknown_of), [16, 16]);
-    // The head shows the same blocks, and who compares that has the volume.
+    // The head reads the same blocks. Only the volume's owner can compare the head, so that does set checksums.
     assert_eq!([0, 0, 1].map(&mut unknown_of), [16, 0, 0]);
 }
 
-/// The medium has the checksums of older content, and nobody has looked before the mark goes.
+/// The device holds checksums of older content, and nothing has loaded them before the write-intent bit is cleared.
 #[test]
-fn doubtful_checksums_are_forgotten_on_the_medium_before_the_mark_goes() {
+fn untrusted_checksums_are_erased_on_disk_before_the_write_intent_bit_is_cleared() {
     let mut world = world();
     world.ok(1, write(0, 16, false));
     unmark(&mut world).unwrap();
@@ -218,9 +217,9 @@ fn doubtful_checksums_are_forgotten_on_the_medium_before_the_mark_goes() {
     world.ok(1, read(0, 16));
 }
 
-/// A checksum block is on its way to the medium when more of it changes, for another region.
+/// A checksum block is being written when a write to another region changes it again.
 #[test]
-fn a_mark_waits_for_the_checksums_as_they_are_when_it_is_to_go() {
+fn clearing_a_write_intent_bit_waits_for_the_latest_checksums() {
     let mut world = world();
     let ahead = |world: &World| {
         world.order.iter().any(|io| {
@@ -240,7 +239,7 @@ fn a_mark_waits_for_the_checksums_as_they_are_when_it_is_to_go() {
     };
     begin_unmarking(&mut world);
     assert!(ahead(&world), "{:?}", world.pending);
-    // Written while the checksum block is on its way; its own mark goes next.
+    // Write while the checksum block is in flight, then clear this region's write-intent bit too.
     let second = world.submit(1, write(1024, 8, false));
     let at = world.order.len() - 1;
     world.complete(at);
@@ -262,7 +261,7 @@ fn a_mark_waits_for_the_checksums_as_they_are_when_it_is_to_go() {
 }
 
 #[test]
-fn doubts_outlive_a_clean_stop() {
+fn checksums_stay_untrusted_across_a_clean_stop() {
     let mut world = world();
     world.ok(1, write(0, 16, false));
     unmark(&mut world).unwrap();
@@ -284,9 +283,9 @@ fn doubts_outlive_a_clean_stop() {
 }
 
 #[test]
-fn a_read_beside_a_write_may_find_either() {
-    // The read begins before or after the write, and ends before or after it; the device has the
-    // old content or the new one for it.
+fn a_read_concurrent_with_a_write_may_return_old_or_new_data() {
+    // The read begins before or after the write and ends before or after it. The device returns either the old or the
+    // new content.
     for (read_first, read_ends_first, new_content) in
         (0..8).map(|bits| (bits & 1 == 0, bits & 2 == 0, bits & 4 == 0))
     {
@@ -336,7 +335,7 @@ fn a_read_beside_a_write_may_find_either() {
 }
 
 #[test]
-fn writes_that_meet_or_fail_leave_a_block_unknown() {
+fn overlapping_writes_make_a_checksum_unknown_and_a_failed_write_keeps_it() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     world.submit(1, write(3, 2, false));
@@ -359,10 +358,10 @@ fn writes_that_meet_or_fail_leave_a_block_unknown() {
     );
 }
 
-/// Blocks that a merge copies into an unmarked region are named when their checksums are on the medium;
-/// the extent was used before, by content with other checksums.
+/// Blocks that a merge copies into an unmarked region are mapped only after their checksums are written. The target
+/// extent was used before, so it has stale checksums.
 #[test]
-fn a_merge_names_what_it_copied_after_its_checksums() {
+fn a_merge_maps_copied_blocks_only_after_writing_their_checksums() {
     let mut world = World::with(32 << 20, 1 << 20, Some(64));
     let extents = world.core.usage().capacity_bytes / 65_536;
     (0..extents).for_each(|e| {
@@ -397,7 +396,7 @@ fn a_merge_names_what_it_copied_after_its_checksums() {
 }
 
 #[test]
-fn a_merge_does_not_spread_rot() {
+fn a_merge_does_not_copy_corrupt_blocks() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     snapshot(&mut world, 2);
@@ -410,9 +409,9 @@ fn a_merge_does_not_spread_rot() {
     world.ok(1, read(6, 10));
 }
 
-/// Another snapshot goes while blocks are being copied that turn out to be rotten: nobody shows them any more.
+/// A second snapshot is deleted while a merge copies blocks that turn out to be corrupt. No generation needs them then.
 #[test]
-fn what_could_not_be_merged_is_given_back_when_nothing_shows_it() {
+fn an_extent_that_failed_to_merge_is_freed_when_no_generation_needs_it() {
     let mut world = rotten_in_a_snapshot();
     world.ok(1, zero(0, 16, true));
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
@@ -423,9 +422,9 @@ fn what_could_not_be_merged_is_given_back_when_nothing_shows_it() {
     assert_eq!(usage.free_bytes, usage.capacity_bytes);
 }
 
-/// The device could not copy for a moment, and nothing else tells that it can again.
+/// The copy fails with a transient error, and no other event would trigger a retry.
 #[test]
-fn what_could_not_be_copied_is_tried_again_when_a_snapshot_goes() {
+fn a_failed_copy_is_retried_when_a_snapshot_is_deleted() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     for head in 2..=4 {
@@ -442,9 +441,9 @@ fn what_could_not_be_copied_is_tried_again_when_a_snapshot_goes() {
     assert!(world.core.is_merged(1));
 }
 
-/// What goes together fails one by one, and writes to any of it wait.
+/// The copies of a batch succeed or fail individually, and a write to any of their extents waits.
 #[test]
-fn one_rotten_extent_does_not_keep_those_that_are_copied_with_it() {
+fn one_corrupt_extent_does_not_fail_the_rest_of_its_batch() {
     let mut world = world();
     world.ok(1, write(0, 32, true));
     world.ok(1, write(32, 16, true));
@@ -466,9 +465,9 @@ fn one_rotten_extent_does_not_keep_those_that_are_copied_with_it() {
     world.ok(1, read(32, 16));
 }
 
-/// What could not be copied is hidden when the snapshot goes that still showed it.
+/// The blocks that could not be copied become unreachable when the last snapshot that needs them is deleted.
 #[test]
-fn rot_that_nobody_shows_any_more_takes_no_space() {
+fn a_corrupt_extent_that_no_generation_needs_is_freed() {
     let mut world = rotten_in_a_snapshot();
     world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert_eq!(world.core.counts().cells_copied, 0);
@@ -484,7 +483,7 @@ fn rot_that_nobody_shows_any_more_takes_no_space() {
 }
 
 #[test]
-fn a_damaged_checksum_block_says_nothing_and_is_made_good() {
+fn a_corrupt_checksum_block_counts_as_unknown_and_is_rebuilt() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     unmark(&mut world).unwrap();
@@ -522,9 +521,9 @@ fn steady_overwrites_write_no_checksums_and_wait_for_none() {
     assert_eq!(counts.journal_commits, before.journal_commits);
 }
 
-/// More checksum blocks than fit come and go under random overwrites, and every read is judged.
+/// Random overwrites use more checksum blocks than the cache holds, and reads are still verified.
 #[test]
-fn checksum_blocks_come_and_go() {
+fn checksum_blocks_are_evicted_and_reloaded() {
     let mut world = World::with(32 << 20, 16 * 250, Some(2));
     (0..250).for_each(|e| {
         world.ok(1, write(e * 16, 16, false));
@@ -571,7 +570,7 @@ fn scrub_pass(world: &mut World) -> Vec<Scrubbed> {
 }
 
 #[test]
-fn a_scrub_reads_every_cell_once_and_tells_where_rot_is() {
+fn a_scrub_reads_every_cell_once_and_locates_corrupt_blocks() {
     let mut world = world();
     world.ok(1, write(0, 20, true));
     world.ok(2, write(2048, 3, true));
@@ -579,7 +578,7 @@ fn a_scrub_reads_every_cell_once_and_tells_where_rot_is() {
     world.ok(1, write(2, 1, true));
     let clean = scrub_pass(&mut world);
     let blocks: Vec<u64> = clean.iter().map(|s| s.blocks).collect();
-    // Extent 0 in both generations, extent 1, and the other slice's.
+    // Extent 0 in both generations, extent 1, and the extent of the other slice.
     assert_eq!(blocks, [16, 1, 4, 3]);
     assert!(
         clean
@@ -597,7 +596,7 @@ fn a_scrub_reads_every_cell_once_and_tells_where_rot_is() {
         .collect();
     assert_eq!(bad, [(1, 2, 2), (1, 1, 17), (1, 1, 18)]);
     assert_eq!(found.iter().map(|s| s.rotten).sum::<u64>(), 3);
-    // A cell that cannot be read is told, and the scrub goes on.
+    // An unreadable cell is reported, and the scrub continues.
     let id = world.submit(1, Command::Local(Local::Scrub));
     assert!(world.fail(|p| matches!(p, Pending::Read { .. })));
     world.settle();
@@ -611,7 +610,7 @@ fn a_scrub_reads_every_cell_once_and_tells_where_rot_is() {
 }
 
 #[test]
-fn a_scrub_learns_what_is_not_known_but_not_of_marked_regions() {
+fn a_scrub_sets_unknown_checksums_except_in_marked_regions() {
     let mut world = world();
     world.ok(1, write(0, 16, false));
     world.ok(1, write(1024, 16, true));
@@ -624,7 +623,8 @@ fn a_scrub_learns_what_is_not_known_but_not_of_marked_regions() {
     unmark(&mut world).unwrap();
     assert_eq!(unknown_of(&mut world), 32, "looked at for the first time");
     assert_eq!(unknown_of(&mut world), 0);
-    // A crash: what was learnt is durable after a clean stop only, and never wrong.
+    // Checksums that the scrub has set are guaranteed durable only after a clean stop, but a crash never makes them
+    // wrong.
     world.lose_power(|| true);
     world.reopen();
     scrub_pass(&mut world);
@@ -632,7 +632,7 @@ fn a_scrub_learns_what_is_not_known_but_not_of_marked_regions() {
 }
 
 #[test]
-fn a_scrub_goes_on_where_it_was_after_a_clean_stop() {
+fn a_scrub_resumes_at_its_position_after_a_clean_stop() {
     let mut world = world();
     (0..4).for_each(|e| {
         world.ok(1, write(e * 16, 16, true));
@@ -647,9 +647,9 @@ fn a_scrub_goes_on_where_it_was_after_a_clean_stop() {
     assert_eq!(scrub_pass(&mut world).len(), 4);
 }
 
-/// An error that goes away costs nothing; one that stays leaves the blocks unverified, and is counted.
+/// A transient error has no effect. A persistent error leaves the blocks unverified, and is counted.
 #[test]
-fn a_checksum_block_that_cannot_be_read_is_tried_again() {
+fn a_failed_read_of_a_checksum_block_is_retried() {
     use crate::limits::CHECKSUM_READ_TRIES_MAX;
     for failures in [1, CHECKSUM_READ_TRIES_MAX - 1, CHECKSUM_READ_TRIES_MAX] {
         let mut world = world();

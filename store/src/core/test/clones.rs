@@ -1,4 +1,4 @@
-//! Rules of clones, one test each. That they survive crashes and go with any history: see `generations`.
+//! Tests of clones, one rule each. `generations` tests them with crashes and random histories.
 
 use super::generations::read_all;
 use super::world::{World, clone_of, create, range, write, zero};
@@ -11,7 +11,7 @@ use slice::Presence;
 const BLOCKS: u64 = 1100;
 const CLONE: u32 = 3;
 
-/// The head ends, and is a complete snapshot.
+/// Turns the head into a complete snapshot, and returns its generation.
 fn snapshot(world: &mut World, nsid: u32) -> u32 {
     let before = world.model.head(nsid);
     world.ok(nsid, Command::BeginGeneration(Generation(before + 1)));
@@ -19,7 +19,7 @@ fn snapshot(world: &mut World, nsid: u32) -> u32 {
     before
 }
 
-/// Slice 1 with 40 blocks in its only snapshot, and a clone of that.
+/// Returns a world in which slice 1 has one snapshot of 40 blocks, and a clone of that snapshot.
 fn with_clone() -> World {
     let mut world = World::new(32 << 20, BLOCKS);
     world.ok(1, write(4, 20, false));
@@ -34,7 +34,7 @@ fn used_extents(world: &World, nsid: u32) -> u64 {
 }
 
 #[test]
-fn a_clone_takes_nothing_until_it_is_written_and_then_what_was_written() {
+fn a_clone_allocates_space_only_for_its_own_writes() {
     let mut world = with_clone();
     read_all(&mut world);
     assert_eq!(used_extents(&world, CLONE), 0);
@@ -42,7 +42,7 @@ fn a_clone_takes_nothing_until_it_is_written_and_then_what_was_written() {
     world.ok(CLONE, write(8, 2, false));
     world.ok(CLONE, write(1000, 1, false));
     assert_eq!(used_extents(&world, CLONE), 2);
-    // Both extents in one read, by pieces: its own, the parent's, and nobody's.
+    // One read spans both extents and combines the clone's blocks, the parent's blocks and absent blocks.
     read_all(&mut world);
     world.ok(CLONE, Command::Flush);
     world.crash(false, 9);
@@ -64,14 +64,14 @@ fn what_is_discarded_in_a_clone_hides_its_parent() {
     world.ok(CLONE, Command::Flush);
     world.crash(false, 3);
     read_all(&mut world);
-    // Where nothing shows there is nothing to hide.
+    // Discarding a range in which the parent has no data changes nothing.
     let commits = world.core.counts().journal_commits;
     world.ok(CLONE, zero(200, 300, true));
     assert_eq!(world.core.counts().journal_commits, commits);
 }
 
 #[test]
-fn zeroes_of_a_clones_oldest_generation_survive_its_merge() {
+fn zeroes_in_the_oldest_generation_of_a_clone_survive_a_merge() {
     let mut world = with_clone();
     world.ok(CLONE, zero(4, 12, false));
     let oldest = snapshot(&mut world, CLONE);
@@ -105,7 +105,7 @@ fn what_a_clone_begins_with_is_complete_and_stays() {
     world.ok(2, Command::SetIncomplete);
     let of_incomplete = clone_of(CLONE, BLOCKS, (2, 1));
     assert!(refused(&mut world, of_incomplete), "incomplete");
-    // One that is on its way out is gone before the clone could be there.
+    // A snapshot that is being deleted cannot be cloned, because it would be gone before the clone exists.
     let drop = world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert!(refused(&mut world, spec(1)), "being dropped");
     assert_eq!(world.answer(drop), Ok(Answer::Done));
@@ -131,7 +131,7 @@ fn what_a_clone_begins_with_is_complete_and_stays() {
 }
 
 #[test]
-fn a_clone_has_the_shards_of_its_parent_and_not_too_many_parents() {
+fn a_clone_must_match_the_shards_of_its_parent_and_chains_are_limited() {
     let mut world = with_clone();
     let bad = |world: &mut World, nsid, spec| {
         let fault = world.run(nsid, create(spec));
@@ -167,7 +167,7 @@ fn a_clone_has_the_shards_of_its_parent_and_not_too_many_parents() {
 }
 
 #[test]
-fn a_clone_that_grows_ends_with_its_parent_where_that_ended() {
+fn a_grown_clone_reads_zeroes_beyond_the_size_of_its_parent_snapshot() {
     let mut world = with_clone();
     world.ok(1, create(super::world::spec(1, BLOCKS + 2048)));
     world.ok(1, write(BLOCKS - 1, 4, false));
@@ -184,7 +184,7 @@ fn a_clone_that_grows_ends_with_its_parent_where_that_ended() {
 }
 
 #[test]
-fn a_clone_says_what_it_wrote_itself_or_with_what_it_shows() {
+fn presence_of_a_clone_includes_its_parent_only_on_request() {
     let mut world = with_clone();
     world.ok(CLONE, write(43, 2, false));
     world.ok(CLONE, zero(4, 1, false));

@@ -1,4 +1,4 @@
-//! Random work, random order of device completions, crashes anywhere.
+//! Crash tests with random commands, a random order of device completions, and crashes at any point.
 
 use super::device::{BLOCK, coin_of};
 use super::world::{Pending, World, range, read, stable, write, zero};
@@ -20,7 +20,7 @@ enum Op {
     Stop,
 }
 
-/// Four MiB of each volume, so that blocks meet again; the second slice's extents lie between.
+/// Each volume is small (8 MiB), so that commands often hit the same blocks. The extents of the two slices interleave.
 const BLOCKS: u64 = 2048;
 
 fn op() -> impl Strategy<Value = Op> {
@@ -63,7 +63,7 @@ fn apply(world: &mut World, op: &Op) {
     }
 }
 
-/// What a client does to clear marks (rule M2), with other work going on.
+/// Clears write-intent bits as a client does (rule M2), while other commands are in flight.
 pub(super) fn clean(world: &mut World, nsid: u32) {
     let since = world.version;
     let tick = world.tick(nsid);
@@ -85,7 +85,7 @@ pub(super) fn stop_and_start(world: &mut World) {
     world.step(Event::Stop);
     world.settle();
     assert!(world.stopped && world.outstanding.is_empty());
-    // Everything that was answered is durable now.
+    // Every acknowledged write is durable now.
     world.model.all_flushed();
     // A clean stop leaves nothing in the cache that matters.
     world.device.lose_power(Vec::new(), coin_of(77));
@@ -121,7 +121,7 @@ proptest! {
     ) {
         let mut world = World::new(32 << 20, BLOCKS);
         for seed in seeds {
-            // A flushed first write or zero costs one journal block: half a ring each round.
+            // A flushed first write or zero takes one journal block, so each round fills half of the ring.
             for i in 0..140u64 {
                 let at = (i * 16) % BLOCKS;
                 world.settle();
@@ -134,7 +134,7 @@ proptest! {
 }
 
 #[test]
-fn the_ring_is_used_many_times_over() {
+fn the_journal_ring_wraps_many_times() {
     let mut world = World::new(32 << 20, BLOCKS);
     for i in 0..2000u64 {
         let at = (i * 16) % BLOCKS;
@@ -157,8 +157,8 @@ fn the_ring_is_used_many_times_over() {
     }
 }
 
-/// Work that runs into a checkpoint if the journal is at the brink; ends after `cut` device completions
-/// or when all is done. Returns how many there were.
+/// Runs a workload that triggers a checkpoint if the journal is nearly half full. Stops after `cut` device completions,
+/// or when all is done. Returns the number of completions.
 fn script(world: &mut World, cut: usize) -> usize {
     let mut completions = 0;
     for i in 0..128u64 {
@@ -181,7 +181,7 @@ fn script(world: &mut World, cut: usize) -> usize {
     completions
 }
 
-/// A world that has completed `checkpoints` and is just short of the next.
+/// Returns a world that has completed `checkpoints` checkpoints and is about to start the next.
 fn at_the_brink(checkpoints: u64) -> World {
     let mut world = World::new(32 << 20, BLOCKS);
     while world.core.counts().checkpoints < checkpoints || world.has_journal_for(6) {
@@ -193,7 +193,7 @@ fn at_the_brink(checkpoints: u64) -> World {
     world
 }
 
-/// Stops the script after `cut` device completions, loses power (or only the process), and looks.
+/// Stops the script after every `step`-th device completion, cuts the power or kills the process, and checks the store.
 fn crash_in_checkpoint(checkpoints_before: u64, step: usize) {
     let mut world = at_the_brink(checkpoints_before);
     let completions = script(&mut world, usize::MAX);
@@ -215,10 +215,10 @@ fn a_crash_at_any_point_of_a_checkpoint_loses_nothing() {
     crash_in_checkpoint(0, 1);
 }
 
-/// Data in place of a discarded extent that a snapshot shows through, caught by a checkpoint before its
-/// record is there: after a crash the page is ahead of the record of the discard.
+/// The head discards an extent that overlays a snapshot, and then writes to it again. A checkpoint captures that write
+/// before its record exists, so after a crash the page is newer than the record of the discard.
 #[test]
-fn a_page_that_is_ahead_of_a_discard_keeps_what_was_written_after_it() {
+fn replaying_a_discard_on_a_newer_page_keeps_the_later_write() {
     for cut in 0..60 {
         let mut world = at_the_brink(0);
         world.ok(1, write(0, 2, true));
@@ -241,15 +241,15 @@ fn a_page_that_is_ahead_of_a_discard_keeps_what_was_written_after_it() {
     }
 }
 
-/// The second checkpoint finds content in both places of a page.
+/// In the second checkpoint, both copies of a page have content.
 #[test]
 fn a_crash_at_any_point_of_a_later_checkpoint_loses_nothing() {
     crash_in_checkpoint(1, 1);
 }
 
-/// What is on the medium is unknown after a failure, and is left as it is.
+/// After a failure the state of the device is unknown, so the store must not write to it any more.
 #[test]
-fn the_other_superblock_is_not_written_by_a_poisoned_store() {
+fn a_poisoned_store_does_not_write_the_second_superblock_copy() {
     let is_at = |offsets: std::ops::Range<u64>| move |pending: &Pending| matches!(pending, Pending::Write { blocks, .. } if offsets.contains(&(blocks[0].0 * BLOCK)));
     let (superblock, journal) = (is_at(0..JOURNAL_OFFSET), is_at(JOURNAL_OFFSET..2 << 20));
     let place = |world: &World, wanted: &dyn Fn(&Pending) -> bool| {
@@ -274,9 +274,9 @@ fn the_other_superblock_is_not_written_by_a_poisoned_store() {
     }
 }
 
-/// Whichever is spoiled, it says which it is.
+/// The error names the structure that is corrupt.
 #[test]
-fn a_damaged_page_or_directory_refuses_the_store() {
+fn a_store_with_a_corrupt_page_or_directory_does_not_open() {
     let mut world = at_the_brink(1);
     world.step(Event::Stop);
     world.settle();

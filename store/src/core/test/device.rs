@@ -1,10 +1,10 @@
-//! A device in memory: durable and volatile bytes apart, writes that tear by 4 KiB block.
+//! An in-memory test device. It keeps durable and cached writes apart, and tears writes at 4 KiB boundaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const BLOCK: u64 = 4096;
 
-/// What a block holds that was trimmed.
+/// The content of a trimmed block.
 const TRIMMED: &[u8] = b"trimmed";
 
 /// Content of one block: short for data (`[nsid, lba, version]`), 4 096 bytes for metadata.
@@ -13,18 +13,18 @@ pub(super) type Content = Vec<u8>;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Device {
     durable: BTreeMap<u64, Content>,
-    /// Completed and not flushed, in order of completion, by its number.
+    /// Writes that have completed but are not flushed, indexed by their completion number.
     volatile: BTreeMap<u64, (u64, Content)>,
     completed: u64,
-    /// How often it was told that it may forget a range.
+    /// The number of trims received.
     pub(super) trims: u32,
 }
 
-/// Chooses what survives.
+/// A seeded random generator that chooses which writes survive a power cut.
 pub(super) struct Coin(pub(super) u64);
 
 impl Coin {
-    /// xorshift64*; the low bit of the high half.
+    /// Returns the low bit of the high half of an xorshift64* value.
     pub(super) fn flip(&mut self) -> bool {
         self.next() >> 32 & 1 == 1
     }
@@ -37,14 +37,14 @@ impl Coin {
     }
 }
 
-/// Flips of a coin.
+/// Returns a function that produces seeded coin flips.
 pub(super) fn coin_of(seed: u64) -> impl FnMut() -> bool {
     let mut coin = Coin(seed | 1);
     move || coin.flip()
 }
 
 impl Device {
-    /// What was never written holds what a previous owner left: it must never be seen.
+    /// Reads a block. A block that was never written returns empty content.
     pub(super) fn read(&self, block: u64) -> Content {
         let mut newest_first = self.volatile.values().rev();
         let newest = newest_first.find(|(b, _)| *b == block).map(|(_, c)| c);
@@ -64,31 +64,31 @@ impl Device {
         }
     }
 
-    /// How many writes have ever completed: what a flush submitted now must cover.
+    /// Returns the number of cached writes that have ever completed, which a flush submitted now must cover.
     pub(super) fn completed(&self) -> u64 {
         self.completed
     }
 
-    /// How many blocks were written and not trimmed since.
+    /// Counts the blocks that were written and have not been trimmed since.
     pub(super) fn held(&self, blocks: std::ops::Range<u64>) -> usize {
         blocks
             .filter(|b| !matches!(&*self.read(*b), [] | TRIMMED))
             .count()
     }
 
-    /// How many writes a power cut may take back.
+    /// Returns the number of writes that a power cut can lose.
     pub(super) fn unflushed(&self) -> usize {
         self.volatile.len()
     }
 
-    /// The first `count` completed writes are durable.
+    /// Makes the first `count` completed writes durable.
     pub(super) fn flush(&mut self, count: u64) {
         let later = self.volatile.split_off(&count);
         let covered = std::mem::replace(&mut self.volatile, later);
         self.durable.extend(covered.into_values());
     }
 
-    /// Power is lost: any subset of what was not flushed survives.
+    /// Simulates a power cut, in which any subset of the unflushed writes survives.
     pub(super) fn lose_power(
         &mut self,
         in_flight: Vec<(u64, Content)>,
@@ -102,7 +102,7 @@ impl Device {
         }
     }
 
-    /// The range now holds anything; that goes without saying where nothing was written.
+    /// Trims a range, which makes its content undefined. Blocks that were never written need no change.
     pub(super) fn discard(&mut self, first: u64, blocks: u64) {
         self.trims += 1;
         let range = first..first + blocks;

@@ -1,8 +1,8 @@
-//! Crash states by enumeration: at every point of recorded histories, every subset of the writes that
-//! were not durable (beyond a bound, a choice that has the telling ones) is what a power cut left. Each
-//! must open, with all that was flushed and nothing that never was.
+//! Enumerates crash states. At every point of a generated history, each subset of the non-durable writes is tried as
+//! the result of a power cut. If there are too many subsets, a sample of the most revealing ones is used. The store
+//! must open in each state, with all flushed data and without any data that was never written.
 //!
-//! `make crash STATES=n FIRST=seed`; prints what was done.
+//! `make crash STATES=n FIRST=seed` runs this test and prints statistics.
 
 use super::device::Coin;
 use super::generations::script;
@@ -12,35 +12,35 @@ use std::iter;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Up to so many writes, all subsets are tried.
+/// All subsets are tried for up to this many writes.
 const ALL_SUBSETS_UPTO: usize = 5;
-/// Beyond that: none, all, what had completed, so many prefixes, so many of the newest writes alone and
-/// missing, and so many subsets by coin.
+/// With more writes, the sample has: none, all, the completed writes, this many prefixes, this many of the newest
+/// writes alone and omitted, and twice this many random subsets.
 const OF_A_KIND: usize = 8;
-/// Every so many states, the power goes again while the store opens.
+/// In one of this many states, the power is cut again while the store opens.
 const CUT_AGAIN_EVERY: u64 = 7;
-/// Every so many states, work goes on and all is read afterwards.
+/// In one of this many states, the workload continues after the crash and everything is read back.
 const GO_ON_EVERY: u64 = 997;
 const STEPS: u64 = 150;
 const BLOCKS: u64 = 1100;
 
-/// Which of the writes that were not durable survive.
+/// Selects which of the non-durable writes survive.
 #[derive(Clone, Copy, Debug)]
 enum Survivors {
-    /// Those whose bit is set.
+    /// The writes whose bit is set.
     Set(u64),
-    /// Those that completed or were begun first.
+    /// The first writes, in order of completion and then of submission.
     Prefix(usize),
-    /// All but one.
+    /// All writes except one.
     Without(usize),
-    /// One alone.
+    /// Only one write.
     Only(usize),
-    /// By coin.
+    /// A random subset from this seed.
     Random(u64),
 }
 
 impl Survivors {
-    /// Every choice for so many writes, of which the first `completed` had been answered by the device.
+    /// Returns the selections to try for `writes` writes, of which the device has acknowledged the first `completed`.
     fn of(writes: usize, completed: usize, salt: u64) -> Vec<Self> {
         if writes <= ALL_SUBSETS_UPTO {
             return (0..1 << writes).map(Self::Set).collect();
@@ -87,11 +87,11 @@ struct Tally {
     merges: AtomicU64,
     clones: AtomicU64,
     growths: AtomicU64,
-    /// Extents in use when a history ended that a growth has brought.
+    /// Extents added by growths that were in use at the end of a history.
     grown_used: AtomicU64,
 }
 
-/// Says where it was if it is dropped by a panic.
+/// Prints how to reproduce the current crash state if it is dropped during a panic.
 struct Here {
     seed: u64,
     point: u64,
@@ -122,7 +122,7 @@ fn history(seed: u64, tally: &Tally, wanted: u64) {
     let mut changed = u64::MAX;
     script(&mut world, (seed, STEPS), &mut |world| {
         point += 1;
-        // Nothing happened to the medium or to what is promised since the last point.
+        // Skip this point if neither the device nor the acknowledged state has changed since the last one.
         if std::mem::replace(&mut changed, world.fingerprint()) == world.fingerprint() {
             return;
         }
@@ -231,7 +231,7 @@ fn every_crash_state_opens_with_what_was_promised() {
     let failed = failed.into_inner().expect("never held over a panic");
     assert!(failed.is_empty(), "histories that failed:{failed}");
     assert!(count(&tally.states) >= wanted);
-    // A history is a few thousand states.
+    // One history yields a few thousand states, so only larger runs are sure to cover every feature.
     if wanted >= 20_000 {
         assert!(count(&tally.checkpoints) > 0 && count(&tally.merges) > 0);
         assert!(count(&tally.clones) > 0);

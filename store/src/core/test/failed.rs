@@ -1,4 +1,4 @@
-//! Writes that fail at the device: what they leave is read by nobody, whatever comes after.
+//! Tests of failed device writes. No read may return what such a write left behind, whatever happens afterwards.
 
 use super::checksums::world;
 use super::device::{BLOCK, Content};
@@ -15,7 +15,7 @@ fn is_data(pending: &Pending) -> bool {
     matches!(pending, Pending::Write { data: true, .. })
 }
 
-/// A write of blocks fails, and the device has something else there.
+/// Makes a write fail and leaves garbage in its blocks.
 fn tear(world: &mut World, start: u64, blocks: u32) {
     let id = world.submit(1, write(start, blocks, false));
     assert!(world.fail(is_data));
@@ -51,7 +51,7 @@ fn crash(world: &mut World, survives: bool) {
     world.open_session(1);
 }
 
-/// Whether the superblock that counts has failed blocks.
+/// Returns whether the current superblock lists any failed blocks.
 fn is_listed(world: &World) -> bool {
     use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
     use crate::core::format::superblock::Superblock;
@@ -60,12 +60,12 @@ fn is_listed(world: &World) -> bool {
 }
 
 #[test]
-fn a_failure_is_answered_when_its_blocks_are_on_the_list_and_what_was_known_is_durable() {
+fn a_failed_write_is_reported_after_its_checksums_and_the_list_are_durable() {
     let mut world = world();
     world.ok(1, write(0, 16, false));
     let id = world.submit(1, write(4, 2, false));
     assert!(world.fail(is_data));
-    // The checksums, a flush, the superblock, its other copy: one after the other.
+    // Four operations in sequence: the checksum block, a flush, and the two superblock copies.
     for step in 0..4 {
         assert!(!world.answers.contains_key(&id), "step {step}");
         assert_eq!(world.order.len(), 1, "step {step}");
@@ -78,7 +78,7 @@ fn a_failure_is_answered_when_its_blocks_are_on_the_list_and_what_was_known_is_d
 }
 
 #[test]
-fn what_a_failed_write_left_is_not_read_until_it_is_written_or_zeroed() {
+fn a_failed_block_is_unreadable_until_it_is_written_or_zeroed() {
     for checksums in [Some(64), None] {
         let mut world = World::with(32 << 20, SIZE, checksums);
         world.ok(1, write(0, 16, true));
@@ -97,9 +97,9 @@ fn what_a_failed_write_left_is_not_read_until_it_is_written_or_zeroed() {
     }
 }
 
-/// Power that is lost takes the zero back, and the block is shown again.
+/// A power cut undoes the zeroing, which maps the block again.
 #[test]
-fn what_a_failed_write_left_of_a_zeroed_block_is_not_read_either() {
+fn a_failed_write_to_a_zeroed_block_is_never_read() {
     for flushed in [false, true] {
         let mut world = world();
         world.ok(1, write(0, 16, true));
@@ -124,11 +124,11 @@ fn what_a_failed_write_left_of_a_zeroed_block_is_not_read_either() {
     }
 }
 
-/// A write over two extents has mended a block, and is not over. What it wrote is in the device's cache.
+/// A write that spans two extents has repaired a block but has not finished. Its data is in the device's cache.
 #[test]
-fn a_flush_forgets_no_block_before_its_new_content_is_durable() {
+fn a_flush_unlists_no_block_before_its_new_content_is_durable() {
     let mut world = World::with(32 << 20, SIZE, None);
-    // The later one lies first, so that a write over both has two pieces.
+    // The second extent is allocated first, so a write across both needs two device operations.
     world.ok(1, write(16, 16, true));
     world.ok(1, write(0, 16, true));
     world.submit(1, write(16, 1, false));
@@ -139,12 +139,12 @@ fn a_flush_forgets_no_block_before_its_new_content_is_durable() {
     world.complete(1);
     world.submit(1, Command::Flush);
     world.complete(1);
-    world.cut(|| false); // looks at all blocks
+    world.cut(|| false); // checks all blocks
 }
 
-/// The next owner of a place has lost nothing there.
+/// The next user of the physical block must not see it as lost.
 #[test]
-fn a_crash_that_takes_back_what_showed_a_failed_block_takes_its_note_too() {
+fn a_crash_that_unmaps_a_failed_block_also_unlists_it() {
     let mut world = world();
     world.ok(1, write(0, 16, false));
     tear(&mut world, 4, 1);
@@ -154,9 +154,9 @@ fn a_crash_that_takes_back_what_showed_a_failed_block_takes_its_note_too() {
     world.ok(1, read(0, 16));
 }
 
-/// What is there has the checksum of what was written before: nothing has landed.
+/// The failed write changed nothing, so the blocks still match their previous checksums.
 #[test]
-fn what_is_whole_is_read_also_after_a_crash() {
+fn an_intact_failed_block_is_readable_even_after_a_crash() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let id = world.submit(1, write(4, 4, false));
@@ -166,7 +166,7 @@ fn what_is_whole_is_read_also_after_a_crash() {
     world.ok(1, read(0, 16));
     crash(&mut world, false);
     world.ok(1, read(4, 4));
-    // Of the others nothing is known now.
+    // The checksums of the other blocks are unknown after the crash.
     let verified = world.core.counts().blocks_verified;
     assert_eq!(verified, 4);
     let block = world.place(5, 0).expect("present");
@@ -197,11 +197,11 @@ fn power_that_is_lost_takes_no_note_along_and_a_clean_stop_neither() {
     }
 }
 
-/// The write that mended a block goes with the cache: what comes back is what the failed one left. A
-/// superblock that was written meanwhile still has it.
+/// The repairing write is lost with the cache, which exposes the failed content again. A superblock written in the
+/// meantime must still list the block.
 #[test]
-fn what_mended_a_block_and_was_lost_leaves_it_noted() {
-    // With checksums the second failure flushes what mended the first.
+fn a_block_stays_listed_if_a_power_cut_loses_its_repair() {
+    // No checksums, because with them the second failure would flush the repair of the first.
     let mut world = World::plain(32 << 20, SIZE);
     world.ok(1, write(0, 32, true));
     tear(&mut world, 4, 1);
@@ -211,7 +211,7 @@ fn what_mended_a_block_and_was_lost_leaves_it_noted() {
     crash(&mut world, false);
     assert_unreadable(&mut world, 4);
     assert_unreadable(&mut world, 20);
-    // A zero is durable with its record only.
+    // Zeroing is durable only once its journal record is.
     world.ok(1, zero(4, 1, false));
     tear(&mut world, 8, 1);
     crash(&mut world, false);
@@ -222,7 +222,7 @@ fn what_mended_a_block_and_was_lost_leaves_it_noted() {
 }
 
 #[test]
-fn a_flush_is_answered_when_what_is_mended_is_off_the_list() {
+fn a_flush_completes_only_after_repaired_blocks_are_unlisted() {
     for durable_device in [false, true] {
         let mut world = world();
         world.volatile_cache = !durable_device;
@@ -237,16 +237,16 @@ fn a_flush_is_answered_when_what_is_mended_is_off_the_list() {
             assert!(world.complete(0));
             listed.push(is_listed(&world));
         }
-        // With its other copy the answer comes.
+        // The flush completes with the second superblock copy.
         assert!(listed.ends_with(&[true, false, false]), "{listed:?}");
         crash(&mut world, durable_device);
         world.ok(1, read(0, 16));
     }
 }
 
-/// Other replicas' bytes with the checksum of what was there mend it; a heal that fails notes it.
+/// Data from another replica that matches the checksum repairs the block. A heal whose write fails lists it.
 #[test]
-fn a_heal_mends_and_one_that_fails_does_not() {
+fn a_successful_heal_unlists_a_block_and_a_failed_heal_lists_it() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let head = world.model.head(1);
@@ -283,14 +283,14 @@ fn a_heal_mends_and_one_that_fails_does_not() {
     assert!(!is_listed(&world));
 }
 
-/// A store that is resilvered is told what no source has.
+/// During a resilver, the target is told which blocks no source can read.
 #[test]
-fn what_is_lost_elsewhere_is_lost_here_until_it_is_written_and_over_power_cuts() {
+fn a_block_recorded_as_lost_stays_lost_across_power_cuts_until_it_is_written() {
     for checksums in [Some(64), None] {
         let mut world = World::with(32 << 20, SIZE, checksums);
         world.ok(1, write(0, 16, true));
         let lose = |lba| Command::Lose(Lba(lba), Generation(0));
-        // One that is present, one in the same extent as others, one where nothing is.
+        // One block that is present, and two in extents that are not allocated yet.
         for lba in [4, 17, 40] {
             world.ok(1, lose(lba));
             assert_unreadable(&mut world, lba);
@@ -314,9 +314,9 @@ fn what_is_lost_elsewhere_is_lost_here_until_it_is_written_and_over_power_cuts()
     }
 }
 
-/// What others have lost leaves room for this store's own failures.
+/// Blocks lost on other stores must leave space in the list for this store's own failures.
 #[test]
-fn a_store_takes_no_more_lost_blocks_than_half_its_list() {
+fn lost_blocks_take_at_most_half_of_the_failed_block_list() {
     let mut world = World::with(64 << 20, 16 * 512, Some(64));
     let max = FAILED_EXTENTS_MAX / 2;
     for extent in 0..=u64::try_from(max).unwrap() {
@@ -336,14 +336,14 @@ fn extents(world: &World) -> u64 {
     (usage.capacity_bytes - usage.free_bytes) / 65_536
 }
 
-/// A merge copies nothing of what a failed write left.
+/// A merge must not copy what a failed write left behind.
 #[test]
 fn a_merge_copies_no_failed_block() {
     merge_beside_a_failed_block(world());
 }
 
 #[test]
-fn a_merge_copies_no_failed_block_without_checksums_either() {
+fn a_merge_copies_no_failed_block_in_a_store_without_checksums() {
     merge_beside_a_failed_block(World::with(64 << 20, SIZE, None));
 }
 
@@ -365,9 +365,9 @@ fn merge_beside_a_failed_block(mut world: World) {
     assert_eq!(extents(&world), 1);
 }
 
-/// A first write that fails leaves nothing that is shown, and an extent that is free again no note.
+/// A failed first write maps no block, so it lists none. Freeing an extent unlists its blocks.
 #[test]
-fn what_is_not_shown_is_not_noted() {
+fn unmapped_blocks_are_not_listed() {
     let mut world = world();
     let id = world.submit(1, write(0, 16, false));
     world.complete(0);
@@ -380,9 +380,9 @@ fn what_is_not_shown_is_not_noted() {
     assert!(!is_listed(&world));
 }
 
-/// More than fit: the store stops rather than forget one.
+/// If the list overflows, the store goes out of service instead of forgetting a block.
 #[test]
-fn a_store_with_more_failed_blocks_than_can_be_noted_is_poisoned() {
+fn a_store_whose_failed_block_list_overflows_is_poisoned() {
     let mut world = World::with(64 << 20, 16 * 512, Some(64));
     let extents = u64::try_from(FAILED_EXTENTS_MAX).unwrap();
     for extent in 0..=extents {
@@ -398,10 +398,10 @@ fn a_store_with_more_failed_blocks_than_can_be_noted_is_poisoned() {
     assert!(world.answer(id).is_err());
 }
 
-/// A growth and the list both write superblocks: one after the other, whichever is first. And the list
-/// has blocks that a growth has brought.
+/// A growth and the failed-block list both write the superblock, and must do so one at a time in either order. The list
+/// must also handle blocks in the added segment.
 #[test]
-fn a_growth_and_the_list_take_turns() {
+fn superblock_writes_of_a_growth_and_of_the_failed_block_list_are_serialized() {
     for (steps, growth_first) in (0..6).flat_map(|s| [(s, true), (s, false)]) {
         let mut world = world();
         world.ok(1, write(0, 16, true));

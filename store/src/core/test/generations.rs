@@ -1,5 +1,5 @@
-//! Random histories of writes, zeroes, snapshots and deletions, with crashes anywhere: every generation
-//! that is left reads as the model has it, and the space of those that are gone comes back.
+//! Random histories of writes, zeroes, snapshots and deletions, with crashes at any point. Every remaining generation
+//! must match the model, and the space of deleted generations must be freed.
 
 use super::account::{check_sums, exclusive};
 use super::crash::{clean, stop_and_start};
@@ -11,13 +11,13 @@ use proptest::prelude::*;
 use shardmap::units::{Generation, Nsid, RegionIndex, WriteTick};
 use slice::Presence;
 
-/// Two leaves and a bit of each slice.
+/// The size of each slice: one full leaf and part of a second.
 const BLOCKS: u64 = 1100;
-/// Of the test world's slices.
+/// The shard size of the test world's slices.
 const SHARD_BLOCKS: u64 = 1024;
-/// Blocks that a clone has more than what it is a clone of, if that is no clone.
+/// The number of blocks by which a clone is larger than an ordinary slice.
 const MORE: u64 = 40;
-/// Slices at a time.
+/// The maximum number of slices that exist at a time.
 const SLICES_MAX: usize = 7;
 
 #[derive(Clone, Copy, Debug)]
@@ -76,8 +76,8 @@ fn op(crashes: bool) -> impl Strategy<Value = Op> {
     ]
 }
 
-/// The generation to write to: the head, or the oldest pending snapshot if no later generation has been
-/// there yet: a client issues what is before a snapshot before what is after it.
+/// Chooses the generation for a write: the head, or the oldest pending snapshot if no later generation has written to
+/// the range. A client issues the writes that precede a snapshot before those that follow it.
 fn tag(world: &World, at: At, pending: bool) -> Generation {
     let range = range(at.start, at.blocks);
     let pending = world.model.pending(at.nsid).filter(|_| pending);
@@ -85,7 +85,7 @@ fn tag(world: &World, at: At, pending: bool) -> Generation {
     Generation(pending.unwrap_or(0))
 }
 
-/// One of the slices that are there, the first two more often than clones.
+/// Picks an existing slice. The first two are picked more often than clones.
 fn slice(world: &World, nth: u32) -> u32 {
     let is_here = |nsid: &u32| world.core.slice(Nsid(*nsid)).is_some();
     let slices: Vec<u32> = world.model.slices().into_iter().filter(is_here).collect();
@@ -96,7 +96,7 @@ fn size(world: &World, nsid: u32) -> u64 {
     world.core.slice(Nsid(nsid)).unwrap().spec.size_blocks
 }
 
-/// The same of a slice that is there, and within it.
+/// Adjusts a location so that it lies within an existing slice.
 fn there(world: &World, at: At) -> At {
     let nsid = slice(world, at.nsid);
     let start = at.start.min(size(world, nsid) - u64::from(at.blocks));
@@ -163,7 +163,7 @@ fn apply_to(world: &mut World, op: Op, nsid: u32) {
                 world.submit(clone, create(clone_of(clone, size, (nsid, generation))));
             }
         }
-        // A change under way would be refused, and may happen all the same if the power goes.
+        // A generation change in flight would be refused, but could still take effect after a power cut.
         Op::Remove { .. } if nsid > 2 && !world.is_changing(nsid) => {
             world.submit(nsid, Command::Local(Local::Remove));
         }
@@ -227,7 +227,7 @@ pub(super) fn read_all(world: &mut World) {
     }
 }
 
-/// What would delete snapshots and clones that nothing shows through.
+/// Returns the commands that delete the snapshots and clones on which no clone depends.
 fn deletable(world: &World) -> Vec<(u32, Command)> {
     let model = &world.model;
     let of = |nsid: u32| {
@@ -241,13 +241,13 @@ fn deletable(world: &World) -> Vec<(u32, Command)> {
     model.slices().into_iter().flat_map(of).collect()
 }
 
-/// Extents that are in use.
+/// Returns the size of the allocated extents.
 fn used_bytes(world: &World) -> u64 {
     let usage = world.core.usage();
     usage.capacity_bytes - usage.free_bytes
 }
 
-/// Completes what is pending, and makes durable what was written: a crash takes nothing back from now on.
+/// Completes all pending snapshots and flushes all writes, so that a later crash loses nothing.
 fn come_to_rest(world: &mut World) {
     world.settle();
     for nsid in world.model.slices() {
@@ -260,7 +260,8 @@ fn come_to_rest(world: &mut World) {
     world.check_merged();
 }
 
-/// Deletes a snapshot or a clone; the power may go meanwhile, and then it is there or not.
+/// Deletes a snapshot or a clone. With `crash`, the store crashes during the deletion, which may or may not take
+/// effect.
 fn delete(world: &mut World, (nsid, command): (u32, Command), crash: Option<&mut Coin>) {
     let Some(coin) = crash else {
         world.ok(nsid, command);
@@ -273,8 +274,8 @@ fn delete(world: &mut World, (nsid, command): (u32, Command), crash: Option<&mut
     world.crash(coin.next() >> 40 & 1 == 0, coin.next());
 }
 
-/// Deletes all snapshots and clones in any order, with crashes or without: each deletion frees what was
-/// told, all that is left reads as before, and in the end all space is free.
+/// Deletes all snapshots and clones in a random order, with or without crashes. Each deletion must free the predicted
+/// space and leave all other data unchanged. In the end all space must be free.
 fn delete_all(world: &mut World, order: u64, crashes: bool) {
     let mut coin = Coin(order | 1);
     loop {
@@ -339,20 +340,20 @@ proptest! {
     }
 }
 
-/// What a client does to clear marks (rule M2), step by step: a tick, and the version it stands for.
+/// Performs the first step of clearing write-intent bits (rule M2). Returns a tick and the model version at that tick.
 fn tick(world: &mut World, nsid: u32) -> (WriteTick, u64) {
     let since = world.version;
     (world.tick(nsid), since)
 }
 
-/// Lets marks go of what was written before the tick, whether it was flushed or not.
+/// Clears the write-intent bits of regions written before the tick, whether or not they were flushed.
 fn unmark(world: &mut World, nsid: u32, (tick, since): (WriteTick, u64)) {
     let marks = &mut world.must_mark;
     marks.retain(|(n, _), written| *n != nsid || *written > since);
     world.submit(nsid, stable(tick, 0, 0));
 }
 
-/// Writes, snapshots and deletions from a seed; looks at the world before every device completion.
+/// Runs a seeded workload of writes, snapshots and deletions. Calls `look` before every device completion.
 pub(super) fn script(world: &mut World, (seed, steps): (u64, u64), look: &mut dyn FnMut(&World)) {
     let mut coin = Coin(seed | 1);
     let mut ticked = None;
@@ -408,7 +409,7 @@ pub(super) fn script(world: &mut World, (seed, steps): (u64, u64), look: &mut dy
     }
 }
 
-/// A power cut or a killed process at every so many device completions of a history with deletions.
+/// Cuts the power or kills the process after every `every` device completions of a history with deletions.
 fn crash_everywhere(seed: u64, steps: u64, every: u64) {
     let mut world = World::new(32 << 20, BLOCKS);
     let mut completions = 0;
@@ -420,7 +421,7 @@ fn crash_everywhere(seed: u64, steps: u64, every: u64) {
         let mut crashed = world.fork();
         crashed.crash(completions % 5 == 0, 0x9e37_79b9 * completions);
         if completions % (every * 8) == 0 {
-            // What was begun goes on.
+            // Continue the workload after the crash, so that interrupted operations resume.
             script(&mut crashed, (seed + 1, 26), &mut |_| {});
             read_all(&mut crashed);
             crashed.crash(completions % 3 == 0, completions + 7);
@@ -443,8 +444,8 @@ fn a_crash_at_some_points_of_other_histories_loses_nothing() {
     (2..8).for_each(|seed| crash_everywhere(seed * 977, 390, 13));
 }
 
-/// A world whose first leaf has `cells` cells beside its base in one page for 512, with the journal just
-/// short of a checkpoint.
+/// Returns a world whose first leaf has `cells` non-base cells in one page of 512, and whose journal is about to
+/// trigger a checkpoint.
 fn short_of_a_split_and_a_checkpoint(cells: u64) -> World {
     let mut world = World::new(64 << 20, BLOCKS);
     (0..64).for_each(|e| {
@@ -465,7 +466,8 @@ fn short_of_a_split_and_a_checkpoint(cells: u64) -> World {
     world
 }
 
-/// Where cells are when a page is split must be told by a checkpoint as it was before or after.
+/// Runs a workload that splits a cells page, and returns whether that happened during a checkpoint. The checkpoint must
+/// record the cells entirely as before or as after the split.
 fn split_in_a_checkpoint(cells: u64, crash: bool) -> bool {
     let mut world = short_of_a_split_and_a_checkpoint(cells);
     let (mut completions, mut in_checkpoint) = (0, false);
@@ -527,7 +529,7 @@ fn write(start: u64, blocks: u32) -> Command {
 }
 
 #[test]
-fn a_diff_is_what_was_written_in_between_also_after_deletions() {
+fn a_diff_lists_the_blocks_written_between_two_generations_even_after_deletions() {
     let mut world = World::new(32 << 20, BLOCKS);
     world.ok(1, write(0, 2));
     begin(&mut world, 2);
@@ -555,7 +557,7 @@ fn a_diff_is_what_was_written_in_between_also_after_deletions() {
 }
 
 #[test]
-fn what_a_merge_frees_is_used_again_and_what_a_host_gives_back_is_trimmed() {
+fn extents_freed_by_a_merge_are_reused_and_discarded_extents_are_trimmed() {
     let mut world = World::new(32 << 20, BLOCKS);
     let trims = world.device.trims;
     world.ok(1, write(0, 16));
@@ -575,7 +577,7 @@ fn what_a_merge_frees_is_used_again_and_what_a_host_gives_back_is_trimmed() {
 }
 
 #[test]
-fn complete_snapshots_are_read_without_a_session_and_nothing_else_is() {
+fn only_complete_snapshots_can_be_read_without_a_session() {
     const STRANGER: u64 = 99;
     let mut world = World::new(32 << 20, BLOCKS);
     let read = |generation| read_of(generation, 0, 1);
@@ -610,7 +612,7 @@ fn complete_snapshots_are_read_without_a_session_and_nothing_else_is() {
 }
 
 #[test]
-fn a_store_that_was_away_takes_several_pending_snapshots_oldest_first() {
+fn a_store_that_was_offline_accepts_several_pending_snapshots() {
     let mut world = World::new(32 << 20, BLOCKS);
     let write = |start, generation| write_to(generation, start, 4, false);
     world.ok(1, write(0, 1));
@@ -623,7 +625,7 @@ fn a_store_that_was_away_takes_several_pending_snapshots_oldest_first() {
     read_all(&mut world);
     world.ok(1, Command::CompleteGeneration(Generation(1)));
     assert!(world.run(1, write(0, 1)).is_err());
-    // Deleted while the store was away.
+    // This snapshot was deleted while the store was offline.
     world.ok(1, Command::Local(Local::DropGeneration(Generation(2))));
     assert!(world.run(1, read_of(2, 0, 1)).is_err());
     world.ok(1, write(21, 3));
@@ -633,7 +635,7 @@ fn a_store_that_was_away_takes_several_pending_snapshots_oldest_first() {
     read_all(&mut world);
 }
 
-/// Otherwise one would land in the older extent when that has been copied.
+/// Otherwise a write could land in the older extent after that has been copied.
 #[test]
 fn a_merge_begins_when_writes_from_before_the_deletion_are_over() {
     let write = |start, generation| write_to(generation, start, 1, false);
@@ -657,7 +659,7 @@ fn a_merge_begins_when_writes_from_before_the_deletion_are_over() {
     }
 }
 
-/// A store that is brought up to date slowly must not keep what came and went meanwhile.
+/// A store with a slow resilver must not keep snapshots that were created and deleted in the meantime.
 #[test]
 fn an_incomplete_slice_drops_snapshots_and_gets_the_rest() {
     let mut world = World::new(32 << 20, BLOCKS);
@@ -710,8 +712,8 @@ fn a_full_store_can_drop_snapshots_and_goes_on() {
     world.crash(false, 5);
 }
 
-/// Each shard has a leaf, and a page of cells as soon as a later generation has written there, to an extent
-/// that no other has. Every page is taken when the first write is refused: which one is told.
+/// Writes until no metadata page is free, and returns the block whose write was refused. Each shard takes one page for
+/// its leaf, and a cells page once a later generation writes to a new extent in it.
 fn without_a_free_page(shards: u64) -> (World, u64) {
     let mut world = World::with(64 << 20, 2 * shards * SHARD_BLOCKS, Some(2));
     world.ok(2, write(40, 1));
@@ -730,7 +732,7 @@ fn without_a_free_page(shards: u64) -> (World, u64) {
 }
 
 #[test]
-fn deleted_snapshots_give_pages_back_where_none_is_free() {
+fn deleting_snapshots_frees_metadata_pages_even_if_none_is_free() {
     let shards = 120;
     let (mut world, refused) = without_a_free_page(shards);
     let before = world.core.counts().checkpoints;
@@ -751,7 +753,7 @@ fn deleted_snapshots_give_pages_back_where_none_is_free() {
     crashed.crash(false, 4);
     let used = |world: &World| world.core.usage().pages_used;
     assert_eq!(used(&crashed), used(&world));
-    // What came free is in use again before a checkpoint tells it: a replay needs it, too.
+    // The freed pages are reused before a checkpoint records that they were freed, so replay must free them too.
     for shard in shards..shards + 100 {
         world.ok(1, write(shard * SHARD_BLOCKS, 1));
     }

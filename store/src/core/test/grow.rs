@@ -1,4 +1,4 @@
-//! Growth: the device became larger, and the store takes that in, whatever happens meanwhile.
+//! Tests of growing a store into an enlarged device, with concurrent IO, failures and crashes.
 
 use super::world::{Outstanding, Pending, World, create, range, read, spec, write, zero};
 use crate::core::facts::{GrowthFault, OpenFault, StoreFault};
@@ -9,11 +9,11 @@ use shardmap::units::EXTENT_BYTES;
 
 const MIB: u64 = 1 << 20;
 const DEVICE: u64 = 32 * MIB;
-/// More than the device has room for.
+/// The volume size, which exceeds the capacity of the device.
 const BLOCKS: u64 = 96 * MIB / 4096;
 
 impl World {
-    /// The device is larger by so many bytes, and the store is told to take them. Returns the command's id.
+    /// Enlarges the device by `more_bytes` and tells the store to grow. Returns the command's ID.
     pub(super) fn grow(&mut self, more_bytes: u64) -> u32 {
         self.device_bytes += more_bytes;
         let device_bytes = Ok(self.device_bytes);
@@ -30,7 +30,7 @@ fn capacity(world: &World) -> u64 {
     world.core.usage().capacity_bytes
 }
 
-/// Writes whole extents until the store is full, and says how many there are.
+/// Writes whole extents until the store is full, and returns the first extent that did not fit.
 fn fill(world: &mut World, first: u64) -> u64 {
     for extent in first..BLOCKS / 16 {
         match world.run(1, write(extent * 16, 16, false)) {
@@ -56,9 +56,9 @@ fn refused(world: &mut World, device_bytes: u64) -> GrowthFault {
     }
 }
 
-/// Its growths are read after its superblock, and storaged may ask at any time how full it is.
+/// The segment table is read after the superblock, and storaged may query the usage at any time in between.
 #[test]
-fn a_small_store_that_has_grown_has_no_more_free_than_it_holds_while_it_opens() {
+fn free_space_never_exceeds_capacity_while_a_grown_store_opens() {
     let mut world = World::with(DEVICE, BLOCKS, Some(64));
     grow(&mut world, 32 * MIB).unwrap();
     world.pending.clear();
@@ -76,7 +76,7 @@ fn a_small_store_that_has_grown_has_no_more_free_than_it_holds_while_it_opens() 
 }
 
 #[test]
-fn a_full_store_takes_more_after_a_growth_and_keeps_all() {
+fn a_full_store_accepts_writes_after_a_growth_and_keeps_its_data() {
     for checksums in [None, Some(2)] {
         let mut world = World::with(DEVICE, BLOCKS, checksums);
         let before = fill(&mut world, 0);
@@ -93,7 +93,7 @@ fn a_full_store_takes_more_after_a_growth_and_keeps_all() {
         assert_eq!(facts.capacity_bytes, capacity(&world));
         assert!(facts.capacity_bytes >= facts.capacity_bytes_before + 18 * MIB);
         world.check_space();
-        // A read and a write over the seam between old and new.
+        // Write and read across the boundary between the old and the new segment.
         world.ok(1, write((before - 1) * 16 + 8, 16, false));
         world.ok(1, read((before - 1) * 16, 32));
         let after = fill(&mut world, before + 1);
@@ -101,7 +101,7 @@ fn a_full_store_takes_more_after_a_growth_and_keeps_all() {
         world.ok(1, Command::Flush);
         world.crash(false, 5);
         assert_eq!(capacity(&world), facts.capacity_bytes);
-        // What came from the growth goes back, too, and is used again.
+        // Extents of the new segment are freed and reused too.
         world.ok(1, zero(0, u32::try_from(after * 16).unwrap(), true));
         world.ok(1, Command::Flush);
         world.settle();
@@ -113,8 +113,8 @@ fn a_full_store_takes_more_after_a_growth_and_keeps_all() {
     }
 }
 
-/// Work around a growth; ends after `cut` device completions or when all is done. Returns how many there
-/// were.
+/// Runs a workload around a growth. Stops after `cut` device completions, or when all is done. Returns the number of
+/// completions.
 fn script(world: &mut World, cut: usize) -> usize {
     let mut completions = 0;
     for i in 0..24u64 {
@@ -139,7 +139,7 @@ fn script(world: &mut World, cut: usize) -> usize {
     completions
 }
 
-/// A store with data, short of a checkpoint if that is wanted.
+/// Returns a store with data, optionally just before a checkpoint.
 fn with_data(checkpoint_is_near: bool) -> World {
     let mut world = World::new(DEVICE, BLOCKS);
     (30..60).for_each(|extent| {
@@ -174,7 +174,7 @@ fn a_power_cut_at_any_point_of_a_growth_leaves_the_old_store_or_the_new_one() {
                 assert!(found == after || found == before && !answered);
                 old += u32::from(found == before);
                 new += u32::from(found == after);
-                // It grows again, whatever has become of it, and what is new can be used.
+                // In either state the store can grow again, and the new space is usable.
                 let grown = grow(&mut world, 16 * MIB);
                 assert!(
                     matches!(grown, Ok(Answer::Local(LocalAnswer::Grown(_)))),
@@ -193,7 +193,7 @@ fn a_power_cut_at_any_point_of_a_growth_leaves_the_old_store_or_the_new_one() {
 }
 
 #[test]
-fn a_growth_goes_on_while_the_store_stops_and_waits_for_a_checkpoint() {
+fn a_growth_waits_for_a_checkpoint_and_finishes_during_a_clean_stop() {
     let mut world = with_data(true);
     for i in 0..100 {
         world.submit(1, write(i * 16, 1, true));
@@ -223,7 +223,7 @@ fn a_growth_goes_on_while_the_store_stops_and_waits_for_a_checkpoint() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_changes_nothing() {
+fn an_invalid_growth_is_refused_and_changes_nothing() {
     let mut world = World::new(DEVICE, BLOCKS);
     let (before, writes) = (capacity(&world), world.device.completed());
     let used_bytes = DEVICE;
@@ -258,7 +258,7 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_store_grows_so_often_and_no_more() {
+fn the_number_of_growths_is_limited() {
     let mut world = World::new(DEVICE, BLOCKS);
     world.ok(1, write(0, 16, true));
     for _ in 0..GROWTHS_MAX {
@@ -272,7 +272,7 @@ fn a_store_grows_so_often_and_no_more() {
     world.ok(1, read(0, 16));
 }
 
-/// One leaf for each shard of 4 MiB: the old metadata pages are not enough for the new space.
+/// Each 4 MiB shard needs a leaf, so the original metadata pages are not enough.
 #[test]
 fn metadata_pages_grow_with_the_device() {
     let shards = 300;
@@ -291,7 +291,7 @@ fn metadata_pages_grow_with_the_device() {
         }
     }
     let first = first_refused.expect("the pages are not enough");
-    // Past what one page of the directory describes.
+    // Grow beyond what one directory page covers.
     grow(&mut world, 150 << 30).expect("it grows");
     assert!(world.core.usage().pages > 16_128);
     for shard in first..shards {
@@ -335,7 +335,7 @@ fn a_failed_write_of_a_growth_leaves_the_store_as_it_was() {
 }
 
 #[test]
-fn a_failed_flush_or_superblock_of_a_growth_poisons() {
+fn a_failed_flush_or_superblock_write_of_a_growth_poisons_the_store() {
     for nth in 0..2 {
         let mut world = with_data(false);
         let id = world.grow(20 * MIB);
@@ -356,7 +356,7 @@ fn a_failed_flush_or_superblock_of_a_growth_poisons() {
 }
 
 #[test]
-fn a_device_that_lost_what_it_had_grown_by_and_a_damaged_table_are_refused() {
+fn a_shrunk_device_and_a_corrupt_segment_table_are_refused() {
     let mut world = with_data(false);
     grow(&mut world, 20 * MIB).expect("it grows");
     world.device_bytes = DEVICE;
@@ -378,9 +378,9 @@ fn a_device_that_lost_what_it_had_grown_by_and_a_damaged_table_are_refused() {
     );
 }
 
-/// What an older release must not touch says so: its feature is set from the first growth on.
+/// The first growth sets a feature bit, so that older releases refuse to open the store.
 #[test]
-fn the_superblock_says_that_the_store_has_grown() {
+fn a_growth_sets_the_feature_bit_in_the_superblock() {
     let mut world = with_data(false);
     let features = |world: &World| -> Vec<u64> {
         let at = |offset: &u64| world.device.read(offset / 4096);

@@ -1,4 +1,4 @@
-//! Healing: only what was written there is written again, whatever happens beside it.
+//! Tests of healing. A heal must write only the block's original content, whatever runs concurrently.
 
 use super::checksums::{copies, rot, snapshot, until_copying, world};
 use super::device::{Coin, Content};
@@ -74,7 +74,7 @@ fn only_what_was_written_there_heals_and_it_is_durable() {
 }
 
 #[test]
-fn what_is_not_known_or_not_shown_is_left_alone() {
+fn a_heal_skips_unmapped_blocks_and_blocks_with_unknown_checksums() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let content = right(&world, 7);
@@ -85,7 +85,7 @@ fn what_is_not_known_or_not_shown_is_left_alone() {
     );
     world.ok(1, zero(7, 1, false));
     assert_eq!(heal(&mut world, 7, &content), Healed::Gone, "zeroed");
-    // The checksums of a marked region are of nobody knows what after a crash.
+    // After a crash, the checksums of a marked region are unknown.
     let content = right(&world, 5);
     world.lose_power(|| false);
     world.outstanding.clear();
@@ -102,7 +102,7 @@ fn what_is_not_known_or_not_shown_is_left_alone() {
 }
 
 #[test]
-fn a_write_that_comes_meanwhile_waits_and_one_under_way_is_left_alone() {
+fn a_write_waits_for_a_heal_and_a_heal_skips_a_block_being_written() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let old = right(&world, 7);
@@ -122,7 +122,7 @@ fn a_write_that_comes_meanwhile_waits_and_one_under_way_is_left_alone() {
     }
     world.ok(1, read(0, 16));
     assert_eq!(heal(&mut world, 7, &old), Healed::Other, "it is old now");
-    // The other way round.
+    // The opposite order: the write comes first.
     let new = right(&world, 8);
     let writing = world.submit(1, write(8, 1, false));
     let id = offer(&mut world, 8, 0, &new);
@@ -133,9 +133,9 @@ fn a_write_that_comes_meanwhile_waits_and_one_under_way_is_left_alone() {
     world.ok(1, read(0, 16));
 }
 
-/// For the checksums a heal is no write: a read that met it is not excused.
+/// A heal does not count as a write for the checksums, so a concurrent read is still verified.
 #[test]
-fn a_read_beside_a_heal_is_judged() {
+fn a_read_concurrent_with_a_heal_is_verified() {
     for read_sees_rot in [true, false] {
         let mut world = world();
         world.ok(1, write(0, 16, true));
@@ -169,9 +169,9 @@ fn a_read_beside_a_heal_is_judged() {
     }
 }
 
-/// The checksum is on its way into memory, and a write comes and goes before it is there.
+/// A write starts and finishes while the heal is waiting for its checksum block to load.
 #[test]
-fn a_write_while_the_checksum_is_awaited_is_not_written_over() {
+fn a_heal_does_not_overwrite_a_write_that_finished_while_checksums_were_loading() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let tick = world.tick(1);
@@ -198,7 +198,7 @@ fn a_write_while_the_checksum_is_awaited_is_not_written_over() {
 }
 
 #[test]
-fn a_heal_that_fails_leaves_the_block_as_rotten_as_it_was() {
+fn a_failed_heal_leaves_the_block_unreadable() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let content = right(&world, 7);
@@ -232,7 +232,7 @@ fn a_heal_that_fails_leaves_the_block_as_rotten_as_it_was() {
 }
 
 #[test]
-fn blocks_of_snapshots_heal_and_a_merge_that_had_failed_goes_on() {
+fn snapshot_blocks_can_be_healed_and_a_failed_merge_then_resumes() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let content = right(&world, 5);
@@ -242,14 +242,14 @@ fn blocks_of_snapshots_heal_and_a_merge_that_had_failed_goes_on() {
     world.ok(1, Command::Local(Local::DropGeneration(Generation(1))));
     assert_eq!(world.core.counts().cells_copied, 0);
     assert_rotten(&mut world, 5);
-    // The generation that wrote it is deleted; the next one shows it.
+    // The generation that wrote the block is deleted, and the next generation has inherited it.
     let id = offer(&mut world, 5, 1, &content);
     world.settle();
     assert_eq!(world.answer(id), healed(Healed::Written));
     assert_eq!(world.core.counts().cells_copied, 1);
     assert!(world.core.is_merged(1));
     world.ok(1, read(0, 16));
-    // What a snapshot shows and the head has written again.
+    // A block of a snapshot that the head has since overwritten.
     let old = right(&world, 9);
     snapshot(&mut world, 3);
     rot(&mut world, 9);
@@ -266,9 +266,9 @@ fn blocks_of_snapshots_heal_and_a_merge_that_had_failed_goes_on() {
     world.ok(1, read(0, 16));
 }
 
-/// A merge must not copy what is being written: it would not know whose checksum it has.
+/// A merge must not copy a block that is being healed, because it could not tell which content it read.
 #[test]
-fn a_merge_and_a_heal_of_one_extent_do_not_meet() {
+fn a_merge_and_a_heal_of_one_extent_exclude_each_other() {
     let mut world = world();
     world.ok(1, write(0, 16, true));
     let content = right(&world, 5);
@@ -285,7 +285,7 @@ fn a_merge_and_a_heal_of_one_extent_do_not_meet() {
     world.settle();
     assert_eq!(world.answer(heal), healed(Healed::Written));
     assert_eq!(world.core.counts().cells_copied, 1);
-    // The merge was first.
+    // The opposite order: the merge comes first.
     snapshot(&mut world, 3);
     world.ok(1, write(2, 1, true));
     let content = right(&world, 5);
@@ -313,10 +313,10 @@ fn heal_all(world: &mut World, seed: u64) {
     }
 }
 
-/// Everything at once: blocks rot, right, old and foreign bytes are offered beside writes, zeroes,
-/// snapshots, deletions and their merges. Nothing wrong is ever read, and in the end all of it heals.
+/// Corrupts blocks and offers correct, stale and unrelated data for them, concurrently with writes, zeroes, snapshots,
+/// deletions and merges. No read may return wrong data, and in the end every block must heal.
 #[test]
-fn nothing_heals_from_a_bad_copy_whatever_happens_beside_it() {
+fn a_bad_copy_never_heals_a_block_under_concurrent_operations() {
     let mut tally = [0u64; 4];
     for seed in 1..80 {
         let mut world = World::with(32 << 20, 64, Some(2));
@@ -333,7 +333,7 @@ fn nothing_heals_from_a_bad_copy_whatever_happens_beside_it() {
                 }
                 5 => world.submit_if_free(1, zero(lba, 3, true)),
                 6 => {
-                    // Where nothing is being written, so that the checksum is known.
+                    // Let all writes finish first, so that the block's checksum is known.
                     world.settle();
                     if let Some(block) = world.place(lba, 0) {
                         old.push((lba, 0, right(&world, lba)));

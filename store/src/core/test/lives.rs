@@ -1,4 +1,4 @@
-//! Others remember the lives of a store, and find out that it was set back.
+//! Tests of the open history, which detects that a store was reverted to an older image.
 
 use super::world::{Pending, STORE, World, clone_of, create, spec, write};
 use crate::core::format::lives::{Kinship, LIVES_OFFSETS};
@@ -7,7 +7,7 @@ use crate::core::lives::Witness;
 use shardmap::units::{Generation, Life, Nsid};
 
 impl World {
-    /// Opens the device, and stops in order: how that is called.
+    /// Opens the store and stops it cleanly. Returns the open ID of the stop.
     fn live(&mut self, known: &[Life]) -> Life {
         self.begin_life(known);
         self.step(Event::Stop);
@@ -40,7 +40,8 @@ impl World {
     }
 }
 
-/// Slices 1 and 2, which nobody else has, 3 of a volume with two replicas, and 4, a clone of that; stopped in order.
+/// Returns a cleanly stopped store. Slices 1 and 2 have no other replica, slice 3 belongs to a volume with two
+/// replicas, and slice 4 is a clone of slice 3.
 fn stopped() -> World {
     let mut world = World::new(64 << 20, 4096);
     let mut shared = spec(3, 4096);
@@ -58,7 +59,7 @@ fn stopped() -> World {
     world
 }
 
-/// A life that the store has never had.
+/// An open ID that is not in the store's history.
 const TAKEN: Life = Life(99 << 32 | 7);
 
 #[test]
@@ -86,14 +87,14 @@ fn a_store_that_was_set_back_has_lost_what_others_can_give_it() {
     assert_eq!(marks, [4, 4], "others may have written anywhere");
     let first = facts.incarnation;
 
-    // It is said once, and stays so whatever happens to the power.
+    // The revert is reported only once, and its effects survive a power cut.
     let now = world.core.life();
     world.lose_power(|| false);
     world.begin_life(&[before, after, now]);
     assert!(!world.is_set_back());
     assert_eq!(world.incomplete(), [3]);
 
-    // Set back once more, it is none that anybody knows.
+    // After a second revert, the store must not reuse an incarnation that is already known.
     world.device = image;
     world.begin_life(&[after, now]);
     assert!(world.is_set_back());
@@ -101,7 +102,7 @@ fn a_store_that_was_set_back_has_lost_what_others_can_give_it() {
 }
 
 #[test]
-fn a_store_that_was_set_back_opens_when_somebody_has_said_what_is_kept() {
+fn a_reverted_store_opens_only_once_it_knows_which_slices_to_retain() {
     let mut world = stopped();
     world.begin(&[TAKEN], None);
     world.settle();
@@ -115,9 +116,9 @@ fn a_store_that_was_set_back_opens_when_somebody_has_said_what_is_kept() {
     assert_eq!(world.core.slices().count(), 4);
 }
 
-/// Either it is found out once more, or what was lost is incomplete.
+/// Either the next open detects the revert again, or the affected slices are already incomplete.
 #[test]
-fn power_that_is_lost_while_a_store_accounts_for_its_lives_hides_nothing() {
+fn a_power_cut_while_handling_a_revert_does_not_hide_it() {
     for completions in 0..40 {
         let mut world = stopped();
         world.live(&[]);
@@ -129,9 +130,9 @@ fn power_that_is_lost_while_a_store_accounts_for_its_lives_hides_nothing() {
     }
 }
 
-/// A new life is durable before the store serves: a client that was told of it never takes the store for another one.
+/// A new open ID is durable before the store serves, so a client that has received it never sees a false revert.
 #[test]
-fn power_that_is_lost_while_a_life_begins_does_not_set_the_store_back() {
+fn a_power_cut_during_an_open_is_not_mistaken_for_a_revert() {
     for completions in 0..24 {
         let mut world = stopped();
         let mut known = world.live(&[]);
@@ -146,9 +147,9 @@ fn power_that_is_lost_while_a_life_begins_does_not_set_the_store_back() {
     }
 }
 
-/// A fault that may be over in a moment is no older image.
+/// A read error may be transient, and must not be mistaken for an older image.
 #[test]
-fn a_store_whose_lives_cannot_be_read_was_not_set_back() {
+fn unreadable_open_ids_are_not_mistaken_for_a_revert() {
     let mut world = stopped();
     let known = world.core.life();
     let unread = |world: &mut World, place: usize| {

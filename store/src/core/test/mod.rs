@@ -1,4 +1,5 @@
-//! The core against a device that loses what was not flushed, and against a dull model.
+//! Tests of the store's core, run against a device that loses unflushed writes and checked with a simple reference
+//! model.
 
 mod account;
 mod arrive;

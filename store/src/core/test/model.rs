@@ -1,5 +1,6 @@
-//! What may be read: per slice and generation the values each block may have, from the last one known
-//! durable to the newest. A block that a generation has not touched is its parent's.
+//! The reference model of what a read may return. For each slice, generation and block it keeps the legal values, from
+//! the last one known to be durable to the newest. A block that a generation has not touched comes from the previous
+//! generation, or from the clone's parent.
 
 use super::device::Content;
 use crate::core::facts::SliceSpec;
@@ -9,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One value a block may have in a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum What {
-    /// The parent's.
+    /// The block comes from the previous generation, or from the clone's parent.
     Absent,
     Data,
     Zero,
@@ -17,12 +18,12 @@ enum What {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Version {
-    /// Of the command that wrote it; zero: none.
+    /// The version of the command that wrote the value, or zero if none did.
     number: u64,
     what: What,
 }
 
-/// Version of what is on its way.
+/// The version of data that is restored from a backup.
 pub(super) const SEED: u64 = 1;
 
 const UNTOUCHED: Version = Version {
@@ -30,11 +31,11 @@ const UNTOUCHED: Version = Version {
     what: What::Absent,
 };
 
-/// What a block may hold, in order.
+/// The values that a block may hold, oldest first.
 #[derive(Clone, Debug)]
 struct History {
     versions: Vec<Version>,
-    /// The last completed one.
+    /// The version that completed last.
     current: u64,
 }
 
@@ -68,11 +69,11 @@ struct Generated {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
-    /// By slice and generation; the last of a slice is its head.
+    /// Indexed by slice and generation. The last generation of a slice is its head.
     layers: BTreeMap<(u32, u32), Generated>,
-    /// Slices that are clones, and the snapshot of what they begin with.
+    /// The parent slice and snapshot of each clone.
     parents: BTreeMap<u32, (u32, u32)>,
-    /// Block by version number: where commands in flight write.
+    /// The generation and range of each write or zero in flight, indexed by version.
     in_flight: BTreeMap<u64, (u32, BlockRange)>,
 }
 
@@ -83,7 +84,7 @@ pub(super) fn data(nsid: u32, lba: u64, version: u64) -> Content {
     content
 }
 
-/// Slice, block and version of a content.
+/// Decodes the slice, block and version from a block's content.
 pub(super) fn written(content: &Content) -> (u32, u64, u64) {
     let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
     let nsid = u32::from_le_bytes(content[..4].try_into().expect("four bytes"));
@@ -104,7 +105,7 @@ impl Model {
         self.of(nsid).find(|(_, g)| g.pending).map(|(g, _)| g)
     }
 
-    /// Complete snapshots.
+    /// Returns the complete snapshots of a slice.
     pub(super) fn snapshots(&self, nsid: u32) -> Vec<u32> {
         let head = self.head(nsid);
         let snapshots = self.of(nsid).filter(|(g, s)| *g != head && !s.pending);
@@ -140,7 +141,7 @@ impl Model {
         touched.chain(self.parents.keys().copied()).collect()
     }
 
-    /// A slice was made, perhaps a clone.
+    /// Records a new slice, which may be a clone.
     pub(super) fn create(&mut self, spec: &SliceSpec) {
         if self.of(spec.nsid.0).next().is_none() {
             self.layers.entry((spec.nsid.0, 1)).or_default();
@@ -154,7 +155,7 @@ impl Model {
         }
     }
 
-    /// The first snapshot has the block, wherever that is now.
+    /// Records that the first snapshot contains the block, whether or not it has been restored yet.
     pub(super) fn seed(&mut self, nsid: u32, lba: u64) {
         let (number, what) = (SEED, What::Data);
         *self.history((nsid, 1), lba) = History {
@@ -168,7 +169,7 @@ impl Model {
         self.parents.remove(&nsid);
     }
 
-    /// Whether clones show the generation, or any of the slice.
+    /// Returns whether a clone depends on the generation or, if none is given, on the slice.
     pub(super) fn has_clones(&self, nsid: u32, generation: Option<u32>) -> bool {
         let shows =
             |(n, g): &(u32, u32)| *n == nsid && generation.is_none_or(|wanted| wanted == *g);
@@ -183,14 +184,14 @@ impl Model {
         }
     }
 
-    /// The answer may come after that of the generation's deletion.
+    /// Completes a snapshot if it still exists. The response may arrive after that of the snapshot's deletion.
     pub(super) fn complete(&mut self, nsid: u32, generation: u32) {
         if let Some(completed) = self.layers.get_mut(&(nsid, generation)) {
             completed.pending = false;
         }
     }
 
-    /// What only the dropped generation had is the next one's.
+    /// Deletes a generation. The next generation inherits the blocks that it has not written itself.
     pub(super) fn drop(&mut self, nsid: u32, generation: u32) {
         let Some(dropped) = self.layers.remove(&(nsid, generation)) else {
             return;
@@ -250,14 +251,14 @@ impl Model {
         }
     }
 
-    /// The write or zero of a block that completed last.
+    /// Returns the version of the last completed write or zero of a block.
     pub(super) fn newest(&self, key: (u32, u32), lba: u64) -> u64 {
         let generated = self.layers.get(&key);
         let history = generated.and_then(|g| g.layer.get(&lba));
         history.map_or(0, |history| history.current)
     }
 
-    /// The completed version of every block.
+    /// Returns the last completed version of every block.
     pub(super) fn completed(&self, nsid: u32) -> BTreeMap<(u32, u64), u64> {
         let layers = self.of(nsid);
         layers
@@ -267,7 +268,8 @@ impl Model {
 
     pub(super) fn flushed(&mut self, nsid: u32, covers: &BTreeMap<(u32, u64), u64>) {
         for ((generation, lba), number) in covers {
-            // A generation that was dropped meanwhile is its heir's: nothing is said about that one.
+            // If the generation was deleted in the meantime, its blocks belong to the next one, for which nothing is
+            // assumed.
             if let Some(generated) = self.layers.get_mut(&(nsid, *generation)) {
                 let history = generated.layer.get_mut(lba).expect("never forgotten");
                 history.forget_before(*number);
@@ -275,7 +277,7 @@ impl Model {
         }
     }
 
-    /// All that was answered is durable.
+    /// Records that all acknowledged writes are durable.
     pub(super) fn all_flushed(&mut self) {
         for generated in self.layers.values_mut() {
             for history in generated.layer.values_mut() {
@@ -300,7 +302,7 @@ impl Model {
         }
     }
 
-    /// Whether a later generation has been written to in the range.
+    /// Returns whether a later generation has written to the range.
     pub(super) fn is_touched_after(&self, nsid: u32, generation: u32, range: BlockRange) -> bool {
         let later = self.of(nsid).filter(|(g, _)| *g > generation);
         let mut own = later.flat_map(|(_, later)| &later.layer);
@@ -310,7 +312,7 @@ impl Model {
         })
     }
 
-    /// What a read must return.
+    /// Returns what a read of the block must return.
     pub(super) fn content(&self, nsid: u32, generation: u32, lba: u64) -> Content {
         let generated = self.layers.get(&(nsid, generation));
         let history = generated.and_then(|g| g.layer.get(&lba));
@@ -334,8 +336,8 @@ impl Model {
         own.chain(parents.into_iter().flatten()).collect()
     }
 
-    /// The block was found to have this value, which must be a legal one; those of the generations
-    /// before are known already.
+    /// Checks that the observed content of a block is legal, and makes it the only legal value. Earlier generations
+    /// must already be pinned.
     pub(super) fn pin(&mut self, nsid: u32, generation: u32, lba: u64, content: &Content) {
         let history = self.history((nsid, generation), lba).clone();
         let legal = |v: &&Version| self.content_of(nsid, generation, lba, **v) == *content;
@@ -352,7 +354,7 @@ impl Model {
         };
     }
 
-    /// Extents that a rollback to a snapshot writes data to.
+    /// Counts the extents to which a rollback to snapshot `to` writes data.
     pub(super) fn extents_written_back(&self, nsid: u32, to: u32) -> u64 {
         let later = self.of(nsid).filter(|(g, _)| *g > to);
         let written = later.flat_map(|(_, generated)| &generated.layer);
@@ -363,7 +365,7 @@ impl Model {
         extents.len() as u64
     }
 
-    /// Extents that are needed: one for every generation that has data of its own in it.
+    /// Counts the physical extents that a slice needs: one per generation and extent in which that generation has data.
     pub(super) fn extents_needed(&self, nsid: u32) -> u64 {
         let layers = self.of(nsid).map(|(_, generated)| {
             let own = generated.layer.iter();

@@ -2,7 +2,7 @@
     clippy::wildcard_enum_match_arm,
     reason = "the model knows few commands"
 )]
-//! What a store did to one extent of a slice, for `tla/TraceMerge.tla`: two blocks, every generation.
+//! Records traces of one extent of a slice (two blocks, all generations) for validation against `tla/TraceMerge.tla`.
 
 use super::device::{BLOCK, Coin};
 use super::world::{Outstanding, World, range, read_of, write, zero};
@@ -13,19 +13,19 @@ use shardmap::units::{BlockRange, EXTENT_BLOCKS, Generation};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// The slice that is followed.
+/// The slice that is traced.
 const NSID: u32 = 1;
-/// Blocks of its first extent that are.
+/// The number of traced blocks in its first extent.
 const BLOCKS: u64 = 2;
-/// Runs that are told, and what a client tries in each.
+/// The number of runs to record. A client attempts `STEPS` actions in each.
 const RUNS: u64 = 4;
 const STEPS: u64 = 75;
-/// Records of the journal before that.
+/// The number of journal records that are written before the trace starts.
 const RECORDS_BEFORE: u64 = 110;
-/// Generations a run may have.
+/// The maximum number of generations in a run.
 const GENERATIONS: u32 = 6;
 
-/// A device operation that the model knows.
+/// A device operation that the TLA+ model represents.
 #[derive(Clone, Copy, Debug)]
 enum Running {
     Write { block: u64, number: usize },
@@ -33,7 +33,7 @@ enum Running {
     Record,
 }
 
-/// A run, as far as it is known.
+/// The trace of a run so far.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     lines: Vec<String>,
@@ -41,20 +41,20 @@ pub(super) struct Recorder {
     in_checkpoint: bool,
     /// Numbers of writes and zeroes by version, in the order in which they began.
     numbers: BTreeMap<u64, usize>,
-    /// Device operations under way, and what is to be told when they have ended.
+    /// Device operations in flight, with what to log when each finishes.
     running: BTreeMap<u32, Running>,
     opening: bool,
-    /// Those of the device that the core has counted.
+    /// The core's count of device flushes when it was last checked.
     flushes: u64,
-    /// Of each block the last one that has ended.
+    /// For each block, the number of the last write or zero that finished.
     ended: [usize; 2],
-    /// What had ended when the flush that is under way was sent.
+    /// The value of `ended` when the flush in flight was submitted.
     flush: Option<[usize; 2]>,
     /// Physical extents in the order in which they appeared.
     extents: Vec<u32>,
-    /// Writes and zeroes by version: the head when they were sent.
+    /// The head at the time each write or zero was submitted, indexed by version.
     heads: BTreeMap<u64, u32>,
-    /// Something happened that the model does not have.
+    /// Something happened that the model cannot represent, so the trace is discarded.
     spoiled: bool,
 }
 
@@ -79,7 +79,7 @@ impl Recorder {
         )
     }
 
-    /// The number of the write that left this in a block; zero: zeroes.
+    /// Returns the number of the write that produced this content, or zero for a block of zeroes.
     fn number(&self, content: &[u8]) -> usize {
         let version = content.get(12..20);
         let version = version.map(|v| u64::from_le_bytes(v.try_into().expect("eight bytes")));
@@ -104,7 +104,7 @@ impl World {
             Command::Flush => recorder.flush = Some(recorder.ended),
             Command::BeginGeneration(g) => recorder.log("begin", &format!("g |-> {}", g.0)),
             Command::Local(Local::DropGeneration(g)) => {
-                recorder.flush = None; // nothing is said about what an heir has
+                recorder.flush = None; // a flush is not traced across a deletion
                 recorder.log("drop", &format!("g |-> {}", g.0));
             }
             _ => {}
@@ -130,7 +130,7 @@ impl World {
         );
     }
 
-    /// A device operation has ended; the core does not know yet.
+    /// Logs the end of a device operation, before the core is told.
     pub(super) fn record_ended(&mut self, io: u32) {
         let Some(recorder) = &mut self.recorder else {
             return;
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// The device is to be flushed, for a flush and not for a checkpoint or an open.
+    /// Logs a device flush if it belongs to a flush run, and not to a checkpoint or an open.
     pub(super) fn record_flush(&mut self, io: u32) {
         let flushes = self.core.counts.flushes;
         if let Some(recorder) = self.recorder.as_mut().filter(|r| !r.opening)
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// Metadata is written; records of the journal count.
+    /// Logs a metadata write if it is a journal record.
     pub(super) fn record_meta(&mut self, io: u32, offset_bytes: u64) {
         let journal = JOURNAL_OFFSET..self.core.sb.geometry.first().directory_offset;
         if let Some(recorder) = self.recorder.as_mut().filter(|r| !r.opening)
@@ -210,7 +210,7 @@ impl World {
         (1..=GENERATIONS).map(cell).collect()
     }
 
-    /// After every step of the core: the map, if it has changed.
+    /// Logs the extent map if it has changed. Called after every step of the core.
     pub(super) fn record_seen(&mut self) {
         let telling = self.recorder.as_ref().is_some_and(|r| !r.opening);
         if !telling || !self.core.slices.contains_key(&NSID) {
@@ -247,7 +247,7 @@ impl World {
         }
     }
 
-    /// A store has opened after a crash: what each generation has of each block.
+    /// Logs the value of each block in each generation when the store has opened after a crash.
     pub(super) fn record_opened(&mut self) {
         if self.recorder.is_none() || !self.core.slices.contains_key(&NSID) {
             return;
@@ -281,7 +281,7 @@ impl World {
     }
 }
 
-/// One thing that a client may do now, or that the device does.
+/// Submits one random command, if a client would be allowed to send it now.
 fn act(world: &mut World, coin: &mut Coin) {
     let mut draw = |n: u64| (coin.next() >> 24) % n;
     let block = draw(BLOCKS);
@@ -318,12 +318,12 @@ fn act(world: &mut World, coin: &mut Coin) {
     world.submit(NSID, command);
 }
 
-/// `None`: something happened that the model does not have.
+/// Records one run. Returns `None` if something happened that the model cannot represent.
 fn run(seed: u64) -> Option<Vec<String>> {
     let mut coin = Coin(seed * 2 + 1);
     let mut world = World::new(32 << 20, 64);
-    // The region's mark is durable, so writes begin when they are sent; and the journal is nearly half
-    // full, so a checkpoint comes in the middle of the run.
+    // Make the region's write-intent bit durable, so that writes start as soon as they are submitted. Also fill the
+    // journal almost halfway, so that a checkpoint occurs in the middle of the run.
     for _ in 0..RECORDS_BEFORE / 2 {
         world.ok(NSID, write(40, 1, true));
         world.ok(NSID, zero(40, 1, true));

@@ -1,4 +1,4 @@
-//! One rule, one test.
+//! Tests of individual rules of the store's core, one test per rule.
 
 use super::checksums::snapshot;
 use super::crash::stop_and_start;
@@ -17,7 +17,7 @@ fn world() -> World {
     World::plain(32 << 20, SIZE)
 }
 
-/// What the outstanding device operations are, in order.
+/// Describes the outstanding device operations in order, with one letter each.
 fn pending(world: &World) -> String {
     let name = |io: &u32| match &world.pending[io] {
         Pending::Read { .. } => 'r',
@@ -93,7 +93,7 @@ fn fua_over_a_block_whose_record_is_pending_waits_for_the_record() {
 }
 
 #[test]
-fn a_flush_that_comes_after_the_device_flush_needs_the_next_if_anything_completed() {
+fn a_flush_needs_a_new_run_if_a_write_completed_after_the_device_flush_began() {
     let mut world = world();
     world.ok(1, write(0, 1, true));
     world.ok(1, write(0, 1, false));
@@ -158,7 +158,7 @@ fn an_epoch_that_was_answered_survives_and_fences() {
 }
 
 #[test]
-fn stamps_flags_and_added_marks_survive() {
+fn stamps_flags_and_added_write_intent_bits_survive_a_power_cut() {
     let mut world = world();
     let stamp = Stamp {
         seq: MembershipSeq(5),
@@ -205,7 +205,7 @@ fn stable_keeps_what_was_written_since_or_is_being_written() {
     let t = world.tick(1);
     let id = world.submit(1, stable(t, 0, 0));
     while !world.answers.contains_key(&id) {
-        // The journal's record; the slow write stays where it is.
+        // Complete the journal record, and leave the slow write in flight.
         let at = world.order.len() - 1;
         world.complete(at);
     }
@@ -246,7 +246,7 @@ fn a_hot_working_set_writes_no_metadata() {
         }
         world.ok(1, Command::Flush);
         if round % 20 == 10 {
-            // The client looks for marks to drop; everything was written since it did last.
+            // The client tries to clear write-intent bits, but every region was written since its last attempt.
             let tick = world.tick(1);
             let left = world.ok(1, stable(tick, 1, 4096));
             assert_eq!(left, Answer::MarksLeft(4));
@@ -259,7 +259,7 @@ fn a_hot_working_set_writes_no_metadata() {
 }
 
 #[test]
-fn hot_regions_keep_their_marks_and_only_so_many() {
+fn hot_regions_keep_their_write_intent_bits_up_to_the_limit() {
     let mut world = world();
     let left = |world: &mut World, tick, keep_max| world.ok(1, stable(tick, 1, keep_max));
     let [first, second] = [0, 1024];
@@ -275,7 +275,7 @@ fn hot_regions_keep_their_marks_and_only_so_many() {
     let t = world.tick(1);
     world.ok(1, write(first, 1, false));
     world.ok(1, Command::Flush);
-    // Both are hot. One may stay: the one that was written since the tick, however many may.
+    // Both regions are hot and the limit is one. The region written since the tick stays marked whatever the limit is.
     world.must_mark.remove(&(1, 1));
     assert_eq!(left(&mut world, t, 1), Answer::MarksLeft(1));
     assert_eq!(left(&mut world, t, 1), Answer::MarksLeft(1));
@@ -295,7 +295,7 @@ fn a_failed_flush_poisons_the_store_for_good() {
 }
 
 #[test]
-fn a_failed_journal_write_poisons_too_and_every_command_is_answered() {
+fn a_failed_journal_write_poisons_the_store_and_every_command_completes() {
     let mut world = world();
     world.submit(1, write(0, 1, false));
     assert!(world.fail(|p| matches!(p, Pending::Write { durable: true, .. })));
@@ -303,7 +303,7 @@ fn a_failed_journal_write_poisons_too_and_every_command_is_answered() {
 }
 
 #[test]
-fn a_failed_read_or_write_is_a_fault_with_its_block_and_leaks_nothing() {
+fn a_failed_read_or_write_reports_its_block_and_leaks_no_space() {
     let mut world = world();
     let free = world.core.usage().free_bytes;
     let id = world.submit(1, write(40, 4, false));
@@ -332,7 +332,7 @@ fn a_failed_read_or_write_is_a_fault_with_its_block_and_leaks_nothing() {
 }
 
 #[test]
-fn a_full_store_refuses_cleanly_keeps_serving_and_takes_back_what_is_freed() {
+fn a_full_store_refuses_allocations_keeps_serving_and_reuses_freed_space() {
     let mut world = World::new(32 << 20, 1 << 20);
     let capacity = world.core.usage().capacity_bytes / 65_536;
     for extent in 0..capacity {
@@ -344,7 +344,7 @@ fn a_full_store_refuses_cleanly_keeps_serving_and_takes_back_what_is_freed() {
     assert_eq!(full, Err(StoreFault::NoSpace { needed: 1, free: 0 }));
     world.ok(1, write(16, 16, true));
     world.ok(1, read(0, 32));
-    // Freed space comes back through a commit that nobody asked for.
+    // The store commits the discard by itself to reuse the space, although no client flushes.
     world.ok(1, zero(0, 32, false));
     world.ok(2, write(0, 32, false));
     world.ok(2, read(0, 32));
@@ -355,9 +355,10 @@ fn a_full_store_refuses_cleanly_keeps_serving_and_takes_back_what_is_freed() {
     world.crash(true, 13);
 }
 
-/// A volume that was moved here took the last extents, and others that had all their replicas lost this one.
+/// Without the reserve, a volume that moves here could take the last extents, and healthy volumes would lose their
+/// replica on this store.
 #[test]
-fn what_is_being_filled_leaves_room_for_writes_to_what_is_whole() {
+fn a_resilver_leaves_space_for_writes_to_complete_slices() {
     const BLOCKS: u64 = 1 << 20;
     let mut world = World::new(64 << 20, BLOCKS);
     let (spec, incomplete) = (spec(5, BLOCKS), true);
@@ -378,7 +379,7 @@ fn what_is_being_filled_leaves_room_for_writes_to_what_is_whole() {
     world.ok(5, next());
 }
 
-/// A full store in which a snapshot has just been deleted, and a write that needs an extent.
+/// Returns a full store in which a snapshot has just been deleted, and the ID of a write that needs an extent.
 fn short_of_space() -> (World, u32) {
     let mut world = World::new(32 << 20, 1 << 20);
     let capacity = world.core.usage().capacity_bytes / 65_536;
@@ -397,7 +398,7 @@ fn short_of_space() -> (World, u32) {
     (world, late)
 }
 
-/// Deletes the snapshot and sends a write that needs an extent right after.
+/// Deletes the snapshot, and immediately submits a write that needs an extent.
 fn write_after_deletion(world: &mut World) -> u32 {
     assert_eq!(world.run(2, write(0, 1, false)), short());
     let dropped = world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
@@ -418,14 +419,14 @@ fn short() -> Result<Answer, StoreFault> {
 }
 
 #[test]
-fn a_write_to_a_full_store_waits_for_what_a_merge_gives_back() {
+fn a_write_to_a_full_store_waits_for_a_merge_to_free_space() {
     let (mut world, late) = short_of_space();
     world.settle();
     assert_eq!(world.answer(late), Ok(Answer::Done));
 }
 
 #[test]
-fn it_does_not_wait_for_long_nor_for_a_stop() {
+fn the_wait_for_space_ends_at_the_timeout_or_at_a_stop() {
     let (mut world, late) = short_of_space();
     world.now = world.now.plus_ms(SPACE_WAIT_MS);
     world.settle();
@@ -437,9 +438,9 @@ fn it_does_not_wait_for_long_nor_for_a_stop() {
     assert!(world.stopped);
 }
 
-/// What could not be copied is hidden by a later write, but nobody flushes that.
+/// A later write hides the blocks that could not be copied, but no client flushes that write.
 #[test]
-fn it_asks_for_the_flush_that_a_merge_waits_for() {
+fn a_write_that_waits_for_space_triggers_the_flush_that_a_merge_needs() {
     let mut world = World::new(32 << 20, 1 << 20);
     let capacity = world.core.usage().capacity_bytes / 65_536;
     world.ok(1, write(0, 16, false));
@@ -462,7 +463,7 @@ fn it_asks_for_the_flush_that_a_merge_waits_for() {
 }
 
 #[test]
-fn it_does_not_wait_long_for_merges_that_give_nothing_back() {
+fn the_wait_for_space_times_out_if_merges_free_nothing() {
     let mut world = World::new(64 << 20, 1 << 20);
     let capacity = world.core.usage().capacity_bytes / 65_536;
     for extent in 0..capacity {
@@ -493,7 +494,7 @@ fn a_freed_extent_is_not_reused_while_a_read_is_in_flight_there() {
         world.ok(1, write(extent * 16, 1, false));
     }
     world.ok(1, Command::Flush);
-    // Not judged by the model: it began before the discard and may return either.
+    // The model does not check this read, because it began before the discard and may return either value.
     let slow = world.submit(1, Command::Hash(range(0, 1), Generation(0)));
     world.submit(1, zero(0, 16, true));
     let wants = world.submit(2, write(0, 1, false));
@@ -505,9 +506,9 @@ fn a_freed_extent_is_not_reused_while_a_read_is_in_flight_there() {
     assert_eq!(world.answers[&wants], Ok(Answer::Done));
 }
 
-/// A deletion may free millions of extents: it must not hold up what others do.
+/// A deletion may free millions of extents, and must not stall other IO.
 #[test]
-fn a_large_slice_is_given_back_in_steps() {
+fn the_space_of_a_large_slice_is_freed_in_steps() {
     let extents = TRIM_SORTED_MAX as u64 + 10_016;
     let mut world = World::plain(4 << 30, extents * 16);
     let free_bytes = world.core.usage().free_bytes;
@@ -523,9 +524,10 @@ fn a_large_slice_is_given_back_in_steps() {
     assert_eq!(world.core.usage().free_bytes, free_bytes);
 }
 
-/// What a deletion frees is kept for the next writes. Should the store end first, the device is to have it.
+/// Extents freed by a deletion stay untrimmed in the pool. If the store stops before it reuses them, they must still be
+/// trimmed.
 #[test]
-fn what_is_free_at_the_start_is_trimmed() {
+fn free_space_is_trimmed_after_an_open() {
     for kill in [false, true] {
         let mut world = world();
         world.ok(2, write(0, 16, true));
@@ -547,14 +549,14 @@ fn what_is_free_at_the_start_is_trimmed() {
     }
 }
 
-/// Blocks of the data area that hold what somebody wrote.
+/// Counts the blocks of the data area that hold written, untrimmed data.
 fn data_blocks(world: &World) -> usize {
     let first = world.core.sb.geometry.extent_offset(0) / BLOCK;
     world.device.held(first..world.device_bytes / BLOCK)
 }
 
 #[test]
-fn free_extents_are_trimmed_when_nobody_wants_anything() {
+fn the_trim_sweep_runs_only_while_the_store_is_idle() {
     let mut world = World::plain(256 << 20, SIZE);
     world.ok(1, write(0, 16, true));
     world.start();
@@ -572,7 +574,7 @@ fn free_extents_are_trimmed_when_nobody_wants_anything() {
     world.settle();
 }
 
-/// A store on a file. Slice 1 has this many extents, and slice 2 has one.
+/// Returns a store on a file, in which slice 1 has `extents` extents and slice 2 has one.
 fn on_a_file(extents: u64) -> World {
     let mut world = World::new(64 << 20, 1 << 20);
     world.trim_blocks_io = true;
@@ -672,7 +674,7 @@ fn discarding_what_was_never_written_costs_nothing() {
 }
 
 #[test]
-fn a_discard_gives_back_what_was_zeroed_and_kept() {
+fn a_discard_frees_extents_that_were_zeroed_without_deallocation() {
     let mut world = world();
     let free = world.core.usage().free_bytes;
     let mut keep = zero(0, 16, false);
@@ -690,7 +692,7 @@ fn a_discard_gives_back_what_was_zeroed_and_kept() {
 }
 
 #[test]
-fn a_removed_slice_leaves_nothing_to_its_successor() {
+fn a_recreated_slice_has_no_data_of_the_removed_one() {
     let mut world = world();
     let free = world.core.usage().free_bytes;
     for at in 0..40 {
@@ -739,7 +741,7 @@ fn a_slice_is_created_once_and_only_grows() {
 }
 
 #[test]
-fn a_slice_made_anew_for_a_lost_one_is_incomplete_until_it_is_completed() {
+fn a_slice_that_replaces_a_lost_one_is_incomplete_until_it_is_completed() {
     let mut world = world();
     let anew = |nsid, size_blocks| {
         Command::Local(Local::Create {
@@ -761,8 +763,8 @@ fn a_slice_made_anew_for_a_lost_one_is_incomplete_until_it_is_completed() {
     assert!(!incomplete(&world, 5));
 }
 
-/// A blank resilver target took a discard that the in-sync stores had not, joined, and the client died:
-/// nobody had a mark, so the difference stayed. Found by `ResilverRecovery`.
+/// The model `ResilverRecovery` found this case. A blank resilver target executed a discard that had not reached the
+/// in-sync stores, and joined. The client then died. No store had a write-intent bit, so the replicas stayed different.
 #[test]
 fn an_incomplete_slice_marks_what_is_zeroed_although_nothing_changes() {
     let mut world = world();
@@ -819,7 +821,7 @@ fn ranges_beyond_the_volume_or_on_other_stores_are_refused() {
     world.ok(3, write(1024, 8, true));
 }
 
-/// Where the last journal record lies.
+/// Returns the device block of the last journal record.
 fn last_record(world: &World) -> u64 {
     let used = world.core.usage().journal_used_bytes;
     (JOURNAL_OFFSET + used) / BLOCK - 1
@@ -860,11 +862,11 @@ fn a_damaged_record_that_was_proven_durable_refuses_the_store() {
 }
 
 #[test]
-fn one_damaged_superblock_is_survived_and_two_are_not() {
+fn one_corrupt_superblock_is_survived_and_two_are_not() {
     let mut world = world();
     world.ok(1, write(0, 1, true));
     world.crash(true, 1);
-    // The older copy goes; the newer one counts.
+    // Corrupt each copy in turn. The other one is then used.
     let copies = SUPERBLOCK_OFFSETS.map(|at| at / BLOCK);
     let mut other = world.device.clone();
     world.device.flush(u64::MAX);
@@ -886,7 +888,7 @@ fn one_damaged_superblock_is_survived_and_two_are_not() {
     );
 }
 
-/// A sector that cannot be read is no worse than one that is damaged, and it is written again.
+/// An unreadable copy is treated like a corrupt one, and is rewritten.
 #[test]
 fn one_unreadable_superblock_is_survived_and_two_are_not() {
     fn is_read(at: u64) -> impl Fn(&Pending) -> bool {

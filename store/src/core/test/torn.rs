@@ -1,16 +1,16 @@
-//! Writes that fail in a world, and what may be read afterwards; which crash states there are.
+//! Test helpers for failed (torn) writes and what reads may return after them, and for counting crash states.
 
 use super::model::written;
 use super::world::{Outstanding, Pending, World};
 use crate::core::io::{Command, Event, IoId};
 use std::collections::BTreeMap;
 
-/// A block of which a write has failed.
+/// A block that was hit by a failed write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Torn {
-    /// Reads may fail until a newer write than this has completed.
+    /// Reads may fail until a write with at least this version has completed.
     pub(super) until: u64,
-    /// After a crash they may until a newer write than this is durable.
+    /// After a crash, reads may fail unless a write with at least this version is durable.
     pub(super) noted: u64,
 }
 
@@ -22,7 +22,7 @@ impl Torn {
 }
 
 impl World {
-    /// Blocks that would be asked about if power were lost now.
+    /// Counts the blocks whose survival would be uncertain if power were lost now.
     pub(super) fn unsure(&self) -> usize {
         let in_flight = self.pending.values().map(|pending| match pending {
             Pending::Write { blocks, .. } => blocks.len(),
@@ -35,7 +35,7 @@ impl World {
         self.device.unflushed() + in_flight.sum::<usize>()
     }
 
-    /// Changes when there are other crash states, or when other ones are legal.
+    /// Returns a hash that changes whenever the set of possible or legal crash states changes.
     pub(super) fn fingerprint(&self) -> u64 {
         use std::hash::{DefaultHasher, Hash, Hasher};
         let writes = self
@@ -48,9 +48,9 @@ impl World {
         hasher.finish()
     }
 
-    /// A write of data that is under way fails; of each block the device has what was there, what was
-    /// to be, or something else. Goes on until that is answered: a crash before is one in the middle of
-    /// a write, which the medium takes whole or not at all.
+    /// Fails a data write in flight, and leaves each of its blocks with the old content, the new content or garbage.
+    /// Then runs until the command completes. A crash before that point would count as a crash during a write, for
+    /// which the device is assumed to write each block atomically.
     pub(super) fn tear(&mut self, nth: usize, mut coin: impl FnMut() -> bool) -> bool {
         let writes = self.order.iter().filter(|io| {
             let pending = &self.pending[io];
@@ -77,7 +77,7 @@ impl World {
         self.pending.remove(&io);
         let of_command = |out: &Outstanding| matches!(out.command, Command::Write { .. });
         let commands = self.outstanding.iter().filter(|(_, out)| of_command(out));
-        // Other parts of it may have been written.
+        // Other parts of the command may have been written.
         for (_, out) in commands.clone().filter(|(_, out)| out.version == failed) {
             if let Command::Write { range, .. } = &out.command {
                 let blocks = range.start().0..range.end().0;
@@ -97,7 +97,7 @@ impl World {
         true
     }
 
-    /// What was written and made durable since a write failed is there for good.
+    /// Forgets the torn blocks that have since been durably overwritten.
     pub(super) fn mend(&mut self, nsid: u32, covers: &BTreeMap<(u32, u64), u64>) {
         let durable = |lba: &u64| {
             let of_block = covers.iter().filter(|((_, l), _)| l == lba);
@@ -107,7 +107,7 @@ impl World {
             .retain(|(n, lba), torn| *n != nsid || durable(lba) < torn.noted);
     }
 
-    /// Whether a read of a block may fail, perhaps after a crash.
+    /// Returns whether a read of a block is allowed to fail. `crashed` is whether the read follows a crash.
     pub(super) fn may_be_torn(
         &self,
         (nsid, generation): (u32, u32),

@@ -3,7 +3,7 @@
     reason = "the model looks at few commands"
 )]
 #![allow(clippy::too_many_lines, reason = "one arm per effect")]
-//! One core, one device, a model of what may be read, and the device operations in between.
+//! The test harness: one core, one in-memory device, the reference model, and the device operations in flight.
 
 pub(super) use super::asks::{clone_of, create, read, read_of, stable, write, write_to, zero};
 use super::device::{BLOCK, Content, Device, coin_of};
@@ -30,7 +30,7 @@ pub(super) const CLIENT: u64 = 1;
 
 pub(super) type Answered = Result<Answer, StoreFault>;
 
-/// A device operation that has not ended.
+/// A device operation in flight.
 #[derive(Clone, Debug)]
 pub(super) enum Pending {
     Read {
@@ -42,14 +42,14 @@ pub(super) enum Pending {
     Write {
         blocks: Vec<(u64, Content)>,
         durable: bool,
-        /// Of a command or a copy.
+        /// The write carries data of a command or a copy, not metadata.
         data: bool,
     },
     MetaRead {
         first: u64,
         blocks: u64,
     },
-    /// Reads when it is completed first, and is a write from then on.
+    /// A copy. Its first completion performs the read and turns it into a write.
     Copy {
         from: u64,
         to: u64,
@@ -70,9 +70,10 @@ pub(super) struct Outstanding {
     pub(super) command: Command,
     pub(super) version: u64,
     pub(super) buffer: Vec<Content>,
-    /// Of a read: what it must return. The blocks do not change meanwhile; the generation may be dropped.
+    /// For a read, the data that it must return. Its blocks do not change while it is in flight, but its generation may
+    /// be deleted.
     pub(super) wanted: Vec<Content>,
-    /// Of a flush: what had completed when it was sent, per generation and block of its slice.
+    /// For a flush, the version that had completed when it was submitted, per generation and block of its slice.
     pub(super) covers: BTreeMap<(u32, u64), u64>,
 }
 
@@ -83,7 +84,7 @@ pub(super) struct World {
     pub(super) order: Vec<u32>,
     pub(super) outstanding: BTreeMap<u32, Outstanding>,
     pub(super) model: Model,
-    /// Regions that were written since they were last allowed to be clean, and when.
+    /// Regions whose write-intent bit must be set, with the version of their last write.
     pub(super) must_mark: BTreeMap<(u32, u32), u64>,
     pub(super) answers: BTreeMap<u32, Answered>,
     pub(super) opened: Option<OpenFacts>,
@@ -94,18 +95,18 @@ pub(super) struct World {
     pub(super) can_trim: bool,
     pub(super) trim_blocks_io: bool,
     pub(super) volatile_cache: bool,
-    /// Most checksum blocks in memory.
+    /// The maximum number of cached checksum blocks.
     pub(super) checksum_limit: usize,
-    /// Blocks of writes that failed, by slice.
+    /// Blocks that were hit by a failed write, indexed by slice and block.
     pub(super) torn: BTreeMap<(u32, u64), Torn>,
-    /// The bytes of the next heal.
+    /// The data for the next heal.
     pub(super) offered: Option<Content>,
     next_id: u32,
     next_nsid: u32,
     epoch: u64,
     pub(super) now: Moment,
     pub(super) device_bytes: u64,
-    /// If the run is to be followed in a model.
+    /// Set if the run is traced for a TLA+ model.
     pub(super) recorder: Option<Recorder>,
 }
 
@@ -143,12 +144,12 @@ fn blocks_of(offset_bytes: u64, bytes: &[u8]) -> Vec<(u64, Content)> {
 }
 
 impl World {
-    /// A prepared device without checksums, opened, with slices 1 and 2 of `size_blocks` open to [`CLIENT`].
+    /// Creates an open store without checksums. Slices 1 and 2 have `size_blocks` blocks and a session for [`CLIENT`].
     pub(super) fn plain(device_bytes: u64, size_blocks: u64) -> Self {
         Self::with(device_bytes, size_blocks, None)
     }
 
-    /// The same with checksums, of which very few are in memory.
+    /// Like `plain`, but with checksums and a very small checksum cache.
     pub(super) fn new(device_bytes: u64, size_blocks: u64) -> Self {
         Self::with(device_bytes, size_blocks, Some(2))
     }
@@ -206,13 +207,13 @@ impl World {
         world
     }
 
-    /// A number that no slice has had.
+    /// Returns an unused namespace ID.
     pub(super) const fn new_nsid(&mut self) -> u32 {
         self.next_nsid += 1;
         self.next_nsid - 1
     }
 
-    /// Clones that were made, or tried.
+    /// Returns the number of attempts to create a clone.
     pub(super) const fn clones(&self) -> u32 {
         self.next_nsid - 3
     }
@@ -228,7 +229,7 @@ impl World {
         assert!(matches!(opened, Ok(Answer::Opened(_))), "{opened:?}");
     }
 
-    /// A new core on the device as it is now.
+    /// Opens the device in its current state with a new core.
     pub(super) fn reopen(&mut self) {
         self.pending.clear();
         self.order.clear();
@@ -238,12 +239,12 @@ impl World {
         self.core.limit_checksums(self.checksum_limit);
     }
 
-    /// A new core begins to open the device.
+    /// Starts opening the device with a new core.
     pub(super) fn start(&mut self) {
         self.start_known(Witness::default());
     }
 
-    /// The same; others know something of the store.
+    /// Like `start`, but with known open IDs for revert detection.
     pub(super) fn start_known(&mut self, witness: Witness) {
         let config = config(self.device_bytes, self.can_trim, self.volatile_cache);
         self.core = Core::new(CoreConfig {
@@ -419,7 +420,7 @@ impl World {
         self.order.push(io.0);
     }
 
-    /// The `nth` outstanding device operation ends.
+    /// Completes the `nth` outstanding device operation. Returns false if there is none.
     pub(super) fn complete(&mut self, nth: usize) -> bool {
         if self.order.is_empty() {
             return false;
@@ -499,7 +500,7 @@ impl World {
         self.step(Event::IoDone { io, result });
     }
 
-    /// Data was moved.
+    /// Reports a successful data transfer to the core.
     fn moved(&mut self, io: u32, sums: &[u32]) {
         if self.core.has_checksums() {
             let io = IoId(io);
@@ -509,7 +510,7 @@ impl World {
         }
     }
 
-    /// An outstanding operation that `wanted` picks fails.
+    /// Fails the first outstanding operation that matches `wanted`. Returns false if there is none.
     pub(super) fn fail(&mut self, wanted: impl Fn(&Pending) -> bool) -> bool {
         let Some(at) = self.order.iter().position(|io| wanted(&self.pending[io])) else {
             return false;
@@ -529,7 +530,7 @@ impl World {
         assert!(waiting.is_empty(), "nothing will answer {waiting:?}");
     }
 
-    /// Submits; model bookkeeping included. Returns the id.
+    /// Submits a command, records it in the model, and returns its ID.
     pub(super) fn submit(&mut self, nsid: u32, command: Command) -> u32 {
         self.submit_as(CLIENT, nsid, command)
     }
@@ -588,12 +589,12 @@ impl World {
         id.0
     }
 
-    /// Submits, lets everything end, and expects success.
+    /// Submits a command, completes all device operations, and expects success.
     pub(super) fn ok(&mut self, nsid: u32, command: Command) -> Answer {
         self.run(nsid, command).expect("accepted")
     }
 
-    /// Submits and lets everything end.
+    /// Submits a command, completes all device operations, and returns the result.
     pub(super) fn run(&mut self, nsid: u32, command: Command) -> Answered {
         let id = self.submit(nsid, command);
         self.settle();
@@ -673,14 +674,14 @@ impl World {
         }
     }
 
-    /// Blocks that commands in flight touch: the model keeps overlapping ones apart, as clients do.
+    /// Returns whether a command in flight overlaps the range. Like real clients, the tests avoid overlapping commands.
     pub(super) fn is_locked(&self, nsid: u32, wanted: BlockRange) -> bool {
         let at = |o: &Outstanding| range_of(&o.command).filter(|_| o.nsid == nsid);
         let mut ranges = self.outstanding.values().filter_map(at);
         ranges.any(|range| range.overlaps(wanted))
     }
 
-    /// Clients do not use blocks of which they have asked something else.
+    /// Submits a command unless it overlaps one that is in flight.
     pub(super) fn submit_if_free(&mut self, nsid: u32, command: Command) {
         if !range_of(&command).is_some_and(|range| self.is_locked(nsid, range)) {
             self.submit(nsid, command);
@@ -695,13 +696,13 @@ impl World {
         tick
     }
 
-    /// Whether the journal could take so many blocks more before a checkpoint begins.
+    /// Returns whether the journal can take `blocks` more blocks before a checkpoint begins.
     pub(super) fn has_journal_for(&self, blocks: u64) -> bool {
         let usage = self.core.usage();
         usage.journal_used_bytes + blocks * BLOCK < usage.journal_bytes / 2
     }
 
-    /// Whether a change of the slice's generations is under way.
+    /// Returns whether a change of the slice's generations is in flight.
     pub(super) fn is_changing(&self, nsid: u32) -> bool {
         self.outstanding.values().any(|o| match &o.command {
             Command::BeginGeneration(_)
@@ -711,7 +712,7 @@ impl World {
         })
     }
 
-    /// The same without its core: good for a crash.
+    /// Copies the world without the state of its core, so that the copy can be crashed.
     pub(super) fn fork(&self) -> Self {
         Self {
             device: self.device.clone(),
@@ -736,7 +737,7 @@ impl World {
         }
     }
 
-    /// Power loss (or, with `kill`, only the process dies and the device keeps its cache).
+    /// Cuts the power and reopens the store. With `kill`, only the process dies and the device keeps its cache.
     pub(super) fn crash(&mut self, kill: bool, seed: u64) {
         if kill {
             for (block, content) in self.take_in_flight() {
@@ -748,7 +749,7 @@ impl World {
         }
     }
 
-    /// Power loss; `survives` is asked for every block that was not durable.
+    /// Cuts the power and reopens the store. `survives` decides the outcome for each block that was not durable.
     pub(super) fn cut(&mut self, survives: impl FnMut() -> bool) {
         self.lose_power(survives);
         self.come_back();
@@ -759,8 +760,8 @@ impl World {
         self.device.lose_power(in_flight, survives);
     }
 
-    /// Power has gone; it comes back, goes again after so many device completions of the open, and
-    /// comes back.
+    /// Starts opening the store after a power cut, cuts the power again after `completions` device completions, and
+    /// reopens it.
     pub(super) fn crash_while_opening(&mut self, completions: u64, seed: u64) {
         let doomed = std::mem::take(&mut self.outstanding);
         self.start();
@@ -771,7 +772,7 @@ impl World {
         self.cut(coin_of(seed));
     }
 
-    /// The writes that have not ended.
+    /// Removes all operations in flight, and returns the blocks that they were writing.
     fn take_in_flight(&mut self) -> Vec<(u64, Content)> {
         let order = std::mem::take(&mut self.order).into_iter();
         let pending = order.map(|io| self.pending.remove(&io).expect("in order"));
@@ -785,7 +786,7 @@ impl World {
     fn come_back(&mut self) {
         let doomed = std::mem::take(&mut self.outstanding);
         let before = self.opened.take().map(|facts| facts.incarnation);
-        // Any copy of the superblock may be lost, too.
+        // Either copy of the superblock may be lost too.
         if let Some(offset) = SUPERBLOCK_OFFSETS.get((self.version % 4) as usize) {
             self.device.corrupt(offset / BLOCK);
         }
@@ -795,13 +796,14 @@ impl World {
         assert!(!facts.clean && facts.lost_at == facts.incarnation);
         assert!(before.is_none_or(|before| facts.incarnation > before));
         self.adopt_changes(doomed.into_values());
-        // Everything is looked at: checksum blocks that come and go would take most of the time.
+        // The check reads everything. With a small cache, evicting and reloading checksums would take most of the time.
         self.core.limit_checksums(1000);
         self.check_after_restart();
         self.core.limit_checksums(self.checksum_limit);
     }
 
-    /// A change of generations that was not answered has happened or not.
+    /// Updates the model for generation changes and slice creations that were in flight, and may or may not have taken
+    /// effect.
     fn adopt_changes(&mut self, doomed: impl Iterator<Item = Outstanding>) {
         for out in doomed {
             let Some(found) = self.generations(out.nsid) else {
@@ -823,7 +825,7 @@ impl World {
         }
     }
 
-    /// The generations of a slice and whether they are pending.
+    /// Returns the generations of a slice and whether each is pending.
     fn generations(&self, nsid: u32) -> Option<BTreeMap<u32, bool>> {
         let mut core_generations = self.core.generations(nsid)?;
         let head = self.core.slice(Nsid(nsid))?.head.0;
@@ -831,7 +833,7 @@ impl World {
         Some(core_generations)
     }
 
-    /// Every block has one of its legal values in every generation, and from now on exactly that one.
+    /// Checks that every block has a legal value in every generation, and makes that value the only legal one.
     pub(super) fn check_after_restart(&mut self) {
         let nsids: BTreeSet<u32> = self.core.slices().map(|s| s.spec.nsid.0).collect();
         for nsid in &nsids {
@@ -847,14 +849,14 @@ impl World {
                     match self.peek(nsid, lba, generation) {
                         Some(content) => {
                             self.model.pin(nsid, generation, lba, &content);
-                            // It is whole, unless in another generation, and may still be noted: a flush
-                            // covers no write from before.
+                            // The block is intact, except perhaps in another generation. It may still be listed as
+                            // failed, because a flush covers no write from before the restart.
                             let torn = self.torn.get_mut(&(nsid, lba));
                             if let Some(torn) = torn.filter(|t| t.until <= self.version) {
                                 (torn.until, torn.noted) = (0, self.version + 1);
                             }
                         }
-                        // Until it is written again.
+                        // Reads may fail until the block is written again.
                         None => {
                             self.torn.insert((nsid, lba), Torn::until(self.version + 1));
                         }
@@ -869,14 +871,14 @@ impl World {
         self.check_space();
     }
 
-    /// Every extent is free or has a use.
+    /// Checks that every extent is either free or used by a slice.
     pub(super) fn check_space(&self) {
         let usage = self.core.usage();
         let used: u64 = self.core.slices().map(|s| s.used_blocks * BLOCK).sum();
         assert_eq!(usage.free_bytes + used, usage.capacity_bytes);
     }
 
-    /// All that can be merged is: a slice has exactly the extents that its generations need.
+    /// Checks that all merges have finished, so that each slice has exactly the extents that its generations need.
     pub(super) fn check_merged(&mut self) {
         self.settle();
         for slice in self.core.slices().collect::<Vec<_>>() {
@@ -889,7 +891,8 @@ impl World {
         self.check_space();
     }
 
-    /// Reads a block without judging it; `None`: a write of it failed before, and so does this.
+    /// Reads a block without comparing it with the model. Returns `None` if the read fails because of an earlier failed
+    /// write.
     fn peek(&mut self, nsid: u32, lba: u64, generation: u32) -> Option<Content> {
         if super::arrive::awaits(self, nsid, lba, generation) {
             return Some(self.model.content(nsid, 1, lba));
@@ -899,7 +902,7 @@ impl World {
         let id = self.next_id;
         self.next_id += 1;
         let incomplete = self.core.slice(Nsid(nsid)).unwrap().incomplete;
-        // Comparing makes checksums known, reading does not.
+        // Alternate between hashing, which sets unknown checksums, and reading, which does not.
         let command = if incomplete || (lba + self.version).is_multiple_of(2) {
             Command::Hash(range(lba, 1), Generation(generation))
         } else {
