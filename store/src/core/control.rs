@@ -358,6 +358,10 @@ fn read_cells(
     let end = start + u64::from(regions) * u64::from(REGION_BLOCKS);
     let size_blocks = slice.spec.size_blocks;
     let mut blocks = RoaringBitmap::new();
+    if start >= size_blocks {
+        let next = None;
+        return Ok(Presence { from, blocks, next });
+    }
     let mut at = start;
     while at < end.min(size_blocks) {
         let (leaf, index) = slice.locate(Lba(at));

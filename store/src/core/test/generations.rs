@@ -524,6 +524,23 @@ fn changed(world: &mut World, after: u32, upto: u32) -> Vec<u32> {
     blocks.into_iter().collect()
 }
 
+#[test]
+fn a_presence_window_far_beyond_the_end_of_the_volume_is_empty() {
+    let mut world = super::checksums::world();
+    world.ok(1, write(0, 1));
+    let beyond = Command::ReadPresence {
+        after: Generation(0),
+        upto: Generation(0),
+        from: RegionIndex(u32::MAX),
+        regions: 1,
+        shown: false,
+    };
+    let Answer::Presence(Presence { blocks, next, .. }) = world.ok(1, beyond) else {
+        panic!("not a presence answer")
+    };
+    assert_eq!((blocks.len(), next), (0, None));
+}
+
 fn write(start: u64, blocks: u32) -> Command {
     super::world::write(start, blocks, false)
 }
