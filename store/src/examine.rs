@@ -84,7 +84,7 @@ pub struct Verified {
     pub blocks: u64,
     /// Blocks without a known checksum.
     pub unknown: u64,
-    /// Blocks that could not be read.
+    /// Blocks that could not be read, or whose last write failed.
     pub unreadable: u64,
     /// Blocks that did not match their checksum.
     pub rotten: u64,
@@ -105,6 +105,7 @@ impl Examined {
         while let Some(found) = self.core.next_data(at) {
             at = found.spot.after();
             let known = self.known(found.physical, &mut home);
+            let failed = self.core.failed_of(found.physical);
             for (first, blocks) in found.runs() {
                 let bytes = &mut buffer[..(blocks * BLOCK_BYTES) as usize];
                 let offset = self.core.extent_offset(found.physical);
@@ -113,7 +114,7 @@ impl Examined {
                 for (block, content) in (first..).zip(bytes.chunks(BLOCK_BYTES as usize)) {
                     let known = known[block as usize];
                     verified.blocks += 1;
-                    let good = match (read, known) {
+                    let good = match (read && failed >> block & 1 == 0, known) {
                         (false, _) => {
                             verified.unreadable += 1;
                             false

@@ -3,6 +3,7 @@
 
 use super::Core;
 use super::cell::present_lanes;
+use super::checksums::Span;
 use super::facts::Rot;
 use super::format::checksums::{CHECKSUM_EXTENTS, Checksums, UNKNOWN, decode};
 use super::slice::Slice;
@@ -134,6 +135,14 @@ impl Core {
             known.copy_from_slice(&values[at..at + 16]);
         }
         known
+    }
+
+    /// Returns a bit mask of the blocks of an extent that are on the failed-block list.
+    pub(crate) fn failed_of(&self, physical: u32) -> u32 {
+        self.failed.mask(Span {
+            first: u64::from(physical) * u64::from(EXTENT_BLOCKS),
+            blocks: EXTENT_BLOCKS,
+        })
     }
 
     /// Returns the location of a block of a cell, for a corruption report.

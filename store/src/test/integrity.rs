@@ -169,6 +169,21 @@ fn an_offline_verification_finds_each_corrupt_block_of_each_generation() {
 }
 
 #[test]
+fn an_offline_verification_reports_a_block_on_the_failed_list() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = prepared(dir.path());
+    let mut rig = opened(&path, 1);
+    let write = rig.write_op(0, 32, 5, true);
+    rig.run(4, write).unwrap();
+    rig.run(4, StoreOp::Lose(Lba(19), Generation(0))).unwrap();
+    rig.stop();
+    let verified = crate::Examined::open(&path).unwrap().verify(&mut |_| {});
+    assert_eq!((verified.unreadable, verified.rotten), (1, 0));
+    let found: Vec<_> = verified.found.iter().map(|r| r.lba.0).collect();
+    assert_eq!(found, [19]);
+}
+
+#[test]
 fn a_scrub_finds_corruption_that_no_client_reads() {
     let dir = tempfile::tempdir().unwrap();
     let path = prepared(dir.path());
