@@ -43,7 +43,7 @@ impl Patience {
 /// Parses a gRPC timeout, which is a number of up to eight digits followed by a unit.
 fn read_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let number: u64 = digits.parse().ok()?;
+    let number = digits.parse().ok().filter(|n: &u64| *n < 100_000_000)?;
     Some(match unit {
         "H" => Duration::from_secs(number * 3600),
         "M" => Duration::from_secs(number * 60),
@@ -135,6 +135,7 @@ mod test {
             ("60S", Some(Duration::from_secs(60))),
             ("14999m", Some(Duration::from_millis(14_999))),
             ("1H", Some(Duration::from_secs(3600))),
+            ("18446744073709551615H", None),
             ("S", None),
             ("5", None),
             ("", None),
