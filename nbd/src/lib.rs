@@ -2,7 +2,7 @@
 //!
 //! [`Server`] accepts connections, negotiates an export, and hands each request to a [`Backend`] in pieces that fit the
 //! arena's buffers. It knows nothing about volumes. `proto` parses and encodes the protocol and does no IO.
-//! What is supported is listed in `docs/nbd.md`.
+//! What is supported is listed in `docs/operating/nbd.md`.
 
 mod backend;
 mod budget;

@@ -189,7 +189,7 @@ impl RegionSet {
         self.0.clear();
     }
 
-    /// Serializes the set in the portable roaring format, which is its wire format (`docs/protocol.md`).
+    /// Serializes the set in the portable roaring format, which is its wire format (`docs/internals/protocol.md`).
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.0.serialized_size());
         self.0

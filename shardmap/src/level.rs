@@ -12,8 +12,8 @@
 //! pub sector_size: SectorSize,
 //! ```
 //!
-//! Until the level is raised the field has its default value. docs/formats.md lists the levels and has the
-//! rules for adding a field, a command or a behaviour.
+//! Until the level is raised the field has its default value. docs/internals/formats.md lists the levels, and
+//! CONTRIBUTING.md has the rules for adding a field, a command or a behaviour.
 
 use serde::de::Deserializer;
 use serde::ser::{Error as _, Serializer};

@@ -1,7 +1,7 @@
 //! The wire format of slice commands, which are sent as NVMe vendor commands.
 //!
 //! The table below is the only list of opcodes, and both the encoder and the decoder are generated from it.
-//! `docs/protocol.md` describes the same bytes.
+//! `docs/internals/protocol.md` describes the same bytes.
 
 mod answers;
 mod field;

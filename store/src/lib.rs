@@ -1,7 +1,7 @@
 //! The storage engine: keeps the slices of many volumes on one backing device or file.
 //!
 //! [`core`] holds the logic (extent map, snapshots, journal, sessions, write-intent bits, checksums, crash recovery)
-//! and performs no IO. The shell, `Store`, executes the core's effects on a [`reactor::Driver`]. `docs/formats.md`
+//! and performs no IO. The shell, `Store`, executes the core's effects on a [`reactor::Driver`]. `docs/internals/formats.md`
 //! describes the on-disk format.
 //!
 //! ```text

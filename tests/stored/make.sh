@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Adds what the programs of this tree store, as the data of a release: tests/stored/make.sh VERSION
-# Run it on the commit of the release. Tests of all later ones open it (docs/formats.md).
+# Run it on the commit of the release. Tests of all later ones open it (docs/internals/formats.md).
 # It needs the Debian package faketime.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

@@ -2,7 +2,7 @@
 //! resilvers returning ones.
 //!
 //! [`core`] makes the decisions, with one state machine per volume and without IO or a clock. The shell sends its
-//! commands to the stores. `docs/replication.md` has the rules.
+//! commands to the stores. `docs/internals/replication.md` has the rules.
 
 pub mod api;
 pub mod core;

@@ -15,7 +15,7 @@
 //!
 //! A [`Lease`] lets one job at a time change a volume's backups. [`upload()`] creates a backup, and a [`Reader`] reads
 //! one while a [`Hold`] protects it. [`Lease::mark_deleted`] deletes backups, and [`Lease::sweep`] frees their data.
-//! `docs/formats.md` specifies the byte layout.
+//! `docs/internals/formats.md` specifies the byte layout.
 
 mod catalog;
 mod checkpoint;

@@ -21,7 +21,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// The group may read the file. It may not change it, and other users have no access.
 const FORBIDDEN_MODE: u32 = 0o037;
 
-/// The contents of a bucket file. `docs/buckets.md` describes each key.
+/// The contents of a bucket file. `docs/operating/buckets.md` describes each key.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BucketConfig {

@@ -139,7 +139,7 @@ impl Sim {
         };
         let image = Store::blank(size_bytes, &options).expect("a size that fits");
         let mut disk = Medium::new(kind, size_bytes, true);
-        // docs/formats.md, "assumed of the medium": a block is written whole or not at all.
+        // docs/internals/formats.md, "assumed of the medium": a block is written whole or not at all.
         disk.set_sector_bytes(BLOCK_BYTES as usize);
         disk.tear_failed_writes();
         for (offset, bytes) in image {
@@ -323,7 +323,7 @@ impl Sim {
             let server = &self.servers[index];
             if server.stopping && !server.nodes().any(|node| self.world.is_running(node)) {
                 self.say(format_args!("server {index}: stopped in order"));
-                // What is marked has checksums that are not durable (docs/operations.md, known gaps).
+                // What is marked has checksums that are not durable (docs/known-gaps.md).
                 for bay in self.bays_of(index) {
                     self.unspoil(bay, false);
                     self.keep_or_set_back(bay);

@@ -1,7 +1,7 @@
 //! The replication core, which performs no IO: one state machine per attached volume, and a smaller one per snapshot
 //! that is being read ([`View`]).
 //!
-//! [`Replicator`] implements the rules of `docs/replication.md`. The caller must deliver every [`Event`] that an
+//! [`Replicator`] implements the rules of `docs/internals/replication.md`. The caller must deliver every [`Event`] that an
 //! [`Effect`] asks for exactly once, and must never re-enter [`Replicator::step`]. `ReplicatedShard.tla` is its model
 //! and uses the same names.
 //!

@@ -140,7 +140,7 @@ fn remedy(found: Level, known: &RangeInclusive<Level>) -> String {
     }
     let next = found.next();
     format!(
-        "install the release between, which knows {found} and {next} (docs/formats.md names it), on all \
+        "install the release between, which knows {found} and {next} (docs/internals/formats.md names it), on all \
          machines, run `ubsctl upgrade finish`, and then install this one"
     )
 }

@@ -1,4 +1,4 @@
-//! The on-disk format of a store, to which `docs/formats.md` refers. All integers are little-endian.
+//! The on-disk format of a store, to which `docs/internals/formats.md` refers. All integers are little-endian.
 //!
 //! In the diagram, "tract table" is the segment table, "lives" is the open history, and a "place" is one of two copies.
 //!

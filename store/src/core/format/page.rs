@@ -39,7 +39,7 @@ pub enum PageKind {
     Layer,
     /// The write-intent bits for one window of the volume.
     Marks,
-    // 4: block checksums (reserved; see docs/formats.md)
+    // 4: block checksums (reserved; see docs/internals/formats.md)
     /// The cells of all other generations for one part of a shard.
     Cells,
 }

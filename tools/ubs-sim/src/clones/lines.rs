@@ -21,7 +21,7 @@ const SNAPSHOTS_MAX: usize = 3;
 const DEEDS: u64 = 3;
 /// It takes long to look at all of them: one time in so many.
 const LOOKS_IN: u64 = 4;
-/// Volumes under a clone, at most, as docs/operations.md has it.
+/// Volumes under a clone, at most, as docs/operating/snapshots.md has it.
 const DEEPEST: usize = 8;
 
 const _: () = assert!(OVERCOMMIT_PERCENT >= 1_000, "there is room for a line");

@@ -1,5 +1,5 @@
 //! The stream of `snapshot export`: what a snapshot holds, or what it holds otherwise than an earlier
-//! one. Byte by byte in `docs/formats.md`.
+//! one. Byte by byte in `docs/internals/formats.md`.
 //!
 //! ```text
 //! begin, (data | zeroes)…, end          each a frame with a number and a checksum
