@@ -48,7 +48,13 @@ pub(crate) fn may_take(
     };
     let (name, of) = (state.store_name(to), &volume.name);
     let standing = state.standing_of(store);
-    if standing != Standing::Active {
+    // Clones that are split between two draining stores must gather on one of them before their origin can leave.
+    let gathers = standing == Standing::Draining
+        && state.level() >= Level(13)
+        && volume.clone_of.is_some()
+        && !gone.is_empty()
+        && volume.map.stores_at(place).all(|s| s.disk() != to.disk());
+    if standing != Standing::Active && !gathers {
         return Err(Refusal::invalid(
             format!("{name} takes nothing new"),
             "uncordon it, or name another store",

@@ -5,6 +5,7 @@ use crate::model::{State, Volume};
 use crate::placement::copies::family;
 use crate::query::{clones_on, successor};
 use crate::refusal::Refusal;
+use shardmap::level::Level;
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,8 +70,31 @@ pub(super) fn heir_of_clones(
     (is_unwanted(from) || are_split()).then_some(to)
 }
 
-/// The error for a volume whose move between two draining stores has left some clones on each of them. A draining store
-/// takes no clone, and the volume cannot leave a store before its clones.
+/// The draining disk to which a clone moves from `from`, which is draining too.
+///
+/// A volume cannot leave a store before its clones. If its move between two stores has left clones on both, and both are
+/// draining, all clones therefore gather on the later store, and the whole family then moves on from there. The family's
+/// first volume decides the direction, so that clones of clones agree with it.
+pub(super) fn gathering_disk(
+    state: &State,
+    seen: &Seen,
+    drained: &BTreeSet<StoreId>,
+    (id, from): (VolumeId, StoreId),
+) -> Option<StoreId> {
+    if state.level() < Level(13) || !drained.contains(&from.disk()) {
+        return None;
+    }
+    let volume = &state.volumes[&id];
+    if let Some(origin) = volume.clone_of {
+        let below = volume.beside(from, state.volumes.get(&origin.volume)?)?;
+        return gathering_disk(state, seen, drained, (origin.volume, below));
+    }
+    let to = heir_of_clones(state, (id, volume), from, |_| false)?;
+    let can_take = volume.isr.contains(&to) && !seen.lost.contains(&to.disk());
+    (can_take && volume.isr.contains(&from) && drained.contains(&to.disk())).then_some(to.disk())
+}
+
+/// The error for a volume whose clones are split between two draining stores and cannot [gather](gathering_disk) on one.
 pub(super) fn split_clones(
     state: &State,
     id: VolumeId,
@@ -84,7 +108,10 @@ pub(super) fn split_clones(
         let (from, to) = (state.store_name(from), state.store_name(to));
         Refusal::invalid(
             format!("the clones of volume {} are split between {from} and {to}, which are both draining", volume.name),
-            format!("uncordon {from} until the clones have moved there, then drain it again"),
+            match state.level() < Level(13) {
+                true => format!("run `ubsctl upgrade finish`, or uncordon {from} until the clones have moved there, then drain it again"),
+                false => "bring back the store that is offline, or declare it lost with `ubsctl store give-up`".to_owned(),
+            },
         )
     })
 }

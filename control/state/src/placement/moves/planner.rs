@@ -1,11 +1,12 @@
 //! Where each part goes that is to move, and whether it can begin now.
 
 use super::balance::Shift;
-use super::clones::{clones_at, heir_of_clones, split_clones};
+use super::clones::{clones_at, gathering_disk, heir_of_clones, split_clones};
 use super::creation::has_failed;
 use super::held::Held;
 use super::room::{Need, Room, no_place, no_room_beside};
 use super::{Move, Part, Seen, Step, is_moving, is_unwanted, misplaced};
+use crate::marks::SliceMark;
 use crate::model::{Domain, Standing, State, Store, Volume};
 use crate::query::{
     beside, coming_for, domain_of, free_seat, has_clones_on, may_move, may_place_again,
@@ -143,6 +144,15 @@ impl<'a> Planner<'a> {
         at.ok().map(|at| &mut places[at])
     }
 
+    /// The free capacity of a draining store. It is not among the places, but clones may gather there.
+    fn room_on_draining(&self, store: StoreId) -> Option<Room> {
+        let (state, id) = (self.state, store.disk());
+        let store = state.store(id).filter(|_| self.drained.contains(&id))?;
+        let slices = state.slices.with(SliceMark::Store(id));
+        let promised = slices.map(|(_, slice)| slice.promised_bytes).sum();
+        Some(Room::of(state, self.seen, (id, store), promised))
+    }
+
     fn take(&mut self, store: StoreId, need: Need) {
         if let Some(place) = self.room_on(store) {
             place.take(need);
@@ -222,20 +232,7 @@ impl<'a> Planner<'a> {
         let heir = successor(volume, from);
         match heir {
             Some(to) if volume.leaving.contains(&from) => return Step::Running(to),
-            Some(to) if volume.isr.contains(&to) => {
-                if self.drained.contains(&to.disk()) && !volume.isr.contains(&from) {
-                    return Step::Waits; // the other one goes, and somebody else comes for both
-                }
-                let are_drained = [from, to].iter().all(|s| self.drained.contains(&s.disk()));
-                if are_drained && let Some(refusal) = split_clones(state, id, from, to) {
-                    return Step::Stuck(refusal);
-                }
-                // Its clones leave a store first.
-                return match has_clones_on(state, id, from) {
-                    true => Step::Waits,
-                    false => Step::Next(to),
-                };
-            }
+            Some(to) if volume.isr.contains(&to) => return self.hand_over(id, from, to),
             Some(to) if self.seen.may_come(to, self.drained) => return Step::Running(to),
             _ => {}
         }
@@ -255,10 +252,42 @@ impl<'a> Planner<'a> {
             let is_there = |heir: &StoreId| below.is_some_and(|to| to.disk() == heir.disk());
             return match heir.filter(is_there) {
                 Some(heir) => Step::Running(heir), // what it looks through to moves on after it
-                None => self.follow((id, from), below, (place, &gone)),
+                None => {
+                    let below = below.filter(|to| {
+                        !self.drained.contains(&to.disk()) || self.gathers_on(id, from, *to)
+                    });
+                    self.follow((id, from), below, (place, &gone))
+                }
             };
         }
         self.settle(id, from, (place, &gone))
+    }
+
+    /// The last step of a move: `to` is in sync at the place of `from`.
+    fn hand_over(&self, id: VolumeId, from: StoreId, to: StoreId) -> Step {
+        let state = self.state;
+        if self.drained.contains(&to.disk()) {
+            // In both cases `to` leaves first, and a third store then replaces `from`.
+            if !state.volumes[&id].isr.contains(&from) || self.gathers_on(id, to, from) {
+                return Step::Waits;
+            }
+            if self.drained.contains(&from.disk())
+                && !self.gathers_on(id, from, to)
+                && let Some(refusal) = split_clones(state, id, from, to)
+            {
+                return Step::Stuck(refusal);
+            }
+        }
+        // Its clones leave a store first.
+        match has_clones_on(state, id, from) {
+            true => Step::Waits,
+            false => Step::Next(to),
+        }
+    }
+
+    /// Whether the clones in the volume's family move from `from` to `to` although both are draining.
+    fn gathers_on(&self, id: VolumeId, from: StoreId, to: StoreId) -> bool {
+        gathering_disk(self.state, self.seen, self.drained, (id, from)) == Some(to.disk())
     }
 
     /// What has filled its new store, and has no other place, gives back what it has taken there.
@@ -304,15 +333,14 @@ impl<'a> Planner<'a> {
         gives < AT_A_TIME && self.places.iter().any(|place| place.takes < AT_A_TIME)
     }
 
-    /// A clone goes where what it looks through to is, unless that is to leave again.
+    /// Moves a clone to `below`, a store that has its origin.
     fn follow(
         &mut self,
         (id, from): (VolumeId, StoreId),
         below: Option<StoreId>,
         place: (Place, &[StoreId]),
     ) -> Step {
-        let stays = |to: &StoreId| !self.drained.contains(&to.disk());
-        let Some(to) = below.filter(stays) else {
+        let Some(to) = below else {
             return Step::Waits;
         };
         let clone = &self.state.volumes[&id];
@@ -324,7 +352,8 @@ impl<'a> Planner<'a> {
         }
         let need = self.need(clone, place.0);
         let kept = self.kept.remove(&(id, place.0, to.disk()));
-        if let Some(there) = self.room_on(to)
+        let mut draining = self.room_on_draining(to);
+        if let Some(there) = draining.as_mut().or_else(|| self.room_on(to))
             && let Err(lacks) = there.take_for_clone(need, kept.unwrap_or_default())
         {
             return Step::Stuck(no_room_beside(self.state, clone, &lacks));

@@ -4,10 +4,11 @@
 use super::{change, clear_away, cloned_as, lab};
 use crate::placement::moves::{Move, Seen, Step, moves};
 use crate::query::successor;
-use crate::test::{Cluster0, asks, server, store};
-use crate::{Command, Domain, Origin, Reply, Standing, Volume};
+use crate::test::{Cluster0, VOL, asks, server, store, volume};
+use crate::{Command, Domain, NewVolume, Origin, Reply, Standing, Volume, VolumeChange};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use shardmap::level::Level;
 use shardmap::map::Place;
 use shardmap::units::{Generation, ServerId, ShardIndex, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -268,17 +269,6 @@ impl Years {
         state.standing_of(&state.stores[&store.disk()]) == Standing::Active
     }
 
-    /// Does what the error about clones on two draining stores tells the operator to do.
-    fn reunite_split_clones(&mut self) {
-        let is_split = |m: &Move| matches!(&m.step, Step::Stuck(why) if why.to_string().contains("are split between"));
-        if let Some(split) = self.plan().into_iter().find(is_split) {
-            for standing in [Standing::Active, Standing::Draining] {
-                self.stand(split.from.disk(), standing);
-                self.rest();
-            }
-        }
-    }
-
     /// When servers are added as long as that is asked for, all are empty that are to be, and all volumes whole.
     fn end(&mut self) {
         self.rest();
@@ -294,7 +284,6 @@ impl Years {
             }
             self.add();
             self.rest();
-            self.reunite_split_clones();
         }
         let volumes = &self.it.state.volumes;
         assert!(self.plan().is_empty(), "something has no place{self}");
@@ -362,6 +351,53 @@ fn may_leave(volume: &Volume, store: StoreId) -> bool {
     };
     let mut shards = volume.map.round().filter(|s| volume.map.holds(place, *s));
     volume.isr.contains(&store) && shards.all(is_spared)
+}
+
+/// A volume is moving to another store. One of its two clones has followed it when both stores begin to drain.
+fn with_split_clones(level: Level) -> Years {
+    let mut it = Cluster0::at_level(level, 3);
+    it.run(Command::CreateVolume(NewVolume {
+        replicas: 1,
+        stride: Some(1),
+        ..volume("v")
+    }));
+    it.confirm_all();
+    let clones = [1, 2].map(|id| VolumeId([id; 16]));
+    cloned_as(&mut it, &clones);
+    let from = it.state.volumes[&VOL].map.stores[0];
+    let to = StoreId(from.0 % 3 + 1);
+    let mut run_move = |volume| {
+        let change = VolumeChange::Move { from, to };
+        let reply = it.run(Command::ChangeVolume { volume, change });
+        assert_eq!(reply, Reply::Done);
+        it.confirm_all();
+        let leaving = it.state.volumes[&volume].leaving.clone();
+        it.maintain(volume, |isr| *isr = &(&*isr | &BTreeSet::from([to])) - &leaving);
+    };
+    [VOL, clones[0], clones[0]]
+        .into_iter()
+        .for_each(&mut run_move);
+    let lost = BTreeSet::new();
+    let mut years = Years { it, lost };
+    for store in [from, to] {
+        years.stand(store, Standing::Draining);
+    }
+    years
+}
+
+#[test]
+fn a_drain_finishes_although_clones_are_split_between_two_draining_stores() {
+    let mut years = with_split_clones(Level(13));
+    years.rest();
+    assert!(years.plan().is_empty(), "{years}");
+    years.end();
+}
+
+#[test]
+fn at_level_12_split_clones_are_reported() {
+    let mut years = with_split_clones(Level(12));
+    years.rest();
+    assert!(years.to_string().contains("are split between"), "{years}");
 }
 
 proptest! {
