@@ -188,6 +188,7 @@ struct VolumeChange {
     renewRun :group { schedule @44 :Text; version @45 :UInt64; }
     endRun :group { schedule @46 :Text; version @47 :UInt64; outcome @48 :RunOutcome; }
     acceptReverted @49 :List(UInt32);  # the snapshots that a reverted replica lacks
+    endRevert @50 :Void;               # that replica has reached the volume's generation
   }
 }
 

@@ -535,7 +535,10 @@ pub enum VolumeChange {
         outcome: RunOutcome,
     },
     /// Accept what the stores have after a replica was reverted to an old image: delete these snapshots, which it lacks.
+    /// The volume counts as reverted until [`Self::EndRevert`].
     AcceptReverted(BTreeSet<Generation>),
+    /// The reverted replica has reached the volume's generation, so the volume can be attached again.
+    EndRevert,
 }
 
 /// How many replicas of its shards a volume is to have, and where.

@@ -496,7 +496,7 @@ pub struct Volume {
     #[serde(with = "Since::<13>")]
     pub runs: BTreeMap<String, RunRecord>,
     /// The last in-sync replica of some of its data was reverted to an old image, and may lack snapshots. Cleared when the
-    /// operator accepts that, or when a holder shows that the replicas work.
+    /// operator's acceptance has finished, or when a holder shows that the replicas work.
     #[serde(with = "Since::<13>")]
     pub reverted: bool,
 }

@@ -93,6 +93,7 @@ impl Step<'_> {
                 outcome,
             } => self.end_run(id, schedule, version, outcome),
             VolumeChange::AcceptReverted(lost) => self.accept_reverted(id, &lost),
+            VolumeChange::EndRevert => self.end_revert(id),
         }
     }
 

@@ -67,7 +67,7 @@ impl Step<'_> {
     }
 
     /// Deletes the complete snapshots that a reverted replica lacks. Their generations are never used again: the caller
-    /// advances the replica to the volume's head afterwards.
+    /// advances the replica to the volume's head afterwards, and then calls [`Self::end_revert`].
     pub(super) fn accept_reverted(
         &mut self,
         id: VolumeId,
@@ -86,11 +86,7 @@ impl Step<'_> {
             not_shown(self.state, id, Some(*generation))?;
             not_cloned(self.state, id, *generation)?;
         }
-        if !volume.reverted && lost.is_empty() {
-            return Ok(Reply::Done);
-        }
-        self.volume(id)?.reverted = false;
-        self.say(Change::VolumeChanged(id, VolumeNews::RevertAccepted));
+        self.volume(id)?.reverted = true;
         for generation in lost {
             if self.state.volumes[&id].snapshots.contains_key(&generation) {
                 self.drop_snapshot(id, generation);
@@ -103,6 +99,13 @@ impl Step<'_> {
                     SnapshotFate::Copied,
                 );
             }
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn end_revert(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        if std::mem::take(&mut self.volume(id)?.reverted) {
+            self.say(Change::VolumeChanged(id, VolumeNews::RevertAccepted));
         }
         Ok(Reply::Done)
     }
@@ -300,9 +303,14 @@ mod test {
             let names: Vec<&str> = volume.snapshots.values().map(|s| s.name.as_str()).collect();
             assert_eq!(
                 (names, volume.head, volume.reverted),
-                (vec!["mon", "pending"], Generation(4), false)
+                (vec!["mon", "pending"], Generation(4), true)
             );
         }
+        let (volume, change) = (VOL, VolumeChange::EndRevert);
+        let end = Command::ChangeVolume { volume, change };
+        assert_eq!(end.required_level(), Level(13));
+        assert_eq!(it.run(end), Reply::Done);
+        assert!(!it.state.volumes[&VOL].reverted);
     }
 
     #[test]

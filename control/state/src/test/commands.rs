@@ -200,6 +200,7 @@ fn any_change() -> impl Strategy<Value = Command> {
         Just(VolumeChange::Retire),
         proptest::collection::btree_set((1u32..4).prop_map(Generation), 0..3)
             .prop_map(VolumeChange::AcceptReverted),
+        Just(VolumeChange::EndRevert),
         (0u8..4).prop_map(VolumeChange::MinInSync),
         any_dealing(),
     ];

@@ -2,9 +2,9 @@
 //!
 //! Such a replica is at an older generation than metad's record, so no client trusts it. This command attaches the volume to
 //! a temporary host, deletes the snapshots that the replica lacks, and advances the replica to the volume's generation. It
-//! changes no data, and can be repeated after an interruption.
+//! changes no data, and can be repeated after an interruption. metad reports the volume as unavailable until the last step.
 
-use super::temporary_host::{RunNames, TemporaryHost};
+use super::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use super::transfer::{Signals, poll, with_timeout};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -72,9 +72,10 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
     let complete: Vec<Generation> = complete.map(|s| s.generation).collect();
     let progress = |replica: &Replica| (replica.nsid, Progress::of(&replica.has, head, &complete));
     check_no_newer_replica(&volume, &replicas.iter().map(progress).collect())?;
-    if lost.is_empty() && replicas.iter().all(|replica| replica.has.head >= head) {
+    let has_advanced = |replica: &Replica| stale_head(&replica.has, head).is_none();
+    if lost.is_empty() && replicas.iter().all(has_advanced) && earlier_run(&volume).is_none() {
         if volume.reverted {
-            context.client.run::<()>(accept(&volume, lost)).await?;
+            end_revert(context, &volume).await?;
         }
         done(
             context.format,
@@ -93,7 +94,9 @@ pub(super) async fn run(context: &Context, name: &str, yes: bool) -> Result<(), 
              Add --yes to continue with the older data"
         )));
     }
+    release_earlier_run(context, &volume).await?;
     as_temporary_host(context, &volume).await?;
+    end_revert(context, &volume).await?;
     done(
         context.format,
         &format!(
@@ -165,6 +168,51 @@ const fn accept(volume: &VolumeView, lost: BTreeSet<Generation>) -> Command {
     }
 }
 
+async fn end_revert(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
+    let (volume, change) = (volume.id, VolumeChange::EndRevert);
+    let command = Command::ChangeVolume { volume, change };
+    Ok(context.client.run::<()>(command).await?)
+}
+
+/// The generation at which a replica was reverted, unless the replica has advanced to `head` and completed that generation.
+fn stale_head(has: &VolumeGenerations, head: Generation) -> Option<Generation> {
+    match has.head < head {
+        true => Some(has.head),
+        false => has.pending().filter(|pending| *pending < head),
+    }
+}
+
+fn run_names(volume: &VolumeView) -> RunNames {
+    RunNames::new("accept", &volume.name)
+}
+
+/// The temporary host of another run of this command, if it has the volume or is about to attach it.
+fn earlier_run(volume: &VolumeView) -> Option<&str> {
+    let hosts = [volume.held_by.as_str(), volume.desired_on.as_str()];
+    hosts
+        .into_iter()
+        .find(|host| run_names(volume).contains(host))
+}
+
+/// Detaches the volume from a run that was killed.
+async fn release_earlier_run(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
+    let Some(host) = earlier_run(volume) else {
+        return Ok(());
+    };
+    match run_state(context, host).await? {
+        RunState::Running => Err(Failure::error(format!(
+            "another `ubsctl volume accept-reverted {}` is running ({host}); wait until it has finished",
+            volume.name
+        ))),
+        RunState::Dead => {
+            context.client.force_detach(volume.id).await?;
+            Ok(())
+        }
+        // metad removes a host only after it has released its volumes.
+        RunState::Unregistered => Ok(()),
+    }
+}
+
 /// Whether a replica lacks a snapshot that is complete in metad.
 fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
     let lacks =
@@ -175,7 +223,7 @@ fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
 /// Attaches the volume for the duration of the change, which keeps hosts and storageds away from it.
 async fn as_temporary_host(context: &Context, volume: &VolumeView) -> Result<(), Failure> {
     let mut signals = Signals::catch()?;
-    let (names, uuid) = (RunNames::new("accept", &volume.name), Uuid::new_v4());
+    let (names, uuid) = (run_names(volume), Uuid::new_v4());
     let host = TemporaryHost::register(context, uuid, names.name(uuid)).await?;
     let mut result = context
         .client
@@ -249,36 +297,23 @@ async fn advance(
     let head = known.pending().unwrap_or(known.head);
     for replica in &replicas {
         let slice = (&replica.storaged, replica.nsid);
-        if replica.has.head < head {
+        if let Some(old_head) = stale_head(&replica.has, head) {
             // The old head becomes a snapshot that metad does not have, so the store merges it into the new head.
-            ask(context, storageds, slice, Ask::BeginGeneration(head)).await?;
-            match ask(
-                context,
-                storageds,
-                slice,
-                Ask::CompleteGeneration(replica.has.head),
-            )
-            .await
-            {
-                Err(failure) if still_has(context, storageds, replica).await? => {
+            if replica.has.head < head {
+                ask(context, storageds, slice, Ask::BeginGeneration(head)).await?;
+            }
+            let completed = ask(context, storageds, slice, Ask::CompleteGeneration(old_head)).await;
+            if let Err(failure) = completed {
+                // The store may drop its old head at any time, because metad has no such snapshot.
+                let now = generations(context, storageds, slice).await?;
+                if now.snapshots.contains_key(&old_head) {
                     return Err(failure);
                 }
-                Ok(_) | Err(_) => {}
             }
         }
         ask(context, storageds, slice, Ask::CloseSlice).await?;
     }
     Ok(())
-}
-
-/// Whether the store still has its old head. It may drop it at any time, because metad has no such snapshot.
-async fn still_has(
-    context: &Context,
-    storageds: &Storageds,
-    replica: &Replica,
-) -> Result<bool, Failure> {
-    let now = generations(context, storageds, (&replica.storaged, replica.nsid)).await?;
-    Ok(now.snapshots.contains_key(&replica.has.head))
 }
 
 async fn in_sync_places(
@@ -384,5 +419,23 @@ mod test {
         v.map.shape.replicas = 1;
         let spread = checked(&v, &[&current, &old, &current]);
         assert_eq!(spread, Ok(()), "the stores have different shards");
+    }
+
+    #[test]
+    fn a_replica_has_advanced_only_when_its_old_head_is_complete() {
+        let stale = |has| stale_head(&has, Generation(5)).map(|generation| generation.0);
+        assert_eq!(stale(VolumeGenerations::of(2, [(1, Complete)])), Some(2));
+        assert_eq!(stale(VolumeGenerations::of(5, [(2, Pending)])), Some(2));
+        assert_eq!(stale(VolumeGenerations::of(5, [(2, Complete)])), None);
+        assert_eq!(stale(VolumeGenerations::of(6, [(5, Pending)])), None);
+    }
+
+    #[test]
+    fn the_host_of_an_interrupted_run_is_recognised() {
+        let mut v = volume([true; 3]);
+        assert_eq!(earlier_run(&v), None);
+        let host = run_names(&v).name(Uuid::from_u128(1));
+        (v.held_by, v.desired_on) = (String::new(), host.clone());
+        assert_eq!(earlier_run(&v), Some(host.as_str()));
     }
 }

@@ -4,7 +4,7 @@ use super::client::Client;
 use super::lab::run;
 use super::maintenance::{Cluster, store};
 use control_api::{Filter, VolumeView};
-use control_state::{NewVolume, Phase};
+use control_state::{Command, NewVolume, Phase, VolumeChange};
 use shardmap::units::VolumeId;
 use std::path::Path;
 
@@ -33,6 +33,19 @@ async fn export(it: &Cluster, what: &str, to: &Path) -> Vec<u8> {
     )
     .await;
     std::fs::read(to).unwrap()
+}
+
+/// Leaves the state of an `accept-reverted` that was interrupted after it had deleted the lost snapshots.
+async fn interrupt_acceptance(it: &Cluster) {
+    let client = &it.metad.client;
+    let snapshots = client.snapshots(Filter::default()).await.unwrap().list;
+    let lost = snapshots.iter().filter(|s| s.name != "old");
+    let change = VolumeChange::AcceptReverted(lost.map(|s| s.generation).collect());
+    let volume = SINGLE;
+    let accept = Command::ChangeVolume { volume, change };
+    client.run::<()>(accept).await.unwrap();
+    let explained = succeeds(it, &["volume", "explain", "single"]).await;
+    assert!(explained.contains("single is unavailable"), "{explained}");
 }
 
 /// The volume is spread over two stores, of which one is reverted.
@@ -88,7 +101,11 @@ fn a_reverted_replica_is_reported_and_can_be_accepted() {
             code == 3 && refused.contains("deleted: lost-1, lost-2."),
             "{refused}"
         );
+        interrupt_acceptance(&it).await;
         succeeds(&it, &["volume", "accept-reverted", "single", "--yes"]).await;
+        it.metad
+            .one_until("single", "accepted", |v| !v.reverted)
+            .await;
         let again = succeeds(&it, &["volume", "accept-reverted", "single"]).await;
         assert!(again.contains("can be used as it is"), "{again}");
 
