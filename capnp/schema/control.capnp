@@ -467,6 +467,8 @@ struct StoreReport {
   held @8 :List(HeldSlice);  # those that hold most
   path @9 :Text;             # as in storaged.toml
   serial @10 :Text;          # of the disk; empty if it has none
+  unknownSlices @11 :UInt32; # slices on it that metad has no record of
+  unknownVolumes @12 :List(Uuid);  # the volumes of the first few
 }
 
 struct HeldSlice {

@@ -204,6 +204,7 @@ impl Server {
         }
         self.doubts.retain(|(of, _)| *of != store);
         self.remember_life(store, facts.life, out);
+        self.wanted.opened(index, &facts.slices);
         let disk = &mut self.disks[index];
         if disk.store.replace(store) != Some(store) {
             disk.id = None;

@@ -13,6 +13,7 @@ mod disks;
 mod errands;
 mod event;
 mod fates;
+mod inventory;
 mod reactors;
 mod server;
 #[cfg(test)]

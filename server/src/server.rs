@@ -8,7 +8,7 @@ use crate::reactors::Reactors;
 use crate::wanted::Wanted;
 use control_state::desire::was_restored_between;
 use control_state::{Command, DesiredSlice, NewServer, Reply};
-use shardmap::units::{Life, Moment, Nsid, ServerId, StoreId};
+use shardmap::units::{Life, Moment, Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use store::OpenFacts;
@@ -21,7 +21,7 @@ const SLOW_STORES_WAIT_MS: u64 = 10_000;
 const SLOW_STORES_WAIT_STANDARD_MS: u64 = 60_000;
 /// Pause before slices that a store has refused are tried again.
 const REFUSED_PAUSE_MS: u64 = 5000;
-/// The same for stores that metad has refused.
+/// The same for stores and growths that metad has refused.
 const UNKNOWN_PAUSE_MS: u64 = 30_000;
 /// What is written on every host of the cluster itself.
 const OWN_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:";
@@ -169,6 +169,11 @@ impl Server {
         self.wanted.refusal_on(store)
     }
 
+    /// The volume of each slice on the store at this index that metad has no record of.
+    pub fn unknown_slices(&self, index: usize) -> Vec<VolumeId> {
+        self.wanted.unknown_slices(index)
+    }
+
     fn go_on(&mut self, now: Moment, out: &mut Vec<Effect>) {
         while let Some(index) = self.fates.next_due(now) {
             self.disks[index].found = None;
@@ -184,6 +189,9 @@ impl Server {
         }
         let requests = std::iter::from_fn(|| self.wanted.next_request());
         out.extend(requests.map(Effect::Request));
+        for command in self.wanted.take_commands() {
+            self.errands.add(Errand::Tell(command));
+        }
         self.errands.go_on(out);
     }
 
@@ -292,6 +300,10 @@ impl Server {
             ) => self.wanted.is_known(nsid, size_blocks),
             (Errand::Tell(Command::ConfirmSliceGone { nsid, .. }), Answer::Refused(_)) => {
                 self.wanted.forget_removal(nsid);
+            }
+            (Errand::Tell(Command::GrowVolume { volume, size_bytes }), Answer::Refused(why)) => {
+                self.wanted.growth_refused(volume, size_bytes, &why);
+                self.retry_by(now.plus_ms(UNKNOWN_PAUSE_MS));
             }
             // Not used, perhaps because the server that had it has not noticed yet that it is gone.
             (Errand::Store(..), _) => self.retry_by(now.plus_ms(UNKNOWN_PAUSE_MS)),

@@ -1,6 +1,7 @@
 //! A server between a metad, a reactor and disks that say what the test wants.
 
 mod deletion;
+mod restored_metad;
 
 use crate::fates::Fault;
 use crate::{

@@ -1,12 +1,13 @@
 //! Which slices a server should hold, and which it was told to make or remove.
 
 use crate::event::{Bringing, Request, SliceEnd};
+use crate::inventory::Inventory;
 use control_state::{Command, DesiredSlice};
 use shardmap::canary::{Mechanism, stands};
 use shardmap::generations::{FIRST_GENERATION, VolumeGenerations};
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use store::{Parent, SliceSpec};
+use store::{Parent, SliceSpec, SliceState};
 
 /// Slices that are being made or removed at once. A store takes so many commands, and its hosts have some too; the
 /// rest waits here.
@@ -32,8 +33,8 @@ pub(crate) struct Wanted {
     next: Option<Request>,
     /// Size last ordered for a slice that is there, so that it is ordered again only to grow.
     made: BTreeMap<Nsid, u64>,
-    /// Slices ordered and not yet answered.
-    ordered: BTreeMap<Nsid, DesiredSlice>,
+    /// Slices ordered and not yet answered, each with the index of its store.
+    ordered: BTreeMap<Nsid, (usize, DesiredSlice)>,
     /// Ordered slices whose order came from before a restore of metad. They are ordered again.
     outdated: BTreeSet<Nsid>,
     /// Slices of clones that cannot be made before what they begin with is whole here.
@@ -44,6 +45,13 @@ pub(crate) struct Wanted {
     generations: BTreeMap<Nsid, VolumeGenerations>,
     /// Slices that are there and lack some of the backup that their volume is restored from.
     arriving: Vec<Bringing>,
+    inventory: Inventory,
+    /// Whether metad has sent a list yet.
+    has_list: bool,
+    /// The new size in bytes of each volume that metad has refused to grow to the size of its slice, and the reason.
+    refused_growths: BTreeMap<VolumeId, (u64, String)>,
+    /// Commands for metad that no answer of a store has caused: [`Self::take_commands`].
+    commands: Vec<Command>,
 }
 
 impl Wanted {
@@ -64,6 +72,21 @@ impl Wanted {
         }
     }
 
+    /// The store at this place has opened with these slices.
+    pub(crate) fn opened(&mut self, store_index: usize, slices: &[SliceState]) {
+        let slices = slices.iter().map(|s| (s.spec.nsid, s.spec.volume));
+        self.inventory.reset(store_index, slices.collect());
+    }
+
+    /// The volume of each slice on this store that metad has no record of.
+    pub(crate) fn unknown_slices(&self, store_index: usize) -> Vec<VolumeId> {
+        let is_unknown = |(nsid, volume): &(Nsid, VolumeId)| {
+            self.has_list && self.desired.get(nsid).is_none_or(|s| s.volume != *volume)
+        };
+        let unknown = self.inventory.slices(store_index).filter(is_unknown);
+        unknown.map(|(_, volume)| volume).collect()
+    }
+
     /// The store at this place is out of service.
     pub(crate) fn is_gone(&mut self, store_index: usize) {
         if let Some(id) = self.ids.get_mut(store_index) {
@@ -82,6 +105,23 @@ impl Wanted {
         self.due_removals.clear();
         self.due = self.desired.keys().copied().collect();
         self.refused.retain(|nsid, _| self.due.contains(nsid));
+        self.has_list = true;
+        self.refused_growths
+            .retain(|volume, (size_bytes, _)| is_smaller(&self.desired, *volume, *size_bytes));
+    }
+
+    /// metad has refused to grow a volume to the size of its slice. [`Self::retry`] asks again.
+    pub(crate) fn growth_refused(&mut self, volume: VolumeId, size_bytes: u64, why: &str) {
+        if is_smaller(&self.desired, volume, size_bytes) {
+            let why = format!(
+                "volume {volume} is smaller than its replica here, and metad refuses to grow it: {why}"
+            );
+            self.refused_growths.insert(volume, (size_bytes, why));
+        }
+    }
+
+    pub(crate) fn take_commands(&mut self) -> Vec<Command> {
+        std::mem::take(&mut self.commands)
     }
 
     /// metad knows that the slice is here, and how large it is.
@@ -106,6 +146,10 @@ impl Wanted {
     /// What was refused may work by now: space has come back, say.
     pub(crate) fn retry(&mut self) {
         self.due.extend(self.refused.keys());
+        let growths = std::mem::take(&mut self.refused_growths).into_iter();
+        let growths =
+            growths.map(|(volume, (size_bytes, _))| Command::GrowVolume { volume, size_bytes });
+        self.commands.extend(growths);
     }
 
     /// Why a slice was not made or removed when that was tried last.
@@ -120,7 +164,12 @@ impl Wanted {
     /// Why a slice cannot be made or removed on a store, if there is one.
     pub(crate) fn refusal_on(&self, store: StoreId) -> Option<&str> {
         let mut here = self.refused.values().filter(|(on, _)| *on == store);
-        here.next().map(|(_, why)| why.as_str())
+        let growth = || {
+            let mut slices = self.desired.values().filter(|s| s.store == store);
+            slices.find_map(|s| Some(&self.refused_growths.get(&s.volume)?.1))
+        };
+        let refusal = here.next().map(|(_, why)| why);
+        refusal.or_else(growth).map(String::as_str)
     }
 
     /// What to order so that there is what metad wants; `None`: nothing, until something is answered.
@@ -133,6 +182,9 @@ impl Wanted {
             let Some(mut slice) = self.desired.get(&nsid).cloned() else {
                 continue;
             };
+            if self.skip_conflicting(&slice) {
+                continue;
+            }
             if let Some(told) = self.told.get(&nsid) {
                 slice.confirmed = true;
                 slice.has_blocks = slice.has_blocks.max(*told);
@@ -144,6 +196,28 @@ impl Wanted {
             }
         }
         None
+    }
+
+    /// Whether a slice of another volume has the id of this slice. That one is left untouched: this slice cannot be created,
+    /// and there is nothing of it to remove.
+    fn skip_conflicting(&mut self, slice: &DesiredSlice) -> bool {
+        let (nsid, store_index) = (slice.nsid, self.index_of(slice));
+        let conflict = |index| self.inventory.conflict(index, nsid, slice.volume);
+        let Some(owner) = store_index.and_then(conflict) else {
+            return false;
+        };
+        if !slice.remove {
+            let why = format!(
+                "{nsid} of volume {} cannot be created, because a replica of volume {owner} from before a restore of metad \
+                 has that id; delete the new volume and create it again",
+                slice.volume
+            );
+            self.refused.insert(nsid, (slice.store, why));
+        } else if self.removed.insert(nsid) {
+            self.refused.remove(&nsid);
+            self.commands.push(gone(slice.store, nsid));
+        }
+        true
     }
 
     fn next_due(&mut self) -> Option<Nsid> {
@@ -212,7 +286,7 @@ impl Wanted {
         } else {
             return None;
         };
-        self.ordered.insert(nsid, slice);
+        self.ordered.insert(nsid, (store_index, slice));
         Some(order)
     }
 
@@ -225,7 +299,7 @@ impl Wanted {
 
     /// The slice as it was ordered. `None` if the answer does not count because metad was restored meanwhile.
     fn end_order(&mut self, nsid: Nsid) -> Option<DesiredSlice> {
-        let slice = self.ordered.remove(&nsid)?;
+        let (_, slice) = self.ordered.remove(&nsid)?;
         if self.outdated.remove(&nsid) {
             self.due.insert(nsid);
             return None;
@@ -242,6 +316,13 @@ impl Wanted {
 
     /// An order was answered; what metad must hear of it.
     pub(crate) fn done(&mut self, nsid: Nsid, end: &SliceEnd) -> Vec<Command> {
+        if let Some((store_index, slice)) = self.ordered.get(&nsid) {
+            match end {
+                SliceEnd::Made { .. } => self.inventory.insert(*store_index, nsid, slice.volume),
+                SliceEnd::Removed => self.inventory.remove(*store_index, nsid),
+                SliceEnd::Refused(_) => {}
+            }
+        }
         let Some(slice) = self.end_order(nsid) else {
             return Vec::new();
         };
@@ -292,6 +373,12 @@ impl Wanted {
         let slice = self.desired.get(&nsid)?;
         Some(arrived(slice.store, nsid))
     }
+}
+
+/// Whether metad wants a slice of this volume here, and with less than this size.
+fn is_smaller(desired: &BTreeMap<Nsid, DesiredSlice>, volume: VolumeId, size_bytes: u64) -> bool {
+    let mut slices = desired.values().filter(|s| s.volume == volume && !s.remove);
+    slices.any(|s| s.size_blocks * u64::from(BLOCK_BYTES) < size_bytes)
 }
 
 /// The slice is there, and reaches to so many blocks of the volume.

@@ -30,7 +30,7 @@ use shardmap::layer::Layer;
 use shardmap::level::Level;
 use shardmap::map::{Shape, VolumeMap};
 use shardmap::units::{Epoch, Generation, Life, MembershipSeq, Nsid, ServerId, StoreId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use ubs_capnp::Wire;
 use uuid::Uuid;
@@ -202,6 +202,10 @@ pub struct StoreReport {
     pub path: String,
     /// The serial number of its disk; empty if there is none.
     pub serial: String,
+    /// The number of its slices that metad has no record of. They are never deleted automatically.
+    pub unknown_slices: u32,
+    /// The volumes of the first few of those slices.
+    pub unknown_volumes: BTreeSet<VolumeId>,
 }
 
 /// How much of a store's data is a slice's.

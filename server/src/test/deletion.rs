@@ -3,7 +3,7 @@
 use super::*;
 use std::collections::VecDeque;
 
-fn slice(nsid: u32, remove: bool) -> DesiredSlice {
+pub(super) fn slice(nsid: u32, remove: bool) -> DesiredSlice {
     DesiredSlice {
         store: StoreId(7),
         store_uuid: A,

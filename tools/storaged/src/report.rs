@@ -13,6 +13,8 @@ use storaged::Fill;
 
 /// metad refuses reports with longer notes.
 const NOTE_BYTES_MAX: usize = 512;
+/// How many of the volumes that metad does not know are named in the report of a store.
+const UNKNOWN_VOLUMES_MAX: usize = 8;
 
 /// Passes of a store's scrub that have ended, and when the last one was seen to have.
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,6 +78,7 @@ impl Reports {
             };
             let refused = server.refusal_on(store).filter(|_| spoiled.is_empty());
             let doubt = server.doubt_about(index);
+            let unknown = server.unknown_slices(index);
             let device = &mut self.devices[index];
             device.refresh(failure.is_none());
             StoreReport {
@@ -93,6 +96,8 @@ impl Reports {
                 metadata_percent: fill.metadata_percent(),
                 not_restored: Vec::new(),
                 held: self.holdings.of(index),
+                unknown_slices: u32::try_from(unknown.len()).unwrap_or(u32::MAX),
+                unknown_volumes: unknown.into_iter().take(UNKNOWN_VOLUMES_MAX).collect(),
             }
         });
         reports.collect()
