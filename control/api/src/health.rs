@@ -46,6 +46,7 @@ pub enum Cause {
     Reverted,
     FailedOnHost,
     StalledOnHost,
+    GrowthBlocked,
     ReplicasMissing,
     StoreFull,
     Restoring,
@@ -62,7 +63,8 @@ impl Cause {
             | Self::Reverted
             | Self::FailedOnHost
             | Self::StalledOnHost => Health::Unavailable,
-            Self::ReplicasMissing
+            Self::GrowthBlocked
+            | Self::ReplicasMissing
             | Self::StoreFull
             | Self::Restoring
             | Self::Unverified
@@ -80,6 +82,9 @@ impl fmt::Display for Cause {
             Self::Reverted => "its last in-sync replica was reverted to an old image",
             Self::FailedOnHost => "it has failed on its host",
             Self::StalledOnHost => "IO is stalled on its host",
+            Self::GrowthBlocked => {
+                "a replica is offline, and the volume cannot finish growing without it"
+            }
             Self::ReplicasMissing => "a replica is offline or out of sync",
             Self::StoreFull => "a replica is on a full store, where writes that need space fail",
             Self::Restoring => "it is being restored, and some data is still only in the bucket",
@@ -162,10 +167,18 @@ pub fn awaits_acceptance(volume: &VolumeView) -> bool {
     volume.reverted && (volume.held_by.is_empty() || !volume.report.as_ref().is_some_and(serves))
 }
 
+/// The slices that must still grow, and whose stores do not answer.
+pub fn blocking_growth(volume: &VolumeView) -> impl Iterator<Item = &SliceView> {
+    let slices = volume.slices.iter();
+    slices.filter(|s| s.size_blocks < volume.growing_to && s.liveness >= Liveness::Suspect)
+}
+
 fn why_degraded(volume: &VolumeView, available: u8, possible: u8) -> Option<Cause> {
     let wanted = volume.map.replicas();
     let is_writable = volume.shows.is_empty();
-    if possible < wanted {
+    if blocking_growth(volume).next().is_some() {
+        Some(Cause::GrowthBlocked)
+    } else if possible < wanted {
         Some(Cause::ReplicasMissing)
     } else if is_writable && volume.slices.iter().any(|s| s.in_sync && s.full) {
         Some(Cause::StoreFull)

@@ -4,12 +4,12 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, document, say, size, time};
-use crate::recovery::doubts;
+use crate::recovery::{doubts, how_to_delete};
 use crate::room::lacks_room;
 use crate::survey::Around;
 use crate::together::on_one_server;
 use crate::volume::{is_import_host, is_restore_host};
-use control_api::health::{assess, awaits_acceptance, in_sync_replicas};
+use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
 use control_api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
 use control_state::Phase;
 use documents::volume::{add_health, state};
@@ -138,6 +138,14 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
 
 /// How to restore a deleted volume.
 fn deletion(v: &VolumeView) -> Option<String> {
+    if v.is_put_away() && v.doubt.is_some() && v.phase != Phase::Deleting && !v.open_access {
+        return Some(format!(
+            "it is in the trash, and does not expire until it is verified; restore it with `ubsctl volume restore {}`, or \
+             delete it permanently with {}",
+            v.name,
+            how_to_delete(v)
+        ));
+    }
     if let Some(trash) = v.trash.filter(|_| !v.retired) {
         return Some(format!(
             "it was deleted, and can be had back until {} (`ubsctl volume restore {}`)",
@@ -183,6 +191,31 @@ fn growth(v: &VolumeView) -> String {
     )
 }
 
+/// The offline stores that keep a volume from reaching its new size.
+pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
+    let fewer = match v.map.replicas() {
+        0 | 1 => String::new(),
+        replicas => format!(
+            ", or remove that replica with `ubsctl volume set {} --replicas {}`",
+            v.name,
+            replicas - 1
+        ),
+    };
+    let matter = |s: &SliceView| {
+        let (id, server) = (s.store.disk(), &s.server_name);
+        Matter::new(
+            format!(
+                "it keeps its old size until {id} on {server}, which does not answer, has grown its replica"
+            ),
+            format!(
+                "bring {id} back, or replace its disk (`ubsctl store replace {id} DEVICE`), or move its replicas to a \
+                 spare store (`ubsctl store evacuate {id}`){fewer}"
+            ),
+        )
+    };
+    blocking_growth(v).map(matter).collect()
+}
+
 /// What a volume that is being rolled back waits for, and who waits for it.
 pub(crate) fn rollback(v: &VolumeView) -> String {
     let (to, by) = (&v.rolls_back_to, &v.maintained_by);
@@ -220,6 +253,7 @@ pub(crate) fn matters(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     let others = reverted(v)
         .into_iter()
         .chain(doubts(v))
+        .chain(blocked_growth(v))
         .chain(not_restored(v, around));
     for matter in others.chain(matters_of_parts(v, around)) {
         if !matters.contains(&matter) {
@@ -922,5 +956,40 @@ pub(crate) mod test {
             }
         }
         assert!(!is_import_host("import-server-1"));
+    }
+
+    #[test]
+    fn a_blocked_growth_names_the_store_and_the_remedies() {
+        let mut v = volume([true, true, false]);
+        assert_eq!(blocked_growth(&v), []);
+        v.growing_to = 2 << 20;
+        let text = lines(&v, AROUND).join("\n");
+        for expected in [
+            "cannot finish growing",
+            "keeps its old size until store-3 on s3, which does not answer,",
+            "`ubsctl store evacuate store-3`",
+            "`ubsctl volume set v --replicas 2`",
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_unverified_volume_in_the_trash_names_the_command_that_deletes_it() {
+        let mut v = volume([true; 3]);
+        v.retired = true;
+        v.doubt = Some(control_api::VolumeDoubt {
+            awaited: Vec::new(),
+            users: Vec::new(),
+        });
+        let text = deletion(&v).unwrap();
+        let command = format!(
+            "`ubsctl volume delete {} --now --with-snapshots --yes`",
+            v.id
+        );
+        assert!(
+            text.contains("does not expire") && text.contains(&command),
+            "{text}"
+        );
     }
 }

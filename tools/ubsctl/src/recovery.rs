@@ -2,13 +2,13 @@
 
 use crate::doctor::{Finding, Level};
 use crate::explain::Matter;
-use crate::output::time;
+use crate::output::{count_of, time};
 use crate::survey::Survey;
-use control_api::{MemberView, VolumeView};
-use control_state::Trash;
+use control_api::{MemberView, StoreView, VolumeView};
 use control_state::limits::RESTORE_HOLD_S;
+use control_state::{Phase, Trash};
 use shardmap::units::StoreId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Of the first history of a cluster.
 const FIRST_LINEAGE: u16 = 1;
@@ -48,9 +48,21 @@ pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
     });
     let mut matters: Vec<Matter> = stores.chain(hosts).collect();
     if matters.is_empty() {
-        matters.push(Matter::new(what, "that is being done"));
+        let remedy = format!(
+            "that is being done, but never finishes if the volume was deleted after the metadata backup; in that case run {}",
+            how_to_delete(v)
+        );
+        matters.push(Matter::new(what, remedy));
     }
     matters
+}
+
+/// The command that deletes a volume permanently, whether it is verified or not, and in the trash or not.
+pub(crate) fn how_to_delete(v: &VolumeView) -> String {
+    format!(
+        "`ubsctl volume delete {} --now --with-snapshots --yes`",
+        v.id
+    )
 }
 
 fn server_of(v: &VolumeView, store: StoreId) -> &str {
@@ -98,17 +110,24 @@ pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
 /// The deletions that the last restore of metad has postponed, so that the operator can repeat lost commands in time.
 pub(crate) fn postponed_deletions(seen: &Survey) -> Vec<Finding> {
     let restored = seen.cluster.restored_unix_ms;
-    let in_trash = seen.volumes.iter().filter_map(|v| {
+    let kept = seen.volumes.iter().filter(|v| v.phase != Phase::Deleting);
+    let in_trash = kept.filter_map(|v| {
         let was_in_backup = |trash: &Trash| restored > 0 && trash.since_unix_ms <= restored;
-        let trash = v.trash.filter(was_in_backup)?;
-        let (name, until) = (&v.name, time(trash.until_unix_ms));
-        let found = format!(
-            "volume {name} was deleted when the metadata backup was made, but may have been restored and used since; \
-             it is kept at least until {until}"
-        );
+        let (trash, name) = (v.trash?, &v.name);
+        let found = if v.doubt.is_some() && !v.open_access {
+            format!("volume {name} is in the trash, and does not expire until it is verified after the restore of metad")
+        } else if was_in_backup(&trash) {
+            format!(
+                "volume {name} was deleted when the metadata backup was made, but may have been restored and used since; \
+                 it is kept at least until {}",
+                time(trash.until_unix_ms)
+            )
+        } else {
+            return None;
+        };
         let remedy = format!(
-            "keep it with `ubsctl volume restore {name}`, or remove it with `ubsctl volume delete {} --now`",
-            v.id
+            "keep it with `ubsctl volume restore {name}`, or delete it permanently with {}",
+            how_to_delete(v)
         );
         Some(Finding::new(Level::Warning, "recovery", found, remedy))
     });
@@ -123,6 +142,30 @@ pub(crate) fn postponed_deletions(seen: &Survey) -> Vec<Finding> {
         Finding::new(Level::Hint, "recovery", found, remedy)
     });
     in_trash.chain(retention).collect()
+}
+
+/// Replicas on the stores that metad has no record of, such as those of volumes created after its metadata backup.
+pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
+    let (mut count, mut places, mut volumes) = (0, Vec::new(), BTreeSet::new());
+    for store in stores {
+        if let Some(report) = store.report.as_ref().filter(|r| r.unknown_slices > 0) {
+            count += report.unknown_slices as usize;
+            places.push(format!("{} on {}", store.id, store.server_name));
+            volumes.extend(report.unknown_volumes.iter().map(ToString::to_string));
+        }
+    }
+    let volumes: Vec<&str> = volumes.iter().map(String::as_str).collect();
+    let found = format!(
+        "metad has no record of {} on {}, including those of {}. They were created after the metadata backup that metad was \
+         restored from, or deleted while the store was reverted or removed. They are never deleted automatically",
+        count_of(count, "replica"),
+        places.join(", "),
+        some(&volumes)
+    );
+    let remedy = "if you need these volumes, restore metad from a newer metadata backup, or restore them with `ubsctl backup \
+                  restore`. To free the space, and to finish deleting the origin of such a clone, run `ubsctl store \
+                  evacuate` for each store, remove it with `ubsctl store rm`, and run `ubsctl store prepare --wipe`";
+    (count > 0).then(|| Finding::new(Level::Warning, "recovery", found, remedy))
 }
 
 /// Stores first: hosts need them, too.
@@ -251,5 +294,27 @@ mod test {
         let found = postponed_deletions(&seen);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].remedy.contains("`ubsctl volume restore before`"));
+        seen.volumes[1].doubt = Some(VolumeDoubt {
+            awaited: Vec::new(),
+            users: Vec::new(),
+        });
+        let unverified = &postponed_deletions(&seen)[1];
+        assert!(
+            unverified
+                .found
+                .contains("after is in the trash, and does not expire")
+        );
+        assert!(unverified.remedy.ends_with("--now --with-snapshots --yes`"));
+    }
+
+    #[test]
+    fn replicas_that_metad_does_not_know_are_reported() {
+        let mut stores = [crate::room::test::store(50, 0)];
+        assert_eq!(unknown_replicas(&stores), None);
+        let (id, report) = (volume([true; 3]).id, stores[0].report.as_mut().unwrap());
+        (report.unknown_slices, report.unknown_volumes) = (2, [id].into());
+        let found = unknown_replicas(&stores).unwrap().found;
+        let expected = format!("2 replicas on store-3 on s3, including those of volume {id}.");
+        assert!(found.contains(&expected), "{found}");
     }
 }

@@ -213,3 +213,12 @@ fn the_summary_counts_volumes_whose_schedule_has_missed_two_periods() {
         [0, 1, 0]
     );
 }
+
+#[test]
+fn a_growth_that_waits_for_an_offline_store_is_the_cause() {
+    let mut v = volume(&[Online, Online, Offline]);
+    v.growing_to = 2 << 20;
+    assert_eq!(cause(&v), Some(Cause::GrowthBlocked));
+    v.slices[2].size_blocks = v.growing_to;
+    assert_eq!(cause(&v), Some(Cause::ReplicasMissing));
+}

@@ -8,7 +8,7 @@ use crate::output::{count_of, size};
 use crate::recovery::{self, waits};
 use crate::survey::{Around, Asked, Survey};
 use crate::together::on_one_server;
-use control_api::health::{Health, assess, awaits_acceptance};
+use control_api::health::{Health, assess, awaits_acceptance, blocking_growth};
 use control_api::{
     Liveness, MemberStatus, MemberView, ResilverView, ServerView, StoreHealth, StoreView,
     VolumeView,
@@ -162,6 +162,7 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
     found.push(servers_at_all(&seen.servers));
     found.extend(recovery::finding(seen));
     found.extend(recovery::postponed_deletions(seen));
+    found.extend(recovery::unknown_replicas(&seen.stores));
     found.extend(unfinished_upgrade(seen.cluster.level));
     let mark = seen.cluster.space.high_water_percent;
     found.extend(seen.stores.iter().filter_map(|s| store(s, mark)));
@@ -349,7 +350,8 @@ fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
     let alone = least == 1 && v.map.replicas() > 1;
     let held = least < usize::from(v.min_in_sync);
     let starves = !explain::not_restored(v, around).is_empty();
-    let in_danger = starves || awaits_acceptance(v) || on_one_server(v).is_some();
+    let is_blocked = awaits_acceptance(v) || blocking_growth(v).next().is_some();
+    let in_danger = starves || is_blocked || on_one_server(v).is_some();
     let health = assess(v)
         .filter(|_| !v.is_deleted())
         .map(|found| found.health());
