@@ -4,6 +4,7 @@
 //! the command instead.
 
 use crate::events::daemon_name;
+use crate::maintenance_mode::UNREADABLE_MAX;
 use crate::{Leader, LeaderView};
 use control_api::{Liveness, Reporter, StoreHealth};
 use control_state::{
@@ -114,8 +115,7 @@ impl LeaderView<'_> {
             ..
         } = command
         {
-            *silent = self.servers_not_online();
-            *unreadable = self.unreadable_beside(*server);
+            (*silent, *unreadable) = self.unavailable_beside(*server, UNREADABLE_MAX);
         }
         if let Command::CreateVolume(NewVolume { avoid, .. })
         | Command::RestoreVolume {
@@ -180,13 +180,9 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::view;
     use crate::health::Health;
     use control_state::fixtures::{Cluster0, VOL};
-
-    fn view<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> LeaderView<'a> {
-        let now = Moment(0).plus_ms(now_ms);
-        LeaderView { state, health, now }
-    }
 
     #[test]
     fn a_volume_is_taken_only_from_a_host_that_is_silent() {

@@ -76,6 +76,7 @@ impl ExpiryGuard {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::with_volume_in_trash;
     use crate::{Config, Leader, Outcome, Time};
     use control_state::ClientId;
     use control_state::fixtures::{Cluster0, VOL};
@@ -83,17 +84,8 @@ mod test {
 
     /// A leader, and a volume whose retention has expired.
     fn expired() -> (Leader, Cluster0) {
-        let mut it = Cluster0::with_servers(3);
-        it.ready_volume();
-        let change = VolumeChange::Trash {
-            with_snapshots: true,
-            keep_s: 1,
-        };
-        it.run(Command::ChangeVolume {
-            volume: VOL,
-            change,
-        });
-        (Leader::new(Config::default(), Moment(0)), it)
+        let leader = Leader::new(Config::default(), Moment(0));
+        (leader, with_volume_in_trash())
     }
 
     fn admit_restore(leader: &mut Leader, state: &State) -> Result<(), Refusal> {

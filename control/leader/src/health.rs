@@ -63,8 +63,6 @@ pub(crate) struct Health {
     copies: BTreeMap<StoreId, (ServerId, Moment)>,
     pub(crate) outages: Outages,
     pub(crate) move_progress: MoveProgress,
-    /// The stores that are being replaced.
-    replaced: BTreeSet<StoreId>,
     /// When a store last had no free capacity for a volume that was moving to it.
     too_small: BTreeMap<(VolumeId, StoreId), Moment>,
     /// When each volume was last seen moving.
@@ -127,13 +125,6 @@ impl Health {
         recent.map(|(of, _)| *of).collect()
     }
 
-    /// Records the complete set of stores that are being replaced, and returns the new ones.
-    pub(crate) fn note_replaced(&mut self, replaced: &BTreeSet<StoreId>) -> Vec<StoreId> {
-        let new = replaced.difference(&self.replaced).copied().collect();
-        self.replaced.clone_from(replaced);
-        new
-    }
-
     /// Records that a server offered a copy of a store. Returns an event unless that is known already.
     pub(crate) fn on_copy(
         &mut self,
@@ -180,7 +171,8 @@ impl Health {
         };
         let troubles = || c.stores.iter().flat_map(|s| &s.not_restored);
         let items = c.stores.len().max(c.volumes.len()).max(c.resilvers.len());
-        let items = items.max(troubles().count());
+        let unknown = c.stores.iter().map(|s| s.unknown_volumes.len()).max();
+        let items = items.max(troubles().count()).max(unknown.unwrap_or(0));
         if items > REPORT_ITEMS_MAX {
             return Err(format!(
                 "a report of {items} items; at most {REPORT_ITEMS_MAX}"

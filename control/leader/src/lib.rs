@@ -18,6 +18,8 @@ mod admission;
 mod duties;
 mod events;
 mod expiry_guard;
+#[cfg(test)]
+mod fixtures;
 mod health;
 mod listings;
 mod maintenance_mode;

@@ -473,10 +473,11 @@ fn count<T>(items: impl Iterator<Item = T>) -> u32 {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::{server_report, view};
     use crate::health::Health;
-    use control_api::{Report, ReportContents, StoreHealth};
+    use control_api::StoreHealth;
+    use control_state::Command;
     use control_state::fixtures::{Cluster0, VOL};
-    use control_state::{Command, State};
     use shardmap::units::Moment;
 
     #[test]
@@ -485,22 +486,11 @@ mod test {
         it.ready_volume();
         let store = StoreId(2);
         it.run(Command::ReportSetBack { store });
-        let view = LeaderView {
-            state: &it.state,
-            health: &Health::new(10, 30),
-            now: Moment(0),
-        };
+        let health = Health::new(10, 30);
+        let view = view(&it.state, &health, 0);
         let seen = view.volumes("", Page::ALL).unwrap().0.remove(0).slices;
         let seen: Vec<bool> = seen.iter().map(|slice| slice.in_sync).collect();
         assert_eq!(seen, [true, false, true]);
-    }
-
-    fn view<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> LeaderView<'a> {
-        LeaderView {
-            state,
-            health,
-            now: Moment(0).plus_ms(now_ms),
-        }
     }
 
     #[test]
@@ -538,16 +528,7 @@ mod test {
                 health: *health,
                 ..StoreReport::default()
             });
-            Report {
-                from: Reporter::Server(ServerId(1)),
-                run: Uuid::from_u128(1),
-                client: None,
-                turn: 1,
-                contents: Some(ReportContents {
-                    stores: said.collect(),
-                    ..ReportContents::default()
-                }),
-            }
+            server_report(1, said.collect())
         };
         for (said, avoid) in [
             (

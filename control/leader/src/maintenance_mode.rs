@@ -7,6 +7,9 @@ use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId};
 use std::collections::BTreeSet;
 
+/// The most slices that one command lists as unreadable. Together with all servers they fit into a log entry of 64 KiB.
+pub(crate) const UNREADABLE_MAX: usize = 4096;
+
 impl LeaderView<'_> {
     pub(crate) fn end_maintenance_mode(&self, unix_ms: u64) -> Vec<Command> {
         let servers = self.state.servers.iter();
@@ -20,9 +23,27 @@ impl LeaderView<'_> {
         ends.collect()
     }
 
+    /// The servers and slices that do not count when `server` enters maintenance mode. If there are more than `slices_max`
+    /// such slices, their servers are listed instead. That can refuse a safe request, but never admits an unsafe one.
+    pub(crate) fn unavailable_beside(
+        &self,
+        server: ServerId,
+        slices_max: usize,
+    ) -> (BTreeSet<ServerId>, BTreeSet<Nsid>) {
+        let (mut servers, slices) = (self.servers_not_online(), self.unreadable_beside(server));
+        if slices.len() <= slices_max {
+            return (servers, slices);
+        }
+        let stores = slices
+            .iter()
+            .filter_map(|nsid| self.state.store(self.state.slices[nsid].store));
+        servers.extend(stores.map(|store| store.server));
+        (servers, BTreeSet::new())
+    }
+
     /// The slices of a server's volumes that cannot be read although their own server is online: the store is faulted, or an
     /// instant restore cannot reach its bucket. Empty below level 13, where the command cannot carry them.
-    pub(crate) fn unreadable_beside(&self, server: ServerId) -> BTreeSet<Nsid> {
+    fn unreadable_beside(&self, server: ServerId) -> BTreeSet<Nsid> {
         let state = self.state;
         if state.level() < Level(13) {
             return BTreeSet::new();
@@ -45,7 +66,7 @@ impl LeaderView<'_> {
     }
 
     /// The servers that are suspect or offline, or have not reported to this leader yet.
-    pub(crate) fn servers_not_online(&self) -> BTreeSet<ServerId> {
+    fn servers_not_online(&self) -> BTreeSet<ServerId> {
         let servers = self.state.servers.keys().copied();
         servers
             .filter(|id| self.server_liveness(*id) != Liveness::Online)
@@ -56,12 +77,12 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::{server_report, view};
     use crate::health::Health;
-    use control_api::{NotRestored, Report, ReportContents, Reporter, StoreHealth, StoreReport};
+    use control_api::{NotRestored, StoreHealth, StoreReport};
     use control_state::fixtures::{Cluster0, VOL};
     use control_state::{Reply, VolumeChange};
     use shardmap::units::{Moment, StoreId};
-    use uuid::Uuid;
 
     /// Servers 1 and 2 are healthy, and server 3 reports this of its store.
     fn health_with(third: &StoreReport) -> Health {
@@ -76,17 +97,7 @@ mod test {
                 store: StoreId(id),
                 ..store
             }];
-            let report = Report {
-                from: Reporter::Server(ServerId(id)),
-                run: Uuid::nil(),
-                client: None,
-                turn: 1,
-                contents: Some(ReportContents {
-                    stores,
-                    ..ReportContents::default()
-                }),
-            };
-            health.on_report(Moment(0), 1, report);
+            health.on_report(Moment(0), 1, server_report(id, stores));
         }
         health
     }
@@ -124,12 +135,7 @@ mod test {
                     silent: BTreeSet::new(),
                     unreadable: BTreeSet::new(),
                 };
-                LeaderView {
-                    state: &it.state,
-                    health,
-                    now: Moment(0),
-                }
-                .complete(&mut pause);
+                view(&it.state, health, 0).complete(&mut pause);
                 it.run(pause) == Reply::Done
             });
             assert_eq!(accepted, [true, may_stop_both], "{third:?}");
@@ -149,31 +155,24 @@ mod test {
             volume: VOL,
             change,
         });
-        let (health, now) = (&health_with(&faulted()), Moment(0));
-        assert!(
-            LeaderView {
-                state: &it.state,
-                health,
-                now
-            }
-            .may_maintain(VOL)
-            .is_err()
-        );
-        for command in (LeaderView {
-            state: &it.state,
-            health,
-            now,
-        })
-        .advance_moves()
-        {
+        let health = &health_with(&faulted());
+        assert!(view(&it.state, health, 0).may_maintain(VOL).is_err());
+        for command in view(&it.state, health, 0).advance_moves() {
             it.run(command);
         }
-        let view = LeaderView {
-            state: &it.state,
-            health,
-            now,
-        };
+        let view = view(&it.state, health, 0);
         assert_eq!(view.may_maintain(VOL), Ok(()));
         assert_eq!(view.not_awaited(VOL), [StoreId(3)].into());
+    }
+
+    #[test]
+    fn too_many_unreadable_slices_are_replaced_by_their_servers() {
+        let mut it = Cluster0::with_servers(3);
+        it.ready_volume();
+        it.second_volume();
+        let health = health_with(&faulted());
+        let listed = |max| view(&it.state, &health, 0).unavailable_beside(ServerId(1), max);
+        assert_eq!((listed(2).0.len(), listed(2).1.len()), (0, 2));
+        assert_eq!(listed(1), ([ServerId(3)].into(), BTreeSet::new()));
     }
 }

@@ -301,11 +301,10 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use control_api::{Report, ReportContents};
+    use crate::fixtures::server_report;
     use control_state::fixtures::{Cluster0, asks, server, store, volume};
     use control_state::{NewVolume, Standing, VolumeChange};
     use shardmap::units::ServerId;
-    use uuid::Uuid;
 
     /// Volumes 1 to 3 are to leave server 1, and the first two have begun to move to server 4.
     fn two_running_moves() -> Cluster0 {
@@ -342,17 +341,7 @@ mod test {
                 size_bytes: 64 << 30,
                 ..StoreReport::default()
             }];
-            let report = Report {
-                from: Reporter::Server(ServerId(id)),
-                run: Uuid::nil(),
-                client: None,
-                turn: 1,
-                contents: Some(ReportContents {
-                    stores,
-                    ..ReportContents::default()
-                }),
-            };
-            health.on_report(Moment(0), 1, report);
+            health.on_report(Moment(0), 1, server_report(id, stores));
         }
         let now = Moment(0).plus_ms(after_ms);
         track(&mut health, state, Moment(0));

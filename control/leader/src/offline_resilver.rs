@@ -212,12 +212,12 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::{first_report, view};
     use crate::health::Health;
     use control_api::{Report, ReportContents, VolumeHealth, VolumeReport};
     use control_state::Origin;
     use control_state::fixtures::{Cluster0, VOL, asks, stores};
     use shardmap::units::{Generation, Moment};
-    use uuid::Uuid;
 
     fn report(host: u32, volumes: &[VolumeId]) -> Report {
         let of = |volume: &VolumeId| VolumeReport {
@@ -226,16 +226,11 @@ mod test {
             device: "/dev/ublkb0".into(),
             note: String::new(),
         };
-        Report {
-            from: Reporter::Host(HostId(host)),
-            run: Uuid::nil(),
-            client: None,
-            turn: 1,
-            contents: Some(ReportContents {
-                volumes: volumes.iter().map(of).collect(),
-                ..ReportContents::default()
-            }),
-        }
+        let contents = ReportContents {
+            volumes: volumes.iter().map(of).collect(),
+            ..ReportContents::default()
+        };
+        first_report(Reporter::Host(HostId(host)), contents)
     }
 
     #[test]
@@ -246,11 +241,7 @@ mod test {
         let mut health = Health::new(10, 30);
         let mut after_report = |host: u32, volumes: &[VolumeId]| {
             health.on_report(Moment(0), 1, report(host, volumes));
-            let view = LeaderView {
-                state: &it.state,
-                health: &health,
-                now: Moment(0),
-            };
+            let view = view(&it.state, &health, 0);
             view.may_maintain(VOL).map_err(|refusal| refusal.sentence)
         };
         let second_is_silent = after_report(1, &[]).unwrap_err();
@@ -281,11 +272,7 @@ mod test {
         });
         let health = Health::new(10, 30);
         let may = |it: &Cluster0| {
-            let view = LeaderView {
-                state: &it.state,
-                health: &health,
-                now: Moment(0),
-            };
+            let view = view(&it.state, &health, 0);
             view.may_maintain(CLONE).map_err(|refusal| refusal.sentence)
         };
         let slices = it.state.volumes[&CLONE].slices.clone();

@@ -49,11 +49,17 @@ impl Outages {
         });
     }
 
-    /// Records that these offline stores are being replaced.
-    pub(crate) fn expire(&mut self, replaced: &BTreeSet<StoreId>) {
+    /// Records that these offline stores are being replaced. Returns those whose replacement begins now, and not those that
+    /// have only returned for a moment since it began.
+    pub(crate) fn expire(&mut self, replaced: &BTreeSet<StoreId>) -> Vec<StoreId> {
+        let mut began = Vec::new();
         for (store, outage) in &mut self.0 {
-            outage.has_expired |= replaced.contains(store);
+            if replaced.contains(store) && !outage.has_expired {
+                outage.has_expired = true;
+                began.push(*store);
+            }
         }
+        began
     }
 
     /// The stores that have returned after their replacement began, and have not recovered yet.

@@ -34,8 +34,7 @@ pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Even
         has_recovered(state, store, online_ns) || !stands(Mechanism::OutageSum)
     });
     let replaced = LeaderView { state, health, now }.replaced();
-    health.outages.expire(&replaced);
-    let began = health.note_replaced(&replaced);
+    let began = health.outages.expire(&replaced);
     began.into_iter().map(Event::Replaced).collect()
 }
 
@@ -122,8 +121,10 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use crate::LeaderView;
+    use crate::events::Event;
+    use crate::fixtures::server_report;
     use crate::health::Health;
-    use control_api::{Report, ReportContents, Reporter};
+    use control_api::Report;
     use control_state::fixtures::{Cluster0, VOL, asks, stores};
     use control_state::{Command, NewSpaceLimits, Standing, State};
     use shardmap::units::{Moment, ServerId, StoreId};
@@ -212,19 +213,16 @@ mod test {
     }
 
     /// These servers report, and the leader then checks for outages.
-    fn report(health: &mut Health, state: &State, now: Moment, servers: &[u32]) {
+    fn report(health: &mut Health, state: &State, now: Moment, servers: &[u32]) -> Vec<Event> {
         for server in servers {
             let report = Report {
-                from: Reporter::Server(ServerId(*server)),
                 run: Uuid::from_u128(now.0.into()),
-                client: None,
-                turn: 1,
-                contents: Some(ReportContents::default()),
+                ..server_report(*server, Vec::new())
             };
             health.on_report(now, 1, report);
         }
         health.on_time(now);
-        super::track(health, state, now);
+        super::track(health, state, now)
     }
 
     #[test]
@@ -281,5 +279,20 @@ mod test {
             left_after_second_outage(&it.state, super::FORGET_S),
             AFTER_S
         );
+    }
+
+    #[test]
+    fn the_replacement_of_a_store_that_keeps_crashing_is_logged_once() {
+        let it = lab();
+        let mut health = Health::new(10_000, 30_000);
+        let mut logged = |s: u64, servers: &[u32]| {
+            report(&mut health, &it.state, Moment(0).plus_ms(s * 1000), servers)
+        };
+        assert_eq!(logged(10, &[1, 3]), []);
+        assert_eq!(logged(10 + AFTER_S, &[1, 3]), [Event::Replaced(StoreId(2))]);
+        for s in (2..5).map(|cycle| cycle * AFTER_S) {
+            assert_eq!(logged(s, &[1, 2, 3]), []);
+            assert_eq!(logged(s + 20, &[1, 3]), []);
+        }
     }
 }

@@ -63,11 +63,11 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::{server_report, view};
     use crate::health::Health;
-    use control_api::{Report, ReportContents, Reporter, StoreReport};
+    use control_api::StoreReport;
     use control_state::fixtures::Cluster0;
-    use shardmap::units::{Moment, ServerId};
-    use uuid::Uuid;
+    use shardmap::units::Moment;
 
     fn report_store(health: &mut Health, server: u32, state: StoreHealth) {
         let store = StoreReport {
@@ -75,17 +75,7 @@ mod test {
             health: state,
             ..StoreReport::default()
         };
-        let report = Report {
-            from: Reporter::Server(ServerId(server)),
-            run: Uuid::from_u128(server.into()),
-            client: None,
-            turn: 1,
-            contents: Some(ReportContents {
-                stores: vec![store],
-                ..ReportContents::default()
-            }),
-        };
-        health.on_report(Moment(0), 1, report);
+        health.on_report(Moment(0), 1, server_report(server, vec![store]));
     }
 
     #[test]
@@ -94,9 +84,9 @@ mod test {
         it.ready_volume();
         let mut health = Health::new(10, 30);
         let may = |health: &Health, store| {
-            let (state, now) = (&it.state, Moment(0));
-            let view = LeaderView { state, health, now };
-            view.may_report_set_back(StoreId(store)).is_ok()
+            view(&it.state, health, 0)
+                .may_report_set_back(StoreId(store))
+                .is_ok()
         };
         assert!(!may(&health, 1), "no server reports");
         report_store(&mut health, 2, StoreHealth::Faulted);
@@ -113,10 +103,9 @@ mod test {
         let mut health = Health::new(10, 30);
         let mut ask = |store| {
             health.on_set_back(Moment(0), StoreId(store));
-            let (state, now) = (&it.state, Moment(0));
-            let health = &health;
-            let view = LeaderView { state, health, now };
-            view.may_report_set_back(StoreId(store)).is_ok()
+            view(&it.state, &health, 0)
+                .may_report_set_back(StoreId(store))
+                .is_ok()
         };
         assert_eq!([1, 2, 3, 1].map(&mut ask), [false, false, true, true]);
     }

@@ -32,30 +32,29 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::fixtures::{view, with_volume_in_trash};
     use crate::health::Health;
-    use control_state::VolumeChange;
-    use control_state::fixtures::{Cluster0, VOL};
-    use shardmap::units::Moment;
+    use control_state::fixtures::{Cluster0, VOL, asks};
 
     #[test]
     fn a_restored_volume_expires_only_after_it_is_verified() {
-        let mut it = Cluster0::with_servers(3);
-        it.ready_volume();
-        let change = VolumeChange::Trash {
-            with_snapshots: false,
-            keep_s: 1,
-        };
-        let volume = VOL;
-        it.run(Command::ChangeVolume { volume, change });
-        let expired = |it: &Cluster0, unix_ms| {
-            let (state, health, now) = (&it.state, &Health::new(10, 30), Moment(0));
-            let view = LeaderView { state, health, now };
-            view.expire_trash(unix_ms).len()
-        };
+        let mut it = with_volume_in_trash();
+        let health = Health::new(10, 30);
+        let expired =
+            |it: &Cluster0, unix_ms| view(&it.state, &health, 0).expire_trash(unix_ms).len();
         assert_eq!(expired(&it, 2_000), 1);
         it.run(Command::BeginLineage { lineage: 2 });
         assert_eq!(expired(&it, u64::MAX), 0);
         it.state.volumes.get_mut(&VOL).unwrap().verified = true;
         assert_eq!((expired(&it, 2_000), expired(&it, u64::MAX)), (0, 1));
+    }
+
+    #[test]
+    fn the_operator_can_delete_an_unverified_volume_from_the_trash() {
+        let mut it = with_volume_in_trash();
+        it.run(Command::BeginLineage { lineage: 2 });
+        it.run(asks::delete(VOL, true));
+        it.delete(VOL);
+        assert!(!it.state.volumes.contains_key(&VOL));
     }
 }

@@ -1,14 +1,14 @@
 //! Which deleted snapshots are kept for a copy, and for how long.
 
 use crate::LeaderView;
+use crate::fixtures::first_report;
 use crate::health::Health;
-use control_api::{Report, ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreReport};
+use control_api::{ReportContents, Reporter, ResilverOutcome, ResilverReport, StoreReport};
 use control_state::fixtures::{Cluster0, VOL, asks, stores};
 use control_state::{Command, HostId, Origin, Reply, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::{Generation, Moment, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
-use uuid::Uuid;
 
 const HOUR_S: u64 = 3_600;
 
@@ -48,14 +48,8 @@ impl Lab {
     }
 
     fn report(&mut self, from: Reporter, contents: ReportContents) {
-        let report = Report {
-            from,
-            run: Uuid::nil(),
-            client: None,
-            turn: 1,
-            contents: Some(contents),
-        };
-        self.health.on_report(self.now, 1, report);
+        self.health
+            .on_report(self.now, 1, first_report(from, contents));
     }
 
     fn copies(&mut self, generation: u32) {
