@@ -372,7 +372,9 @@ fn with_split_clones(level: Level) -> Years {
         assert_eq!(reply, Reply::Done);
         it.confirm_all();
         let leaving = it.state.volumes[&volume].leaving.clone();
-        it.maintain(volume, |isr| *isr = &(&*isr | &BTreeSet::from([to])) - &leaving);
+        it.maintain(volume, |isr| {
+            *isr = &(&*isr | &BTreeSet::from([to])) - &leaving
+        });
     };
     [VOL, clones[0], clones[0]]
         .into_iter()
