@@ -22,7 +22,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::explain;
 use crate::failure::Failure;
-use crate::output::{Format, document, done, size, whole_blocks};
+use crate::output::{Format, document, done, remark, size, whole_blocks};
 use crate::space;
 use clap::Subcommand;
 use control_api::VolumeView;
@@ -296,6 +296,11 @@ async fn label(
 async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), Failure> {
     let volume = context.volume(name).await?;
     context.client.grow_volume(volume.id, to).await?;
+    let id = volume.id.to_string();
+    for matter in explain::blocked_growth(&context.volume(&id).await?) {
+        let (what, cure) = (matter.what, matter.cure);
+        remark(&format!("ubsctl: volume {}: {what}; {cure}", volume.name));
+    }
     if !wait {
         let sentence = format!("volume {} grows to {}", volume.name, size(to));
         done(context.format, &sentence);
@@ -305,7 +310,6 @@ async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), 
         None => Err(Failure::not_found("volume", name)),
         Some(v) => Ok((v.map.size_bytes() >= to).then_some(())),
     };
-    let id = volume.id.to_string();
     still_going(context.follow_volume(&id, grown).await?, || {
         format!("volume {name} is still growing; see `ubsctl volume explain {name}`")
     })?;
