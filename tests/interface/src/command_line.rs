@@ -1,4 +1,4 @@
-//! A program's verbs and options, from its parser.
+//! Lists the subcommands and options of a program, from its clap parser, for the compatibility check.
 
 use crate::Lines;
 use clap::{Arg, ArgAction, Command};
@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 const NEEDS: &str = ": needs ";
 const NOTHING: &str = "nothing";
 
-/// One line for each verb, with what it cannot do without, and one for each option, argument, value and
-/// variable, under all their names.
+/// Describes a command line. Each subcommand gets a line with its required arguments. Each option, argument, possible
+/// value and environment variable gets a line too, and so does each alias.
 pub fn command_line(program: &Command) -> Lines {
     let mut program = program.clone().disable_help_subcommand(true);
     program.build();
@@ -17,7 +17,7 @@ pub fn command_line(program: &Command) -> Lines {
     lines
 }
 
-/// Who a line of a verb is about, and what that needs.
+/// Parses the line of a subcommand into the subcommand's path and its required arguments.
 pub(crate) fn needs(line: &str) -> Option<(&str, BTreeSet<&str>)> {
     let (who, what) = line.split_once(NEEDS)?;
     let what = what.split(' ').filter(|word| *word != NOTHING);
@@ -36,7 +36,7 @@ fn add(command: &Command, path: &str, lines: &mut Lines) {
         needed.join(" ")
     };
     lines.insert(format!("{path}{NEEDS}{needed}"));
-    // Options of all verbs stand with the program; `--help` goes without saying.
+    // Global options are listed once, under the program. `--help` is not listed.
     let inherited = |arg: &Arg| arg.is_global_set() && path.contains(' ');
     let helps = |arg: &Arg| matches!(arg.get_action(), ArgAction::Help);
     let own = command.get_arguments();
@@ -49,7 +49,7 @@ fn add(command: &Command, path: &str, lines: &mut Lines) {
     }
 }
 
-/// All names of an option; the place of an argument that has none.
+/// Returns all names of an option, or the position of a positional argument.
 fn names(arg: &Arg) -> Vec<String> {
     if let Some(place) = arg.get_index() {
         return vec![place.to_string()];
@@ -104,7 +104,7 @@ mod test {
     use clap::builder::PossibleValue;
 
     #[test]
-    fn verbs_options_aliases_and_values_have_their_lines() {
+    fn subcommands_options_aliases_and_values_are_listed() {
         let how = [
             PossibleValue::new("fast").alias("quick"),
             PossibleValue::new("slow"),

@@ -1,10 +1,10 @@
-//! Configurations with every key that there was.
+//! Checks that a program still accepts a configuration file with every key of earlier releases.
 
 use std::path::Path;
 use toml::{Table, Value};
 
-/// Checks that a program takes a configuration that lies beside this crate. `print` reads it as the program
-/// does, and tells what it has then, with all defaults.
+/// Checks that a program accepts `file`, a configuration in this crate's directory. `print` must load the file as the
+/// program does, and return the effective configuration with all defaults.
 #[track_caller]
 pub fn keep_configuration(file: &str, print: impl FnOnce(&Path) -> Result<String, String>) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
@@ -23,7 +23,7 @@ pub fn keep_configuration(file: &str, print: impl FnOnce(&Path) -> Result<String
     }
 }
 
-/// Keys that are new, with their defaults.
+/// Adds the keys of `printed` that `all` lacks, with their default values.
 fn add(all: &mut Table, printed: &Table) {
     for (key, value) in printed {
         let known = all.entry(key).or_insert_with(|| value.clone());
@@ -46,7 +46,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn new_keys_are_added_and_known_ones_stay_as_they_are() {
+    fn new_keys_are_added_and_existing_keys_are_unchanged() {
         let read = |text: &str| text.parse::<Table>().unwrap();
         let mut all = read("a = 1\n[b]\nc = 2\n[[d]]\ne = 3\n");
         add(

@@ -1,13 +1,13 @@
-//! The keys of JSON documents.
+//! Lists the keys and value types of JSON output, for the compatibility check.
 
 use crate::Lines;
 use serde_json::Value;
 
-/// Objects whose keys are data: labels of servers, how many volumes are in which state.
+/// Objects whose keys are data and not part of the interface: server labels, and volume counts by state.
 const TABLES: [&str; 2] = ["labels", "volumes"];
 
-/// One line for each key of a document, after the verb that prints it, with the type of what it has; `?` if
-/// that is `null`.
+/// Returns one line per key of a document, with the subcommand that prints it and the type of its value. The type of
+/// `null` is `?`.
 pub fn keys(verb: &str, document: &Value) -> Lines {
     let mut lines = Lines::new();
     add(document, "", &mut |line| {
@@ -51,7 +51,7 @@ mod test {
     use serde_json::json;
 
     #[test]
-    fn keys_of_all_depths_have_lines_and_labels_are_data() {
+    fn nested_keys_are_listed_but_label_keys_are_not() {
         let items = json!([{ "size": 1, "note": null }, { "labels": { "rack": "a" } }]);
         let lines = keys("x ls", &json!({ "kind": "List", "items": items }));
         for line in [

@@ -1,7 +1,9 @@
-//! What releases have promised to those who use them, as sorted lists beside this crate, and whether a
-//! build keeps it. Tests of the programs hand in what there is; the lists are for tests only.
+//! Backward compatibility checks for command lines, configuration keys, JSON keys, metrics and the RPC schema.
 //!
-//! What is new needs no entry before the release that brings it. Then
+//! The sorted lists in this crate's directory record the interface of earlier releases. A program's tests describe its
+//! current interface, and this crate checks that nothing in the list is missing. Only tests use the lists.
+//!
+//! An addition needs no entry until it is released. At that point,
 //! `UBS_INTERFACE=extend cargo nextest run --workspace interface` adds it.
 
 mod command_line;
@@ -19,13 +21,13 @@ pub use metrics::metrics;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Set to `extend`, it makes tests add to the lists what is new.
+/// If this environment variable is `extend`, the tests add new entries to the lists.
 const HOW: &str = "UBS_INTERFACE";
 
-/// Lines of one kind: what there is, or was promised.
+/// The entries of an interface, either the current one or a released one.
 pub type Lines = BTreeSet<String>;
 
-/// Checks that all that a list promises is there.
+/// Checks that `there`, the current interface, has every entry of the file `list`.
 #[track_caller]
 pub fn keep(list: &str, there: &Lines) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(list);
@@ -53,8 +55,8 @@ fn extends() -> bool {
     std::env::var_os(HOW).is_some_and(|how| how == "extend")
 }
 
-/// What was promised and is not there. Who needs less than before keeps the promise, and who takes more
-/// values, and who has a type where none was known.
+/// Returns the released entries that the current interface lacks. Three changes are compatible: a subcommand requires
+/// fewer arguments, an argument accepts several values, or a key that was `null` has a type.
 fn missing<'a>(promised: &'a Lines, there: &Lines) -> Vec<&'a str> {
     let kept = |line: &String| {
         there.contains(line)
@@ -81,21 +83,21 @@ mod test {
     }
 
     #[test]
-    fn what_is_gone_is_found_and_what_is_new_is_not() {
+    fn removed_entries_are_reported_and_new_entries_are_not() {
         let promised = lines(&["a", "b"]);
         assert_eq!(missing(&promised, &lines(&["b", "c"])), ["a"]);
         assert_eq!(missing(&promised, &lines(&["a", "b", "c"])), [""; 0]);
     }
 
     #[test]
-    fn what_was_null_may_have_a_type_and_not_be_gone() {
+    fn a_null_key_may_gain_a_type_but_not_be_removed() {
         let promised = lines(&["x: .a ?"]);
         assert_eq!(missing(&promised, &lines(&["x: .a text"])), [""; 0]);
         assert_eq!(missing(&promised, &lines(&["x: .ab text"])), ["x: .a ?"]);
     }
 
     #[test]
-    fn a_verb_may_take_more_values_and_need_less_than_before_and_not_more() {
+    fn a_subcommand_may_accept_more_values_but_not_require_more_arguments() {
         let promised = lines(&["x make 1 VALUE"]);
         assert_eq!(missing(&promised, &lines(&["x make 1 VALUE..."])), [""; 0]);
         let promised = lines(&["x make: needs 1 --size"]);

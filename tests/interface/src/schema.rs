@@ -1,4 +1,4 @@
-//! The control plane's schema: what is on the wire stays where it is.
+//! Checks the wire compatibility of the Cap'n Proto schemas: released fields keep their names, ordinals and types.
 
 use crate::{Lines, keep};
 use capnp::message::ReaderOptions;
@@ -67,14 +67,14 @@ fn lines(request: code_generator_request::Reader<'_>) -> capnp::Result<Lines> {
                     lines.insert(format!("{name}.{word} @{number}: method"));
                 }
             }
-            // The file; a constant travels in no message.
+            // None of these appears in a message.
             node::File(()) | node::Const(_) | node::Annotation(_) => {}
         }
     }
     Ok(lines)
 }
 
-/// Name, place and type of a field, and its number if it is one of a union.
+/// Returns a field's name, ordinal and type, and its discriminant if it is a member of a union.
 fn describe(field: field::Reader<'_>, names: &Names) -> capnp::Result<String> {
     let place = match field.get_ordinal().which()? {
         field::ordinal::Explicit(number) => format!(" @{number}"),

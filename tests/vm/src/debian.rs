@@ -1,4 +1,4 @@
-//! A whole Debian for scripts that want systemd: made once by `mmdebstrap`, and kept.
+//! A full Debian root file system for scripts that need systemd. `mmdebstrap` builds it once, and it is cached.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,21 +9,21 @@ use anyhow::{Context, Result};
 use crate::kernel::{cache_home, output};
 
 const SUITE: &str = "bookworm";
-/// What a booted guest and the scripts need beyond the least.
+/// The packages that booting and the scripts need in addition to the minimal system.
 const PACKAGES: &str = "--include=systemd-sysv,udev,kmod,e2fsprogs,iproute2,cryptsetup-bin";
 
-/// Where it is kept.
+/// Returns the path of the cached tar archive.
 ///
 /// # Errors
-/// This user has no place for caches.
+/// The user has no cache directory.
 pub(crate) fn cached() -> Result<PathBuf> {
     Ok(cache_home()?.join(format!("ublkstor/vm/{SUITE}.tar")))
 }
 
-/// Makes the one that is kept, if that is wanted and not there.
+/// Builds the archive if `tar` is the path in the cache and does not exist yet.
 ///
 /// # Errors
-/// It cannot be made.
+/// The archive cannot be built.
 pub(crate) fn provide(tar: &Path) -> Result<()> {
     if tar.exists() || tar != cached()? {
         return Ok(());

@@ -1,4 +1,5 @@
-//! The root disk: a Debian-shaped tree of host files, made into an ext4 image without mounting.
+//! Builds the guest's root disk: copies host files into a tree with Debian's layout, and turns it into an ext4 image
+//! without mounting anything.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -15,18 +16,18 @@ use crate::kernel::{Kernel, output};
 use crate::spec::Spec;
 use crate::tools::{find_program, tool};
 
-/// Disk signature: the root is found by it, because NVMe disks are numbered in random order.
+/// The kernel finds the root partition by the disk signature, because NVMe disks are numbered in random order.
 pub(crate) const ROOT_PARTUUID: &str = "ec0ec0ec-01";
 const DISK_SIGNATURE: u32 = 0xec0e_c0ec;
 const SECTOR_BYTES: u64 = 512;
 const PARTITION_START_BYTES: u64 = 1 << 20;
-/// A Debian has some ten thousand files.
+/// A Debian system has tens of thousands of files.
 const INODES: &str = "65536";
 /// Free space for what scripts write outside of data disks.
 const SPARE_BYTES: u64 = 512 << 20;
 
-/// Tools every script may rely on. Those that start other programs are not left to busybox, which
-/// would start its own applets instead of the tools in the PATH.
+/// Tools that every script may rely on. Tools that start other programs are not taken from busybox, which would start
+/// its own applets instead of the tools in the PATH.
 const TOOLS: &[&str] = &[
     "blkdiscard",
     "blockdev",
@@ -50,7 +51,7 @@ const TOOLS: &[&str] = &[
     "umount",
     "xargs",
 ];
-/// Tools that are there when the host has them; a script that needs one says `tool=NAME`.
+/// Tools that are included if the host has them. A script that needs one declares `tool=NAME`.
 const TOOLS_IF_THERE: &[&str] = &[
     "bash",
     "dmsetup",
@@ -65,7 +66,7 @@ const TOOLS_IF_THERE: &[&str] = &[
     "wipefs",
     "xfs_repair",
 ];
-/// Modules every script may load; a kernel without one of them is not an error by itself.
+/// Modules that every script may load. A module that the kernel lacks is skipped.
 const MODULES: &[&str] = &[
     "brd",
     "bridge",
@@ -87,22 +88,23 @@ const MODULES: &[&str] = &[
     "xfs",
 ];
 
-/// Who the guest is to NVMe targets.
+/// The guest's NVMe host ID.
 const HOST_UUID: &str = "0a6b9f3c-52f1-4c5e-9d0e-6d2f6d0e7a11";
 
 const INIT: &str = include_str!("../guest/init.sh");
 const AGENT: &str = include_str!("../guest/agent.sh");
-/// Otherwise hundreds of terminals and memory blocks are looked at, half a minute where all is emulated.
+/// Limits udev's coldplug to the devices that tests use. Scanning hundreds of terminals and memory blocks takes half a
+/// minute under emulation.
 const COLDPLUG: &str = "[Service]\nExecStart=\nExecStart=udevadm trigger --type=devices --action=add \
     --subsystem-match=block --subsystem-match=net --subsystem-match=virtio-ports --prioritized-subsystem=block\n";
-/// What starts the agent where systemd is the first process.
+/// The unit that starts the agent in a guest with systemd.
 const AGENT_UNIT: &str = include_str!("../guest/agent.service");
 const PRELUDE: &str = include_str!("../guest/prelude.sh");
 
-/// Write the root image for `spec` to `image`, using `work` for scratch.
+/// Writes the root image for `spec` to `image`, using `work` as a scratch directory.
 ///
 /// # Errors
-/// A tool, program, file or module is missing; the disk is full.
+/// A tool, program, file or module is missing, or the disk is full.
 pub fn build(kernel: &Kernel, spec: &Spec, work: &Path, image: &Path) -> Result<()> {
     let root = work.join("root");
     let mut tree = match &spec.debian {
@@ -144,7 +146,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// The tree of a Debian; only root can give its files their owners.
+    /// Unpacks a Debian tar archive. Only root can preserve the owners of its files.
     fn of_debian(root: &Path, tar: &Path) -> Result<Self> {
         fs::create_dir_all(root.join("usr/lib/ubs"))?;
         output(
@@ -171,7 +173,7 @@ impl Tree {
             "kernel.hung_task_timeout_secs = 60\n",
             0o644,
         )?;
-        // Nobody logs in, and the console's device takes its time to appear.
+        // No login is needed, and the console device is slow to appear.
         let getty = root.join(units).join("serial-getty@ttyS0.service");
         symlink("/dev/null", getty)?;
         Ok(tree)
@@ -220,7 +222,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Where a file of the guest goes; its folder is there then.
+    /// Returns the host path for a file of the guest, and creates its parent directory.
     fn place(&self, at: impl AsRef<Path>) -> Result<PathBuf> {
         let at = at.as_ref();
         let place = inside(&self.root, at)?;
@@ -258,8 +260,8 @@ impl Tree {
         Ok(())
     }
 
-    /// busybox for everything the host's own tools did not fill; the shell is dash, because a
-    /// shell of busybox prefers its own applets to the tools in the PATH.
+    /// Links busybox applets for all commands that were not copied from the host. The shell is dash, because the
+    /// busybox shell prefers its own applets to the tools in the PATH.
     fn add_busybox(&mut self) -> Result<()> {
         symlink("../sbin/dash", self.root.join("usr/bin/sh"))?;
         let path = find_program("busybox").context("busybox is not installed (busybox-static)")?;
@@ -288,7 +290,7 @@ impl Tree {
         Ok(())
     }
 
-    /// An executable with the libraries it loads; `strip` leaves its symbols behind.
+    /// Copies an executable and the shared libraries that it loads. `strip` removes its symbols.
     fn add_elf(&mut self, source: &Path, at: &str, strip: bool) -> Result<()> {
         let to = self.place(at)?;
         let head = fs::read(source).with_context(|| format!("cannot read {}", source.display()))?;
@@ -303,7 +305,7 @@ impl Tree {
                 continue;
             }
             let place = self.place(&library)?;
-            // A Debian has its own, which fit each other.
+            // A Debian guest keeps its own libraries, which are compatible with each other.
             if !place.exists() {
                 fs::copy(&library, &place)
                     .with_context(|| format!("cannot copy {}", library.display()))?;
@@ -344,11 +346,11 @@ impl Tree {
     }
 }
 
-/// Links that lead to a file at most.
+/// The most symbolic links that are followed to resolve one path.
 const LINKS_MAX: usize = 40;
 
-/// Where `at` of the guest is on this host. Links lead on inside of `root`, as they will in the guest: a Debian has
-/// absolute ones, that of every program's loader among them, and what this host has there must not be written to.
+/// Resolves the guest path `at` to a host path. Symbolic links resolve inside `root`, as they will in the guest. Debian
+/// has absolute links, including the one to the dynamic loader, and following them would overwrite host files.
 fn inside(root: &Path, at: &Path) -> Result<PathBuf> {
     let parts = |path: &Path| -> Vec<OsString> {
         let named = |c: &Component<'_>| matches!(c, Component::Normal(_) | Component::ParentDir);
@@ -377,7 +379,7 @@ fn inside(root: &Path, at: &Path) -> Result<PathBuf> {
     Ok(root.join(found))
 }
 
-/// The module and all it depends on, as files of the kernel cache; nothing for a built-in one.
+/// Returns the files of a module and its dependencies in the kernel cache. A built-in module has none.
 fn module_files(kernel: &Kernel, name: &str) -> Result<Vec<PathBuf>> {
     let mut modprobe = Command::new(find_program("modprobe").context("modprobe is not installed")?);
     modprobe
@@ -394,7 +396,7 @@ fn module_files(kernel: &Kernel, name: &str) -> Result<Vec<PathBuf>> {
         .collect())
 }
 
-/// Copy a module, uncompressed, so that the guest needs neither xz nor time for it.
+/// Copies a module and decompresses it, so that the guest needs neither xz nor the time to run it.
 fn unpack_module(file: &Path, to: &Path) -> Result<()> {
     if let Some(parent) = to.parent() {
         fs::create_dir_all(parent)?;
@@ -418,7 +420,7 @@ fn unpack_module(file: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Shared libraries of an executable by `ldd`; none for static ones and scripts.
+/// Returns the shared libraries of an executable according to `ldd`. Static executables and scripts have none.
 fn libraries(path: &Path) -> Result<Vec<PathBuf>> {
     let got = Command::new("ldd")
         .arg(path)
@@ -439,7 +441,7 @@ fn libraries(path: &Path) -> Result<Vec<PathBuf>> {
     Ok(library_paths(&shown))
 }
 
-/// `libc.so.6 => /lib/libc.so.6 (0x…)` and `/lib64/ld-linux-x86-64.so.2 (0x…)`, in file order.
+/// Parses `ldd` lines such as `libc.so.6 => /lib/libc.so.6 (0x…)` and `/lib64/ld-linux-x86-64.so.2 (0x…)`, in order.
 fn library_paths(ldd: &str) -> Vec<PathBuf> {
     ldd.lines()
         .filter_map(|line| {
@@ -451,7 +453,7 @@ fn library_paths(ldd: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// A disk image with one ext4 partition that holds `root`; with a journal if it is to outlive a power cut.
+/// Creates a disk image with one ext4 partition that contains `root`. It needs `journal` to survive a power cut.
 fn make_ext4(root: &Path, image: &Path, journal: bool) -> Result<()> {
     let used_bytes = tree_bytes(root)?;
     let size_bytes = ((used_bytes + used_bytes / 8 + SPARE_BYTES) >> 20) << 20;
@@ -486,7 +488,7 @@ fn make_ext4(root: &Path, image: &Path, journal: bool) -> Result<()> {
     Ok(())
 }
 
-/// A DOS partition table: our signature and one Linux partition.
+/// Returns a DOS partition table with our disk signature and one Linux partition.
 fn partition_table(partition_bytes: u64) -> Result<[u8; 512]> {
     let start = u32::try_from(PARTITION_START_BYTES / SECTOR_BYTES)?;
     let sectors = u32::try_from(partition_bytes / SECTOR_BYTES).context("root image too large")?;
@@ -499,7 +501,7 @@ fn partition_table(partition_bytes: u64) -> Result<[u8; 512]> {
     Ok(table)
 }
 
-/// Bytes of all files below `dir`, rounded up to blocks, with a block per name.
+/// Estimates the space that the tree below `dir` needs: file sizes rounded up to blocks, plus one block per entry.
 fn tree_bytes(dir: &Path) -> Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
@@ -518,7 +520,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn libraries_are_read_from_every_form_ldd_prints() {
+    fn every_form_of_ldd_output_is_parsed() {
         let shown = "\tlinux-vdso.so.1 (0x00007ffd)\n\
                      \tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f)\n\
                      \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n\tstatically linked\n";
@@ -530,7 +532,7 @@ mod test {
     }
 
     #[test]
-    fn links_of_the_guest_lead_to_the_guest() {
+    fn symbolic_links_resolve_inside_the_guest_root() {
         let guest = tempfile::tempdir().expect("a folder");
         let root = guest.path();
         for dir in ["usr/lib/x86", "usr/lib64", "run"] {

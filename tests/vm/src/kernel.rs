@@ -1,9 +1,9 @@
-//! Which kernel to boot: the newest Debian cloud kernel of a suite, cached per version.
+//! Downloads and caches the kernel to boot: the newest Debian cloud kernel of a suite.
 //!
-//! Resolved at run time through a private apt configuration that borrows the mirror of the host's
-//! own sources; nothing is added to the host and neither a version nor a host name is written
-//! down here. Since Linux 6.19 Debian ships vmlinuz in `linux-binary-*`, modules in
-//! `linux-modules-*` and the configuration in `linux-base-*`; before that all is in `linux-image-*`.
+//! The version is resolved at run time through a private apt configuration that uses the mirror from the host's apt
+//! sources. Nothing is installed on the host, and no version or mirror is hard-coded. Since Linux 6.19, Debian ships
+//! vmlinuz in `linux-binary-*`, modules in `linux-modules-*` and the configuration in `linux-base-*`. Earlier versions
+//! have everything in `linux-image-*`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// How old the package index may be before the mirror is asked again.
+/// The age at which the package index is downloaded again.
 const INDEX_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 const DOWNLOAD_ATTEMPTS: u32 = 3;
 
@@ -21,8 +21,8 @@ const DOWNLOAD_ATTEMPTS: u32 = 3;
 pub struct Suite(pub String);
 
 impl Suite {
-    /// `UBS_VM_SUITE`, or `trixie-backports`, which carries the newest packaged kernel; `trixie`
-    /// carries the long-term one.
+    /// Reads the suite from `UBS_VM_SUITE`. The default, `trixie-backports`, has the newest packaged kernel. `trixie`
+    /// has the long-term kernel.
     pub fn from_env() -> Self {
         Self(std::env::var("UBS_VM_SUITE").unwrap_or_else(|_| "trixie-backports".into()))
     }
@@ -47,8 +47,8 @@ impl Kernel {
     }
 }
 
-/// The kernel to boot: downloaded when the cache lacks it, else the newest cached one of this
-/// suite, said on standard error.
+/// Returns the newest kernel of the suite, and downloads it if it is not cached. If that fails, falls back to the most
+/// recently cached kernel with a warning on standard error.
 ///
 /// # Errors
 /// No kernel could be downloaded and none is cached.
@@ -108,7 +108,7 @@ impl Cache {
         command
     }
 
-    /// The release `linux-image-cloud-amd64` of the suite depends on.
+    /// Returns the kernel release that the suite's `linux-image-cloud-amd64` depends on.
     fn newest_release(&self) -> Result<String> {
         self.refresh_index()?;
         let package = format!("linux-image-cloud-amd64/{}", self.suite.0);
@@ -165,7 +165,7 @@ impl Cache {
         Ok(())
     }
 
-    /// Download and unpack `release` unless it is there.
+    /// Downloads and unpacks `release` unless it is cached.
     fn fetch(&self, release: &str) -> Result<Kernel> {
         let root = self.dir.join(release);
         let kernel = Kernel {
@@ -212,7 +212,7 @@ impl Cache {
         Err(last.context("no download attempt was made")?)
     }
 
-    /// The cached kernel with the latest change time.
+    /// Returns the cached kernel with the latest modification time.
     fn newest_cached(&self) -> Option<Kernel> {
         let mut found: Vec<(SystemTime, Kernel)> = fs::read_dir(&self.dir)
             .ok()?
@@ -232,7 +232,7 @@ impl Cache {
     }
 }
 
-/// Every `.deb` in `from`, unpacked into `root`.
+/// Unpacks every `.deb` in `from` into `root`.
 pub(crate) fn unpack_debs(from: &Path, root: &Path) -> Result<()> {
     fs::create_dir_all(root)?;
     for entry in fs::read_dir(from)? {
@@ -244,7 +244,7 @@ pub(crate) fn unpack_debs(from: &Path, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A kernel's packages, unpacked and brought into one shape.
+/// Unpacks a kernel's packages, and gives old and new packaging the same layout.
 fn unpack(from: &Path, root: &Path, release: &str) -> Result<()> {
     unpack_debs(from, root)?;
     let old_place = root.join("lib/modules");
@@ -273,7 +273,7 @@ fn unpack(from: &Path, root: &Path, release: &str) -> Result<()> {
     Ok(())
 }
 
-/// Mirrors of the Debian archive in the host's own apt configuration, in its order.
+/// Returns the Debian mirrors in the host's apt configuration, in their configured order.
 fn host_mirrors() -> Result<Vec<String>> {
     let shown = output(Command::new("apt-get").args([
         "indextargets",
@@ -284,7 +284,7 @@ fn host_mirrors() -> Result<Vec<String>> {
     Ok(debian_mirrors(&shown))
 }
 
-/// Of `URI RELEASE COMPONENT` lines: the URIs of the main archive, without repeats.
+/// Returns the distinct URIs of the main archive from lines of the form `URI RELEASE COMPONENT`.
 fn debian_mirrors(index_targets: &str) -> Vec<String> {
     let mut mirrors = Vec::new();
     for line in index_targets.lines() {
@@ -302,7 +302,7 @@ fn debian_mirrors(index_targets: &str) -> Vec<String> {
     mirrors
 }
 
-/// Where this user keeps caches.
+/// Returns the user's cache directory.
 pub(crate) fn cache_home() -> Result<PathBuf> {
     if let Some(dir) = std::env::var_os("XDG_CACHE_HOME").filter(|d| !d.is_empty()) {
         return Ok(dir.into());
@@ -313,7 +313,7 @@ pub(crate) fn cache_home() -> Result<PathBuf> {
     }
 }
 
-/// Standard output of a command that must succeed; its standard error is in the error.
+/// Runs a command and returns its standard output. If the command fails, the error includes its standard error.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let got = command
@@ -367,7 +367,7 @@ mod test {
     }
 
     #[test]
-    fn a_failed_command_says_what_it_printed() {
+    fn the_error_of_a_failed_command_includes_its_stderr() {
         let failed = output(Command::new("sh").args(["-c", "echo no such disk >&2; exit 3"]));
         let text = format!("{:#}", failed.expect_err("exit 3 must be an error"));
         assert!(

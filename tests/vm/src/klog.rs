@@ -1,6 +1,6 @@
-//! What the guest kernel said, and whether a test may pass after it.
+//! Scans the guest's kernel log for panics, warnings and hung tasks. Such a line, a complaint, fails the test.
 
-/// Beginnings of kernel messages after which nothing the guest did can be trusted.
+/// Prefixes of kernel messages after which the guest's results cannot be trusted.
 const COMPLAINTS: &[&str] = &[
     "Kernel panic",
     "kernel BUG at",
@@ -16,11 +16,11 @@ const COMPLAINTS: &[&str] = &[
     "unregister_netdevice: waiting",
 ];
 
-/// Messages that begin with the task's name.
+/// Hung task messages. They begin with the task's name, so they are matched anywhere in the line.
 const COMPLAINTS_ANYWHERE: &[&str] =
     &["blocked for more than", "blocked in I/O wait for more than"];
 
-/// The lines of a kernel log (console or `dmesg`) that fail a test.
+/// Returns the lines of a kernel log (console or `dmesg`) that fail a test.
 pub fn complaints(log: &str) -> Vec<&str> {
     log.lines()
         .filter(|line| {
@@ -31,7 +31,7 @@ pub fn complaints(log: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The message without `[  12.345678]`, a `watchdog: `-like owner or console noise before it.
+/// Strips what precedes the message: control characters, a timestamp such as `[  12.345678]`, and `watchdog: `.
 fn message_of(line: &str) -> &str {
     let text = line.trim_start_matches(|c: char| c.is_control());
     let text = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -50,7 +50,7 @@ mod test {
     use super::complaints;
 
     #[test]
-    fn every_kind_of_trouble_is_found_with_or_without_a_timestamp() {
+    fn kernel_errors_are_found_with_or_without_a_timestamp() {
         for line in [
             "[    3.021] Kernel panic - not syncing: Attempted to kill init!",
             "[   12.5] ------------[ cut here ]------------\n[   12.5] WARNING: CPU: 1 PID: 7 at block/x.c:1 f+0x1/0x2",
@@ -64,7 +64,7 @@ mod test {
     }
 
     #[test]
-    fn ordinary_messages_are_no_complaint() {
+    fn ordinary_messages_are_not_reported() {
         let log = "[    0.1] Linux version 7.0\n[ 1.0] ublk: debug: no WARNING: here\n\
                    [    2.0] nvme nvme1: creating 2 I/O queues.\nDEBUG: fine\n";
         assert_eq!(complaints(log), Vec::<&str>::new());

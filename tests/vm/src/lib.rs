@@ -1,10 +1,9 @@
-//! A real kernel for tests: boots a Debian cloud kernel under QEMU in seconds and runs scripts in it.
+//! The VM test harness: boots a Debian cloud kernel under QEMU in seconds and runs scripts in the guest.
 //!
-//! What it owns: the kernel cache, the root image made for each boot, the QEMU process. What it
-//! promises: nothing keeps running and nothing but the kernel cache stays behind when a [`Vm`] is
-//! dropped or its process dies; a kernel complaint (panic, BUG, WARNING, hung task) fails the
-//! script during which it appeared, whatever the script's own exit code. What the caller owes:
-//! scripts that wait for events, not for time.
+//! The harness manages the kernel cache, the root image of each boot and the QEMU process. When a [`Vm`] is dropped or
+//! its process dies, nothing keeps running and only the kernel cache remains. A kernel error (panic, BUG, WARNING, hung
+//! task) fails the script during which it appeared, whatever the script's exit code. Scripts must wait for events, not
+//! for a fixed time.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -28,10 +27,10 @@ mod vm;
 pub use spec::{Disk, Spec};
 pub use vm::{Outcome, Vm, run_with_cuts};
 
-/// Why this machine cannot run VM tests, if it cannot: a sentence with the remedy.
+/// Returns the reason why this machine cannot run VM tests, with the remedy, or `None` if it can.
 ///
-/// Only what the machine truly lacks is a reason; a kernel that cannot be downloaded is reported
-/// by [`kernel::resolve`].
+/// This checks only the architecture and the installed programs. [`kernel::resolve`] reports a kernel that cannot be
+/// downloaded.
 pub fn missing_programs() -> Option<String> {
     if std::env::consts::ARCH != "x86_64" {
         return Some(format!(

@@ -1,4 +1,4 @@
-//! `vmtest run`: scripts on a real kernel, from the command line.
+//! `vmtest`: the command line of the VM harness, which runs scripts on a real kernel under QEMU.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,44 +19,44 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Boot once and run the scripts one after the other; exit code 0 when all passed.
+    /// Boot a guest and run the scripts in order. Exits with 0 if all of them pass.
     Run(Box<Run>),
-    /// Get the kernel and say which one it is and where.
+    /// Download the kernel if needed, and print its release and path.
     Kernel,
 }
 
 #[derive(Debug, Args)]
 struct Run {
-    /// Script to run in the guest; its `# vm:` lines are obeyed too. May be repeated.
+    /// Run this script in the guest, with the requirements in its `# vm:` lines. May be repeated.
     #[arg(long, required = true)]
     script: Vec<PathBuf>,
-    /// Program to put into /usr/bin of the guest (stripped, with its libraries).
+    /// Copy this program to /usr/bin of the guest, stripped and with its libraries.
     #[arg(long, num_args = 1..)]
     bin: Vec<PathBuf>,
-    /// File to put into the guest.
+    /// Copy this file to the guest.
     #[arg(long, value_name = "SRC:DST", num_args = 1..)]
     file: Vec<Placed>,
-    /// Data disk: SIZE[,serial=NAME][,block=4096][,file=PATH].
+    /// Add a data disk: SIZE[,serial=NAME][,block=4096][,file=PATH].
     #[arg(long, num_args = 1..)]
     disk: Vec<Disk>,
-    /// Program of the host to put into the guest.
+    /// Copy this tool from the host to the guest.
     #[arg(long, num_args = 1..)]
     tool: Vec<String>,
-    /// Kernel module to put into the guest.
+    /// Include this kernel module in the guest.
     #[arg(long, num_args = 1..)]
     module: Vec<String>,
-    /// Boot a Debian with systemd instead of the small guest: a tar, as mmdebstrap makes it.
+    /// Boot Debian with systemd instead of the minimal guest, from this tar archive made by mmdebstrap.
     #[arg(long, value_name = "TAR")]
     debian: Option<PathBuf>,
-    /// Seconds each script may take; scripts' own limits count when absent.
+    /// Limit each script to this many seconds, instead of the limit that it declares.
     #[arg(long, value_name = "S")]
     timeout: Option<u64>,
-    /// Memory of the guest.
+    /// Give the guest this much memory.
     #[arg(long, value_name = "SIZE")]
     mem: Option<String>,
     #[arg(long)]
     smp: Option<u32>,
-    /// Where cargo finds the workspace, for `build=` needs.
+    /// Build the programs that scripts request with `build=` in this cargo workspace.
     #[arg(long, default_value = ".")]
     workspace: PathBuf,
 }
@@ -119,7 +119,7 @@ fn run_scripts(run: Run) -> Result<ExitCode> {
                 vm.run(whole, limit)?
             }
             parts => {
-                vm = None; // two guests at once would only be slow
+                vm = None; // stop the shared guest, which would slow the next one down
                 vmtest::run_with_cuts(&kernel, &needs, parts, limit, true)?
             }
         };

@@ -1,4 +1,4 @@
-//! The QEMU process: its command line, and that it never outlives us.
+//! Builds QEMU's command line and runs it, so that the process never outlives the harness.
 
 use std::fs::File;
 use std::os::unix::net::UnixStream;
@@ -16,7 +16,7 @@ use crate::spec::Spec;
 
 pub(crate) const PROGRAM: &str = "qemu-system-x86_64";
 
-/// How the guest's processor is made.
+/// How the guest's CPU is virtualized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Accel {
     Emulated,
@@ -24,9 +24,9 @@ pub(crate) enum Accel {
 }
 
 impl Accel {
-    /// The ways to try, in order. A `/dev/kvm` that exists proves nothing: nested ones under a
-    /// paravirtual hypervisor hang or crawl. KVM is tried where the host shows real hardware
-    /// support loaded, or where `UBS_VM_ACCEL=kvm` asks for it.
+    /// Returns the accelerators to try, in order. The existence of `/dev/kvm` is not enough: nested KVM under a
+    /// paravirtual hypervisor hangs or is very slow. KVM is tried only if the host has loaded a module for hardware
+    /// virtualization, or if `UBS_VM_ACCEL=kvm` is set.
     pub(crate) fn to_try() -> Vec<Self> {
         let asked = std::env::var("UBS_VM_ACCEL").unwrap_or_default();
         let modules = std::fs::read_to_string("/proc/modules").unwrap_or_default();
@@ -55,8 +55,8 @@ impl Accel {
         }
     }
 
-    /// The processor of the guest. The emulator goes over `rep movsb` byte by byte, and that is how the kernel
-    /// and the C library copy and clear memory where it is said to be fast.
+    /// Returns the guest's CPU model. The emulator executes `rep movsb` byte by byte, and the kernel and the C library
+    /// use it to copy and clear memory if the CPU advertises it as fast. Emulation therefore hides those features.
     fn processor(self) -> &'static str {
         match self {
             Self::Emulated => "max,-erms,-fsrm",
@@ -65,7 +65,7 @@ impl Accel {
     }
 }
 
-/// Files of one boot, all in its scratch folder.
+/// The files of one boot. By default they are in its scratch directory.
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) root_image: PathBuf,
@@ -101,7 +101,7 @@ impl Files {
     }
 }
 
-/// A running QEMU; dropping it ends the process and waits for it.
+/// A running QEMU. Dropping it kills the process and waits for it.
 #[derive(Debug)]
 pub(crate) struct Qemu {
     pidfd: rustix::fd::OwnedFd,
@@ -109,7 +109,7 @@ pub(crate) struct Qemu {
 }
 
 impl Qemu {
-    /// Start QEMU; when it ends by itself, a bare connection to the control socket says so.
+    /// Starts QEMU. When it exits, a thread connects to the control socket to wake a pending accept.
     pub(crate) fn start(kernel: &Kernel, spec: &Spec, files: &Files, accel: Accel) -> Result<Self> {
         let mut command = command_line(kernel, spec, files, accel);
         command
@@ -118,8 +118,7 @@ impl Qemu {
             .stderr(File::create(&files.stderr)?);
         let control = files.control.clone();
         let (started, starting) = std::sync::mpsc::channel();
-        // The kernel ends QEMU when the thread that started it ends, so that thread must be one
-        // that lives as long as QEMU does.
+        // The kernel kills QEMU when the thread that started it exits, so that thread must live as long as QEMU.
         let reaper = thread::Builder::new()
             .name("qemu-reaper".into())
             .spawn(move || {
@@ -141,7 +140,7 @@ impl Qemu {
 impl Drop for Qemu {
     fn drop(&mut self) {
         match pidfd_send_signal(&self.pidfd, Signal::KILL) {
-            Ok(()) | Err(Errno::SRCH) => {} // ended by itself: as good
+            Ok(()) | Err(Errno::SRCH) => {} // SRCH: it has already exited
             Err(why) => eprintln!("vm: cannot end QEMU: {why}"),
         }
         if let Some(reaper) = self.reaper.take() {
@@ -160,7 +159,7 @@ fn reap(
             let pid = Pid::from_child(&child);
             drop(started.send(Ok(pid)));
             drop(child.wait());
-            // Wakes an accept that waits for a QEMU that is no more; else nobody listens.
+            // Wake an accept that still waits for the QEMU that has exited. Without a listener this fails harmlessly.
             drop(UnixStream::connect(control));
         }
         Err(why) => drop(started.send(Err(why))),
@@ -195,7 +194,7 @@ fn command_line(kernel: &Kernel, spec: &Spec, files: &Files, accel: Accel) -> Co
         .arg(format!("file:{}", files.console.display()));
     qemu.arg("-kernel").arg(kernel.vmlinuz());
     let init = match spec.debian {
-        // What is only for the first boot takes an emulated processor half a minute.
+        // Skip the first-boot units, which take half a minute under emulation.
         Some(_) => "/sbin/init systemd.condition_first_boot=0 systemd.condition_needs_update=0",
         None => "/init",
     };

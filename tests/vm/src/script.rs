@@ -1,4 +1,4 @@
-//! Guest scripts: a shell script whose `# vm:` lines say what it needs.
+//! Guest scripts: shell scripts that declare their requirements in `# vm:` lines.
 //!
 //! ```text
 //! # vm: build=nvmf/ram_target build=storaged tool=mdadm module=nbd
@@ -6,13 +6,14 @@
 //! # vm: file=tests/conform/host.sh:/usr/lib/ubs/host.sh
 //! ```
 //!
-//! `build=PACKAGE` builds that package's program, `build=PACKAGE/EXAMPLE` an example of it.
-//! `cluster` stands for all that scripts with a whole cluster need, so that these share a boot; `debian` is a guest
-//! with systemd.
-//! `alone` gives the script a boot of its own; scripts of equal needs share one otherwise. A line
-//! `# vm: cut` ends a part: it says `cut_the_power`, the machine is killed as it is, and the next part
-//! runs in a new boot with the same disks. `stream=NAME` is `/dev/virtio-ports/NAME`: what is written
-//! there is on the host at once, and in the next part in `/streams/NAME`.
+//! * `build=PACKAGE` builds that package's program, and `build=PACKAGE/EXAMPLE` builds one of its examples.
+//! * `cluster` adds everything that a script with a whole cluster needs, so that such scripts share a boot.
+//! * `debian` selects a guest with systemd.
+//! * `alone` gives the script its own boot. Otherwise, scripts with equal requirements share one.
+//! * A line `# vm: cut` ends a part of the script. The part calls `cut_the_power`, the VM is killed without a shutdown,
+//!   and the next part runs in a new boot with the same disks.
+//! * `stream=NAME` adds `/dev/virtio-ports/NAME`. Data written there reaches the host immediately, and the next part
+//!   finds it in `/streams/NAME`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +28,7 @@ use crate::kernel::output;
 use crate::spec::{Spec, parse_size};
 
 const LIMIT_DEFAULT: Duration = Duration::from_secs(120);
-/// What `cluster` stands for.
+/// The requirements that `cluster` expands to.
 const CLUSTER: &str = "build=metad build=storaged build=clientd build=ubsctl build=ubs-verify \
     tool=cp tool=e2fsck tool=fstrim tool=grep tool=mkfs.xfs tool=resize2fs tool=xfs_growfs module=xfs \
     mem=4G disk=4G,serial=cluster file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh";
@@ -39,26 +40,26 @@ pub struct Build {
     pub example: Option<String>,
 }
 
-/// A script file with its needs.
+/// A script and its requirements.
 #[derive(Clone, Debug)]
 pub struct Script {
     /// File name without `.sh`.
     pub name: String,
     pub text: String,
     pub builds: Vec<Build>,
-    /// Everything but the programs to build.
+    /// All requirements except the programs to build.
     pub spec: Spec,
     pub limit: Duration,
     pub alone: bool,
 }
 
-/// The line between two parts of a script.
+/// The line that separates two parts of a script.
 const CUT: &str = "# vm: cut\n";
-/// Variables of the host with this beginning are set in scripts as well.
+/// Environment variables of the host with this prefix are exported to scripts.
 const PASSED_ON: &str = "UBS_TEST_";
 
 impl Script {
-    /// What runs between two power cuts: one part if there is none.
+    /// Splits the script at its power cuts. A script without a cut has one part.
     pub fn parts(&self) -> Vec<String> {
         let variables: String = std::env::vars()
             .filter(|(name, _)| name.starts_with(PASSED_ON))
@@ -68,10 +69,10 @@ impl Script {
         parts.map(|part| format!("{variables}{part}")).collect()
     }
 
-    /// Read `path` and its `# vm:` lines; `file=` needs are relative to `workspace`.
+    /// Reads `path` and parses its `# vm:` lines. Sources in `file=` are relative to `workspace`.
     ///
     /// # Errors
-    /// The file cannot be read or a line says something unknown.
+    /// The file cannot be read, or it has an invalid requirement.
     pub fn load(path: &Path, workspace: &Path) -> Result<Self> {
         let text =
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -151,10 +152,10 @@ impl Script {
     }
 }
 
-/// All `*.sh` of a folder, by name.
+/// Loads all `*.sh` files of a directory, sorted by name.
 ///
 /// # Errors
-/// The folder or a script cannot be read.
+/// The directory or a script cannot be read.
 pub fn load_folder(dir: &Path, workspace: &Path) -> Result<Vec<Script>> {
     let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
     let mut paths = entries
@@ -165,10 +166,10 @@ pub fn load_folder(dir: &Path, workspace: &Path) -> Result<Vec<Script>> {
     paths.iter().map(|p| Script::load(p, workspace)).collect()
 }
 
-/// Build programs with cargo (debug unless `UBS_VM_PROFILE` names a profile) and say where they are.
+/// Builds programs with cargo and returns their paths. `UBS_VM_PROFILE` selects a profile other than debug.
 ///
 /// # Errors
-/// The build failed; cargo's messages went to standard error.
+/// The build failed. The error includes cargo's messages.
 pub fn build_programs(workspace: &Path, builds: &[Build]) -> Result<Vec<PathBuf>> {
     let wanted: BTreeSet<&Build> = builds.iter().collect();
     if wanted.is_empty() {
@@ -180,7 +181,7 @@ pub fn build_programs(workspace: &Path, builds: &[Build]) -> Result<Vec<PathBuf>
         "build",
         "-q",
         "--message-format=json-render-diagnostics",
-        // Features as the other tests have them: dependencies are built once.
+        // Use the same features as the other tests, so that dependencies are built only once.
         "--workspace",
     ]);
     for build in &wanted {
@@ -201,7 +202,7 @@ pub fn build_programs(workspace: &Path, builds: &[Build]) -> Result<Vec<PathBuf>
     Ok(paths)
 }
 
-/// Paths of `executable` in cargo's JSON messages.
+/// Returns the `executable` paths in cargo's JSON messages.
 fn executables(messages: &str) -> Vec<PathBuf> {
     messages
         .lines()
@@ -219,7 +220,7 @@ mod test {
     }
 
     #[test]
-    fn header_lines_say_what_a_script_needs() {
+    fn header_lines_declare_the_requirements() {
         let script = parse(
             "# vm: build=nvmf/ram_target build=storaged disk=1G,serial=a\n# vm: limit=7 alone",
         )
@@ -234,7 +235,7 @@ mod test {
     }
 
     #[test]
-    fn scripts_with_a_cluster_need_the_same() {
+    fn cluster_scripts_have_equal_requirements() {
         let one = parse("# vm: cluster limit=7").expect("a good header");
         let other = parse("# vm: cluster").expect("a good header");
         assert_eq!((one.spec, one.builds), (other.spec, other.builds));
@@ -251,7 +252,7 @@ mod test {
     }
 
     #[test]
-    fn unknown_needs_are_refused() {
+    fn invalid_requirements_are_refused() {
         for bad in [
             "# vm: colour=red",
             "# vm: alon",

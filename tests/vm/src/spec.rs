@@ -1,4 +1,4 @@
-//! What a VM is made of.
+//! The specification of a VM: its programs, files, disks, memory and CPUs.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,24 +6,23 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// A data disk: a sparse raw file on an emulated NVMe controller of its own.
+/// A data disk: a sparse raw file on its own emulated NVMe controller.
 ///
-/// In the guest it is `/dev/disk/by-serial/<serial>`; NVMe device names are handed out in random
-/// order.
+/// The guest finds it at `/dev/disk/by-serial/<serial>`, because NVMe device names are assigned in random order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Disk {
     pub size_bytes: u64,
     pub serial: String,
     /// Logical block size in bytes: 512 or 4096.
     pub block_bytes: u32,
-    /// An existing file to use instead of a fresh one that goes away with the VM.
+    /// An existing file to use, instead of a new one that is deleted with the VM.
     pub file: Option<PathBuf>,
 }
 
 impl FromStr for Disk {
     type Err = anyhow::Error;
 
-    /// `SIZE[,serial=NAME][,block=512|4096][,file=PATH]`.
+    /// Parses `SIZE[,serial=NAME][,block=512|4096][,file=PATH]`.
     fn from_str(text: &str) -> Result<Self> {
         let mut parts = text.split(',');
         let size_bytes = parse_size(parts.next().unwrap_or_default())?;
@@ -61,7 +60,7 @@ fn checked_serial(name: &str) -> Result<String> {
     Ok(name.to_owned())
 }
 
-/// `512M`, `2G`, `4096` (bytes): powers of 1024.
+/// Parses a size in bytes, such as `512M`, `2G` or `4096`. Suffixes are powers of 1024.
 pub fn parse_size(text: &str) -> Result<u64> {
     let (digits, shift) = match text.as_bytes().last() {
         Some(b'K' | b'k') => (&text[..text.len() - 1], 10),
@@ -79,7 +78,7 @@ pub fn parse_size(text: &str) -> Result<u64> {
     Ok(bytes)
 }
 
-/// A file of the host and where it goes in the guest.
+/// A host file and its destination in the guest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Placed {
     pub source: PathBuf,
@@ -90,7 +89,7 @@ pub struct Placed {
 impl FromStr for Placed {
     type Err = anyhow::Error;
 
-    /// `SOURCE:/TARGET`.
+    /// Parses `SOURCE:/TARGET`.
     fn from_str(text: &str) -> Result<Self> {
         match text.rsplit_once(':') {
             Some((source, target)) if target.starts_with('/') && !source.is_empty() => Ok(Self {
@@ -102,24 +101,24 @@ impl FromStr for Placed {
     }
 }
 
-/// Everything that decides what a boot looks like; equal specs can share a boot.
+/// The configuration of a guest. Scripts with equal specs can share a boot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Spec {
-    /// A whole Debian as a tar, booted with systemd, instead of the small guest.
+    /// A tar archive of a Debian system to boot with systemd, instead of the minimal guest.
     pub debian: Option<PathBuf>,
-    /// The root image of an earlier boot, to go on with.
+    /// The root image of an earlier boot, to reuse with its changes.
     pub root_image: Option<PathBuf>,
-    /// Our programs: stripped into `/usr/bin` under their own file names, with their libraries.
+    /// Our programs. They are stripped and copied to `/usr/bin` under their file names, with their libraries.
     pub programs: Vec<PathBuf>,
     pub files: Vec<Placed>,
-    /// Tools of the host beyond the usual ones; missing ones are an error.
+    /// Host tools to include in addition to the default ones. A missing tool is an error.
     pub tools: Vec<String>,
-    /// Kernel modules beyond the usual ones; unknown ones are an error.
+    /// Kernel modules to include in addition to the default ones. An unknown module is an error.
     pub modules: Vec<String>,
     pub disks: Vec<Disk>,
-    /// Names of ports that are files on the host.
+    /// The names of virtio serial ports whose output is appended to files on the host.
     pub streams: Vec<String>,
-    /// Where those files are; absent: in the boot's scratch folder.
+    /// The directory of the stream files. The default is the scratch directory of the boot.
     pub streams_in: Option<PathBuf>,
     pub memory_bytes: u64,
     pub cpus: u32,
@@ -144,7 +143,7 @@ impl Default for Spec {
 }
 
 impl Spec {
-    /// Make this one do for `other` as well.
+    /// Extends this spec so that it also meets the requirements of `other`.
     pub fn add(&mut self, other: &Self) {
         self.debian = self.debian.take().or_else(|| other.debian.clone());
         self.programs.extend(other.programs.iter().cloned());
@@ -159,7 +158,7 @@ impl Spec {
         self.cpus = self.cpus.max(other.cpus);
     }
 
-    /// Give unnamed disks `data0`, `data1` …
+    /// Gives disks without a serial the names `data0`, `data1` and so on.
     ///
     /// # Errors
     /// Two disks have the same serial.
@@ -191,7 +190,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn disks_are_described_in_one_word() {
+    fn disk_descriptions_are_parsed_and_validated() {
         let disk: Disk = "2G,serial=log,block=4096".parse().expect("a good disk");
         assert_eq!(
             (disk.size_bytes, disk.serial.as_str(), disk.block_bytes),
@@ -211,7 +210,7 @@ mod test {
     }
 
     #[test]
-    fn unnamed_disks_get_names_and_double_names_are_refused() {
+    fn unnamed_disks_get_names_and_duplicate_names_are_refused() {
         let disk = |text: &str| text.parse::<Disk>().expect("a good disk");
         let mut spec = Spec {
             disks: vec![disk("1M"), disk("1M,serial=x"), disk("1M")],

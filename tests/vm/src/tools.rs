@@ -1,4 +1,4 @@
-//! Tools for the guest: those of this host, or others that are got for it and kept.
+//! Finds the tools that are copied to the guest. A few are downloaded or built, and cached, if the host lacks them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::kernel::{cache_home, output, unpack_debs};
 
-/// Where the host keeps `name`, also outside a user's PATH.
+/// Looks for a program in the PATH, and then in the system directories.
 pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let beside = ["/usr/sbin", "/sbin", "/usr/bin", "/bin"].map(PathBuf::from);
@@ -19,13 +19,13 @@ pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
         .find(|p| fs::metadata(p).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0))
 }
 
-/// Tools that would change the host when installed (units, device rules): program and package.
+/// Tools whose installation would change the host (units, udev rules), as program and package.
 const UNPACKED: &[(&str, &str)] = &[("mdadm", "mdadm"), ("udevadm", "udev")];
 
-/// Programs that others have published as crates: program, crate with version, features.
+/// Third-party programs that are built from crates, as program, crate with version, and features.
 const CRATES: &[(&str, &str, &str)] = &[("s3s-fs", "s3s-fs@0.14.1", "binary")];
 
-/// Where the host has a tool, got for this if it is one of those above.
+/// Returns the host path of a tool. A missing tool is fetched if `UNPACKED` or `CRATES` lists it.
 pub(crate) fn tool(name: &str) -> Result<PathBuf> {
     if let Some(path) = find_program(name) {
         return Ok(path);
@@ -39,7 +39,7 @@ pub(crate) fn tool(name: &str) -> Result<PathBuf> {
     built_tool(name, published, features)
 }
 
-/// From crates.io, beside the S3 servers of `tests/conform/s3.sh`.
+/// Builds a tool from crates.io, in the same cache as the S3 servers of `tests/conform/s3.sh`.
 fn built_tool(name: &str, published: &str, features: &str) -> Result<PathBuf> {
     let place = cache_home()?.join("ublkstor/s3");
     let program = place.join("bin").join(name);
@@ -56,7 +56,7 @@ fn built_tool(name: &str, published: &str, features: &str) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// A tool the host lacks, from its package, downloaded and unpacked but not installed.
+/// Downloads and unpacks the Debian package of a tool, without installing it.
 fn unpacked_tool(name: &str, package: &str) -> Result<PathBuf> {
     let cache = cache_home()?.join("ublkstor/vm/tools");
     fs::create_dir_all(&cache)?;
@@ -72,7 +72,7 @@ fn unpacked_tool(name: &str, package: &str) -> Result<PathBuf> {
         let unpacked = work.path().join("root");
         unpack_debs(work.path(), &unpacked)?;
         if let Err(why) = fs::rename(&unpacked, &place) {
-            ensure!(place.exists(), "cannot keep {package}: {why}"); // another run was faster
+            ensure!(place.exists(), "cannot keep {package}: {why}"); // a concurrent run cached it first
         }
     }
     let places = ["usr/sbin", "sbin", "usr/bin", "bin"].map(|dir| place.join(dir).join(name));

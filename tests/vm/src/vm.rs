@@ -1,4 +1,4 @@
-//! One boot and the scripts run in it.
+//! Boots a guest and runs scripts in it, optionally with power cuts or reboots between their parts.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -15,50 +15,50 @@ use crate::qemu::{Accel, Files, Qemu};
 use crate::spec::{Placed, Spec};
 use crate::{image, klog};
 
-/// A boot on a busy two-core machine takes 10 s; this long without a word means it hangs.
+/// A boot takes 10 s on a busy two-core machine. A guest that is not ready after this time is considered hung.
 const BOOT_LIMIT: Duration = Duration::from_secs(90);
 const KVM_BOOT_LIMIT: Duration = Duration::from_secs(15);
-/// systemd and udev take their time where every instruction is emulated.
+/// systemd and udev are slow under emulation, so a Debian guest gets a longer boot timeout.
 const DEBIAN_BOOT_FACTOR: u32 = 4;
-/// Stopping all units and unmounting everything, likewise.
+/// The timeout for stopping all units and unmounting everything, which is also slow under emulation.
 const REBOOT_LIMIT: Duration = Duration::from_secs(240);
-/// Emulated processors sometimes trap on code that the kernel has just patched ("Oops: int3"); such a boot dies
-/// within seconds, and on a slow machine two in a row are not rare.
+/// Emulated CPUs sometimes trap on code that the kernel has just patched ("Oops: int3"). Such a boot fails within
+/// seconds, and on a slow machine it often happens twice in a row.
 const BOOT_ATTEMPTS: usize = 5;
-/// The guest enforces a script's limit; the host waits this much longer before it gives up on it.
+/// The guest enforces a script's time limit. The host waits this much longer before it declares the guest lost.
 const GUEST_GRACE: Duration = Duration::from_secs(30);
-/// More output than this from one script is cut (bytes).
+/// The output of a script is truncated to this many bytes.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
-/// Where a guest finds what earlier boots wrote to streams.
+/// The guest directory that holds what earlier boots wrote to streams.
 const STREAMS: &str = "/streams/";
-/// Last lines of the console shown when a guest is lost.
+/// The number of final console lines that are shown when a guest is lost.
 const CONSOLE_TAIL_LINES: usize = 40;
 
-/// What a script did.
+/// The result of a script.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Exit code; 124 when it passed its limit.
+    /// The exit code, which is 124 if the script exceeded its time limit.
     pub status: i32,
-    /// Standard output and error, as they came.
+    /// Standard output and standard error, interleaved.
     pub output: String,
-    /// The kernel log of the time the script ran.
+    /// What the kernel logged while the script ran.
     pub kernel_log: String,
-    /// Lines of it that fail any test.
+    /// The lines of the kernel log that fail any test.
     pub complaints: Vec<String>,
     pub took: Duration,
 }
 
 impl Outcome {
-    /// Exit code 0 and a kernel that did not complain.
+    /// Returns true if the exit code is 0 and the kernel logged no error.
     pub fn passed(&self) -> bool {
         self.status == 0 && self.complaints.is_empty()
     }
 }
 
-/// A booted guest; dropping it ends QEMU and removes its files.
+/// A booted guest. Dropping it kills QEMU and removes its files.
 #[derive(Debug)]
 pub struct Vm {
-    // Field order is drop order: QEMU ends before its files go.
+    // Fields are dropped in order, so QEMU exits before its files are removed.
     _qemu: Qemu,
     control: UnixStream,
     bytes: Receiver<Vec<u8>>,
@@ -71,10 +71,10 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Boot `spec`; a boot that does not report is tried again.
+    /// Boots `spec`, and retries if the guest does not report that it is ready.
     ///
     /// # Errors
-    /// The image cannot be made, or no attempt came up: then the console's end is in the error.
+    /// The image cannot be built, or all attempts failed. In that case the error includes the end of the console log.
     pub fn boot(kernel: &Kernel, spec: &Spec) -> Result<Self> {
         let mut spec = spec.clone();
         spec.name_disks()?;
@@ -139,17 +139,17 @@ impl Vm {
         }
     }
 
-    /// Also copy what scripts print to standard output while they run.
+    /// Sets whether the output of scripts is also copied to standard output while they run.
     pub fn echo(&mut self, on: bool) {
         self.echo = on;
     }
 
-    /// Whether the guest died or fell silent; nothing more can be run then.
+    /// Returns true if the guest died or stopped responding. It cannot run further scripts.
     pub fn is_lost(&self) -> bool {
         self.lost
     }
 
-    /// The console so far: boot messages and what the kernel printed since.
+    /// Returns the console log so far: the boot messages and all later kernel output.
     pub fn console(&self) -> String {
         fs::read(&self.files.console).map_or_else(
             |why| format!("(no console log: {why})"),
@@ -157,13 +157,13 @@ impl Vm {
         )
     }
 
-    /// Run a shell script as root, for at most `limit`.
+    /// Runs a shell script as root, for at most `limit`.
     ///
-    /// Everything of the script's session is killed when it ends; what it loaded, mounted or
-    /// created stays for the next script of this boot.
+    /// All processes in the script's session are killed when it ends. Whatever it loaded, mounted or created remains
+    /// for the next script of this boot.
     ///
     /// # Errors
-    /// The guest died or did not answer: the error holds the output so far and the console's end.
+    /// The guest died or did not respond. The error includes the output so far and the end of the console log.
     pub fn run(&mut self, script: &str, limit: Duration) -> Result<Outcome> {
         if self.lost {
             bail!("the guest is gone already");
@@ -193,7 +193,8 @@ impl Vm {
         })
     }
 
-    /// Run a script until it asks for a power cut, and cut it, or reboots: the guest is lost then.
+    /// Runs a script until it requests a power cut or reboots. The guest is unusable afterwards, and the caller cuts
+    /// the power by dropping it.
     ///
     /// # Errors
     /// As [`Vm::run`].
@@ -213,7 +214,7 @@ impl Vm {
         Ok(output)
     }
 
-    /// QEMU ends where the guest would begin anew.
+    /// Waits for QEMU to exit, which it does instead of rebooting the guest.
     fn wait_for_the_end(&mut self) -> Result<()> {
         let deadline = Instant::now() + REBOOT_LIMIT;
         loop {
@@ -260,7 +261,7 @@ impl Vm {
         Ok((status, text, String::from_utf8_lossy(&log).into_owned()))
     }
 
-    /// What came before `marker`, which is consumed; shown meanwhile if `echo` says so.
+    /// Returns the bytes before `marker`, and consumes the marker. With `echo`, also prints them as they arrive.
     fn read_until(&mut self, marker: &[u8], deadline: Instant, echo: bool) -> Result<Vec<u8>> {
         let mut searched = 0; // no marker begins before this
         loop {
@@ -320,11 +321,11 @@ impl Vm {
     }
 }
 
-/// Runs the parts of a script, each in a boot of its own. Between two of them is a power cut, for which QEMU is
-/// killed and what the guest had not written is lost, or a reboot in order. Disks, streams and a Debian's root are kept.
+/// Runs each part of a script in its own boot. Between two parts is either a clean reboot or a power cut, which kills
+/// QEMU and loses what the guest has not written. Disks, streams and the root disk of a Debian guest persist.
 ///
 /// # Errors
-/// As [`Vm::boot`] and [`Vm::run`]; a part that ends without the cut.
+/// As [`Vm::boot`] and [`Vm::run`], or a part other than the last ends without a power cut or a reboot.
 pub fn run_with_cuts(
     kernel: &Kernel,
     spec: &Spec,
@@ -371,7 +372,7 @@ pub fn run_with_cuts(
     Ok(seen)
 }
 
-/// Why a boot attempt failed, and whether another one makes sense.
+/// Why a boot attempt failed. Only a `Silent` guest is worth another attempt.
 enum Attempt {
     Silent(anyhow::Error),
     Useless(anyhow::Error),
@@ -383,7 +384,7 @@ impl<E: Into<anyhow::Error>> From<E> for Attempt {
     }
 }
 
-/// Chunks as they arrive; the channel closes when QEMU does.
+/// Starts a thread that forwards bytes as they arrive. The channel closes when QEMU exits.
 fn read_in_background(mut from: UnixStream) -> Result<Receiver<Vec<u8>>> {
     let (sender, receiver) = channel();
     thread::Builder::new()
@@ -399,7 +400,7 @@ fn read_in_background(mut from: UnixStream) -> Result<Receiver<Vec<u8>>> {
     Ok(receiver)
 }
 
-/// `rc=3 log=120`.
+/// Parses the exit code and the length of the kernel log from a trailer such as `rc=3 log=120`.
 fn parse_trailer(text: &str) -> Option<(i32, usize)> {
     let (status, log) = text.trim().split_once(' ')?;
     Some((

@@ -1,7 +1,7 @@
-//! Every script of `scripts/` is a test; scripts of equal needs share a boot.
+//! Runs every script in `scripts/` as a test. Scripts with equal requirements share a boot.
 //!
-//! Run with one process (`cargo test -p vmtest --test vm -- NAME`): under a runner with a process
-//! per test it works as well, with a boot per test.
+//! Run the tests in one process (`cargo test -p vmtest --test vm -- NAME`). A runner that starts a process per test
+//! also works, but boots a guest for each.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use vmtest::{Spec, Vm};
 
 fn main() {
     let mut arguments = Arguments::from_args();
-    arguments.test_threads = Some(1); // a boot is shared, and it keeps two cores busy
+    arguments.test_threads = Some(1); // tests share a guest, which keeps two cores busy
     let scripts = load_scripts();
     let kernel = if arguments.list {
         Err("only listing".into())
@@ -52,8 +52,8 @@ fn main() {
     conclusion.exit();
 }
 
-/// The harness judged by itself: a bad exit code, a script past its limit, a kernel complaint and
-/// a panic are each told apart, and none of them ends in `passed`.
+/// Tests the harness itself. It must distinguish a non-zero exit code, a timeout, a kernel warning and a panic, and
+/// must not report any of them as `passed`.
 fn what_must_fail_fails(kernel: &Kernel) -> anyhow::Result<()> {
     let second = Duration::from_secs(1);
     let mut vm = Vm::boot(kernel, &Spec::default())?;
@@ -91,12 +91,12 @@ fn what_must_fail_fails(kernel: &Kernel) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// CI sets this: a machine that cannot run VMs is a failure there.
+/// Returns true if a machine that cannot run VMs fails the tests instead of skipping them. CI sets this.
 fn required() -> bool {
     std::env::var_os("UBS_VM_REQUIRED").is_some_and(|v| v == "1")
 }
 
-/// Scripts that have not begun after `UBS_VM_SECONDS` are left out, so that slow machines end, too.
+/// Returns the time after which no further script is started (`UBS_VM_SECONDS`), which bounds runs on slow machines.
 fn time_allowed() -> Option<Duration> {
     let seconds = std::env::var("UBS_VM_SECONDS").ok()?;
     let parsed = seconds.parse().map(Duration::from_secs);
@@ -107,7 +107,7 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Scripts in an order that keeps those of one boot together.
+/// Loads the scripts, ordered so that those that share a boot are adjacent.
 fn load_scripts() -> Arc<Vec<Script>> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
     let mut scripts =
@@ -123,7 +123,7 @@ fn usable_kernel() -> Result<Kernel, String> {
     }
 }
 
-/// The boot at hand and what it was made for.
+/// The running guest and the spec that it was booted for.
 type Shared = Option<(Spec, Vm)>;
 
 fn run(
@@ -138,7 +138,7 @@ fn run(
                 .as_ref()
                 .is_some_and(|(spec, vm)| *spec == script.spec && !vm.is_lost());
             if script.alone || !at_hand {
-                *shared = None; // ends the other guest before this one starts
+                *shared = None; // stop the previous guest before this one starts
                 let vm = Vm::boot(kernel, &spec_of(script, all)?);
                 let vm = vm.map_err(|why| format!("{why:#}"))?;
                 *shared = Some((script.spec.clone(), vm));
@@ -169,7 +169,7 @@ fn run(
     .into())
 }
 
-/// What a guest needs that has the programs of every script that will share it.
+/// Builds the programs of all scripts that share a guest with `script`, and returns the spec of that guest.
 fn spec_of(script: &Script, all: &[Script]) -> Result<Spec, Failed> {
     let sharing = all
         .iter()
