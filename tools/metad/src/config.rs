@@ -1,4 +1,4 @@
-//! `metad.toml`.
+//! The configuration file `metad.toml`: its keys, defaults and validation.
 
 use control_api::MemberAddress;
 use control_node::NodeConfig;
@@ -15,65 +15,66 @@ const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MetadConfig {
-    /// Which of the members this one is.
+    /// The ID of this member.
     pub(crate) node_id: u64,
-    /// Its own directory: log, snapshots, `member.toml`.
+    /// This member's data directory, which holds the Raft log, snapshots and `member.toml`.
     #[serde(default = "default_data_dir")]
     pub(crate) data_dir: PathBuf,
-    /// Where it listens for daemons, `ubsctl` and the other members.
+    /// The address on which this member listens for daemons, `ubsctl` and the other members.
     pub(crate) listen: SocketAddr,
-    /// The RPC is not encrypted and knows no users: an address that other machines reach must be
-    /// allowed explicitly, on a network that only the cluster uses.
+    /// Allows a `listen` address that other machines can reach. The RPC has no encryption or authentication, so this is
+    /// safe only on a network that is dedicated to the cluster.
     #[serde(default)]
     pub(crate) allow_plaintext_network: bool,
-    /// Name of a cluster that is begun by this member.
+    /// The name of the cluster, if this member creates it.
     #[serde(default = "default_cluster_name")]
     pub(crate) cluster_name: String,
-    /// Prometheus metrics. Every member of one machine needs its own port.
+    /// The address for Prometheus metrics and the dashboard. Members on the same machine need different ports.
     #[serde(default = "default_metrics_listen")]
     pub(crate) metrics_listen: SocketAddr,
-    /// Where images of the cluster's state go: the name of a file in `buckets/`, beside this one.
+    /// The bucket for metadata backups: the name of a file in `buckets/`, next to the configuration file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) bucket: Option<String>,
     #[serde(default)]
     pub(crate) raft: RaftConfig,
-    /// When silent daemons are noticed.
+    /// The timeouts for daemons that stop reporting.
     #[serde(default)]
     pub(crate) liveness: LivenessConfig,
-    /// All members, this one too; one, three or five.
+    /// All members, including this one. There must be one, three or five.
     pub(crate) member: Vec<MemberConfig>,
 }
 
-/// A `[[member]]`.
+/// A `[[member]]` entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MemberConfig {
-    /// From 1; the lowest begins the cluster.
+    /// IDs start at 1. The member with the lowest ID creates the cluster.
     pub(crate) id: u64,
-    /// `host:port` at which the other members and clients reach it.
+    /// The `host:port` at which clients and the other members reach this member.
     pub(crate) address: String,
 }
 
-/// `[raft]`.
+/// The `[raft]` section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct RaftConfig {
-    /// Between two heartbeats of the leader.
+    /// The interval between the leader's heartbeats.
     pub(crate) heartbeat_ms: u64,
-    /// A follower that hears nothing for a random time from this …
+    /// The lower bound of the random election timeout.
     pub(crate) election_min_ms: u64,
-    /// … up to this stands for election.
+    /// The upper bound of the election timeout, after which a follower that has no leader starts an election.
     pub(crate) election_max_ms: u64,
-    /// Entries between two snapshots.
+    /// The number of log entries between two Raft snapshots.
     pub(crate) snapshot_entries: u64,
-    /// Largest log, MiB; sparse. Commands are refused at three quarters.
+    /// The maximum size of the log in MiB. The file is sparse. Commands are refused when it is three quarters full.
     pub(crate) log_map_mib: u32,
-    /// Largest snapshots, MiB; sparse.
+    /// The maximum size of the Raft snapshots in MiB. The file is sparse.
     pub(crate) state_map_mib: u32,
 }
 
 impl RaftConfig {
-    /// How long followers wait: as the file says, or as usual, which is longer with rare heartbeats.
+    /// Returns the bounds of the election timeout. A bound that has its default value is raised to suit a long
+    /// heartbeat interval or a high lower bound.
     fn elections_ms(&self) -> (u64, u64) {
         let usual = Self::default();
         let min = match self.election_min_ms {
@@ -101,13 +102,13 @@ impl Default for RaftConfig {
     }
 }
 
-/// `[liveness]`.
+/// The `[liveness]` section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct LivenessConfig {
-    /// A daemon that is silent this long is suspect and takes nothing new.
+    /// A daemon that has not reported for this long is suspect, and nothing new is placed on it.
     pub(crate) suspect_after_ms: u64,
-    /// A daemon that is silent this long is offline.
+    /// A daemon that has not reported for this long is offline.
     pub(crate) offline_after_ms: u64,
 }
 
@@ -256,12 +257,12 @@ impl MetadConfig {
         Ok(())
     }
 
-    /// Whether this member would begin the cluster.
+    /// Returns true if this member has the lowest ID, and so is the one that creates the cluster.
     pub(crate) fn begins_the_cluster(&self) -> bool {
         self.member.iter().all(|m| m.id >= self.node_id)
     }
 
-    /// For the member itself.
+    /// Converts the settings into the configuration of the Raft node.
     pub(crate) fn node(&self) -> NodeConfig {
         let members = self.member.iter();
         let members = members
@@ -307,15 +308,15 @@ mod test {
         [[member]]\nid = 1\naddress = \"127.0.0.1:7700\"\n";
 
     #[test]
-    fn the_shortest_configuration_is_good() {
+    fn a_minimal_configuration_is_valid() {
         let config = load(GOOD).unwrap();
         assert_eq!(config.node().heartbeat_ms, 250);
         assert_eq!(config.metrics_listen, ([127, 0, 0, 1], 9701).into());
     }
 
-    /// Each key alone was good with the usual times of 0.1, which were longer.
+    /// Each of these settings was valid with the longer default timeouts of release 0.1, and must stay valid.
     #[test]
-    fn usual_times_follow_those_that_are_given() {
+    fn default_timeouts_adapt_to_configured_ones() {
         for (given, expected) in [
             ("", (750, 1_000)),
             ("heartbeat_ms = 750", (1_500, 2_000)),
@@ -330,7 +331,7 @@ mod test {
     }
 
     #[test]
-    fn mistakes_name_key_and_remedy() {
+    fn errors_name_the_key_and_the_remedy() {
         let cases = [
             (GOOD.replace("node_id = 1", "node_id = 2"), "node_id = 2"),
             (

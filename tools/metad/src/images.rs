@@ -1,5 +1,5 @@
-//! Metadata backups (images) in a bucket. The leader uploads them, and a blank member checks for them before it creates a
-//! cluster.
+//! Metadata backups (images) in a bucket. The leader uploads them, and a member with an empty data directory checks for
+//! them before it creates a cluster.
 
 use bucket::config::{BucketConfig, ConfigError};
 use bucket::images::core::{Ask, Done, ImageId, Shipper};
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 /// After retrying a request for this long, metad raises an event.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval at which a blank member polls a bucket that keeps it from creating a cluster.
+/// The interval at which an empty member checks the bucket again while it may not create a cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
@@ -39,12 +39,12 @@ pub(crate) struct Images {
     /// `None` until the bucket file is read, and after a failure, so that a corrected file takes effect without a restart.
     client: RefCell<Option<Rc<Patient<S3>>>>,
     began: Instant,
-    /// The time of the oldest change that no image has, if this member leads.
+    /// On the leader, the time of the oldest change that is not backed up yet.
     behind_since: Cell<Option<Moment>>,
 }
 
 impl Images {
-    /// The bucket file is in `buckets/` beside `config`, the configuration of the daemon. It is read on first use.
+    /// Uses the bucket file in `buckets/` next to `config`, the daemon's configuration file. It is read on first use.
     pub(crate) fn new(config: &Path, name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -55,7 +55,7 @@ impl Images {
         }
     }
 
-    /// Returns the client, and reads the bucket file if there is none.
+    /// Returns the client. If there is none yet, creates it from the bucket file.
     pub(crate) fn open(&self) -> Result<Rc<Patient<S3>>, Unusable> {
         if let Some(client) = &*self.client.borrow() {
             return Ok(Rc::clone(client));
@@ -90,22 +90,22 @@ impl Images {
         Moment(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// Age of the oldest change that no image has, in seconds; zero if this member does not lead.
+    /// Returns the age in seconds of the oldest change that is not backed up. It is zero except on the leader.
     pub(crate) fn lag_s(&self) -> f64 {
         let since = self.behind_since.get();
         let ns = since.map_or(0, |since| self.now().since_ns(since));
         Duration::from_nanos(ns).as_secs_f64()
     }
 
-    /// The clusters that have images here.
+    /// Lists the clusters that have metadata backups in the bucket.
     pub(crate) async fn known(&self) -> Result<Vec<Known>, Fault> {
         let name_in = |content: &Bytes| Some(Image::open(content).ok()?.facts().name);
         self.with_bucket(async |bucket| known(bucket, name_in).await)
             .await
     }
 
-    /// Lets a blank member begin a cluster only if there has been none of its name. Ends when that is known, or when the
-    /// member takes part in one.
+    /// Allows an empty member to create a cluster only if the bucket has no backups of a cluster with that name.
+    /// Returns when that is confirmed, or when the member has joined a cluster.
     pub(crate) async fn look_before_it_begins(&self, node: &Node, cluster: &str) {
         while node.facts().stage == Stage::Blank {
             let found = self.known().await;
@@ -128,7 +128,7 @@ impl Images {
         node.allow_beginning(Ok(()));
     }
 
-    /// Sends images as long as this member leads, whenever it does. Never ends.
+    /// Uploads metadata backups whenever this member is the leader. Never returns.
     pub(crate) async fn send(&self, node: &Rc<Node>, member: u64) {
         loop {
             if node.leads() {

@@ -1,8 +1,8 @@
-//! A member of the control plane.
+//! `metad`: a member of the control plane's Raft group, which stores the cluster's metadata.
 //!
-//! The first start of a cluster needs no command: when every `[[member]]` has started once with an
-//! empty directory, the one with the lowest id begins the cluster. A member that finds its
-//! directory empty later does not begin another and does not vote; it says so and waits.
+//! A new cluster needs no bootstrap command. When every `[[member]]` has started once with an empty data directory, the
+//! member with the lowest ID creates the cluster. A member that finds its directory empty later neither creates another
+//! cluster nor votes. It reports the problem and waits.
 
 mod config;
 mod images;
@@ -47,17 +47,18 @@ enum Failure {
     Consensus(String),
 }
 
-/// A member of ublkstor's control plane
+/// Run a member of ublkstor's control plane
 #[derive(clap::Parser)]
 #[command(name = "metad", version)]
 struct Line {
     #[command(flatten)]
     common: Cli,
-    /// Go on alone after a majority of the members was lost for good: the name of the cluster. Changes the data directory
-    /// of this member, which must not run, and ends.
+    /// Recover the named cluster from this member alone, after quorum was lost permanently. Rewrites this member's data
+    /// directory and exits. The member must be stopped.
     #[arg(long, value_name = "CLUSTER")]
     recover: Option<String>,
-    /// With --recover: also if this member was removed from the cluster, as all that have stayed are lost for good.
+    /// With --recover: proceed even if this member was removed from the cluster. Use it only if all remaining members
+    /// are lost permanently.
     #[arg(long, requires = "recover")]
     yes: bool,
     #[command(flatten)]
@@ -165,7 +166,7 @@ async fn run(config: &MetadConfig, images: Option<&Images>) -> Result<(), Failur
     outcome
 }
 
-/// What the bucket is for. Never ends.
+/// Checks the bucket before a cluster is created, and then uploads metadata backups. Never returns.
 async fn keep_images(config: &MetadConfig, node: &Rc<Node>, images: Option<&Images>) {
     let Some(images) = images else {
         return std::future::pending().await;
@@ -178,7 +179,7 @@ async fn keep_images(config: &MetadConfig, node: &Rc<Node>, images: Option<&Imag
     images.send(node, config.node_id).await;
 }
 
-/// Metrics and the status page. Ends only if they cannot be served.
+/// Serves the metrics and the dashboard. Returns only if they cannot be served.
 async fn serve_metrics(config: &MetadConfig, node: &Rc<Node>, images: Option<&Images>) -> Failure {
     let at = config.metrics_listen;
     let members = config.member.iter().map(|m| m.address.clone());
@@ -194,7 +195,7 @@ async fn serve_metrics(config: &MetadConfig, node: &Rc<Node>, images: Option<&Im
     }
 }
 
-/// Keeps the service manager's status line true. Never ends.
+/// Updates the service manager's status line whenever the member's status changes. Never returns.
 async fn follow_status(node: &Node) {
     let mut said = describe(node);
     loop {

@@ -1,4 +1,4 @@
-//! What a scrape shows.
+//! The Prometheus metrics of a metad member. The leader adds cluster health, backups and schedules.
 
 mod cluster;
 
@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicU64;
 
 type Labels = [(&'static str, String); 2];
 
-/// Gathers the member's own view; asks nobody.
+/// Collects the metrics from this member's own state, without any RPC.
 pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
     let status = node.status();
     let mut registry = Registry::with_prefix("ubs_metad");
@@ -74,7 +74,7 @@ pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
     registry
 }
 
-/// Backups that are made by themselves.
+/// Adds the age and the interval of each volume's scheduled backups.
 fn add_backups(registry: &mut Registry, all: &[(String, BackupView)], now_unix_ms: u64) {
     let (age, every) = (
         Family::<Labels, Gauge>::default(),
@@ -98,7 +98,7 @@ fn add_backups(registry: &mut Registry, all: &[(String, BackupView)], now_unix_m
     registry.register("backup_every_seconds", help, every);
 }
 
-/// The progress of the named schedules on each volume.
+/// Adds the status of the named schedules for each volume.
 fn add_schedules(registry: &mut Registry, all: &[(String, Timing, RunRecord)], now_unix_ms: u64) {
     let families: [Family<Labels, Gauge>; 3] = Default::default();
     for (volume, timing, record) in all {

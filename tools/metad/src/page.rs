@@ -1,5 +1,5 @@
-//! The dashboard and `status.json`, which combines the lists of `ubsctl -o json`. Every member serves them, by asking
-//! the leader as any client does.
+//! The dashboard and `status.json`, which combines the lists of `ubsctl -o json`. Every member serves them, and queries
+//! the leader like any other client.
 
 mod dashboard;
 pub(crate) mod problems;
@@ -11,14 +11,14 @@ use documents::{API_VERSION, event, host, resilver, server, store, volume};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-/// The newest events that are shown.
+/// The number of recent events in `status.json`.
 const EVENTS_MAX: usize = 100;
 /// After this time without an answer from the leader, the request fails with status 503.
 const DEADLINE_MS: u64 = 3_000;
 
 const JSON: &str = "application/json";
 
-/// The client that the pages use.
+/// Creates the metad client that the pages use.
 pub(crate) fn client(members: Vec<String>) -> MetadClient {
     let mut config = ClientConfig::new(members, concat!("status page ", env!("CARGO_PKG_VERSION")));
     config.deadline_ms = DEADLINE_MS;
@@ -27,7 +27,7 @@ pub(crate) fn client(members: Vec<String>) -> MetadClient {
     MetadClient::new(config)
 }
 
-/// What is at this path, if anything.
+/// Returns the page at `path`, or `None` if there is none.
 pub(crate) async fn at(path: &str, client: &MetadClient) -> Option<Page> {
     let fixed = |kind, text: &'static str| Page {
         kind,

@@ -1,4 +1,4 @@
-//! `metad --restore CLUSTER`: all members are lost, and the bucket has images.
+//! `metad --restore CLUSTER`: disaster recovery from a metadata backup (image) after all members were lost.
 
 use crate::images::{Images, Unusable};
 use bucket::Fault;
@@ -12,18 +12,18 @@ use std::io;
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
 
-/// What is to be restored.
+/// The restore options.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Wanted {
-    /// Begin again after all members were lost, with the newest image of this cluster (its name or UUID) in the bucket.
-    /// Fills the data directory of this member, which must be empty, as those of the others, and ends.
+    /// Restore this cluster (name or UUID) from its newest metadata backup in the bucket, after all members were lost.
+    /// Fills this member's data directory and exits. The data directories of all members must be empty.
     #[arg(long, value_name = "CLUSTER", conflicts_with = "recover")]
     restore: Option<String>,
-    /// This image instead of the newest one, as `ubsctl meta images` shows it.
+    /// Restore this metadata backup instead of the newest one. `ubsctl meta images` lists them.
     #[arg(long, requires = "restore", value_name = "IMAGE")]
     image: Option<ImageId>,
-    /// Only serve what the image has, to look at it, until interrupted. It is another cluster to all stores and hosts, and
-    /// leaves nothing behind. The address is one of this machine.
+    /// Test the restore: serve the backup for inspection on this loopback address until interrupted. The drill has a
+    /// different cluster identity, so stores and hosts do not accept it, and it leaves nothing behind.
     #[arg(long, requires = "restore", value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:7799")]
     drill: Option<SocketAddr>,
 }
@@ -63,13 +63,13 @@ pub(crate) enum Failure {
 }
 
 impl Wanted {
-    /// The cluster, if anything is to be restored at all.
+    /// Returns the cluster to restore, if `--restore` was given.
     pub(crate) fn cluster(&self) -> Option<&str> {
         self.restore.as_deref()
     }
 }
 
-/// Does what the command line asks for.
+/// Restores the cluster `asked` into the data directory, or serves it as a drill.
 pub(crate) async fn run(
     config: &NodeConfig,
     images: Option<&Images>,
@@ -159,7 +159,7 @@ fn damaged(known: &Known, image: ImageId, why: &dyn std::error::Error) -> Failur
     }
 }
 
-/// For people.
+/// Formats the age of a backup for messages.
 fn age(image: ImageId) -> String {
     let seconds = (unix_ms() / 1_000).saturating_sub(image.at_unix_s);
     match seconds {

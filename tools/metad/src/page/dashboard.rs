@@ -16,10 +16,10 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 const EVENTS_MAX: usize = 10;
-/// The most moves, and the most resilvers, in the overview.
+/// The maximum number of moves, and of resilvers, in the overview.
 const COPIES_MAX: usize = 25;
 
-/// The address of each member, and what it answered.
+/// The address of each member, and its status or the error from querying it.
 pub(super) type Members = [(String, Result<MemberStatus, MetadError>)];
 
 pub(super) fn members_json(members: &Members) -> Value {
@@ -33,7 +33,7 @@ fn list<'a, T: 'a>(items: impl IntoIterator<Item = &'a T>, to_json: fn(&T) -> Va
     items.into_iter().map(to_json).collect()
 }
 
-/// `/overview.json`. The size does not depend on the number of volumes.
+/// Builds `/overview.json`. Its size does not depend on the number of volumes.
 pub(super) async fn overview(client: &MetadClient) -> Result<Value, (MetadError, Value)> {
     let (listings, members) = tokio::join!(listings(client), client.member_statuses());
     let (mut cluster, mut document) = listings.map_err(|error| (error, members_json(&members)))?;
@@ -90,7 +90,7 @@ async fn listings(client: &MetadClient) -> Result<(Cluster, Value), MetadError> 
     Ok((cluster, document))
 }
 
-/// Until an upgrade to level 13 is finished, the leader may be of a release that cannot summarize.
+/// Summarizes volume health. Below level 13 the summary is computed here, because the leader may run an older release.
 async fn health_summary(
     client: &MetadClient,
     cluster: &ClusterView,
@@ -102,7 +102,7 @@ async fn health_summary(
     client.look(Question::Health).await
 }
 
-/// Stuck moves come first.
+/// Lists all moves, with stuck moves first.
 async fn all_moves(
     client: &MetadClient,
     cluster: &ClusterView,
@@ -115,7 +115,7 @@ async fn all_moves(
     Ok(moves)
 }
 
-/// `/volumes.json`: one short row for each volume that is not deleted.
+/// Builds `/volumes.json`, which has one short row for each volume that is not deleted.
 pub(super) async fn volumes(client: &MetadClient) -> Result<Value, MetadError> {
     let volumes = client.volumes(Filter::default()).await?.list;
     Ok(json!({ "volumes": list(volumes.iter().filter(|v| !v.is_deleted()), volume_row) }))
@@ -136,7 +136,7 @@ fn volume_row(v: &VolumeView) -> Value {
     row
 }
 
-/// `/volume/ID.json`. Its `volume` is null if there is no such volume.
+/// Builds `/volume/ID.json`. Its `volume` is null if there is no such volume.
 pub(super) async fn one_volume(client: &MetadClient, id: Uuid) -> Result<Value, MetadError> {
     let only = || Filter {
         name: id.to_string(),

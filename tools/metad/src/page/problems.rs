@@ -9,7 +9,7 @@ use serde::Serialize;
 /// The most objects that one line names.
 const NAMES_MAX: usize = 5;
 
-/// The levels of `ubsctl status`.
+/// The severity levels, which match those of `ubsctl status`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
@@ -105,7 +105,7 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
     problems.flatten().collect()
 }
 
-/// The online stores whose report has a property.
+/// Returns the online stores whose report satisfies `has`.
 fn stores_where(cluster: &Cluster, has: &dyn Fn(&StoreReport) -> bool) -> Affected {
     let stores = cluster.stores.iter();
     let online = stores.filter(|s| s.liveness == Liveness::Online);

@@ -1,4 +1,4 @@
-//! metad as processes.
+//! Tests that run real metad processes.
 
 #[cfg(test)]
 mod test {

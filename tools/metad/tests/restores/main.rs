@@ -1,4 +1,4 @@
-//! metad as processes, with a bucket.
+//! Tests that run real metad processes with a bucket for metadata backups.
 
 #[cfg(test)]
 mod test {

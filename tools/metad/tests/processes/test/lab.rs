@@ -1,4 +1,4 @@
-//! Members of metad in a directory of their own, on loopback.
+//! The test fixture: metad processes on loopback, with their files in a temporary directory.
 
 use control_api::client::{ClientConfig, MetadClient};
 use control_state::{Command as Order, Subject};
@@ -20,15 +20,15 @@ pub(super) fn metad() -> Command {
 pub(super) struct Cluster {
     pub(super) dir: TempDir,
     pub(super) addresses: Vec<String>,
-    /// Where each shows metrics and the status page.
+    /// The address of each member's metrics and dashboard.
     pub(super) pages: Vec<String>,
-    /// First lines of every configuration.
+    /// The first lines of every configuration file.
     keys: String,
     pub(super) children: Vec<Option<Child>>,
 }
 
 impl Cluster {
-    /// Starts nothing. With these lines at the beginning of every configuration.
+    /// Writes the configuration files, each beginning with `keys`. Does not start the members.
     pub(super) fn lay_out(count: usize, keys: &str) -> Self {
         let held: Vec<TcpListener> = (0..2 * count)
             .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
@@ -91,7 +91,7 @@ impl Cluster {
         self.children[i] = Some(child);
     }
 
-    /// `Child::kill` is SIGKILL.
+    /// Kills a member with SIGKILL, which is what `Child::kill` sends.
     pub(super) fn kill_9(&mut self, i: usize) {
         let mut child = self.children[i].take().unwrap();
         child.kill().unwrap();
@@ -138,7 +138,7 @@ pub(super) async fn note(client: &MetadClient, text: &str) {
     client.command(order).await.unwrap();
 }
 
-/// The head and the body of an answer.
+/// Sends an HTTP GET request, and returns the headers and the body of the response.
 pub(super) fn get(at: &str, path: &str) -> (String, String) {
     let mut stream = TcpStream::connect(at).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {at}\r\n\r\n").unwrap();

@@ -1,4 +1,4 @@
-//! kill -9, restart, configuration mistakes.
+//! The lifecycle of a metad process: kill -9, restarts, clean stops, the dashboard and configuration errors.
 
 use super::lab::{Cluster, get, metad, note, run};
 use std::net::TcpListener;
@@ -13,7 +13,7 @@ fn begin(count: usize) -> Cluster {
 }
 
 #[test]
-fn every_member_has_a_page_that_shows_the_cluster() {
+fn every_member_serves_the_dashboard() {
     let mut cluster = begin(3);
     run(async { note(&cluster.client(), "<b>seen</b>").await });
     for at in &cluster.pages {
@@ -22,7 +22,7 @@ fn every_member_has_a_page_that_shows_the_cluster() {
             head.contains("text/html") && head.contains("default-src 'self'"),
             "{head}"
         );
-        // All that it names is here.
+        // The member serves every file that the page refers to.
         for part in ["page.css", "page.js"] {
             assert!(page.contains(&format!("\"{part}\"")));
             let (head, text) = get(at, &format!("/{part}"));
@@ -59,7 +59,7 @@ fn every_member_has_a_page_that_shows_the_cluster() {
 }
 
 #[test]
-fn killed_leaders_take_nothing_committed_with_them() {
+fn killing_the_leader_loses_no_committed_command() {
     let mut cluster = begin(3);
     run(async {
         let client = cluster.client();
@@ -68,7 +68,7 @@ fn killed_leaders_take_nothing_committed_with_them() {
             let leader = client.cluster().await.unwrap().leader.id;
             let leader = usize::try_from(leader).unwrap() - 1;
             note(&client, &format!("before {round}")).await;
-            // One is on its way while the leader dies.
+            // One command is in flight when the leader is killed.
             let (racing, text) = (client.clone(), format!("during {round}"));
             let race = tokio::task::spawn_local(async move { note(&racing, &text).await });
             tokio::task::yield_now().await;
@@ -95,9 +95,9 @@ fn killed_leaders_take_nothing_committed_with_them() {
     });
 }
 
-/// The leader may lead on when all start again, and does not know then what it had committed last.
+/// After all members restart, the old leader may resume leading without knowing which entry it committed last.
 #[test]
-fn what_was_committed_is_seen_after_all_were_killed() {
+fn committed_commands_are_visible_after_all_members_were_killed() {
     let mut cluster = begin(3);
     run(async {
         let client = cluster.client();
@@ -112,7 +112,7 @@ fn what_was_committed_is_seen_after_all_were_killed() {
     });
 }
 
-/// As the service manager does it.
+/// Stops a member with SIGTERM, as the service manager does, and checks that it exits with 0.
 pub(super) fn stop(cluster: &mut Cluster, i: usize) {
     let mut child = cluster.children[i].take().unwrap();
     let pid = child.id().to_string();
@@ -144,7 +144,7 @@ fn check(path: &Path) -> (Option<i32>, String) {
 }
 
 #[test]
-fn a_wrong_configuration_is_exit_code_2_and_a_sentence() {
+fn an_invalid_configuration_exits_with_2_and_names_the_key() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("metad.toml");
     let good = "node_id = 1\nlisten = \"127.0.0.1:7700\"\n\

@@ -1,4 +1,4 @@
-//! Members that are emptied, replaced and removed, and leaders that go, while commands are given.
+//! Membership changes under load: members are wiped, replaced and removed, and leadership is transferred.
 
 use super::lab::{Cluster, note, run};
 use super::lives::stop;
@@ -9,16 +9,16 @@ use std::net::TcpListener;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// `election_min_ms` and `election_max_ms`: longer than a busy machine is silent.
+/// `election_min_ms` and `election_max_ms`. They exceed the stalls of a busy machine.
 const ELECTION_MS: [u64; 2] = [1_000, 2_000];
-/// Shortest time that a killed leader is missed: its followers wait for the longer one until they give a vote, and for the
-/// shorter one more until they ask for one.
+/// The minimum outage after the leader is killed. Followers refuse to vote until the longer timeout has passed, and
+/// then wait at least the shorter timeout before they request votes.
 const ELECTION: Duration = Duration::from_millis(ELECTION_MS[0] + ELECTION_MS[1]);
 
-/// Somebody who gives one command after the other.
+/// A client that submits commands one after another.
 struct Writer {
     given: Rc<Cell<u32>>,
-    /// The longest time that one has taken.
+    /// The highest latency of a command.
     longest: Rc<Cell<Duration>>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -44,7 +44,7 @@ impl Writer {
         }
     }
 
-    /// The longest time that a command took since this was asked last; some were given since.
+    /// Waits for five more commands, and returns the highest latency since the previous call.
     async fn longest(&self) -> Duration {
         let before = self.given.get();
         while self.given.get() < before + 5 {
@@ -65,7 +65,7 @@ fn text(cluster: &Cluster, i: usize) -> String {
     )
 }
 
-/// One more, with this configuration; its position.
+/// Starts an additional member with this configuration, and returns its index.
 fn start_another(cluster: &mut Cluster, text: &str) -> usize {
     let i = cluster.children.len();
     std::fs::write(cluster.config(i), text).unwrap();
@@ -90,7 +90,7 @@ fn votes(members: &[MemberView], id: u64, address: &str) -> bool {
     voter.is_some_and(|m| m.role == "follower" || m.role == "leader")
 }
 
-/// Waits until a member that is not counted on any more says so.
+/// Waits until the status note of a replaced or removed member contains `what`.
 async fn says(address: &str, what: &str) {
     let client = MetadClient::new(ClientConfig::new(vec![address.to_owned()], "test"));
     loop {
@@ -103,7 +103,7 @@ async fn says(address: &str, what: &str) {
 }
 
 #[test]
-fn members_come_and_go_while_commands_are_given() {
+fn members_are_replaced_and_removed_under_load() {
     let mut cluster = Cluster::lay_out(3, "");
     for i in 0..3 {
         std::fs::write(cluster.config(i), text(&cluster, i)).unwrap();
@@ -114,7 +114,7 @@ fn members_come_and_go_while_commands_are_given() {
         let uuid = client.cluster().await.unwrap().uuid;
         let writer = Writer::begin(cluster.client());
 
-        // Emptied. Otherwise it is taken in after a minute, without a command.
+        // Wipe a member. Without `set_member`, the leader would admit it again after a minute.
         cluster.kill_9(2);
         std::fs::remove_dir_all(cluster.dir.path().join("member-3")).unwrap();
         cluster.start(2);
@@ -126,7 +126,7 @@ fn members_come_and_go_while_commands_are_given() {
             [0, 0, 1]
         );
 
-        // On another machine, while the one before still runs.
+        // Replace the member with one at another address, while the old one still runs.
         let held = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [new, page] = held.map(|l| l.local_addr().unwrap().to_string());
         let text = text(&cluster, 2).replace(&third, &new);
@@ -138,7 +138,7 @@ fn members_come_and_go_while_commands_are_given() {
         says(&third, &format!("takes part at {new}")).await;
         stop(&mut cluster, 2);
 
-        // It counts: with it two of three are a majority.
+        // The replacement counts towards the quorum: with it, two of the three members are up.
         cluster.kill_9(1);
         assert_eq!(client.cluster().await.unwrap().uuid, uuid);
         cluster.start(1);
@@ -147,7 +147,7 @@ fn members_come_and_go_while_commands_are_given() {
 
         hand_over(&mut cluster, &client, &writer).await;
 
-        // Removed, the leader too.
+        // Remove a member, in this case the leader itself.
         let leader = client.cluster().await.unwrap().leader;
         client.set_member(leader.id, String::new()).await.unwrap();
         let left = until(&client, |m| m.len() == 2).await;
@@ -172,7 +172,7 @@ fn members_come_and_go_while_commands_are_given() {
     });
 }
 
-/// By command, and before a stop.
+/// Checks that leadership is transferred without an election timeout, both on request and when the leader stops.
 async fn hand_over(cluster: &mut Cluster, client: &MetadClient, writer: &Writer) {
     for _ in 0..3 {
         let from = client.cluster().await.unwrap().leader.id;

@@ -1,5 +1,5 @@
-//! All members are lost, and a bucket has images. The server is one that others wrote: `tests/conform/s3.sh` starts it, and
-//! names the file of its bucket in `UBS_TEST_BUCKET`.
+//! Restores from metadata backups after all members are lost. The tests need a third-party S3 server:
+//! `tests/conform/s3.sh` starts it, and puts the path of the bucket file in `UBS_TEST_BUCKET`.
 
 use super::lab::{Cluster, get, metad, note, run};
 use control_api::client::{ClientConfig, MetadClient};
@@ -9,10 +9,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// Between two looks.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Three members that send images below a prefix of their own.
+/// Starts three members that upload metadata backups under a prefix that is unique to the test.
 fn begin(prefix: &str) -> Cluster {
     let mut cluster = Cluster::lay_out(3, "bucket = \"b\"\n");
     let file = std::env::var("UBS_TEST_BUCKET").expect("run tests/conform/s3.sh");
@@ -43,13 +43,13 @@ fn restore(cluster: &Cluster, i: usize, arguments: &[&str]) -> Output {
     command.args(arguments).output().unwrap()
 }
 
-/// What it said when it refused.
+/// Checks that the command exited with 1, and returns its standard error.
 fn refused(output: &Output) -> String {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// What member `i` waits for, once its status says so.
+/// Waits until the status note of member `i` contains `part`.
 async fn waits_for(cluster: &Cluster, i: usize, part: &str) {
     let client = MetadClient::new(ClientConfig::new(
         vec![cluster.addresses[i].clone()],
@@ -67,7 +67,7 @@ async fn waits_for(cluster: &Cluster, i: usize, part: &str) {
     }
 }
 
-/// Waits until no member knows of a change that the bucket lacks.
+/// Waits until no member reports a change that is not backed up.
 async fn all_is_sent(cluster: &Cluster) {
     let lag = |page: &String| {
         let (_, text) = get(page, "/metrics");
@@ -87,7 +87,7 @@ async fn knows(client: &MetadClient, text: &str) -> bool {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
-fn a_cluster_whose_members_are_all_lost_comes_back_by_one_command() {
+fn one_command_restores_a_cluster_that_lost_all_members() {
     let mut cluster = begin("lost");
     run(async {
         let client = cluster.client();
@@ -114,7 +114,7 @@ fn a_cluster_whose_members_are_all_lost_comes_back_by_one_command() {
         let now = client.cluster().await.unwrap();
         assert_eq!((now.uuid, now.leader.id), (uuid, 1));
 
-        // Nobody else may do it now.
+        // A second restore is refused now, on another member and on the same one.
         cluster.kill_9(1);
         let said = refused(&restore(&cluster, 1, &["--restore", "lab"]));
         assert!(
@@ -132,7 +132,7 @@ fn a_cluster_whose_members_are_all_lost_comes_back_by_one_command() {
 
 #[test]
 #[ignore = "needs an S3 server: tests/conform/s3.sh"]
-fn a_drill_shows_the_images_beside_the_cluster() {
+fn a_drill_serves_the_backup_while_the_cluster_runs() {
     let cluster = begin("drill");
     run(async {
         let client = cluster.client();
