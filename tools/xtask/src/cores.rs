@@ -1,9 +1,10 @@
-//! Cores do no IO, know no clock and no thread, and hold tokens instead of buffers.
+//! Checks that cores (pure state machines) do no IO, read no clock, start no thread, and hold tokens instead of
+//! buffers.
 
 use crate::Finding;
 use crate::lexer::{Mention, Token, mentions, without_tests};
 
-/// A core's folder and what of its own crate it may import (`None`: everything).
+/// The directory of each core, and the modules of its own crate that it may import. `None` allows all of them.
 const CORES: &[(&str, Option<&[&str]>)] = &[
     ("nvmf/src/proto", Some(&["proto", "limits"])),
     ("nbd/src/proto", Some(&["proto", "limits"])),
@@ -38,7 +39,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("slice/src", None),
 ];
 
-/// Beginnings of paths a core may not mention, and why.
+/// Path prefixes that a core may not use, each with the reason.
 const FORBIDDEN_PATHS: &[(&[&str], &str)] = &[
     (&["std", "fs"], "does file IO"),
     (&["std", "io", "stdin"], "does IO"),
@@ -73,7 +74,7 @@ const FORBIDDEN_PATHS: &[(&[&str], &str)] = &[
     (&["crossbeam"], "has threads"),
 ];
 
-/// Plain values that live in a forbidden module.
+/// Plain value types that are allowed although their module is forbidden.
 const VALUES: &[&[&str]] = &[
     &["std", "net", "SocketAddr"],
     &["std", "net", "SocketAddrV4"],
@@ -83,7 +84,7 @@ const VALUES: &[&[&str]] = &[
     &["std", "net", "Ipv6Addr"],
 ];
 
-/// Words a core may not mention anywhere in a path, nor what ends with one (`FxHashMap`).
+/// Words that a core may not use in any path segment, even as a suffix (`FxHashMap`).
 const FORBIDDEN_WORDS: &[(&str, &str)] = &[
     ("HashMap", "has no order; use BTreeMap or a table"),
     ("HashSet", "has no order; use BTreeSet or a bitmap"),
@@ -95,7 +96,7 @@ const FORBIDDEN_WORDS: &[(&str, &str)] = &[
     ("eprintln", "prints"),
 ];
 
-/// What a source file of a core mentions and may not; nothing for other files and for tests.
+/// Reports the forbidden paths in a source file of a core. Other files and test code are not checked.
 pub(crate) fn check(file: &str, tokens: &[Token]) -> Vec<Finding> {
     let Some((core, own)) = core_of(file) else {
         return Vec::new();
@@ -136,7 +137,8 @@ fn is_test_file(file: &str) -> bool {
     name == "test.rs" || name.ends_with("_test.rs") || file.contains("/test/")
 }
 
-/// `store/src/core/extent/map.rs` is `[core, extent, map]`; `mod.rs` and `lib.rs` name no module.
+/// Returns a file's module path: `store/src/core/extent/map.rs` is `[core, extent, map]`. `mod.rs` and `lib.rs` add no
+/// segment.
 fn module_of(file: &str) -> Vec<String> {
     let inside = file.split_once("/src/").map_or(file, |(_, inside)| inside);
     let parts = inside.trim_end_matches(".rs").split('/');
@@ -164,7 +166,7 @@ fn forbidden(mention: &Mention) -> Option<String> {
             .find(|(w, _)| mention.segments.iter().any(|s| s.ends_with(w)));
         found.map(|(_, why)| *why)
     };
-    // `reactor` alone may be a field or a module of ours; as the first of a path it is the crate.
+    // A lone `reactor` may be one of our fields or modules. It is the crate only at the start of a longer path.
     let single = mention.segments.len() == 1;
     by_path
         .filter(|_| !single)
@@ -172,7 +174,7 @@ fn forbidden(mention: &Mention) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Whether a path leads into a part of the own crate that is not a core's.
+/// Returns the reason for a finding if a path leads to a module of the same crate that the core may not import.
 fn outside(mention: &Mention, module: &[String], own: &[&str]) -> Option<String> {
     let place = resolve(&mention.segments, module)?;
     let first = place.first()?;
@@ -185,7 +187,7 @@ fn outside(mention: &Mention, module: &[String], own: &[&str]) -> Option<String>
     })
 }
 
-/// The absolute path inside the crate of one that begins with `crate` or `super`.
+/// Resolves a path that begins with `crate` or `super` to a path from the crate root.
 fn resolve(segments: &[String], module: &[String]) -> Option<Vec<String>> {
     match segments.first().map(String::as_str) {
         Some("crate") => Some(segments[1..].to_vec()),
@@ -231,7 +233,7 @@ mod test {
     }
 
     #[test]
-    fn pure_words_pass() {
+    fn pure_types_and_comments_are_allowed() {
         for text in [
             "use std::collections::{BTreeMap, VecDeque};",
             "use std::time::Duration;",
@@ -245,14 +247,14 @@ mod test {
     }
 
     #[test]
-    fn tests_of_a_core_may_do_what_they_like() {
+    fn tests_of_a_core_are_not_checked() {
         let text = "#[cfg(test)] mod test { use std::collections::HashMap; use std::fs; }";
         assert_eq!(found("volume/src/core/write.rs", text), 0);
         assert_eq!(found("volume/src/core/write/test.rs", "use std::fs;"), 0);
     }
 
     #[test]
-    fn a_shell_is_found_by_crate_and_by_super() {
+    fn shell_imports_are_found_through_crate_and_super() {
         let core = "nvmf/src/proto/host/machine.rs";
         assert_eq!(found(core, "use crate::target::Target;"), 1);
         assert_eq!(found(core, "use crate::{limits, initiator::Pool};"), 1);

@@ -1,5 +1,4 @@
-//! As much of Rust's grammar as the checks need: words, paths and test modules, without what
-//! comments and literals say.
+//! A minimal Rust lexer for the checks. It recognizes words, paths and test items, and skips comments and literals.
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
@@ -12,7 +11,7 @@ pub(crate) enum Kind {
     Word(String),
     /// `::`
     Sep,
-    /// Any other character that is no space.
+    /// Any other character except whitespace.
     Sign(char),
 }
 
@@ -26,7 +25,7 @@ impl Token {
     }
 }
 
-/// A path as written, with `use` trees taken apart: `std::{fs, io::Read}` is two.
+/// A path as written in the source. `use` trees are expanded, so `std::{fs, io::Read}` yields two paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Mention {
     pub(crate) line: u32,
@@ -134,7 +133,7 @@ impl Reader {
         }
     }
 
-    /// `'a'` and `'\n'` are skipped whole; of a lifetime only the quote is.
+    /// Skips a whole character literal such as `'a'` or `'\n'`, or only the quote of a lifetime.
     fn skip_char_or_lifetime(&mut self) {
         if self.peek(1) == '\\' {
             self.at += 3;
@@ -146,7 +145,7 @@ impl Reader {
         }
     }
 
-    /// `b"`, `b'`, `c"`, `r"`, `r#…"`, `br"`, `br#…"`; `r#word` is a word.
+    /// Returns true at `b"`, `b'`, `c"`, `r"`, `r#…"`, `br"` and `br#…"`. A raw identifier (`r#word`) is not a literal.
     fn at_prefixed_literal(&self) -> bool {
         let raw = match (self.peek(0), self.peek(1)) {
             ('b', '\'' | '"') | ('c', '"') => return true,
@@ -182,7 +181,7 @@ impl Reader {
     }
 }
 
-/// The tokens outside of `#[cfg(test)]` items.
+/// Returns the tokens outside `#[cfg(test)]` items.
 pub(crate) fn without_tests(tokens: &[Token]) -> Vec<Token> {
     let mut kept = Vec::new();
     let mut at = 0;
@@ -197,7 +196,7 @@ pub(crate) fn without_tests(tokens: &[Token]) -> Vec<Token> {
     kept
 }
 
-/// `#[cfg(test)]`, also `#[cfg(all(test, …))]`; never `not(test)`.
+/// Returns true at `#[cfg(test)]` and `#[cfg(all(test, …))]`, but not if the condition contains `not` or `any`.
 fn starts_test_item(tokens: &[Token]) -> bool {
     let starts = tokens.len() > 3
         && tokens[0].is_sign('#')
@@ -215,7 +214,7 @@ fn starts_test_item(tokens: &[Token]) -> bool {
     test && !not
 }
 
-/// After the first `{…}` or `;` that is outside of brackets.
+/// Returns the index after the first `{…}` or `;` that is outside brackets.
 fn end_of_item(tokens: &[Token], start: usize) -> usize {
     let (mut braces, mut brackets) = (0_u32, 0_u32);
     for (at, token) in tokens.iter().enumerate().skip(start) {
@@ -236,7 +235,7 @@ fn end_of_item(tokens: &[Token], start: usize) -> usize {
     tokens.len()
 }
 
-/// Every path in the tokens, single words included.
+/// Returns every path in the tokens, including single words.
 pub(crate) fn mentions(tokens: &[Token]) -> Vec<Mention> {
     let mut found = Vec::new();
     let mut at = 0;
@@ -249,7 +248,7 @@ pub(crate) fn mentions(tokens: &[Token]) -> Vec<Mention> {
     found
 }
 
-/// Read the path or use tree at `at`; returns where it ends.
+/// Reads the path or `use` tree at `at`, and returns the index after it.
 fn path(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<Mention>) -> usize {
     let line = tokens.get(at).map_or(0, |t| t.line);
     let mut segments = prefix.to_vec();
@@ -273,7 +272,7 @@ fn path(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<Ment
     at
 }
 
-/// The inside of `{…}` in a use tree.
+/// Reads the contents of `{…}` in a `use` tree, and returns the index after the closing brace.
 fn tree(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<Mention>) -> usize {
     while let Some(token) = tokens.get(at) {
         match token.kind {
@@ -297,7 +296,7 @@ mod test {
     }
 
     #[test]
-    fn use_trees_are_taken_apart() {
+    fn use_trees_are_expanded() {
         let text = "use std::{fs, io::{self, Read}, time::Instant as Now};";
         let expected = [
             "use",
@@ -311,13 +310,13 @@ mod test {
     }
 
     #[test]
-    fn comments_and_literals_say_nothing() {
+    fn comments_and_literals_are_skipped() {
         let text = "// std::fs\n/* std::net /* tokio */ */ \"std::io \\\" x\" r#\"a \" tokio\"# b'\\'' '\"' 'x' a";
         assert_eq!(paths(text), ["a"]);
     }
 
     #[test]
-    fn lifetimes_and_raw_words_are_no_literals() {
+    fn lifetimes_and_raw_identifiers_are_not_literals() {
         assert_eq!(
             paths("fn f<'a>(x: &'a T) r#type"),
             ["fn", "f", "a", "x", "a", "T", "r", "type"]
@@ -325,7 +324,7 @@ mod test {
     }
 
     #[test]
-    fn lines_are_counted_through_everything_skipped() {
+    fn line_numbers_count_skipped_comments_and_literals() {
         let all = tokens("/* a\n b */ \"x\ny\"\nword");
         assert_eq!(
             all,
@@ -337,7 +336,7 @@ mod test {
     }
 
     #[test]
-    fn test_items_are_left_out_and_nothing_else() {
+    fn only_test_items_are_removed() {
         let text = "a #[cfg(test)] mod test { fn f() { b } } c #[cfg(test)] use x::y; d \
                     #[cfg(not(test))] fn e() {}";
         let kept = without_tests(&tokens(text));

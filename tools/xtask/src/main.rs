@@ -1,4 +1,5 @@
-//! Checks of the repository that the compiler does not make: `cargo xtask layers`, `cargo xtask tla`.
+//! Repository checks that the compiler does not make: `cargo xtask layers` (architecture rules), `cargo xtask tla`
+//! (model checking) and `cargo xtask trace` (trace validation).
 
 mod cores;
 mod edges;
@@ -28,21 +29,21 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Imports go down only, cores do no IO, unsafe code stays in its rooms, files stay short and
-    /// name no machine.
+    /// Check that imports follow the layers, cores do no IO, unsafe code stays where it is allowed, and files are short
+    /// and contain no machine-specific paths or hosts.
     Layers,
     /// Model-check the configurations of `tla/checks.txt`.
     Tla(tla::TlaArgs),
-    /// Follow runs of the real machines in the models; refuse runs that were tampered with.
+    /// Check that the TLA+ models accept traces of the real state machines, and reject tampered traces.
     Trace(tla::trace::TraceArgs),
 }
 
-/// One thing that is wrong, and where.
+/// A rule violation and its location.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Finding {
-    /// Relative to the repository.
+    /// The path, relative to the repository root.
     file: String,
-    /// From 1; 0 when it is about the file as a whole.
+    /// Lines count from 1. Zero refers to the whole file.
     line: u32,
     text: String,
 }

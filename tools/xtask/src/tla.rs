@@ -1,8 +1,8 @@
-//! `cargo xtask tla`: model-checks `tla/`, several configurations at a time.
+//! `cargo xtask tla`: checks the models in `tla/` with TLC, several configurations at a time.
 //!
-//! A configuration is a line of `tla/checks.txt`: the module's own `.cfg` with some of its lines
-//! replaced. It passes if TLC finds what the line expects: nothing, or exactly the named invariant
-//! broken. A must-fail configuration in which TLC finds nothing fails.
+//! A configuration is a line of `tla/checks.txt`, which overrides some lines of the module's `.cfg` file. It passes if
+//! TLC finds what the line expects: either no error, or a violation of exactly the named invariant. A configuration
+//! that expects a violation fails if TLC finds none.
 
 mod checker;
 mod checks;
@@ -22,32 +22,32 @@ use checker::{Checker, Job};
 use checks::{Check, Expected, Set};
 use outcome::Report;
 
-/// Java's heap for one configuration of a set, and how long it may take.
+/// The Java heap size and the time limit of one configuration, for the small and the long set.
 const SMALL_HEAP_MB: u64 = 1_500;
 const LONG_HEAP_MB: u64 = 5_000;
 const SMALL_LIMIT_S: u64 = 600;
 const LONG_LIMIT_S: u64 = 3_600;
-/// Left to everybody else.
+/// Memory that is left free for other processes.
 const MEMORY_KEPT_MB: u64 = 1_024;
 const JOBS_MAX: usize = 2;
 
 #[derive(Debug, Args)]
 pub(crate) struct TlaArgs {
-    /// The larger configurations instead of the small ones.
+    /// Check the large configurations instead of the small ones.
     #[arg(long)]
     long: bool,
-    /// Only configurations whose module or name contains this.
+    /// Check only configurations whose module or name contains this text.
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// Configurations at a time; each takes one core.
+    /// Check this many configurations in parallel. Each uses one core.
     #[arg(long, value_name = "N", default_value_t = JOBS_MAX)]
     jobs: usize,
-    /// Seconds one configuration may take.
+    /// Limit each configuration to this many seconds.
     #[arg(long, value_name = "S")]
     limit_s: Option<u64>,
 }
 
-/// Runs a set; true if every configuration did as expected.
+/// Checks a set of configurations. Returns true if each had its expected result.
 pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
     let set = if args.long { Set::Long } else { Set::Small };
     let text = std::fs::read_to_string(root.join("tla/checks.txt")).context("tla/checks.txt")?;
@@ -92,7 +92,7 @@ fn run_all(root: &Path, checker: &Checker, checks: &[Check], jobs: usize) -> Res
     })
 }
 
-/// Does the work for all items in their order, several at a time; results in the order in which they came.
+/// Runs `work` on the items in order, on `jobs` threads. Returns the results in order of completion.
 fn at_once<T: Sync, R: Send>(
     jobs: usize,
     items: &[T],
@@ -126,13 +126,13 @@ fn run_one(root: &Path, checker: &Checker, check: &Check) -> Result<Report> {
         dir: dir.clone(),
         module: check.module.clone(),
         keep_going: false,
-        // What breaks does so within the small sizes' first states.
+        // In a small configuration, an expected violation appears within the first states.
         short: check.set == Set::Small && check.expected != Expected::Pass,
     })?;
     Ok(Report::new(check, &dir, &done))
 }
 
-/// An empty folder under `target/tla` with all modules in it.
+/// Recreates a directory under `target/tla`, and copies all TLA+ modules into it.
 fn fresh_dir(root: &Path, name: &str) -> Result<PathBuf> {
     let target = std::env::var_os("CARGO_TARGET_DIR");
     let target = target.map_or_else(|| root.join("target"), PathBuf::from);

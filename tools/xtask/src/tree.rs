@@ -1,4 +1,5 @@
-//! The tree as a whole: files stay short and name no machine.
+//! Checks for every file in the repository: source files are short, and no file contains a machine-specific path or a
+//! registry host.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,12 +8,12 @@ use anyhow::{Context, Result, ensure};
 
 use crate::Finding;
 
-/// Think at 600 lines, refuse at this many.
+/// The maximum length of a source file. Consider splitting a file at 600 lines.
 const LINES_MAX: usize = 1000;
-/// First folders of absolute paths that exist on somebody's machine only.
+/// Top-level directories of paths that exist only on a developer's machine.
 const PRIVATE_FOLDERS: &[&str] = &["work", "farm", "root", "home", "Users"];
-/// Where a URL may lead from a build file: the machine itself, names reserved for examples, and the host in the names of
-/// XML vocabularies, which nobody asks.
+/// The hosts that a URL in a build file may name: loopback, and the host in XML namespaces, which is never contacted.
+/// Domains that are reserved for examples are allowed too.
 const HOSTS: &[&str] = &["localhost", "127.0.0.1", "[::1]", "www.w3.org"];
 const EXAMPLE_ENDINGS: &[&str] = &[
     ".example",
@@ -21,10 +22,10 @@ const EXAMPLE_ENDINGS: &[&str] = &[
     "example.com",
     "example.org",
 ];
-/// The registry as every lock file names it.
+/// The source that `Cargo.lock` records for crates.io.
 const LOCK_SOURCE: &str = concat!("registry+https:", "//github.com/rust-lang/crates.io-index");
 
-/// Files under version control or about to be, relative to the root.
+/// Lists the tracked files and the untracked files that are not ignored, relative to the root.
 pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
     let mut git = Command::new("git");
     git.current_dir(root).args([
@@ -52,7 +53,7 @@ pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
     Ok(files)
 }
 
-/// The text of a file, unless it is binary.
+/// Returns the text of a file, or `None` if it is not UTF-8.
 pub(crate) fn read_text(root: &Path, file: &str) -> Result<Option<String>> {
     let bytes = std::fs::read(root.join(file)).with_context(|| format!("cannot read {file}"))?;
     Ok(String::from_utf8(bytes).ok())
@@ -104,7 +105,7 @@ fn private_folder(line: &str) -> Option<&'static str> {
     })
 }
 
-/// A registry, mirror or other host that a build would talk to.
+/// Returns the registry, mirror or other external host that a line of a build file names.
 fn foreign_source(file: &str, line: &str) -> Option<String> {
     let name = file.rsplit('/').next().unwrap_or(file);
     if name == "Cargo.lock" {
@@ -123,7 +124,7 @@ fn foreign_source(file: &str, line: &str) -> Option<String> {
     hosts(line).into_iter().find(|host| !is_harmless(host))
 }
 
-/// The hosts of the URLs in a line.
+/// Returns the hosts of the URLs in a line.
 fn hosts(line: &str) -> Vec<String> {
     let mut found = Vec::new();
     for scheme in ["http://", "https://"] {
@@ -140,7 +141,7 @@ fn hosts(line: &str) -> Vec<String> {
     found
 }
 
-/// The machine itself, an example, or no literal host at all (`http://{addr}`).
+/// Returns true for loopback, an allowed or example domain, or a host that is not a literal (`http://{addr}`).
 fn is_harmless(host: &str) -> bool {
     host.is_empty()
         || host.starts_with("[::1]")
@@ -200,7 +201,7 @@ mod test {
     }
 
     #[test]
-    fn a_lock_file_names_the_one_registry() {
+    fn the_lock_file_may_name_only_the_default_registry() {
         assert_eq!(
             check("Cargo.lock", &format!("source = \"{LOCK_SOURCE}\"")),
             []

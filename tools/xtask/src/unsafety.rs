@@ -1,10 +1,11 @@
-//! Unsafe code stays in the rooms that own kernel-visible memory: the compiler refuses it where it is not allowed, and
-//! this where it may not be.
+//! Checks that unsafe code stays in the crates and modules that own kernel-visible memory. The compiler rejects unsafe
+//! code that lacks an `allow` attribute, and this check rejects it outside those paths even with the attribute.
 
 use crate::Finding;
 use crate::lexer::Token;
 
-/// The ring, and generated code; ublk maps device memory and fills control commands, metad opens LMDB's map.
+/// The paths that may contain unsafe code: the io_uring reactor, generated code, ublk's device mappings and control
+/// commands, and metad's LMDB map.
 const ROOMS: &[&str] = &[
     "reactor/",
     "capnp/",
@@ -12,7 +13,7 @@ const ROOMS: &[&str] = &[
     "control/node/src/raft/env.rs",
 ];
 
-/// No file outside of those rooms has the word.
+/// Reports each `unsafe` keyword in a file outside `ROOMS`.
 pub(crate) fn check(file: &str, tokens: &[Token]) -> Vec<Finding> {
     if ROOMS.iter().any(|room| file.starts_with(room)) {
         return Vec::new();
@@ -34,7 +35,7 @@ mod test {
     use crate::lexer::tokens;
 
     #[test]
-    fn unsafe_blocks_outside_their_rooms_are_found() {
+    fn unsafe_blocks_outside_the_allowed_paths_are_found() {
         let text = "fn f() { unsafe { g() } } // unsafe\n";
         assert_eq!(check("store/src/lib.rs", &tokens(text)).len(), 1);
         assert_eq!(check("ublk/src/queue.rs", &tokens(text)).len(), 1);

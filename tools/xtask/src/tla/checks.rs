@@ -1,4 +1,4 @@
-//! The table of configurations.
+//! Parses `tla/checks.txt`, the table of model configurations, and generates their `.cfg` files.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,17 +8,17 @@ use anyhow::{Context, Result, bail, ensure};
 /// When a configuration runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Set {
-    /// Per change.
+    /// For every change.
     Small,
     /// On request.
     Long,
 }
 
-/// What TLC has to find.
+/// The result that TLC must report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Expected {
     Pass,
-    /// This invariant broken; `Temporal` for a property.
+    /// A violation of this invariant, or of a temporal property if the name is `Temporal`.
     Broken(String),
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Check {
     replaced: BTreeMap<String, String>,
 }
 
-/// Lines `MODULE SET EXPECTED NAME [KEY=VALUE ...]`; `#` begins a comment.
+/// Parses lines of the form `MODULE SET EXPECTED NAME [KEY=VALUE ...]`. `#` begins a comment.
 pub(super) fn parse(text: &str) -> Result<Vec<Check>> {
     let mut checks: Vec<Check> = Vec::new();
     for (line, number) in text.lines().zip(1..) {
@@ -95,12 +95,12 @@ fn parse_line(words: &[&str]) -> Result<Check> {
     })
 }
 
-/// Sections of a `.cfg` file that hold names on their own line.
+/// The sections of a `.cfg` file that list their names on the same line as the keyword.
 const SECTIONS: &[&str] = &["SPECIFICATION", "INVARIANTS", "PROPERTIES", "SYMMETRY"];
 
 impl Check {
-    /// The module's own configuration with this one's lines in place of it. `KEY` is a constant or a
-    /// section; an empty value drops the section.
+    /// Applies this configuration's overrides to `base`, the module's `.cfg` file. `KEY` is a constant or a section. An
+    /// empty value removes the section.
     pub(super) fn config(&self, base: &str) -> Result<String> {
         let mut used = BTreeMap::new();
         let mut text = String::new();
@@ -162,7 +162,7 @@ mod test {
     }
 
     #[test]
-    fn a_name_may_be_there_once() {
+    fn names_must_be_unique_within_a_module() {
         assert!(parse("M small pass a\nM long A a").is_err());
         assert!(parse("M small pass a\nN long A a # fine").is_ok());
     }

@@ -1,4 +1,4 @@
-//! Programs of the workspace that print runs of the real machines.
+//! Builds and runs the workspace's programs and tests that print traces of the real state machines.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,12 +6,12 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use cargo_metadata::{Artifact, Message};
 
-/// A program that prints runs. It is built with the features of the whole workspace, as `make test` builds it: crates
-/// that were built for the tests are not built again.
+/// A program that prints traces. It is built with the features of the whole workspace, as in `make test`, so crates
+/// that were built for the tests are reused.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Maker {
     build: &'static [&'static str],
-    /// The target's name, and whether it is the tests of it.
+    /// The name of the cargo target, and whether its test binary is meant.
     target: (&'static str, bool),
     arguments: Arguments,
 }
@@ -24,7 +24,7 @@ enum Arguments {
 }
 
 impl Maker {
-    /// A unit test of a library. Cargo names a library target with underscores, even if its package has hyphens.
+    /// Uses a unit test of a library. Cargo names a library target with underscores, even if its package has hyphens.
     pub(super) const fn test(library: &'static str, name: &'static str) -> Self {
         Self {
             build: &["test", "--no-run", "--workspace", "--lib"],
@@ -41,7 +41,7 @@ impl Maker {
         }
     }
 
-    /// The simulator of whole clusters.
+    /// Uses `ubs-sim`, the cluster simulator.
     pub(super) const fn clusters(words: &'static [&'static str]) -> Self {
         Self {
             build: &["build", "--workspace", "--bin", "ubs-sim"],
@@ -50,7 +50,7 @@ impl Maker {
         }
     }
 
-    /// Builds and runs it; what it printed.
+    /// Builds and runs the program, and returns its standard output.
     pub(super) fn run(&self, root: &Path) -> Result<String> {
         let mut program = Command::new(self.build(root)?);
         program.current_dir(root);
@@ -89,7 +89,7 @@ impl Maker {
     }
 }
 
-/// What a command printed to standard output.
+/// Runs a command that must succeed, and returns its standard output.
 fn output(command: &mut Command) -> Result<String> {
     let asked = format!("{command:?}");
     let got = command.output().with_context(|| asked.clone())?;

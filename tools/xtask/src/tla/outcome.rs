@@ -1,4 +1,4 @@
-//! What TLC said.
+//! Parses TLC's output, and formats the result of a configuration.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use super::checks::{Check, Expected};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Passed,
-    /// The invariant of that name; `Temporal` for a property.
+    /// This invariant was violated, or a temporal property if the name is `Temporal`.
     Broken(String),
     TimedOut,
-    /// TLC did not understand something, or ran out of memory.
+    /// TLC rejected its input or ran out of memory.
     Error,
 }
 
@@ -93,7 +93,7 @@ impl Report {
         }
     }
 
-    /// Says what went wrong and where to read on.
+    /// Prints the unexpected result, the path of the full output, and its last lines.
     pub(super) fn explain(&self) {
         println!(
             "FAILED {} {}: expected {}, got {}; all of it in {}",
@@ -125,7 +125,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// The last "N states generated, M distinct states found".
+/// Returns N and M from the last "N states generated, M distinct states found".
 fn counts(output: &str) -> (String, String) {
     let last = output
         .lines()
@@ -154,7 +154,7 @@ fn depth(output: &str) -> String {
         let number = line.trim_end_matches('.').split_whitespace().next_back();
         return number.unwrap_or("-").to_owned();
     }
-    // A run that found something says in which state of the behaviour it did.
+    // After a violation, the depth is the number of the last state in the counterexample.
     let states = output.lines().filter(|l| l.starts_with("State "));
     states
         .filter_map(|l| l.split([' ', ':']).nth(1)?.parse::<u32>().ok())
@@ -175,7 +175,7 @@ mod test {
     }
 
     #[test]
-    fn every_end_is_told_apart() {
+    fn every_outcome_is_recognized() {
         let table = [
             (
                 "Error: Invariant ReadOK is violated.",
@@ -202,7 +202,7 @@ mod test {
     }
 
     #[test]
-    fn figures_are_found() {
+    fn state_counts_and_depth_are_parsed() {
         let text = "Progress(3): 9 states generated\n\
                     1,047,937 states generated, 229917 distinct states found, 0 states left on queue.\n\
                     The depth of the complete state graph search is 52.\n";

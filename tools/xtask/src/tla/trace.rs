@@ -1,5 +1,5 @@
-//! `cargo xtask trace`: runs of the real machines are behaviours of the models, and runs that were
-//! tampered with are not.
+//! `cargo xtask trace`: trace validation. It checks that recorded runs of the real state machines are behaviours of the
+//! TLA+ models, and that the models reject runs that were tampered with.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,53 +15,53 @@ use super::{JOBS_MAX, at_once, fresh_dir, jobs_in_memory};
 
 const HEAP_MB: u64 = 1_500;
 const LIMIT_S: u64 = 600;
-/// Runs that are broken in the same way, at most.
+/// The maximum number of traces on which each kind of tampering is tried.
 const ATTEMPTS: usize = 4;
 
 #[derive(Debug, Args)]
 pub(crate) struct TraceArgs {
-    /// Only modules or sources of runs whose name contains this.
+    /// Check only modules or trace sources whose name contains this text.
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
 }
 
-/// Where traces of a model come from, and what must not be accepted.
+/// A source of traces for a model, and the kinds of tampering that the model must reject.
 struct Source {
-    /// `tla/MODULE.tla` follows them.
+    /// `tla/MODULE.tla` validates the traces.
     module: &'static str,
-    /// Which runs, if a module has several sources.
+    /// A name that distinguishes the sources of one module.
     runs: &'static str,
-    /// Prints one record a line and an empty line after each run.
+    /// The program that prints the traces: one record per line, and an empty line after each trace.
     maker: Maker,
-    /// Blocks that are not followed are written, too.
+    /// Whether the runs also write blocks other than the traced one.
     others: bool,
-    /// Ways to break a run.
+    /// The ways in which the traces are tampered with.
     tampers: &'static [&'static [Tamper]],
 }
 
-/// One way to make an untrue run of a true one. Some runs could have gone that way, too: the same value was
-/// copied twice, say. So each is tried on [`ATTEMPTS`] runs that have what it needs, until one is refused.
+/// A way to turn a real trace into an invalid one. The result can happen to be valid, for example if the same value was
+/// copied twice. Each way is therefore tried on up to [`ATTEMPTS`] suitable traces, until the model rejects one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tamper {
-    /// An event of this kind never happened.
+    /// Removes the first event of this kind.
     Drop(&'static str),
-    /// The last event of the first kind before one of the second kind about the same store, if both
-    /// name one, never happened.
+    /// Removes the last event of the first kind that precedes an event of the second kind. If the latter names a tag or
+    /// a store, the removed event must name the same one.
     DropNeeded(&'static str, &'static str),
-    /// An event of the first kind happened before the one of the second kind about the same tag or store.
+    /// Moves an event of the first kind before the preceding event of the second kind for the same tag or store.
     Early(&'static str, &'static str),
-    /// The last event of the first kind before one of the second kind, about the same store and of a
-    /// later client, happened right after that; nobody was told of it in between.
+    /// Moves an event of the first kind to just after a later event of the second kind, for the same store and from a
+    /// newer client. The client of the moved event did not receive its response.
     Late(&'static str, &'static str),
-    /// The same, and the client has heard the answer.
+    /// Like `Late`, but the client receives the response.
     LateAndHeard(&'static str, &'static str),
-    /// After an event of the first kind of a superseded client there was one of the second kind.
+    /// Inserts an event of the second kind after a superseded client's event of the first kind.
     Invent(&'static str, &'static str),
-    /// An event of this kind said something else.
+    /// Replaces the second string with the third in an event of this kind.
     Alter(&'static str, &'static str, &'static str),
 }
 
-/// Those that TLC needs longest for come first: one of them at the end would be waited for alone.
+/// The slowest sources come first, so that none of them runs alone at the end.
 const SOURCES: &[Source] = &[
     Source {
         module: "TraceMerge",
@@ -171,10 +171,10 @@ const MEMBER_TAMPERS: &[Tamper] = &[
     Tamper::Early("teach", "adopt"),
     Tamper::Early("vote", "teach"),
     Tamper::Early("recover", "down"),
-    // In a life that somebody has had, or that nobody can have yet.
+    // The member is admitted with an incarnation that was already used, or that cannot exist yet.
     Tamper::Alter("adopt", ", 2, 0>>", ", 1, 0>>"),
     Tamper::Alter("adopt", ", 2, 0>>", ", 3, 0>>"),
-    // Somebody votes who was never taken in.
+    // The voters include a member that was never admitted.
     Tamper::Alter("vote", "v |-> {", "v |-> {<<9, 0>>, "),
     Tamper::Alter("wish", "o |-> ", "o |-> 9"),
     Tamper::Alter("recover", "o |-> ", "o |-> 9"),
@@ -190,16 +190,16 @@ const MOVE_TAMPERS: &[Tamper] = &[
     Tamper::Drop("ask"),
     Tamper::Drop("commit"),
     Tamper::Drop("lose"),
-    // Nobody wanted the store to be empty.
+    // A replica is moved although no drain of its store was requested.
     Tamper::DropNeeded("drain", "place"),
     Tamper::Early("fill", "make"),
     Tamper::Early("commit", "ask"),
     Tamper::Early("ask", "fill"),
     Tamper::Early("tell", "commit"),
-    // An empty slice that passes for a whole one.
+    // An empty slice is treated as a complete one.
     Tamper::Alter("make", "\"part\"", "\"blank\""),
     Tamper::Alter("make", "\"part\"", "\"whole\""),
-    // A store without a seat is to be in sync.
+    // The requested in-sync set includes a store that has no replica slot.
     Tamper::Alter("ask", "x |-> {", "x |-> {99, "),
     Tamper::Alter("place", "t |-> ", "t |-> 9"),
     Tamper::Alter("commit", "\"dropped\"", "\"in\""),
@@ -247,34 +247,34 @@ const RESILVER_TAMPERS: &[Tamper] = &[
     Tamper::Alter("join", "s0", "s1"),
 ];
 
-/// In a world with nothing but the block.
+/// For runs that contain only the traced block.
 const WORLD_TAMPERS: &[Tamper] = &[
     Tamper::Alter("crash", "v |-> 2", "v |-> 999"),
     Tamper::Alter("open", "TRUE", "FALSE"),
 ];
 
-/// A store of a cluster may be suspect, and need not be, on account of blocks that are not followed.
+/// In a cluster, a store may or may not be suspect because of untraced blocks, so that flag is not tampered with.
 const CLUSTER_TAMPERS: &[Tamper] = &[Tamper::Alter("crash", "v |-> ", "v |-> 99")];
 
-/// The runs with three stores have no flush that a mark has waited for.
+/// For runs with two stores. The runs with three have no flush that a write-intent bit has waited for.
 const PAIR_TAMPERS: &[Tamper] = &[Tamper::DropNeeded("F", "M")];
 
-/// In a cluster only those flushes are events that the block may need.
+/// In a cluster, a flush is recorded only if the traced block may need it.
 const SHARD_CLUSTER_TAMPERS: &[Tamper] = &[
     Tamper::DropNeeded("F", "flushed"),
     Tamper::Alter("WF", "\"WF\"", "\"W\""),
 ];
 
-/// In a world with nothing but the block, where every client has been told of a membership.
+/// For runs that contain only the traced block, and in which every client has received a membership.
 const SHARD_WORLD_TAMPERS: &[Tamper] = &[
-    // A superseded client completes a flush that no store was asked for.
+    // A superseded client completes a flush that it sent to no store.
     Tamper::Invent("ack", "flushed"),
     Tamper::DropNeeded("stamp", "ack"),
     Tamper::Alter("open", "TRUE", "FALSE"),
 ];
 
 const SHARD_TAMPERS: &[Tamper] = &[
-    // A store that the next client has opened takes a superseded client's write.
+    // A store accepts a superseded client's write after the next client has opened it.
     Tamper::Late("W", "opens"),
     Tamper::LateAndHeard("W", "opens"),
     Tamper::Drop("attach"),
@@ -326,7 +326,7 @@ const MERGE_TAMPERS: &[Tamper] = &[
     Tamper::Alter("write", "x |-> ", "x |-> 9"),
 ];
 
-/// Follows all traces; true if every true one was accepted and every broken one refused.
+/// Validates all traces. Returns true if every real trace was accepted and every kind of tampering was rejected.
 pub(crate) fn run(root: &Path, args: &TraceArgs) -> Result<bool> {
     let checker = Checker::find(root, HEAP_MB, Duration::from_secs(LIMIT_S))?;
     let only = args.only.as_deref().unwrap_or("");
@@ -354,7 +354,7 @@ pub(crate) fn run(root: &Path, args: &TraceArgs) -> Result<bool> {
     Ok(failed == 0)
 }
 
-/// What came of a source's runs; its lines are shown together.
+/// The results for one source. Its output lines are collected so that they are printed together.
 #[derive(Debug, Default)]
 struct Tally {
     passed: usize,
@@ -362,7 +362,7 @@ struct Tally {
     said: Vec<String>,
 }
 
-/// Lines shown of a run that is not explained, up to the event that is not.
+/// The number of events that are shown of a rejected trace, ending with the one that the model cannot explain.
 const SHOWN: usize = 10;
 
 fn accept(
@@ -462,12 +462,12 @@ fn record(root: &Path, source: &Source) -> Result<Vec<Vec<String>>> {
     Ok(runs)
 }
 
-/// How traces were followed.
+/// The result of validating a set of traces.
 struct Followed {
-    /// Of each trace, as far as the model could explain it.
+    /// For each trace, the number of events that the model could explain.
     events: Vec<usize>,
     seconds: f64,
-    /// The first invariant that broke on the way.
+    /// The first invariant that was violated.
     broken: Option<String>,
 }
 
@@ -517,7 +517,7 @@ fn follow(
     })
 }
 
-/// Reads `<<"followed", trace, events, of>>`.
+/// Returns the number of explained events in each trace, from TLC's lines `<<"followed", trace, events, of>>`.
 fn progress(done: &Done, traces: usize) -> Vec<usize> {
     let mut followed = vec![0; traces];
     for line in done.output.lines() {
@@ -536,7 +536,7 @@ fn progress(done: &Done, traces: usize) -> Vec<usize> {
     followed
 }
 
-/// The generated module.
+/// Generates the module `TraceData`, which contains the traces.
 fn data(traces: &[Vec<String>], others: bool) -> String {
     let stores: BTreeSet<&str> = traces
         .iter()
@@ -567,7 +567,7 @@ fn data(traces: &[Vec<String>], others: bool) -> String {
     text
 }
 
-/// The names of stores in a record, with their quotes.
+/// Returns the store names in a record, including their quotes.
 fn stores_of(line: &str) -> impl Iterator<Item = &str> {
     let words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '"');
     words.filter(|w| {
@@ -576,7 +576,7 @@ fn stores_of(line: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The client's epoch, if a record is about a client.
+/// Returns the client's epoch, if the record is about a client.
 fn epoch_of(line: &str) -> Option<u64> {
     let rest = line.split(", e |-> ").nth(1)?;
     rest.split([',', ']']).next()?.parse().ok()
@@ -586,13 +586,13 @@ fn kind(line: &str) -> &str {
     line.split('"').nth(1).unwrap_or("")
 }
 
-/// The tag or store that an event is about.
+/// Returns the tag or store that an event is about.
 fn subject(line: &str) -> Option<&str> {
     let field = |name: &str| line.split(name).nth(1)?.split([',', ']']).next();
     field("t |-> ").or_else(|| field("s |-> "))
 }
 
-/// The runs that can be broken this way, broken.
+/// Returns a tampered copy of each trace to which `how` applies.
 fn tampered(how: Tamper, traces: &[Vec<String>]) -> impl Iterator<Item = Vec<String>> {
     traces.iter().filter_map(move |trace| {
         let mut trace = trace.clone();
@@ -600,7 +600,7 @@ fn tampered(how: Tamper, traces: &[Vec<String>]) -> impl Iterator<Item = Vec<Str
             Tamper::Drop(what) => {
                 let at = trace.iter().position(|l| kind(l) == what)?;
                 trace.remove(at);
-                // Something must follow that needs it.
+                // Enough events must follow for one of them to depend on the removed event.
                 (at + 20 < trace.len()).then_some(())?;
             }
             Tamper::DropNeeded(what, by) => {
@@ -666,7 +666,7 @@ mod test {
     }
 
     #[test]
-    fn a_run_is_broken_where_it_was_asked() {
+    fn tampering_changes_the_requested_event() {
         let order = |how| -> Option<String> {
             Some(
                 tampered(how, &runs())
@@ -701,7 +701,7 @@ mod test {
     }
 
     #[test]
-    fn a_model_that_followed_halfway_says_so() {
+    fn a_partly_explained_trace_reports_its_progress() {
         let done = Done {
             output: "<<\"followed\", 2, 1, 3>>\n<<\"followed\", 2, 2, 3>>\n".to_owned(),
             seconds: 0.0,
