@@ -1,4 +1,4 @@
-//! The block device or file under test: direct, aligned, one request at a time per caller.
+//! The block device or file under test, accessed with synchronous direct IO.
 
 use anyhow::{Context, Result};
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
@@ -9,7 +9,7 @@ use std::io::{IoSlice, IoSliceMut, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Direct IO wants memory aligned like the medium.
+/// Direct IO requires buffers that are aligned to the device's block size.
 const ALIGNMENT_BYTES: usize = BLOCK_BYTES as usize;
 
 #[derive(Debug)]
@@ -53,7 +53,7 @@ impl Device {
         whole(done, bytes.len())
     }
 
-    /// Discards in a way that leaves zeroes.
+    /// Discards a range so that it reads as zeroes.
     pub(crate) fn zero(&self, range: BlockRange) -> Result<(), Errno> {
         let how = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         fallocate(&self.file, how, range.offset_bytes(), range.len_bytes())
@@ -64,7 +64,7 @@ impl Device {
     }
 }
 
-/// A device that does half a request has failed it.
+/// Treats a short read or write as an IO error.
 fn whole(done: usize, wanted: usize) -> Result<(), Errno> {
     if done == wanted {
         Ok(())

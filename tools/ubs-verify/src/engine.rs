@@ -1,4 +1,4 @@
-//! Workers: each takes the next request, has it written down, carries it out, and tells how it ended.
+//! The IO worker threads. Each takes the next request, saves it in the journal, performs it, and records the result.
 
 use crate::device::{Buffer, Device};
 use crate::pattern::{Pattern, Wish};
@@ -12,25 +12,25 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use ubs_verify::{Action, Content, Ending, OpId, Stamp};
 
-/// How long a worker sleeps before it looks again whether a signal came.
+/// The longest time that a worker sleeps before it checks for a signal.
 const SIGNAL_POLL: Duration = Duration::from_millis(200);
-/// Places tried before a worker waits for others to finish.
+/// The number of requests that a worker generates, looking for one without an overlap, before it waits.
 const TRIES_MAX: usize = 16;
 
-/// When to end, and how fast to go.
+/// The limits of a run: its concurrency, its rate and when it stops.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     pub(crate) depth: u16,
-    /// That the volume is in, as far as is known.
+    /// The volume's snapshot generation, as far as it is known.
     pub(crate) generation: Generation,
     /// Largest request of the pattern, in blocks.
     pub(crate) io_blocks: u32,
     pub(crate) ops_max: Option<u64>,
     pub(crate) duration_max: Option<Duration>,
-    /// Least time between the beginnings of two requests.
+    /// The minimum time between the starts of two requests.
     pub(crate) interval: Duration,
     pub(crate) errors_max: u64,
-    /// End at the first wrong block.
+    /// Stop at the first block with wrong data.
     pub(crate) stop_at_wrong: bool,
 }
 
@@ -61,8 +61,8 @@ struct Job {
     began: Instant,
 }
 
-/// Works `pattern` off with one thread per request in flight.
-/// IO errors are in the report.
+/// Performs the requests of `pattern`, with one thread per request in flight. IO errors are counted in the report, and
+/// are not returned as errors.
 pub(crate) fn work(
     device: &Device,
     saved: Saved,
@@ -221,7 +221,7 @@ impl Engine<'_> {
 }
 
 impl State {
-    /// The next request that meets no other one on its way.
+    /// Generates the next request that overlaps no request in flight.
     fn free_wish(&mut self) -> Option<Wish> {
         for _ in 0..TRIES_MAX {
             let wish = self.pattern.next();
@@ -233,7 +233,7 @@ impl State {
         None
     }
 
-    /// Written down, and only then on its way.
+    /// Saves a request in the journal. Only then may it be sent to the device.
     fn begin(&mut self, wish: Wish, generation: Generation) -> Option<Job> {
         let action = match wish {
             Wish::Read(range) => Action::Read { range },

@@ -1,8 +1,9 @@
-//! The data verifier: one set of rules for simulation, processes and virtual machines.
+//! The data integrity verifier, which applies the same rules in simulations, process tests and virtual machines.
 //!
-//! [`core`] decides and does no IO: every block carries a [`Stamp`], a [`History`] knows from what was
-//! issued, completed and flushed which contents a read may return, and [`Journal`] is the same with a
-//! serial form that lives outside the machine that fails. Simulations that hold all of it in memory ask an [`Oracle`].
+//! [`core`] contains the rules and does no IO. Every written block carries a [`Stamp`]. A [`History`] tracks the
+//! issued, completed and flushed requests, and derives what a read may return. A [`Journal`] also serializes the
+//! history, so that it can be stored outside the machine under test. Simulations, which keep everything in memory, use
+//! an [`Oracle`].
 //!
 //! ```text
 //! let mut history = History::new(Subject { volume, size_blocks, initial: Initial::Zero });

@@ -1,6 +1,6 @@
-//! Every bound of the verifier.
+//! The verifier's size limits.
 
-/// Longest serialised record, framing included (bytes): a range, three numbers and a tag.
+/// The maximum size of a serialized record with its framing. The largest has a range, three numbers and a tag.
 pub const RECORD_BYTES_MAX: usize = 96;
-/// Differences a comparison remembers; further ones are only counted.
+/// The number of differences that a comparison stores. Further ones are only counted.
 pub const DIFFERENCES_MAX: usize = 64;

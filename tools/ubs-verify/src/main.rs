@@ -1,4 +1,4 @@
-//! `ubs-verify`: load that knows what it wrote, and the judgement on what is read.
+//! `ubs-verify`: writes stamped blocks, records them in a journal, and checks what reads return against it.
 
 mod device;
 mod engine;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-/// Blocks read at once by a check.
+/// The number of blocks per read request during a check.
 const CHECK_BLOCKS: u32 = 32;
 
 fn main() -> ExitCode {
@@ -47,7 +47,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
     }
 }
 
-/// Reads as well, and reads everything in the end, if `read` says so.
+/// Runs a write workload. With `read`, it also mixes in reads, and checks the whole device at the end.
 fn write(load: &Load, read: bool, output: Output, stop: &Arc<AtomicBool>) -> Result<ExitCode> {
     let device = Device::open(&load.on.device, true)?;
     let size_blocks = match load.blocks {
@@ -118,7 +118,7 @@ fn beginning(on: &On, device: &Device, fresh: bool) -> Beginning {
     }
 }
 
-/// Reads every block of the journal's subject once.
+/// Reads and checks every block that the journal covers.
 fn read_all(device: &Device, saved: Saved, on: &On, stop: &Arc<AtomicBool>) -> Result<Report> {
     let mix = Mix {
         read_percent: 100,

@@ -1,4 +1,4 @@
-//! The command line.
+//! The command line of `ubs-verify`.
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use ubs_verify::Handover;
                   reported IO errors, and no wrong data."
 )]
 pub(crate) struct Cli {
-    /// How to report
+    /// Print the report in this format
     #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
     pub(crate) output: Output,
     #[command(subcommand)]
@@ -28,43 +28,43 @@ pub(crate) enum Output {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Write to the device until the time, the count or a signal ends it. Overwrites it
+    /// Write stamped blocks until a limit is reached or a signal arrives. Overwrites the device
     Write(Load),
-    /// Read everything and judge it by the journal
+    /// Read the whole device and check it against the journal
     Check(Check),
-    /// Write and read back at the same time, then check everything. Overwrites the device
+    /// Write and read concurrently, then check the whole device. Overwrites the device
     Run(Load),
-    /// Compare the replicas of a volume directly: the stores of stopped storaged. Changes nothing
+    /// Compare a volume's replicas by reading their stores while storaged is stopped. Changes nothing
     Compare(Compare),
 }
 
-/// What to work on.
+/// The options that `write`, `run` and `check` share.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct On {
-    /// Block device or file
+    /// Test this block device or file
     pub(crate) device: PathBuf,
-    /// Where the journal is or will be: a file outside of what may fail, or a character device or pipe
-    /// that is written only
+    /// Keep the journal here: in a file that the tested failure cannot affect, or in a character device or pipe, which
+    /// is only written
     #[arg(long, value_name = "FILE")]
     pub(crate) journal: PathBuf,
-    /// How the device came to us since the journal was written
+    /// Specify what happened to the device since the journal was last written
     #[arg(long, value_enum, default_value_t = HandoverArg::Continued)]
     pub(crate) since: HandoverArg,
-    /// Requests in flight
+    /// Keep this many requests in flight
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) depth: u16,
-    /// Stop after so many IO errors
+    /// Stop after this many IO errors
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub(crate) errors_max: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum HandoverArg {
-    /// The device stayed: everything completed must be there
+    /// The device stayed attached: all completed writes must be present
     Continued,
-    /// It was detached in order and attached again: everything completed is durable
+    /// The device was detached cleanly and attached again: all completed writes are durable
     Clean,
-    /// Power cut, crash or forced detach: what was flushed must be there
+    /// There was a power cut, crash or forced detach: all flushed writes must be present
     Unclean,
 }
 
@@ -78,60 +78,60 @@ impl From<HandoverArg> for Handover {
     }
 }
 
-/// What to do to it.
+/// The workload options of `write` and `run`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Load {
     #[command(flatten)]
     pub(crate) on: On,
-    /// Seconds to go on; 0: until another limit or a signal
+    /// Stop after this many seconds; 0 means no limit
     #[arg(long, default_value_t = 0)]
     pub(crate) seconds: u64,
-    /// Requests to make; 0: until another limit or a signal
+    /// Stop after this many requests; 0 means no limit
     #[arg(long, default_value_t = 0)]
     pub(crate) ops: u64,
-    /// Requests per second at most; 0: no limit
+    /// Issue at most this many requests per second; 0 means no limit
     #[arg(long, default_value_t = 0)]
     pub(crate) rate: u32,
-    /// Where the next request goes
+    /// Choose the addresses of requests with this access pattern
     #[arg(long, value_enum, default_value_t = Where::Random)]
     pub(crate) pattern: Where,
-    /// Use the first so many blocks of 4 KiB; 0: the whole device
+    /// Use only this many 4 KiB blocks at the start of the device; 0 means the whole device
     #[arg(long, default_value_t = 0, value_name = "BLOCKS")]
     pub(crate) blocks: u64,
-    /// Largest request, in blocks; sizes are random up to it
+    /// Choose random request sizes of up to this many blocks
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) io_blocks: u32,
-    /// Flush after so many writes; 0: never
+    /// Flush after this many writes; 0 means never
     #[arg(long, default_value_t = 64)]
     pub(crate) flush_every: u64,
-    /// Percentage of writes that are durable by themselves
+    /// Issue this percentage of writes with FUA, which makes them durable without a flush
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) fua_percent: u8,
-    /// Percentage of writes that discard instead
+    /// Replace this percentage of writes with discards
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) zero_percent: u8,
-    /// Percentage of requests that read (`run` only)
+    /// Issue this percentage of requests as reads (`run` only)
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) read_percent: u8,
-    /// Same seed, same requests
+    /// Seed the request generator; the same seed produces the same requests
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Snapshot generation that the volume is in, which every block is to carry: one more than that of its newest
+    /// Stamp every block with this snapshot generation. Use one more than the generation of the volume's newest
     /// snapshot in `ubsctl snapshot show`
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub(crate) generation: u32,
-    /// A new journal: the device is known to hold zeroes
+    /// Assume that the device contains only zeroes when starting a new journal
     #[arg(long)]
     pub(crate) fresh: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Where {
-    /// Anywhere
+    /// Random addresses
     Random,
-    /// One after the other, again and again
+    /// Consecutive addresses, wrapping around at the end
     Sequential,
-    /// Nine of ten in the first twentieth
+    /// Random addresses, with 90 % of requests in the first 5 % of the blocks
     Hot,
 }
 
@@ -143,10 +143,10 @@ pub(crate) struct Check {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Compare {
-    /// The volume's uuid, as `ubsctl volume show` has it
+    /// Compare the volume with this UUID, as shown by `ubsctl volume show`
     #[arg(long, value_name = "UUID")]
     pub(crate) volume: uuid::Uuid,
-    /// The stores that hold it: devices or files that no storaged has open
+    /// Read the replicas from these stores: devices or files that no storaged has open
     #[arg(required = true, num_args = 2..)]
     pub(crate) stores: Vec<PathBuf>,
 }

@@ -1,15 +1,15 @@
-//! Which request comes next: seeded, so that two runs ask for the same.
+//! The request generator. It is seeded, so that runs can be repeated.
 
 use crate::options::Where;
 use shardmap::units::{BlockRange, Blocks, Lba};
 
-/// What kinds of requests, in which proportion.
+/// The proportions of the request types.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mix {
     pub(crate) read_percent: u8,
     pub(crate) zero_percent: u8,
     pub(crate) fua_percent: u8,
-    /// Flush after so many writes; zero: never.
+    /// Flush after this many writes. Zero means never.
     pub(crate) flush_every: u64,
 }
 
@@ -42,7 +42,8 @@ pub(crate) struct Pattern {
 }
 
 impl Pattern {
-    /// Requests of up to `io_blocks` blocks within the first `size_blocks`, at least one.
+    /// Creates a generator of requests of up to `io_blocks` blocks within the first `size_blocks` blocks. Both must be
+    /// at least 1.
     pub(crate) fn new(place: Where, mix: Mix, size_blocks: u64, io_blocks: u32, seed: u64) -> Self {
         assert!(size_blocks > 0 && io_blocks > 0, "room for one request");
         Self {
@@ -104,7 +105,7 @@ impl Pattern {
         self.below(100)
     }
 
-    /// A number below `n` (multiply-shift: no modulo bias worth speaking of).
+    /// Returns a random number below `n`. Multiply-shift has a negligible bias.
     fn below(&mut self, n: u64) -> u64 {
         let random = ubs_verify::core::stamp::splitmix64(&mut self.state);
         u64::try_from((u128::from(random) * u128::from(n)) >> 64).expect("below n")
@@ -123,7 +124,7 @@ mod test {
     };
 
     #[test]
-    fn requests_stay_inside_and_a_seed_repeats_them() {
+    fn requests_stay_in_range_and_a_seed_repeats_them() {
         for place in [Where::Random, Where::Sequential, Where::Hot] {
             let wishes = |seed| {
                 let mut pattern = Pattern::new(place, MIX, 77, 8, seed);

@@ -1,4 +1,4 @@
-//! Replicas compared with each other: the stores themselves, with nobody between.
+//! `ubs-verify compare`: compares the replicas of a volume by reading their stores directly, without any daemon.
 
 use crate::options::{Compare, Output};
 use anyhow::{Context, Result, bail};
@@ -43,7 +43,7 @@ pub(crate) fn compare(options: &Compare, output: Output) -> Result<ExitCode> {
     })
 }
 
-/// Those that the newest stamp calls in sync, and the others.
+/// Splits the replicas into those that are complete and in sync according to the newest membership stamp, and the rest.
 fn sort_out(replicas: Vec<Replica>) -> (Vec<Replica>, Vec<Replica>) {
     let newest = replicas.iter().map(|r| r.slice.stamp).max_by_key(|s| s.seq);
     let Some(newest) = newest else {
@@ -51,7 +51,7 @@ fn sort_out(replicas: Vec<Replica>) -> (Vec<Replica>, Vec<Replica>) {
     };
     replicas.into_iter().partition(|r| {
         let bit = 1_u64.checked_shl(r.slice.spec.position.into()).unwrap_or(0);
-        // Before the first attach nobody has stamped anything.
+        // Slices have no membership stamp before the first attach.
         let in_sync = newest.members.is_empty() || newest.isr.0 & bit != 0;
         in_sync && !r.slice.incomplete
     })

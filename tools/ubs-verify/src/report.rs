@@ -1,4 +1,4 @@
-//! What came of it: a table, JSON, an exit code.
+//! The result of a run, as a table, as JSON and as an exit code.
 
 use crate::options::Output;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use tabled::builder::Builder;
 use tabled::settings::Style;
 use ubs_verify::{OpId, Verdict, VerdictKind};
 
-/// Sentences kept of each kind of trouble; the rest is only counted.
+/// The number of messages that are stored for wrong blocks, and for IO errors. Further ones are only counted.
 const SENTENCES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default)]

@@ -1,4 +1,4 @@
-//! Where a journal lives: a file that can be continued, or a stream that somebody else keeps.
+//! Saves the journal, either to a file that a later run can continue, or to a stream whose reader stores it.
 
 use anyhow::{Context, Result, bail};
 use rustix::fs::OFlags;
@@ -9,28 +9,28 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 use ubs_verify::{Handover, Initial, Journal, OpId, Subject, WriterId};
 
-/// The journal with the place where it is saved.
+/// A journal and the file or stream that it is saved to.
 #[derive(Debug)]
 pub(crate) struct Saved {
     pub(crate) journal: Journal,
     pub(crate) writer: WriterId,
-    /// Requests of fenced writers that were obeyed, as an existing journal tells.
+    /// Requests of fenced writers that succeeded, according to the existing journal.
     pub(crate) obeyed: Vec<OpId>,
     sink: File,
 }
 
-/// How to begin.
+/// The parameters for starting or continuing a journal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Beginning {
     pub(crate) size_blocks: u64,
-    /// A new journal: the device holds zeroes.
+    /// For a new journal: whether the device contains only zeroes.
     pub(crate) fresh: bool,
-    /// An existing one: how the device came to us.
+    /// For an existing journal: what happened to the device since it was last written.
     pub(crate) handover: Handover,
 }
 
 impl Saved {
-    /// Continues the journal at `path`, or begins one there. `must_exist`: only the former.
+    /// Continues the journal at `path`. If there is none, starts a new one, or fails if `must_exist` is set.
     pub(crate) fn open(path: &Path, how: Beginning, must_exist: bool) -> Result<Self> {
         let at = || format!("journal {}", path.display());
         let kind = path.metadata().ok().map(|m| m.file_type());
@@ -95,7 +95,7 @@ impl Saved {
         Ok(saved)
     }
 
-    /// Hands over what is not saved yet. Before a request goes to the device.
+    /// Writes the unsaved records. Call it before a request is sent to the device.
     pub(crate) fn save(&mut self) -> Result<()> {
         let bytes = self.journal.take_unsaved();
         self.sink
@@ -104,7 +104,8 @@ impl Saved {
     }
 }
 
-/// Another process may append as well: a fenced writer that does not know.
+/// Opens the journal for writing. A file is opened in append mode, because a writer that does not know that it is
+/// fenced may still append to it.
 fn open_sink(path: &Path, stream: bool) -> Result<File> {
     let mut options = OpenOptions::new();
     if stream {

@@ -1,4 +1,4 @@
-//! The program on a file: what it says, and its exit code.
+//! Runs `ubs-verify` on a file, and checks its output and exit code.
 #![allow(
     clippy::tests_outside_test_module,
     reason = "the whole file is one: cargo builds it for tests only"
@@ -20,7 +20,7 @@ fn code(output: &Output) -> i32 {
     output.status.code().expect("it was not killed")
 }
 
-/// The last document that it printed.
+/// Returns the last JSON document that the program printed.
 fn report(output: &Output) -> serde_json::Value {
     let text = String::from_utf8_lossy(&output.stdout);
     let documents = serde_json::Deserializer::from_str(&text).into_iter();
@@ -29,7 +29,7 @@ fn report(output: &Output) -> serde_json::Value {
 }
 
 fn device() -> tempfile::TempDir {
-    // Direct IO: not every temporary folder can do that, the build folder can.
+    // Use the build directory, because the system's temporary directory may not support direct IO.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let file = std::fs::File::create(dir.path().join("dev")).unwrap();
     file.set_len(4 << 20).unwrap();
@@ -37,7 +37,7 @@ fn device() -> tempfile::TempDir {
 }
 
 #[test]
-fn what_was_written_is_found_and_what_is_gone_is_missed() {
+fn written_data_passes_the_check_and_lost_writes_fail_it() {
     let dir = device();
     let run = verify(
         dir.path(),
@@ -69,7 +69,7 @@ fn what_was_written_is_found_and_what_is_gone_is_missed() {
 }
 
 #[test]
-fn a_swapped_and_a_damaged_block_are_named() {
+fn swapped_and_corrupt_blocks_are_reported() {
     let dir = device();
     let load = [
         "run",
@@ -95,7 +95,7 @@ fn a_swapped_and_a_damaged_block_are_named() {
 }
 
 #[test]
-fn a_command_that_cannot_be_carried_out_says_why() {
+fn a_command_that_cannot_run_reports_the_reason() {
     let dir = device();
     for (arguments, why) in [
         (

@@ -1,21 +1,23 @@
-//! What one block may hold: the writes that a read may return and those that a crash may bring back.
+//! Tracks the legal contents of one block: the writes that a read may return, and those that may reappear after a
+//! crash.
 //!
-//! Write `e` *precedes* `v` if `v` was issued after `e` had taken effect, or if a read that was issued
-//! after `e` had taken effect returned `v`. From then on:
+//! Write `e` *precedes* `v` if `v` was issued after `e` had taken effect, or if a read that was issued after `e` had
+//! taken effect returned `v`. In that case:
+//!
 //! * a read issued after `v` took effect cannot return `e`;
-//! * a crash cannot bring back `e` if `v` is durable.
+//! * `e` cannot reappear after a crash if `v` is durable.
 
 use super::record::{Ending, Handover, OpId, Sight};
 use shardmap::units::Generation;
 
-/// Number of a step of the history.
+/// Logical time: the number of a step in the history.
 pub(super) type Time = u64;
 const NOT_YET: Time = Time::MAX;
 
 /// What a write leaves in the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Held {
-    /// Whatever was there before the history began.
+    /// The unknown contents from before the history began.
     Initial,
     Zero,
     Stamped(Generation),
@@ -23,23 +25,23 @@ pub(super) enum Held {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
-    /// `None`: was there at the beginning.
+    /// The write, or `None` for the initial contents.
     pub(super) op: Option<OpId>,
     pub(super) held: Held,
     issued: Time,
-    /// It has taken effect by then, if ever.
+    /// The time by which the write has taken effect, if it ever does.
     applied_by: Time,
-    /// Success was reported then.
+    /// The time at which the write was acknowledged.
     completed: Time,
-    /// No read issued later returns it.
+    /// No read that is issued after this time may return the write.
     gone_at: Time,
-    /// It did take effect; one that failed or is in flight only may have.
+    /// The write is known to have taken effect. A failed or in-flight write may or may not have.
     sure: bool,
-    /// Durable whatever was flushed.
+    /// The write is durable regardless of flushes.
     durable: bool,
-    /// One of several that an unclean detach left possible.
+    /// The write is one of several that may have survived an unclean detach.
     undecided: bool,
-    /// A read told that this one came later.
+    /// The write that a read has shown to come after this one.
     overruled_by: Option<OpId>,
 }
 
@@ -93,11 +95,11 @@ impl Entry {
     }
 }
 
-/// What a legal read was.
+/// The classification of a legal read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hit {
     pub(super) kind: HitKind,
-    /// More than one content was possible: the answer bears on later reads.
+    /// More than one result was possible, so this one constrains later reads.
     pub(super) decides: bool,
 }
 
@@ -111,7 +113,7 @@ pub(super) enum HitKind {
 #[derive(Clone, Debug)]
 pub(super) struct Block {
     entries: Vec<Entry>,
-    /// Newest write that was read since the last unclean detach.
+    /// The newest write that a read has returned since the last unclean detach.
     pub(super) last_seen: Option<OpId>,
 }
 
@@ -123,7 +125,7 @@ impl Block {
         }
     }
 
-    /// What a read issued at `since` may return, oldest first.
+    /// Returns the entries that a read issued at `since` may return, oldest first.
     pub(super) fn legal(&self, since: Time) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(move |e| e.gone_at >= since)
     }
@@ -136,7 +138,7 @@ impl Block {
         }
     }
 
-    /// Whether a read issued now could return one content only.
+    /// Returns true if a read issued now has only one legal result.
     pub(super) fn is_settled(&self) -> bool {
         let mut open = self.entries.iter().filter(|e| e.gone_at == NOT_YET);
         open.next().is_some_and(|e| !e.in_flight()) && open.next().is_none()
@@ -148,7 +150,7 @@ impl Block {
 
     pub(super) fn on_ended(&mut self, op: OpId, how: Ending, fua: bool, now: Time) {
         let Some(at) = self.entries.iter().position(|e| e.op == Some(op)) else {
-            return; // overwritten meanwhile, seen by a read, and forgotten
+            return; // already pruned: a read showed that it was overwritten
         };
         match how {
             Ending::Ok => {
@@ -163,7 +165,7 @@ impl Block {
         }
     }
 
-    /// Everything that had taken effect before this write was issued precedes it.
+    /// Records that a write has taken effect. It supersedes all writes that had taken effect before it was issued.
     fn took_effect(&mut self, at: usize, now: Time) {
         let entry = &mut self.entries[at];
         entry.sure = true;
@@ -176,7 +178,7 @@ impl Block {
         }
     }
 
-    /// A read issued at `since` found `sight`; `None` if no legal entry shows it.
+    /// Records that a read issued at `since` found `sight`. Returns `None` if no legal entry matches.
     pub(super) fn on_read(&mut self, sight: Sight, since: Time, now: Time) -> Option<Hit> {
         let is_hit = |e: &Entry| e.gone_at >= since && e.shows(sight);
         let hits: Vec<usize> = (0..self.entries.len())
@@ -205,7 +207,7 @@ impl Block {
         }
     }
 
-    /// What had taken effect before the read and was not found precedes what was found.
+    /// Orders the entries after a read: those that had taken effect before it, and were not returned, precede `hits`.
     fn overrule(&mut self, hits: &[usize], since: Time, now: Time) {
         let entries = &self.entries;
         let applied_by = hits.iter().map(|i| entries[*i].applied_by.min(now)).max();
@@ -235,7 +237,7 @@ impl Block {
         });
     }
 
-    /// Whether a crash may bring `e` back.
+    /// Returns true if `e` may be the block's contents after a crash.
     fn is_survivable(&self, e: &Entry, durable_before: Time) -> bool {
         let superseded = |v: &Entry| {
             v.is_durable(durable_before)
@@ -247,7 +249,7 @@ impl Block {
         !orphaned && !self.entries.iter().any(superseded)
     }
 
-    /// Forgets what neither a read nor a crash can bring up again.
+    /// Removes the entries that no read can return any more, even after a crash.
     pub(super) fn prune(&mut self, oldest_read: Time, durable_before: Time) {
         if self.entries.len() == 1 {
             return;

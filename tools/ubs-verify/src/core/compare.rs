@@ -1,4 +1,4 @@
-//! Comparison of replicas with each other, without any history.
+//! Compares replicas with each other block by block. This needs no history.
 
 use super::stamp::Content;
 use crate::limits::DIFFERENCES_MAX;
@@ -11,7 +11,7 @@ pub struct Difference<R> {
     pub held: Vec<(R, Content)>,
 }
 
-/// Collects differences between the replicas `R` of a volume.
+/// Collects the differences between the replicas of a volume. `R` identifies a replica.
 #[derive(Clone, Debug)]
 pub struct Comparison<R> {
     pub blocks_compared: u64,
@@ -30,12 +30,12 @@ impl<R> Default for Comparison<R> {
 }
 
 impl<R: Clone> Comparison<R> {
-    /// Whether all replicas were the same wherever they were compared.
+    /// Returns true if no compared block differed.
     pub const fn is_identical(&self) -> bool {
         self.blocks_differing == 0
     }
 
-    /// The blocks from `start` on, as each replica holds them: whole blocks, equally many.
+    /// Compares the blocks from `start` on. Every replica must supply the same number of whole blocks.
     pub fn add(&mut self, start: Lba, replicas: &[(R, &[u8])]) {
         let block_bytes = BLOCK_BYTES as usize;
         let len_bytes = replicas.first().map_or(0, |(_, bytes)| bytes.len());
@@ -78,7 +78,7 @@ mod test {
     use shardmap::units::{Generation, VolumeId};
 
     #[test]
-    fn the_differing_blocks_and_their_holders_are_named() {
+    fn differing_blocks_are_reported_with_their_replicas() {
         let mut old = vec![0; 3 * 4096];
         let mut new = old.clone();
         let stamp = Stamp {

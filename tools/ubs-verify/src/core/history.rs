@@ -1,4 +1,5 @@
-//! The fold over everything that was told: who wrote what when, and what that allows.
+//! The history of a volume: which writer issued and completed which request, and in what order. It determines what each
+//! read may legally return.
 
 use super::block::{Block, Held, HitKind, Time};
 use super::record::{Action, Ending, Handover, Initial, OpId, Record, Sight, Subject, WriterId};
@@ -7,25 +8,25 @@ use super::verdict::{Verdict, VerdictKind};
 use shardmap::units::{Generation, Lba};
 use std::collections::BTreeMap;
 
-/// What no history can contain, or what no correct volume answers.
+/// An inconsistent history, or a response that a correct volume never gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Breach {
     #[error("{0} was issued after its writer had been fenced, and succeeded")]
     FencedButObeyed(OpId),
     #[error("{op}: {why}")]
     Malformed { op: OpId, why: &'static str },
-    /// The first record and only the first says what the history is about.
+    /// A second `Begun` record. Only the first record may describe the volume.
     #[error("the history begins twice")]
     BegunTwice,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Writer {
-    /// Of its newest action.
+    /// The sequence number of the writer's latest action.
     seq: u64,
-    /// The first sequence number that it used after the next writer had the device.
+    /// The writer is fenced from this sequence number on, because the next writer has taken over the device.
     fenced_from: Option<u64>,
-    /// When its newest write completed that needs a flush.
+    /// The completion time of the writer's latest write that needs a flush.
     completed: Time,
 }
 
@@ -35,7 +36,7 @@ struct Open {
     issued: Time,
 }
 
-/// Everything that is known of a volume's contents.
+/// Everything that is known about a volume's contents.
 #[derive(Clone, Debug)]
 pub struct History {
     subject: Subject,
@@ -43,12 +44,12 @@ pub struct History {
     writers: Vec<Writer>,
     open: BTreeMap<OpId, Open>,
     blocks: BTreeMap<u64, Block>,
-    /// Writes that completed before are durable.
+    /// Writes that completed before this time are durable.
     durable_before: Time,
 }
 
 impl History {
-    /// Nothing was written yet and nobody has the device.
+    /// Creates an empty history without a writer.
     pub fn new(subject: Subject) -> Self {
         Self {
             subject,
@@ -69,18 +70,18 @@ impl History {
         (count > 0).then_some(WriterId(count))
     }
 
-    /// Blocks that an action ever named by a write, in order.
+    /// Returns the blocks that were written, zeroed or checked, in ascending order.
     pub fn touched(&self) -> impl Iterator<Item = Lba> + '_ {
         self.blocks.keys().map(|lba| Lba(*lba))
     }
 
-    /// Whether `op` is a read without an end.
+    /// Returns true if `op` is a read that is still in flight.
     pub(super) fn is_open_read(&self, op: OpId) -> bool {
         let open = self.open.get(&op);
         open.is_some_and(|o| matches!(o.action, Action::Read { .. }))
     }
 
-    /// The next writer has the device; all earlier ones are fenced.
+    /// Hands the device to a new writer, and fences all earlier ones.
     pub fn hand_over(&mut self, how: Handover) -> WriterId {
         self.now += 1;
         if how == Handover::Clean {
@@ -97,8 +98,8 @@ impl History {
         self.writer().expect("one was added")
     }
 
-    /// `writer` asks for `action`. Tell it before the device is told. Panics on an unknown writer or
-    /// a range outside the volume.
+    /// Records that `writer` issues `action`. Call it before the request is sent to the device. Panics if the writer is
+    /// unknown or the range is outside the volume.
     pub fn issue(&mut self, writer: WriterId, action: Action) -> OpId {
         let seq = self.state(writer).expect("a known writer").seq + 1;
         let op = OpId { writer, seq };
@@ -107,13 +108,13 @@ impl History {
         op
     }
 
-    /// `op` was answered. Tell it before anything is issued that relies on the answer.
-    /// The history goes on after an error, too.
+    /// Records the completion of `op`. Call it before issuing anything that depends on the result. The history remains
+    /// usable after an error.
     pub fn end(&mut self, op: OpId, how: Ending) -> Result<(), Breach> {
         self.now += 1;
         let writer = *self.known(op)?;
         if let Some(fenced_from) = writer.fenced_from {
-            // What it did before it was fenced is part of what an unclean detach leaves open.
+            // Requests from before the fence are among those that an unclean detach leaves undecided.
             return self.end_fenced(op, how, fenced_from);
         }
         let open = self.open.remove(&op).ok_or(Breach::Malformed {
@@ -145,14 +146,14 @@ impl History {
 
     fn end_fenced(&mut self, op: OpId, how: Ending, fenced_from: u64) -> Result<(), Breach> {
         let Some(open) = self.open.remove(&op) else {
-            return Ok(()); // issued before the fence; too late to mean anything
+            return Ok(()); // issued before the fence, so its late completion proves nothing
         };
         assert!(op.seq >= fenced_from, "a fence closes what was open");
         let unflushed = self.writers[index(op.writer)].completed >= self.durable_before;
         let obeyed = match open.action {
             Action::Write { .. } | Action::Zero { .. } => true,
-            // A flush of nothing needs no store's consent, nor does a read of a store that only
-            // the fenced writer can reach.
+            // A flush with nothing to flush may succeed without contacting a store. A read may succeed on a store that
+            // only the fenced writer can reach.
             Action::Flush => unflushed,
             Action::Read { .. } => false,
         };
@@ -162,7 +163,7 @@ impl History {
         Ok(())
     }
 
-    /// What the write `op` puts into block `lba`.
+    /// Returns the stamp that the write `op` puts into block `lba`.
     pub const fn stamp_of(&self, op: OpId, lba: Lba, generation: Generation) -> Stamp {
         Stamp {
             volume: self.subject.volume,
@@ -173,20 +174,20 @@ impl History {
         }
     }
 
-    /// Whether every read of the range issued now could return one content only. Such reads tell
-    /// nothing about later ones.
+    /// Returns true if a read of the range that is issued now has only one legal result. Such a read does not constrain
+    /// later reads.
     pub fn is_settled(&self, range: shardmap::units::BlockRange) -> bool {
         let mut blocks = self.blocks.range(range.start().0..range.end().0);
         blocks.all(|(_, b)| b.is_settled())
     }
 
-    /// What it means that `read` found `content` in block `lba`. A legal answer is remembered: what
-    /// was once read stays. Panics unless `read` is an open read of the writer that has the device.
+    /// Checks the `content` that `read` returned for block `lba`. A legal result is recorded, because later reads must
+    /// not return older data. Panics unless `read` is an in-flight read of the current writer.
     pub fn judge(&mut self, read: OpId, lba: Lba, content: &Content) -> Verdict {
         self.judge_and_note(read, lba, content).0
     }
 
-    /// The verdict, and what to write down if it bears on later reads.
+    /// Returns the verdict, and the observation to add to the journal if it constrains later reads.
     pub(super) fn judge_and_note(
         &mut self,
         read: OpId,
@@ -226,7 +227,7 @@ impl History {
         (verdict, None)
     }
 
-    /// A journal's `Saw`.
+    /// Replays a `Saw` record of a journal.
     fn on_saw(&mut self, read: OpId, lba: u64, sight: Sight) -> Result<(), Breach> {
         let malformed = |why| Breach::Malformed { op: read, why };
         if self.known(read)?.fenced_from.is_some() {
@@ -247,7 +248,7 @@ impl History {
             .ok_or(malformed("saw what could not be seen"))
     }
 
-    /// `None`: no entry of the block can show this.
+    /// Converts the contents into an observation. Returns `None` if no entry of the block can match them.
     fn sight_of(&self, lba: Lba, content: &Content) -> Option<Sight> {
         let ours = |s: &Stamp| s.volume == self.subject.volume;
         match content {
@@ -289,7 +290,7 @@ impl History {
         }
     }
 
-    /// Takes the next record of a journal.
+    /// Applies the next record of a journal.
     pub fn replay(&mut self, record: &Record) -> Result<(), Breach> {
         match *record {
             Record::Begun(_) => Err(Breach::BegunTwice),
@@ -324,7 +325,7 @@ impl History {
             Action::Flush | Action::Read { .. } => return Ok(()),
         };
         if fenced {
-            return Ok(()); // it must have no effect
+            return Ok(()); // a fenced write must have no effect
         }
         let (initially, oldest_read) = (self.initially(), self.oldest_read());
         let range = range.expect("a write has one");

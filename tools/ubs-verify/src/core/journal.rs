@@ -1,7 +1,7 @@
-//! A history with its serial form: append-only, to be kept outside the machine that may fail.
+//! The journal: a history in serialized, append-only form. It must be stored outside the machine under test.
 //!
-//! A record is `length (1 byte) | postcard of [Record] | CRC32C of both (4 bytes, little-endian)`.
-//! What a crash tore off the end is not there; anything else that is damaged is an error.
+//! A record is `length (1 byte) | postcard of [Record] | CRC32C of both (4 bytes, little-endian)`. A tail that a crash
+//! has torn is ignored. Any other corruption is an error.
 
 use super::history::{Breach, History};
 use super::record::{Action, Ending, Handover, OpId, Record, Subject, WriterId};
@@ -21,28 +21,28 @@ pub enum JournalFault {
     Damaged { at_bytes: usize, next_bytes: usize },
     #[error("the journal's record {number}: {breach}")]
     Breach {
-        /// Ordinal of the record, from zero.
+        /// The index of the record, starting at zero.
         number: usize,
         breach: Breach,
     },
 }
 
-/// A [`History`] that writes down what it is told.
+/// A [`History`] that also serializes its events.
 #[derive(Clone, Debug)]
 pub struct Journal {
     history: History,
-    /// Open reads that were written down.
+    /// The in-flight reads that have an `Issued` record.
     reads: BTreeSet<OpId>,
     unsaved: Vec<u8>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// It goes on where the saved bytes end.
+    /// The journal, which continues after the last complete record.
     pub journal: Journal,
-    /// How many of the bytes are whole records: cut the rest off before appending.
+    /// The length of the complete records. Truncate the file to this length before appending.
     pub whole_bytes: usize,
-    /// Requests of fenced writers that were obeyed.
+    /// Requests of fenced writers that succeeded, which is a fencing violation.
     pub obeyed: Vec<OpId>,
 }
 
@@ -93,14 +93,14 @@ impl Journal {
         std::mem::take(&mut self.unsaved)
     }
 
-    /// As [`History::hand_over`].
+    /// Calls [`History::hand_over`], and appends a record.
     pub fn hand_over(&mut self, how: Handover) -> WriterId {
         self.note(&Record::HandedOver(how));
         self.reads.clear();
         self.history.hand_over(how)
     }
 
-    /// As [`History::issue`]. Reads that can tell nothing new are not written down.
+    /// Calls [`History::issue`], and appends a record, except for a read that has only one legal result.
     pub fn issue(&mut self, writer: WriterId, action: Action) -> OpId {
         let telling = match action {
             Action::Read { range } => !self.history.is_settled(range),
@@ -116,7 +116,7 @@ impl Journal {
         op
     }
 
-    /// As [`History::end`].
+    /// Calls [`History::end`], and appends a record if the request has an `Issued` record.
     pub fn end(&mut self, op: OpId, how: Ending) -> Result<(), Breach> {
         let is_read = self.history.is_open_read(op);
         if !is_read || self.reads.remove(&op) {
@@ -125,7 +125,7 @@ impl Journal {
         self.history.end(op, how)
     }
 
-    /// As [`History::judge`].
+    /// Calls [`History::judge`], and appends a record if the result constrains later reads.
     pub fn judge(&mut self, read: OpId, lba: Lba, content: &Content) -> Verdict {
         let (verdict, sight) = self.history.judge_and_note(read, lba, content);
         if let Some(sight) = sight.filter(|_| self.reads.contains(&read)) {
@@ -155,7 +155,7 @@ pub fn encode(record: &Record, out: &mut Vec<u8>) {
     assert!(out.len() - start <= RECORD_BYTES_MAX, "a record is short");
 }
 
-/// All whole records, and how many bytes they take.
+/// Decodes all complete records. Also returns their total length in bytes.
 pub fn decode(bytes: &[u8]) -> Result<(Vec<Record>, usize), JournalFault> {
     let mut records = Vec::new();
     let mut at = 0;

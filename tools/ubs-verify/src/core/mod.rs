@@ -1,4 +1,4 @@
-//! What the verifier decides. No IO, no clock: time is the order of what is told.
+//! The verifier's rules. They do no IO and read no clock: time is the order in which the caller reports events.
 
 mod block;
 pub mod compare;

@@ -1,36 +1,37 @@
-//! What may be read, and what must be durable, per block, where every write leaves a number of its own:
-//! for simulations, which know the end of each write and hold all of it in memory.
+//! The simulator's consistency checker: tracks what a read of each block may return, and what must be durable. It
+//! requires that every write stores a unique number, that the caller sees how each write ends, and that all state fits
+//! in memory.
 //!
-//! Time is a counter of host events. A write is *superseded* at a moment if another one that surely
-//! took effect began after it had completed and completed before that moment. An *era* is one
-//! attachment, from the moment its volume serves. When an era begins, everything the one before
-//! left that may have survived is *undecided* until it is read: what was once read stays.
+//! Time is a counter of host events. A write is *superseded* at a given time if another write began after it had
+//! completed, completed before that time, and is known to have taken effect. An *era* is one attachment, starting when
+//! its volume serves IO. When an era begins, every value that may have survived the previous era is *undecided*. The
+//! first read decides, and later reads must agree with it.
 //!
-//! Zero stands for "reads as zeroes": never written, discarded or zeroed.
+//! The value zero means that the block reads as zeroes: it was never written, or was discarded or zeroed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A write as far as one block is concerned.
+/// The effect of one write on one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
     value: u64,
     issued: u64,
-    /// `u64::MAX` while it may still take effect.
+    /// The completion time, or `u64::MAX` while the write may still take effect.
     completed: u64,
-    /// Left by an earlier era: which one holds is decided when it is first read.
+    /// The value is left from an earlier era. The first read decides which such value the block has.
     undecided: bool,
-    /// It took effect; a failed write only may have.
+    /// False for a failed write, which may or may not have taken effect.
     sure: bool,
 }
 
 #[derive(Clone, Debug)]
 struct Block {
-    /// Writes a read may return, together with those in flight.
+    /// The writes that a read may return, including those in flight.
     readable: Vec<Entry>,
-    /// Writes that the loss of all volatile state may bring back.
+    /// The writes that the block may contain after all volatile state is lost.
     survivable: Vec<Entry>,
-    /// What was known when the current era began, with the times of then: flushes of the era
-    /// before may still be answered.
+    /// The entries at the start of the current era, with their original times. They are needed because a flush of the
+    /// previous era may still complete.
     before: Vec<Entry>,
 }
 
@@ -50,7 +51,7 @@ impl Block {
         }
     }
 
-    /// What a late flush says about the era before: values that cannot be there any more.
+    /// Returns the values of the previous era that a late flush, issued at `moment`, rules out.
     fn superseded_before(&self, moment: u64) -> Vec<u64> {
         let mut left = self.before.clone();
         drop_superseded(&mut left, moment, &[]);
@@ -60,10 +61,10 @@ impl Block {
     }
 }
 
-/// Drops what another write, of these or of `also`, has superseded before `moment`.
+/// Removes the entries that another write, in `entries` or in `also`, superseded before `moment`.
 fn drop_superseded(entries: &mut Vec<Entry>, moment: u64, also: &[Entry]) {
     if entries.len() < 2 && also.is_empty() {
-        return; // nothing supersedes itself
+        return; // an entry cannot supersede itself
     }
     let these = entries.clone();
     entries.retain(|e| {
@@ -74,14 +75,14 @@ fn drop_superseded(entries: &mut Vec<Entry>, moment: u64, also: &[Entry]) {
     });
 }
 
-/// What a snapshot may show of a block: if its client lives until it is complete, and if not.
+/// The values that a snapshot may have for a block: first if its client survives until it is complete, then if not.
 pub type MayShow = [BTreeSet<u64>; 2];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Illegal {
     pub block: u64,
     pub found: u64,
-    /// The values that would have been right.
+    /// The values that the read could legally have returned.
     pub legal: Vec<u64>,
 }
 
@@ -110,7 +111,7 @@ impl Oracle {
         self.blocks.entry(block).or_insert_with(Block::start)
     }
 
-    /// Blocks that were ever written, ascending.
+    /// Returns the blocks that were ever written or read, in ascending order.
     pub fn touched(&self) -> Vec<u64> {
         self.blocks.keys().copied().collect()
     }
@@ -119,13 +120,13 @@ impl Oracle {
         self.era
     }
 
-    /// The moment of a host event.
+    /// Advances the logical clock, and returns the time for a host event.
     pub fn stamp(&mut self) -> u64 {
         self.now += 1;
         self.now
     }
 
-    /// A write (or a discard or zero: value 0) of the current era begins.
+    /// Records the start of a write in the current era. A discard or a write of zeroes has the value 0.
     pub fn write_issued(&mut self, block: u64, value: u64, issued: u64) {
         let entry = Entry {
             value,
@@ -139,7 +140,7 @@ impl Oracle {
         block.survivable.push(entry);
     }
 
-    /// What a snapshot that is made now may show of each block that was ever written.
+    /// Returns the values that a snapshot taken now may have, for each block that was ever written or read.
     pub fn may_show(&mut self) -> BTreeMap<u64, MayShow> {
         let now = self.stamp();
         let values = |entries: &[Entry]| entries.iter().map(|e| e.value).collect::<BTreeSet<_>>();
@@ -153,7 +154,7 @@ impl Oracle {
         shown.collect()
     }
 
-    /// Whether a block may hold that value when nobody has the volume, and after a power cut.
+    /// Checks that a block may contain `value` while the volume is detached, or after a power cut.
     pub fn may_survive(&self, block: u64, value: u64) -> Result<(), Illegal> {
         let entries = self.blocks.get(&block).map(|b| b.survivable.iter());
         let legal: Vec<u64> = match entries {
@@ -170,7 +171,7 @@ impl Oracle {
         })
     }
 
-    /// Whether a block holds that value even after the loss of all volatile state.
+    /// Returns true if a block is certain to contain `value` even after all volatile state is lost.
     pub fn is_durable(&self, block: u64, value: u64) -> bool {
         let block = self.blocks.get(&block);
         block.map_or(value == 0, |b| {
@@ -178,7 +179,7 @@ impl Oracle {
         })
     }
 
-    /// A write of the current era is acknowledged.
+    /// Records that a write of the current era was acknowledged.
     pub fn write_completed(&mut self, block: u64, issued: u64, now: u64, fua: bool) {
         let block = self.block(block);
         for entry in block.readable.iter_mut().chain(&mut block.survivable) {
@@ -187,14 +188,14 @@ impl Oracle {
             }
         }
         if fua {
-            // Durable itself: whatever had completed before it began cannot come back.
+            // A FUA write is durable, so writes that completed before it began cannot reappear.
             block
                 .survivable
                 .retain(|e| e.issued == issued || e.completed > issued);
         }
     }
 
-    /// A write of the current era ended with an error: it may have taken effect by now, or never.
+    /// Records that a write of the current era failed. It has either taken effect by now, or never will.
     pub fn write_failed(&mut self, block: u64, issued: u64, now: u64) {
         let block = self.block(block);
         for entry in block.readable.iter_mut().chain(&mut block.survivable) {
@@ -204,7 +205,7 @@ impl Oracle {
         }
     }
 
-    /// A flush of the current era ended well: all that completed before it was issued is durable.
+    /// Records a successful flush in the current era. All writes that completed before it was issued are durable.
     pub fn flush_completed(&mut self, issued: u64) {
         for block in self.blocks.values_mut() {
             if block.survivable.len() > 1 {
@@ -213,8 +214,8 @@ impl Oracle {
         }
     }
 
-    /// A flush of the era before ends well only now: what it covered was durable when the current
-    /// era began.
+    /// Records that a flush of the previous era has succeeded only now. The writes that it covers must have been
+    /// durable when the current era began.
     pub fn late_flush_completed(&mut self, issued: u64) -> Result<(), Illegal> {
         for (at, block) in &mut self.blocks {
             let gone = block.superseded_before(issued);
@@ -239,7 +240,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks what a read of the current era, issued at `issued`, returned; remembers it.
+    /// Checks and records the value returned by a read of the current era that was issued at `issued`.
     pub fn read(&mut self, at: u64, value: u64, issued: u64) -> Result<(), Illegal> {
         let block = self.block(at);
         drop_superseded(&mut block.readable, issued, &[]);
@@ -256,7 +257,7 @@ impl Oracle {
                 return Ok(());
             }
         }
-        // Zeroes look alike: only an unmistakable hit decides.
+        // Several writes can have the value zero, so the read decides only if all matching entries are undecided.
         let mut hits = block.readable.iter().filter(|e| e.value == value);
         let decides = hits.all(|e| e.undecided);
         block
@@ -273,7 +274,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Another attachment serves from now on: anything that may have survived may be the truth.
+    /// Starts the era of a new attachment. Each block may contain any value that can have survived.
     pub fn begin_era(&mut self) -> u32 {
         let now = self.stamp();
         self.era += 1;
@@ -293,7 +294,7 @@ impl Oracle {
         self.era
     }
 
-    /// The current era ended in order: all that was acknowledged is durable.
+    /// Ends the current era with a clean detach, which makes all acknowledged writes durable.
     pub fn end_era(&mut self) {
         let now = self.stamp();
         self.flush_completed(now);
@@ -323,7 +324,7 @@ mod test {
     }
 
     #[test]
-    fn a_completed_write_hides_what_completed_before_it_began() {
+    fn a_completed_write_supersedes_writes_that_completed_before_it_began() {
         let mut oracle = Oracle::default();
         written(&mut oracle, 1);
         written(&mut oracle, 2);
@@ -331,7 +332,7 @@ mod test {
     }
 
     #[test]
-    fn concurrent_writes_land_in_either_order_and_what_was_read_stays() {
+    fn concurrent_writes_apply_in_either_order_until_a_read_decides() {
         let mut oracle = Oracle::default();
         let (a, b) = (oracle.stamp(), oracle.stamp());
         oracle.write_issued(7, 1, a);
@@ -364,7 +365,7 @@ mod test {
     }
 
     #[test]
-    fn a_detach_in_order_keeps_everything() {
+    fn a_clean_detach_makes_all_writes_durable() {
         let mut oracle = Oracle::default();
         written(&mut oracle, 1);
         written(&mut oracle, 2);
@@ -393,7 +394,7 @@ mod test {
     }
 
     #[test]
-    fn a_failed_write_hides_nothing() {
+    fn a_failed_write_supersedes_nothing() {
         let mut oracle = Oracle::default();
         written(&mut oracle, 1);
         let issued = oracle.stamp();

@@ -1,10 +1,10 @@
-//! What happened, in the order in which it happened: the words of a journal.
+//! The events of a history, which are also the records of a journal.
 
 use serde::{Deserialize, Serialize};
 use shardmap::units::{BlockRange, Generation, VolumeId};
 use std::fmt;
 
-/// Number of an attachment: later writers have larger numbers. Zero is nobody.
+/// Identifies an attachment. Later writers have higher numbers, and zero means no writer.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -16,11 +16,11 @@ impl fmt::Display for WriterId {
     }
 }
 
-/// One action of one writer; the sequence number is also that of the blocks it writes.
+/// Identifies one action of one writer. The blocks that it writes are stamped with this ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
     pub writer: WriterId,
-    /// Counts the writer's actions from 1.
+    /// The sequence number of the action. Each writer counts from 1.
     pub seq: u64,
 }
 
@@ -30,41 +30,41 @@ impl fmt::Display for OpId {
     }
 }
 
-/// What blocks hold before anything is written.
+/// The contents of the blocks before the first write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Initial {
-    /// A new volume.
+    /// Zeroes, as on a new volume.
     Zero,
-    /// Anything without our stamp.
+    /// Any data that does not have our stamp.
     Unknown,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
-    /// Goes into every stamp; a fresh random one if the volume's own is not known.
+    /// The ID in every stamp. It is random if the volume's real ID is not known.
     pub volume: VolumeId,
     pub size_blocks: u64,
     pub initial: Initial,
 }
 
-/// How the device came into the hands of the next writer.
+/// How the device passed from one writer to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
-    /// First attach, or after a detach: everything completed is durable.
+    /// The first attach, or an attach after a clean detach. All completed writes are durable.
     Clean,
-    /// The device stayed; only the program that wrote ended, and its requests with it, some answers
-    /// unseen.
+    /// The device stayed attached, and only the writing program exited. Its requests have ended, but it may not have
+    /// seen all their results.
     Continued,
-    /// Without a detach: power cut, crash, forced detach. What was not flushed may be gone.
+    /// A power cut, crash or forced detach. Unflushed writes may be lost.
     Unclean,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Stamped blocks.
+    /// A write of stamped blocks.
     Write {
         range: BlockRange,
-        /// The head it is tagged with.
+        /// The head generation that the write is tagged with.
         generation: Generation,
         fua: bool,
     },
@@ -73,7 +73,7 @@ pub enum Action {
         range: BlockRange,
         fua: bool,
     },
-    /// What completed before this was issued is durable when it has ended well.
+    /// When a flush succeeds, all writes that completed before it was issued are durable.
     Flush,
     Read {
         range: BlockRange,
@@ -83,37 +83,37 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ending {
     Ok,
-    /// An error was reported: a write may have taken effect by now, or never will.
+    /// The request failed. A failed write has either taken effect by now, or never will.
     Failed,
 }
 
-/// What a legal read found, for what later reads may find.
+/// What a legal read observed. It constrains what later reads may return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sight {
     Zero,
-    /// What was there before everything, where that is not known.
+    /// The unknown initial contents.
     Initial,
-    /// A block of this write.
+    /// The data of this write.
     Written(OpId),
 }
 
-/// One step of a history in its serial form.
+/// One event of a history, in the form that is serialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// Always first.
+    /// Describes the volume. It is always the first record.
     Begun(Subject),
-    /// The next writer, numbered by their order, has the device; earlier ones are fenced.
+    /// The next writer has taken over the device, and all earlier ones are fenced. Writers are numbered in this order.
     HandedOver(Handover),
-    /// Recorded outside before it is sent to the device.
+    /// A request. The record is saved before the request is sent to the device.
     Issued { op: OpId, action: Action },
-    /// Recorded when the answer is known.
+    /// The result of a request.
     Ended { op: OpId, how: Ending },
-    /// A read found this, and that was not the only possibility.
+    /// The result of a read that had more than one legal result.
     Saw { op: OpId, lba: u64, sight: Sight },
 }
 
 impl Action {
-    /// The blocks it is about; a flush is about all.
+    /// Returns the blocks that the action accesses, or `None` for a flush, which covers all of them.
     pub const fn range(&self) -> Option<BlockRange> {
         match self {
             Self::Write { range, .. } | Self::Zero { range, .. } | Self::Read { range } => {

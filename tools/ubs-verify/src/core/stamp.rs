@@ -1,4 +1,5 @@
-//! What a written block looks like, so that any other content is told from it.
+//! The format of a stamped block. Each block identifies the write that produced it, so that stale, misdirected, torn
+//! and corrupt data can be detected.
 
 use super::record::WriterId;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba, VolumeId};
@@ -6,14 +7,14 @@ use std::fmt;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Step of the generators here: odd, and without a pattern in its bits.
+/// The increment of the random number generators: an odd number without a pattern in its bits.
 const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 const MAGIC: [u8; 8] = *b"ubs\x9dvfy1";
-/// A sector is the smallest unit that a device writes whole.
+/// A sector is the smallest unit that a device writes atomically.
 const SECTOR_BYTES: usize = 512;
 const BODY_BYTES: usize = SECTOR_BYTES - size_of::<SectorHead>();
 
-/// Beginning of each sector of a stamped block. The rest of the sector is derived from it.
+/// The header of each sector of a stamped block. The rest of the sector is derived from it.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct SectorHead {
@@ -25,18 +26,18 @@ struct SectorHead {
     writer: U32,
     /// Position in the block, 0 ..= 7.
     sector: U32,
-    /// CRC32C of the whole block with this field zero in every sector; the same in all of them. Lets
-    /// a tool that knows nothing else find damaged blocks.
+    /// The CRC32C of the whole block, computed with this field zero in every sector. All sectors have the same value.
+    /// It lets a tool find corrupt blocks without knowing the rest of the format.
     crc: U32,
 }
 const _: () = assert!(size_of::<SectorHead>() == 56 && BODY_BYTES.is_multiple_of(8));
 
-/// Who wrote a block, when, and for where.
+/// Identifies the write that produced a block, and the volume and address that it was meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stamp {
     pub volume: VolumeId,
     pub lba: Lba,
-    /// Which write of the writer.
+    /// The sequence number of the write within its writer.
     pub seq: u64,
     /// Snapshot generation the write was tagged with.
     pub generation: Generation,
@@ -58,11 +59,11 @@ impl fmt::Display for Stamp {
 pub enum Content {
     /// Only zeroes: never written, discarded or zeroed.
     Zero,
-    /// A whole stamped block; of which place it speaks is for the history to judge.
+    /// An intact stamped block. The history checks whether it belongs at this address.
     Stamped(Stamp),
-    /// Parts of stamped blocks, or one that was damaged: what its sectors say, without repetition.
+    /// A mix of stamped blocks, or a corrupt one. Holds the distinct stamps of its sectors.
     Torn(Vec<Stamp>),
-    /// Nothing of ours.
+    /// Data without any stamp.
     Foreign,
 }
 
@@ -114,7 +115,7 @@ impl Stamp {
         }
     }
 
-    /// Different for each sector of each write.
+    /// Returns a seed that differs for each sector of each write.
     fn seed(&self, sector: u32) -> u64 {
         let mut state = self.seq ^ (u64::from(self.writer.0) << 40) ^ (u64::from(sector) << 61);
         splitmix64(&mut state) ^ self.lba.0
@@ -122,7 +123,7 @@ impl Stamp {
 }
 
 impl Content {
-    /// What `block` holds. Panics unless it is one block long.
+    /// Classifies the contents of `block`. Panics unless it is one block long.
     pub fn of(block: &[u8]) -> Self {
         assert_eq!(block.len(), BLOCK_BYTES as usize, "one block");
         if block.iter().all(|b| *b == 0) {
@@ -159,7 +160,7 @@ impl SectorHead {
     }
 }
 
-/// The block is, byte for byte, checksum included, what the stamp would have written.
+/// Returns true if the block is exactly what the stamp produces, including the checksum.
 fn is_whole(stamp: &Stamp, block: &[u8]) -> bool {
     let mut wanted = [0; BLOCK_BYTES as usize];
     stamp.fill(&mut wanted);
@@ -171,7 +172,7 @@ fn set_crc(sector: &mut [u8], crc: u32) {
     sector[end - size_of::<U32>()..end].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The generator splitmix64: every seed is a good one.
+/// Returns the next number of the splitmix64 generator, which works well with any seed.
 pub const fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(GAMMA);
     let mut z = *state;
@@ -201,19 +202,19 @@ mod test {
     }
 
     #[test]
-    fn a_block_says_what_was_written() {
+    fn stamped_zero_and_foreign_blocks_are_recognized() {
         assert_eq!(Content::of(&block(&stamp(5))), Content::Stamped(stamp(5)));
         assert_eq!(Content::of(&[0; 4096]), Content::Zero);
         assert_eq!(Content::of(&[1; 4096]), Content::Foreign);
     }
 
     #[test]
-    fn a_mix_of_two_writes_is_seen_wherever_it_is_torn() {
+    fn a_torn_write_is_detected_at_every_offset() {
         let (old, new) = (block(&stamp(5)), block(&stamp(6)));
         for cut in 1..old.len() {
             let mut torn = new[..cut].to_vec();
             torn.extend_from_slice(&old[cut..]);
-            // Cut where both are the same the block is whole, and only there.
+            // The block is intact only if it equals one of the two versions.
             let is_either = torn == old || torn == new;
             let seen = Content::of(&torn);
             assert_eq!(
@@ -228,7 +229,7 @@ mod test {
     }
 
     #[test]
-    fn a_flipped_bit_a_lost_sector_and_swapped_sectors_are_seen() {
+    fn a_flipped_bit_a_lost_sector_and_swapped_sectors_are_detected() {
         let good = block(&stamp(5));
         for bit in (0..8 * 4096).step_by(11) {
             let mut bad = good.clone();

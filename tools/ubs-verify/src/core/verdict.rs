@@ -1,4 +1,4 @@
-//! What a block that was read means.
+//! Verdicts: the classification of a block that a read returned, as legal or as a specific kind of error.
 
 use super::record::OpId;
 use super::stamp::Content;
@@ -9,21 +9,21 @@ use std::fmt;
 pub enum VerdictKind {
     /// The last write that took effect.
     Current,
-    /// One of several that a write or zeroing still in flight, or one that failed, leaves open.
+    /// One of several legal results, because a write or zeroing is still in flight or has failed.
     Concurrent,
-    /// Not the newest, but nothing newer was flushed before an unclean detach.
+    /// An older write, which is legal because no newer one was flushed before an unclean detach.
     OldButLegal,
-    /// A newer write had completed (after an unclean detach: had been flushed) and is not there.
+    /// A newer write is missing although it had completed or, in the case of an unclean detach, had been flushed.
     Lost,
-    /// Older than what was read here before.
+    /// Data older than what an earlier read of this block returned.
     RolledBack,
-    /// Of a writer that had been fenced before it issued this.
+    /// A write that was issued after its writer had been fenced.
     Fenced,
-    /// Written by us, for another block or volume.
+    /// One of our writes, but for another block or volume.
     Misdirected,
-    /// Not written by anybody in this history.
+    /// Data that no writer in this history wrote.
     Foreign,
-    /// Parts of several blocks, or a damaged one.
+    /// Parts of several blocks, or a corrupt block.
     Torn,
 }
 
@@ -41,12 +41,12 @@ impl VerdictKind {
         Self::Torn,
     ];
 
-    /// Whether a correct volume may answer so.
+    /// Returns true if a correct volume may produce this verdict.
     pub const fn is_legal(self) -> bool {
         matches!(self, Self::Current | Self::Concurrent | Self::OldButLegal)
     }
 
-    /// As tables and JSON name it.
+    /// Returns the name that is used in tables and JSON.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Current => "current",
@@ -72,13 +72,13 @@ impl fmt::Display for VerdictKind {
 pub struct Verdict {
     pub kind: VerdictKind,
     pub found: Content,
-    /// What would have been legal, newest first: writes, or `None` for what no write of ours left.
-    /// Empty for legal verdicts.
+    /// The writes that would have been legal, newest first. `None` stands for the initial contents. The list is empty
+    /// for a legal verdict.
     pub legal: Vec<Option<OpId>>,
 }
 
 impl Verdict {
-    /// Whether a correct volume may answer so.
+    /// Returns true if a correct volume may produce this verdict.
     pub const fn is_legal(&self) -> bool {
         self.kind.is_legal()
     }

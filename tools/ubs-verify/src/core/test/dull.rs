@@ -1,18 +1,18 @@
-//! One block as a set of worlds: everything that may have happened, spelled out.
+//! A brute-force reference model of one block. It enumerates every possible order of events, each as a `World`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Index of a write; 0 is what was there at the beginning.
+/// The index of a write. 0 stands for the initial contents.
 pub(super) type Write = usize;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct World {
-    /// What an unclean detach left: one of these, decided when it is first read.
+    /// The writes that may have survived the last unclean detach. The first read decides between them.
     base: BTreeSet<Write>,
-    /// Writes that took effect since, in order.
+    /// The writes that have taken effect since then, in order.
     applied: Vec<Write>,
     pending: BTreeSet<Write>,
-    /// Open reads and what they will return.
+    /// The in-flight reads, and the write that each will return once it has taken effect.
     reads: BTreeMap<usize, Option<Write>>,
 }
 
@@ -38,7 +38,7 @@ impl Dull {
         }
     }
 
-    /// Adds every world in which something in flight has happened by now.
+    /// Adds every world in which some of the in-flight requests have taken effect.
     fn let_happen(&mut self) {
         let mut todo: Vec<World> = self.worlds.iter().cloned().collect();
         while let Some(world) = todo.pop() {
@@ -111,13 +111,13 @@ impl Dull {
         self.change(|w| assert_eq!(w.reads.insert(read, None), None));
     }
 
-    /// What the read may return if it ends now.
+    /// Returns the writes that the read may return if it completes now.
     pub(super) fn may_return(&mut self, read: usize) -> BTreeSet<Write> {
         self.let_happen();
         self.worlds.iter().filter_map(|w| w.reads[&read]).collect()
     }
 
-    /// The read ends with one of `these`, which look alike.
+    /// Completes the read with one of `these` writes, which all have the same contents.
     pub(super) fn returned(&mut self, read: usize, these: &BTreeSet<Write>) {
         let fits = |w: &World| w.reads[&read].is_some_and(|found| these.contains(&found));
         self.worlds.retain(fits);

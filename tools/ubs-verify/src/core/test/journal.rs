@@ -1,4 +1,4 @@
-//! The serial form.
+//! Tests of the journal's serialization and replay.
 
 use crate::core::journal::{decode, encode};
 use crate::{
@@ -28,7 +28,7 @@ fn saved() -> Vec<u8> {
 }
 
 #[test]
-fn every_torn_tail_is_an_end_and_every_byte_counts() {
+fn a_torn_tail_is_ignored_and_earlier_corruption_is_detected() {
     let saved = saved();
     let (records, _) = decode(&saved).unwrap();
     assert_eq!(records.len(), 2 + 2 * 3);
@@ -78,7 +78,7 @@ fn a_journal_that_contradicts_itself_is_refused() {
 }
 
 #[test]
-fn a_zombie_that_was_obeyed_is_found_in_the_journal() {
+fn a_successful_write_of_a_fenced_writer_is_found_in_the_journal() {
     let mut bytes = saved();
     let mut zombie = Journal::load(&bytes).unwrap().journal;
     let mut holder = zombie.clone();

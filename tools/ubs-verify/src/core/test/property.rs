@@ -1,4 +1,4 @@
-//! Random histories of one block, against the dull model.
+//! Property tests that compare the verifier with the brute-force model, on random histories of one block.
 
 use super::dull::{Dull, Write};
 use crate::{Action, Content, Ending, Handover, Initial, Journal, OpId, Subject, WriterId};
@@ -53,9 +53,10 @@ struct Pair {
     flush: Option<(OpId, BTreeSet<Write>)>,
     reads: Vec<(OpId, usize)>,
     reads_issued: usize,
-    /// Writes that may be in flight together.
+    /// The maximum number of writes in flight.
     depth: usize,
-    /// A write began under a read that seemed to be able to tell nothing and was not written down.
+    /// A write began during a read. The journal may have omitted that read, because it had only one legal result when
+    /// it was issued.
     untold: bool,
 }
 
@@ -159,7 +160,7 @@ impl Pair {
         self.writes.push((op, write, fua));
     }
 
-    /// Distinct contents and the writes that leave them.
+    /// Returns each distinct content with the writes that produce it.
     fn looks(&self) -> Vec<(Content, BTreeSet<Write>)> {
         let mut looks: Vec<(Content, BTreeSet<Write>)> = Vec::new();
         for (write, content) in self.contents.iter().enumerate() {
@@ -179,7 +180,7 @@ impl Pair {
         for (content, writes) in &looks {
             let dull = !may.is_disjoint(writes);
             let verdict = self.journal.clone().judge(op, LBA, content);
-            // Never a false alarm; and nothing is missed where writes do not overlap.
+            // The verifier never raises a false alarm. If writes do not overlap, it also misses no violation.
             assert!(verdict.is_legal() || !dull, "{verdict}, but it may be");
             let strict = self.depth == 1;
             assert!(
@@ -196,7 +197,8 @@ impl Pair {
         self.journal.end(op, Ending::Ok).unwrap();
     }
 
-    /// What was saved knows as much.
+    /// Checks that a journal loaded from the saved bytes raises no false alarm, and gives the same verdicts as the live
+    /// one unless a read may have been omitted.
     fn compare_with_saved(&mut self) {
         self.saved.append(&mut self.journal.take_unsaved());
         let mut loaded = Journal::load(&self.saved).unwrap();
@@ -242,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_possible_is_called_illegal(steps in steps()) {
+    fn no_possible_result_is_reported_as_illegal(steps in steps()) {
         run(3, &steps);
     }
 }

@@ -1,4 +1,4 @@
-//! Each verdict can be had, and from what it should.
+//! Tests that each verdict is given in the situations that it describes.
 
 use crate::{
     Action, Breach, Content, Ending, Handover, History, Initial, OpId, Stamp, Subject, Verdict,
@@ -90,7 +90,7 @@ fn the_last_completed_write_is_current_and_what_it_replaced_is_lost() {
 }
 
 #[test]
-fn a_write_in_flight_may_be_seen_and_once_seen_stays() {
+fn an_in_flight_write_may_be_read_and_then_must_persist() {
     let mut desk = Desk::new(Initial::Zero);
     let first = desk.write();
     let second = desk.issue(false);
@@ -102,7 +102,7 @@ fn a_write_in_flight_may_be_seen_and_once_seen_stays() {
 }
 
 #[test]
-fn a_failed_write_may_be_seen_or_not_but_not_first_and_then_no_more() {
+fn the_first_read_decides_whether_a_failed_write_took_effect() {
     for seen in [true, false] {
         let mut desk = Desk::new(Initial::Zero);
         let first = desk.write();
@@ -120,7 +120,7 @@ fn a_failed_write_may_be_seen_or_not_but_not_first_and_then_no_more() {
 }
 
 #[test]
-fn a_crash_may_take_what_was_not_flushed_and_nothing_else() {
+fn a_crash_may_lose_only_unflushed_writes() {
     let mut desk = Desk::new(Initial::Zero);
     let old = desk.write();
     let flushed = desk.write();
@@ -142,7 +142,7 @@ fn a_crash_may_take_what_was_not_flushed_and_nothing_else() {
             VerdictKind::OldButLegal
         };
         assert_eq!(fork.finds(survivor), kind);
-        // What was once read stays, even after another crash.
+        // The result of the read stays fixed, even after another crash.
         fork.hand_over(Handover::Unclean);
         for other in [flushed, unflushed, in_flight] {
             assert_eq!(fork.finds(other).is_legal(), other == survivor);
@@ -151,7 +151,7 @@ fn a_crash_may_take_what_was_not_flushed_and_nothing_else() {
 }
 
 #[test]
-fn fua_and_a_clean_detach_are_flushes_and_an_earlier_flush_is_none() {
+fn fua_and_a_clean_detach_make_a_write_durable_but_an_earlier_flush_does_not() {
     let mut desk = Desk::new(Initial::Zero);
     let op = desk.issue(true);
     desk.end(op);
@@ -174,7 +174,7 @@ fn fua_and_a_clean_detach_are_flushes_and_an_earlier_flush_is_none() {
 }
 
 #[test]
-fn a_program_that_restarts_on_a_living_device_must_find_everything() {
+fn a_restart_on_an_attached_device_loses_no_completed_write() {
     let mut desk = Desk::new(Initial::Zero);
     let first = desk.write();
     let second = desk.write();
@@ -208,20 +208,20 @@ fn writes_of_a_fenced_writer_must_not_appear_nor_succeed() {
     assert_eq!(desk.finds(late), VerdictKind::Fenced);
     assert_eq!(desk.finds(in_flight), VerdictKind::Current);
     assert_eq!(desk.finds(flushed), VerdictKind::RolledBack);
-    // Its answer may have been on the way; the later one's cannot have been.
+    // The first write's response may have been in transit at the fence. The later write must not succeed.
     assert_eq!(desk.history.end(in_flight, Ending::Ok), Ok(()));
     let obeyed = desk.history.end(late, Ending::Ok);
     assert_eq!(obeyed, Err(Breach::FencedButObeyed(late)));
     let refused = desk.history.issue(zombie, action);
     assert_eq!(desk.history.end(refused, Ending::Failed), Ok(()));
-    // The new holder's word stands.
+    // A write of the new writer supersedes the old writer's data.
     let new = desk.write();
     assert_eq!(desk.finds(in_flight), VerdictKind::Lost);
     assert_eq!(desk.finds(new), VerdictKind::Current);
 }
 
 #[test]
-fn a_fenced_writer_completes_no_flush_that_means_anything() {
+fn a_fenced_writer_must_not_complete_a_flush_of_unflushed_writes() {
     for unflushed in [true, false] {
         let mut desk = Desk::new(Initial::Zero);
         desk.write();
@@ -236,7 +236,7 @@ fn a_fenced_writer_completes_no_flush_that_means_anything() {
 }
 
 #[test]
-fn misplaced_foreign_and_torn_blocks_are_told_apart() {
+fn misdirected_foreign_and_torn_blocks_are_distinguished() {
     let mut desk = Desk::new(Initial::Zero);
     let op = desk.write();
     let good = desk.stamp(op);
@@ -282,7 +282,7 @@ fn a_used_volume_may_hold_anything_until_it_is_written() {
 }
 
 #[test]
-fn a_discarded_block_is_zero_and_nothing_else() {
+fn a_discarded_block_must_read_as_zeroes() {
     let mut desk = Desk::new(Initial::Zero);
     let op = desk.write();
     let range = Desk::range();
