@@ -1,4 +1,4 @@
-//! Load on metad: clients that commit one command after another.
+//! `ubs-bench metad`: measures metad's commit rate and latency with clients that submit one command after another.
 
 use crate::outcome::float;
 use anyhow::{Context, Result, bail};
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Options of the load.
+/// The options of `ubs-bench metad`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CommitOptions {
-    /// Members of metad; one that is up is enough
+    /// Connect to these metad members; one that is running is enough
     #[arg(
         long,
         required = true,
@@ -21,13 +21,13 @@ pub(crate) struct CommitOptions {
         value_delimiter = ','
     )]
     metad: Vec<String>,
-    /// Clients at a time, each with a connection of its own and one command under way
+    /// Run this many clients, each with its own connection and one command in flight
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     clients: u32,
-    /// Seconds measured
+    /// Measure for this many seconds
     #[arg(long, default_value_t = 2.0)]
     runtime: f64,
-    /// One JSON document instead of a line
+    /// Print a JSON document instead of a line of text
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -42,8 +42,8 @@ pub(crate) struct Commits {
     pub(crate) p99_us: f64,
 }
 
-/// Runs the load. Each client announces a host of its own again and again: a command like any other,
-/// that leaves nothing behind but the host.
+/// Runs the load. Each client repeatedly registers its own host. That command is committed like any other, and leaves
+/// nothing behind except the host.
 pub(crate) fn run(options: &CommitOptions) -> Result<Commits> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -57,7 +57,7 @@ async fn measure(options: &CommitOptions) -> Result<Commits> {
     for number in 0..options.clients {
         let program = concat!("ubs-bench/", env!("CARGO_PKG_VERSION"));
         let client = MetadClient::new(ClientConfig::new(options.metad.clone(), program));
-        // The first command also connects: not measured.
+        // The first command also connects, so it is not measured.
         commit(&client, number).await?;
         clients.push((number, client));
     }
@@ -94,7 +94,7 @@ async fn measure(options: &CommitOptions) -> Result<Commits> {
 }
 
 async fn commit(client: &MetadClient, number: u32) -> Result<()> {
-    // The same number is the same host, so that runs do not leave hosts behind.
+    // The same client number gives the same host, so that repeated runs do not accumulate hosts.
     let uuid = Uuid::from_u128(0x0062_656e_6368 << 64 | u128::from(number));
     let host = NewHost {
         uuid,
@@ -108,7 +108,7 @@ async fn commit(client: &MetadClient, number: u32) -> Result<()> {
         .context("metad did not commit")
 }
 
-/// The line for people.
+/// Formats the result as one line of text.
 pub(crate) fn line(found: &Commits) -> String {
     format!(
         "{} clients: {} commits in {:.2} s, {:.0}/s, p50 {:.0} µs, p99 {:.0} µs",

@@ -1,18 +1,18 @@
-//! Processor time: of processes, and of everybody else.
+//! Measures the CPU time of processes and of the whole machine, and pins processes to CPUs.
 //!
-//! From `schedstat` (nanoseconds), not from ticks: an idle ring shows as waiting for IO in the
-//! ticks, and a sample is short.
+//! Process times come from `schedstat`, in nanoseconds. Ticks are too coarse for short samples, and they count an idle
+//! io_uring as waiting for IO.
 
 use anyhow::{Context, Result};
 use std::fs;
 
-/// Time a process has run on a processor, over its threads that are alive, in nanoseconds.
+/// Returns the CPU time of a process in nanoseconds, summed over its live threads.
 pub(crate) fn process_ns(pid: u32) -> Result<u64> {
     let dir = format!("/proc/{pid}/task");
     let tasks = fs::read_dir(&dir).with_context(|| format!("no process {pid}"))?;
     let mut total_ns = 0;
     for task in tasks {
-        // A thread may end while we look.
+        // A thread may exit while the directory is read.
         let Ok(text) = task.and_then(|t| fs::read_to_string(t.path().join("schedstat"))) else {
             continue;
         };
@@ -26,13 +26,13 @@ pub(crate) fn thread_ns() -> Result<u64> {
     parse_schedstat(&fs::read_to_string(path).context(path)?)
 }
 
-/// Waits of a process that ended, over its threads that are alive: how often it was woken.
+/// Returns the number of wake-ups (voluntary context switches) of a process, summed over its live threads.
 pub(crate) fn voluntary_switches(pid: u32) -> Result<u64> {
     let dir = format!("/proc/{pid}/task");
     let tasks = fs::read_dir(&dir).with_context(|| format!("no process {pid}"))?;
     let mut total = 0;
     for task in tasks {
-        // A thread may end while we look.
+        // A thread may exit while the directory is read.
         let Ok(text) = task.and_then(|t| fs::read_to_string(t.path().join("status"))) else {
             continue;
         };
@@ -41,7 +41,7 @@ pub(crate) fn voluntary_switches(pid: u32) -> Result<u64> {
     Ok(total)
 }
 
-/// The line of a task's `status` about voluntary switches.
+/// Parses the number of voluntary context switches from a task's `status` file.
 fn parse_switches(text: &str) -> Result<u64> {
     let mut lines = text.lines();
     let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
@@ -60,7 +60,7 @@ pub(crate) fn processors() -> Result<usize> {
     Ok(text.lines().filter(one).count())
 }
 
-/// Restricts this process (before it has other threads) to one processor.
+/// Pins this process to one CPU. Call it before the process starts other threads.
 pub(crate) fn pin(cpu: usize) -> Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     anyhow::ensure!(cpu < rustix::thread::CpuSet::MAX_CPU, "no processor {cpu}");
@@ -69,7 +69,7 @@ pub(crate) fn pin(cpu: usize) -> Result<()> {
         .with_context(|| format!("cannot run on processor {cpu} only"))
 }
 
-/// Does something on one processor only; what it starts stays there.
+/// Runs `what` pinned to one CPU. Threads and processes that it starts stay pinned.
 pub(crate) fn pinned<T>(cpu: usize, what: impl FnOnce() -> T) -> Result<T> {
     let before = rustix::thread::sched_getaffinity(None)?;
     pin(cpu)?;
@@ -78,14 +78,14 @@ pub(crate) fn pinned<T>(cpu: usize, what: impl FnOnce() -> T) -> Result<T> {
     Ok(done)
 }
 
-/// First field of a `schedstat`: time on the processor in nanoseconds.
+/// Parses the first field of a `schedstat` file, which is the CPU time in nanoseconds.
 fn parse_schedstat(text: &str) -> Result<u64> {
     let first = text.split_whitespace().next().unwrap_or_default();
     first.parse().context("schedstat is not as expected")
 }
 
-/// user, nice, system, irq, softirq and steal of the `cpu` line; ticks are hundredths of a second
-/// on every architecture that Linux shows to programs.
+/// Returns the sum of user, nice, system, irq, softirq and steal in the `cpu` line, in nanoseconds. Linux reports them
+/// to programs in hundredths of a second on every architecture.
 fn parse_busy(text: &str) -> Result<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix("cpu "));
     let ticks: Vec<u64> = line
@@ -103,7 +103,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn busy_time_leaves_idle_and_waiting_for_io_out() {
+    fn busy_time_excludes_idle_and_iowait() {
         let text = "cpu  1 2 4 1000 1000 8 16 32 64 0\ncpu0 9 9 9 9 9 9 9 9 9 9\n";
         assert_eq!(parse_busy(text).unwrap(), 63 * 10_000_000);
         assert!(parse_busy("cpu  1 2 3\n").is_err());
@@ -111,13 +111,13 @@ mod test {
     }
 
     #[test]
-    fn time_of_a_thread_is_the_first_number() {
+    fn cpu_time_is_the_first_field_of_schedstat() {
         assert_eq!(parse_schedstat("123 456 7\n").unwrap(), 123);
         assert!(parse_schedstat("").is_err());
     }
 
     #[test]
-    fn voluntary_switches_are_not_the_others() {
+    fn involuntary_switches_are_not_counted() {
         let text = "Name:\tx\nvoluntary_ctxt_switches:\t12\nnonvoluntary_ctxt_switches:\t7\n";
         assert_eq!(parse_switches(text).unwrap(), 12);
         assert!(parse_switches("nonvoluntary_ctxt_switches:\t7\n").is_err());

@@ -1,4 +1,4 @@
-//! What a load is put on.
+//! IO engines, in fio's sense: they send the load generator's requests to an NVMe/TCP namespace or to a volume.
 
 mod target;
 mod volume;
@@ -9,23 +9,23 @@ pub(crate) use volume::{VolumeEngine, VolumeOptions};
 use crate::pattern::Way;
 use reactor::{Buf, BufMut, Completion, Driver};
 
-/// Room of the load's own timers and of the mailbox.
+/// The completion owner for the load generator's timers and mailbox.
 pub(crate) const ROOM_LOAD: u8 = 1;
 pub(crate) const ROOM_INITIATOR: u8 = 2;
-/// Room of the volume core's timers.
+/// The completion owner for the volume core's timers.
 pub(crate) const ROOM_VOLUMES: u8 = 3;
 
-/// The bytes of a request; used again and again.
+/// The type of a request, with its buffer. Buffers are reused.
 #[derive(Debug)]
 pub(crate) enum Body {
     Read(BufMut),
     Write(Buf),
-    /// None: everything completed is to be durable.
+    /// A flush, which makes all completed writes durable and has no buffer.
     Flush,
 }
 
 impl Body {
-    /// Which way it goes; a flush ends a write.
+    /// Returns the direction of the request. A flush counts as part of the write before it.
     pub(crate) const fn way(&self) -> Way {
         match self {
             Self::Read(_) => Way::Read,
@@ -36,7 +36,7 @@ impl Body {
 
 #[derive(Debug)]
 pub(crate) struct Ask {
-    /// Comes back with the completion.
+    /// The request's slot, which is returned with its completion.
     pub(crate) slot: u32,
     pub(crate) lba: u64,
     pub(crate) blocks: u32,
@@ -53,36 +53,36 @@ pub(crate) enum EngineEvent {
         body: Body,
         fault: Option<String>,
     },
-    /// The volume has heard of a snapshot that is to be made.
+    /// The volume has learned of a pending snapshot.
     SnapshotBegan,
-    /// It is complete on every in-sync store.
+    /// The snapshot is complete on every in-sync store.
     SnapshotEnded,
-    /// A replica is being brought up to date.
+    /// The resilver of a replica has started.
     ResilverBegan,
-    /// It is in sync.
+    /// The resilver has finished, and the replica is in sync.
     ResilverEnded {
         bytes_missed: u64,
         bytes_moved: u64,
     },
     Broken(String),
-    /// After `stop`: everything is closed.
+    /// The engine has closed everything after `stop`.
     Gone,
 }
 
-/// What a load is put on.
+/// The interface between the load generator and the storage under test.
 pub(crate) trait Engine {
     const NAME: &'static str;
 
-    /// Connections that requests are spread over, slot by slot.
+    /// Returns the number of connections. Slots are assigned to them round-robin.
     fn connections(&self) -> u32;
 
-    /// Begins to connect; ends in [`EngineEvent::Ready`] or [`EngineEvent::Broken`].
+    /// Starts connecting. The result is [`EngineEvent::Ready`] or [`EngineEvent::Broken`].
     fn start(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);
 
-    /// Starts a request, or gives it back: there is no room until another one ends.
+    /// Starts a request. If the queue is full, returns the request so that it can be retried later.
     fn submit(&mut self, io: &mut dyn Driver, ask: Ask) -> Result<(), Ask>;
 
-    /// A completion that is not of [`ROOM_LOAD`].
+    /// Handles a completion that does not belong to [`ROOM_LOAD`].
     fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -92,9 +92,9 @@ pub(crate) trait Engine {
 
     fn on_rung(&mut self, _io: &mut dyn Driver, _out: &mut Vec<EngineEvent>) {}
 
-    /// Sends what has gathered.
+    /// Sends the requests that were batched during this reactor iteration.
     fn on_turn_end(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);
 
-    /// Lets go of everything; nothing is in flight. Ends in [`EngineEvent::Gone`].
+    /// Disconnects or detaches once the load has ended. The result is [`EngineEvent::Gone`].
     fn stop(&mut self, io: &mut dyn Driver, out: &mut Vec<EngineEvent>);
 }

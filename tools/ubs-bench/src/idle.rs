@@ -1,4 +1,4 @@
-//! Volumes that nobody uses: what holding them costs, in processor time and in wake-ups.
+//! `ubs-bench idle`: measures the CPU time and the wake-ups that attached but unused volumes cost.
 
 use crate::cpu;
 use crate::engine::{ROOM_INITIATOR, ROOM_LOAD, ROOM_VOLUMES, VolumeOptions};
@@ -13,17 +13,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use volume::{AttachGrant, VolumeEvent, Volumes, VolumesConfig};
 
-/// Answers of metad that may wait for the reactor.
+/// The capacity of the mailbox from the metad threads to the reactor.
 const WORDS_MAX: usize = 64;
 const VOLUMES_MAX: usize = 1000;
 const TIMER_STAGE: u64 = 0;
-/// How long to wait for all volumes to be attached, and to be let go.
+/// The timeout for attaching all volumes, and for detaching them.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Options of `ubs-bench idle`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct IdleOptions {
-    /// Members of metad; one that is up is enough
+    /// Connect to these metad members; one that is running is enough
     #[arg(
         long,
         required = true,
@@ -31,22 +31,22 @@ pub(crate) struct IdleOptions {
         value_delimiter = ','
     )]
     metad: Vec<String>,
-    /// Names of the volumes. They must be attached nowhere
+    /// Attach the volumes with these names. They must be detached
     #[arg(long, required = true, value_delimiter = ',')]
     volumes: Vec<String>,
-    /// Name under which we register as a client host
+    /// Register as a client host with this name
     #[arg(long, default_value = "ubs-bench")]
     host: String,
-    /// How long to look, seconds
+    /// Measure for this many seconds
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
-    /// How long everything may settle before, seconds
+    /// Wait this many seconds after attaching before the measurement starts
     #[arg(long, default_value_t = 10.0)]
     settle: f64,
-    /// Other processes to look at
+    /// Also measure these processes
     #[arg(long, value_name = "NAME=PID", value_delimiter = ',', value_parser = named_pid)]
     peers: Vec<(String, u32)>,
-    /// Run on this processor only
+    /// Run only on this CPU
     #[arg(long)]
     cpu: Option<usize>,
     /// Print JSON
@@ -67,14 +67,14 @@ pub(crate) struct Idle {
     pub(crate) seconds: f64,
     /// Calls of `io_uring_enter` on our own reactor.
     pub(crate) enters: u64,
-    /// By process; ours is called `volumes`.
+    /// The cost of each process, by name. This process is called `volumes`.
     pub(crate) processes: BTreeMap<String, Cost>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Cost {
     pub(crate) cpu_s: f64,
-    /// Waits that ended: wake-ups.
+    /// The number of wake-ups.
     pub(crate) voluntary_switches: u64,
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn table(found: &Idle) -> String {
     text
 }
 
-/// Holds the volumes, looks, and lets them go.
+/// Attaches the volumes, measures the idle cost, and detaches them.
 pub(crate) fn run(options: &IdleOptions) -> Result<Idle> {
     if let Some(cpu) = options.cpu {
         cpu::pin(cpu)?;
@@ -137,7 +137,7 @@ pub(crate) fn run(options: &IdleOptions) -> Result<Idle> {
     })
 }
 
-/// Processor time in nanoseconds and voluntary switches of every process.
+/// Samples the CPU time in nanoseconds and the voluntary context switches of every process.
 fn look(options: &IdleOptions) -> Result<BTreeMap<String, (u64, u64)>> {
     let ours = ("volumes".to_owned(), std::process::id());
     let all = options.peers.iter().cloned().chain([ours]);
@@ -151,7 +151,7 @@ struct Holder {
     words: Mailbox<Word>,
     attached: usize,
     detached: usize,
-    /// The stage's time is over.
+    /// The timer of the current wait has fired.
     rung: bool,
     problem: Option<String>,
     events: Vec<VolumeEvent>,
@@ -197,8 +197,7 @@ impl Holder {
         })
     }
 
-    /// Turns until the time is over, or what is awaited is there. Only waiting for nothing may take
-    /// all the time.
+    /// Runs the reactor until `time` has passed or `until` is true. A timeout is not an error here.
     fn wait(
         &mut self,
         driver: &mut UringDriver,
@@ -253,7 +252,7 @@ impl Holder {
                     self.problem
                         .get_or_insert(format!("volume {volume} failed: {why}"));
                 }
-                // Nothing is asked of the volumes, and nothing outlives a bench.
+                // The volumes get no IO, and the benchmark keeps no state beyond its run.
                 VolumeEvent::HostDone { .. }
                 | VolumeEvent::Remember { .. }
                 | VolumeEvent::Snapshot(_)
@@ -308,7 +307,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_peer_has_a_name_and_a_process() {
+    fn a_peer_is_parsed_as_name_and_pid() {
         assert_eq!(named_pid("metad1=7"), Ok(("metad1".to_owned(), 7)));
         assert!(named_pid("metad1").is_err());
         assert!(named_pid("metad1=x").is_err());

@@ -1,27 +1,30 @@
-//! What was written where, so that what is read can be judged, also by the next run.
+//! The state for `--verify`: records what was written where, so that this run and later runs can verify reads.
+//!
+//! A *place* is an aligned range of the size of one request.
 
 use crate::pattern::splitmix64;
 use anyhow::{Context, Result, bail};
 use std::path::{Path, PathBuf};
 
 const WORD_BYTES: usize = 8;
-/// Each of these is written whole or not at all.
+/// The unit that is written atomically.
 const BLOCK_BYTES: usize = 4096;
-/// In the number of a place whose last write has not ended well: each block has that write, or an earlier one.
+/// This bit of a version is set while the last write has not succeeded. Each block of the place may then contain that
+/// write or an earlier one.
 const UNSURE: u32 = 1 << 31;
 
-/// One number for each place that a request can go to: how often it was written. Nothing was: zeroes.
+/// The version of each place, which is the number of writes to it. A place with version 0 contains zeroes.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     path: PathBuf,
     io_blocks: u32,
     versions: Vec<u32>,
-    /// Places with a request in flight: another one would make it uncertain what they hold.
+    /// The places with a request in flight. A second request would make their contents ambiguous.
     busy: Vec<bool>,
 }
 
 impl Ledger {
-    /// Goes on with what an earlier run wrote, or begins with a volume of zeroes.
+    /// Loads the ledger of an earlier run. Without a file, assumes that the volume contains only zeroes.
     pub(crate) fn open(path: &Path, io_blocks: u32, places_count: u64) -> Result<Self> {
         let places_count = usize::try_from(places_count)?;
         let mut versions = vec![0; places_count];
@@ -51,13 +54,13 @@ impl Ledger {
         usize::try_from(lba / u64::from(self.io_blocks)).expect("a place of the volume")
     }
 
-    /// Takes a place for one request; false: it has one.
+    /// Reserves a place for one request. Returns false if it already has a request in flight.
     pub(crate) fn take(&mut self, lba: u64) -> bool {
         let place = self.place(lba);
         !std::mem::replace(&mut self.busy[place], true)
     }
 
-    /// Fills what is to be written there: something that the place has never held.
+    /// Fills `data` for the next write to a place, with contents that the place has never had.
     pub(crate) fn fill(&mut self, lba: u64, data: &mut [u8]) {
         let place = self.place(lba);
         let version = (self.versions[place] & !UNSURE) + 1;
@@ -68,7 +71,7 @@ impl Ledger {
         }
     }
 
-    /// The request has ended well.
+    /// Releases a place after its request has succeeded.
     pub(crate) fn give_back(&mut self, lba: u64, wrote: bool) {
         let place = self.place(lba);
         self.busy[place] = false;
@@ -77,7 +80,7 @@ impl Ledger {
         }
     }
 
-    /// What is wrong with what was read there, if anything is.
+    /// Verifies the data that was read from a place. Returns a description of the first mismatch, if any.
     pub(crate) fn judge(&self, lba: u64, data: &[u8]) -> Option<String> {
         let version = self.versions[self.place(lba)];
         if version & UNSURE != 0 {
@@ -93,7 +96,7 @@ impl Ledger {
         ))
     }
 
-    /// Keeps it for the next run.
+    /// Saves the ledger for the next run.
     pub(crate) fn save(&self) -> Result<()> {
         let words = std::iter::once(&self.io_blocks).chain(&self.versions);
         let bytes: Vec<u8> = words.flat_map(|word| word.to_le_bytes()).collect();
@@ -101,7 +104,7 @@ impl Ledger {
     }
 }
 
-/// What is wrong with what was read where the last write, or several, may not have arrived, or in part.
+/// Verifies a place whose last writes may be missing or torn. Each block must match some version up to `newest`.
 fn judge_unsure(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
     let found: Vec<&[u8]> = data.chunks(BLOCK_BYTES).collect();
     let mut known = vec![false; found.len()];
@@ -125,9 +128,9 @@ fn judge_unsure(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
     ))
 }
 
-/// The words of a place after so many writes.
+/// Returns the contents of a place after `version` writes, as 64-bit words.
 fn content(lba: u64, version: u32) -> impl Iterator<Item = u64> {
-    // Far from the small seeds that other loads fill their blocks with.
+    // Invert the seed, so that it differs from the small seeds that loads without `--verify` use for their data.
     let mut state = !(lba << 32 | u64::from(version));
     std::iter::repeat_with(move || match version {
         0 => 0,
@@ -140,7 +143,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_lost_an_old_and_a_misplaced_write_are_found_by_the_next_run_too() {
+    fn lost_stale_and_misdirected_writes_are_detected_by_the_next_run() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ledger");
         let mut ledger = Ledger::open(&path, 2, 8).unwrap();
@@ -166,7 +169,7 @@ mod test {
     }
 
     #[test]
-    fn a_write_that_failed_may_be_there_or_not_block_by_block_until_the_next_one() {
+    fn a_failed_write_may_be_torn_until_the_next_write_succeeds() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ledger");
         let mut ledger = Ledger::open(&path, 2, 8).unwrap();

@@ -1,4 +1,4 @@
-//! Closed-loop load: a fixed number of requests is outstanding, each completion starts the next.
+//! The closed-loop load generator: keeps a fixed number of requests in flight, and starts one for each completion.
 
 use crate::cpu;
 use crate::engine::{Ask, Body, Engine, EngineEvent, ROOM_LOAD};
@@ -15,14 +15,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const BLOCK_BYTES: u32 = 4096;
-/// How long an engine may take to get ready, and to let go.
+/// The timeout for an engine to become ready, and to stop.
 const PATIENCE_NS: u64 = 30_000_000_000;
 
-/// Where a load is in its life. Only the next stage can follow, or `Stopping`.
+/// The phase of a load. Phases only advance, and an error skips to `Stopping`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Starting,
-    /// Working, not yet measured.
+    /// The load runs, but is not measured yet.
     Ramping,
     Measuring,
     Draining,
@@ -30,18 +30,18 @@ enum Stage {
     Over,
 }
 
-/// The timers, as token values.
+/// The token values of the timers.
 const TIMER_READY: u64 = 0;
 const TIMER_RAMPED: u64 = 1;
 const TIMER_MEASURED: u64 = 2;
 const TIMER_LET_GO: u64 = 3;
 
-/// One place for an outstanding request.
+/// The state of one of the `iodepth` concurrent requests.
 #[derive(Debug, Default)]
 struct Slot {
     since_ns: u64,
     lba: u64,
-    /// The body that is not in use: a request takes one of its way.
+    /// The buffers that are not in use. A request takes the one for its direction.
     read: Option<Body>,
     write: Option<Body>,
 }
@@ -54,21 +54,21 @@ struct Load<E> {
     pattern: Option<Pattern>,
     ledger: Option<Ledger>,
     slots: Vec<Slot>,
-    /// Requests the engine had no room for.
+    /// Requests that wait because the engine's queue was full.
     parked: Vec<Ask>,
     in_flight: u32,
-    /// Requests still to be started, if they are counted.
+    /// With `--once`, the number of requests that remain to be started.
     left: Option<u64>,
-    /// Writes since a flush was last asked for.
+    /// The number of writes since the last flush was requested.
     unflushed: u32,
     tally: Tally,
     events: Vec<EngineEvent>,
     problem: Option<String>,
 }
 
-/// Runs a load from beginning to end.
+/// Runs a load to completion, and returns its results.
 ///
-/// `make` builds the engine, which may want a bell of the driver.
+/// `make` builds the engine. It receives the driver because the engine may need a doorbell.
 pub(crate) fn run<E: Engine>(
     options: LoadOptions,
     make: impl FnOnce(&mut UringDriver) -> Result<E>,
@@ -100,14 +100,14 @@ pub(crate) fn run<E: Engine>(
                 | Stage::Over => {}
             }
         }
-        // The end of the measured time has been seen; now things may be torn down.
+        // The final counters have been sampled, so the engine can be stopped now.
         if load.stage == Stage::Draining && load.in_flight == 0 {
             load.stop(&mut driver);
             load.take_events(&mut driver, Vec::new());
         }
     }
     driver.run(&mut load);
-    // Also after a failure: what was written until then is there.
+    // Save the ledger even after a failure, because the earlier writes have reached the device.
     let saved = load.ledger.map_or(Ok(()), |ledger| ledger.save());
     if let Some(problem) = load.problem {
         let unsaved = saved.err().map(|why| format!("; not saved: {why:#}"));
@@ -121,7 +121,7 @@ pub(crate) fn run<E: Engine>(
         .outcome((E::NAME, &load.options), begin, end, processors))
 }
 
-/// True after the first Ctrl-C or SIGTERM; the second one ends the process at once.
+/// Returns a flag that the first Ctrl-C or SIGTERM sets. A second signal terminates the process immediately.
 fn ends_in_order() -> io::Result<Arc<AtomicBool>> {
     let told = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
@@ -133,7 +133,7 @@ fn ends_in_order() -> io::Result<Arc<AtomicBool>> {
 
 fn config(options: &LoadOptions) -> UringConfig {
     let mut arena = ArenaConfig::default();
-    // Bodies of both ways, and what the connections stage.
+    // Allow a read and a write buffer per slot, plus staging buffers for the connections.
     let wanted = options.iodepth * 2 + 64;
     for (count, slot_bytes) in arena.slot_counts.iter_mut().zip(reactor::arena::SLOT_BYTES) {
         if options.bs <= slot_bytes {
@@ -212,7 +212,7 @@ impl<E: Engine> Load<E> {
                     EngineEvent::Gone => self.stage = Stage::Over,
                 }
             }
-            // What the handlers made happen.
+            // Continue with the events that the handlers have produced.
             std::mem::swap(&mut events, &mut self.events);
         }
         self.events = events;
@@ -371,7 +371,7 @@ impl<E: Engine> Load<E> {
         }
     }
 
-    /// Whether a write that was done is to be followed by a flush.
+    /// Counts a completed write, and returns true if a flush must follow it.
     const fn wants_flush(&mut self) -> bool {
         if self.options.fsync == 0 {
             return false;
@@ -397,7 +397,7 @@ impl<E: Engine> Load<E> {
             Body::Flush => {}
         }
         if let Some(why) = fault {
-            // Requests that come back because we stop are no failures of the load.
+            // Requests that are aborted by the stop do not count as failures.
             if self.stage != Stage::Stopping {
                 self.tally.failed += 1;
                 self.fail(io, format!("a request failed: {why}"));

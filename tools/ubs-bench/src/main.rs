@@ -1,4 +1,5 @@
-//! `ubs-bench`: closed-loop load on an NVMe/TCP namespace or on a volume, and the measured budgets.
+//! `ubs-bench`: a closed-loop load generator for NVMe/TCP namespaces and volumes, and the benchmark suites that compare
+//! the results with the project's performance targets.
 
 mod commits;
 mod cpu;
@@ -30,7 +31,7 @@ use suite::{BucketOptions, CrowdOptions, OpenOptions, ScaleOptions, StoreOptions
     about = "Load generator for NVMe/TCP namespaces and ublkstor volumes"
 )]
 struct Cli {
-    /// What to log to standard error
+    /// Log to standard error with this level or filter
     #[arg(long, global = true, default_value = "warn", env = "UBS_LOG")]
     log: String,
     #[command(subcommand)]
@@ -39,37 +40,37 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Load on a namespace of an NVMe/TCP target, with our initiator. Writes overwrite it
+    /// Run a load on a namespace of an NVMe/TCP target, using ublkstor's initiator. Writes overwrite its data
     Target {
         #[command(flatten)]
         at: TargetOptions,
         #[command(flatten)]
         load: LoadOptions,
     },
-    /// Load on a volume, with our volume core instead of a block device. Writes overwrite it
+    /// Run a load on a volume, using the volume core without a block device. Writes overwrite its data
     Volume {
         #[command(flatten)]
         at: VolumeOptions,
         #[command(flatten)]
         load: LoadOptions,
     },
-    /// Load on metad: clients that commit one command after another
+    /// Measure metad's commit rate with clients that submit one command after another
     Metad(CommitOptions),
-    /// Hold volumes without using them, and say what that costs
+    /// Attach volumes without using them, and report the CPU time and wake-ups that this costs
     Idle(IdleOptions),
-    /// Serve a namespace for such loads until standard input ends
+    /// Serve an NVMe/TCP namespace for `ubs-bench target` until standard input is closed
     Serve(ServeOptions),
-    /// Measure snapshots, generations and opening of one store, and write the report
+    /// Measure snapshots, checksums and startup of a single store, and write a report
     Store(StoreOptions),
-    /// Measure backups on an S3 server beside bare requests, and write the report
+    /// Compare backups on an S3 server with plain S3 requests, and write a report
     Bucket(BucketOptions),
-    /// Measure metad with thousands of played daemons, and write the report
+    /// Measure metad with thousands of mock daemons, and write a report
     Scale(ScaleOptions),
     #[command(hide = true)]
     OpenStore(OpenOptions),
     #[command(hide = true)]
     Crowd(CrowdOptions),
-    /// Measure the budgets of the architecture and write the report
+    /// Measure the data path and metad against their performance targets, and write a report
     Suite(SuiteOptions),
 }
 

@@ -1,4 +1,4 @@
-//! The control side of the volume engine: a thread that speaks to metad.
+//! The control path of the volume engine: a thread that talks to metad, so that the reactor never waits for an RPC.
 
 use crate::engine::VolumeOptions;
 use anyhow::{Context, Result, anyhow};
@@ -16,28 +16,28 @@ use uuid::Uuid;
 use volume::{AttachGrant, MetadAnswer, VolumeOptions as Knobs};
 
 const REQUESTS_MAX: usize = 64;
-/// How often an attach is tried while the volume's slices are not there or a holder is leaving.
+/// The number of times that an attach is retried while the volume's slices are missing or another host is detaching.
 const ATTEMPTS_MAX: u32 = 50;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(crate) enum Word {
-    /// To [`Request::Membership`].
+    /// The response to [`Request::Membership`].
     Answer(MetadAnswer),
-    /// Head and snapshots of the volume now.
+    /// The volume's current head generation and snapshots.
     Generations(VolumeGenerations),
-    /// Where the slices of a volume are reached now.
+    /// The current addresses of a volume's slices.
     Slices(VolumeId, Vec<SliceAddress>),
 }
 
-/// What the reactor asks of the thread.
+/// A request from the reactor to the metad thread.
 #[derive(Debug)]
 pub(crate) enum Request {
-    /// Answered through the mailbox.
+    /// Changes the in-sync set. The response arrives through the mailbox.
     Membership(MembershipRequest),
-    /// How far a snapshot is. Not answered.
+    /// Reports the progress of a snapshot. There is no response.
     Snapshot(SnapshotNews),
-    /// We do not use the volume any more. The thread ends after it.
+    /// Detaches the volume. The thread then exits.
     Detach(Epoch),
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Metad {
 }
 
 impl Metad {
-    /// Registers as a host, unless this process has done so, and attaches the volume to it.
+    /// Starts the thread, which attaches the volume. It first registers a host, unless `registered` names one.
     pub(crate) fn take(
         options: &VolumeOptions,
         registered: Option<HostId>,
@@ -90,14 +90,14 @@ impl Metad {
         ))
     }
 
-    /// Passes a request on. One that finds the queue full is made again by who made it.
+    /// Queues a request for the thread. If the queue is full, the request is dropped and its sender has to retry.
     pub(crate) fn send(&self, request: Request) {
         if let Err(why) = self.requests.try_send(request) {
             tracing::warn!(%why, "request to metad lost");
         }
     }
 
-    /// Tells metad that the volume is free and waits until it knows.
+    /// Reports the detach to metad, and waits for the thread to finish.
     pub(crate) fn let_go(&mut self, epoch: Epoch) {
         self.send(Request::Detach(epoch));
         if let Some(thread) = self.thread.take()
@@ -125,10 +125,11 @@ async fn serve(
     let Some((volume, host, slices)) = ours else {
         return;
     };
-    // Ends with this function, too. metad takes a second reporter for a copy of the machine.
+    // Health reports stop when this function returns. Only the first thread sends them, because metad would treat a
+    // second reporter as a clone of the machine.
     let reporter = registered.is_none().then_some(Reporter::Host(host));
     let _reports = reporter.map(|host| client.reporter(host));
-    // Ends with this function.
+    // The task ends when this function returns.
     tokio::task::spawn_local(follow_slices(
         client.clone(),
         (volume, host),
@@ -137,7 +138,7 @@ async fn serve(
     ));
     if let Some(every) = options.snapshot_every {
         let (client, words) = (client.clone(), words.clone());
-        // Ends with this function.
+        // The task ends when this function returns.
         tokio::task::spawn_local(async move {
             let every = Duration::from_secs_f64(every);
             if let Err(why) = make_snapshots(&client, (volume, host), every, &words).await {
@@ -152,7 +153,7 @@ async fn serve(
                 send(&words, Word::Answer(MetadAnswer::of(ask, answer.ok())));
             }
             Request::Snapshot(news) => {
-                client.record_snapshot(news).await; // it is logged
+                client.record_snapshot(news).await; // the client logs any failure
             }
             Request::Detach(epoch) => return detach(&client, volume, epoch).await,
         }
@@ -165,7 +166,7 @@ fn send(words: &Mailbox<Word>, word: Word) {
     }
 }
 
-/// Passes on where the volume's slices are whenever that has changed.
+/// Watches the addresses of the volume's slices, and forwards each change to the reactor.
 async fn follow_slices(
     client: MetadClient,
     (volume, host): (VolumeId, HostId),
@@ -188,8 +189,8 @@ async fn follow_slices(
     }
 }
 
-/// Makes a snapshot every so often and passes on what the volume has to know of it; when it is complete,
-/// those before it are given up.
+/// Takes a snapshot at every interval, and forwards the new generations to the reactor. When the snapshot is complete,
+/// deletes all older snapshots of the volume.
 async fn make_snapshots(
     client: &MetadClient,
     (volume, host): (VolumeId, HostId),
@@ -237,7 +238,7 @@ async fn attach(
     options: &VolumeOptions,
     registered: Option<HostId>,
 ) -> Result<Taken> {
-    // The same name gives the same identity, so that runs do not leave hosts behind.
+    // The same name gives the same identity, so that repeated runs do not accumulate hosts.
     let uuid = Uuid::from_u128(name_hash(&options.host));
     let host_nqn = format!("nqn.2026-01.io.ublkstor:clientd:{uuid}");
     let new = NewHost {
@@ -278,7 +279,7 @@ async fn attach(
     })
 }
 
-/// FNV-1a over 128 bits.
+/// Computes the 128-bit FNV-1a hash of a name.
 fn name_hash(name: &str) -> u128 {
     name.bytes()
         .fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, |hash, byte| {
@@ -291,7 +292,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_name_is_one_host_and_another_name_another() {
+    fn the_host_identity_is_derived_from_the_name() {
         assert_eq!(name_hash("a"), name_hash("a"));
         assert_ne!(name_hash("a"), name_hash("b"));
     }

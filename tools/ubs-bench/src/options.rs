@@ -1,61 +1,61 @@
-//! What load to make, in fio's words.
+//! The command-line options that describe a load. They have fio's names where fio has an equivalent.
 
 use crate::pattern::Rw;
 use clap::Args;
 use std::path::PathBuf;
 
-/// Options of every engine.
+/// The options that all engines share.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoadOptions {
-    /// Kind of load
+    /// Use this IO pattern
     #[arg(long, value_enum, default_value = "randread")]
     pub(crate) rw: Rw,
-    /// Bytes per request: a multiple of 4k, at most 128k
+    /// Set the request size: a multiple of 4k, at most 128k
     #[arg(long, default_value = "4k", value_parser = parse_io_bytes)]
     pub(crate) bs: u32,
-    /// Requests outstanding at a time, over all connections
+    /// Keep this many requests in flight, in total over all connections
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) iodepth: u32,
-    /// Seconds measured
+    /// Measure for this many seconds
     #[arg(long, default_value = "5", value_parser = parse_seconds)]
     pub(crate) runtime: f64,
-    /// Seconds of load before measuring begins
+    /// Run the load for this many seconds before the measurement starts
     #[arg(long, default_value = "0.5", value_parser = parse_seconds)]
     pub(crate) ramp_time: f64,
-    /// Use only so many bytes from the start
+    /// Use only this many bytes at the start of the device
     #[arg(long, value_parser = parse_bytes)]
     pub(crate) size: Option<u64>,
-    /// Go over the whole size once, however long it takes, instead of for a time
+    /// Issue as many requests as cover the size once, instead of running for a fixed time
     #[arg(long, conflicts_with_all = ["runtime", "ramp_time"])]
     pub(crate) once: bool,
-    /// Share of reads in randrw, in percent
+    /// Issue this percentage of requests as reads, for randrw
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) rwmixread: u8,
-    /// Flush after so many writes, the last of which ends with the flush; 0: never
+    /// Flush after this many writes, and count the flush in the latency of the last one; 0 means never
     #[arg(long, default_value_t = 0)]
     pub(crate) fsync: u32,
-    /// Seed of places and data
+    /// Seed the random offsets and data
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Write what can be told apart and judge all that is read. The file keeps what was written from one run
-    /// to the next; while there is none, everything is to be zero
+    /// Write unique data and verify every read. The file records the writes for later runs. If it does not exist, the
+    /// device must contain only zeroes
     #[arg(long, value_name = "FILE")]
     pub(crate) verify: Option<PathBuf>,
-    /// One JSON document instead of a table
+    /// Print a JSON document instead of a table
     #[arg(long)]
     pub(crate) json: bool,
-    /// Run on this processor only
+    /// Run only on this CPU
     #[arg(long)]
     pub(crate) cpu: Option<usize>,
-    /// Look for completions so long before sleeping, microseconds
+    /// Poll for completions for this many microseconds before sleeping
     #[arg(long, default_value_t = 0)]
     pub(crate) spin_us: u32,
-    /// A process whose CPU time is reported beside ours; may be repeated
+    /// Also report the CPU time of this process; may be repeated
     #[arg(long)]
     pub(crate) peer_pid: Vec<u32>,
 }
 
-/// A size as `ubsctl` takes it, and not zero.
+/// Parses a non-zero size in the syntax of `ubsctl`.
 pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     match input::size::parse(text)? {
         0 => Err(format!("\"{text}\" is nothing")),
@@ -84,7 +84,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn sizes_are_those_of_ubsctl() {
+    fn sizes_are_parsed_as_in_ubsctl() {
         assert_eq!(parse_bytes("4k"), Ok(4096));
         assert_eq!(parse_bytes("1.5GiB"), Ok(3 << 29));
         assert_eq!(parse_bytes("2G"), Ok(2 << 30));
@@ -94,7 +94,7 @@ mod test {
     }
 
     #[test]
-    fn requests_have_whole_blocks_up_to_the_largest_transfer() {
+    fn request_sizes_are_whole_blocks_up_to_the_maximum_transfer() {
         assert_eq!(parse_io_bytes("128k"), Ok(131_072));
         for bad in ["512", "6k", "132k", "1M"] {
             assert!(parse_io_bytes(bad).is_err(), "{bad:?} was accepted");

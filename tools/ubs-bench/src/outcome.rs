@@ -1,4 +1,4 @@
-//! What a load found: numbers for programs, a table for people.
+//! Collects the statistics of a load, and presents them as JSON or as a table.
 
 use crate::options::LoadOptions;
 use crate::pattern::{Rw, Way};
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use tabled::builder::Builder;
 use tabled::settings::Style;
 
-/// Latencies of one direction, in microseconds: from the turn of the reactor that submitted a
-/// request to the turn that saw it complete.
+/// The latencies of reads or of writes, in microseconds. They are measured from the reactor iteration that submitted a
+/// request to the iteration that saw it complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Latency {
     pub(crate) count: u64,
@@ -35,45 +35,45 @@ pub(crate) struct Outcome {
     pub(crate) mb_per_s: f64,
     pub(crate) read_us: Option<Latency>,
     pub(crate) write_us: Option<Latency>,
-    /// Our processor time per million requests, in seconds.
+    /// The CPU time of this process per million requests, in seconds.
     pub(crate) cpu_s_per_mio: f64,
-    /// The same of the processes named by `--peer-pid`, together.
+    /// The same for all processes named by `--peer-pid` together.
     pub(crate) peer_cpu_s_per_mio: Option<f64>,
-    /// `io_uring_enter` calls of ours per request.
+    /// This process's `io_uring_enter` calls per request.
     pub(crate) enters_per_io: f64,
     /// Longest time without a completion, in milliseconds.
     pub(crate) longest_gap_ms: f64,
-    /// Fewest requests on a connection divided by most.
+    /// The request count of the least busy connection, divided by that of the busiest.
     pub(crate) fairness: f64,
-    /// Part of all processor time that neither we nor the named processes used.
+    /// The share of the machine's CPU time that was used by processes other than this one and the named peers.
     pub(crate) foreign_share: f64,
     pub(crate) failed: u64,
-    /// The last resilver that ended in that time.
+    /// The last resilver, if it finished during the run.
     pub(crate) resilver: Option<ResilverOutcome>,
-    /// The snapshots that were completed in that time.
+    /// The snapshots that completed during the measurement.
     pub(crate) snapshots: Option<SnapshotsOutcome>,
 }
 
-/// Snapshots, and what they cost the load.
+/// The duration of snapshots, and their effect on the load.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SnapshotsOutcome {
     pub(crate) count: u64,
-    /// From when the volume heard of one until every in-sync store had it.
+    /// The time from when the volume learned of a snapshot until every in-sync store had it.
     pub(crate) p50_ms: f64,
     pub(crate) max_ms: f64,
-    /// Of requests that were completed in such a time, and at other times.
+    /// The latencies of requests that completed during a snapshot, and outside snapshots (`beside`).
     pub(crate) p99_us_during: f64,
     pub(crate) max_us_during: f64,
     pub(crate) p99_us_beside: f64,
 }
 
-/// A resilver, and what it cost the load.
+/// The size and duration of a resilver, and its effect on the load.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ResilverOutcome {
     pub(crate) bytes_missed: u64,
     pub(crate) bytes_moved: u64,
     pub(crate) seconds: f64,
-    /// Of the load while it went on, and from its end on.
+    /// The load's IOPS and latency during the resilver, and after it.
     pub(crate) iops_during: f64,
     pub(crate) iops_after: f64,
     pub(crate) p99_us_during: f64,
@@ -81,12 +81,12 @@ pub(crate) struct ResilverOutcome {
 }
 
 impl Outcome {
-    /// The 99th percentile, of the direction that has more.
+    /// Returns the 99th percentile latency of reads or writes, whichever were more frequent.
     pub(crate) fn p99_us(&self) -> f64 {
         self.main().p99
     }
 
-    /// The median, of the direction that has more.
+    /// Returns the median latency of reads or writes, whichever were more frequent.
     pub(crate) fn p50_us(&self) -> f64 {
         self.main().p50
     }
@@ -104,7 +104,7 @@ impl Outcome {
     }
 }
 
-/// Everything that is noted while requests complete.
+/// The statistics that are collected as requests complete.
 #[derive(Debug)]
 pub(crate) struct Tally {
     reads: Histogram<u64>,
@@ -117,10 +117,10 @@ pub(crate) struct Tally {
     snapshots: SnapshotTally,
 }
 
-/// Snapshots, and latencies while one is being made and while none is.
+/// The durations of snapshots, and the request latencies during and outside them.
 #[derive(Debug)]
 struct SnapshotTally {
-    /// One that is being made.
+    /// The start time of the snapshot in progress.
     began_ns: Option<u64>,
     times: Histogram<u64>,
     during: Histogram<u64>,
@@ -143,7 +143,7 @@ struct ResilverEnd {
     bytes_moved: u64,
 }
 
-/// What is read off the machine at both ends of the measured time.
+/// The counters that are sampled at the start and at the end of the measurement.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Gauges {
     pub(crate) at_ns: u64,
@@ -172,12 +172,12 @@ impl Tally {
         }
     }
 
-    /// The volume has heard of a snapshot, perhaps once more.
+    /// Records the start of a snapshot. Repeated notifications of the same snapshot are ignored.
     pub(crate) fn snapshot_began(&mut self, now_ns: u64) {
         self.snapshots.began_ns.get_or_insert(now_ns);
     }
 
-    /// It is complete. It counts if it ended in the measured time, as requests do.
+    /// Records the end of a snapshot. Like a request, it counts only if it ends during the measurement.
     pub(crate) fn snapshot_ended(&mut self, now_ns: u64, counts: bool) {
         let began_ns = self.snapshots.began_ns.take();
         if let Some(began_ns) = began_ns.filter(|_| counts) {
@@ -185,7 +185,7 @@ impl Tally {
         }
     }
 
-    /// A replica is being brought up to date from now on.
+    /// Records the start of a resilver.
     pub(crate) fn resilver_began(&mut self, now_ns: u64) {
         self.resilver = Some(ResilverTally {
             began_ns: now_ns,
@@ -195,7 +195,7 @@ impl Tally {
         });
     }
 
-    /// It is in sync now.
+    /// Records the end of the resilver.
     pub(crate) fn resilver_ended(&mut self, now_ns: u64, bytes_missed: u64, bytes_moved: u64) {
         if let Some(resilver) = &mut self.resilver {
             resilver.ended = Some(ResilverEnd {
@@ -206,7 +206,7 @@ impl Tally {
         }
     }
 
-    /// A request that began at `since_ns` completed now.
+    /// Records the completion of a request that started at `since_ns`.
     pub(crate) fn note(&mut self, way: Way, since_ns: u64, now_ns: u64, connection: usize) {
         let gap_ns = self.last_ns.map_or(0, |last_ns| now_ns - last_ns);
         self.longest_gap_ns = self.longest_gap_ns.max(gap_ns);
@@ -235,7 +235,7 @@ impl Tally {
         self.reads.len() + self.writes.len()
     }
 
-    /// The sum of it.
+    /// Computes the results for the interval from `begin` to `end`.
     pub(crate) fn outcome(
         &self,
         (engine, options): (&str, &LoadOptions),
@@ -246,7 +246,7 @@ impl Tally {
         let seconds = float(end.at_ns - begin.at_ns) / 1e9;
         let ios = self.ios();
         let per_io = |n: u64| if ios == 0 { 0.0 } else { float(n) / float(ios) };
-        // A nanosecond per request is a thousandth of a second per million.
+        // One nanosecond per request equals a thousandth of a second per million requests.
         let per_million = |ns: u64| per_io(ns) / 1e3;
         let own_ns = end.own_cpu_ns.saturating_sub(begin.own_cpu_ns);
         let peer_ns = end.peer_cpu_ns.saturating_sub(begin.peer_cpu_ns);
@@ -313,7 +313,7 @@ impl ResilverTally {
 }
 
 impl SnapshotTally {
-    /// If there were any.
+    /// Returns the snapshot statistics, or `None` if no snapshot was counted.
     fn outcome(&self) -> Option<SnapshotsOutcome> {
         let p99_us = |of: &Histogram<u64>| float(of.value_at_percentile(99.0)) / 1e3;
         (!self.times.is_empty()).then(|| SnapshotsOutcome {
@@ -331,7 +331,7 @@ fn latencies() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 100_000_000_000, 3).expect("good bounds")
 }
 
-/// As a float; what is counted here stays far below 2^53.
+/// Converts a count to a float. The conversion is exact, because the counts stay far below 2^53.
 pub(crate) fn float(n: u64) -> f64 {
     n as f64
 }
@@ -444,7 +444,7 @@ mod test {
     }
 
     #[test]
-    fn a_resilver_is_told_from_what_comes_after_it() {
+    fn requests_during_and_after_a_resilver_are_counted_separately() {
         let options = options(&["--rw", "randwrite"]);
         let mut tally = Tally::new(1);
         tally.note(Way::Write, 0, 50_000, 0);
@@ -470,7 +470,7 @@ mod test {
     }
 
     #[test]
-    fn requests_beside_a_snapshot_are_told_from_those_during_it() {
+    fn requests_during_and_outside_a_snapshot_are_counted_separately() {
         let options = options(&["--rw", "randwrite"]);
         let mut tally = Tally::new(1);
         let (begin, end) = (Gauges::default(), Gauges::default());
@@ -499,7 +499,7 @@ mod test {
         tally.snapshot_began(1_000_000);
         tally.snapshot_ended(9_000_000, false);
         assert_eq!(outcome(&tally), None);
-        // Requests after it are beside it all the same.
+        // The snapshot has ended although it was not counted, so this request is outside any snapshot.
         tally.note(Way::Write, 10_000_000, 10_100_000, 0);
         tally.snapshot_began(11_000_000);
         tally.snapshot_ended(13_000_000, true);
@@ -510,7 +510,7 @@ mod test {
     }
 
     #[test]
-    fn json_says_everything_and_comes_back() {
+    fn the_outcome_round_trips_through_json() {
         let seen = sample();
         let text = serde_json::to_string(&seen).unwrap();
         assert_eq!(serde_json::from_str::<Outcome>(&text).unwrap(), seen);
@@ -518,7 +518,7 @@ mod test {
     }
 
     #[test]
-    fn nothing_completed_is_no_division_by_zero() {
+    fn a_run_without_completions_does_not_divide_by_zero() {
         let options = options(&[]);
         let end = Gauges {
             at_ns: 1,

@@ -1,9 +1,9 @@
-//! Which block comes next: seeded, so that two runs do the same.
+//! Generates the direction and offset of each request. The generator is seeded, so that runs can be repeated.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// The kinds of load, named as fio names them.
+/// The IO patterns, with fio's names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[value(rename_all = "lower")]
 #[serde(rename_all = "lowercase")]
@@ -12,18 +12,18 @@ pub(crate) enum Rw {
     Read,
     /// Sequential writes.
     Write,
-    /// Reads at random places.
+    /// Random reads.
     RandRead,
-    /// Writes at random places.
+    /// Random writes.
     RandWrite,
-    /// Both at random places.
+    /// Mixed random reads and writes.
     #[value(name = "randrw")]
     #[serde(rename = "randrw")]
     RandMix,
 }
 
 impl Rw {
-    /// As on the command line.
+    /// Returns the name that is used on the command line.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -56,7 +56,8 @@ pub(crate) struct Pattern {
 }
 
 impl Pattern {
-    /// Requests of `io_blocks` within the first `size_blocks` blocks; `None` if not one fits.
+    /// Creates a generator of requests of `io_blocks` blocks within the first `size_blocks` blocks. Returns `None` if
+    /// not even one request fits.
     pub(crate) fn new(
         rw: Rw,
         read_percent: u8,
@@ -76,7 +77,7 @@ impl Pattern {
         })
     }
 
-    /// Way and first block of the next request.
+    /// Returns the direction and the first block of the next request.
     pub(crate) fn next(&mut self) -> (Way, u64) {
         let place = if self.rw.is_random() {
             self.below(self.places_count)
@@ -96,19 +97,19 @@ impl Pattern {
         (way, place * self.io_blocks)
     }
 
-    /// How many requests cover the space once.
+    /// Returns the number of requests that cover the range once.
     pub(crate) const fn places_count(&self) -> u64 {
         self.places_count
     }
 
-    /// A number below `n` (multiply-shift: no modulo bias worth speaking of).
+    /// Returns a random number below `n`. Multiply-shift has a negligible bias.
     fn below(&mut self, n: u64) -> u64 {
         let random = splitmix64(&mut self.state);
         u64::try_from((u128::from(random) * u128::from(n)) >> 64).expect("below n")
     }
 }
 
-/// The generator splitmix64: every seed is a good one.
+/// Returns the next number of the splitmix64 generator, which works well with any seed.
 pub(crate) fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
@@ -127,13 +128,13 @@ mod test {
     }
 
     #[test]
-    fn a_seed_gives_the_same_requests_and_another_seed_others() {
+    fn the_seed_determines_the_requests() {
         assert_eq!(first(Rw::RandMix, 7, 50), first(Rw::RandMix, 7, 50));
         assert_ne!(first(Rw::RandMix, 7, 50), first(Rw::RandMix, 8, 50));
     }
 
     #[test]
-    fn requests_are_aligned_and_stay_inside() {
+    fn requests_are_aligned_and_stay_in_range() {
         for rw in [Rw::Read, Rw::RandWrite, Rw::RandMix] {
             for (_, lba) in first(rw, 1, 1000) {
                 assert!(lba % 4 == 0 && lba + 4 <= 403, "{rw:?} at {lba}");
@@ -142,21 +143,21 @@ mod test {
     }
 
     #[test]
-    fn sequential_work_covers_everything_once_and_begins_again() {
+    fn sequential_requests_cover_the_range_and_wrap_around() {
         let seen = first(Rw::Write, 1, 101);
         let wanted = (0..100).chain([0]).map(|place| (Way::Write, place * 4));
         assert_eq!(seen, wanted.collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_mix_has_the_reads_that_were_asked_for() {
+    fn a_mix_has_the_requested_share_of_reads() {
         let seen = first(Rw::RandMix, 3, 10_000);
         let reads = seen.iter().filter(|(way, _)| *way == Way::Read).count();
         assert!((6500..7500).contains(&reads), "{reads}");
     }
 
     #[test]
-    fn no_room_for_one_request_is_said() {
+    fn a_range_smaller_than_one_request_is_refused() {
         assert!(Pattern::new(Rw::Read, 0, 32, 31, 1).is_none());
     }
 }

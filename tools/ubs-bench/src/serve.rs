@@ -1,8 +1,8 @@
-//! The data half of a storaged on one file or on memory: what a load is put on where no cluster is
-//! wanted. Namespaces 1, 2 … are open to every host.
+//! `ubs-bench serve`: the data path of storaged on a file or in memory, for benchmarks without a cluster. Each target
+//! serves namespace 1 to every host.
 //!
-//! Life is ruled by standard input: a line `counters` is answered by one line of JSON of each reactor, the end of the
-//! input is the end of the server.
+//! Standard input controls the server. For a line `counters`, each reactor prints one line of JSON. The server stops at
+//! the end of the input.
 
 use crate::cpu;
 use anyhow::{Context, Result, anyhow, bail};
@@ -30,47 +30,47 @@ use uuid::Uuid;
 const ROOM_TARGET: u8 = 1;
 const ROOM_STORE: u8 = 2;
 const ROOM_INPUT: u8 = 3;
-/// The cluster that stores made here belong to.
+/// The cluster ID of the stores that this server creates.
 const CLUSTER: Uuid = Uuid::from_u128(0xbe);
-/// Requests to the store that make the slices.
+/// This bit of a request ID marks the store request that creates the slice.
 const CREATE_BIT: u64 = 1 << 63;
 
-/// Where the blocks are.
+/// The storage behind the namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Backing {
-    /// Ordinary memory: every command is carried out as it arrives.
+    /// Plain memory, where every command completes immediately.
     Ram,
     /// A store on a file.
     Store,
-    /// The same without checksums.
+    /// A store on a file, without checksums.
     Unchecked,
 }
 
-/// Options of the server.
+/// The options of `ubs-bench serve`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ServeOptions {
-    /// Where to listen
+    /// Listen on this address
     #[arg(long, default_value = "127.0.0.1:0")]
     pub(crate) listen: SocketAddr,
-    /// Name of the subsystem
+    /// Use this NQN for the subsystem
     #[arg(long, default_value = crate::serve::NQN)]
     pub(crate) nqn: String,
-    /// What holds the blocks
+    /// Keep the data in this kind of storage
     #[arg(long, value_enum, default_value = "store")]
     pub(crate) backing: Backing,
-    /// File of the store; made if it is not there, left there at the end
+    /// Use this file for the store. It is created if it does not exist, and is not deleted on exit
     #[arg(long, required_if_eq_any([("backing", "store"), ("backing", "unchecked")]))]
     pub(crate) path: Option<PathBuf>,
-    /// Size of the namespace
+    /// Set the size of the namespace
     #[arg(long, default_value = "256M", value_parser = crate::options::parse_bytes)]
     pub(crate) size: u64,
-    /// Run on this processor only
+    /// Run only on this CPU
     #[arg(long)]
     pub(crate) cpu: Option<usize>,
-    /// So many targets, each on a thread of its own, with a port and a disk of its own (at PATH, PATH.1, …)
+    /// Run this many targets, each with its own thread, port and storage (at PATH, PATH.1, …)
     #[arg(long, default_value_t = 1)]
     pub(crate) reactors: u16,
-    /// Look for completions so long before sleeping, microseconds
+    /// Poll for completions for this many microseconds before sleeping
     #[arg(long, default_value_t = 0)]
     pub(crate) spin_us: u32,
 }
@@ -136,7 +136,7 @@ pub(crate) fn run(options: ServeOptions) -> Result<()> {
             thread::spawn(move || serve(options, entered))
         })
         .collect();
-    // Each lets go of its own when it has told, or has failed.
+    // Each reactor drops its sender when it has sent its mailbox or has failed, which ends the iteration below.
     drop(entered);
     listen_to_input(inputs.iter().collect())?;
     for reactor in reactors {
@@ -147,7 +147,7 @@ pub(crate) fn run(options: ServeOptions) -> Result<()> {
 }
 
 impl ServeOptions {
-    /// Those of one of the reactors.
+    /// Returns the options for reactor `nth`, which has its own port and file.
     fn of(&self, nth: u16) -> Self {
         let mut options = self.clone();
         if nth > 0 {
@@ -164,8 +164,8 @@ impl ServeOptions {
     }
 }
 
-/// Copies into the memory of a namespace, in pieces for which libc does not take `rep movsb`: into memory that no cache
-/// holds, that has a third of the speed on some processors, and would be most of what is measured.
+/// Copies data into an in-memory namespace, in pieces that are too small for libc to use `rep movsb`. On some CPUs that
+/// instruction runs at a third of the speed if the destination is not cached, and would dominate the measurement.
 fn store_bytes(memory: &mut [u8], data: &[u8]) {
     const PIECE_BYTES: usize = 2048;
     assert_eq!(memory.len(), data.len());
@@ -206,7 +206,7 @@ fn listen_to_input(inputs: Vec<Mailbox<Input>>) -> Result<()> {
     let body = move || {
         let ask = |input: &Mailbox<Input>| input.send(Input::Counters).is_ok();
         for line in std::io::stdin().lock().lines() {
-            // A full mailbox means that nobody reads the answers either.
+            // If a mailbox is full, the responses are not being read either, so stop.
             if line.is_ok_and(|line| line == "counters") && !inputs.iter().all(ask) {
                 break;
             }
@@ -226,13 +226,13 @@ impl Server {
         let mut events = Vec::new();
         let disk = match (options.backing, &options.path) {
             (Backing::Ram, _) | (_, None) => {
-                // Touched here, so that no load pays for first use.
+                // Touch the memory now, so that no load pays for the first page faults.
                 Disk::Ram(vec![0xa5; usize::try_from(options.size)?])
             }
             (backing, Some(path)) => {
                 if !path.exists() {
                     let prepare = PrepareOptions {
-                        // Room for the journal and the pages beside the data.
+                        // Leave space for the journal and the metadata pages.
                         size_bytes: Some(options.size + options.size / 4 + (64 << 20)),
                         checksums: backing == Backing::Store,
                         ..PrepareOptions::new(CLUSTER, Uuid::from_u128(1))
@@ -286,7 +286,7 @@ impl Server {
         self.stage = Stage::Over;
     }
 
-    /// Handles what the store said, and passes answers on.
+    /// Handles the store's events, and passes its replies to the target.
     fn settle(&mut self, io: &mut dyn Driver) {
         while !self.served.events.is_empty() {
             for event in std::mem::take(&mut self.served.events) {
@@ -453,7 +453,7 @@ impl Served {
         Ok(ReplyData::None)
     }
 
-    /// The command as a request to a store; `None` if it is none.
+    /// Converts a command into a store operation. Returns `None` if it is unsupported or its range is invalid.
     fn operation(kind: CommandKind) -> Option<StoreOp> {
         let range = |slba, blocks| BlockRange::new(Lba(slba), Blocks(blocks));
         match kind {

@@ -1,4 +1,4 @@
-//! Server and load as processes, over loopback.
+//! Runs `ubs-bench serve` and `ubs-bench target` as processes, over loopback.
 
 #[cfg(test)]
 mod test {
@@ -68,7 +68,7 @@ mod test {
     }
 
     #[test]
-    fn once_over_memory_is_every_place_once() {
+    fn once_issues_one_request_per_offset() {
         let mut server = Server::start(&["--backing", "ram"]);
         let options = ["--rw", "write", "--bs", "64k", "--iodepth", "4", "--once"];
         let seen = report(&server.load(&options));
@@ -80,7 +80,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_serves_mixed_load_over_many_connections_and_stops_clean() {
+    fn a_store_serves_mixed_load_over_many_connections_and_stops_cleanly() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("store");
         let path = path.to_str().unwrap();
@@ -95,12 +95,12 @@ mod test {
             (&0.into(), &4.into())
         );
         server.end();
-        // Stopped clean: it opens again.
+        // The store was stopped cleanly, so it opens again.
         Server::start(&["--backing", "store", "--path", path]).end();
     }
 
     #[test]
-    fn more_in_flight_than_the_queue_takes_waits_for_room() {
+    fn requests_beyond_the_queue_depth_wait_for_a_free_slot() {
         let server = Server::start(&["--backing", "ram"]);
         let options = ["--iodepth", "500", "--runtime", "0.2", "--ramp-time", "0"];
         let seen = report(&server.load(&options));
@@ -109,7 +109,7 @@ mod test {
     }
 
     #[test]
-    fn what_was_written_is_known_to_the_next_run_and_what_others_wrote_is_wrong() {
+    fn verify_accepts_writes_of_earlier_runs_and_detects_foreign_writes() {
         let dir = tempfile::tempdir().unwrap();
         let ledger = dir.path().join("ledger");
         let server = Server::start(&["--backing", "ram"]);
@@ -131,7 +131,7 @@ mod test {
     }
 
     #[test]
-    fn what_was_written_before_a_failure_is_kept_for_the_next_run() {
+    fn the_ledger_is_saved_after_a_failure() {
         let dir = tempfile::tempdir().unwrap();
         let ledger = dir.path().join("ledger");
         let mut server = Server::start(&["--backing", "ram"]);
@@ -154,7 +154,7 @@ mod test {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_a_sentence() {
+    fn invalid_options_are_refused_with_a_reason() {
         let server = Server::start(&["--backing", "ram"]);
         for (options, word) in [
             (

@@ -1,4 +1,4 @@
-//! Straight to a namespace of an NVMe/TCP target, with our initiator.
+//! The engine of `ubs-bench target`: sends IO directly to a namespace of an NVMe/TCP target, with our initiator.
 
 use super::{Ask, Body, Engine, EngineEvent, ROOM_INITIATOR};
 use clap::Args;
@@ -8,31 +8,31 @@ use reactor::{Completion, Driver};
 use std::net::SocketAddr;
 use zerocopy::FromBytes;
 
-/// `user` of the Identify that comes first.
+/// The `user` value of the initial Identify command.
 const IDENTIFY: u64 = u64::MAX;
 
-/// Where the namespace is.
+/// The namespace to test, and how to connect to it.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TargetOptions {
-    /// Where the target listens
+    /// Connect to the target at this address
     #[arg(value_name = "ADDRESS:PORT")]
     pub(crate) address: SocketAddr,
-    /// Name of the subsystem
+    /// Connect to the subsystem with this NQN
     #[arg(long)]
     pub(crate) nqn: String,
-    /// Namespace
+    /// Use the namespace with this ID
     #[arg(long, default_value_t = 1)]
     pub(crate) nsid: u32,
-    /// Our name
+    /// Identify as the host with this NQN
     #[arg(long, default_value = "nqn.2026-01.io.ublkstor:clientd:ubs-bench")]
     pub(crate) host_nqn: String,
-    /// Associations, each with one IO queue
+    /// Open this many associations, each with one IO queue
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) connections: u32,
-    /// Header digests
+    /// Enable header digests
     #[arg(long)]
     pub(crate) hdgst: bool,
-    /// Data digests
+    /// Enable data digests
     #[arg(long)]
     pub(crate) ddgst: bool,
 }
@@ -49,7 +49,7 @@ pub(crate) struct TargetEngine {
 }
 
 impl TargetEngine {
-    /// An engine for so many requests at a time.
+    /// Creates an engine for `iodepth` concurrent requests.
     pub(crate) fn new(options: TargetOptions, iodepth: u32) -> Self {
         let mut config = Config::new(ROOM_INITIATOR, options.host_nqn.clone(), [0xbe; 16]);
         let depth = iodepth.div_ceil(options.connections).clamp(2, 256);
@@ -115,7 +115,7 @@ impl TargetEngine {
         let found = IdentifyNamespace::ref_from_bytes(&reply.data).expect("4096 bytes");
         let (size_blocks, shift) = (found.nsze.get(), found.lbaf0_lbads);
         match (size_blocks, shift) {
-            // What the specification wants to be said of a namespace that is not there.
+            // The NVMe specification has the target report size zero for an inactive namespace.
             (0, _) => EngineEvent::Broken(format!("there is no namespace {nsid}")),
             (size_blocks, 12) => EngineEvent::Ready { size_blocks },
             (_, shift) => EngineEvent::Broken(format!(

@@ -1,4 +1,5 @@
-//! A volume through our volume core, attached by metad's grant, without a block device.
+//! The engine of `ubs-bench volume`: attaches a volume through metad, and sends IO to the volume core without a block
+//! device.
 
 use super::{Ask, Body, Engine, EngineEvent, ROOM_INITIATOR, ROOM_LOAD, ROOM_VOLUMES};
 use crate::metad::{Metad, Request, Word};
@@ -14,13 +15,13 @@ use volume::{
     AttachGrant, HostBuffer, HostOp, HostRequest, TraceEvent, VolumeEvent, Volumes, VolumesConfig,
 };
 
-/// Words of metad that may wait for the reactor.
+/// The capacity of the mailbox from the metad thread to the reactor.
 const WORDS_MAX: usize = 16;
 
-/// Which volume.
+/// The volume to test, and how to attach it.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct VolumeOptions {
-    /// Members of metad; one that is up is enough
+    /// Connect to these metad members; one that is running is enough
     #[arg(
         long,
         required = true,
@@ -28,13 +29,13 @@ pub(crate) struct VolumeOptions {
         value_delimiter = ','
     )]
     pub(crate) metad: Vec<String>,
-    /// Name of the volume. It must be attached nowhere; its content is overwritten by writes
+    /// Use the volume with this name. It must be detached, and writes overwrite its data
     #[arg(long)]
     pub(crate) volume: String,
-    /// Name under which we register as a client host
+    /// Register as a client host with this name
     #[arg(long, default_value = "ubs-bench")]
     pub(crate) host: String,
-    /// Make a snapshot so often, in seconds, and give up the one before
+    /// Take a snapshot at this interval in seconds, and delete the previous one
     #[arg(long, value_parser = parse_pause)]
     pub(crate) snapshot_every: Option<f64>,
 }
@@ -125,7 +126,7 @@ impl VolumeEngine {
                     out.push(EngineEvent::SnapshotEnded);
                 }
             }
-            // Nothing outlives a bench.
+            // The benchmark keeps no state beyond its run.
             VolumeEvent::Remember { .. }
             | VolumeEvent::Progress { .. }
             | VolumeEvent::Transition { .. } => {}
@@ -139,7 +140,7 @@ impl VolumeEngine {
         }
         self.events = events;
         if self.detached && !was_detached {
-            // metad forgets us before we are gone, so that the next run finds the volume free.
+            // Report the detach to metad before exiting, so that the next run finds the volume free.
             self.metad.let_go(self.grant.epoch);
             out.push(EngineEvent::Gone);
         }

@@ -1,4 +1,5 @@
-//! `ubs-bench bucket`: what backups of a volume cost on an S3 server, beside bare requests with the same bytes.
+//! `ubs-bench bucket`: measures backups and restores on an S3 server (B1 to B9). The baseline is bare requests: plain
+//! PUTs and GETs of the same bytes.
 
 mod chain;
 mod counted;
@@ -24,24 +25,25 @@ use std::time::Instant;
 const MIB: u64 = 1 << 20;
 const BARE_PUTS: &str = "bare PUTs of the same bytes";
 const BARE_GETS: &str = "bare GETs of the same bytes";
-/// Blocks that change between two backups: each in an extent of its own, as far as there are so many.
+/// The number of random block writes between two backups.
 const SCATTERED: u64 = 10_000;
 
-/// Options of the measurement.
+/// The options of `ubs-bench bucket`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct BucketOptions {
-    /// The bucket's file, as in /etc/ublkstor/buckets. What is written there is deleted in the end
+    /// Use this bucket file, in the format of /etc/ublkstor/buckets. The objects that are written are deleted at the
+    /// end
     #[arg(long, value_name = "FILE")]
     bucket: PathBuf,
-    /// Smaller and shorter
+    /// Use less data and fewer samples
     #[arg(long)]
     quick: bool,
-    /// Where the report goes
+    /// Write the report to this file
     #[arg(long, default_value = "target/bench/bucket.json")]
     output: PathBuf,
 }
 
-/// The aims: the least ratios to bare requests, and the most bytes in the bucket per byte of live data.
+/// The targets: the minimum throughput relative to bare requests, and the maximum bucket space per byte of live data.
 const BACKUP_AIM: f64 = 0.9;
 const READ_AIM: f64 = 0.7;
 const SPACE_AIM: f64 = 1.5;
@@ -52,9 +54,9 @@ struct Effort {
     scattered: u64,
     scattered_backups: u32,
     overwrites: u32,
-    /// For B8: the extents that have data.
+    /// For B8: the number of extents that have data.
     extents: u64,
-    /// For B6: how often metad is lost, and the number of its volumes.
+    /// For B6: the number of times that metad is lost, and the number of volumes.
     losses: u32,
     volumes: u32,
 }
@@ -137,7 +139,8 @@ async fn rate<T>(bytes: u64, transfer: impl Future<Output = Result<T>>) -> Resul
     Ok(bytes as f64 / 1e6 / began.elapsed().as_secs_f64())
 }
 
-/// B1, B3 and B5: a full backup and a read of it, in turns with bare requests. Also returns the rates of the bare GETs.
+/// Measures B1, B3 and B5: a full backup and a read of it, alternating with bare requests. Also returns the rates of
+/// the bare GETs.
 async fn throughput(bucket: &Counted, effort: &Effort) -> Result<(Vec<Budget>, Vec<f64>)> {
     progress("full backups and reads, and bare requests");
     let (bytes, volume) = (effort.volume_bytes, Dense::new(effort.volume_bytes));
@@ -172,7 +175,7 @@ async fn throughput(bucket: &Counted, effort: &Effort) -> Result<(Vec<Budget>, V
     Ok((budgets, gets))
 }
 
-/// B3: the requests of a full backup and of one without changes.
+/// Measures B3: the number of requests for a full backup, and for a backup without changes.
 async fn requests(bucket: &Counted, mut volume: Dense, bytes: u64) -> Result<Budget> {
     let mut chain = Chain::new(bucket, volume.size_blocks());
     let before = bucket.requests();
@@ -193,7 +196,7 @@ async fn requests(bucket: &Counted, mut volume: Dense, bytes: u64) -> Result<Bud
     Ok(Budget::of("B3", "requests of a backup", "the design", rows))
 }
 
-/// B2 and B4: backups with `--keep 1`, first after scattered overwrites and then after full ones.
+/// Measures B2 and B4: backups with `--keep 1`, first after scattered overwrites and then after full ones.
 async fn space(bucket: &Counted, effort: &Effort) -> Result<[Budget; 2]> {
     progress("backups with --keep 1");
     let mut volume = Dense::new(effort.volume_bytes);
@@ -241,7 +244,7 @@ async fn space(bucket: &Counted, effort: &Effort) -> Result<[Budget; 2]> {
     ])
 }
 
-/// The rates of both sides in MB/s, and their ratio.
+/// Builds a row with the rates of both sides in MB/s, and their ratio.
 fn rates(ours: &[f64], peer: &[f64], aim: f64) -> Row {
     let figures = |of: &[f64]| Some(Figures::from([("value", median(of).unwrap_or_default())]));
     Row {

@@ -1,4 +1,4 @@
-//! The processes of a measurement: servers on one processor, loads on another.
+//! The child processes of a benchmark. Servers are pinned to one CPU, and load generators to another.
 
 use crate::outcome::Outcome;
 use crate::serve::{Backing, NQN, ServeCounters};
@@ -34,7 +34,7 @@ impl Workload {
     }
 }
 
-/// How long samples are, and how many.
+/// The number and the duration of samples.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Effort {
     pub(crate) pairs_count: usize,
@@ -42,28 +42,28 @@ pub(crate) struct Effort {
     pub(crate) ramp_time: f64,
 }
 
-/// A namespace that takes loads, and the process behind it.
+/// A namespace that a load can use, and the process that serves it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Endpoint {
     pub(crate) address: String,
     pub(crate) nqn: String,
     pub(crate) pid: u32,
-    /// Loads run wherever there is room, and not on their own processor.
+    /// Whether loads may run on any CPU, instead of being pinned to the load CPU.
     pub(crate) roams: bool,
 }
 
-/// A server process of ours; ends with this value.
+/// A running `ubs-bench serve`. Dropping it stops the process and deletes its files.
 #[derive(Debug)]
 pub(crate) struct Server {
     child: Child,
     input: Option<ChildStdin>,
     output: BufReader<ChildStdout>,
-    /// One for each reactor.
+    /// The endpoint of each reactor.
     at: Vec<Endpoint>,
     paths: Vec<PathBuf>,
 }
 
-/// The processor of targets, and that of loads; the same one where there is only one.
+/// Returns the CPU for targets and the CPU for loads. They are the same on a machine with one CPU.
 pub(crate) fn processors() -> (usize, usize) {
     let both = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
     (0, usize::from(both))
@@ -81,7 +81,7 @@ fn program() -> Result<Command> {
 }
 
 impl Server {
-    /// Starts a server on the processor of targets, and waits until it listens.
+    /// Starts a server on the target CPU, and waits until it listens.
     pub(crate) fn start(backing: Backing, dir: &Path, size: u64, spin_us: u32) -> Result<Self> {
         let (spin, cpu) = (spin_us.to_string(), processors().0.to_string());
         let more = ["--spin-us", &spin, "--cpu", &cpu];
@@ -93,7 +93,7 @@ impl Server {
         )
     }
 
-    /// Starts one that runs wherever there is room, with so many reactors.
+    /// Starts a server with this many reactors, without pinning it or its loads.
     pub(crate) fn start_roaming(path: &Path, size: u64, reactors: usize) -> Result<Self> {
         let more = ["--reactors", &reactors.to_string()];
         let mut server = Self::start_with(Backing::Store, path, size, (reactors, &more))?;
@@ -173,12 +173,12 @@ impl Server {
         &self.at[0]
     }
 
-    /// A target for each of so many loads.
+    /// Returns an endpoint for each of `loads` loads, assigned round-robin.
     pub(crate) fn spread(&self, loads: usize) -> impl Iterator<Item = &Endpoint> {
         self.at.iter().cycle().take(loads)
     }
 
-    /// One sample of a workload; `more` are further options of the load.
+    /// Measures one sample of a workload. `more` has additional options for the load generator.
     pub(crate) fn sample(&self, what: Workload, effort: Effort, more: &[&str]) -> Result<Outcome> {
         self.at().sample(what, effort, more)
     }
@@ -191,7 +191,7 @@ impl Endpoint {
         self.load(&fill).map(|_| ())
     }
 
-    /// One sample of a workload; `more` are further options of the load.
+    /// Measures one sample of a workload. `more` has additional options for the load generator.
     pub(crate) fn sample(&self, what: Workload, effort: Effort, more: &[&str]) -> Result<Outcome> {
         let options = what.options(effort);
         let mut options: Vec<&str> = options.iter().map(String::as_str).collect();
@@ -210,7 +210,7 @@ impl Endpoint {
     }
 }
 
-/// Runs a load process and reads its JSON.
+/// Runs a load generator process, and parses its JSON report.
 pub(crate) fn outcome_of(command: &mut Command) -> Result<Outcome> {
     let done = command
         .stdin(Stdio::null())
@@ -224,7 +224,7 @@ pub(crate) fn outcome_of(command: &mut Command) -> Result<Outcome> {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The end of its input is the end of the server.
+        // Closing its standard input stops the server.
         drop(self.input.take());
         if let Err(why) = self.child.wait() {
             eprintln!("ubs-bench: the server's end was not seen: {why}");

@@ -1,5 +1,5 @@
-//! What needs storage servers and metad, natively: replication through our volume core, without a
-//! block device.
+//! The benchmarks that need a local cluster but no VM: replication, snapshots, failover and resilver. They use the
+//! volume core without a block device.
 
 use super::child::{Effort, Workload, outcome_of, processors};
 use super::native::{compared, rates};
@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Bytes of each server's store: four volumes of [`VOLUME`], and T10's snapshots of one until they are merged.
+/// The size of each store. It holds four volumes of size [`VOLUME`], and T10's snapshots of one until they are merged.
 const STORE_BYTES: u64 = 2 << 30;
 const VOLUME: &str = "128MiB";
-/// The grace of a member whose connection broke, and what may come on top.
+/// The target for the IO pause after a replica's connection breaks: the grace period plus a margin.
 const GAP_MS: f64 = 300.0 + 50.0;
-/// How long a member may keep writes waiting that the others have done, and the same on top.
+/// The target for the IO pause when a replica stops responding: the timeout for slow writes plus the same margin.
 const SILENT_GAP_MS: f64 = 3000.0 + 50.0;
 
 /// The workloads of T6, with aim and floor for two and for three replicas.
@@ -33,17 +33,17 @@ const fn load(bs: &'static str, iodepth: u32, rw: &'static str) -> Workload {
     Workload { rw, bs, iodepth }
 }
 
-/// The load of T10, and how often a snapshot is made under it, in seconds.
+/// The workload of T10, and the interval between its snapshots in seconds.
 const SNAPSHOT_LOAD: Workload = load("4k", 8, "randwrite");
 const SNAPSHOT_EVERY: &str = "0.1";
 
-/// Writes for each flush of the load of T9 that flushes.
+/// The number of writes per flush, for the variant of T9 with flushes.
 const FSYNC: u32 = 8;
 
-/// What is started for T5, T6, T9, T10 and T14.
+/// The `ubsctl dev up` options for the cluster of T5, T6, T9, T10 and T14.
 pub(super) const SERVERS: [&str; 5] = ["--metads", "1", "--storageds", "3", "--no-clientd"];
 
-/// One server with as many stores as a mirror of SPDK has namespaces at its one target.
+/// One server with three stores, which matches SPDK's mirror over three namespaces of one target.
 const ONE_SERVER: [&str; 7] = [
     "--metads",
     "1",
@@ -54,7 +54,7 @@ const ONE_SERVER: [&str; 7] = [
     "--no-clientd",
 ];
 
-/// T6, T9, T10 and T14, or why not.
+/// Measures T6, T9, T10 and T14. A benchmark that fails is reported as absent, with the reason.
 pub(crate) fn run(effort: Effort, scratch: &Path, spdk: Option<&Spdk>) -> Vec<Budget> {
     let (fan_out, killed) = ("fan-out to 2 and 3 replicas", "replica killed at QD32");
     let (itself, deadline) = ("its own 1 replica", "the configured grace");
@@ -99,7 +99,7 @@ pub(crate) fn run(effort: Effort, scratch: &Path, spdk: Option<&Spdk>) -> Vec<Bu
     }
 }
 
-/// Daemons on the target's processor.
+/// A local cluster whose daemons are pinned to the target CPU.
 pub(super) struct Cluster {
     ubsctl: PathBuf,
     pub(super) dir: PathBuf,
@@ -108,7 +108,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts daemons in a directory; they end with this value.
+    /// Starts a cluster in `dir`. Dropping the result stops the daemons and deletes their data.
     pub(super) fn up(dir: &Path, shape: &[&str]) -> Result<Self> {
         Self::with_stores_of(STORE_BYTES, dir, shape)
     }
@@ -128,14 +128,14 @@ impl Cluster {
         let size = store_bytes.to_string();
         let wishes = ["--store-bytes", &size, "--timeout", "60"];
         let up = [&["dev", "up"], shape, &wishes[..]].concat();
-        // Children stay where their parent was when it started them.
+        // The daemons inherit the CPU affinity that this process has when it starts them.
         crate::cpu::pinned(processors().0, || cluster.at_dir(&up))??;
         cluster.metad = members(&cluster.daemons()?, "metad", "address").join(",");
         cluster.storageds = members(&cluster.daemons()?, "storaged", "pid");
         Ok(cluster)
     }
 
-    /// A filled volume for each number of replicas.
+    /// Creates and fills a volume each with one, two and three replicas.
     fn make_volumes(&self) -> Result<()> {
         for replicas in ["1", "2", "3"] {
             self.make_volume(&format!("bench{replicas}"), &["--replicas", replicas])?;
@@ -150,7 +150,7 @@ impl Cluster {
         self.sample(name, &fill).map(|_| ())
     }
 
-    /// Every daemon as NAME=PID.
+    /// Returns every daemon as NAME=PID.
     pub(super) fn processes(&self) -> Result<Vec<String>> {
         let status = self.daemons()?;
         let items = status["items"].as_array().map_or(&[][..], Vec::as_slice);
@@ -229,7 +229,7 @@ impl Cluster {
         Ok(rows)
     }
 
-    /// Three replicas beside SPDK's raid1 over three namespaces of memory, whose target polls.
+    /// Compares three replicas with SPDK's raid1 over three in-memory namespaces of a polling target.
     fn beside(
         &self,
         mirror: &dyn Fn(Workload) -> Result<f64>,
@@ -251,7 +251,7 @@ impl Cluster {
         Ok(rows)
     }
 
-    /// T10: how long snapshots take, and what a load notices of them.
+    /// Measures T10: the duration of snapshots, and their effect on the latency of a load.
     fn snapshots(&self, effort: Effort) -> Result<Vec<Row>> {
         super::progress("snapshots under load");
         self.make_volume("snapped", &["--replicas", "3"])?;
@@ -269,8 +269,8 @@ impl Cluster {
         snapshot_rows(&samples)
     }
 
-    /// A load on the volume of three replicas, with a flush after every so many writes; `meanwhile` happens
-    /// after its ramp. For so many seconds.
+    /// Runs a load on the volume with three replicas for `runtime` seconds, with a flush after every `fsync` writes.
+    /// Calls `meanwhile` after the ramp-up.
     fn during(
         &self,
         (runtime, fsync): (f64, u32),
@@ -294,8 +294,8 @@ impl Cluster {
         done.and(outcome)
     }
 
-    /// T14: the longest silence when a server stops answering, and when it dies, under load. Leaves
-    /// the second server dead.
+    /// Measures T14: the longest IO pause under load when a server stops responding, and when one is killed. Leaves the
+    /// second server stopped.
     fn lose(&self, effort: Effort) -> Result<Vec<Row>> {
         let gap = |name, outcome: &Outcome, aim, floor| Row {
             ours: Some(Figures::from([("value", outcome.longest_gap_ms)])),
@@ -321,13 +321,14 @@ impl Cluster {
         Ok(rows)
     }
 
-    /// Attaches once more, for as long as it takes until every replica is in sync.
+    /// Attaches the volume again and reads for three seconds, which gives stale replicas time to resilver.
     fn settled(&self) -> Result<()> {
         let options = ["--rw", "randread", "--runtime", "3"];
         self.sample("bench3", &options).map(|_| ())
     }
 
-    /// T9: the server that died comes back under load; and once more under one that flushes.
+    /// Measures T9: the resilver under load after the killed server restarts. Except in a quick run, repeats it under a
+    /// load with flushes.
     fn heal(&self, effort: Effort) -> Result<Vec<Row>> {
         super::progress("the storage server comes back");
         let mut rows = self.come_back(0)?;
@@ -348,7 +349,7 @@ impl Cluster {
 
     fn come_back(&self, fsync: u32) -> Result<Vec<Row>> {
         let comes = || self.at_dir(&["dev", "start", "storaged2"]).map(|_| ());
-        // Connecting anew slows down to once in 5 s.
+        // The interval between attempts to reconnect backs off to 5 s.
         let outcome = self.during((12.0, fsync), comes)?;
         let Some(found) = outcome.resilver else {
             bail!("the server that came back was not in sync again in time");
@@ -382,7 +383,7 @@ impl Cluster {
     }
 }
 
-/// Each figure is the median of the samples.
+/// Builds the rows of T10. Each figure is the median of the samples.
 fn snapshot_rows(samples: &Pairs<Outcome>) -> Result<Vec<Row>> {
     let found: Option<Vec<SnapshotsOutcome>> = samples.a.iter().map(|o| o.snapshots).collect();
     let found = found.context("no snapshot was completed in time")?;
@@ -430,7 +431,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A field of the daemons of a program, as text.
+/// Returns `field`, as text, for each daemon that runs `program`.
 fn members(status: &Value, program: &str, field: &str) -> Vec<String> {
     let items = status["items"].as_array().map_or(&[][..], Vec::as_slice);
     let ours = items.iter().filter(|item| item["program"] == program);

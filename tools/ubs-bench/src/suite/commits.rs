@@ -1,4 +1,4 @@
-//! T11: how fast three members of metad commit, beside what their disk can make durable.
+//! T11: the commit rate of three metad members, compared with the fdatasync rate of their disk.
 
 use super::child::{Effort, processors};
 use super::cluster::Cluster;
@@ -12,10 +12,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const MEMBERS: [&str; 5] = ["--metads", "3", "--storageds", "1", "--no-clientd"];
-/// Clients, with aim and floor of their commits per fdatasync.
+/// The number of clients, with the aim and the floor for commits per fdatasync.
 const LOADS: [(&str, f64, f64); 2] = [("1", 0.4, 0.25), ("64", 5.0, 3.0)];
 
-/// T11, in a directory on the disk to be measured, or why not.
+/// Measures T11 in `dir`, which must be on the disk under test. A failure is reported as absent, with the reason.
 pub(crate) fn run(effort: Effort, dir: &Path) -> Budget {
     let (what, against) = ("metad, 3 members on one disk", "that disk's fdatasync rate");
     match rows(effort, dir) {
@@ -78,7 +78,7 @@ fn commits(cluster: &Cluster, clients: &str, effort: Effort) -> Result<Commits> 
     serde_json::from_slice(&done.stdout).context("the load printed no report")
 }
 
-/// Overwrites of 4 KiB, each made durable before the next.
+/// Measures the rate of 4 KiB overwrites that are each followed by fdatasync.
 fn syncs_per_s(dir: &Path, effort: Effort) -> Result<f64> {
     let path = dir.join("fdatasync");
     let mut file = std::fs::File::create(&path).with_context(|| path.display().to_string())?;

@@ -1,5 +1,5 @@
-//! What needs a kernel of our own: block devices beside each other in the VM. Only ratios mean
-//! anything there.
+//! The benchmarks that need a VM (T7 and T8), which compare block devices in the guest. Only ratios are meaningful
+//! there.
 
 use super::paired::{self, Ratio};
 use super::report::{Budget, Figures, Row};
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// One sample of a device: a line `bench DEVICE RW QD IOPS P50_US P99_US` of the script.
+/// One sample of a device, which the guest script prints as `bench DEVICE RW QD IOPS P50_US P99_US`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Sample {
     pub(crate) device: String,
@@ -18,7 +18,7 @@ pub(crate) struct Sample {
     pub(crate) p99_us: f64,
 }
 
-/// Cases of T7, in the words of the script, with aim and floor against md-raid1.
+/// The cases of T7: the script's name for the workload, the report's name, and the aim and floor relative to md-raid1.
 const CASES: [(&str, &str, f64, f64); 4] = [
     ("randwrite 1", "randwrite 4k QD1", 1.0, 0.8),
     ("randwrite 32", "randwrite 4k QD32", 1.5, 1.2),
@@ -26,13 +26,13 @@ const CASES: [(&str, &str, f64, f64); 4] = [
     ("randread 32", "randread 4k QD32", 1.0, 0.8),
 ];
 
-/// The samples among what a guest has printed.
+/// Extracts the samples from a guest's output.
 pub(crate) fn parse(output: &str) -> Vec<Sample> {
     output.lines().filter_map(parse_line).collect()
 }
 
 fn parse_line(line: &str) -> Option<Sample> {
-    // The harness may put something before what the guest said.
+    // The harness may add a prefix to the guest's line.
     let (_, rest) = line.split_once("bench ")?;
     let words: Vec<&str> = rest.split_whitespace().collect();
     let [device, rw, iodepth, iops, p50, p99] = words[..] else {
@@ -79,7 +79,7 @@ fn ratio(table: &Table<'_>, a: &str, b: &str, load: &str) -> Option<Ratio> {
     paired::ratio(&iops(table.get(&(a, load))?), &iops(table.get(&(b, load))?))
 }
 
-/// T7 (our device, or one leg without any replication, beside md-raid1) and the peer's half of T8.
+/// Builds T7, which compares our device and one unreplicated nvme-tcp leg with md-raid1, and md's figures for T8.
 pub(crate) fn budgets(samples: &[Sample], why_not_ours: Option<&str>) -> Vec<Budget> {
     let table = by_case(samples);
     let (mut t7, mut t8) = (Vec::new(), Vec::new());
@@ -127,11 +127,11 @@ pub(crate) fn budgets(samples: &[Sample], why_not_ours: Option<&str>) -> Vec<Bud
     ]
 }
 
-/// Runs a script in the VM; returns what the guest printed.
+/// Runs a script in the VM, and returns the guest's output.
 pub(crate) fn run(script: &Path, into: &Path, header: &str) -> Result<String> {
     let text = std::fs::read_to_string(script).with_context(|| script.display().to_string())?;
     let (first, rest) = text.split_once('\n').context("an empty script")?;
-    // The guest gets no arguments; they are written into its script.
+    // Guest scripts take no arguments, so the parameters are inserted into a copy of the script.
     let ready = into.join(script.file_name().context("a script has a name")?);
     std::fs::write(&ready, format!("{first}\n{header}\n{rest}"))?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

@@ -1,4 +1,4 @@
-//! T5: what volumes cost that nobody uses.
+//! T5: the CPU time and the wake-ups that idle volumes cost.
 
 use super::child::{Effort, processors};
 use super::cluster::{Cluster, SERVERS};
@@ -8,10 +8,10 @@ use anyhow::{Context, Result, bail};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Touches per second that three storage servers need: one in 7.5 s each, a timer and an answer.
+/// The wake-ups per second for keep-alives to three storage servers: a timer and a response per server every 7.5 s.
 const KEEP_ALIVES_PER_S: f64 = 3.0 * 2.0 / 7.5;
 
-/// T5, or why not.
+/// Measures T5. A failure is reported as absent, with the reason.
 pub(crate) fn run(effort: Effort, scratch: &Path) -> Budget {
     let (volumes, seconds, what) = if effort.pairs_count > 1 {
         (100, 60, "idle, 100 volumes, 60 s")
@@ -26,7 +26,7 @@ pub(crate) fn run(effort: Effort, scratch: &Path) -> Budget {
 
 fn rows(volumes: u32, seconds: u32, dir: &Path) -> Result<Vec<Row>> {
     let cluster = Cluster::up(dir, &SERVERS)?;
-    // Each of the small volumes is promised a whole shard on every server.
+    // Each small volume is provisioned with a whole shard on every server.
     cluster.ctl(&["cluster", "limits", "--overcommit-percent", "1000"])?;
     super::progress(&format!("{volumes} idle volumes"));
     let names: Vec<String> = (1..=volumes).map(|n| format!("idle{n}")).collect();

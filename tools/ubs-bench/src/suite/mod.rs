@@ -1,4 +1,5 @@
-//! `ubs-bench suite`: the budgets of docs/ARCHITECTURE.md, measured as far as this machine can.
+//! `ubs-bench suite`: measures the performance targets (budgets) T1 to T15, as far as this machine allows.
+//! docs/benchmarks.md describes them.
 
 mod backups;
 mod child;
@@ -26,39 +27,39 @@ use spdk::Spdk;
 use std::path::{Path, PathBuf};
 pub(crate) use store::{OpenOptions, StoreOptions, open as open_store, run as run_store};
 
-/// Options of the suite.
+/// The options of `ubs-bench suite`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct SuiteOptions {
-    /// Fewer and shorter samples: under two minutes
+    /// Take fewer and shorter samples, to finish in under two minutes
     #[arg(long)]
     quick: bool,
-    /// Where the report goes
+    /// Write the report to this file
     #[arg(long, default_value = "target/bench/report.json")]
     output: PathBuf,
-    /// Leave out what needs a VM
+    /// Skip the benchmarks that need a VM
     #[arg(long)]
     no_vm: bool,
-    /// Measure this budget alone
+    /// Run only this benchmark
     #[arg(long)]
     only: Option<Alone>,
-    /// Where temporary files go; memory, so that no disk is measured
+    /// Put temporary files in this directory. It should be in memory, so that no disk affects the results
     #[arg(long, default_value = "/dev/shm")]
     scratch: PathBuf,
 }
 
-/// Budgets that need nothing of what others leave.
+/// The benchmarks that can run alone, because they do not depend on the state that others leave behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "upper")]
 enum Alone {
-    /// What idle volumes take
+    /// The cost of idle volumes
     T5,
-    /// Commits of metad
+    /// The commit rate of metad
     T11,
-    /// Two reactors beside one
+    /// Two reactors compared with one
     T15,
 }
 
-/// A folder that goes away with this value.
+/// A directory that is deleted on drop.
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {
@@ -136,7 +137,7 @@ pub(crate) fn run(options: &SuiteOptions) -> Result<()> {
     Ok(())
 }
 
-/// Says on standard error what is being measured.
+/// Prints a progress message to standard error.
 fn progress(what: &str) {
     eprintln!("bench: {what}");
 }
@@ -213,7 +214,7 @@ fn machine_line(about: &Value) -> String {
 }
 
 fn foreign_load(share: &Value) -> String {
-    // Some budgets have loads beside each other, which cannot tell it.
+    // Some benchmarks do not measure foreign load, for example because they run several loads at once.
     let Some(median) = share["median"].as_f64() else {
         return "not measured; see `loadavg` in the report".into();
     };

@@ -1,4 +1,5 @@
-//! What can be measured on any machine: our target and our initiator over loopback.
+//! The benchmarks that run on any machine: our NVMe/TCP target and initiator over loopback, optionally compared with
+//! SPDK.
 
 use super::child::{Effort, Server, Workload};
 use super::paired::{self, Pairs, Side};
@@ -10,10 +11,10 @@ use anyhow::Result;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Why T1 to T4 have no peer.
+/// The reason that is reported when T1 to T4 have no SPDK baseline.
 const NO_SPDK: &str =
     "SPDK is not part of this repository; UBS_SPDK=DIR names a directory where it was built";
-/// Bytes per second are judged here, requests per second elsewhere.
+/// Workloads with this request size are compared by bytes per second, and all others by IOPS.
 const BULK: &str = "128k";
 
 /// The workloads of T1 and T2, with aim and floor of each.
@@ -47,18 +48,18 @@ const fn bulk(rw: &'static str) -> Workload {
 #[derive(Debug, Default)]
 pub(crate) struct Native {
     pub(crate) budgets: Vec<Budget>,
-    /// Foreign load during each sample.
+    /// The share of CPU time that unrelated processes used during each sample.
     pub(crate) foreign: Vec<f64>,
 }
 
-/// A server of ours, and SPDK's of the same kind if it is there.
+/// Our server, and the equivalent SPDK target if SPDK is available.
 struct Contest {
     ours: Server,
     peer: Option<Target>,
 }
 
 impl Contest {
-    /// A workload on both in turns, and the `io_uring_enter` calls of ours for each command.
+    /// Runs a workload on both servers alternately. Also returns our server's `io_uring_enter` calls per command.
     fn run(&mut self, what: Workload, effort: Effort) -> Result<(Pairs<Outcome>, f64)> {
         let before = self.ours.counters()?;
         let sample = || self.ours.sample(what, effort, &[]);
@@ -79,7 +80,7 @@ impl Contest {
     }
 }
 
-/// Servers and what has been found with them.
+/// The servers under test, and the results so far.
 struct Bench<'a> {
     effort: Effort,
     dir: &'a Path,
@@ -124,7 +125,7 @@ pub(crate) fn run(effort: Effort, dir: &Path, size: u64, spdk: Option<&Spdk>) ->
     Ok(bench.found)
 }
 
-/// Enters of a server per command, between two readings.
+/// Returns a server's `io_uring_enter` calls per command between two readings of its counters.
 fn enters_per_command(before: ServeCounters, after: ServeCounters) -> f64 {
     let commands = after.commands - before.commands;
     if commands == 0 {
@@ -144,7 +145,7 @@ impl Bench<'_> {
         self.found.foreign.extend(all.map(|o| o.foreign_share));
     }
 
-    /// T1 and T2; T3 from the samples of T1.
+    /// Measures T1 and T2, and derives T3 from the samples of T1.
     fn stores(&mut self) -> Result<()> {
         let (mut t1, mut t2, mut t3) = (Vec::new(), Vec::new(), Vec::new());
         for (what, [on_store, on_ram]) in STORE_LOADS {
@@ -193,7 +194,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// T4: our initiator and SPDK's at the same target, SPDK's.
+    /// Measures T4: our initiator and SPDK's, both against SPDK's target.
     fn initiators(&mut self, spdk: Option<&Spdk>) -> Result<()> {
         let (what, against) = ("our initiator", "SPDK's, at the same target");
         let (Some(spdk), Some(target)) = (spdk, &self.ram.peer) else {
@@ -222,7 +223,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// What a bounded spin on both sides does at QD1.
+    /// Measures the effect at QD1 of a short busy poll in both the target and the initiator.
     fn spin(&mut self, rows: &mut Vec<Row>) -> Result<()> {
         let what = small("randread", 1);
         super::progress("spin of 15 µs on and off");
@@ -241,7 +242,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// T12: both digests on against off.
+    /// Measures T12: header and data digests, compared with no digests.
     fn digests(&mut self) -> Result<()> {
         let mut rows = Vec::new();
         for what in [
@@ -270,7 +271,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// T13: the same load over many connections.
+    /// Measures T13: the same load over 64 connections and over one.
     fn connections(&mut self) -> Result<()> {
         let what = small("randread", 128);
         super::progress("1 and 64 connections");
@@ -311,7 +312,7 @@ impl Bench<'_> {
     }
 }
 
-/// A row of two things of ours: A is ours, B stands for the peer.
+/// Builds a row that compares two sets of samples. Side A is reported as ours, and side B as the peer.
 pub(crate) fn compared(
     name: String,
     what: Workload,
@@ -330,7 +331,7 @@ pub(crate) fn compared(
     }
 }
 
-/// A row of requests per second alone.
+/// Builds a row that compares only IOPS.
 pub(crate) fn rates(name: String, samples: &Pairs<f64>, (aim, floor): (f64, f64)) -> Row {
     let figures = |of: &[f64]| Some(Figures::from([("iops", paired::median(of)?)]));
     Row {
@@ -341,7 +342,7 @@ pub(crate) fn rates(name: String, samples: &Pairs<f64>, (aim, floor): (f64, f64)
     }
 }
 
-/// The rows of T3 for one workload, from its row of T1.
+/// Builds the rows of T3 for one workload, from its row of T1.
 fn costs(what: Workload, measured: &Row) -> Vec<Row> {
     let cpu_aim = if what.iodepth == 32 { 2.2 } else { 1.8 };
     let wanted = BTreeMap::from([
@@ -372,7 +373,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn enters_are_those_between_the_readings() {
+    fn enters_are_counted_between_two_readings() {
         let before = ServeCounters {
             enters: 100,
             commands: 1000,

@@ -1,15 +1,15 @@
-//! Two things measured in turns, so that what the machine does meanwhile hits both.
+//! Paired measurements: two variants are sampled alternately, so that background load affects both equally.
 
 use serde::Serialize;
 
-/// One of two things that are compared.
+/// One of the two variants that are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     A,
     B,
 }
 
-/// A B B A A B B A …: so many pairs, neither side always first.
+/// Returns the order of the samples, A B B A A B B A …, so that neither side is always first.
 pub(crate) fn order(pairs_count: usize) -> Vec<[Side; 2]> {
     let pair = |n: usize| {
         if n.is_multiple_of(2) {
@@ -21,14 +21,14 @@ pub(crate) fn order(pairs_count: usize) -> Vec<[Side; 2]> {
     (0..pairs_count).map(pair).collect()
 }
 
-/// Samples of both sides; entries of one index belong together.
+/// The samples of both sides. Entries with the same index form a pair.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Pairs<T> {
     pub(crate) a: Vec<T>,
     pub(crate) b: Vec<T>,
 }
 
-/// Measures both sides in turns.
+/// Measures both sides alternately.
 pub(crate) fn measure<T, E>(
     pairs_count: usize,
     mut sample: impl FnMut(Side) -> Result<T, E>,
@@ -55,7 +55,7 @@ pub(crate) struct Ratio {
     pub(crate) pairs: usize,
 }
 
-/// `a / b` pair by pair; `None` without a pair whose `b` is above zero.
+/// Summarizes `a / b` over the pairs whose `b` is positive. Returns `None` if there is no such pair.
 pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     let pairs = a.iter().zip(b).filter(|(_, b)| **b > 0.0);
     let found: Vec<f64> = pairs.map(|(a, b)| a / b).collect();
@@ -67,7 +67,7 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     })
 }
 
-/// The middle; of an even number the mean of the two in the middle.
+/// Returns the median. For an even count, it is the mean of the two middle values.
 pub(crate) fn median(of: &[f64]) -> Option<f64> {
     let mut sorted = of.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -126,7 +126,7 @@ mod test {
     }
 
     #[test]
-    fn medians_of_odd_even_and_nothing() {
+    fn the_median_handles_odd_even_and_empty_input() {
         assert_eq!(median(&[3.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(&[4.0, 1.0]), Some(2.5));
         assert_eq!(median(&[]), None);

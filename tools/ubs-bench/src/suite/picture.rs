@@ -1,4 +1,4 @@
-//! The report as a picture: a bar for each ratio, with its range and its aim.
+//! Draws the report as an SVG chart, with a bar for each ratio and marks for its range and its aim.
 
 use super::report::{Budget, Row};
 use std::fmt::Write as _;
@@ -6,12 +6,12 @@ use std::fmt::Write as _;
 const WIDTH: f64 = 960.0;
 const LINE: f64 = 20.0;
 const TOP: f64 = 62.0;
-/// Where bars begin, and how long one of ratio 1 is. Longer ones than `RATIO_MAX` are cut.
+/// The left edge of the bars, and the length of a bar with ratio 1. Bars are clipped at `RATIO_MAX`.
 const LEFT: f64 = 430.0;
 const UNIT: f64 = 200.0;
 const RATIO_MAX: f64 = 2.4;
 
-/// An SVG of every row that has a ratio.
+/// Returns an SVG chart of all rows that have a ratio.
 pub(super) fn draw(budgets: &[Budget], machine: &str) -> String {
     let rows: Vec<(&Budget, &Row)> = budgets
         .iter()

@@ -1,4 +1,4 @@
-//! T15: what two reactors serve beside one.
+//! T15: the throughput of two reactors, compared with one.
 
 use super::child::{Effort, Endpoint, Server, Workload};
 use super::native::rates;
@@ -7,7 +7,7 @@ use super::report::Budget;
 use anyhow::Result;
 use std::path::Path;
 
-/// What each of the two loads does.
+/// The workloads. Each is run by two load generators at once.
 const LOADS: [Workload; 2] = [load("randwrite"), load("randread")];
 
 const fn load(rw: &'static str) -> Workload {
@@ -18,7 +18,7 @@ const fn load(rw: &'static str) -> Workload {
     }
 }
 
-/// The same two loads on a server with two reactors, and on one with one. Nobody is bound to a processor.
+/// Runs the same two loads against a server with two reactors and a server with one. No process is pinned to a CPU.
 pub(crate) fn run(effort: Effort, dir: &Path, size: u64) -> Budget {
     let budget = |why: &str| {
         let what = "two reactors, two loads";
@@ -54,7 +54,7 @@ fn measure(effort: Effort, dir: &Path, size: u64, found: &mut Budget) -> Result<
     Ok(())
 }
 
-/// Requests per second of two loads at once.
+/// Returns the total IOPS of two concurrent loads.
 fn together(server: &Server, what: Workload, effort: Effort) -> Result<f64> {
     std::thread::scope(|scope| {
         let begin = |at: &'_ Endpoint| {

@@ -1,4 +1,7 @@
-//! The report: one budget per key of the architecture's table, with what was found.
+//! The benchmark report, as JSON and as a Markdown table.
+//!
+//! A *budget* is one benchmark, such as T1, and has a row for each case. A row can have an *aim*, which is the target
+//! value, and a *floor*, which is the worst acceptable value. The *peer* is the baseline for comparison.
 
 use super::paired::{Ratio, median};
 use crate::outcome::Outcome;
@@ -7,10 +10,10 @@ use std::collections::BTreeMap;
 use tabled::builder::Builder;
 use tabled::settings::Style;
 
-/// Part of the machine that others may use without making a sample worthless.
+/// The share of the machine's CPU time that unrelated processes may use before a sample counts as noisy.
 pub(crate) const FOREIGN_SHARE_MAX: f64 = 0.15;
 
-/// Named numbers.
+/// Measured values, by name.
 pub(crate) type Figures = BTreeMap<&'static str, f64>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub(crate) struct Row {
     pub(crate) ours: Option<Figures>,
     pub(crate) peer: Option<Figures>,
     pub(crate) ratio: Option<Ratio>,
-    /// What aim and floor are about, if it is not the ratio.
+    /// The value that is compared with the aim and the floor. If it is `None`, the ratio is compared.
     pub(crate) judged: Option<f64>,
     pub(crate) bound: Bound,
     pub(crate) aim: Option<f64>,
@@ -33,7 +36,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// A row of which nothing is known yet.
+    /// Creates a row without measurements.
     pub(crate) fn new(name: impl Into<String>, aim: Option<f64>, floor: Option<f64>) -> Self {
         Self {
             name: name.into(),
@@ -47,7 +50,7 @@ impl Row {
         }
     }
 
-    /// Whether others used so much of the machine that the figures say little.
+    /// Returns true if unrelated processes used so much CPU time that the figures are unreliable.
     fn is_noisy(&self) -> bool {
         let share = |of: &Option<Figures>| of.as_ref()?.get("foreign_share").copied();
         let shares = [share(&self.ours), share(&self.peer)];
@@ -57,7 +60,7 @@ impl Row {
             .any(|share| share > FOREIGN_SHARE_MAX)
     }
 
-    /// How it went, in a word or two.
+    /// Returns a short text that says whether the aim and the floor were met.
     fn verdict(&self) -> &'static str {
         let Some(found) = self.judged.or(self.ratio.map(|ratio| ratio.median)) else {
             return if self.aim.is_some() { "not judged" } else { "" };
@@ -79,12 +82,12 @@ impl Row {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    /// T1, T2 …
+    /// The benchmark's ID, such as T1.
     pub(crate) key: &'static str,
     pub(crate) what: &'static str,
     pub(crate) against: &'static str,
     pub(crate) rows: Vec<Row>,
-    /// Why something is not there.
+    /// The reason why the measurement or its baseline is missing.
     pub(crate) absent: Option<String>,
 }
 
@@ -104,7 +107,7 @@ impl Budget {
         }
     }
 
-    /// A budget that was not measured.
+    /// Creates a budget that was not measured, with the reason.
     pub(crate) fn absent(
         key: &'static str,
         what: &'static str,
@@ -212,7 +215,7 @@ fn bounds(row: &Row) -> String {
     }
 }
 
-/// The figures that matter, in one cell.
+/// Formats the most important figures for one table cell.
 fn brief(figures: &Figures) -> String {
     let mut parts = Vec::new();
     let mut add = |name: &str, show: &dyn Fn(f64) -> String| {
@@ -239,7 +242,7 @@ fn thousands(iops: f64) -> String {
     }
 }
 
-/// Medians over samples of one thing.
+/// Returns the median of each figure over the samples.
 pub(crate) fn figures(samples: &[Outcome]) -> Option<Figures> {
     let first = samples.first()?;
     let middle = |of: &dyn Fn(&Outcome) -> f64| {
@@ -282,7 +285,7 @@ mod test {
     }
 
     #[test]
-    fn verdicts_tell_aim_and_floor_apart() {
+    fn verdicts_distinguish_aim_and_floor() {
         for (found, verdict) in [
             (1.0, "met"),
             (0.95, "short of the aim"),
@@ -324,7 +327,7 @@ mod test {
     }
 
     #[test]
-    fn what_was_not_measured_is_null_and_says_why() {
+    fn a_missing_measurement_is_null_and_has_a_reason() {
         let budgets = [
             Budget {
                 rows: vec![row(1.0, Bound::AtLeast)],

@@ -1,4 +1,4 @@
-//! SPDK beside us: programs that were built elsewhere, in the directory that `UBS_SPDK` names.
+//! Runs SPDK as a baseline. Its programs must already be built, in the directory that `UBS_SPDK` names.
 
 use super::child::{Effort, Endpoint, Workload, processors};
 use crate::cpu::pinned;
@@ -12,12 +12,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 const NQN: &str = "nqn.2016-06.io.spdk:bench";
-/// Memory for each program, in MiB, beside what its namespaces hold. There may be no huge pages.
+/// The memory for each SPDK program in MiB, in addition to its namespaces. The machine may have no huge pages.
 const MEMORY_MIB: u64 = 768;
-/// How long a target may take until it listens.
+/// The timeout for a target to start listening.
 const START: Duration = Duration::from_secs(30);
 
-/// The programs of a build.
+/// The programs of an SPDK build.
 #[derive(Clone, Debug)]
 pub(crate) struct Spdk {
     target: PathBuf,
@@ -25,17 +25,17 @@ pub(crate) struct Spdk {
     bdevperf: PathBuf,
 }
 
-/// What a target serves, and how it waits.
+/// The storage that a target serves, and how it waits for work.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind<'a> {
-    /// A file, asleep when idle.
+    /// A file, served in interrupt mode.
     File(&'a Path),
-    /// So many namespaces of memory, polling.
+    /// This many in-memory namespaces, served in polling mode.
     Memory(usize),
 }
 
-/// A running target. It is stopped (`SIGSTOP`) while nobody measures it: one that polls would take the processor
-/// from what it is compared with.
+/// A running SPDK target. It is suspended with `SIGSTOP` between measurements, because a polling target would take CPU
+/// time from the server that it is compared with.
 #[derive(Debug)]
 pub(crate) struct Target {
     child: Child,
@@ -43,7 +43,7 @@ pub(crate) struct Target {
 }
 
 impl Spdk {
-    /// The build that `UBS_SPDK` names, if it names one.
+    /// Finds the build that `UBS_SPDK` names. Returns `None` if the variable is not set.
     pub(crate) fn find() -> Result<Option<Self>> {
         let Some(dir) = std::env::var_os("UBS_SPDK").map(PathBuf::from) else {
             return Ok(None);
@@ -65,9 +65,9 @@ impl Spdk {
         }))
     }
 
-    /// Starts a target of namespaces of `size` bytes; its files go to `dir`.
+    /// Starts a target whose in-memory namespaces have `size` bytes each. Its configuration and log go to `dir`.
     pub(crate) fn serve(&self, kind: Kind<'_>, dir: &Path, size: u64) -> Result<Target> {
-        // Nobody else takes ports here between this moment and the target's start.
+        // This assumes that no other process takes the port before the target starts.
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let name = format!("spdk-{port}");
         let config = dir.join(format!("{name}.json"));
@@ -101,7 +101,7 @@ impl Spdk {
         Ok(target)
     }
 
-    /// Requests per second of SPDK's own initiator, on processor 1, at a target of anybody.
+    /// Measures the IOPS of SPDK's initiator, on the load CPU, against any target.
     pub(crate) fn initiator(&self, at: &Endpoint, what: Workload, effort: Effort) -> Result<f64> {
         let (host, port) = at.address.split_once(':').context("host:port")?;
         let to = format!(
@@ -113,7 +113,7 @@ impl Spdk {
         total_iops(&mut command, what, effort)
     }
 
-    /// Requests per second at a mirror (raid1) over the first `legs` namespaces of a target.
+    /// Measures the IOPS of a mirror (raid1) over the first `legs` namespaces of a target.
     pub(crate) fn mirror(
         &self,
         target: &Target,
@@ -134,7 +134,7 @@ impl Spdk {
 }
 
 impl Target {
-    /// Lets the target run while it is measured.
+    /// Resumes the target for the duration of `measure`.
     pub(crate) fn measured<T>(&self, measure: impl FnOnce(&Endpoint) -> Result<T>) -> Result<T> {
         self.signal(Signal::CONT)?;
         let found = measure(&self.at);
@@ -142,7 +142,7 @@ impl Target {
         found
     }
 
-    /// One sample of our load.
+    /// Measures one sample with our load generator.
     pub(crate) fn sample(&self, what: Workload, effort: Effort) -> Result<Outcome> {
         self.measured(|at| at.sample(what, effort, &[]))
     }
@@ -183,7 +183,8 @@ fn memory(mib: u64) -> [String; 3] {
     ["--no-huge", "-s", &mib.to_string()].map(str::to_owned)
 }
 
-/// Of its servers: they share processors here, need no device, and leave nothing in `/dev/shm`.
+/// Options for SPDK's servers: they share CPUs with other processes, need no PCI device, and must leave nothing in
+/// `/dev/shm`.
 const HERE: [&str; 4] = [
     "--no-pci",
     "--disable-cpumask-locks",
@@ -191,10 +192,10 @@ const HERE: [&str; 4] = [
     "0",
 ];
 
-/// Runs one of SPDK's loads and reads the line that sums it up.
+/// Runs one of SPDK's load generators, and returns its total IOPS.
 fn total_iops(command: &mut Command, what: Workload, effort: Effort) -> Result<f64> {
     let bytes = crate::options::parse_bytes(what.bs).map_err(anyhow::Error::msg)?;
-    // These loads take whole seconds.
+    // SPDK's load generators accept only whole seconds.
     let seconds = effort.runtime.ceil().max(1.0).to_string();
     command.args(memory(MEMORY_MIB));
     command.args(["-q", &what.iodepth.to_string(), "-o", &bytes.to_string()]);
@@ -207,7 +208,7 @@ fn total_iops(command: &mut Command, what: Workload, effort: Effort) -> Result<f
     })
 }
 
-/// The first figure of the line `Total : IOPS ...`.
+/// Parses the first figure of the last line `Total : IOPS ...`.
 fn total(said: &str) -> Option<f64> {
     let line = said
         .lines()
@@ -257,7 +258,7 @@ fn served(kind: Kind<'_>, port: u16, size: u64) -> Value {
     ]})
 }
 
-/// The configuration of a mirror over namespaces of a target.
+/// Returns the configuration of a mirror over the namespaces of a target.
 fn mirrored(at: &Endpoint, legs: usize) -> Result<Value> {
     let (host, port) = at.address.split_once(':').context("host:port")?;
     let attach = json!({
@@ -277,14 +278,14 @@ mod test {
     use super::*;
 
     #[test]
-    fn the_last_total_counts() {
+    fn iops_are_parsed_from_the_total_line() {
         let said = "Device : IOPS MiB/s\n x : 1.0 2.0\n=====\n Total : 234567.89 916.28 136.2\n";
         assert_eq!(total(said), Some(234_567.89));
         assert_eq!(total("no such device"), None);
     }
 
     #[test]
-    fn memory_is_served_as_so_many_namespaces() {
+    fn memory_is_served_as_the_requested_number_of_namespaces() {
         let config = served(Kind::Memory(3), 4420, 1 << 20);
         let [disks, nvmf] = [0, 1].map(|n| &config["subsystems"][n]["config"]);
         assert_eq!(disks.as_array().map(Vec::len), Some(3));

@@ -1,4 +1,4 @@
-//! The backups of one synthetic volume: made, pruned and read by the same code as those of a real volume.
+//! The backup chain of one synthetic volume. It is created, pruned and read by the same code as that of a real volume.
 
 use super::counted::Counted;
 use anyhow::{Context, Result};
@@ -97,7 +97,7 @@ impl<'a> Chain<'a> {
         Ok(lease.release().await?)
     }
 
-    /// The size of all objects of this volume.
+    /// Returns the total size of this volume's objects.
     pub(super) async fn stored_bytes(&self) -> Result<u64> {
         let all = list_all(self.bucket, &self.place.prefix()).await?;
         Ok(all.iter().map(|found| found.bytes).sum())

@@ -1,4 +1,4 @@
-//! The bucket under test.
+//! A client for the bucket under test, which counts PUT and LIST requests.
 
 use anyhow::{Context, Result};
 use bucket::config::BucketConfig;

@@ -30,7 +30,7 @@ fn connect(client: TcpStream, server: SocketAddr, delay: Duration) -> std::io::R
     Ok(())
 }
 
-/// An error ends the connection, which the S3 client sees and handles.
+/// Copies bytes until either side closes. An error closes the connection, which the S3 client detects and handles.
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
     let mut buffer = vec![0; 1 << 16];
     while let Ok(length @ 1..) = from.read(&mut buffer) {

@@ -1,4 +1,4 @@
-//! A volume in memory whose blocks are all written and do not compress, and bare requests with the same bytes.
+//! An in-memory volume that is full of incompressible data, and the baseline of plain S3 requests with the same bytes.
 
 use super::counted::Counted;
 use anyhow::Result;
@@ -44,7 +44,7 @@ impl Source for Dense {
     }
 }
 
-/// One step of xorshift. `state` must not be zero.
+/// Advances a xorshift generator by one step. `state` must not be zero.
 pub(super) const fn next_random(mut state: u64) -> u64 {
     state ^= state << 13;
     state ^= state >> 7;
@@ -98,7 +98,7 @@ impl Dense {
         self.changed.insert(range.expect("in the volume"));
     }
 
-    /// The image, in objects of the size of a pack.
+    /// Splits the volume's data into objects of the size of a pack.
     pub(super) fn bare_objects(&self) -> BareObjects {
         let prefix = Uuid::new_v4();
         let chunks = self.image.chunks(Sizes::default().pack_bytes).enumerate();

@@ -20,7 +20,8 @@ const SIZE_BLOCKS: u64 = 1 << 28;
 /// A sparse file of this size can be overcommitted to hold the volume.
 const STORE_BYTES: u64 = 16 << 30;
 const PARTS: u64 = 1024;
-/// Per part, in the full backup. With fewer, the increments would be large enough to cause a compaction.
+/// The number of extents per part in the full backup. With fewer, the increments would be large enough to cause a
+/// compaction.
 const BASE_EXTENTS: u64 = 48;
 const READS: u64 = 8;
 const DELAY: Duration = Duration::from_millis(40);
@@ -65,7 +66,7 @@ pub(super) fn run(bucket: &Path, scratch: &Path) -> Result<Vec<Row>> {
     ])
 }
 
-/// The address of the server in a bucket file, if it is on loopback and does not use TLS.
+/// Returns the server address from a bucket file, if it is on loopback and does not use TLS.
 fn local_server(bucket_file: &str) -> Option<SocketAddr> {
     let line = bucket_file
         .lines()
@@ -75,7 +76,7 @@ fn local_server(bucket_file: &str) -> Option<SocketAddr> {
     address.ip().is_loopback().then_some(address)
 }
 
-/// Makes the longest chain that exists without a compaction. Every increment adds a block to every part of the volume.
+/// Makes the longest backup chain that needs no compaction. Every increment adds a block to every part of the volume.
 async fn back_up(bucket_file: &Path) -> Result<Sparse> {
     let bucket = Counted::open(bucket_file)?;
     let mut chain = Chain::new(&bucket, SIZE_BLOCKS);

@@ -1,4 +1,4 @@
-//! B6: what is missing when all of metad was lost, and how long it takes to bring it back.
+//! B6: how many seconds of commits are lost when all metad members are lost, and how long the restore takes.
 
 use super::super::report::Row;
 use super::super::{paired, progress};
@@ -16,15 +16,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Commits in a second, and for how long before each loss.
+/// The commit rate, and the duration of the load before each loss.
 const COMMITS_PER_S: u32 = 50;
 const LOAD: Duration = Duration::from_secs(14);
-/// Views that are made at a time.
+/// The number of views that are created concurrently.
 const UNDER_WAY: usize = 16;
 /// The label that each commit changes.
 const LABEL: &str = "commit";
 
-/// `losses`: how often, and with how many volumes.
+/// Destroys and restores metad `losses` times, in a cluster with `volumes` volumes.
 pub(super) fn run(
     bucket: &Path,
     scratch: &Path,
@@ -70,7 +70,7 @@ pub(super) fn run(
     ])
 }
 
-/// Volumes that need nothing of a store.
+/// Creates views, which are volumes that need no space on a store.
 async fn make_views(site: &Site, volumes: u32) -> Result<()> {
     let client = site.client();
     let data = data(&client).await?.0;
@@ -86,7 +86,7 @@ async fn make_views(site: &Site, volumes: u32) -> Result<()> {
     Ok(())
 }
 
-/// The volume, and the last commit that it knows.
+/// Returns the ID of the volume `data`, and the number of the last commit according to its label.
 async fn data(client: &MetadClient) -> Result<(VolumeId, usize)> {
     let filter = control_api::Filter {
         name: "data".into(),
@@ -98,7 +98,7 @@ async fn data(client: &MetadClient) -> Result<(VolumeId, usize)> {
     Ok((volume.id, last?))
 }
 
-/// When each commit was answered, until metad is gone.
+/// Commits label changes until metad is killed. Returns the time at which each commit was acknowledged.
 async fn load(members: String, over: Arc<AtomicBool>) -> Result<Vec<Instant>> {
     let client = client(&members);
     let (volume, before) = data(&client).await?;
@@ -119,8 +119,8 @@ async fn load(members: String, over: Arc<AtomicBool>) -> Result<Vec<Instant>> {
     Ok(answered)
 }
 
-/// Kills metad under load, with all that it had, and brings it back. How old the oldest missing commit was, and how long
-/// that took, in seconds.
+/// Kills metad under load, deletes its data, and restores it from the bucket. Returns the age of the oldest lost commit
+/// and the duration of the restore, in seconds.
 fn lose(site: &Site, config: &Path) -> Result<(f64, f64)> {
     let over = Arc::new(AtomicBool::new(false));
     let (members, until) = (site.cluster.metad.clone(), Arc::clone(&over));

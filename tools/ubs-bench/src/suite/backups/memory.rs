@@ -26,7 +26,7 @@ pub(super) async fn run(bucket: &Counted, extents: u64) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// A full backup, incremental ones up to the first compaction, a prune, and a read of all data.
+/// Runs a full backup, incremental ones up to the first compaction, a prune, and a read of all data.
 async fn back_up_and_read(bucket: &Counted, extents: u64) -> Result<()> {
     let volume = Sparse {
         size_blocks: SIZE_BLOCKS,
@@ -47,7 +47,7 @@ async fn back_up_and_read(bucket: &Counted, extents: u64) -> Result<()> {
     chain.keep(0).await
 }
 
-/// The largest resident size of this process so far.
+/// Returns the peak resident size of this process so far.
 fn peak_mib() -> Result<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

@@ -1,4 +1,4 @@
-//! A cluster whose daemons and `ubsctl` know a bucket, and a volume that is used while it is restored.
+//! A local cluster that is configured with a bucket, and B7, which measures an instant restore on it.
 
 use super::super::cluster::Cluster;
 use super::super::paired::{self, median};
@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::task::LocalSet;
 
-/// Size of the volume that is large, and has little in it.
+/// The size of the large volume, which is mostly empty.
 const LARGE: &str = "128GiB";
 const FILLED: &str = "64MiB";
 
-/// See the module.
+/// A cluster whose daemons and `ubsctl` have a bucket file. Dropping it deletes its objects from the bucket.
 pub(super) struct Site {
     pub(super) cluster: Cluster,
     config: String,
@@ -28,11 +28,11 @@ impl Site {
         let cluster = Cluster::up(dir, shape)?;
         let buckets = cluster.dir.join("buckets");
         std::fs::create_dir_all(&buckets)?;
-        // A prefix of its own, which is emptied in the end.
+        // Give the cluster its own prefix, which is emptied at the end.
         let text = std::fs::read_to_string(bucket)?;
         let ours = format!("prefix = \"site-{}/", std::process::id());
         let file = buckets.join("b.toml");
-        std::fs::copy(bucket, &file)?; // with its mode
+        std::fs::copy(bucket, &file)?; // preserves the file's permissions
         std::fs::write(&file, text.replacen("prefix = \"", &ours, 1))?;
         let config = cluster.dir.join("ubsctl.toml");
         std::fs::write(&config, "")?;
@@ -75,13 +75,14 @@ pub(super) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     LocalSet::new().block_on(&runtime, work)
 }
 
-/// A client of the metad members at these comma-separated addresses.
+/// Creates a client for the metad members at these comma-separated addresses.
 pub(super) fn client(members: &str) -> MetadClient {
     let members = members.split(',').map(str::to_owned).collect();
     MetadClient::new(ClientConfig::new(members, "ubs-bench"))
 }
 
-/// How soon a restored volume is read, and how fast it has all, beside plain objects (MB/s).
+/// Measures B7: the time until a volume can be read during an instant restore, and the rate of the restore. `got` has
+/// the rates of bare GETs in MB/s, for comparison.
 pub(super) fn instant(
     bucket: &Path,
     scratch: &Path,
@@ -115,7 +116,7 @@ pub(super) fn instant(
     ])
 }
 
-/// Backs up a volume and restores it: after how long it was read.
+/// Creates and backs up a volume. Returns the time from the start of its instant restore until a short read load ends.
 fn read_at_once(site: &Site, name: &str, size: &str, filled: Option<&str>) -> Result<Duration> {
     let shape = ["--replicas", "1", "--wait"];
     site.ctl(&[&["volume", "create", name, "--size", size], &shape[..]].concat())?;
@@ -147,7 +148,7 @@ fn restore(site: &Site, name: &str, to: &str) -> Result<()> {
     Ok(())
 }
 
-/// Restores it once more: after how long it has all, without anybody who reads.
+/// Restores the volume again, without any reads, and returns the time until the restore is complete.
 fn filled_after(site: &Site, name: &str) -> Result<Duration> {
     let whole = format!("{name}-whole");
     let began = Instant::now();

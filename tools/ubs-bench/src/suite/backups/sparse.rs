@@ -12,7 +12,7 @@ pub(super) struct Sparse {
     pub(super) size_blocks: u64,
     pub(super) parts: u64,
     pub(super) extents: u64,
-    /// In every part, the last extents have changed since the previous backup. This is their number.
+    /// The number of extents at the end of each part that have changed since the previous backup.
     pub(super) changed: u64,
     /// Lets millions of blocks fit into a small bucket. Every increment then causes a compaction, because its
     /// garbage is estimated without compression.

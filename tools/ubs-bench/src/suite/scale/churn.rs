@@ -24,7 +24,7 @@ const DELETED: u32 = 1_000;
 /// A store has one metadata page per 8 MiB, and each slice needs one. The files are sparse.
 const STORE_BYTES: u64 = 10 << 30;
 const PLAYED_STORE_BYTES: u64 = 1 << 40;
-/// Volumes that are created one at a time for a sample of the CPU cost.
+/// The number of volumes that are created one at a time to sample the CPU cost.
 const SAMPLE: u32 = 50;
 /// Commands in flight while the cluster is filled or emptied.
 const CONCURRENT: usize = 32;
@@ -58,8 +58,8 @@ pub(super) async fn measure(scratch: &Path, quick: bool) -> Result<Vec<Budget>> 
     ])
 }
 
-/// The CPU milliseconds for volume 100 and for volume `total`. The storage servers are played, because real stores for
-/// 10 000 slices need 100 GiB each.
+/// Returns metad's CPU milliseconds for volume 100 and for volume `total`. The storage servers are mocks, because real
+/// stores for 10 000 slices need 100 GiB each.
 async fn creation_costs(scratch: &Path, total: u32) -> Result<(f64, f64)> {
     let shape = ["--metads", "1", "--storageds", "1", "--no-clientd"];
     let cluster = Cluster::up(&scratch.join("creation"), &shape)?;
@@ -102,7 +102,8 @@ async fn register(client: &MetadClient, number: u32) -> Result<(ServerId, StoreI
     Ok((server, client.register_store(store).await?))
 }
 
-/// Plays a storaged: reports, watches, and confirms each new slice once. Ends only with an error.
+/// Acts as a mock storaged: reports health, watches its slices, and confirms each new slice once. Returns only on an
+/// error.
 async fn confirm_slices(client: MetadClient, server: ServerId, store: StoreId) -> Result<()> {
     let reports = client.reporter(Reporter::Server(server));
     reports.change(|contents| {
@@ -187,7 +188,8 @@ async fn until_ready(client: &MetadClient, number: u32) -> Result<()> {
     ready.with_context(|| format!("{} is not ready after {TIMEOUT:?}", name_of(number)))?
 }
 
-/// Returns the log entries per deleted volume, and how long a volume takes that is created right after the last request.
+/// Deletes the volumes. Returns the log entries per deleted volume, and the time until a volume that is created right
+/// after the last request is ready.
 async fn delete_many(client: &MetadClient) -> Result<(f64, Duration)> {
     let before = client.cluster().await?.applied_index;
     let deletions = futures::stream::iter(0..DELETED);

@@ -1,4 +1,4 @@
-//! Played daemons: thousands of them watch and report as storageds and clientds do, and have nothing to do.
+//! Thousands of mock daemons. They watch metad and report their health as storaged and clientd do, but serve no IO.
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -11,39 +11,39 @@ use std::io::Read as _;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-/// Daemons that connect in one millisecond.
+/// The number of daemons that connect per millisecond.
 const BURST: u32 = 2;
 
-/// Which daemons there are.
+/// The mock daemons to run.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CrowdOptions {
-    /// Members of metad
+    /// Connect to these metad members
     #[arg(long, required = true, value_delimiter = ',')]
     metad: Vec<String>,
-    /// Servers from 2 up to this one; the first one is played by who measures
+    /// Mock the servers from 2 up to this number; the measuring process acts as server 1
     #[arg(long)]
     servers: u32,
-    /// Stores, dealt over all servers
+    /// Distribute this many stores over all servers
     #[arg(long)]
     stores: u32,
-    /// Hosts from 1 up to this one
+    /// Mock the hosts from 1 up to this number
     #[arg(long)]
     hosts: u32,
 }
 
-/// Lets this process, and those that it starts, have as many connections as it may.
+/// Raises the limit on open files to its maximum, for this process and its children.
 pub(super) fn allow_connections() -> Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).context("cannot have more open files")
 }
 
-/// Plays them until standard input ends; says `ready` when metad has answered all.
+/// Runs the mock daemons until standard input is closed. Prints `ready` when metad has answered all of them.
 pub(crate) fn play(options: &CrowdOptions) -> Result<()> {
     allow_connections()?;
     let (ended, mut input) = tokio::sync::mpsc::channel::<()>(1);
     std::thread::spawn(move || {
-        // However it ends, nobody needs us any more.
+        // Stop at the end of the input, and also after a read error.
         drop(std::io::stdin().read_to_end(&mut Vec::new()));
         drop(ended);
     });
@@ -113,7 +113,7 @@ async fn live(
             }
         };
         reports.update(contents);
-        answered.send(()).ok(); // only the first one is waited for
+        answered.send(()).ok(); // the caller waits only for the first answer
     }
 }
 

@@ -1,4 +1,4 @@
-//! Three metads on loopback that begin with a made state, and what is measured at them from outside.
+//! Three metad members on loopback that start from a generated state, and the probes that measure them from outside.
 
 use anyhow::{Context, Result, bail};
 use control_api::MemberAddress;
@@ -16,12 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Few enough that several snapshots are made while something is measured.
+/// Low enough that several Raft snapshots are taken during a measurement.
 const SNAPSHOT_ENTRIES: u64 = 500;
-/// A member that does not answer after so long never will.
+/// The timeout for a restarted member to catch up.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A client as `ubsctl` has it.
+/// Creates a metad client like that of `ubsctl`, with long timeouts.
 pub(super) fn client(members: &[String]) -> MetadClient {
     let mut config = ClientConfig::new(
         members.to_vec(),
@@ -32,7 +32,7 @@ pub(super) fn client(members: &[String]) -> MetadClient {
     MetadClient::new(config)
 }
 
-/// The members; they end with this value.
+/// The metad processes, which are killed on drop.
 pub(super) struct Lab {
     program: PathBuf,
     dir: PathBuf,
@@ -41,7 +41,7 @@ pub(super) struct Lab {
 }
 
 impl Lab {
-    /// Starts members that all have this state.
+    /// Starts three members, each with a copy of `state`.
     pub(super) async fn start(dir: &Path, state: &State) -> Result<Self> {
         let program = std::env::current_exe()?.with_file_name("metad");
         if !program.exists() {
@@ -100,7 +100,7 @@ impl Lab {
         command.spawn().context("cannot start metad")
     }
 
-    /// Position of the member that leads.
+    /// Returns the index of the leader.
     pub(super) async fn leader(&self, client: &MetadClient) -> Result<usize> {
         let id = client.cluster().await?.leader.id;
         Ok(usize::try_from(id)? - 1)
@@ -110,7 +110,7 @@ impl Lab {
         self.processes[number].as_ref().map(Child::id)
     }
 
-    /// Ends a member without giving it time for anything.
+    /// Kills a member with SIGKILL.
     pub(super) fn kill(&mut self, number: usize) -> Result<()> {
         let mut child = self.processes[number].take().context("it does not run")?;
         let pid = Pid::from_child(&child);
@@ -119,7 +119,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Starts a member again; how long it takes until it has everything that was there when it started.
+    /// Restarts a member. Returns the time until it has applied everything that was committed before the restart.
     pub(super) async fn restart(
         &mut self,
         number: usize,
@@ -141,7 +141,8 @@ impl Lab {
     }
 }
 
-/// Each at an address of its own: connections begin at 127.0.0.1, and would take the port of a member that is away.
+/// Returns free ports, each on its own loopback address. Outgoing connections use 127.0.0.1, where they could take the
+/// port of a stopped member.
 fn free_addresses() -> Result<Vec<SocketAddr>> {
     let at = |last| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], 0)));
     let all: Vec<TcpListener> = (2..8).map(at).collect::<Result<_, _>>()?;
@@ -178,7 +179,7 @@ fn configuration(
     Ok(text)
 }
 
-/// The played daemons; they end with this value.
+/// The process that runs the mock daemons. It is killed on drop.
 pub(super) struct Crowd(Child);
 
 impl Crowd {
@@ -209,7 +210,7 @@ impl Crowd {
 
 impl Drop for Crowd {
     fn drop(&mut self) {
-        // The end of their input is their end; if not, so is this.
+        // Closing its standard input stops the process. Kill it too, in case it does not react.
         drop(self.0.stdin.take());
         if let Err(why) = self.0.kill().and_then(|()| self.0.wait()) {
             eprintln!("ubs-bench: the played daemons did not end: {why}");
@@ -217,7 +218,7 @@ impl Drop for Crowd {
     }
 }
 
-/// A way to a member that counts what comes from there.
+/// A TCP proxy to a member, which counts the bytes that the member sends.
 pub(super) struct Meter {
     pub(super) address: String,
     received: Arc<AtomicU64>,
@@ -229,7 +230,7 @@ impl Meter {
         let address = listener.local_addr()?.to_string();
         let received = Arc::new(AtomicU64::new(0));
         let (counted, member) = (Arc::clone(&received), member.to_owned());
-        // Ends with the process.
+        // The thread runs until the process exits.
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 if let Err(why) = join(near, &member, &counted) {
@@ -257,7 +258,7 @@ fn join(near: TcpStream, member: &str, counted: &Arc<AtomicU64>) -> std::io::Res
     Ok(())
 }
 
-/// Until one of them closes.
+/// Copies and counts bytes until either side closes.
 fn pass_on(mut from: TcpStream, mut to: TcpStream, counted: &AtomicU64) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(len @ 1..) = from.read(&mut buffer) {
@@ -268,7 +269,7 @@ fn pass_on(mut from: TcpStream, mut to: TcpStream, counted: &AtomicU64) {
     }
 }
 
-/// Asks a member something that it answers at once, again and again: how long its thread was silent.
+/// Measures stalls of a member's thread, by repeatedly sending a query that it answers immediately.
 pub(super) struct Probe {
     stop: Arc<AtomicU64>,
     thread: std::thread::JoinHandle<Result<Vec<Duration>>>,
@@ -287,7 +288,7 @@ impl Probe {
         Self { stop, thread }
     }
 
-    /// The longest and the median silence.
+    /// Stops the probe, and returns the longest and the median response time.
     pub(super) fn end(self) -> Result<(Duration, Duration)> {
         self.stop.store(1, Ordering::Relaxed);
         let found = self.thread.join().ok().context("the probe panicked")?;
@@ -298,7 +299,7 @@ impl Probe {
     }
 }
 
-/// Without the time in which the member's thread, or ours, waited for a processor.
+/// Collects response times until `ended` is set. Subtracts the time that either thread waited for a CPU.
 async fn silences(address: &str, pid: u32, ended: &AtomicU64) -> Result<Vec<Duration>> {
     let client = client(&[address.to_owned()]);
     let waited = || -> Result<u64> {
@@ -317,7 +318,7 @@ async fn silences(address: &str, pid: u32, ended: &AtomicU64) -> Result<Vec<Dura
     Ok(found)
 }
 
-/// How long a thread could have run and did not.
+/// Returns the total time that a thread has waited in the run queue.
 fn waited_ns(path: &str) -> Result<u64> {
     let text = std::fs::read_to_string(path).with_context(|| path.to_owned())?;
     let second = text

@@ -1,5 +1,5 @@
-//! `ubs-bench scale`: metad with as many servers, hosts and volumes as a cluster may have, whose daemons are played; and
-//! what it costs to empty a real one.
+//! `ubs-bench scale`: measures metad with mock daemons, up to the cluster's limits on servers, hosts and volumes. It
+//! also measures the drain of a real server, and the creation and deletion of many volumes.
 
 mod churn;
 mod crowd;
@@ -30,7 +30,7 @@ const SIZES: [Size; 2] = [
         hosts: 4_000,
         volumes: 10_000,
     },
-    // A few hosts come while it is measured.
+    // Stay below the limit on hosts, because the measurement registers a few more.
     Size {
         name: "50 000 volumes",
         servers: 1_024,
@@ -39,37 +39,37 @@ const SIZES: [Size; 2] = [
         volumes: 50_000,
     },
 ];
-/// Clients that commit.
+/// The number of clients that commit commands.
 const COMMITTERS: &str = "64";
-/// Changes of which each is counted.
+/// The number of changes for which the bytes sent are measured.
 const CHANGES: usize = 3;
 
-/// Options of the measurement.
+/// The options of `ubs-bench scale`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ScaleOptions {
-    /// Only the smaller size, and shorter
+    /// Measure only the smaller cluster, for a shorter time
     #[arg(long)]
     quick: bool,
-    /// Only measure the creation and deletion of many volumes
+    /// Measure only the creation and deletion of many volumes
     #[arg(long)]
     churn_only: bool,
-    /// Where the report goes; beside it, members keep their data
+    /// Write the report to this file. The metad members keep their data in the same directory
     #[arg(long, default_value = "target/bench/metad.json")]
     output: PathBuf,
 }
 
-/// What was found at one size.
+/// The results for one cluster size.
 struct Found {
     size: Size,
     failover: Duration,
     start: Duration,
-    /// Longest and median.
+    /// The longest and the median stall of the leader's thread.
     silence: (Duration, Duration),
     volumes: Duration,
     stores: Duration,
     changed_slice: f64,
     new_host: f64,
-    /// Per second, without and with daemons.
+    /// Commits per second, without and with the mock daemons.
     commits: [f64; 2],
 }
 
@@ -177,7 +177,7 @@ async fn measure(size: Size, scratch: &Scratch, runtime_s: f64) -> Result<Found>
     })
 }
 
-/// Commands per second of many clients.
+/// Measures the commits per second of many concurrent clients.
 async fn commits(lab: &Lab, runtime_s: f64) -> Result<f64> {
     let mut command = std::process::Command::new(std::env::current_exe()?);
     command.args(["metad", "--json", "--clients", COMMITTERS]);
@@ -191,7 +191,7 @@ async fn commits(lab: &Lab, runtime_s: f64) -> Result<f64> {
     Ok(found.commits_per_s)
 }
 
-/// Bytes that the first server is sent for a slice of its own that changes, and for a new host.
+/// Measures the bytes that metad sends to server 1 when one of its slices changes, and when a host registers.
 async fn sent(
     lab: &Lab,
     client: &MetadClient,
@@ -225,7 +225,7 @@ async fn sent(
     Ok((middle(&for_slices)?, middle(&for_hosts)?))
 }
 
-/// How long all volumes and all stores take.
+/// Measures the time to list all volumes, and to list all stores.
 async fn listings(client: &MetadClient, size: Size) -> (Result<Duration>, Result<Duration>) {
     let volumes = async {
         let began = Instant::now();
@@ -247,14 +247,14 @@ async fn listings(client: &MetadClient, size: Size) -> (Result<Duration>, Result
     (volumes, stores.await)
 }
 
-/// From the death of the leader to the next command that is committed.
+/// Kills the leader, and measures the time until the next command is committed.
 async fn fail_over(
     lab: &mut Lab,
     client: &MetadClient,
     leader: usize,
     size: Size,
 ) -> Result<Duration> {
-    // One that is not played.
+    // Use a host that has no mock daemon.
     let host = || Command::RegisterHost(state::new_host(size.hosts + 1));
     client.command(host()).await?;
     let began = Instant::now();

@@ -1,4 +1,4 @@
-//! D1 and D2: servers are emptied, of real data on real storage servers.
+//! D1 and D2: drains of real storage servers that hold real data.
 
 use super::at_most;
 use crate::outcome::float;
@@ -17,18 +17,18 @@ use std::time::{Duration, Instant};
 const SERVERS: [&str; 5] = ["--metads", "1", "--storageds", "4", "--no-clientd"];
 const VOLUME: &str = "moved";
 const REPLICAS: usize = 3;
-/// How often whoever copies is killed, and how long it has for it.
+/// The number of times that the copying client is killed, and how long it runs each time.
 const KILLS: usize = 10;
 const STINT: Duration = Duration::from_millis(900);
 const ROOM_AGAIN: Duration = Duration::from_secs(60);
 
-/// What was found.
+/// The results of the drains.
 pub(super) struct Moved {
-    /// Fewest in-sync replicas while a server was emptied, of those before.
+    /// The lowest number of in-sync replicas during a drain, divided by the number before it.
     least_in_sync: f64,
-    /// Bytes that stores were given, of those that the server held.
+    /// The bytes written to stores, divided by the bytes that the drained server held.
     copied: f64,
-    /// The same, if whoever copies is killed again and again.
+    /// The same ratio when the copying client is killed repeatedly.
     copied_by_many: f64,
 }
 
@@ -94,7 +94,7 @@ pub(super) fn measure(scratch: &Path) -> Result<Moved> {
     })
 }
 
-/// A client that copies while it reads.
+/// Starts a client that attaches the volume, and so copies the moving replica while it reads.
 fn attach(cluster: &Cluster) -> Result<Child> {
     let load = ["--rw", "randread", "--iodepth", "1", "--runtime", "60"];
     let mut client = cluster.command(VOLUME, &load)?;
@@ -102,8 +102,8 @@ fn attach(cluster: &Cluster) -> Result<Child> {
     client.spawn().context("cannot start a client")
 }
 
-/// Empties the first server that the volume is on, and takes it back. What was written, of what it held, and the fewest
-/// in-sync replicas meanwhile.
+/// Drains the volume's first server, and uncordons it afterwards. Returns the bytes written divided by the bytes that
+/// it held, and the lowest number of in-sync replicas during the drain.
 fn emptied(cluster: &Cluster, meanwhile: impl FnOnce() -> Result<()>) -> Result<(f64, usize)> {
     let volume = show(cluster)?;
     let server = volume["slices"][0]["server"].as_str();
@@ -111,7 +111,7 @@ fn emptied(cluster: &Cluster, meanwhile: impl FnOnce() -> Result<()>) -> Result<
     let before = written(cluster)?;
     let patience = Instant::now() + ROOM_AGAIN;
     while let Err(why) = cluster.ctl(&["server", "drain", &server]) {
-        // The server that was emptied before says a little later that it has room again.
+        // The server that was drained before takes a moment to report its free space.
         ensure!(Instant::now() < patience, why);
         sleep(Duration::from_secs(1));
     }
@@ -141,7 +141,7 @@ fn show(cluster: &Cluster) -> Result<Value> {
     serde_json::from_str(&text).context("ubsctl's JSON")
 }
 
-/// Bytes that all stores were given since they began.
+/// Returns the bytes written to all stores since their servers started.
 fn written(cluster: &Cluster) -> Result<f64> {
     let daemons = cluster.daemons()?;
     let daemons = daemons["items"].as_array().context("no daemons")?;

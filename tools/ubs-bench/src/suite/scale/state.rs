@@ -1,4 +1,4 @@
-//! The state of a large cluster: what commands have made, and volumes like those.
+//! Generates the metad state of a large cluster. Real commands create the first volumes, and the rest are copies.
 
 use anyhow::{Result, bail, ensure};
 use control_api::wall_clock::unix_ms;
@@ -16,7 +16,7 @@ use uuid::Uuid;
 const GIB: u64 = 1 << 30;
 const CLUSTER: Uuid = Uuid::from_u128(0x0073_6361_6c65);
 
-/// How many there are of everything.
+/// The number of objects of each kind in the cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Size {
     pub(super) name: &'static str,
@@ -32,7 +32,7 @@ struct Maker {
     hosts: u32,
 }
 
-/// Makes the state; every volume is attached.
+/// Generates the state, with every volume attached.
 pub(super) fn make(size: Size) -> Result<State> {
     let mut maker = Maker {
         state: State::default(),
@@ -81,7 +81,7 @@ pub(super) fn new_server(number: u32) -> NewServer {
     }
 }
 
-/// A client host of the cluster, or one that is to come.
+/// Returns the registration for a client host. Numbers above the cluster's size give new hosts.
 pub(super) fn new_host(number: u32) -> NewHost {
     let uuid = Uuid::from_u128(0x3_0000 + u128::from(number));
     NewHost {
@@ -91,7 +91,7 @@ pub(super) fn new_host(number: u32) -> NewHost {
     }
 }
 
-/// As ids are: in no order.
+/// Returns a volume ID. The IDs are scattered, like real random ones.
 pub(super) fn volume_id(number: u32) -> VolumeId {
     let spread = (u128::from(number) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
     VolumeId(Uuid::from_u128(spread).into_bytes())
@@ -114,8 +114,8 @@ impl Maker {
         Ok(reply)
     }
 
-    /// The first volumes take all stores, each a set of its own. Others would share these sets, the emptiest first, so
-    /// they are made like them.
+    /// Creates volumes with commands until all stores are in use, each volume on its own stride set. Placement would
+    /// make further volumes share these sets, the emptiest first, so the rest are copied from the first volumes.
     fn make_volumes(&mut self, size: Size) -> Result<()> {
         let first = (size.stores / 6).min(size.volumes);
         for number in 0..first {
@@ -191,7 +191,7 @@ impl Maker {
     }
 }
 
-/// Volumes with a slice on the first store.
+/// Returns the volumes that have a slice on the first store.
 pub(super) fn on_first_store(state: &State) -> Vec<VolumeId> {
     let slices = state.slices.values().filter(|s| s.store == StoreId(1));
     slices.map(|s| s.volume).collect()

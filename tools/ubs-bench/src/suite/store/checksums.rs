@@ -1,5 +1,5 @@
-//! S5: what verifying every read and keeping a checksum of every write costs: over the network, and in the store
-//! alone, where nobody takes the data and the checksum is the first to touch it.
+//! S5: the cost of verifying checksums on every read and updating them on every write. It is measured over the network,
+//! and in the store alone, where the checksum is the first and only code to touch the data.
 
 use super::lab::{self, Access, Lab, Rate};
 use super::{GIB, Places, SLICE, SLICE_BLOCKS, cpu_row, iops_row};
@@ -13,12 +13,10 @@ use anyhow::{Result, bail};
 use std::path::Path;
 use std::time::Duration;
 
-/// Aim and floor of what a client gets done with checksums, as a part of that without
-/// (docs/adr/0019).
+/// The aim and the floor for a client's throughput with checksums, relative to that without (docs/adr/0019).
 const BOUNDS: (f64, f64) = (0.95, 0.85);
 
-/// Aim and floor of what they may cost the store for each request of 4 KiB, in microseconds of a processor
-/// (docs/adr/0019).
+/// The aim and the floor for the store's extra CPU time per 4 KiB request, in microseconds (docs/adr/0019).
 const BOUNDS_US: (f64, f64) = (0.5, 1.0);
 
 pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
@@ -28,7 +26,7 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     Ok(Budget::of("S5", "checksums of blocks", against, rows))
 }
 
-/// Throughput over the network.
+/// Measures throughput over the network.
 fn served(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     let (pairs_count, runtime) = if quick { (4, 0.3) } else { (10, 1.0) };
     let effort = Effort {
@@ -58,8 +56,8 @@ fn served(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     loads.map(row).collect()
 }
 
-/// Judged by how much more processor time a request takes with checksums. With one at a time most of it is going to
-/// sleep.
+/// Makes a row compare the extra CPU time per request with its bounds. It is not used at QD1, where most of the CPU
+/// time is spent going to sleep.
 fn judged(row: Row, found: &Pairs<Rate>) -> Row {
     let pairs = found.a.iter().zip(&found.b);
     let more: Vec<f64> = pairs
@@ -74,7 +72,7 @@ fn judged(row: Row, found: &Pairs<Rate>) -> Row {
     }
 }
 
-/// Throughput and processor time without a network.
+/// Measures throughput and CPU time without a network.
 fn alone(dir: &Path, quick: bool) -> Result<Vec<Row>> {
     let (pairs, time) = if quick { (4, 300) } else { (10, 1000) };
     let time = Duration::from_millis(time);

@@ -1,4 +1,4 @@
-//! S3: what reads cost when a slice has many snapshots.
+//! S3: the cost of reads from a slice that has many snapshots.
 
 use super::lab::{self, Access, Lab, Rate};
 use super::{GIB, Places, SLICE, SLICE_BLOCKS, SNAPSHOTS, WRITES_BETWEEN, cpu_row, iops_row};
@@ -12,18 +12,18 @@ use std::time::Duration;
 
 const EXTENT_BLOCKS: u64 = 16;
 
-/// Where the writes of a store go that come after the first of every block.
+/// Where the writes go that follow the initial fill of the slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Later {
-    /// Into a generation of their own, every so many.
+    /// Each batch of writes goes into a new generation.
     Generations,
     InPlace,
-    /// Into extents of their own, as in many generations, but of a larger slice that has one: what is read
-    /// lies on the device as it does there.
+    /// Each batch goes into new extents of a larger slice with a single generation. The data then has the same layout
+    /// on the device as with `Generations`.
     Beside,
 }
 
-/// A store, and where in its slice the newest content of each block is.
+/// A store under test, and the address in its slice of the newest contents of each block.
 struct Subject {
     lab: Lab,
     newest: Vec<u64>,
@@ -65,7 +65,7 @@ impl Subject {
     }
 }
 
-/// Reads of a slice with many snapshots, beside one that has the same data in one generation.
+/// Compares reads from a slice with many snapshots with reads from a slice that has the same data in one generation.
 pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     let (snapshots, pairs, time) = if quick {
         (SNAPSHOTS / 10, 8, Duration::from_millis(100))
@@ -76,7 +76,8 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     let subject = |name, later| Subject::new(&dir.join(name), later, snapshots);
     let mut many = subject("many", Later::Generations)?;
     let mut rows = Vec::new();
-    // What lies in one piece is read faster by the machine's caches, whatever the map is like.
+    // Contiguous data is faster because of CPU caches, regardless of the map. Only the comparison with the same layout
+    // therefore has an aim.
     for (name, later, is_judged) in [
         ("", Later::Beside, true),
         (", one in place", Later::InPlace, false),
@@ -100,7 +101,7 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     Ok(Budget::of("S3", "reads after snapshots", against, rows))
 }
 
-/// The worst case: every generation has written to an extent, and what is read there only the first one has.
+/// Measures the worst case: every generation has written to an extent, but only the first has the block that is read.
 fn walks(path: &Path, snapshots: u32, (pairs, time): (usize, Duration)) -> Result<[Row; 2]> {
     lab::prepare(path, GIB)?;
     let (mut lab, _) = Lab::open(path)?;

@@ -1,4 +1,4 @@
-//! One store on a reactor of its own, asked from outside.
+//! The fixture of the store benchmarks: one store on its own reactor, behind a blocking interface.
 
 use crate::cpu::thread_ns;
 use anyhow::{Context, Result, anyhow, bail};
@@ -16,14 +16,14 @@ use uuid::Uuid;
 
 const ROOM_STORE: u8 = 1;
 const CLUSTER: Uuid = Uuid::from_u128(2);
-/// Requests in flight when nothing is measured.
+/// The number of writes in flight while test data is written.
 const FILL_DEPTH: u32 = 32;
-/// Flushes after which a merge is given up.
+/// The number of flushes after which waiting for a merge fails.
 const MERGE_TURNS_MAX: u32 = 2_000;
-/// How often each request of a load is followed by another before a snapshot is made.
+/// The number of overwrites per queue slot that complete before a snapshot starts.
 const WARM_UP_TURNS: usize = 4;
 
-/// The request that is no part of a load.
+/// The ID of a request that is not part of a load.
 const CHANGE: u64 = u64::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub(super) enum Access {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rate {
     pub(super) iops: f64,
-    /// Processor time per request. Neighbours on the machine change it less than the other.
+    /// The CPU time per request. Other processes on the machine affect it less than they affect IOPS.
     pub(super) cpu_us: f64,
 }
 
@@ -46,7 +46,7 @@ struct Shell {
     opened: bool,
     stopped: bool,
     problem: Option<String>,
-    /// Answers with the number of the request, in the order they came.
+    /// The replies with their request IDs, in order of arrival.
     replies: Vec<(u64, StoreReply)>,
 }
 
@@ -55,13 +55,13 @@ pub(super) struct Lab {
     shell: Shell,
 }
 
-/// Creates a file of that size, sparse, as a store. One that the store made would be allocated as a
-/// whole, in memory here.
+/// Creates a sparse file of this size, and prepares it as a store. If the store created the file, it would allocate all
+/// of it, which here means memory.
 pub(super) fn prepare(path: &Path, size_bytes: u64) -> Result<()> {
     prepare_with(path, size_bytes, true, None)
 }
 
-/// The same with or without checksums, with a journal of that size.
+/// Prepares a store like `prepare`, with a choice of checksums and journal size.
 pub(super) fn prepare_with(
     path: &Path,
     size_bytes: u64,
@@ -79,7 +79,7 @@ pub(super) fn prepare_with(
 }
 
 impl Lab {
-    /// Opens the store, and says how long that took.
+    /// Opens the store. Also returns how long that took.
     pub(super) fn open(path: &Path) -> Result<(Self, Duration)> {
         let config = UringConfig {
             arena: ArenaConfig::default(),
@@ -133,7 +133,7 @@ impl Lab {
         Ok(reply)
     }
 
-    /// A slice of so many blocks that anybody may use.
+    /// Creates a slice of `size_blocks` blocks that accepts IO without a session.
     pub(super) fn create(&mut self, slice: u32, size_blocks: u64) -> Result<()> {
         let spec = SliceSpec {
             nsid: Nsid(slice),
@@ -152,15 +152,15 @@ impl Lab {
         self.ask(slice, StoreOp::Local(create)).map(|_| ())
     }
 
-    /// Ends the head and begins the next one; nothing is in flight.
+    /// Takes a snapshot while no IO is in flight. `head` becomes the new head generation.
     pub(super) fn snapshot(&mut self, slice: u32, head: u32) -> Result<()> {
         self.ask(slice, StoreOp::BeginGeneration(Generation(head)))?;
         self.ask(slice, StoreOp::CompleteGeneration(Generation(head - 1)))?;
         Ok(())
     }
 
-    /// The same under a load: so many blocks are being overwritten, each completion starts the next. How long
-    /// it took; `latencies_ns` takes those of the overwrites that were in flight meanwhile.
+    /// Takes a snapshot while `depth` overwrites are kept in flight, and returns its duration. Records the latencies of
+    /// the overwrites that overlap it in `latencies_ns`.
     pub(super) fn snapshot_under_load(
         &mut self,
         slice: u32,
@@ -203,7 +203,7 @@ impl Lab {
         took.context("just seen")
     }
 
-    /// An overwrite of one block of the head.
+    /// Builds an overwrite of one block of the head generation.
     fn write_one(&self, place: u64) -> Result<StoreOp> {
         let buf = self.driver.arena().take(4096);
         Ok(StoreOp::Write {
@@ -214,12 +214,12 @@ impl Lab {
         })
     }
 
-    /// Deletes a snapshot, and waits until its space has come back.
+    /// Deletes a snapshot, and waits until its space is reclaimed.
     pub(super) fn drop_snapshot(&mut self, slice: u32, generation: u32) -> Result<()> {
         let drop = LocalOp::DropGeneration(Generation(generation));
         self.ask(slice, StoreOp::Local(drop))?;
         for _ in 0..MERGE_TURNS_MAX {
-            // Something to turn for; a merge may wait for the flush as well.
+            // Keep the reactor running with some writes. A merge may also be waiting for their flush.
             self.write(slice, std::iter::repeat_n(0, 100), 1)?;
             if self.store().usage().returning_bytes == 0 && self.reclaimable(slice)? == 0 {
                 return Ok(());
@@ -228,7 +228,7 @@ impl Lab {
         bail!("the space of generation {generation} does not come back")
     }
 
-    /// Bytes that deleted snapshots will give back.
+    /// Returns the bytes of deleted snapshots that are not reclaimed yet.
     fn reclaimable(&mut self, slice: u32) -> Result<u64> {
         let (mut bytes, mut next) = (0, Some(0));
         while let Some(from) = next {
@@ -242,7 +242,7 @@ impl Lab {
         Ok(bytes)
     }
 
-    /// Writes blocks of those numbers, so long each, and flushes.
+    /// Writes `blocks` blocks at each of these addresses, and flushes.
     pub(super) fn write(
         &mut self,
         slice: u32,
@@ -273,7 +273,7 @@ impl Lab {
         self.ask(slice, StoreOp::Flush).map(|_| ())
     }
 
-    /// Reads or overwrites single blocks for that long, so many at once.
+    /// Reads or overwrites single blocks for `time`, with `depth` requests in flight.
     pub(super) fn run(
         &mut self,
         slice: u32,

@@ -1,4 +1,4 @@
-//! `ubs-bench store`: what generations, opening and memory cost in one store, without a network.
+//! `ubs-bench store`: measures snapshots, checksums, startup time and memory in a single store (S1 to S6).
 
 mod checksums;
 mod generations;
@@ -22,31 +22,31 @@ const EXTENT_BLOCKS: u64 = 16;
 /// The slice that is read and snapshotted.
 const SLICE: u32 = 1;
 const SLICE_BLOCKS: u64 = GIB / 4 / BLOCK;
-/// Snapshots of either slice that are timed.
+/// The number of snapshots that are timed on each slice.
 const SNAPSHOT_PAIRS: usize = 40;
-/// Snapshots taken before it is read.
+/// The number of snapshots that are taken before the slice is read.
 const SNAPSHOTS: u32 = 1000;
-/// Blocks written between two of them, scattered.
+/// The number of random blocks that are written between two snapshots.
 const WRITES_BETWEEN: u64 = 64;
 
-/// Options of the suite.
+/// The options of `ubs-bench store`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StoreOptions {
-    /// Smaller and shorter
+    /// Use less data and fewer samples
     #[arg(long)]
     quick: bool,
-    /// Where the report goes
+    /// Write the report to this file
     #[arg(long, default_value = "target/bench/store.json")]
     output: PathBuf,
-    /// Where the stores lie; memory, so that no disk is measured
+    /// Put the stores in this directory. It should be in memory, so that no disk affects the results
     #[arg(long, default_value = "/dev/shm")]
     scratch: PathBuf,
-    /// Measure only these
+    /// Run only these benchmarks
     #[arg(long, value_delimiter = ',', value_parser = ["S1", "S2", "S3", "S4", "S5", "S6"])]
     only: Vec<String>,
 }
 
-/// Measures something in a directory, quickly or well.
+/// A benchmark. Its arguments are the scratch directory and the `--quick` flag.
 type Measure = fn(&Path, bool) -> Result<Budget>;
 
 /// Measures, writes the report and prints the table.
@@ -91,7 +91,7 @@ fn iops_row(name: String, found: &Pairs<Rate>) -> Row {
     rate_row(name, found, ("iops", |rate| rate.iops), Bound::AtLeast)
 }
 
-/// Processor time of each request, in microseconds.
+/// Builds a row with the CPU time per request, in microseconds.
 fn cpu_row(name: String, found: &Pairs<Rate>) -> Row {
     rate_row(name, found, ("value", |rate| rate.cpu_us), Bound::AtMost)
 }
@@ -113,7 +113,7 @@ fn rate_row(
     }
 }
 
-/// Numbers that look random and are the same in every run.
+/// A pseudo-random generator of block numbers, which gives the same sequence in every run.
 struct Places(u64);
 
 impl Places {
@@ -123,7 +123,7 @@ impl Places {
     }
 }
 
-/// Snapshots of a small and of a huge slice, with as much written in both.
+/// Measures S1: snapshots of a small and of a huge slice that contain the same amount of data.
 fn snapshots(dir: &Path, _quick: bool) -> Result<Budget> {
     progress("snapshots of a small and of a huge slice");
     let path = dir.join("snapshots");
@@ -143,7 +143,7 @@ fn snapshots(dir: &Path, _quick: bool) -> Result<Budget> {
     Ok(Budget::of("S1", "snapshot of a slice", against, rows))
 }
 
-/// The slice of a side, and the head that its next snapshot begins.
+/// Returns the slice of a side, and the head generation that its next snapshot starts.
 fn next_head(heads: &mut [u32; 2], side: Side) -> (u32, u32) {
     let slice = if side == Side::A { 2 } else { 1 };
     let head = &mut heads[slice as usize - 1];
@@ -162,7 +162,7 @@ fn time_row(name: &str, found: &paired::Pairs<f64>) -> Row {
     }
 }
 
-/// With nothing else going on.
+/// Measures snapshots without concurrent IO.
 fn idle_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
     let mut journal_bytes = Vec::new();
     let mut places = Places(7);
@@ -175,7 +175,7 @@ fn idle_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
         lab.snapshot(slice, head)?;
         let took_us = began.elapsed().as_secs_f64() * 1e6;
         let used = lab.store().usage().journal_used_bytes;
-        // A checkpoint in between gives space back.
+        // Skip the sample if a checkpoint has reduced the journal's usage in the meantime.
         journal_bytes.extend(used.checked_sub(before).map(crate::outcome::float));
         Ok::<f64, anyhow::Error>(took_us)
     })?;
@@ -188,7 +188,7 @@ fn idle_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
     ])
 }
 
-/// While blocks are overwritten, and what that notices.
+/// Measures snapshots during overwrites, and the latency of those overwrites.
 fn loaded_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
     const DEPTH: usize = 8;
     let mut places = Places(23);
@@ -217,7 +217,7 @@ fn loaded_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
     ])
 }
 
-/// Writes over what is there must not touch the journal.
+/// Measures S2: overwrites of existing blocks must not write to the journal.
 fn overwrites(dir: &Path, _quick: bool) -> Result<Budget> {
     progress("overwrites");
     let path = dir.join("overwrites");
@@ -250,11 +250,11 @@ fn overwrites(dir: &Path, _quick: bool) -> Result<Budget> {
     ))
 }
 
-/// A snapshot a day, of which a week's are kept: how many of the extents that new layers take are those
-/// that deleted snapshots gave back.
+/// Measures S6: the share of newly allocated extents that were recycled from deleted snapshots, with daily snapshots
+/// that are retained for a week.
 fn recycling(dir: &Path, quick: bool) -> Result<Budget> {
     const KEPT: u32 = 7;
-    /// When what is kept no longer grows.
+    /// The day by which the retained data has stopped growing.
     const STEADY: u32 = 30;
     let days = if quick { 45 } else { 90 };
     progress(&format!("{days} daily snapshots"));
@@ -267,7 +267,7 @@ fn recycling(dir: &Path, quick: bool) -> Result<Budget> {
     let mut steady = (0, 0);
     for day in 1..=days {
         lab.snapshot(SLICE, day + 1)?;
-        // A fiftieth of the blocks changes: most of it scattered, some of it in runs.
+        // About 2 % of the blocks change each day: most at random addresses, and some in contiguous runs.
         let scattered: Vec<u64> = (0..SLICE_BLOCKS / 80)
             .map(|_| places.next(SLICE_BLOCKS))
             .collect();

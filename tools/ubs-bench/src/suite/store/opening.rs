@@ -1,5 +1,5 @@
-//! S4: how long a store takes to open, and how much memory its map takes, each store opened by a process of
-//! its own: memory that was used before would hide what it takes.
+//! S4: the time to open a store, and the memory that its map needs. Each store is opened by a new process, because
+//! reused memory would hide the real usage.
 
 use super::lab::{self, Lab};
 use super::{BLOCK, GIB, Places, SLICE, SNAPSHOTS, WRITES_BETWEEN, value};
@@ -14,17 +14,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use store::{Stamp, StoreOp};
 
-/// Written before its data is thrown away.
+/// The bytes that are written before the data is punched out of the file.
 const CHUNK: u64 = GIB / 2;
-/// How often each store is opened. The fastest counts: nothing makes one faster than it is.
+/// The number of times that each store is opened. The fastest time is used, because noise can only add to it.
 const OPENS: usize = 20;
-/// The journal of the stores whose map is of interest: so small that it does not matter.
+/// The journal size for the stores whose map is measured. It is small enough not to affect the result.
 const JOURNAL_BYTES: u64 = 1 << 20;
-/// The journal that is read for its own sake.
+/// The journal size for the store whose journal scan is measured.
 const JOURNAL_READ_BYTES: u64 = 32 << 20;
 const JOURNAL_LARGE_BYTES: u64 = 256 << 20;
 
-/// A store that was written as a whole, then the same after many snapshots with scattered writes.
+/// Measures a store with a fully written slice, and the same store after many snapshots with scattered writes.
 pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     let (size, snapshots) = if quick {
         (4 * GIB, SNAPSHOTS / 10)
@@ -84,7 +84,7 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     ))
 }
 
-/// What a store has beyond a blank one.
+/// The time and memory that a store needs in addition to those of an empty store.
 struct Found {
     seconds: f64,
     map_bytes: f64,
@@ -102,7 +102,8 @@ impl Found {
     }
 }
 
-/// Stops a store that has all of its map in pages, and next to nothing to replay. Bytes of the extents in use.
+/// Cycles the journal, so that the whole map is checkpointed and little remains to replay, and stops the store. Returns
+/// the bytes in allocated extents.
 fn finish(mut lab: Lab) -> Result<f64> {
     write_journal(&mut lab, JOURNAL_BYTES)?;
     let usage = lab.store().usage();
@@ -110,7 +111,7 @@ fn finish(mut lab: Lab) -> Result<f64> {
     Ok(float(usage.capacity_bytes - usage.free_bytes))
 }
 
-/// Fills so much of the journal with small records.
+/// Writes `bytes` of journal, using small records.
 fn write_journal(lab: &mut Lab, bytes: u64) -> Result<()> {
     for _ in 0..bytes / BLOCK {
         lab.ask(SLICE, StoreOp::Stamp(Stamp::default()))?;
@@ -118,7 +119,7 @@ fn write_journal(lab: &mut Lab, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Writes a slice as a whole. Bytes of the extents in use.
+/// Writes a whole slice. Returns the bytes in allocated extents.
 fn fill(path: &Path, size: u64) -> Result<f64> {
     let (mut lab, _) = Lab::open(path)?;
     lab.create(SLICE, size / BLOCK)?;
@@ -126,7 +127,7 @@ fn fill(path: &Path, size: u64) -> Result<f64> {
     for from in (0..size).step_by(usize::try_from(CHUNK)?) {
         let places = (from / BLOCK..(from + CHUNK) / BLOCK).step_by(32);
         lab.write(SLICE, places, 32)?;
-        // The map is of interest, the data would fill the machine's memory. They lie at the end.
+        // Only the map matters, and the data would fill the machine's memory. Punch it out of the end of the file.
         let file = std::fs::File::options().write(true).open(path)?;
         let first = file.metadata()?.len() - capacity;
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -135,7 +136,7 @@ fn fill(path: &Path, size: u64) -> Result<f64> {
     finish(lab)
 }
 
-/// Makes snapshots with scattered writes after each. Bytes of the extents in use.
+/// Takes snapshots, with scattered writes after each. Returns the bytes in allocated extents.
 fn scatter(path: &Path, size: u64, snapshots: u32) -> Result<f64> {
     let (mut lab, _) = Lab::open(path)?;
     let mut places = Places(29);
@@ -149,7 +150,7 @@ fn scatter(path: &Path, size: u64, snapshots: u32) -> Result<f64> {
     finish(lab)
 }
 
-/// How long a large store takes to look through its journal.
+/// Estimates how long a large store takes to scan its journal, by extrapolating from a smaller journal.
 fn journal_seconds(dir: &Path, blank: &Opened) -> Result<f64> {
     let path = dir.join("journal");
     lab::prepare_with(&path, GIB, true, Some(JOURNAL_READ_BYTES))?;
@@ -163,14 +164,14 @@ fn journal_seconds(dir: &Path, blank: &Opened) -> Result<f64> {
     Ok((found.seconds - blank.seconds).max(0.0) * more)
 }
 
-/// What a process that opened a store saw.
+/// The measurements of a process that opened a store.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Opened {
     seconds: f64,
     resident_bytes: u64,
 }
 
-/// The least of several processes.
+/// Opens the store in several processes, one after another, and returns the lowest time and memory.
 fn opened(path: &Path) -> Result<Opened> {
     let found: Vec<Opened> = (0..OPENS).map(|_| open_once(path)).collect::<Result<_>>()?;
     let seconds = found
@@ -198,13 +199,13 @@ fn open_once(path: &Path) -> Result<Opened> {
     serde_json::from_slice(&done.stdout).context("no report")
 }
 
-/// Options of that process.
+/// The options of the hidden subcommand `open-store`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct OpenOptions {
     path: PathBuf,
 }
 
-/// That process: opens the store and says what it took.
+/// Runs `open-store`: opens the store, and prints the time and memory that this took.
 pub(crate) fn open(options: &OpenOptions) -> Result<()> {
     let (lab, took) = Lab::open(&options.path)?;
     let found = Opened {
