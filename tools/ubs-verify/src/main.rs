@@ -35,20 +35,27 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<ExitCode> {
-    let stop = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM] {
-        signal_hook::flag::register(signal, Arc::clone(&stop)).context("cannot catch signals")?;
-    }
     match cli.verb {
-        Verb::Write(load) => write(&load, false, cli.output, &stop),
-        Verb::Run(load) => write(&load, true, cli.output, &stop),
-        Verb::Check(check) => self::check(&check, cli.output, &stop),
+        Verb::Write(load) => write(&load, false, cli.output),
+        Verb::Run(load) => write(&load, true, cli.output),
+        Verb::Check(check) => self::check(&check, cli.output),
         Verb::Compare(compare) => replicas::compare(&compare, cli.output),
     }
 }
 
+/// Returns a flag that SIGINT and SIGTERM set. Only a workload may end this way: an interrupted check has not read
+/// every block, so it must not exit with 0.
+fn stop_on_signal() -> Result<Arc<AtomicBool>> {
+    let stop = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM] {
+        signal_hook::flag::register(signal, Arc::clone(&stop)).context("cannot catch signals")?;
+    }
+    Ok(stop)
+}
+
 /// Runs a write workload. With `read`, it also mixes in reads, and checks the whole device at the end.
-fn write(load: &Load, read: bool, output: Output, stop: &Arc<AtomicBool>) -> Result<ExitCode> {
+fn write(load: &Load, read: bool, output: Output) -> Result<ExitCode> {
+    let stop = stop_on_signal()?;
     let device = Device::open(&load.on.device, true)?;
     let size_blocks = match load.blocks {
         0 => device.size_blocks,
@@ -88,23 +95,23 @@ fn write(load: &Load, read: bool, output: Output, stop: &Arc<AtomicBool>) -> Res
         stop_at_wrong: true,
     };
     let obeyed = saved.obeyed.clone();
-    let (saved, mut report) = engine::work(&device, saved, pattern, bounds, stop)?;
+    let (saved, mut report) = engine::work(&device, saved, pattern, bounds, &stop)?;
     report.obeyed = obeyed;
     report.show(output);
     if !read || report.wrong_blocks() > 0 || report.io_errors > 0 {
         return Ok(report.exit_code());
     }
-    let report = read_all(&device, saved, &load.on, &Arc::default())?;
+    let report = read_all(&device, saved, &load.on)?;
     report.show(output);
     Ok(report.exit_code())
 }
 
-fn check(check: &Check, output: Output, stop: &Arc<AtomicBool>) -> Result<ExitCode> {
+fn check(check: &Check, output: Output) -> Result<ExitCode> {
     let device = Device::open(&check.on.device, false)?;
     let how = beginning(&check.on, &device, false);
     let saved = Saved::open(&check.on.journal, how, true)?;
     let obeyed = saved.obeyed.clone();
-    let mut report = read_all(&device, saved, &check.on, stop)?;
+    let mut report = read_all(&device, saved, &check.on)?;
     report.obeyed = obeyed;
     report.show(output);
     Ok(report.exit_code())
@@ -119,7 +126,7 @@ fn beginning(on: &On, device: &Device, fresh: bool) -> Beginning {
 }
 
 /// Reads and checks every block that the journal covers.
-fn read_all(device: &Device, saved: Saved, on: &On, stop: &Arc<AtomicBool>) -> Result<Report> {
+fn read_all(device: &Device, saved: Saved, on: &On) -> Result<Report> {
     let mix = Mix {
         read_percent: 100,
         zero_percent: 0,
@@ -138,7 +145,7 @@ fn read_all(device: &Device, saved: Saved, on: &On, stop: &Arc<AtomicBool>) -> R
         errors_max: on.errors_max,
         stop_at_wrong: false,
     };
-    let (_, report) = engine::work(device, saved, pattern, bounds, stop)?;
+    let (_, report) = engine::work(device, saved, pattern, bounds, &Arc::default())?;
     Ok(report)
 }
 

@@ -4,8 +4,12 @@
     reason = "the whole file is one: cargo builds it for tests only"
 )]
 
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 fn verify(dir: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ubs-verify"));
@@ -31,7 +35,7 @@ fn report(output: &Output) -> serde_json::Value {
 fn device() -> tempfile::TempDir {
     // Use the build directory, because the system's temporary directory may not support direct IO.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let file = std::fs::File::create(dir.path().join("dev")).unwrap();
+    let file = File::create(dir.path().join("dev")).unwrap();
     file.set_len(4 << 20).unwrap();
     dir
 }
@@ -66,6 +70,34 @@ fn written_data_passes_the_check_and_lost_writes_fail_it() {
         report(&check)["wrongBlocks"].as_u64() > Some(50),
         "{check:?}"
     );
+}
+
+#[test]
+fn an_interrupted_check_does_not_report_success() {
+    const BLOCKS: u64 = 1 << 18;
+    let dir = device();
+    let file = File::options().write(true).open(dir.path().join("dev"));
+    let file = file.unwrap();
+    file.set_len(BLOCKS << 12).unwrap();
+    let load = ["write", "dev", "--journal", "j", "--fresh", "--ops", "1"];
+    assert_eq!(code(&verify(dir.path(), &load)), 0);
+    // With the last block corrupt, a check that runs to its end fails too.
+    file.write_all_at(&[7; 4096], (BLOCKS - 1) << 12).unwrap();
+    file.sync_all().unwrap();
+
+    let journal_bytes = || dir.path().join("j").metadata().unwrap().len();
+    let before = journal_bytes();
+    let mut check = Command::new(env!("CARGO_BIN_EXE_ubs-verify"));
+    let check = check.args(["check", "dev", "--journal", "j"]);
+    let mut check = check.current_dir(&dir).spawn().unwrap();
+    // A check appends to the journal before its first read.
+    let has_started = (0..60_000).any(|_| {
+        std::thread::sleep(Duration::from_millis(1));
+        journal_bytes() > before
+    });
+    kill_process(Pid::from_child(&check), Signal::TERM).unwrap();
+    let status = check.wait().unwrap();
+    assert!(has_started && !status.success(), "{status}");
 }
 
 #[test]

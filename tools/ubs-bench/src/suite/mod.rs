@@ -1,5 +1,5 @@
 //! `ubs-bench suite`: measures the performance targets (budgets) T1 to T15, as far as this machine allows.
-//! docs/benchmarks.md describes them.
+//! docs/internals/benchmarks.md describes them.
 
 mod backups;
 mod child;
