@@ -190,7 +190,7 @@ async fn follow_slices(
 }
 
 /// Takes a snapshot at every interval, and forwards the new generations to the reactor. When the snapshot is complete,
-/// deletes all older snapshots of the volume.
+/// deletes the previous snapshot of this run.
 async fn make_snapshots(
     client: &MetadClient,
     (volume, host): (VolumeId, HostId),
@@ -200,23 +200,25 @@ async fn make_snapshots(
     let run = Uuid::new_v4().simple();
     let mut due = tokio::time::interval(every);
     let (mut made, mut after) = (0u64, 0);
+    let mut previous = None;
     loop {
         due.tick().await;
         made += 1;
         let name = format!("{run}-{made}");
         client.create_snapshot([volume].into(), name).await?;
+        let mut created: Option<Generation> = None;
         loop {
             let desire = client.watch_attachments(host, after).await?;
             after = desire.index;
             let ours = desire.volumes.into_iter().find(|v| v.volume == volume);
             let Some(ours) = ours else { return Ok(()) };
-            let (pending, snapshots) = (ours.generations.pending(), &ours.generations.snapshots);
-            let known: Vec<Generation> = snapshots.keys().copied().collect();
+            let pending = ours.generations.pending();
             send(words, Word::Generations(ours.generations));
-            if pending.is_none() {
-                let older = known.split_last().map_or(&[][..], |(_, older)| older);
-                for generation in older {
-                    client.delete_snapshot(volume, *generation).await?;
+            // Only one snapshot can be pending, and only this host can complete it.
+            created = created.or(pending);
+            if let (Some(created), None) = (created, pending) {
+                if let Some(older) = previous.replace(created) {
+                    client.delete_snapshot(volume, older).await?;
                 }
                 break;
             }
