@@ -1,4 +1,4 @@
-//! `ubsctl backup …`: volumes in a bucket.
+//! `ubsctl backup …`: incremental backups of volumes in an S3 bucket, with restore, verification and retention.
 
 mod create;
 mod export;
@@ -22,7 +22,7 @@ use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Back up a volume to a bucket. After the first backup, only changes are sent.
+    /// Back up a volume to a bucket. The first backup is full, and later ones are incremental.
     #[command(
         after_help = "Examples:\n  ubsctl backup create data --bucket site\n  \
         ubsctl backup create data --bucket site --keep 24      # and delete older backups\nThe \
@@ -36,17 +36,17 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: Choice,
     },
-    /// List the backups in a bucket. Needs no cluster.
+    /// List the backups in a bucket. Needs only the bucket, not the cluster.
     #[command(visible_alias = "list")]
     Ls {
-        /// Name or UUID of a volume, which need not exist any more [default: all]
+        /// List only the backups of this volume, given by name or UUID. It may be a deleted volume [default: all]
         volume: Option<String>,
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Show the details of a backup. Needs no cluster.
+    /// Show the details of a backup. Needs only the bucket, not the cluster.
     Show {
-        /// The backup; without @POINT, the newest.
+        /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
         #[arg(value_name = "VOLUME[@POINT]")]
         point: BackupName,
         #[command(flatten)]
@@ -54,7 +54,7 @@ pub(crate) enum Verb {
     },
     /// Read all blocks of a backup and check their checksums. Needs only the bucket.
     Verify {
-        /// Which; without @POINT the newest.
+        /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
         #[arg(value_name = "VOLUME[@POINT]")]
         point: BackupName,
         #[command(flatten)]
@@ -66,10 +66,10 @@ pub(crate) enum Verb {
         ubsctl backup export data@12 --bucket site --to /dev/sdx\n  ubsctl backup export data --bucket site --to - | zstd > data.img.zst"
     )]
     Export {
-        /// Which; without @POINT the newest.
+        /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
         #[arg(value_name = "VOLUME[@POINT]")]
         point: BackupName,
-        /// A file, an unused block device that is large enough, a pipe, or `-` for standard output.
+        /// Write to this file, pipe or unused block device, which must be large enough. Use `-` for standard output.
         #[arg(long, value_name = "PATH")]
         to: PathBuf,
         /// Overwrite a file or device that is not blank.
@@ -78,7 +78,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Create a volume from a backup, with the options and labels of the original.
+    /// Restore a backup to a new volume, with the options and labels of the original.
     #[command(
         after_help = "Examples:\n  ubsctl backup restore data --bucket site\n  \
         ubsctl backup restore data@12 --bucket site --to data-of-monday\n  ubsctl backup restore data --bucket site \
@@ -87,7 +87,7 @@ pub(crate) enum Verb {
         come from another cluster."
     )]
     Restore(restore::Restore),
-    /// Back up one volume at an interval, or list such schedules. `ubsctl schedule` has more options.
+    /// Schedule backups of one volume at an interval, or list such schedules. `ubsctl schedule` has more options.
     #[command(
         after_help = "Examples:\n  ubsctl backup schedule data --bucket site --every 1h --keep 24\n  ubsctl backup schedule \
         data --bucket site --off\n  ubsctl backup schedule                 # all, with the last one and the next\nThe \
@@ -95,13 +95,13 @@ pub(crate) enum Verb {
         tiered retention."
     )]
     Schedule {
-        /// Name or uuid [default: show all]
+        /// Name or UUID of the volume to back up [default: show all]
         #[arg(add = complete::volumes(), requires = "bucket")]
         volume: Option<String>,
-        /// The bucket, by the name of its file in /etc/ublkstor/buckets
+        /// Use this bucket, named after its file in /etc/ublkstor/buckets.
         #[arg(long, value_name = "BUCKET", requires = "volume")]
         bucket: Option<String>,
-        /// The interval between backups, such as 1h or 1d.
+        /// Make a backup at this interval, such as 1h or 1d.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         every: Option<u64>,
         /// Keep this many backups and delete the older ones [default: keep all]
@@ -120,7 +120,7 @@ pub(crate) enum Verb {
     /// Delete backups. Data shared with other backups is kept.
     #[command(visible_alias = "rm")]
     Delete {
-        /// The backups, as `backup ls` shows them.
+        /// The backups to delete, each as a volume and a backup number, such as data@12.
         #[arg(required = true, value_name = "VOLUME@POINT")]
         points: Vec<BackupName>,
         /// Confirm the deletion.
@@ -129,7 +129,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         bucket: Choice,
     },
-    /// Delete the backups of a volume that no --keep option keeps.
+    /// Delete old backups of a volume, according to the retention that the --keep options specify.
     #[command(
         after_help = "Examples:\n  ubsctl backup prune data --bucket site --keep-last 3\n  \
         ubsctl backup prune data --bucket site --schedule nightly --keep-daily 7 --keep-monthly 6\n\
@@ -143,10 +143,10 @@ pub(crate) enum Verb {
     },
 }
 
-/// Which bucket.
+/// The `--bucket` option.
 #[derive(clap::Args)]
 pub(crate) struct Choice {
-    /// The bucket, by the name of its file in /etc/ublkstor/buckets
+    /// Use this bucket, named after its file in /etc/ublkstor/buckets.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
 }

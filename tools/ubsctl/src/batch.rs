@@ -1,4 +1,5 @@
-//! Verbs that send several commands to metad. If metad would refuse one of them, none is sent.
+//! Sends several commands to metad, after a dry run on the leader. If the dry run refuses one of them, none is sent.
+//! This is not a transaction: a concurrent change can still cause a refusal halfway.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -32,7 +33,8 @@ impl Context {
         accepted.await.map(drop)
     }
 
-    /// Like [`Self::dry_run`], but skips a single command, which changes nothing if it is refused.
+    /// Calls [`Self::dry_run`] if there are several commands. A single command needs no check, because it changes
+    /// nothing if it is refused.
     pub(crate) async fn check_all(&self, commands: Vec<Command>) -> Result<(), MetadError> {
         if commands.len() < 2 {
             return Ok(());

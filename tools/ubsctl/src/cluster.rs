@@ -1,4 +1,4 @@
-//! `ubsctl cluster …`: the members of metad, and what holds for all stores.
+//! `ubsctl cluster …`: the status and quorum of metad's members, and the limits that apply to the whole cluster.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -14,24 +14,25 @@ use serde_json::json;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Each member as it sees itself; members that do not answer, too.
+    /// Show the status of each metad member, including unreachable ones. Works without a leader.
     Status,
-    /// How far stores may be filled: shows the limits, or changes those that are given.
+    /// Show or change the capacity limits, the trash retention and the replacement timeout.
     #[command(
         after_help = "Example: ubsctl cluster limits --overcommit-percent 400 --high-water-percent 80\n\
         What is promised or in use already stays."
     )]
     Limits {
-        /// What a store may promise to volumes, in percent of its size: 10 to 10000
+        /// Set how much volume size may be provisioned on a store, in percent of its capacity: 10 to 10000.
         #[arg(long, value_name = "PERCENT")]
         overcommit_percent: Option<u32>,
-        /// From so much use on a store is given no new volumes: 1 to 100
+        /// Place no new volumes on a store whose usage has reached this percentage: 1 to 100.
         #[arg(long, value_name = "PERCENT")]
         high_water_percent: Option<u32>,
-        /// How long deleted volumes are kept, as 7d; 0s: not at all
+        /// Keep deleted volumes in the trash for this long, such as 7d. With 0s, they are deleted immediately.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         keep_deleted: Option<u64>,
-        /// How long a store may be away until others take its place, as 1h; 0s: for ever
+        /// Rebuild a store's replicas elsewhere after it has been offline or faulted for this long, such as 1h. With
+        /// 0s, stores are never replaced automatically.
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         replace_after: Option<u64>,
     },
@@ -89,7 +90,7 @@ async fn limits(context: &Context, new: NewSpaceLimits) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What the answering members know, with a verdict: an error if there is no leader.
+/// Prints the status that each member reports. Fails if there is no leader with a quorum.
 async fn status(context: &Context) -> Result<(), Failure> {
     let members = context.client.member_statuses().await;
     let standing = Standing::of(&members);
@@ -109,12 +110,13 @@ async fn status(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Whether the members can decide anything. A leader that is cut off may still call itself one.
+/// Whether metad has a quorum and a leader. A leader that is cut off from the majority may still report itself as the
+/// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     /// There is a leader with a majority.
     Led,
-    /// Enough answer, and none knows a leader.
+    /// A majority of the members answers, but none of them knows a leader.
     Leaderless,
     Minority {
         answering: usize,
@@ -122,7 +124,8 @@ pub(crate) enum Standing {
     },
 }
 
-/// What members say that answer, but for those without whom the others go on.
+/// Returns the statuses of the members that answer, except those that the newest leader's membership no longer
+/// includes.
 pub(crate) fn taking_part(asked: &[Asked]) -> Vec<&MemberStatus> {
     let mut answers: Vec<&MemberStatus> = asked.iter().flat_map(|(_, s)| s).collect();
     let led = answers.iter().filter(|s| s.leader != 0);

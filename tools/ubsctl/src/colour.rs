@@ -1,11 +1,11 @@
-//! Colours of what needs attention, on terminals that want them (`NO_COLOR`, `CLICOLOR_FORCE`).
+//! Colours the states that need attention in terminal output. `NO_COLOR` and `CLICOLOR_FORCE` override the default.
 
 use console::{Style, colors_enabled};
 use tabled::Table;
 use tabled::settings::Color;
 use tabled::settings::object::Cell;
 
-/// How bad a word is.
+/// The severity of a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Tone {
     Warning,
@@ -30,7 +30,7 @@ fn tone(text: &str) -> Option<Tone> {
     text.split(',').filter_map(word).max()
 }
 
-/// Colours the cells of a table that are states. `first`: the row of the table with the first of `rows`.
+/// Colours the table cells that contain states. `first` is the table row at which `rows` begins.
 pub(crate) fn states(table: &mut Table, columns: &[&str], rows: &[&Vec<String>], first: usize) {
     let states = |column: &usize| STATES.contains(&columns[*column]);
     for column in (0..columns.len()).filter(states) {
@@ -45,7 +45,7 @@ pub(crate) fn states(table: &mut Table, columns: &[&str], rows: &[&Vec<String>],
     }
 }
 
-/// The value of a key, in the colour of the state that it is.
+/// Returns the value, coloured if the key is one whose values are states.
 pub(crate) fn value(key: &str, value: &str) -> String {
     if STATES.contains(&key.to_uppercase().as_str()) {
         return word(value);
@@ -53,7 +53,7 @@ pub(crate) fn value(key: &str, value: &str) -> String {
     value.to_owned()
 }
 
-/// A state in its colour.
+/// Returns a state in the colour of its severity.
 pub(crate) fn word(text: &str) -> String {
     let style = match tone(text.trim()) {
         Some(Tone::Bad) => Style::new().red(),
@@ -71,7 +71,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn the_worst_word_counts_and_what_is_well_has_no_colour() {
+    fn the_worst_state_decides_the_colour_and_healthy_states_have_none() {
         assert_eq!(tone("online"), None);
         assert_eq!(tone("3/3"), None);
         assert_eq!(tone("2/3"), Some(Tone::Warning));

@@ -1,5 +1,5 @@
-//! What shells offer for arguments that name something in the cluster: asked of metad while the user waits, so only
-//! for a moment, and silent if it does not answer.
+//! Shell completion for the names of volumes, snapshots, schedules, servers, stores and hosts. The user waits while
+//! metad is queried, so the timeout is short, and a failure silently yields no candidates.
 
 use crate::context::{Context, Globals};
 use crate::failure::Failure;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The options of every verb, from the environment alone.
+/// The global options, parsed from the environment without a command line.
 #[derive(Parser)]
 struct Bare {
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! What the command line says of itself to shells, to man and to scripts.
+//! `ubsctl completions`, `man` and `version`: print the shell completion script, write the man pages, and print the
+//! version.
 
 use crate::failure::Failure;
 use crate::output::{Format, document, say};
@@ -7,24 +8,25 @@ use clap_complete::env::Shells;
 use serde_json::json;
 use std::path::PathBuf;
 
-/// `completions`.
+/// The arguments of `completions`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// For which shell
+    /// The shell that will load the script.
     shell: Shell,
 }
 
-/// `man`.
+/// The arguments of `man`.
 #[derive(clap::Args)]
 pub(crate) struct ManArgs {
-    /// Where to write ubsctl.1 and a page for each command; it must exist
+    /// An existing directory, which receives ubsctl.1 and a page for each command.
     dir: PathBuf,
 }
 
-/// Set by the scripts when they ask this program what can follow.
+/// The environment variable that the completion scripts set when they call ubsctl for candidates.
 pub(crate) const VARIABLE: &str = "UBSCTL_COMPLETE";
 
-/// A script that asks this program, which knows the names in the cluster too.
+/// Prints the completion script. The script calls ubsctl for candidates, so it can also complete names from the
+/// cluster.
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let (shells, name) = (Shells::builtins(), args.shell.to_string());
     let shell = shells.completer(&name);

@@ -1,4 +1,4 @@
-//! What every verb has: a client, an output format, patience.
+//! The global options, and the context that commands share: the metad client, the output format and the timeout.
 
 use crate::failure::Failure;
 use crate::interrupt::Interrupts;
@@ -12,18 +12,18 @@ use std::time::Duration;
 const CONFIG: &str = "/etc/ublkstor/ubsctl.toml";
 const METAD_DEFAULT: &str = "127.0.0.1:7700";
 const METAD_VARIABLE: &str = "UBS_METAD";
-/// Longest wait until some member of metad takes a connection.
+/// The timeout for connecting to any member of metad.
 const REACH_MS: u64 = 5_000;
-/// Silence after which one is told what is waited for.
+/// How long to wait for metad before printing that ubsctl is still trying.
 const SILENCE: Duration = Duration::from_secs(3);
 
-/// Heading of the options of every verb, so that help texts show a verb's own first.
+/// The help heading of the global options. With a separate heading, a command's own options are listed first.
 const COMMON: &str = "Options of every command";
 
-/// Options of every verb.
+/// The options that every command accepts.
 #[derive(clap::Args)]
 pub(crate) struct Globals {
-    /// Members of metad, host:port, separated by commas [default: `metad` in the configuration,
+    /// Connect to these metad members: host:port, separated by commas [default: `metad` in the configuration,
     /// else 127.0.0.1:7700]
     #[arg(
         long,
@@ -35,17 +35,18 @@ pub(crate) struct Globals {
         value_name = "ADDRESSES"
     )]
     metad: Vec<String>,
-    /// Configuration file [default: /etc/ublkstor/ubsctl.toml, if it is there]
+    /// Read this configuration file [default: /etc/ublkstor/ubsctl.toml, if it is there]
     #[arg(long, global = true, help_heading = COMMON, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Output format
+    /// Print the output in this format.
     #[arg(short, long, global = true, help_heading = COMMON, value_enum,
         default_value_t = Output::Table)]
     pub(crate) output: Output,
-    /// Tables without headings
+    /// Print tables without column headers.
     #[arg(long, global = true, help_heading = COMMON)]
     pub(crate) no_headers: bool,
-    /// Longest wait for an answer and for --wait, in seconds; metad must be reached within 5
+    /// Wait at most this many seconds for an answer, and for --wait. Connecting to metad times out after at most 5
+    /// seconds.
     #[arg(long, global = true, help_heading = COMMON, default_value_t = 60,
         value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..=86_400))]
@@ -61,7 +62,7 @@ impl Globals {
         self.output.into()
     }
 
-    /// Where the files of buckets are.
+    /// Returns the directory of the bucket files, which is beside the configuration file.
     pub(crate) fn buckets(&self) -> PathBuf {
         self.config_path().with_file_name("buckets")
     }
@@ -70,7 +71,7 @@ impl Globals {
         self.config.as_deref().unwrap_or(Path::new(CONFIG))
     }
 
-    /// Who has named the members, for people who wonder that nobody answers.
+    /// Describes where the addresses of metad came from, so that the operator can correct them if no member answers.
     pub(crate) fn who_named(&self) -> String {
         if self.metad.iter().any(|m| !m.is_empty()) {
             return format!("they were named by --metad or {METAD_VARIABLE}");
@@ -119,7 +120,7 @@ impl Context {
         Self::asking(globals, Self::members(globals)?)
     }
 
-    /// The members that somebody named: on the command line, in the environment, in the file.
+    /// Returns the addresses of metad from the command line or the environment, or else from the configuration file.
     pub(crate) fn members(globals: &Globals) -> Result<Option<Vec<String>>, Failure> {
         let named = globals.metad.iter().filter(|m| !m.is_empty());
         let mut members: Vec<String> = named.cloned().collect();
@@ -129,7 +130,8 @@ impl Context {
         Ok(Some(members).filter(|m| !m.is_empty()))
     }
 
-    /// Asks these members; `None`: one on this machine, as `dev` and single hosts have it. Needs a `LocalSet`.
+    /// Creates a context that connects to these members. `None` means the default address on this machine. Needs a
+    /// `LocalSet`.
     pub(crate) fn asking(globals: &Globals, members: Option<Vec<String>>) -> Result<Self, Failure> {
         let members = members.unwrap_or_else(|| vec![METAD_DEFAULT.into()]);
         for member in &members {
@@ -139,12 +141,12 @@ impl Context {
         let mut config = ClientConfig::new(members, concat!("ubsctl ", env!("CARGO_PKG_VERSION")));
         config.deadline_ms = globals.timeout * 1_000;
         config.reach_ms = Some(REACH_MS.min(config.deadline_ms));
-        // So that each is tried.
+        // Divide the time among the members, so that each of them is tried.
         let count = u64::try_from(config.members.len()).unwrap_or(u64::MAX);
         config.connect_timeout_ms = (REACH_MS * 9 / 10 / count).clamp(200, 2_000);
         let client = MetadClient::new(config);
         let format = globals.format();
-        // What fails is one document for scripts.
+        // Print these notices only for tables. With JSON output, standard error must hold a single error document.
         if format == Format::Table {
             tokio::task::spawn_local(break_silence(client.clone()));
             tokio::task::spawn_local(tell_outdated(client.clone(), globals.who_named()));
@@ -165,7 +167,8 @@ async fn break_silence(client: MetadClient) {
     }
 }
 
-/// The addresses work as long as the member that was removed still runs.
+/// Warns if a configured address belongs to a member that was removed. Such an address works only while that member
+/// still runs.
 async fn tell_outdated(client: MetadClient, who_named: String) {
     let why = client.outdated().await;
     remark(&format!(

@@ -1,4 +1,4 @@
-//! A whole cluster of child processes in one directory, for trying out: `ubsctl dev`.
+//! `ubsctl dev …`: runs a development cluster as child processes, with all its files in one directory.
 
 use crate::failure::Failure;
 use crate::output::{Format, Row, print_list, remark, say, size, whole_blocks};
@@ -17,80 +17,80 @@ use std::time::{Duration, Instant};
 /// metad's default for `raft.heartbeat_ms`.
 const DEFAULT_HEARTBEAT_MS: u64 = 250;
 
-/// What to do with it.
+/// The subcommands of `dev`.
 #[derive(clap::Subcommand)]
 pub(crate) enum Verb {
-    /// Create the cluster if the directory holds none, start what does not run, wait until it serves. One that is there
-    /// gets more storage servers if --storageds says so; other options that it does not follow are named
+    /// Create or start the cluster in a directory, and wait until it is ready. For an existing cluster, --storageds can
+    /// add servers; other options that differ are reported and ignored.
     #[command(after_help = "Examples:\n  ubsctl dev up --dir /tmp/ubs\n  \
         ubsctl dev up --dir /tmp/ubs --storageds 5  # two more, like those that are there\n  \
         ubsctl dev up --dir /tmp/ubs --no-clientd   # servers only; volumes cannot be attached")]
     Up(Up),
-    /// Stop every daemon in order; attached devices are detached by you, before
+    /// Stop all daemons cleanly. Detach all volumes first.
     Down(Down),
-    /// Which daemons run, and where
+    /// List the daemons, with their process IDs, addresses and log files.
     Status(Dir),
     /// Start one daemon
     Start(Named),
-    /// Stop one daemon in order (SIGTERM)
+    /// Stop one daemon cleanly (SIGTERM)
     Stop(Named),
     /// Kill one daemon (SIGKILL)
     Kill(Named),
 }
 
-/// Where the cluster is.
+/// The `--dir` option.
 #[derive(clap::Args)]
 pub(crate) struct Dir {
-    /// Directory of the cluster
+    /// Use this directory for the cluster's configuration, data and logs.
     #[arg(long, default_value = "ublkstor-dev", value_name = "DIR")]
     dir: PathBuf,
 }
 
-/// How a new cluster looks, as far as it was said.
+/// The arguments of `dev up`. An option is `None` if it was not given.
 #[derive(clap::Args)]
 pub(crate) struct Up {
     #[command(flatten)]
     at: Dir,
-    /// Members of metad: 1 or 3 [default: 3]
+    /// Run this many metad members: 1 or 3 [default: 3]
     #[arg(long)]
     metads: Option<u8>,
-    /// Heartbeat interval of metad in a new cluster, in milliseconds. Election timeouts follow it; raise it on a slow
-    /// or emulated machine [default: 250]
+    /// Set metad's heartbeat interval for a new cluster, in milliseconds. Election timeouts scale with it, so raise it
+    /// on a slow or emulated machine [default: 250]
     #[arg(long, env = "UBS_DEV_HEARTBEAT_MS", value_name = "MS", value_parser = clap::value_parser!(u64).range(10..=60_000))]
     heartbeat_ms: Option<u64>,
-    /// Storage servers [default: 3]
+    /// Run this many storage servers [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
     storageds: Option<u8>,
-    /// Stores of each server [default: 1]
+    /// Create this many stores on each server [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=24))]
     stores: Option<u8>,
-    /// Size of each store, as 4GiB [default: 4GiB]
+    /// Create stores of this size, such as 8GiB [default: 4GiB]
     #[arg(long, value_parser = parse, value_name = "SIZE")]
     store_bytes: Option<u64>,
     /// Do not start clientd. By default it is started, and uses NBD if ublk is not available
     #[arg(long)]
     no_clientd: bool,
-    /// Where the daemons' programs are [default: beside ubsctl]
+    /// Look for the daemons' executables in this directory [default: beside ubsctl]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
 }
 
-/// How to end it.
+/// The arguments of `dev down`.
 #[derive(clap::Args)]
 pub(crate) struct Down {
     #[command(flatten)]
     at: Dir,
-    /// Remove the directory with all data afterwards
+    /// Delete the directory and all data in it afterwards.
     #[arg(long)]
     wipe: bool,
 }
 
-/// One daemon.
+/// The arguments of the subcommands that act on one daemon.
 #[derive(clap::Args)]
 pub(crate) struct Named {
     #[command(flatten)]
     at: Dir,
-    /// Its name, as `dev status` shows it
+    /// Name of the daemon, as `dev status` shows it.
     name: String,
 }
 
@@ -160,7 +160,8 @@ async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Fai
         None => FrontEnd::Ublk,
     };
     let plan = plan(up, front_end)?;
-    // Of a cluster that was there each server shows by one store that it serves; more may have been lost since.
+    // In an existing cluster, one online store is enough for a server to count as ready, because others may have been
+    // lost since its creation.
     let (mut cluster, stores) = match Cluster::open(&up.at.dir) {
         Ok(mut cluster) => {
             enlarge(up, &plan, &mut cluster)?;
@@ -184,7 +185,7 @@ async fn bring_up(up: &Up, format: Format, patience: Duration) -> Result<(), Fai
     Ok(())
 }
 
-/// The reason why a clientd started by this process could not use ublk, if there is one.
+/// Returns the reason why a clientd started by this process could not use ublk, if there is one.
 fn why_no_ublk() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("ublk needs root".to_owned());
@@ -222,7 +223,7 @@ fn plan(up: &Up, front_end: FrontEnd) -> Result<Plan, Failure> {
     })
 }
 
-/// What a storaged of the cluster was told of its stores.
+/// The part of a storaged's configuration that lists its stores.
 #[derive(Default, Deserialize)]
 struct Stores {
     #[serde(default)]
@@ -234,7 +235,7 @@ struct StoreFile {
     create_bytes: u64,
 }
 
-/// The stores of the first storaged.
+/// Returns the stores in the configuration of the first storaged.
 fn first_stores(cluster: &Cluster) -> Vec<StoreFile> {
     let first = cluster.daemons().iter().find(|d| d.kind == Kind::Storaged);
     let stores = first.and_then(|d| input::read_toml::<Stores>(&d.config).ok());
@@ -252,14 +253,14 @@ struct RaftSection {
     heartbeat_ms: u64,
 }
 
-/// The heartbeat interval of the first member, if its configuration sets one.
+/// Returns the heartbeat interval of the first member, if its configuration sets one.
 fn configured_heartbeat_ms(cluster: &Cluster) -> Option<u64> {
     let first = cluster.daemons().iter().find(|d| d.kind == Kind::Metad)?;
     let file = input::read_toml::<MemberFile>(&first.config).ok()?;
     Some(file.raft.heartbeat_ms)
 }
 
-/// Adds storage servers like those that are there, if more are wanted.
+/// Adds storage servers, configured like the existing ones, if `--storageds` asks for more.
 fn enlarge(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
     let Some(storageds) = up.storageds else {
         return Ok(());
@@ -285,7 +286,7 @@ fn enlarge(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Names the options that ask for something else than the cluster is, which stays as it is.
+/// Warns about the options that differ from the existing cluster. The cluster is not changed.
 fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
     let count = |kind| cluster.daemons().iter().filter(|d| d.kind == kind).count();
     let stores = first_stores(cluster);
@@ -349,7 +350,8 @@ fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
     }
 }
 
-/// Starts what does not run, and waits until all serve. What was being killed when we came is started when it is gone.
+/// Starts the daemons that are not running, and waits until all are ready. A daemon that was still exiting when this
+/// command began is started once it has exited.
 async fn start_until_serving(
     cluster: &mut Cluster,
     stores: usize,
@@ -367,7 +369,7 @@ async fn start_until_serving(
     }
 }
 
-/// Waits until metad has a leader, and hears of every storaged with so many stores, and of clientd.
+/// Waits until metad has a leader and reports clientd, and `stores` stores of each storaged, as online.
 async fn everybody_serves(
     cluster: &Cluster,
     stores: usize,
@@ -415,7 +417,7 @@ async fn everybody_serves(
     Ok(())
 }
 
-/// Stores that are served, at most so many of a server.
+/// Counts the online stores, at most `of_server` for each server.
 fn serving(stores: &[StoreView], of_server: usize) -> usize {
     let mut servers: BTreeMap<ServerId, usize> = BTreeMap::new();
     for store in stores.iter().filter(|s| s.liveness == Liveness::Online) {
@@ -424,7 +426,7 @@ fn serving(stores: &[StoreView], of_server: usize) -> usize {
     servers.values().map(|count| (*count).min(of_server)).sum()
 }
 
-/// Ends when a daemon does.
+/// Completes as soon as any daemon is not running.
 async fn first_death(cluster: &Cluster) {
     while cluster.daemons().iter().all(|d| d.alive().is_some()) {
         tokio::time::sleep(Duration::from_millis(200)).await;

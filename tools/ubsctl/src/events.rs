@@ -1,4 +1,4 @@
-//! `ubsctl events`: what happened.
+//! `ubsctl events`: lists or follows the cluster's event log.
 
 use crate::complete;
 use crate::context::Context;
@@ -7,16 +7,16 @@ use crate::output::{Format, Row, document_of_stream, print_list, say, time};
 use control_state::{EventRecord, Subject};
 use documents::event::to_json;
 
-/// `events`.
+/// The arguments of `events`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Only events after this index.
+    /// Show only the events after this index.
     #[arg(long, default_value_t = 0, value_name = "INDEX")]
     after: u64,
-    /// Only events of this volume, its snapshots and resilvers; also of one that is gone.
+    /// Show only the events of this volume, including its snapshots and resilvers. Works for deleted volumes too.
     #[arg(long, value_name = "VOLUME", add = complete::volumes())]
     volume: Option<String>,
-    /// Go on with each new event; as JSON one document per line.
+    /// Keep running and print new events as they occur. With -o json, each line is one document.
     #[arg(long)]
     follow: bool,
 }
@@ -47,7 +47,7 @@ pub(crate) async fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A volume that is there, or else the last one that was called so.
+/// Finds the volume with this name or, if there is none, the most recently deleted volume that had the name.
 async fn subject(context: &Context, volume: &str) -> Result<Subject, Failure> {
     let unknown = match context.volume(volume).await {
         Ok(found) => return Ok(Subject::Volume(found.id)),

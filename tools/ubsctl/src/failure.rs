@@ -1,26 +1,26 @@
-//! How a run can end, and the exit code of each end.
+//! The errors of ubsctl, and the exit code of each.
 
 use control_api::client::MetadError;
 use control_state::RefusalCode;
 
-/// For `--help`.
+/// The summary of the exit codes in `--help`.
 pub(crate) const EXIT_CODES: &str = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 refused for \
     safety; 4 timed out or interrupted, the work goes on; 5 not found.";
 
-/// An end that is not success: one sentence, with what helps.
+/// The reason why a command failed: one sentence that includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("{0}")]
     Error(String),
     #[error("{0}")]
     Unreachable(String),
-    /// The command line or a value in it.
+    /// The command line, or a value in it, is invalid.
     #[error("{0}")]
     Usage(String),
-    /// It could have lost data or taken a volume from somebody.
+    /// The command was refused, because it could lose data or take a volume from the host that uses it.
     #[error("{0}")]
     Unsafe(String),
-    /// `--wait` gave up; what was asked for goes on.
+    /// The wait timed out or was interrupted. The requested operation continues.
     #[error("{0}")]
     StillGoing(String),
     #[error("{0}")]
@@ -50,7 +50,7 @@ impl Failure {
         }
     }
 
-    /// A stable word for the kind, for scripts.
+    /// Returns a stable name for the kind of failure, for scripts.
     pub(crate) const fn code(&self) -> &'static str {
         match self {
             Self::Error(_) => "error",

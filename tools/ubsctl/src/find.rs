@@ -1,4 +1,4 @@
-//! Finds what people name, and follows it until something has happened.
+//! Looks up volumes, servers, stores and hosts by name, ID or UUID prefix, and watches objects for `--wait`.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -6,10 +6,10 @@ use control_api::client::MetadError;
 use control_api::{Filter, HostView, ServerView, SnapshotView, StoreView, Versioned, VolumeView};
 use uuid::Uuid;
 
-/// As many digits as the first group of a UUID has: fewer could be meant as a name.
+/// The shortest accepted UUID prefix, which is the first group of a UUID. A shorter one could be meant as a name.
 const UUID_DIGITS_MIN: usize = 8;
 
-/// Everything of this name, at once.
+/// Returns a filter that selects the objects with this name, or all if it is empty, without waiting for a change.
 pub(crate) fn named(name: &str) -> Filter {
     Filter {
         name: name.to_owned(),
@@ -24,7 +24,8 @@ impl Context {
         find("volume", name, look, uuid).await
     }
 
-    /// Several volumes, each once: all are there before anything is done to the first.
+    /// Looks up several volumes and removes duplicates. An unknown name thus fails a command before it changes any
+    /// volume.
     pub(crate) async fn volumes(&self, names: &[String]) -> Result<Vec<VolumeView>, Failure> {
         let mut found: Vec<VolumeView> = Vec::new();
         for name in names {
@@ -52,13 +53,14 @@ impl Context {
         .await
     }
 
-    /// The client host of a name or id.
+    /// Looks up a host by name, ID or UUID.
     pub(crate) async fn host(&self, name: &str) -> Result<HostView, Failure> {
         let look = |filter| self.client.hosts(filter);
         find("host", name, look, |h: &HostView| (h.uuid, h.name.clone())).await
     }
 
-    /// Follows a volume (`None`: it is gone) until `done` gives something, the time is up or the user has had enough.
+    /// Watches a volume until `done` returns a value. `done` receives `None` if the volume does not exist. Returns
+    /// `None` after the timeout or Ctrl-C.
     pub(crate) async fn follow_volume<T>(
         &self,
         name: &str,
@@ -68,7 +70,7 @@ impl Context {
         self.follow(name, look, |list| done(list.first())).await
     }
 
-    /// Follows a store (`None`: it is forgotten), as [`Self::follow_volume`].
+    /// Watches a store, like [`Self::follow_volume`]. `done` receives `None` if the store was removed.
     pub(crate) async fn follow_store<T>(
         &self,
         name: &str,
@@ -78,7 +80,7 @@ impl Context {
         self.follow(name, look, |list| done(list.first())).await
     }
 
-    /// Follows a snapshot, `VOLUME@NAME` (`None`: it is gone), as [`Self::follow_volume`].
+    /// Watches the snapshot `VOLUME@NAME`, like [`Self::follow_volume`]. `done` receives `None` if it does not exist.
     pub(crate) async fn follow_snapshot<T>(
         &self,
         name: &str,
@@ -116,7 +118,8 @@ impl Context {
     }
 }
 
-/// By name or id as metad knows it, or else by UUID as people copy it: `uuid` gives that, and what the thing is called.
+/// Finds an object by the name or ID that metad knows, or else by a UUID or UUID prefix in any common notation. `uuid`
+/// returns the UUID and the name of an object.
 async fn find<V>(
     kind: &str,
     name: &str,
@@ -148,7 +151,7 @@ async fn find<V>(
     all.pop().ok_or_else(none)
 }
 
-/// The digits of a UUID, or of enough of its beginning.
+/// Returns the hexadecimal digits of a UUID, or of a prefix that is long enough.
 fn uuid_digits(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let text = text
@@ -164,7 +167,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn uuids_are_known_in_every_spelling_and_names_are_not_taken_for_them() {
+    fn uuids_are_recognized_in_every_notation_and_names_are_not() {
         let digits = "2cd2c43ba90a45c1a8cd86b33ab273b5";
         for text in [
             "2CD2C43B-A90A-45C1-A8CD-86B33AB273B5",

@@ -1,5 +1,5 @@
-//! `ubsctl store fsck`: a store that nobody uses is read and checked with the code that opens it, and
-//! optionally all its data is compared with its checksums. Nothing is changed.
+//! `ubsctl store fsck`: checks a store that no storaged has open, with the same code that opens a store. With `--data`
+//! it also verifies the checksums of all data, to find corrupt blocks. It changes nothing.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -100,7 +100,7 @@ fn rot_json(rot: &Rot) -> Value {
     })
 }
 
-/// On a terminal, how far it is.
+/// Prints the progress on standard error, if that is a terminal.
 struct Progress {
     total_blocks: u64,
     began: Instant,
@@ -126,7 +126,7 @@ impl Progress {
         self.told = Instant::now();
         let per_s = blocks * BLOCK / self.began.elapsed().as_secs().max(1);
         let (done, all) = (size(blocks * BLOCK), size(self.total_blocks * BLOCK));
-        // Whoever closed it does not want to know.
+        // A closed standard error is no reason to stop the check.
         let _gone = write!(
             std::io::stderr(),
             "\r{done} of at most {all}, {}/s   ",

@@ -1,4 +1,5 @@
-//! `ubsctl store grow`: a store takes in what its device has become larger by, and metad learns of it.
+//! `ubsctl store grow`: asks a storaged to extend a store over its enlarged device, and waits until metad has the new
+//! size.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -16,7 +17,7 @@ use uuid::Uuid;
 
 const ROOM: u8 = 1;
 
-/// One after the other, up to the first that does not.
+/// Grows the stores one at a time, and stops at the first failure.
 pub(crate) async fn run(context: &Context, names: &[String]) -> Result<(), Failure> {
     let (mut stores, mut grown, mut end) = (Vec::new(), Vec::new(), Ok(()));
     for name in names {
@@ -99,7 +100,7 @@ fn print_one(format: Format, of: &(&StoreView, Growth)) {
     }
 }
 
-/// Asks the store's server, on a reactor in a thread of its own.
+/// Sends the grow request to the store's server, from a reactor on a separate thread.
 async fn ask(
     host_nqn: String,
     server: ServerView,
@@ -108,7 +109,7 @@ async fn ask(
 ) -> Result<Growth, String> {
     let (tell, told) = oneshot::channel();
     let thread = std::thread::spawn(move || {
-        // Who does not listen any more has given up.
+        // The send fails only if the caller has stopped waiting.
         drop(tell.send(ask_now(host_nqn, &server, store, patience)));
     });
     let answer = told

@@ -1,4 +1,4 @@
-//! `ubsctl host …`: client hosts, those with a clientd and standard NVMe hosts.
+//! `ubsctl host …`: lists, adds and removes hosts. A host either runs clientd or is a standard NVMe/TCP host.
 
 use crate::complete;
 use crate::context::Context;
@@ -13,24 +13,24 @@ use uuid::Uuid;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// All client hosts.
+    /// List the hosts.
     #[command(visible_alias = "list")]
     Ls,
-    /// Let a standard NVMe/TCP host connect to open-access volumes. (A clientd registers itself.)
+    /// Allow a standard NVMe/TCP host to connect to open-access volumes. A host with clientd registers itself.
     #[command(
         after_help = "Example: ubsctl host add web1 --nqn \"$(ssh web1 cat /etc/nvme/hostnqn)\""
     )]
     Add {
-        /// A name for it.
+        /// Name for the host.
         name: String,
-        /// Its host NQN, as /etc/nvme/hostnqn there says.
+        /// Identify the host by this NQN, from its file /etc/nvme/hostnqn.
         #[arg(long)]
         nqn: String,
     },
-    /// Forget hosts that have no volume: standard hosts, or those whose clientd is gone for good.
+    /// Remove hosts that have no volumes: standard NVMe hosts, or hosts whose clientd is permanently stopped.
     #[command(visible_alias = "delete")]
     Rm {
-        /// Names, ids or uuids.
+        /// Names, IDs or UUIDs of the hosts.
         #[arg(required = true, value_name = "HOST", add = complete::hosts())]
         hosts: Vec<String>,
     },

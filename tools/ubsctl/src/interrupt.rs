@@ -1,12 +1,12 @@
-//! Ctrl-C. While something is waited for that goes on without us, it ends the waiting, and the verb says what goes on;
-//! at any other time, the second one included, it ends the program as usual.
+//! Handles Ctrl-C. While a command waits for an operation that continues in the background, Ctrl-C ends the wait, and
+//! the command reports what continues. At any other time, and when pressed a second time, it ends the program as usual.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use tokio::signal::ctrl_c;
 use tokio::sync::Notify;
 
-/// What a shell expects of a program that ended by SIGINT.
+/// The exit code that a shell expects from a program that was ended by SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
 
 #[derive(Clone, Default)]
@@ -19,7 +19,7 @@ struct Shared {
     rung: Notify,
 }
 
-/// Ends the wait, even if its future is dropped.
+/// A guard that clears `is_waiting`, even if the waiting future is dropped.
 struct Wait<'a>(&'a Shared);
 
 impl Drop for Wait<'_> {
@@ -29,7 +29,7 @@ impl Drop for Wait<'_> {
 }
 
 impl Interrupts {
-    /// Waits for `work`; `None`: the user does not want to. Needs a `LocalSet`.
+    /// Waits for `work`. Returns `None` if the user presses Ctrl-C first. Needs a `LocalSet`.
     pub(crate) async fn during<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         self.listen();
         self.0.is_waiting.set(true);

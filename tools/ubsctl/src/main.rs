@@ -1,8 +1,7 @@
-//! The operator's tool: `ubsctl NOUN VERB`.
+//! The operator's command-line tool: `ubsctl NOUN VERB`.
 //!
-//! One module per noun. Answers go to standard output (a table for people, stable JSON for
-//! scripts), errors to standard error as one sentence with what helps, and the exit code says what
-//! kind of end it was ([`failure`]).
+//! Each noun has its own module. Results go to standard output, as a table for people or as stable JSON for scripts. An
+//! error goes to standard error as one sentence with a remedy, and the exit code identifies its kind ([`failure`]).
 
 mod backup;
 mod batch;
@@ -51,7 +50,7 @@ use failure::Failure;
 use output::Output;
 use std::process::ExitCode;
 
-/// Operates a cluster of ublkstor.
+/// Operate a ublkstor cluster.
 #[derive(clap::Parser)]
 #[command(name = "ubsctl", version, after_help = format!("{EXAMPLES}{}", failure::EXIT_CODES))]
 struct Cli {
@@ -63,9 +62,9 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Noun {
-    /// The whole cluster on one screen.
+    /// Show a summary of the cluster and its health.
     Status,
-    /// Is this host fit, is the cluster well: what was found, what is needed, what to do.
+    /// Check this machine and the cluster for problems, and suggest remedies.
     #[command(
         after_help = "Examples:\n  ubsctl doctor                 # this host and the cluster\n  \
         ubsctl doctor --host-only     # before anything runs\n  \
@@ -73,59 +72,59 @@ enum Noun {
         not fail."
     )]
     Doctor(doctor::Args),
-    /// Volumes.
+    /// Create, attach, change and delete volumes.
     #[command(subcommand)]
     Volume(volume::Verb),
-    /// Snapshots of volumes.
+    /// Create, clone, roll back, export and delete snapshots.
     #[command(subcommand)]
     Snapshot(snapshot::Verb),
-    /// Volumes in a bucket: made, checked, brought back.
+    /// Back up volumes to an S3 bucket, and verify and restore backups.
     #[command(subcommand)]
     Backup(backup::Verb),
-    /// Schedules for backups and snapshots, with retention.
+    /// Schedule backups and snapshots, with retention.
     #[command(subcommand)]
     Schedule(schedule::Verb),
-    /// Client hosts.
+    /// Manage hosts, the machines that use volumes.
     #[command(subcommand)]
     Host(host::Verb),
-    /// Storage servers.
+    /// Manage storage servers.
     #[command(subcommand)]
     Server(server::Verb),
-    /// Stores: the disks and files of the servers.
+    /// Manage stores, the disks and files of the storage servers.
     #[command(subcommand)]
     Store(store::Verb),
-    /// Replicas being brought up to date.
+    /// Show resilvers, which copy missed data to out-of-sync replicas.
     #[command(subcommand)]
     Resilver(resilver::Verb),
-    /// Volumes that move to other stores, and what keeps those that do not.
+    /// Show the replicas that are moving to other stores, and why moves are waiting.
     Moves(moves::Look),
-    /// Let volumes move until stores are filled evenly, as after new ones have come.
+    /// Move replicas until the stores are filled evenly, for example after adding stores.
     Rebalance(moves::HowToRebalance),
-    /// What happened.
+    /// List the cluster's recent events.
     Events(events::Args),
-    /// The members of metad, and limits of the cluster.
+    /// Show the status of metad's members, and show or change the cluster's limits.
     #[command(subcommand)]
     Cluster(cluster::Verb),
-    /// From one release to the next.
+    /// Check and finish an upgrade to a new release.
     #[command(subcommand)]
     Upgrade(upgrade::Verb),
-    /// metad: its members, and the replicated state itself.
+    /// Manage metad's members, check its metadata, and list metadata backups.
     #[command(subcommand)]
     Meta(meta::Verb),
-    /// A whole cluster in one directory of this machine, for trying out.
+    /// Run a development cluster in one directory on this machine.
     #[command(subcommand)]
     Dev(dev::Verb),
-    /// Completions for a shell, on standard output.
+    /// Print the completion script for a shell.
     #[command(after_help = "Example: ubsctl completions bash > /etc/bash_completion.d/ubsctl")]
     Completions(completions::Args),
-    /// Manual pages, into a directory.
+    /// Write the man pages to a directory.
     #[command(after_help = "Example: ubsctl man /usr/local/share/man/man1")]
     Man(completions::ManArgs),
-    /// The version of this program; `cluster status` shows those of metad.
+    /// Print the version of ubsctl. `cluster status` shows the versions of metad.
     Version,
 }
 
-/// What people do most, for `--help`.
+/// Examples of the most common commands, for `--help`.
 const EXAMPLES: &str = "Examples:\n  ubsctl dev up --dir /tmp/ubs           # a cluster to try out\n  \
     ubsctl volume create data --size 10GiB --wait\n  \
     ubsctl volume attach data --on HOST --wait\n  \
@@ -133,7 +132,7 @@ const EXAMPLES: &str = "Examples:\n  ubsctl dev up --dir /tmp/ubs           # a 
     ubsctl doctor\n\n";
 
 fn main() -> ExitCode {
-    // Ends here if a shell asks for completions.
+    // The program exits here if a shell called it for completions.
     CompleteEnv::with_factory(Cli::command)
         .var(completions::VARIABLE)
         .complete();
@@ -155,7 +154,7 @@ fn main() -> ExitCode {
     ExitCode::from(failure.exit_code())
 }
 
-/// A command line that cannot be understood, or that asks for help.
+/// Reports an invalid command line, or prints the help or version that was requested.
 fn refuse(error: &clap::Error) -> ExitCode {
     let Some(output) = wanted_output().filter(|_| error.use_stderr()) else {
         error.exit()
@@ -169,7 +168,7 @@ fn refuse(error: &clap::Error) -> ExitCode {
     ExitCode::from(usage.exit_code())
 }
 
-/// The documents that a command line asks for that says something wrong elsewhere.
+/// Finds `-o json` or `-o yaml` in a command line that did not parse, so that the error is printed in that format.
 fn wanted_output() -> Option<Output> {
     let words: Vec<String> = std::env::args().collect();
     let follows = |i: usize| matches!(words[i - 1].as_str(), "-o" | "--output");
@@ -226,7 +225,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn the_command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
 

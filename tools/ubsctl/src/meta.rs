@@ -1,4 +1,4 @@
-//! `ubsctl meta …`: the members of metad, and the replicated state itself.
+//! `ubsctl meta …`: metad's membership and leadership, the consistency check of its metadata, and metadata backups.
 
 mod images;
 mod members;
@@ -11,10 +11,10 @@ use serde_json::json;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// The members as their leader sees them, and what is to come.
+    /// List the members as the leader sees them, including pending changes.
     #[command(after_help = "`ubsctl cluster status` asks each member itself, and needs no leader.")]
     Members,
-    /// Let a member take part, or move to another address.
+    /// Add a member, or move a member to another address.
     #[command(
         after_help = "It is taken in with an empty data directory. One that moves may bring its own \
         with its machine or disk; never start a copy of it.\n\nExamples:\n  \
@@ -22,18 +22,18 @@ pub(crate) enum Verb {
         ubsctl meta add 3 node9:7700 --wait  # member 3 on another machine"
     )]
     Add(members::Add),
-    /// Let members leave.
+    /// Remove members, if the remaining ones have a quorum.
     #[command(
         visible_aliases = ["remove", "delete"],
         after_help = "Refused if those that are left and answer have no majority.\n\nExample:\n  \
         ubsctl meta rm 4 --wait && ssh node4 systemctl disable --now metad"
     )]
     Rm(members::Rm),
-    /// Let another member lead; nobody waits for an election.
+    /// Transfer the leadership to another member, without waiting for an election timeout.
     Transfer(members::Transfer),
-    /// Check the leader's state against itself.
+    /// Check the leader's metadata for inconsistencies.
     Fsck,
-    /// Images of the state in a bucket, the newest last: `metad --restore` begins again from one. Asks only the bucket
+    /// List the metadata backups (images) in a bucket, newest last, for `metad --restore`. Needs only the bucket.
     #[command(
         after_help = "Example: ubsctl meta images --bucket site\nIt reads /etc/ublkstor/buckets/site.toml, as \
         metad does. To bring a lost cluster back: `metad --restore CLUSTER`."

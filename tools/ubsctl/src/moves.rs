@@ -1,4 +1,5 @@
-//! What makes volumes move, and waits for that: `server drain`, `store evacuate`, `rebalance`, `volume set`.
+//! Starts moves of replicas between stores and waits for them, for `server drain`, `store evacuate`, `rebalance` and
+//! `volume set`.
 
 mod show;
 
@@ -15,28 +16,29 @@ use show::{Progress, print};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How often one looks who waits.
+/// The polling interval of `--wait` and `--watch`.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Stores are uneven if their used or provisioned space differs by more than this, in percent of their size.
 const UNEVEN_PERCENT: u64 = 10;
 
-/// How something is let move.
+/// The options of the commands that move replicas.
 #[derive(Args)]
 pub(crate) struct HowToMove {
-    /// Only say what would move, and what has no place.
+    /// Show what would move and what cannot be placed, without changing anything.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Begin although some of it has no place: that stays as it is.
+    /// Start even if some replicas cannot be placed. Those stay as they are.
     #[arg(long)]
     pub(crate) partly: bool,
-    /// Wait until it is over.
+    /// Wait until the moves are complete.
     #[arg(long, conflicts_with = "dry_run")]
     pub(crate) wait: bool,
 }
 
 impl HowToMove {
-    /// Whether it is to begin. If not, or if some of it has no place, shows what would move.
+    /// Decides whether the moves may start. If not, prints the plan, and fails if some replicas cannot be placed and
+    /// `--partly` was not given.
     pub(crate) fn begins(&self, context: &Context, planned: &[MoveView]) -> Result<bool, Failure> {
         let stuck = planned.iter().filter(|m| m.stage == MoveStage::Stuck);
         let stuck = stuck.count();
@@ -55,10 +57,11 @@ impl HowToMove {
     }
 }
 
-/// `ubsctl moves`.
+/// The arguments of `moves`.
 #[derive(Args)]
 pub(crate) struct Look {
-    /// Follow them until nothing moves any more, as long as --timeout says. Exit code 3 if something has no place.
+    /// Follow the moves until they are complete, for at most --timeout. Exits with code 3 if a replica cannot be
+    /// placed.
     #[arg(long)]
     watch: bool,
 }
@@ -70,16 +73,16 @@ pub(crate) async fn ls(context: &Context, how: &Look) -> Result<(), Failure> {
     show::ls(context).await
 }
 
-/// `ubsctl rebalance`.
+/// The arguments of `rebalance`.
 #[derive(Args)]
 pub(crate) struct HowToRebalance {
-    /// Only say what would move.
+    /// Show what would move, without changing anything.
     #[arg(long, conflicts_with_all = ["stop", "wait"])]
     dry_run: bool,
-    /// Begin nothing more; what has begun to move goes on.
+    /// Stop the rebalance. Moves that have already started continue.
     #[arg(long, conflicts_with = "wait")]
     stop: bool,
-    /// Wait until stores are filled evenly.
+    /// Wait until the rebalance has finished.
     #[arg(long)]
     wait: bool,
 }
@@ -121,7 +124,7 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
     Ok(())
 }
 
-/// How evenly stores are filled when nothing is left to move.
+/// Describes how evenly the stores are filled after a rebalance has finished.
 fn how_even(stores: &[StoreView]) -> String {
     let used = |s: &StoreView| Some(s.report.as_ref()?.used_bytes);
     let uneven = extremes(stores, "used", used)
@@ -157,7 +160,7 @@ fn extremes(
     (most.0 > least.0 + UNEVEN_PERCENT).then(|| format!("{}, and {}", told(most), told(least)))
 }
 
-/// Lets all volumes leave these stores, if there is a place for each.
+/// Drains these servers or stores. Refuses if a replica cannot be placed elsewhere, unless `--partly` was given.
 pub(crate) async fn drain(
     context: &Context,
     emptied: &[Subject],
@@ -187,7 +190,8 @@ pub(crate) async fn drain(
     Ok(())
 }
 
-/// Until nothing of ours moves any more, or only what stays is left, or the time is up.
+/// Waits until the moves that `is_ours` selects are complete, or until the timeout. With `partly`, it fails as soon as
+/// only stuck moves remain.
 pub(crate) async fn wait(
     context: &Context,
     is_ours: impl Fn(&MoveView) -> bool,
@@ -214,7 +218,7 @@ pub(crate) async fn wait(
     }
 }
 
-/// Goes on without us if the time is up, or at Ctrl-C.
+/// Runs `work` until the timeout or Ctrl-C. In either case the moves continue in the background.
 async fn in_time<T>(
     context: &Context,
     work: impl Future<Output = Result<T, Failure>>,

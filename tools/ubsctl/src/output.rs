@@ -1,4 +1,4 @@
-//! Tables for people, documents for scripts, names for pipes.
+//! The output formats: tables for people, JSON or YAML documents for scripts, and plain names for pipes.
 
 use crate::colour;
 use documents::API_VERSION;
@@ -9,23 +9,23 @@ use tabled::builder::Builder;
 use tabled::settings::peaker::PriorityMax;
 use tabled::settings::{Padding, Style, Width};
 
-/// How answers are written, as `--output` says it.
+/// The values of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Output {
-    /// Columns for people; may change.
+    /// Print a table for people. The layout may change between releases.
     Table,
-    /// One document; stable, with apiVersion. Sizes in bytes. Errors are one, too.
+    /// Print one JSON document with stable keys and sizes in bytes. Errors are documents too.
     Json,
-    /// One name per line.
+    /// Print one name on each line.
     Name,
-    /// The documents of json as YAML.
+    /// Print the same document as json, in YAML.
     Yaml,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Table,
-    /// A document, written as [`begin`] was told.
+    /// A document, in JSON or YAML as selected by [`begin`].
     Json,
     Name,
 }
@@ -40,7 +40,7 @@ impl From<Output> for Format {
     }
 }
 
-/// What holds for all output of a run.
+/// The settings that apply to all output of the process.
 #[derive(Clone, Copy, Debug, Default)]
 struct Manner {
     yaml: bool,
@@ -49,13 +49,13 @@ struct Manner {
 
 static MANNER: OnceLock<Manner> = OnceLock::new();
 
-/// Says once how all is written; without it, as JSON and with headings.
+/// Sets the output settings; only the first call has an effect. By default, documents are JSON and tables have headers.
 pub(crate) fn begin(output: Output, no_headers: bool) {
     let yaml = output == Output::Yaml;
     MANNER.get_or_init(|| Manner { yaml, no_headers });
 }
 
-/// `1 problem`, `2 problems`.
+/// Formats a count with its noun: `1 problem`, `2 problems`.
 pub(crate) fn count_of(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
@@ -64,14 +64,14 @@ fn manner() -> Manner {
     MANNER.get().copied().unwrap_or_default()
 }
 
-/// One thing, in all formats.
+/// One item of a list, in every output format.
 pub(crate) struct Row {
     pub(crate) name: String,
     pub(crate) cells: Vec<String>,
     pub(crate) json: Value,
 }
 
-/// Prints things in columns, as a document of a kind such as `VolumeList`, or as names.
+/// Prints a list as a table, as a document of a kind such as `VolumeList`, or as names.
 pub(crate) fn print_list(
     format: Format,
     kind: &str,
@@ -97,7 +97,7 @@ pub(crate) fn document(kind: &str, body: Value) {
     say(&written(&with_kind(kind, body)));
 }
 
-/// One of many documents that follow each other: a line of JSON, or a YAML document.
+/// Prints one document of a stream: a line of JSON, or a YAML document with its separator.
 pub(crate) fn document_of_stream(kind: &str, body: Value) {
     let document = with_kind(kind, body);
     if manner().yaml {
@@ -123,7 +123,7 @@ fn written(document: &Value) -> String {
     serde_json::to_string_pretty(document).unwrap_or_else(|e| format!("{{}} {e}"))
 }
 
-/// Tells on standard error why a run has failed: a document where the answer would have been one.
+/// Prints an error on standard error. If the output format is JSON or YAML, the error is a document too.
 pub(crate) fn complain(output: Output, (code, exit_code): (&str, u8), message: &str) {
     if Format::from(output) != Format::Json {
         return remark(&format!("ubsctl: {message}"));
@@ -133,7 +133,7 @@ pub(crate) fn complain(output: Output, (code, exit_code): (&str, u8), message: &
     remark(&written(&with_kind("Error", body)));
 }
 
-/// Prints one thing: pairs for people, a document for scripts.
+/// Prints one object as key-value lines, as a document, or as its name.
 pub(crate) fn one(format: Format, kind: &str, name: &str, pairs: &[(&str, String)], json: Value) {
     match format {
         Format::Table => {
@@ -147,14 +147,14 @@ pub(crate) fn one(format: Format, kind: &str, name: &str, pairs: &[(&str, String
     }
 }
 
-/// A thing, for [`several`].
+/// One object in every output format, for [`several`].
 pub(crate) struct Detail {
     pub(crate) name: String,
     pub(crate) pairs: Vec<(&'static str, String)>,
     pub(crate) json: Value,
 }
 
-/// Prints things one after the other; scripts get a list if it is not one.
+/// Prints the details of several objects. In JSON, more than one object becomes a single list document.
 pub(crate) fn several(format: Format, kind: &str, things: Vec<Detail>) {
     if format == Format::Json && things.len() > 1 {
         let items: Vec<Value> = things.into_iter().map(|thing| thing.json).collect();
@@ -168,14 +168,14 @@ pub(crate) fn several(format: Format, kind: &str, things: Vec<Detail>) {
     }
 }
 
-/// Tells people that something was done; scripts have the exit code.
+/// Prints a success message, in the table format only. Scripts use the exit code.
 pub(crate) fn done(format: Format, sentence: &str) {
     if format == Format::Table {
         say(sentence);
     }
 }
 
-/// Aligned columns without lines. On a terminal no line is longer than that is wide.
+/// Formats aligned columns without borders. On a terminal, cells wrap so that no line exceeds its width.
 pub(crate) fn table<'a>(columns: &[&str], rows: impl Iterator<Item = &'a Vec<String>>) -> String {
     let terminal = console::Term::stdout();
     let width = terminal.is_term().then(|| terminal.size().1.into());
@@ -206,31 +206,32 @@ fn lay_out(mut table: tabled::Table, width: Option<usize>) -> String {
     lines.join("\n")
 }
 
-/// A line on standard output. A reader that has gone (`| head`) ends the program quietly.
+/// Prints a line on standard output. If that fails, as after `| head` closes the pipe, the program exits silently with
+/// code 0.
 pub(crate) fn say(line: &str) {
     if writeln!(std::io::stdout(), "{line}").is_err() {
         std::process::exit(0);
     }
 }
 
-/// A line on standard error, for whoever still reads it.
+/// Prints a line on standard error, and ignores write errors.
 pub(crate) fn remark(line: &str) {
     drop(writeln!(std::io::stderr(), "{line}"));
 }
 
-/// Bytes for people.
+/// Formats a size in binary units, such as `1.5 GiB`.
 pub(crate) fn size(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string()
 }
 
-/// A wall-clock moment for people.
+/// Formats a Unix time in milliseconds as a UTC timestamp.
 pub(crate) fn time(unix_ms: u64) -> String {
     let ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
     jiff::Timestamp::from_millisecond(ms)
         .map_or_else(|_| unix_ms.to_string(), |t| format!("{t:.3}"))
 }
 
-/// `-` for nothing.
+/// Returns the text, or `-` if it is empty.
 pub(crate) fn or_dash(text: &str) -> String {
     if text.is_empty() {
         "-".into()
@@ -239,7 +240,7 @@ pub(crate) fn or_dash(text: &str) -> String {
     }
 }
 
-/// What a device or volume gets that is asked for with this size; says so if it is more.
+/// Rounds a size up to whole 4 KiB blocks, and prints a notice if that changes it.
 pub(crate) fn whole_blocks(bytes: u64) -> u64 {
     let whole = input::size::whole_blocks(bytes);
     if whole != bytes {
@@ -267,7 +268,7 @@ mod test {
     }
 
     #[test]
-    fn a_long_cell_goes_on_below_itself_and_nothing_of_it_is_lost() {
+    fn a_long_cell_wraps_and_is_not_truncated() {
         let name = "n".repeat(60);
         let mut builder = Builder::default();
         builder.push_record(["NAME", "STATE"]);

@@ -1,4 +1,5 @@
-//! Asks storageds something about slices that is answered in parts: one question at a time on each server.
+//! Runs paginated queries about slices, such as their space usage, on many storageds. Each server has one request in
+//! flight at a time.
 
 use crate::storageds::{Ask, Question, SERVERS_MAX, Storaged, Storageds};
 use futures::stream::{StreamExt as _, iter};
@@ -11,18 +12,18 @@ use tokio::time::{Instant, timeout_at};
 
 pub(crate) type Told = slice::Answer;
 
-/// What is asked of each slice: the question for the part that begins at an extent, and what the answer is, with where the
-/// next part begins.
+/// A paginated query. It builds the request for the part that begins at a given extent, and decodes the answer.
 pub(crate) trait Subject {
     type Part;
 
     fn question(&self, from: u64) -> Ask;
 
-    /// `None`: that is no answer to the question.
+    /// Returns the part and the extent at which the next part begins, or `None` if the answer does not match the
+    /// request.
     fn part(&self, told: Told) -> Option<(Self::Part, Option<u64>)>;
 }
 
-/// All parts of what each slice's store says, or one sentence, in the order of the slices.
+/// Queries every slice, and returns either all its parts or an error message, in the order of `slices`.
 pub(crate) async fn ask<S: Subject>(
     host_nqn: String,
     slices: Vec<(Storaged, Nsid)>,

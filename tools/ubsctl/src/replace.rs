@@ -1,5 +1,7 @@
-//! `ubsctl store replace`: an empty disk takes the place of one that is lost, under its identity. What was on the old
-//! one comes from the other replicas, as to any store that has lost its slices.
+//! `ubsctl store replace` and `store give-up`: replace a lost disk, or declare a store lost.
+//!
+//! The empty replacement disk takes over the identity of the lost store. It is then resilvered from the other replicas,
+//! like any store that has lost its slices.
 
 use crate::complete;
 use crate::context::Context;
@@ -20,13 +22,14 @@ use std::path::Path;
 /// The options of `store replace` that concern its safety checks.
 #[derive(Args)]
 pub(crate) struct Checks {
-    /// The server that will serve the new device [default: the one on this machine, or else that of the lost store]
+    /// Assume that this server will use the new device
+    /// [default: the one on this machine, or else that of the lost store]
     #[arg(long, value_name = "SERVER", add = complete::servers())]
     server: Option<String>,
     /// Continue even if two replicas of the same data will be in one failure domain.
     #[arg(long)]
     allow_shared_domain: bool,
-    /// Also if the other copies of some data do not answer either.
+    /// Continue even if some data has no other reachable replica. The old disk's data is discarded even if it returns.
     #[arg(long)]
     yes: bool,
 }
@@ -89,7 +92,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// An operator says that it will never answer again. `is_sure`: also if no other copy answers.
+/// Declares stores permanently lost. With `is_sure` (`--yes`), does so even if some data has no other reachable
+/// replica.
 pub(crate) async fn give_up(
     context: &Context,
     names: &[String],
@@ -111,7 +115,8 @@ pub(crate) async fn give_up(
     context.run_all(steps).await
 }
 
-/// An operator says that nobody who was at the places of these stores will answer again.
+/// Makes a volume stop waiting for the stores that have held these stores' replica slots since the metadata backup from
+/// which metad was restored.
 pub(crate) async fn give_up_places(
     context: &Context,
     volume: &str,
@@ -148,7 +153,7 @@ pub(crate) async fn give_up_places(
     context.run_all(steps).await
 }
 
-/// Two disks with one identity are for nobody.
+/// Refuses unless the store is offline or faulted, because two disks must never serve under one identity.
 fn is_lost(old: &StoreView) -> Result<(), Failure> {
     let (id, server) = (old.id, &old.server_name);
     let faulted = old
@@ -169,9 +174,10 @@ fn is_lost(old: &StoreView) -> Result<(), Failure> {
     Err(Failure::Unsafe(format!("{id} is not lost: {why}")))
 }
 
-/// What no other store has would be lost with the old disk, and its volume could not be attached.
+/// Refuses if the store has the only in-sync replica of some data. That data would be lost with the old disk, and its
+/// volume could not be attached.
 fn is_spared(old: &StoreView, volumes: &[VolumeView]) -> Result<(), Failure> {
-    // One that is being deleted waits for this very store.
+    // Skip volumes that are being deleted, because their deletion is waiting for this very store.
     let wanted = volumes.iter().filter(|v| v.phase != Phase::Deleting);
     let lost = wanted.filter(|v| has_last_copy(v, old.id));
     let lost: Vec<&str> = lost.map(|v| v.name.as_str()).collect();
@@ -186,7 +192,8 @@ fn is_spared(old: &StoreView, volumes: &[VolumeView]) -> Result<(), Failure> {
     )))
 }
 
-/// What is given up counts for nothing if it comes back after all, and the other copies may be the ones that do not.
+/// Refuses if some data of the store has no other reachable replica. The data of a store that is declared lost is
+/// discarded even if it returns, and the other stores might be the ones that never return.
 fn others_answer(store: StoreId, volumes: &[VolumeView]) -> Result<(), Failure> {
     let is_at_stake = |v: &&VolumeView| {
         let goes_on_without =
@@ -195,7 +202,7 @@ fn others_answer(store: StoreId, volumes: &[VolumeView]) -> Result<(), Failure> 
             .slices
             .iter()
             .any(|s| s.in_sync && s.store.disk() == store);
-        // The last copy metad refuses itself.
+        // metad itself refuses to declare the last in-sync replica lost.
         goes_on_without && counts && least_in_reach(v) == 0 && !has_last_copy(v, store)
     };
     let at_stake: Vec<&VolumeView> = volumes.iter().filter(is_at_stake).collect();
@@ -229,7 +236,7 @@ mod test {
     use crate::explain::test::volume;
 
     #[test]
-    fn no_store_is_given_up_lightly_while_the_other_copies_are_away_too() {
+    fn declaring_a_store_lost_needs_yes_if_the_other_replicas_are_offline() {
         let away = |stores: usize| {
             let mut v = volume([true; 3]);
             v.held_by.clear();

@@ -6,12 +6,13 @@ use control_api::{ServerView, SliceView, StoreView, VolumeView};
 use control_state::Phase;
 use std::net::{IpAddr, UdpSocket};
 
-/// Whether an address belongs to this machine. Nothing is sent.
+/// Returns whether an address belongs to this machine. No packet is sent.
 pub(crate) fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 
-/// The other servers that may get the new disk, which is in this machine. There are none if the old store's server runs here.
+/// Returns the servers on this machine, one of which presumably gets the new disk. Returns none if the old store's
+/// server is among them.
 pub(crate) fn likely_servers<'a>(
     old: &StoreView,
     servers: &'a [ServerView],
@@ -95,8 +96,8 @@ mod test {
     use shardmap::units::ServerId;
     use uuid::Uuid;
 
-    /// Servers 1 to 3 have the replicas. Server 4 is in the rack of server 1, server 5 in that of server 3, and server 6 in
-    /// none.
+    /// Returns six servers. Servers 1 to 3 have the replicas. Server 4 is in the rack of server 1, server 5 is in the
+    /// rack of server 3, and server 6 has no rack.
     fn servers() -> Vec<ServerView> {
         let racks = [Some("a"), Some("b"), Some("c"), Some("a"), Some("c"), None];
         let server = |(id, rack): (u8, Option<&str>)| ServerView {

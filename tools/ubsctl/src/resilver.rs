@@ -1,4 +1,4 @@
-//! `ubsctl resilver …`: replicas being brought up to date.
+//! `ubsctl resilver …`: lists and follows resilvers, which copy missed data to out-of-sync replicas.
 
 use crate::context::Context;
 use crate::explain::{not_restored, out_of_sync};
@@ -21,11 +21,11 @@ use std::time::Instant;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Running resilvers, and the ended ones the leader remembers.
+    /// List the running resilvers, and those that have finished since metad's leader last changed.
     #[command(visible_alias = "list")]
     Ls {
-        /// Follow them until every volume is whole: bars on a terminal, lines elsewhere. Exit code 4 if a store that
-        /// is missing does not come within --timeout.
+        /// Follow the resilvers until every volume is fully replicated. Exits with code 4 if no resilver can start
+        /// within --timeout, for example because a store stays offline.
         #[arg(long)]
         watch: bool,
     },
@@ -66,7 +66,7 @@ fn row(r: &ResilverView) -> Row {
     }
 }
 
-/// `45 s`, `3 min 5 s`, `2 h 7 min`.
+/// Formats a remaining time: `45 s`, `3 min 5 s`, `2 h 7 min`.
 pub(crate) fn eta(s: u64) -> String {
     match (s / 3600, s / 60 % 60, s % 60) {
         (0, 0, s) => format!("{s} s"),
@@ -75,14 +75,14 @@ pub(crate) fn eta(s: u64) -> String {
     }
 }
 
-/// What tells one resilver from another.
+/// Identifies a resilver by its volume, its target store and its start time.
 type Key = (VolumeId, StoreId, u64);
 
 fn key(r: &ResilverView) -> Key {
     (r.report.volume, r.report.store, r.report.started_unix_ms)
 }
 
-/// Shows resilvers until every volume is whole.
+/// Shows the progress of resilvers until every volume is fully replicated.
 async fn watch(context: &Context) -> Result<(), Failure> {
     let mut seen = Seen::new(context.format);
     let watched = context.interrupts.during(seen.follow(context)).await;
@@ -92,14 +92,14 @@ async fn watch(context: &Context) -> Result<(), Failure> {
     })
 }
 
-/// What is on the screen.
+/// The state of the `--watch` display.
 struct Seen {
     shown: BTreeMap<Key, Shown>,
     screen: MultiProgress,
     bars: bool,
-    /// What volumes wait for, as it was said last.
+    /// The reason that was last printed for each waiting volume.
     said: BTreeMap<VolumeId, String>,
-    /// Since when nothing comes that is missing.
+    /// Since when no resilver has been running or has been expected to start.
     stuck_since: Option<Instant>,
 }
 
@@ -155,7 +155,8 @@ impl Seen {
         }
     }
 
-    /// What there is at another version than this one; `None`: nothing new for as long as one waits.
+    /// Waits for a list of resilvers that differs from `version`. Returns `None` if the timeout since `stuck_since`
+    /// expires first.
     async fn news(&self, context: &Context, version: u64) -> Result<Option<Resilvers>, Failure> {
         let filter = Filter {
             name: String::new(),
@@ -170,13 +171,13 @@ impl Seen {
         news.map_or(Ok(None), |news| news.map(Some).map_err(Into::into))
     }
 
-    /// Says what volumes wait for where that has changed.
+    /// Prints the reason why each volume waits, if it has changed.
     fn tell(&mut self, now: BTreeMap<VolumeId, String>) {
         for (volume, text) in &now {
             if self.said.get(volume) == Some(text) {
                 continue;
             }
-            // Above the bars.
+            // Print above the progress bars, if there are any.
             if !self.bars || self.screen.println(text).is_err() {
                 say(text);
             }
@@ -185,7 +186,8 @@ impl Seen {
     }
 }
 
-/// Volumes that are not whole while no resilver runs.
+/// The volumes that are not fully replicated while no resilver is running. `said` has the reason for each, and `comes`
+/// is true if a resilver or restore is expected to start.
 struct Missing {
     said: BTreeMap<VolumeId, String>,
     comes: bool,
@@ -232,7 +234,7 @@ impl Missing {
     }
 }
 
-/// What a volume waits for of whose backup nothing comes just now, and whether something will.
+/// Explains why the instant restore of a volume is not fetching data, and returns whether it is expected to start.
 fn restore(v: &VolumeView, around: Around<'_>) -> (String, bool) {
     let mut text = format!("volume {}", v.name);
     let troubles = not_restored(v, around);
@@ -274,7 +276,7 @@ fn verdict(r: &ResilverView) -> String {
     }
 }
 
-/// One resilver on the screen: a bar, or lines that are not repeated.
+/// The display of one resilver: a progress bar on a terminal, and otherwise a line whenever the percentage changes.
 struct Shown {
     bar: Option<ProgressBar>,
     title: String,
@@ -344,14 +346,14 @@ mod test {
     use crate::explain::test::{AROUND, volume};
 
     #[test]
-    fn a_backup_that_has_not_begun_to_come_is_waited_for_if_its_servers_are_there() {
+    fn an_instant_restore_is_expected_to_start_if_its_servers_are_online() {
         let (text, comes) = restore(&volume([true; 3]), AROUND);
         assert!(comes && text.contains("about to come"), "{text}");
         assert!(!restore(&volume([true, true, false]), AROUND).1);
     }
 
     #[test]
-    fn what_is_left_is_told_in_two_units() {
+    fn the_remaining_time_has_at_most_two_units() {
         assert_eq!(
             [0, 45, 185, 7_625].map(eta),
             ["0 s", "45 s", "3 min 5 s", "2 h 7 min"]

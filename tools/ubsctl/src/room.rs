@@ -1,16 +1,16 @@
-//! Whether a store has room for what it is to take in, and what gives it some.
+//! Detects that a store lacks the free space or metadata pages to create or resilver a slice, and suggests a remedy.
 
 use crate::output::size;
 use crate::survey::Around;
 use ::store::limits::KEPT_FOR_WHOLE_SHARE;
 use control_api::{ResilverOutcome, SliceView, StoreReport, VolumeView};
 
-/// From there on a store has as good as no metadata pages left.
+/// From this usage on, a store has practically no free metadata pages.
 const FULL_PERCENT: u64 = 99;
-/// It finds no room a little before the last of it is taken.
+/// A write can fail for lack of space while up to this many bytes are still free.
 const LARGEST_WRITE_BYTES: u64 = 1 << 20;
 
-/// What keeps a slice from being made or brought up to date, if that is its store's room, and the cure.
+/// Returns an explanation and a remedy if the store is too full to create or resilver the slice.
 pub(crate) fn lacks_room(v: &VolumeView, s: &SliceView, around: Around<'_>) -> Option<String> {
     let store = around
         .stores
@@ -44,7 +44,8 @@ fn full(report: &StoreReport, (free, kept): (u64, u64)) -> String {
     )
 }
 
-/// What was still to be copied when its last resilver was given up, unless another one runs.
+/// Returns the bytes that remained to be copied when the slice's last resilver failed, or 0 if it did not fail or
+/// another is running.
 fn missing(v: &VolumeView, s: &SliceView, around: Around<'_>) -> u64 {
     let resilvers = around.resilvers;
     let all = resilvers.history.iter().chain(&resilvers.running);
@@ -105,7 +106,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_store_that_is_full_is_not_said_to_be_resilvered_soon() {
+    fn a_full_store_is_reported_instead_of_an_imminent_resilver() {
         let mut v = volume([true, true, false]);
         v.slices[2].liveness = Liveness::Online;
         let mut resilvers = Resilvers::default();
@@ -132,15 +133,15 @@ pub(crate) mod test {
         });
         let said = cure(&v, store(50, 0), &resilvers);
         assert!(said.contains("50 % full") && said.contains(grow), "{said}");
-        // There is room, which is not for what is being filled.
+        // The store has free space, but it is reserved for in-sync replicas.
         resilvers.history[0].report.total_bytes = 2 << 20;
         let said = cure(&v, store(98, 0), &resilvers);
         assert!(said.contains("are for replicas that are in sync"), "{said}");
     }
 
-    /// Nobody can attach the volume meanwhile.
+    /// The advice matters, because no host can attach the volume during a rollback.
     #[test]
-    fn a_rollback_that_has_filled_a_store_says_how_it_goes_on_or_is_given_up() {
+    fn a_rollback_that_fills_a_store_explains_how_to_continue_or_abort() {
         let v = rolling_back([true; 3]);
         let resilvers = Resilvers::default();
         let said = cure(&v, store(99, 0), &resilvers);
@@ -162,7 +163,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_volume_that_does_not_come_for_want_of_metadata_pages_says_so() {
+    fn a_creation_that_lacks_metadata_pages_is_explained() {
         let mut v = volume([true; 3]);
         v.phase = Phase::Creating;
         v.slices[2].confirmed = false;

@@ -33,7 +33,7 @@ pub(crate) enum Verb {
         /// Back up to this bucket, named after its file in /etc/ublkstor/buckets.
         #[arg(long, value_name = "BUCKET")]
         bucket: Option<String>,
-        /// Take snapshots, which stay in the cluster. Needs a --keep option.
+        /// Take snapshots in the cluster instead of making backups. Needs a --keep option.
         #[arg(long)]
         snapshots: bool,
         #[command(flatten)]
@@ -44,6 +44,7 @@ pub(crate) enum Verb {
         ubsctl schedule set nightly --keep-monthly 12 --keep-weekly 0    # 0 turns a tier off\n\
         A new retention takes effect after the next successful run.")]
     Set {
+        /// Name of the schedule.
         #[arg(add = complete::schedules())]
         name: String,
         #[command(flatten)]
@@ -55,27 +56,32 @@ pub(crate) enum Verb {
     /// Show a schedule, and its last and next run for each volume that it covers.
     #[command(visible_alias = "info")]
     Show {
+        /// Name of the schedule.
         #[arg(add = complete::schedules())]
         name: String,
     },
     /// Run a schedule now, on this machine, for all of its volumes, and apply its retention.
     Run {
+        /// Name of the schedule.
         #[arg(add = complete::schedules())]
         name: String,
     },
-    /// Stop running a schedule until it is resumed.
+    /// Pause a schedule until it is resumed.
     Pause {
+        /// Name of the schedule.
         #[arg(add = complete::schedules())]
         name: String,
     },
     /// Resume a paused schedule.
     Resume {
+        /// Name of the schedule.
         #[arg(add = complete::schedules())]
         name: String,
     },
     /// Delete a schedule. Its backups and snapshots are kept.
     #[command(visible_alias = "rm")]
     Delete {
+        /// Name of the schedule.
         #[arg(add = complete::schedules())]
         name: String,
     },

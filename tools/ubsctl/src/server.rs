@@ -1,4 +1,4 @@
-//! `ubsctl server …`: storage servers.
+//! `ubsctl server …`: lists, cordons, drains and removes storage servers.
 
 use crate::complete;
 use crate::context::Context;
@@ -15,52 +15,52 @@ use documents::server::{state, to_json};
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// All servers.
+    /// List the servers.
     #[command(visible_alias = "list")]
     Ls,
-    /// One server, or several.
+    /// Show the details of one or more servers.
     #[command(visible_alias = "info")]
     Show {
-        /// Names, ids or uuids.
+        /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
     },
-    /// Let servers keep what they have and take nothing new.
+    /// Stop placing new replicas on servers. Existing replicas stay.
     Cordon {
-        /// Names, ids or uuids.
+        /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
     },
-    /// Let them take new slices again.
+    /// Allow new replicas on servers again. This also cancels a drain.
     Uncordon {
-        /// Names, ids or uuids.
+        /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
     },
-    /// Let all volumes move away from servers, so that they can go for good.
+    /// Move all replicas off servers, so that the servers can be removed.
     #[command(
         after_help = "Volumes are used meanwhile, and no copy is missing at any time. `uncordon` takes it back: what has \
         begun to move goes on.\n\nExample:\n  ubsctl server drain s3 --wait && ubsctl store rm store-5 && \
         ubsctl server rm s3"
     )]
     Drain {
-        /// Names, ids or uuids.
+        /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
         #[command(flatten)]
         how: moves::HowToMove,
     },
-    /// Whether these may be stopped now, all at once: every volume and metad go on without them.
+    /// Check whether all volumes and metad would stay available if these servers were stopped together.
     #[command(
         after_help = "Ends with 0 for yes and 3 for no. Before the next one is stopped, ask again: the first has to be \
         back, and brought up to date.\n\nExample:\n  ubsctl server can-stop s2 && ssh s2 reboot"
     )]
     CanStop {
-        /// Names, ids or uuids.
+        /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
     },
-    /// Stop servers for a while, if every volume and metad go on without them
+    /// Put servers in maintenance mode, if the cluster can run without them. This does not stop them.
     #[command(
         after_help = "Until the time is up, or `--end`, they take nothing new, others do not take their place, and no server \
         is let go that is needed meanwhile. Ends with 3 if these are needed themselves.\n\nExample, one server after the \
@@ -68,10 +68,10 @@ pub(crate) enum Verb {
         is back"
     )]
     Maintenance(stop::Maintenance),
-    /// Forget servers that have no stores and are gone for good.
+    /// Remove servers that have no stores and are permanently stopped.
     #[command(visible_alias = "delete")]
     Rm {
-        /// Names, ids or uuids.
+        /// Names, IDs or UUIDs of the servers.
         #[arg(required = true, value_name = "SERVER", add = complete::servers())]
         servers: Vec<String>,
     },

@@ -1,4 +1,4 @@
-//! `ubsctl snapshot …`.
+//! `ubsctl snapshot …`: creates, lists and deletes copy-on-write snapshots, and creates views and clones of them.
 
 mod compare;
 pub(crate) mod delta;
@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Keep what a volume holds now under a name. Nothing is copied, and IO goes on.
+    /// Create a crash-consistent snapshot of one volume, or of several at the same moment. No data is copied.
     #[command(
         after_help = "Examples:\n  ubsctl snapshot create data before-upgrade\n  \
         ubsctl snapshot create data@nightly log@nightly    # of one moment, both or none\n  \
@@ -35,42 +35,42 @@ pub(crate) enum Verb {
         all of them wait for it, at most 3 s; if that is not enough there is no snapshot at all."
     )]
     Create {
-        /// VOLUME@NAME..., or volumes, separated by commas, and the name.
+        /// VOLUME@NAME for each volume, or a comma-separated list of volumes followed by the snapshot's name.
         #[arg(required = true, value_name = "VOLUME@NAME")]
         snapshots: Vec<String>,
-        /// Do not wait until it is complete.
+        /// Return at once, without waiting until the snapshot is complete.
         #[arg(long)]
         no_wait: bool,
     },
-    /// The snapshots of a volume, or all.
+    /// List the snapshots of one volume or of all volumes.
     #[command(visible_alias = "list")]
     Ls {
-        /// Name or uuid.
+        /// List only the snapshots of this volume, given by name or UUID.
         #[arg(add = complete::volumes())]
         volume: Option<String>,
     },
-    /// One snapshot, or several.
+    /// Show the details of one or more snapshots.
     #[command(visible_alias = "info")]
     Show {
-        /// Which.
+        /// The snapshots to show.
         #[arg(required = true, value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshots: Vec<Which>,
     },
-    /// Make a read-only volume that shows a complete snapshot; attach and delete it as any volume.
+    /// Create a view: a read-only volume that shows a snapshot. Attach and delete it like any other volume.
     #[command(after_help = "Examples:\n  ubsctl snapshot view data@mon data-mon\n  \
         ubsctl volume attach data-mon --on HOST --wait    # then mount it read-only\n  \
         ubsctl volume delete data-mon\nNothing is copied. The snapshot cannot be deleted while a \
         view shows it. A file system that was in use when the snapshot was made wants its journal \
         replayed: mount ext4 with -o ro,noload, xfs with -o ro,norecovery.")]
     View {
-        /// Which.
+        /// The snapshot that the view shows. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: Which,
         /// Name of the new volume.
         #[arg(value_name = "VIEW")]
         name: String,
     },
-    /// Make a volume that begins with what a complete snapshot shows, and is a volume like any other.
+    /// Create a clone: a writable, copy-on-write volume that starts with the contents of a snapshot.
     #[command(
         after_help = "Examples:\n  ubsctl snapshot clone data@mon data2 --wait\n  \
         ubsctl volume attach data2 --on HOST --wait\nNothing is copied: data2 takes space for what is \
@@ -79,17 +79,17 @@ pub(crate) enum Verb {
         has the UUIDs of the file system that was copied: mount xfs with -o nouuid."
     )]
     Clone {
-        /// Which.
+        /// The snapshot to clone. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: Which,
         /// Name of the new volume.
         #[arg(value_name = "CLONE")]
         name: String,
-        /// Wait until it is ready.
+        /// Wait until the clone is ready.
         #[arg(long)]
         wait: bool,
     },
-    /// Let a detached volume show again what a complete snapshot of it shows. What it shows now is kept.
+    /// Roll a detached volume back to one of its snapshots. The current contents are saved as a new snapshot.
     #[command(after_help = "Examples:\n  ubsctl volume detach data --wait\n  \
         ubsctl snapshot rollback data@mon --yes --wait --timeout 3600\n  \
         ubsctl snapshot rollback data@mon --keep-as bad --yes\n  \
@@ -98,34 +98,34 @@ pub(crate) enum Verb {
         Nobody can attach the volume until that is done. To look before, use `snapshot view`; to \
         have both, `snapshot clone`.")]
     Rollback {
-        /// Which.
+        /// The snapshot to roll back to. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: Which,
-        /// Name of the snapshot of what the volume shows now [default: before-rollback- and the time, UTC]
+        /// Save the current contents as a snapshot with this name [default: before-rollback- and the time, UTC]
         #[arg(long, value_name = "NAME")]
         keep_as: Option<String>,
-        /// Really roll it back.
+        /// Confirm the rollback.
         #[arg(long)]
         yes: bool,
-        /// Wait until it is done.
+        /// Wait until the rollback is complete.
         #[arg(long)]
         wait: bool,
     },
-    /// What a snapshot holds otherwise than an earlier one: ranges of the volume, from the maps.
+    /// List the ranges that changed between two snapshots, without reading their data.
     #[command(
         after_help = "Examples:\n  ubsctl snapshot diff data@tue --since mon\n  \
         ubsctl snapshot diff data@mon -o json     # all that it holds\nWhat was written again with \
         the same bytes counts as changed. OFFSET and LENGTH are bytes."
     )]
     Diff {
-        /// Which.
+        /// The snapshot whose changes are listed.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: Which,
-        /// Name of the earlier snapshot of the volume; without it, one in which all is zero.
+        /// Compare with this earlier snapshot of the same volume. By default, compare with an empty volume.
         #[arg(long, value_name = "NAME")]
         since: Option<String>,
     },
-    /// Whether all stores in sync hold the same of a complete snapshot, while everything serves.
+    /// Check that all in-sync replicas of a snapshot are identical. The volume stays in use.
     #[command(
         after_help = "Examples:\n  ubsctl snapshot create data now && ubsctl snapshot compare data@now\n  \
         ubsctl snapshot compare data@now --bytes-per-s-max 32MiB\nEach store reads all it has of the \
@@ -134,14 +134,14 @@ pub(crate) enum Verb {
         data, cannot read it, or do not answer. OFFSET and LENGTH are bytes."
     )]
     Compare {
-        /// Which.
+        /// The snapshot to check. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: Which,
-        /// Most that each store reads in a second, as 32MiB [default: no limit]
+        /// Limit each store to reading this many bytes per second, such as 32MiB [default: no limit]
         #[arg(long, value_name = "SIZE", value_parser = compare::parse_rate)]
         bytes_per_s_max: Option<u64>,
     },
-    /// Write a snapshot, or what changed since an earlier one, to a file or a pipe.
+    /// Export a snapshot, or only the changes since an earlier one, as a stream to a file or a pipe.
     #[command(
         after_help = "Examples:\n  ubsctl snapshot export data@mon --to mon.ubs\n  \
         ubsctl snapshot export data@tue --since mon --to tue.ubs\n  \
@@ -150,17 +150,17 @@ pub(crate) enum Verb {
         disturbed; this machine must reach the storage servers."
     )]
     Export {
-        /// Which.
+        /// The snapshot to export.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: Which,
-        /// Name of the earlier snapshot of the volume; without it all of this one.
+        /// Make an incremental export, with only the changes since this earlier snapshot of the same volume.
         #[arg(long, value_name = "NAME")]
         since: Option<String>,
-        /// A new file; `-` is standard output.
+        /// Write the stream to this new file. Use `-` for standard output.
         #[arg(long, value_name = "FILE", default_value = "-")]
         to: PathBuf,
     },
-    /// Write an exported snapshot to a block device or a file.
+    /// Import a stream from `snapshot export` into a block device or an image file.
     #[command(
         after_help = "Examples:\n  ubsctl snapshot import --from mon.ubs --to data.img\n  \
         ubsctl snapshot import --from tue.ubs --to data.img     # on top of that\n  \
@@ -170,28 +170,29 @@ pub(crate) enum Verb {
         image file holds. A block device has no such record, so an incremental stream needs --overwrite."
     )]
     Import {
-        /// An exported file; `-` is standard input.
+        /// Read the stream from this file. Use `-` for standard input.
         #[arg(long, value_name = "FILE", default_value = "-")]
         from: PathBuf,
-        /// A block device that nobody uses, at least as large as the volume was, or a file.
+        /// Write to this file, or to this unused block device, which must be at least as large as the volume.
         #[arg(long, value_name = "PATH")]
         to: PathBuf,
         /// Overwrite a target that contains data, or apply an incremental stream to a base that cannot be verified.
         #[arg(long)]
         overwrite: bool,
     },
-    /// Keep a snapshot that a schedule made, so that its retention no longer deletes it.
+    /// Keep a scheduled snapshot, so that the schedule's retention no longer deletes it.
     Keep {
+        /// The snapshot to keep.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshot: Which,
     },
-    /// Give up snapshots. What only they have comes back in the background; the others stay.
+    /// Delete snapshots. Their space is freed in the background, and other snapshots are not affected.
     #[command(visible_alias = "delete")]
     Rm {
-        /// Which.
+        /// The snapshots to delete.
         #[arg(required = true, value_name = "VOLUME@NAME", add = complete::snapshots())]
         snapshots: Vec<Which>,
-        /// Taken as everywhere; without it they are deleted, too.
+        /// Do nothing; accepted for consistency with other commands. Snapshots are deleted without confirmation.
         #[arg(long)]
         yes: bool,
     },
@@ -268,7 +269,7 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Which volumes are to have a snapshot, and its name: `a@s b@s`, or `a,b s`.
+/// Parses the arguments of `snapshot create`, either `a@s b@s` or `a,b s`, into the volumes and the snapshot's name.
 fn volumes_and_name(words: &[String]) -> Result<(Vec<&str>, &str), Failure> {
     if let [volumes, name] = words
         && !volumes.contains('@')
@@ -326,7 +327,8 @@ async fn create(
     Ok(())
 }
 
-/// `shown`: how it is called in sentences. `alone`: it is not one of several.
+/// Waits until the snapshot is no longer pending. `shown` is its name for messages. `alone` is true if it is not part
+/// of a group.
 async fn until_complete(
     context: &Context,
     which: &Which,
@@ -362,7 +364,7 @@ async fn snapshot(context: &Context, which: &Which) -> Result<SnapshotView, Fail
         return Ok(found);
     }
     let none = || Failure::not_found("snapshot", &which.to_string());
-    // The volume may be named by the beginning of its UUID.
+    // The volume may have been named by a UUID prefix.
     let volume = match context.volume(&which.volume).await {
         Err(Failure::NotFound(_)) => return Err(none()),
         found => found?.id.to_string(),
@@ -373,7 +375,7 @@ async fn snapshot(context: &Context, which: &Which) -> Result<SnapshotView, Fail
 
 async fn ls(context: &Context, volume: Option<&str>) -> Result<(), Failure> {
     let of = match volume {
-        // So that a name that is mistyped is not an empty list.
+        // Look up the volume, so that a mistyped name gives an error instead of an empty list.
         Some(volume) => context.volume(volume).await?.id.to_string(),
         None => String::new(),
     };
@@ -472,7 +474,7 @@ async fn rm(context: &Context, all: &[Which]) -> Result<(), Failure> {
     context.run_all(steps).await
 }
 
-/// A bar over the blocks of a volume, on standard error if that is a terminal.
+/// Creates a progress bar over the blocks of a volume. It is drawn on standard error, if that is a terminal.
 pub(crate) fn progress(name: String, size_blocks: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{prefix}  [{bar:30}] {percent:>3} %  {msg}");
     let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());

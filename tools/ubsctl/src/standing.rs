@@ -1,4 +1,4 @@
-//! What is wanted of servers and of single stores: `cordon`, `uncordon`, and the beginning of `drain` and `evacuate`.
+//! Sets the admin state (`Standing`) of servers and stores, for `cordon`, `uncordon`, `drain` and `evacuate`.
 
 use crate::context::Context;
 use crate::failure::Failure;

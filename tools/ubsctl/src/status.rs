@@ -1,4 +1,4 @@
-//! `ubsctl status`: the whole cluster on one screen.
+//! `ubsctl status`: a one-screen summary of the cluster's health, quorum, servers, capacity and volumes.
 
 use crate::cluster::{Standing as Quorum, taking_part};
 use crate::colour;
@@ -66,7 +66,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints what the members say about themselves, and returns the error to end with.
+/// Prints the status of each member when metad has no quorum, and returns the error to exit with.
 fn without_leader(format: Format, members: &[Asked]) -> Failure {
     let findings = needing_attention(doctor::members(members, &[]));
     match format {
@@ -99,7 +99,7 @@ fn without_leader(format: Format, members: &[Asked]) -> Failure {
     )
 }
 
-/// The warnings and problems among the findings of `doctor`, the worst first.
+/// Returns the warnings and problems among the findings of `doctor`, the worst first.
 fn needing_attention(mut findings: Vec<Finding>) -> Vec<Finding> {
     findings.retain(|f| f.level >= Level::Warning);
     findings.sort_by_key(|f| std::cmp::Reverse(f.level));
@@ -140,7 +140,7 @@ fn servers(seen: &Seen, standing: Standing) -> Vec<&str> {
     such.map(|s| s.name.as_str()).collect()
 }
 
-/// Servers that take nothing new, for people.
+/// Formats the lists of cordoned and draining servers.
 fn apart(seen: &Seen) -> String {
     let kinds = [
         ("cordoned", Standing::Cordoned),

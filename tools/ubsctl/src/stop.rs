@@ -1,4 +1,5 @@
-//! `ubsctl server can-stop` and `maintenance`: whether machines may be switched off now, all of them at once.
+//! `ubsctl server can-stop` and `maintenance`: check that volumes stay available and metad keeps its quorum if a set of
+//! servers is stopped, and put servers in maintenance mode.
 
 use crate::complete;
 use crate::context::Context;
@@ -15,19 +16,19 @@ use serde_json::json;
 use shardmap::units::ServerId;
 use std::net::{IpAddr, ToSocketAddrs as _};
 
-/// Reasons that are named; the others are counted.
+/// The maximum number of reasons that are listed. Further reasons are only counted.
 const NAMED_MAX: usize = 5;
 
-/// `ubsctl server maintenance`.
+/// The arguments of `server maintenance`.
 #[derive(Args)]
 pub(crate) struct Maintenance {
-    /// Names, ids or uuids.
+    /// Names, IDs or UUIDs of the servers.
     #[arg(required = true, value_name = "SERVER", add = complete::servers())]
     servers: Vec<String>,
-    /// How long at most, as 2h or 30m
+    /// Stay in maintenance mode for at most this long, such as 2h or 30m.
     #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds, required_unless_present = "end")]
     for_s: Option<u64>,
-    /// They are back
+    /// End maintenance mode.
     #[arg(long, conflicts_with = "for_s")]
     end: bool,
 }
@@ -114,12 +115,12 @@ pub(crate) async fn ask(context: &Context, names: &[String]) -> Result<(), Failu
     Err(Failure::Unsafe(format!("no: {}", against.join("; "))))
 }
 
-/// Whether some data of a replicated volume would have no redundancy without these servers.
+/// Returns whether some data of a replicated volume would have no redundancy without these servers.
 fn keeps_one_copy(v: &VolumeView, stopped: &[ServerId]) -> bool {
     v.phase != Phase::Deleting && v.map.replicas() > 1 && least_in_sync(v, stopped) == 1
 }
 
-/// What the volume lacks without these servers.
+/// Returns a reason if the volume would have too few in-sync replicas without these servers.
 fn volume_needs(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
     let concerned = v.slices.iter().any(|s| stopped.contains(&s.server));
     if !concerned || v.phase == Phase::Deleting {
@@ -134,8 +135,9 @@ fn volume_needs(v: &VolumeView, stopped: &[ServerId]) -> Option<String> {
     })
 }
 
-/// Addresses that no other server has: metad's members there stop as well. Of several servers on one machine, as in
-/// trials, one is stopped without it.
+/// Returns the IP addresses at which all servers are stopped. The metad members at those addresses are assumed to stop
+/// too. If several servers share a machine, as in a development cluster, one of them can stop while the machine keeps
+/// running.
 fn machines_of(stopped: &[ServerId], servers: &[ServerView]) -> Vec<IpAddr> {
     let of = |is_stopped: bool| {
         let servers = servers.iter();
@@ -157,7 +159,7 @@ fn metad_needs(members: &[MemberStatus], stopped: &[IpAddr]) -> Option<String> {
     let stays = |s: &&MemberStatus| {
         let known = leader.members.iter().find(|m| m.id == s.facts.id);
         let address = known.and_then(|m| m.address.to_socket_addrs().ok()?.next());
-        // One that is empty, or has an old directory, answers too.
+        // A member with an empty or outdated data directory also answers, but does not count towards the quorum.
         let votes = leader.voters.contains(&s.facts.id)
             && (s.leader, s.term) == (leader.leader, leader.term);
         votes && address.is_none_or(|a| !stopped.contains(&a.ip()))
@@ -173,7 +175,7 @@ mod test {
     use control_api::{MemberAddress, MemberFacts};
 
     #[test]
-    fn a_volume_needs_its_minimum_without_all_that_stop() {
+    fn a_volume_must_keep_its_minimum_without_the_stopped_servers() {
         let servers = |ids: &[u32]| ids.iter().copied().map(ServerId).collect::<Vec<_>>();
         let whole = volume([true; 3]);
         assert_eq!(volume_needs(&whole, &servers(&[1, 2])), None);
@@ -199,7 +201,7 @@ mod test {
     }
 
     #[test]
-    fn metad_keeps_its_majority() {
+    fn metad_must_keep_its_quorum_without_the_stopped_machines() {
         let address = |id: u64| format!("127.0.0.{id}:7700");
         let all = [1, 2, 3].map(|id| MemberAddress {
             id,

@@ -1,5 +1,5 @@
-//! Asks storageds: an association per server, on a reactor in a thread of its own. Nothing is asked twice: a
-//! server that is lost once answers nothing any more.
+//! Sends requests directly to storageds over NVMe/TCP, with one association for each server, from a reactor on a
+//! separate thread. Nothing is retried: after the connection to a server is lost, further requests to it fail.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -22,9 +22,10 @@ use uuid::Uuid;
 
 const ROOM_INITIATOR: u8 = 1;
 const BELL: Token = Token::of(2);
-/// Questions under way; who asks keeps to it.
+/// The maximum number of requests in flight. Callers must respect this limit.
 pub(crate) const QUESTIONS_MAX: usize = 256;
-/// Servers asked at once; who asks keeps to it: each has two connections, whose buffers are in the arena.
+/// The maximum number of servers that are queried at once. Callers must respect this limit, because each server needs
+/// two connections, whose buffers come from the arena.
 pub(crate) const SERVERS_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +34,7 @@ pub(crate) struct Storaged {
     pub(crate) subsystem_nqn: String,
 }
 
-/// Who has slices, and the slices' names there.
+/// Returns, for each slice, the storaged that serves it and its namespace ID there.
 pub(crate) async fn places(
     context: &Context,
     slices: impl IntoIterator<Item = &SliceView>,
@@ -57,11 +58,11 @@ pub(crate) type Ask = slice::Command<Infallible, Infallible>;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Question {
-    /// Something of a slice.
+    /// Sends a command to a slice.
     Slice(Nsid, Ask),
     /// Begins a session on a slice, for a command that has attached its volume.
     Open(Nsid, Epoch, Opener),
-    /// Whether a block of a snapshot can be read.
+    /// Tests whether a block of a snapshot can be read.
     CanRead {
         nsid: Nsid,
         lba: Lba,
@@ -70,7 +71,7 @@ pub(crate) enum Question {
 }
 
 impl Question {
-    /// `None`: there is no memory for it now.
+    /// Builds the NVMe request. Returns `None` if no buffer is available at the moment.
     fn request(&self, io: &mut dyn Driver) -> Option<Request> {
         match self {
             Self::Slice(nsid, command) => Some(Request::Vendor {
@@ -114,7 +115,7 @@ pub(crate) struct Storageds {
 }
 
 impl Storageds {
-    /// Nobody is asked yet.
+    /// Starts the reactor thread, without connecting to any server yet.
     pub(crate) async fn begin(host_nqn: String) -> Result<Self, String> {
         let (started, orders) = oneshot::channel();
         let thread = std::thread::spawn(move || run(host_nqn, started));
@@ -125,7 +126,7 @@ impl Storageds {
         })
     }
 
-    /// What a storaged answers. It is connected to first, if it has to be.
+    /// Sends a request to a storaged and returns its reply. Connects first if necessary.
     pub(crate) async fn ask(
         &self,
         storaged: &Storaged,
@@ -136,7 +137,7 @@ impl Storageds {
         told.await.expect("the thread answers all it is asked")
     }
 
-    /// Nothing more is asked of it for now.
+    /// Closes the association with a storaged. A later request connects again.
     pub(crate) fn let_go(&self, storaged: &Storaged) {
         self.order(Order::LetGo(storaged.clone()));
     }
@@ -154,7 +155,7 @@ fn ended() -> String {
 
 impl Drop for Storageds {
     fn drop(&mut self) {
-        // It fails only if the thread is gone, which is as good.
+        // The send fails only if the thread has already exited, which is just as good.
         drop(self.orders.send(Order::End));
         drop(self.thread.take().map(JoinHandle::join));
     }
@@ -169,7 +170,8 @@ fn run(host_nqn: String, started: oneshot::Sender<Result<Mailbox<Order>, String>
         Ok(driver) => driver,
         Err(why) => return drop(started.send(Err(why))),
     };
-    // Twice: who gives a question up may let go before it was taken out.
+    // The capacity is doubled because a caller that cancels a request may queue a `LetGo` while the request is still in
+    // the mailbox.
     let orders = Mailbox::new(2 * QUESTIONS_MAX + 1, bell);
     let host_id = *Uuid::new_v4().as_bytes();
     let mut shell = Shell {
@@ -185,13 +187,13 @@ fn run(host_nqn: String, started: oneshot::Sender<Result<Mailbox<Order>, String>
     driver.run(&mut shell);
 }
 
-/// An association, and what waits for it.
+/// An association with one storaged, and the requests that wait for it.
 struct Link {
     association: AssociationId,
     ready: bool,
     lost: Option<LostReason>,
     waiting: VecDeque<(Question, Told)>,
-    /// Asked when the connection was lost; why that was is told next.
+    /// The requests that were in flight when the connection was lost. They fail when the next event gives the reason.
     cut_off: Vec<Told>,
 }
 
@@ -236,7 +238,7 @@ impl Shell {
         }
     }
 
-    /// Asks what waits, as far as associations and memory allow.
+    /// Submits waiting requests, as far as the associations and free buffers allow.
     fn feed(&mut self, io: &mut dyn Driver) {
         for link in self.links.values_mut().filter(|link| link.ready) {
             while let Some((question, _)) = link.waiting.front() {
@@ -256,13 +258,13 @@ impl Shell {
         }
     }
 
-    /// `None`: it was let go.
+    /// Returns the link of an association, or `None` if `let_go` has closed it.
     fn link(&mut self, association: AssociationId) -> Option<&mut Link> {
         let mut links = self.links.values_mut();
         links.find(|link| link.association == association)
     }
 
-    /// Who does not listen any more has given up.
+    /// Handles an event of the initiator. A reply is dropped if its caller has stopped waiting.
     fn on_event(&mut self, event: InitiatorEvent) {
         match event {
             InitiatorEvent::Ready { association, .. } => {

@@ -1,4 +1,4 @@
-//! `ubsctl store …`: the disks and files of the servers.
+//! `ubsctl store …`: prepares, lists, inspects and removes stores, which are the disks and files of the servers.
 
 use crate::complete;
 use crate::context::Context;
@@ -26,39 +26,39 @@ use uuid::Uuid;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// All stores.
+    /// List the stores.
     #[command(visible_alias = "list")]
     Ls,
-    /// Stores: by id or uuid as metad knows them, or one by path as its superblock says.
+    /// Show the details of stores from metad, or read the superblock of a device or file on this machine.
     #[command(visible_alias = "info")]
     Show {
-        /// Ids, uuids, or a path on this machine.
+        /// IDs or UUIDs of the stores, or a single path on this machine, which must contain a slash.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
     },
-    /// What the space of stores is for, as they say: see `ubsctl volume space`.
+    /// Show how much space live data and snapshots use on each store. See also `ubsctl volume space`.
     Space {
-        /// Id or uuid [default: all stores]
+        /// ID or UUID of the store [default: all stores]
         #[arg(add = complete::stores())]
         store: Option<String>,
     },
-    /// Let stores take in what their devices have become larger by, while they serve.
+    /// Grow stores after their devices were enlarged. The stores stay online.
     #[command(
         after_help = "Enlarge the device first, on its server: `lvextend`, a larger partition, \
         `fallocate -l` for a file. A store does not shrink."
     )]
     Grow {
-        /// Ids or uuids.
+        /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
     },
-    /// Let an empty device of this machine take the place of a store whose disk is lost.
+    /// Replace the lost disk of a store with an empty device on this machine.
     #[command(
         after_help = "What the old one had is copied from the other replicas. What is on the new device is lost.\n\n\
         Example:\n  ubsctl store replace store-3 /dev/disk/by-id/nvme-X"
     )]
     Replace {
-        /// Id or uuid of the lost one.
+        /// ID or UUID of the lost store.
         #[arg(add = complete::stores())]
         store: String,
         #[command(flatten)]
@@ -66,67 +66,67 @@ pub(crate) enum Verb {
         #[command(flatten)]
         checks: replace::Checks,
     },
-    /// Let all volumes move away from stores, so that their disks can go.
+    /// Move all replicas off stores, so that their disks can be removed.
     #[command(
         after_help = "Volumes are used meanwhile, and no copy is missing at any time. `uncordon` takes it back: what has \
         begun to move goes on."
     )]
     Evacuate {
-        /// Ids or uuids.
+        /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
         #[command(flatten)]
         how: moves::HowToMove,
     },
-    /// Let stores keep what they have and take nothing new.
+    /// Stop placing new replicas on stores. Existing replicas stay.
     Cordon {
-        /// Ids or uuids.
+        /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
     },
-    /// Let them take new slices again.
+    /// Allow new replicas on stores again. This also cancels an evacuation.
     Uncordon {
-        /// Ids or uuids.
+        /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
     },
-    /// Wait no longer for stores that will never answer again.
+    /// Declare stores permanently lost, so that volumes stop waiting for them.
     #[command(
         after_help = "Volumes that nobody has attached are then repaired without them, and those of a restored metad open. \
         What only they have is lost, and refused as far as metad knows of it. `store replace` does this itself."
     )]
     GiveUp {
-        /// Ids or uuids.
+        /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
-        /// Only for this volume of a restored metad, which has forgotten who was at the places of these stores, too. They are
-        /// used if they answer.
+        /// Apply only to this volume, after a restore of metad: stop waiting for unknown stores to which its replicas
+        /// may have moved since the metadata backup. The named stores are still used if they answer.
         #[arg(long, value_name = "VOLUME", add = complete::volumes())]
         volume: Option<String>,
-        /// Also if the other copies of some data do not answer either.
+        /// Continue even if some data has no other reachable replica. The store's data is discarded even if it returns.
         #[arg(long)]
         yes: bool,
     },
-    /// Forget stores that are gone for good and that no volume needs.
+    /// Remove stores that hold no replicas and are no longer served.
     #[command(visible_alias = "delete")]
     Rm {
-        /// Ids or uuids.
+        /// IDs or UUIDs of the stores.
         #[arg(required = true, value_name = "STORE", add = complete::stores())]
         stores: Vec<String>,
     },
-    /// Check a store of this machine that no storaged has open; changes nothing.
+    /// Check a store on this machine for corruption, without changing it. No storaged may have it open.
     #[command(
         after_help = "Ends with 0 if it is sound. What is damaged is listed; reads through clientd \
         and a resilver write such blocks again."
     )]
     Fsck {
-        /// Block device or file.
+        /// Path of the block device or file.
         path: PathBuf,
-        /// Read all data, too, and compare it with its checksums.
+        /// Read all data too, and verify its checksums.
         #[arg(long)]
         data: bool,
     },
-    /// Make a device or file of this machine a store. What is on it is lost.
+    /// Prepare a device or file on this machine as a new store. This erases its contents.
     #[command(
         after_help = "Examples:\n  ubsctl store prepare /dev/disk/by-id/nvme-X\n  \
         ubsctl store prepare /srv/store.img --size 100GiB"
@@ -134,30 +134,32 @@ pub(crate) enum Verb {
     Prepare {
         #[command(flatten)]
         device: Device,
-        /// The cluster it shall belong to [default: the one that metad answers for]
+        /// Prepare the store for the cluster with this UUID, without asking metad
+        /// [default: the one that metad answers for]
         #[arg(long, value_name = "UUID")]
         cluster: Option<Uuid>,
     },
 }
 
-/// What becomes a store.
+/// The device or file that becomes a store, and the options for preparing it.
 #[derive(Args)]
 pub(crate) struct Device {
-    /// Block device or file.
+    /// Path of the block device or file.
     path: PathBuf,
-    /// Size of a file that does not exist yet, as 10GiB.
+    /// Create the file with this size, such as 10GiB, if it does not exist.
     #[arg(long, value_parser = parse, value_name = "SIZE")]
     size: Option<u64>,
-    /// Overwrite a file system, partition table or store that is there.
+    /// Overwrite an existing file system, partition table or store.
     #[arg(long)]
     wipe: bool,
-    /// Keep no checksums of blocks: rot is not noticed; cannot be changed later
+    /// Disable block checksums, so that the store cannot detect corruption. This cannot be changed later.
     #[arg(long)]
     no_checksums: bool,
 }
 
 impl Device {
-    /// What only metad knows is filled in later.
+    /// Builds the options for preparing the store. Without `cluster`, the UUID is nil, and `prepare` gets it from
+    /// metad.
     fn options(&self, cluster: Option<Uuid>) -> PrepareOptions {
         PrepareOptions {
             size_bytes: self.size.map(whole_blocks),
@@ -331,7 +333,7 @@ fn detail(s: &StoreView) -> Detail {
     }
 }
 
-/// What its scrub has done since its storaged opened it.
+/// Describes the progress and the findings of the scrub since storaged opened the store.
 fn scrub(report: &StoreReport) -> String {
     let scrub = report.scrub;
     let last = match scrub.passed_unix_ms {
@@ -369,7 +371,7 @@ fn inspect(context: &Context, path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `100 GiB`, and what of it is not used.
+/// Formats the size of the device, and the part of it that the store does not use yet.
 fn device(info: &StoreInfo) -> String {
     match info.unused_bytes() {
         0 => size(info.device_bytes_now),
@@ -419,7 +421,8 @@ pub(crate) async fn prepare(
     Ok(())
 }
 
-/// What would lose somebody's data is refused for safety; the rest is an error.
+/// Converts an error of `Store::prepare` or `Store::inspect`. A device that is in use or holds data is refused for
+/// safety.
 fn refusal(error: &PrepareError) -> Failure {
     let text = error.to_string();
     if matches!(

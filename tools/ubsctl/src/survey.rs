@@ -1,4 +1,4 @@
-//! Everything that metad knows, asked once: what `status` and `doctor` judge by.
+//! Fetches all of metad's listings once, as the input for `status` and `doctor`.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -14,21 +14,21 @@ use control_state::EventRecord;
 use shardmap::level::Level;
 use std::time::{Duration, Instant};
 
-/// A configured address and what the member there says of itself.
+/// A configured address of metad, and the status that the member at this address reports.
 pub(crate) type Asked = (String, Result<MemberStatus, MetadError>);
 
-/// What is to be known beside a volume to say why it is as it is.
+/// The cluster state, besides the volume itself, that is needed to explain a volume's health.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Around<'a> {
     pub(crate) resilvers: &'a Resilvers,
     pub(crate) stores: &'a [StoreView],
 }
 
-/// The listings, as one leader gave them.
+/// metad's listings. They come from separate requests, so they are not one atomic snapshot.
 #[derive(Debug)]
 pub(crate) struct Survey {
     pub(crate) cluster: ClusterView,
-    /// As their leader sees them; none before the upgrade that lets it say so.
+    /// The members as the leader sees them. Empty below level 12, where the leader cannot report them.
     pub(crate) members: Vec<MemberView>,
     pub(crate) servers: Vec<ServerView>,
     pub(crate) stores: Vec<StoreView>,
@@ -36,7 +36,7 @@ pub(crate) struct Survey {
     pub(crate) volumes: Vec<VolumeView>,
     pub(crate) resilvers: Resilvers,
     pub(crate) schedules: Observation,
-    /// Below level 13 they explain late backups. Empty if they are not needed.
+    /// The events, which explain late backups below level 13. Empty if they are not needed.
     pub(crate) events: Vec<EventRecord>,
 }
 
@@ -79,7 +79,7 @@ impl Survey {
         }
     }
 
-    /// Running resilvers that do not get on within the time.
+    /// Returns the running resilvers that make no progress during `within`.
     pub(crate) async fn stuck_resilvers(
         &self,
         context: &Context,

@@ -1,9 +1,10 @@
-//! Replicas that are lost together, as a disk was moved to a server that had another one.
+//! Detects replicas of the same data that share a server and would fail together. This happens when a disk is moved to
+//! a server that already has another replica.
 
 use crate::explain::Matter;
 use control_api::{SliceView, VolumeView};
 
-/// The first two replicas of the same data on one server, unless the volume may lie so.
+/// Reports the first two replicas of the same data on one server, unless the volume's failure domain allows that.
 pub(crate) fn on_one_server(v: &VolumeView) -> Option<Matter> {
     let domain = v.domain.trim_start_matches("label:");
     let follows = !v.clone_of.is_empty() || !v.shows.is_empty();
@@ -45,7 +46,7 @@ mod test {
     use shardmap::units::ServerId;
 
     #[test]
-    fn a_disk_that_was_moved_beside_another_replica_is_told() {
+    fn a_disk_moved_to_the_server_of_another_replica_is_reported() {
         let mut volume = volume([true; 3]);
         assert_eq!(on_one_server(&volume), None);
         volume.slices[1].server = ServerId(1);
@@ -58,9 +59,9 @@ mod test {
         assert_eq!(on_one_server(&volume), None);
     }
 
-    /// The map of a volume is as if it did not move, and does not know the seats of those that are coming.
+    /// A volume's map describes it as if no move were in progress, so it lacks the replica slots of joining replicas.
     #[test]
-    fn a_piece_that_comes_to_a_server_without_its_shards_is_not_told() {
+    fn a_joining_slice_that_shares_no_shard_on_its_server_is_not_reported() {
         let mut volume = volume([true; 3]);
         volume.map.shape.replicas = 2;
         let layer = Layer::widened(1).nth(1).unwrap();

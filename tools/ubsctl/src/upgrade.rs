@@ -1,4 +1,4 @@
-//! `ubsctl upgrade …`: from one release to the next.
+//! `ubsctl upgrade …`: checks the progress of a rolling upgrade, and raises the cluster level to finish it.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -12,18 +12,19 @@ use std::collections::BTreeSet;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Which programs are still of an earlier release, and what to do next.
+    /// List the programs that still run an old release, and show the next step.
     Check,
-    /// Raise the cluster to the newest level. Earlier releases cannot be reinstalled afterwards.
+    /// Raise the cluster to the newest level, which enables the new features. Earlier releases cannot be reinstalled
+    /// afterwards.
     #[command(
         after_help = "Refused, with exit code 3, while a member of metad, a server or a host has not reported \
         that it knows the newest level.\nExample: ubsctl upgrade finish --without s4   # s4 is gone"
     )]
     Finish {
-        /// Servers that are gone. One that comes back serves again when it has the new release
+        /// Finish without these lost servers. A server that returns is used again once it runs the new release.
         #[arg(long, value_name = "SERVER", value_delimiter = ',')]
         without: Vec<String>,
-        /// Members of metad that are gone, by id. One that comes back needs the new release
+        /// Finish without these lost metad members, given by ID. A member that returns must run the new release.
         #[arg(long, value_name = "ID", value_delimiter = ',')]
         without_member: Vec<u64>,
     },
@@ -39,10 +40,10 @@ pub(crate) async fn run(verb: Verb, context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// What the cluster is, as far as its leader can say.
+/// The state of the upgrade, as far as the leader can report it.
 struct Standing {
     view: UpgradeView,
-    /// The leader is of the first release, which knows nothing of levels: servers and hosts are missing.
+    /// True if the leader runs release 0.1, which has no levels. `view` then lists no servers and hosts.
     members_only: bool,
 }
 
@@ -81,13 +82,15 @@ impl Standing {
         })
     }
 
-    /// The level that `upgrade finish` raises the cluster to: the newest that ubsctl or any other program knows.
+    /// Returns the level that `upgrade finish` raises the cluster to: the newest that ubsctl or any other program
+    /// supports.
     fn goal(&self) -> Level {
         let known = self.view.programs.iter().filter_map(|p| p.knows);
         known.fold(Level::NEWEST.max(self.view.level), Level::max)
     }
 
-    /// Those that are not known to know the goal. Who is silent is in nobody's way once the level is raised.
+    /// Returns the programs that have not reported support for the goal level. Once the level is raised, programs that
+    /// have not reported at all are omitted, because they block nothing.
     fn behind(&self) -> Vec<&ProgramView> {
         let raised = self.goal() == self.view.level;
         let behind = self.view.behind(self.goal());

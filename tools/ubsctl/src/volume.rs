@@ -1,4 +1,4 @@
-//! `ubsctl volume …`.
+//! `ubsctl volume …`: defines the volume commands, and implements `rename`, `label` and `grow`.
 
 mod accept_reverted;
 mod attach;
@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Make a volume.
+    /// Create a volume.
     #[command(
         after_help = "Examples:\n  ubsctl volume create data --size 100GiB --wait\n  \
         ubsctl volume create data --size 100GiB --dry-run   # where it would go\n  \
@@ -58,7 +58,7 @@ pub(crate) enum Verb {
         The volume may be attached: the export reads a temporary, crash-consistent snapshot. This \
         machine must be able to reach the storage servers; it does not need clientd.")]
     Export(export::Export),
-    /// All volumes, or some.
+    /// List volumes.
     #[command(
         visible_alias = "list",
         after_help = "Examples:\n  ubsctl volume ls --health degraded,unavailable\n  \
@@ -66,32 +66,31 @@ pub(crate) enum Verb {
         ubsctl volume ls --label app=web --no-headers"
     )]
     Ls(list::Args),
-    /// One volume, or several.
+    /// Show the details of one or more volumes.
     #[command(visible_alias = "info")]
     Show {
-        /// Names or uuids.
+        /// Names or UUIDs of the volumes.
         #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
         volumes: Vec<String>,
     },
-    /// What the space of a volume is for, as its stores say: what it shows, what only its snapshots keep,
-    /// what is on its way back.
+    /// Show how much space a volume uses for live data and snapshots, and how much is being freed.
     #[command(
         after_help = "LIVE would be left if all snapshots were deleted, SNAPSHOTS would be freed \
         by that, RECLAIMABLE comes back by itself; they sum up to ALLOCATED, on all replicas. With \
         a name: what the deletion of each snapshot alone would free, too."
     )]
     Space {
-        /// Name or uuid [default: all volumes]
+        /// Name or UUID of the volume [default: all volumes]
         #[arg(add = complete::volumes())]
         volume: Option<String>,
     },
-    /// Why a volume is as it is, what would mend it, what is safe to stop.
+    /// Explain the health of a volume, suggest remedies, and show which servers are safe to stop.
     Explain {
-        /// Names or uuids.
+        /// Names or UUIDs of the volumes.
         #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
         volumes: Vec<String>,
     },
-    /// Delete volumes and everything on them.
+    /// Delete volumes and their data, either permanently or by moving them to the trash.
     #[command(
         visible_alias = "rm",
         after_help = "Examples:\n  ubsctl volume delete old --yes\n  \
@@ -99,41 +98,41 @@ pub(crate) enum Verb {
         How long deleted volumes are kept otherwise says `ubsctl cluster limits`; at first they are not."
     )]
     Delete(delete::Delete),
-    /// Take back volumes that were deleted and are still kept; `volume ls --deleted` shows these.
+    /// Restore deleted volumes from the trash. `volume ls --deleted` lists them.
     #[command(visible_alias = "undelete")]
     Restore {
-        /// Names or uuids.
+        /// Names or UUIDs of the volumes.
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
-        /// Its name from now on, if another volume has its own; for one volume
+        /// Restore the volume under this name, for example if its old name was reused. Needs a single volume.
         #[arg(long = "as", value_name = "NAME")]
         name: Option<String>,
     },
-    /// Call a volume otherwise.
+    /// Rename a volume.
     #[command(
         after_help = "It may be in use. /dev/ublkstor/NAME follows when it is attached next, so mend /etc/fstab."
     )]
     Rename {
-        /// Name or uuid.
+        /// Name or UUID of the volume.
         #[arg(add = complete::volumes())]
         volume: String,
-        /// Its name from now on.
+        /// New name of the volume.
         name: String,
     },
-    /// Give a volume labels, to find it by.
+    /// Set or remove the labels of a volume. `volume ls` and schedules can select volumes by label.
     #[command(
         after_help = "Examples:\n  ubsctl volume label data app=web tier=gold\n  \
         ubsctl volume label data tier=      # takes it away\n  ubsctl volume ls --label app=web"
     )]
     Label {
-        /// Name or uuid.
+        /// Name or UUID of the volume.
         #[arg(add = complete::volumes())]
         volume: String,
-        /// What to set; without a VALUE the label is taken away.
+        /// The labels to set. KEY= without a value removes a label.
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_label)]
         labels: Vec<(String, String)>,
     },
-    /// Make a volume larger, while it is used. The file system on it is grown afterwards.
+    /// Grow a volume, even while it is in use. Resize its file system yourself afterwards.
     #[command(
         visible_alias = "resize",
         after_help = "Examples:\n  ubsctl volume grow data --size 200GiB --wait\n  \
@@ -142,17 +141,18 @@ pub(crate) enum Verb {
         with it from Linux 6.16 on; on earlier kernels detach and attach it."
     )]
     Grow {
-        /// Name or uuid.
+        /// Name or UUID of the volume.
         #[arg(add = complete::volumes())]
         volume: String,
-        /// Its new size, as 200GiB.
+        /// Grow the volume to this size, such as 200GiB.
         #[arg(long, value_parser = parse, allow_hyphen_values = true)]
         size: u64,
-        /// Wait until it has the size.
+        /// Wait until the volume has the new size.
         #[arg(long)]
         wait: bool,
     },
-    /// Change a volume's replicas while it is in use, or its sector size while it is detached.
+    /// Change a volume's replicas, failure domain or stride while it is in use, or its sector size while it is
+    /// detached.
     #[command(
         after_help = "Examples:\n  ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
         ubsctl volume set data --replicas 3 --wait\n  ubsctl volume set data --domain rack\n  \
@@ -166,34 +166,34 @@ pub(crate) enum Verb {
         qemu-img info \"$(ubsctl volume attach data --on web1 --via nbd --wait)\""
     )]
     Attach {
-        /// Names or uuids.
+        /// Names or UUIDs of the volumes.
         #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
         volumes: Vec<String>,
-        /// The host.
+        /// Attach the volumes to this host.
         #[arg(long, value_name = "HOST", add = complete::hosts())]
         on: String,
-        /// The front end that serves them [default: ublk, or nbd if ublk is disabled on the host]
+        /// Serve the volumes through this front end [default: ublk, or nbd if ublk is disabled on the host]
         #[arg(long, value_enum, value_name = "FRONT_END")]
         via: Option<attach::ViaArg>,
         /// Wait for the devices and print their paths or NBD URIs.
         #[arg(long)]
         wait: bool,
     },
-    /// Detach volumes from their hosts: unmount them there first.
+    /// Detach volumes from their hosts. Unmount them first.
     Detach {
-        /// Names or uuids.
+        /// Names or UUIDs of the volumes.
         #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
         volumes: Vec<String>,
-        /// Wait until the devices are gone.
+        /// Wait until the volumes are detached.
         #[arg(long)]
         wait: bool,
     },
-    /// Take volumes from a host that is gone for good. What it had not flushed is lost.
+    /// Detach volumes from a dead host. The host's unflushed writes are lost.
     ForceDetach {
-        /// Names or uuids.
+        /// Names or UUIDs of the volumes.
         #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
         volumes: Vec<String>,
-        /// Really take them.
+        /// Confirm the forced detach.
         #[arg(long)]
         yes: bool,
     },
@@ -205,7 +205,7 @@ pub(crate) enum Verb {
         system afterwards. This machine must be able to reach the storage servers; it does not need clientd."
     )]
     AcceptReverted {
-        /// Name or uuid.
+        /// Name or UUID of the volume.
         #[arg(add = complete::volumes())]
         volume: String,
         /// Delete the snapshots that the reverted replica lacks.
@@ -220,7 +220,7 @@ fn parse_sector_size(text: &str) -> Result<SectorSize, String> {
     size.ok_or_else(|| format!("{text:?} is not a supported sector size; use 512 or 4096"))
 }
 
-/// `app=web`.
+/// Parses a label such as `app=web`.
 fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),

@@ -1,4 +1,4 @@
-//! `ubsctl backup create`.
+//! `ubsctl backup create`: runs one full or incremental backup job and prints its result.
 
 use super::cluster;
 use super::ls::to_json;
@@ -17,16 +17,16 @@ use uuid::Uuid;
 #[derive(clap::Args)]
 #[group(id = "create")]
 pub(crate) struct Args {
-    /// Name or UUID.
+    /// Name or UUID of the volume to back up.
     #[arg(add = complete::volumes())]
     volume: String,
-    /// Afterwards, keep this many backups and delete the older ones, except those of named schedules [default: keep all]
+    /// Keep this many backups and delete the older ones afterwards, except those of named schedules [default: keep all]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Send all data, so that the backup does not depend on earlier ones.
+    /// Make a full backup, which sends all data and does not depend on earlier backups.
     #[arg(long)]
     full: bool,
-    /// Allow a backup without encryption, or with another key, after encrypted backups.
+    /// Allow a backup with another key, or without encryption, although earlier backups are encrypted.
     #[arg(long)]
     allow_key_change: bool,
 }

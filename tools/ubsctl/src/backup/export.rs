@@ -1,4 +1,5 @@
-//! `ubsctl backup verify` and `backup export`. Neither needs a cluster.
+//! `ubsctl backup verify` and `backup export`: read a whole backup, to find corrupt objects or to write a raw disk
+//! image. Neither needs a cluster.
 
 use super::ls::to_json;
 use super::terminal::reading;
@@ -22,7 +23,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use tokio::sync::mpsc;
 
-/// Damaged parts that `verify` prints.
+/// The maximum number of corrupt or missing parts that `verify` prints.
 const PRINTED_MAX: u32 = 20;
 
 pub(super) fn show_progress(bar: &ProgressBar) -> impl FnMut(Progress) {
@@ -124,7 +125,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// An existing file or block device is overwritten. A new file gets its name only when it is complete.
+/// Returns whether the target is an existing file or block device, which is overwritten in place. A new file gets its
+/// name only when it is complete.
 fn is_written_in_place(to: &Path) -> bool {
     let is_stdout = to == Path::new("-") || to == Path::new("/dev/stdout");
     let kind = std::fs::metadata(to).map(|found| found.file_type());

@@ -1,4 +1,5 @@
-//! `ubsctl backup ls` and `show`.
+//! `ubsctl backup ls` and `show`: list and describe the backups in a bucket. The code and the JSON output call a backup
+//! a `point`.
 
 use crate::failure::Failure;
 use crate::output::{Format, Row, one, print_list, size, time};
@@ -134,7 +135,7 @@ fn row(volume: &StoredVolume, (volume_name, id): (&str, BackupId), stored: &Stor
     row
 }
 
-/// `None` if the backup's record is corrupt or archived.
+/// Returns `None` if the backup's record is corrupt or archived.
 fn is_encrypted(encryption: Option<Encryption>) -> Option<bool> {
     encryption.map(|encryption| encryption != Encryption::None)
 }
@@ -151,7 +152,7 @@ fn size_bytes(point: &Point) -> u64 {
     point.volume.size_blocks * u64::from(BLOCK_BYTES)
 }
 
-/// The JSON form of a backup.
+/// Returns the JSON form of a backup.
 pub(super) fn to_json(volume: &StoredVolume, number: u32, point: &Point) -> Value {
     json!({
         "volume": point.volume.name,

@@ -5,7 +5,7 @@ use backup::schedule::core::{Status, Task};
 use backup::schedule::failure_note_prefix;
 use control_state::{EventRecord, RunRecord, Subject};
 
-/// What the operator should know about a task. `None` if it is on time or paused.
+/// Explains the status of a task to the operator. Returns `None` if the task is on time or paused.
 pub(crate) fn reason(task: &Task, status: Status<'_>) -> Option<String> {
     let failed = |record: &RunRecord| {
         format!(
@@ -47,7 +47,8 @@ pub(crate) fn reason(task: &Task, status: Status<'_>) -> Option<String> {
     })
 }
 
-/// Like [`reason`]. Below level 13 metad records no runs, so the events of the volume are searched instead.
+/// Explains the status like [`reason`]. Below level 13 metad records no runs, so this searches the events of the volume
+/// instead.
 pub(crate) fn reason_with_events(
     task: &Task,
     status: Status<'_>,

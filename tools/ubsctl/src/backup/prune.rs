@@ -1,4 +1,4 @@
-//! `ubsctl backup delete` and `prune`.
+//! `ubsctl backup delete` and `prune`: delete backups by name, or by a retention policy.
 
 use super::cluster;
 use super::terminal::Terminal;
@@ -63,7 +63,7 @@ pub(crate) struct Args {
     /// Prune the backups of this named schedule [default: the backups that no named schedule made]
     #[arg(long, value_name = "NAME", add = complete::schedules())]
     schedule: Option<String>,
-    /// Time zone in which days begin [default: the schedule's, or else this machine's]
+    /// Count the days of the retention in this time zone [default: the schedule's, or else this machine's]
     #[arg(long, value_name = "ZONE", value_parser = parse_zone)]
     time_zone: Option<String>,
 }

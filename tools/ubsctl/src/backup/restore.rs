@@ -18,7 +18,7 @@ use control_state::check_name;
 use input::size::parse;
 use serde_json::json;
 
-/// `backup restore`.
+/// The arguments of `backup restore`.
 #[derive(clap::Args)]
 #[command(
     mut_arg("replicas", |arg| arg.help("Replicas of each shard [default: as in the backup]")),
@@ -33,21 +33,21 @@ use serde_json::json;
     mut_arg("labels", |arg| arg.help("Add a label to those in the backup, or remove one with KEY=; may be repeated")),
 )]
 pub(crate) struct Restore {
-    /// The backup; without @POINT, the newest one.
+    /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
     #[arg(value_name = "VOLUME[@POINT]")]
     point: BackupName,
-    /// Name of the new volume [default: as in the backup]
+    /// Give the new volume this name [default: as in the backup]
     #[arg(long, value_name = "NAME")]
     to: Option<String>,
-    /// Make the volume usable at once: the storage servers fetch what is read first, and the rest in the background.
+    /// Make the volume usable at once. The storage servers fetch blocks on demand, and the rest in the background.
     #[arg(long)]
     instant: bool,
-    /// Size of the new volume, at least that of the backup [default: as in the backup]
+    /// Give the new volume this size, which must be at least that of the backup [default: as in the backup]
     #[arg(long, value_parser = parse, allow_hyphen_values = true)]
     size: Option<u64>,
     #[command(flatten)]
     options: Options,
-    /// Only check that the volume fits, and show where it would be placed.
+    /// Check that the volume fits and show where it would be placed, without restoring it.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

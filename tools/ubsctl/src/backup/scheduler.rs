@@ -11,7 +11,7 @@ use serde_json::json;
 use std::time::Instant;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Several backups run at once, so none of them gets a progress bar.
+/// An observer that prints only warnings. Several backups run at once, so none of them gets a progress bar.
 #[derive(Debug)]
 struct Warnings;
 

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 pub(super) struct Terminal {
     /// The label of the progress bar.
     label: String,
-    /// The bar appears with the first progress.
+    /// The progress bar, which is created at the first progress report.
     bar: OnceLock<ProgressBar>,
 }
 

@@ -1,4 +1,4 @@
-//! `ubsctl meta images`: what a lost cluster can be brought back from.
+//! `ubsctl meta images`: lists the metadata backups from which metad can be restored after all its members are lost.
 
 use crate::context::Globals;
 use crate::failure::Failure;
@@ -12,10 +12,10 @@ use bytes::Bytes;
 use control_node::Image;
 use serde_json::json;
 
-/// Which bucket.
+/// The arguments of `meta images`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The bucket, by the name of its file in /etc/ublkstor/buckets
+    /// Use this bucket, named after its file in /etc/ublkstor/buckets.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
 }

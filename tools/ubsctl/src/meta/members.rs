@@ -1,4 +1,4 @@
-//! The members of metad: who takes part, who is to, and who leads.
+//! `ubsctl meta members`, `add`, `rm` and `transfer`: show and change metad's Raft membership and its leader.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -11,38 +11,38 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How often one looks who waits.
+/// The polling interval of `--wait`.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// `ubsctl meta add`.
+/// The arguments of `meta add`.
 #[derive(Args)]
 pub(crate) struct Add {
-    /// Its `node_id`, from 1
+    /// The member's `node_id` from its metad.toml, 1 or greater.
     #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
-    /// host:port at which the others reach it
+    /// The host:port at which the other members can reach it.
     #[arg(value_name = "ADDRESS")]
     address: Address,
-    /// Wait until it votes
+    /// Wait until the member has caught up and can vote.
     #[arg(long)]
     wait: bool,
 }
 
-/// `ubsctl meta rm`.
+/// The arguments of `meta rm`.
 #[derive(Args)]
 pub(crate) struct Rm {
-    /// Their ids
+    /// IDs of the members to remove.
     #[arg(required = true, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     ids: Vec<u64>,
-    /// Wait until they have left
+    /// Wait until the members have been removed.
     #[arg(long)]
     wait: bool,
 }
 
-/// `ubsctl meta transfer`.
+/// The arguments of `meta transfer`.
 #[derive(Args)]
 pub(crate) struct Transfer {
-    /// Who is to lead; otherwise the member that is fittest
+    /// Make this member the leader. By default, the current leader chooses the most suitable one.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
 }
@@ -120,7 +120,7 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Until the members are so, the time is up, or Ctrl-C.
+/// Polls the members until `are_so` returns true. Fails after the timeout or Ctrl-C.
 async fn until(context: &Context, are_so: impl Fn(&[MemberView]) -> bool) -> Result<(), Failure> {
     let follow = async {
         while !are_so(&context.client.members().await?) {

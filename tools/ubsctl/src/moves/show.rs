@@ -1,4 +1,5 @@
-//! What moves, and what is about to: `ubsctl moves`, and what commands say while they wait.
+//! Prints running and planned moves: the table of `ubsctl moves`, and the progress lines of commands that wait for
+//! moves.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -12,12 +13,12 @@ use shardmap::map::NOBODY;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Least time between two lines of progress.
+/// The minimum time between two progress lines.
 const TOLD_EVERY: Duration = Duration::from_secs(5);
-/// Most stores that are named as waited for.
+/// The maximum number of offline stores that are listed by name.
 const NAMED_MAX: usize = 8;
 
-/// `ubsctl moves`.
+/// Prints the moves, and the offline stores that will be replaced.
 pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
     let client = &context.client;
     print(context, &client.moves(BTreeSet::new(), false).await?);
@@ -29,7 +30,7 @@ pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stores that are away, and of which nothing moves yet.
+/// Describes the offline stores whose replacement timeout has not expired yet.
 fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
     let used = stores
         .iter()
@@ -56,7 +57,7 @@ fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
     lines
 }
 
-/// Tells people on standard error how far it is, when that has changed.
+/// Prints the progress on standard error when it has changed.
 #[derive(Default)]
 pub(super) struct Progress {
     told: Option<(Instant, String)>,
@@ -73,7 +74,8 @@ impl Progress {
     }
 }
 
-/// How many are left, and the one that says most of how it goes.
+/// Returns a progress line with the number of remaining moves and the details of one, preferably the largest running
+/// move.
 fn how_far(left: &[MoveView]) -> String {
     let count = format!("parts of volumes left: {}", left.len());
     let rank = |m: &&MoveView| (m.stage == MoveStage::Running, m.total_bytes);
@@ -130,7 +132,7 @@ mod test {
     use shardmap::units::{StoreId, VolumeId};
 
     #[test]
-    fn stores_that_are_waited_for_are_named_and_so_is_why_it_takes_longer() {
+    fn offline_stores_are_listed_with_the_reason_for_a_longer_timeout() {
         let away = |replaced_in_s, slices| StoreView {
             replaced_in_s,
             slices,
@@ -150,7 +152,7 @@ mod test {
     }
 
     #[test]
-    fn who_waits_is_told_of_what_is_being_copied_or_else_of_what_keeps_it() {
+    fn progress_shows_a_running_move_or_else_why_a_move_waits() {
         let waits = MoveView {
             volume: VolumeId([1; 16]),
             volume_name: "mail".into(),

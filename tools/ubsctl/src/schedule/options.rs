@@ -1,4 +1,4 @@
-//! The options that describe a schedule.
+//! The command-line options of a schedule: its volumes, its times and its retention.
 
 use crate::complete;
 use crate::context::Context;
@@ -41,7 +41,7 @@ pub(crate) struct Settings {
     /// Run only on these days, such as mon-fri or sat,sun [default: every day]
     #[arg(long, value_parser = parse_days)]
     days: Option<u8>,
-    /// Time zone of --at and of the retention's days, such as Europe/Berlin [default: this machine's]
+    /// Use this time zone for --at and for the days of the retention, such as Europe/Berlin [default: this machine's]
     #[arg(long, value_name = "ZONE", value_parser = parse_zone)]
     time_zone: Option<String>,
     #[command(flatten)]
@@ -54,22 +54,22 @@ pub(crate) struct Settings {
     reason = "the fields are named after the options"
 )]
 pub(crate) struct Keep {
-    /// Keep the newest N.
+    /// Keep the N newest backups or snapshots.
     #[arg(long, value_name = "N", visible_alias = "keep")]
     keep_last: Option<u32>,
-    /// Keep the newest one of each of the last N hours that have one.
+    /// Keep the newest backup or snapshot of each hour, for the last N hours that have one.
     #[arg(long, value_name = "N")]
     keep_hourly: Option<u32>,
-    /// Keep the newest one of each of the last N days that have one.
+    /// Keep the newest backup or snapshot of each day, for the last N days that have one.
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
-    /// Keep the newest one of each of the last N weeks that have one. Weeks begin on Monday.
+    /// Keep the newest backup or snapshot of each week, for the last N weeks that have one. Weeks begin on Monday.
     #[arg(long, value_name = "N")]
     keep_weekly: Option<u32>,
-    /// Keep the newest one of each of the last N months that have one.
+    /// Keep the newest backup or snapshot of each month, for the last N months that have one.
     #[arg(long, value_name = "N")]
     keep_monthly: Option<u32>,
-    /// Keep the newest one of each of the last N years that have one.
+    /// Keep the newest backup or snapshot of each year, for the last N years that have one.
     #[arg(long, value_name = "N")]
     keep_yearly: Option<u32>,
 }
@@ -142,7 +142,7 @@ impl Settings {
     }
 }
 
-/// The name of this machine's time zone, or UTC if it has none.
+/// Returns the name of this machine's time zone, or UTC if it has none.
 pub(crate) fn local_zone() -> String {
     TimeZone::system().iana_name().unwrap_or("UTC").to_owned()
 }

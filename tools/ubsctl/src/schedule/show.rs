@@ -1,4 +1,4 @@
-//! `ubsctl schedule ls` and `show`.
+//! `ubsctl schedule ls` and `show`: print the settings of named schedules, and their last and next runs.
 
 use super::options::DAYS;
 use crate::backup::overdue::reason;
@@ -116,7 +116,7 @@ pub(super) async fn show(context: &Context, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The word for a status, and how urgent it is.
+/// Returns the urgency of a status and its name.
 const fn state(status: Status<'_>) -> (u8, &'static str) {
     match status {
         Status::OnTime => (0, "ok"),
@@ -128,7 +128,7 @@ const fn state(status: Status<'_>) -> (u8, &'static str) {
     }
 }
 
-/// A time in the schedule's zone, such as `2026-03-29 03:30 CEST`.
+/// Formats a time in the schedule's time zone, such as `2026-03-29 03:30 CEST`.
 fn local_time(task: &Task, unix_ms: Option<u64>) -> String {
     let time = unix_ms.and_then(|ms| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok());
     let zoned = time.map(|time| time.to_zoned(task.zone.clone()));
@@ -186,7 +186,7 @@ impl Entry<'_> {
         (!task.paused).then(|| task.due_unix_ms(self.listing.schedules.now_unix_ms))
     }
 
-    /// The task whose run is due first.
+    /// Returns the task whose run is due first.
     fn first(&self) -> Option<&Task> {
         self.tasks
             .iter()
@@ -194,7 +194,7 @@ impl Entry<'_> {
             .min_by_key(|task| self.next(task))
     }
 
-    /// The most urgent state of any volume.
+    /// Returns the most urgent state of any covered volume.
     fn state(&self) -> &'static str {
         let states = self
             .tasks

@@ -1,4 +1,5 @@
-//! `ubsctl snapshot compare`: whether stores hold the same of a snapshot, while everything serves.
+//! `ubsctl snapshot compare`: checks that the in-sync replicas of a snapshot are identical, while the volume stays in
+//! use.
 
 use super::export::complete;
 use super::findings::{Finding, Findings, Found};
@@ -14,7 +15,7 @@ use shardmap::units::{BLOCK_BYTES, StoreId};
 use std::collections::BTreeSet;
 use std::pin::pin;
 
-/// Least speed limit: a piece is done in a quarter of a minute.
+/// The lowest accepted rate limit. At this rate, one piece of 1 MiB takes 16 s.
 const BYTES_PER_S_MIN: u64 = 64 << 10;
 
 pub(super) fn parse_rate(text: &str) -> Result<u64, String> {
@@ -58,7 +59,7 @@ fn bytes(blocks: u64) -> u64 {
     blocks * u64::from(BLOCK_BYTES)
 }
 
-/// What it comes down to, and what helps.
+/// Returns an error with remedies if replicas differ, are unreadable, or could not be compared.
 fn verdict(name: &str, findings: &Findings, replicas: &Replicas<'_>) -> Result<(), Failure> {
     let mut why = Vec::new();
     if findings.differing_blocks > 0 {
@@ -105,7 +106,7 @@ fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_
         let ranges = findings.listed.iter();
         return ranges.for_each(|f| say(&format!("{} {}", bytes(f.start.0), bytes(f.blocks))));
     }
-    // A store can have several parts of a volume.
+    // A store can hold several slices of a volume, so remove duplicates.
     let compared: BTreeSet<String> = replicas.compared().map(called).collect();
     let left = replicas
         .left()
@@ -152,7 +153,8 @@ fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_
     }
 }
 
-/// `holders`: the stores, by what they hold; `odd`: those that hold something else than most.
+/// Returns the JSON form of a finding. `holders` groups the stores by their content, and `odd` lists those that differ
+/// from the majority.
 fn range_json(found: &Found) -> Value {
     let mut json = json!({
         "offsetBytes": bytes(found.start.0),

@@ -1,5 +1,5 @@
-//! The stream of `snapshot export`: what a snapshot holds, or what it holds otherwise than an earlier
-//! one. Byte by byte in `docs/internals/formats.md`.
+//! The stream format of `snapshot export`. A full stream holds a whole snapshot, and an incremental one holds the
+//! changes since an earlier snapshot. `docs/formats.md` specifies the bytes.
 //!
 //! ```text
 //! begin, (data | zeroes)…, end          each a frame with a number and a checksum
@@ -14,7 +14,7 @@ const MAGIC: [u8; 8] = *b"UBSDELTA";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 pub(super) const DATA_BLOCKS_MAX: u32 = 32;
-/// A frame is at most this long without its header: a data frame.
+/// The maximum length of a frame without its header. Data frames are the longest.
 const BODY_BYTES_MAX: usize = 8 + DATA_BLOCKS_MAX as usize * BLOCK_BYTES as usize;
 const FIXED_BYTES: usize = 56;
 
@@ -27,13 +27,13 @@ const END: u16 = 4;
 pub(crate) struct Begin {
     pub(crate) volume: Uuid,
     pub(crate) size_blocks: u64,
-    /// Generation of the snapshot it is the difference to; zero: none, it is the whole.
+    /// The generation of the base snapshot, or 0 for a full stream.
     pub(crate) since: u32,
     pub(crate) generation: u32,
     pub(crate) created_unix_ms: u64,
     pub(crate) volume_name: String,
     pub(crate) name: String,
-    /// Empty if it is the whole.
+    /// The name of the base snapshot. Empty for a full stream.
     pub(crate) since_name: String,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Sink<W> {
     out: W,
     number: u32,
     totals: Totals,
-    /// Zeroes not written yet: they may go on.
+    /// A run of zero blocks that has not been written yet, because the next blocks may extend it.
     zeroes: Option<(Lba, u64)>,
 }
 
@@ -84,7 +84,7 @@ impl<W: Write> Sink<W> {
         Ok(sink)
     }
 
-    /// Whole blocks in ascending order; those that are zero are told apart.
+    /// Appends whole blocks, which must come in ascending order. Zero blocks are written as runs without data.
     pub(super) fn blocks(&mut self, range: BlockRange, bytes: &[u8]) -> std::io::Result<()> {
         let block_bytes = BLOCK_BYTES as usize;
         assert_eq!(bytes.len(), range.blocks().0 as usize * block_bytes);
@@ -130,7 +130,7 @@ impl<W: Write> Sink<W> {
         self.frame(ZEROES, &[&lba.0.to_le_bytes(), &blocks.to_le_bytes()])
     }
 
-    /// Ends the stream; without it a reader takes it for cut off.
+    /// Writes the end frame. Without it, a reader treats the stream as truncated.
     pub(super) fn end(mut self) -> std::io::Result<(W, Totals)> {
         self.end_zeroes()?;
         let totals = self.totals;
@@ -159,12 +159,12 @@ impl<W: Write> Sink<W> {
     }
 }
 
-/// Reads a stream and believes nothing.
+/// Reads a stream as untrusted input, and validates every frame.
 pub(super) struct Source<R> {
     input: R,
     number: u32,
     totals: Totals,
-    /// First block after the last frame: what follows is never before it.
+    /// The first block after the previous frame. The next frame must not start before it.
     next: Lba,
     size_blocks: u64,
 }
@@ -176,7 +176,7 @@ fn damaged(what: impl std::fmt::Display) -> Failure {
 }
 
 impl<R: Read> Source<R> {
-    /// Reads how it begins.
+    /// Reads the first frame, which describes the stream.
     pub(super) fn new(input: R) -> Result<(Self, Begin), Failure> {
         let mut source = Self {
             input,
@@ -194,7 +194,7 @@ impl<R: Read> Source<R> {
         Ok((source, begin))
     }
 
-    /// The next part; after [`Frame::End`] there is none.
+    /// Reads the next frame. Do not call this after [`Frame::End`].
     pub(super) fn next(&mut self) -> Result<Frame, Failure> {
         let mut header = [0; HEADER_BYTES];
         self.fill(&mut header)?;
@@ -277,7 +277,7 @@ impl<R: Read> Source<R> {
         }
     }
 
-    /// Parts come in order and lie in the volume.
+    /// Advances past a frame's blocks. Returns false if they are out of order or lie beyond the end of the volume.
     fn advance(&mut self, lba: Lba, blocks: u64) -> bool {
         let end = lba
             .0
@@ -312,7 +312,7 @@ fn parse_begin(body: &[u8]) -> Option<Begin> {
     };
     let (volume_name, name, since_name) = (text()?, text()?, text()?);
     let size_blocks = long(24);
-    // What BlockRange and file offsets can say.
+    // The size must fit into a `BlockRange` and into a file offset.
     if size_blocks == 0 || size_blocks > i64::MAX as u64 / u64::from(BLOCK_BYTES) {
         return None;
     }
@@ -328,7 +328,7 @@ fn parse_begin(body: &[u8]) -> Option<Begin> {
     })
 }
 
-/// A range that is cut into pieces of one data frame each.
+/// Splits a range into pieces that each fit into one data frame.
 pub(super) fn pieces(start: Lba, blocks: u32) -> impl Iterator<Item = BlockRange> {
     let range = BlockRange::new(start, Blocks(blocks));
     range
@@ -380,7 +380,7 @@ mod test {
     }
 
     #[test]
-    fn a_stream_reads_as_it_was_written_with_zeroes_joined() {
+    fn a_stream_round_trips_and_adjacent_zeroes_are_merged() {
         let totals = Totals {
             data_blocks: 2,
             zero_blocks: 4,
@@ -397,7 +397,7 @@ mod test {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_every_truncation_is_detected() {
         let whole = stream();
         for at in 0..whole.len() {
             assert!(frames(&whole[..at]).is_err(), "cut at {at}");
@@ -408,7 +408,7 @@ mod test {
     }
 
     #[test]
-    fn a_frame_that_is_missing_doubled_or_out_of_the_volume_is_noticed() {
+    fn missing_duplicate_and_out_of_range_frames_are_detected() {
         let whole = stream();
         let mut starts = vec![0];
         while let Some(header) = whole

@@ -1,4 +1,5 @@
-//! `ubsctl snapshot diff` and `export`: what a snapshot holds otherwise than an earlier one.
+//! `ubsctl snapshot diff` and `export`: list the blocks that changed between two snapshots, or write them as a full or
+//! incremental stream.
 
 use super::delta::{Begin, Sink, Totals, pieces};
 use super::{Which, full_name, progress, snapshot};
@@ -16,10 +17,10 @@ use std::io::{BufWriter, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// Of the largest volume, 16 PiB.
+/// The width of the OFFSET column, which is enough for 16 PiB.
 const OFFSET_DIGITS: usize = 17;
 
-/// What is compared with what.
+/// A snapshot (`of`), its optional base snapshot (`since`), and a reader for their volume.
 struct Pair {
     volume: VolumeView,
     of: SnapshotView,
@@ -62,7 +63,7 @@ impl Pair {
         self.since.as_ref().map_or(Generation(0), |s| s.generation)
     }
 
-    /// The changed blocks, in ascending order.
+    /// Returns the changed blocks, in ascending order.
     fn changes(&self) -> impl futures::Stream<Item = Result<Changes, Failure>> {
         let changes = self.reader.changes(self.after(), Lba(0));
         changes.map_err(Failure::from)
@@ -88,7 +89,7 @@ pub(super) async fn diff(
     let mut told = Ranges::begin(context.format);
     let bar = progress(full_name(&pair.of), pair.volume.map.size_blocks);
     if std::io::stdout().is_terminal() {
-        bar.set_draw_target(ProgressDrawTarget::hidden()); // the ranges go there
+        bar.set_draw_target(ProgressDrawTarget::hidden()); // the ranges are printed there
     }
     let mut changes = std::pin::pin!(pair.changes());
     while let Some(Changes { blocks, end }) = changes.try_next().await? {
@@ -122,10 +123,11 @@ pub(super) async fn diff(
     Ok(())
 }
 
-/// Changed ranges, in bytes: told as they come, but for those of a JSON document, which is one.
+/// Merges and prints changed ranges, in bytes. They are printed as they arrive, except for JSON, where they are
+/// collected for a single document.
 struct Ranges {
     format: Format,
-    /// May go on.
+    /// The most recent range, which the next one may extend.
     last: Option<(u64, u64)>,
     kept: Vec<(u64, u64)>,
     count: u64,
@@ -170,7 +172,7 @@ impl Ranges {
     }
 }
 
-/// Where a stream goes: standard output, or a file that appears when it is whole.
+/// The destination of a stream: standard output, or a file that gets its final name only when it is complete.
 enum Out {
     Stdout(std::io::Stdout),
     File(File, PathBuf),
@@ -244,7 +246,7 @@ pub(super) async fn export(
     };
     let result = export_to(context, of, since, out, to).await;
     if let (Err(_), Some(part)) = (&result, part) {
-        // Half a stream is of no use to anybody; that it cannot be removed changes nothing.
+        // A partial stream is useless. If it cannot be removed, the error of the export is still the one to report.
         drop(std::fs::remove_file(part));
     }
     result

@@ -1,30 +1,31 @@
-//! What stores hold otherwise than one another, gathered in the order of the volume.
+//! Collects the results of `snapshot compare`: the ranges in which replicas differ or are unreadable, in ascending
+//! order.
 
 use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Lba, StoreId};
 use std::cmp::Reverse;
 use std::fmt;
 
-/// Ranges that are listed; others are counted.
+/// The maximum number of ranges that are listed. Further ranges are only counted.
 const LISTED_MAX: usize = 1000;
 
-/// What a store holds of a chunk of 64 KiB.
+/// A store's answer for one chunk of 64 KiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Held {
     Digest(u64),
-    /// Blocks that it cannot read, a bit each.
+    /// A bitmap of the blocks that the store cannot read.
     Unreadable(u16),
 }
 
-/// Something that is not as it should be.
+/// A problem that the comparison has found in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
-    /// Stores that hold the same are together, most of them first.
+    /// The replicas differ. The stores are grouped by their content, the largest group first.
     Differs(Vec<Vec<StoreId>>),
     Unreadable(StoreId),
 }
 
 impl Finding {
-    /// The stores that hold something else than most do; none, if no content is that of most.
+    /// Returns the stores that differ from the majority, or none if there is no majority.
     pub(super) fn odd(&self) -> Vec<StoreId> {
         let Self::Differs(groups) = self else {
             return Vec::new();
@@ -68,19 +69,19 @@ pub(super) struct Found {
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// Of which several stores were asked.
+    /// The number of blocks for which at least two stores answered.
     pub(super) compared_blocks: u64,
-    /// Of which only one store could be asked, or none.
+    /// The number of blocks for which only one store answered, or none.
     pub(super) alone_blocks: u64,
     pub(super) differing_blocks: u64,
-    /// On all stores together.
+    /// The number of unreadable blocks, summed over all stores.
     pub(super) unreadable_blocks: u64,
     pub(super) listed: Vec<Found>,
     pub(super) unlisted: u64,
 }
 
 impl Findings {
-    /// What stores hold of the chunks of a range, in order.
+    /// Records the answers for a range. `held` has each store's answers for the chunks of the range, in order.
     pub(super) fn add(&mut self, range: BlockRange, held: &[(StoreId, Vec<Held>)]) {
         let blocks = u64::from(range.blocks().0);
         if held.len() < 2 {
@@ -122,7 +123,7 @@ impl Findings {
         }
     }
 
-    /// Adds to the same finding right before it, if there is one.
+    /// Records a finding, and merges it with an equal one that ends where it begins.
     fn note(&mut self, range: BlockRange, what: Finding) {
         let (start, blocks) = (range.start(), u64::from(range.blocks().0));
         let room = self.listed.len() < LISTED_MAX;
@@ -161,7 +162,7 @@ mod test {
     }
 
     #[test]
-    fn neighbours_with_the_same_finding_are_one_range_and_the_odd_one_out_is_named() {
+    fn adjacent_equal_findings_are_merged_and_the_minority_store_is_named() {
         let mut findings = Findings::default();
         let (a, b, c) = (Digest(1), Digest(2), Digest(3));
         add(&mut findings, range(0, 32), &[&[a, a], &[a, b], &[a, a]]);
@@ -187,7 +188,7 @@ mod test {
     }
 
     #[test]
-    fn blocks_that_a_store_cannot_read_are_no_difference_and_have_no_vote() {
+    fn unreadable_blocks_count_neither_as_a_difference_nor_towards_a_majority() {
         let mut findings = Findings::default();
         let a = Digest(1);
         let held: [&[Held]; 3] = [&[a, a], &[Unreadable(1 << 15), Unreadable(3)], &[a, a]];
@@ -207,7 +208,7 @@ mod test {
     }
 
     #[test]
-    fn what_only_one_store_has_is_not_compared_and_what_is_too_much_is_counted() {
+    fn a_single_replica_is_not_compared_and_excess_findings_are_only_counted() {
         let mut findings = Findings::default();
         add(&mut findings, range(0, 16), &[&[Digest(1)]]);
         assert_eq!((findings.alone_blocks, findings.compared_blocks), (16, 0));

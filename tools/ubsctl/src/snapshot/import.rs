@@ -1,4 +1,5 @@
-//! `ubsctl snapshot import`: writes a stream to a block device or a file.
+//! `ubsctl snapshot import`: applies a full or incremental stream from `snapshot export` to a block device or an image
+//! file.
 
 mod base;
 pub(crate) mod target_name;
@@ -14,9 +15,9 @@ use std::io::{BufReader, Read, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// How much of a device must be zero for it to count as empty.
+/// How many bytes at the start of a device must be zero for it to count as blank.
 const LOOK_BYTES: usize = 1 << 20;
-/// Zeroes written at a time where the kernel cannot make them.
+/// The size of each write of zeroes if the target does not support punching holes.
 const ZERO_BYTES: usize = 1 << 20;
 
 pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Result<(), Failure> {
@@ -74,7 +75,7 @@ pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Re
     Ok(())
 }
 
-/// The import would erase its own input.
+/// Refuses a target that is the stream itself, because the import would erase its own input.
 fn refuse_same_file(from: &Path, to: &Path) -> Result<(), Failure> {
     let from = if from == Path::new("-") {
         Path::new("/dev/stdin")
@@ -106,8 +107,8 @@ impl<'a> Target<'a> {
         Self { file, path }
     }
 
-    /// A whole stream makes the target anew: what it holds must be given up in words. One of changes
-    /// goes on top of what the earlier one has left.
+    /// Opens and prepares the target. A full stream clears it, which needs `overwrite` unless it is blank. An
+    /// incremental stream is applied on top of what the previous import left.
     pub(crate) fn open(path: &'a Path, begin: &Begin, overwrite: bool) -> Result<Self, Failure> {
         target_name::refuse_standard_output(path)?;
         target_name::refuse_missing_device(path)?;
@@ -125,7 +126,7 @@ impl<'a> Target<'a> {
         options.read(true).write(true).create(true).truncate(false);
         let device = exists && is_device(path)?;
         if device {
-            // Refused while it is mounted or part of something.
+            // With `O_EXCL`, the open fails if the device is mounted or is part of another device.
             let excl = rustix::fs::OFlags::EXCL.bits();
             options.custom_flags(i32::try_from(excl).expect("a flag"));
         }
@@ -154,7 +155,7 @@ impl<'a> Target<'a> {
                 begin.since_name
             )));
         }
-        // The volume may have grown since: what is new was zero.
+        // The volume may have grown since the base snapshot. The added range starts as zeroes.
         if !device && have < needed {
             let grown = target.file.set_len(needed);
             grown.map_err(|e| cannot("extend", path, &e))?;
@@ -167,7 +168,7 @@ impl<'a> Target<'a> {
         end.map_err(|e| cannot("look at", self.path, &e))
     }
 
-    /// Whether a file has only zeros, or a device has only zeros at its beginning.
+    /// Returns whether a whole file, or the start of a device, contains only zeroes.
     fn looks_blank(&self, is_device: bool) -> Result<bool, Failure> {
         let mut buffer = vec![0; LOOK_BYTES];
         let mut at = 0;
@@ -193,7 +194,7 @@ impl<'a> Target<'a> {
         written.map_err(|e| cannot("write", self.path, &e))
     }
 
-    /// Makes a hole, where the file system or device can; otherwise writes zeroes.
+    /// Zeroes a range by punching a hole or, if the file system or device cannot do that, by writing zeroes.
     pub(crate) fn zero(&self, offset: u64, len: u64) -> Result<(), Failure> {
         if len == 0 {
             return Ok(());
@@ -265,7 +266,7 @@ mod test {
     }
 
     #[test]
-    fn a_whole_stream_and_changes_on_top_of_it_give_the_snapshot() {
+    fn a_full_and_an_incremental_stream_reproduce_the_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("disk");
         let whole = stream(dir.path(), "a", 0, &[(0, 1), (7, 2), (599, 3)]);
@@ -296,7 +297,7 @@ mod test {
     }
 
     #[test]
-    fn changes_of_a_volume_that_has_grown_make_the_file_longer() {
+    fn an_incremental_stream_of_a_grown_volume_extends_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("disk");
         std::fs::write(&to, vec![7; 300 * 4096]).unwrap();
@@ -316,7 +317,7 @@ mod test {
     }
 
     #[test]
-    fn a_stream_that_is_cut_off_is_an_error() {
+    fn a_truncated_stream_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let whole = stream(dir.path(), "a", 0, &[(0, 1), (7, 2)]);
         let bytes = std::fs::read(&whole).unwrap();

@@ -9,7 +9,7 @@ use control_api::SnapshotView;
 use control_state::{SnapshotOwner, VolumeChange};
 use shardmap::units::VolumeId;
 
-/// `user`, `backup:BUCKET` or `schedule:NAME`.
+/// Formats an owner as `user`, `backup:BUCKET` or `schedule:NAME`.
 pub(super) fn describe(owner: &SnapshotOwner) -> String {
     match owner {
         SnapshotOwner::User => "user".into(),
@@ -38,7 +38,7 @@ pub(super) async fn keep(context: &Context, which: &Which) -> Result<(), Failure
     Ok(())
 }
 
-/// Hands all scheduled snapshots of a volume to the user, so that they keep the volume when it is deleted.
+/// Makes the user the owner of all scheduled snapshots of a volume, so that they outlive its deletion.
 pub(crate) async fn keep_scheduled(context: &Context, volume: VolumeId) -> Result<(), Failure> {
     let all = context
         .client

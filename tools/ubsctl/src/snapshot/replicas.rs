@@ -1,5 +1,5 @@
-//! Asks each store of a volume what it holds of a complete snapshot, in digests. That never changes, so who has the
-//! volume need not know.
+//! Fetches digests of a complete snapshot from each replica, for `snapshot compare`. A complete snapshot never changes,
+//! so this needs no coordination with the host that has the volume attached.
 
 use super::findings::Held;
 use crate::context::Context;
@@ -23,16 +23,17 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 use volume::limits::PRESENCE_REGIONS;
 
-/// Blocks whose digests are asked for at once (1 MiB). A store makes digests one after the other, and a host's
-/// client that reconciles waits for those that came before.
+/// The number of blocks in one digest request (1 MiB). A store computes digests sequentially, so a clientd that is
+/// reconciling replicas has to wait for the requests ahead of its own.
 const PIECE_BLOCKS: u32 = 256;
-/// Pieces under way on a store ...
+/// The maximum number of pieces in flight on one store.
 const PIECES_PER_STORE_MAX: usize = 2;
-/// ... and in all.
+/// The maximum number of pieces in flight in total.
 const PIECES_MAX: usize = 16;
-/// How often digests are asked for that cannot be had although each block can be read: healed meanwhile.
+/// How often to request the digest of a chunk if that fails although every block is readable, which happens if a block
+/// was repaired in between.
 const TRIES_MAX: u32 = 3;
-/// Before a store is asked again that has too much to do.
+/// The delay before retrying a request to a busy store.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 const SENSELESS: &str = "gives an answer that makes no sense; see its version";
@@ -42,9 +43,9 @@ pub(super) struct Replica<'a> {
     storaged: Storaged,
     nsid: Nsid,
     turns: Semaphore,
-    /// When it may be asked for the next piece.
+    /// The earliest time at which the rate limit allows the next piece.
     free_at: Cell<Instant>,
-    /// Why it is not compared, or not to the end.
+    /// The reason why this replica is excluded from the comparison, or from the rest of it.
     left: OnceCell<String>,
 }
 
@@ -59,7 +60,7 @@ pub(super) struct Replicas<'a> {
 type Piece = (BlockRange, Vec<(StoreId, Vec<Held>)>);
 
 impl<'a> Replicas<'a> {
-    /// Nobody is asked yet. `bytes_per_s_max` is for each store.
+    /// Prepares the comparison without contacting any store. `bytes_per_s_max` applies to each store.
     pub(super) async fn begin(
         context: &Context,
         volume: &'a VolumeView,
@@ -89,18 +90,18 @@ impl<'a> Replicas<'a> {
         })
     }
 
-    /// Those that were asked to the end, or still are.
+    /// Returns the replicas that have not been excluded so far.
     pub(super) fn compared(&self) -> impl Iterator<Item = &Replica<'a>> {
         self.all.iter().filter(|r| r.left.get().is_none())
     }
 
-    /// The others, and why.
+    /// Returns the excluded replicas, each with the reason.
     pub(super) fn left(&self) -> impl Iterator<Item = (&Replica<'a>, &str)> {
         let all = self.all.iter();
         all.filter_map(|r| Some((r, r.left.get()?.as_str())))
     }
 
-    /// What all stores hold, in order, where any of them has something.
+    /// Returns the digests from all stores, in ascending order, for every piece in which any store has data.
     pub(super) fn pieces(&self) -> impl Stream<Item = Piece> {
         let windows = unfold(Some(RegionIndex(0)), async |from| {
             let (blocks, next) = self.presence(from?).await;
@@ -110,7 +111,7 @@ impl<'a> Replicas<'a> {
         pieces.buffered(PIECES_MAX)
     }
 
-    /// Blocks of 16 regions of which any store has something, and where there may be more.
+    /// Returns the blocks of the next 16 regions that any store has data for, and the region at which to continue.
     async fn presence(&self, from: RegionIndex) -> (BlockSet, Option<RegionIndex>) {
         let asked = self
             .compared()
@@ -138,7 +139,7 @@ impl<'a> Replicas<'a> {
         let Reply { result, data } = self.about(replica, &command).await.map_err(why)?;
         let answer = command.answer::<Presence, Infallible>(result, &data);
         if let Ok(Answer::Presence(found)) = answer
-            // Else it would never end.
+            // An answer that does not advance would cause an endless loop.
             && found.next.is_none_or(|next| next > from)
         {
             let next = found.next;
@@ -147,7 +148,7 @@ impl<'a> Replicas<'a> {
         Err(SENSELESS.into())
     }
 
-    /// The pieces of the volume in which these blocks are.
+    /// Returns the pieces of the volume that contain these blocks.
     fn split(&self, blocks: &BlockSet) -> Vec<BlockRange> {
         let (mut pieces, mut from) = (Vec::new(), Lba(0));
         while let Some(block) = blocks.first_run(from, 1) {
@@ -188,7 +189,8 @@ impl<'a> Replicas<'a> {
         }
     }
 
-    /// By chunk. What cannot be read is looked for, down to the block: whose storaged then heals it.
+    /// Returns one store's answer for each chunk of a piece. After a read error it probes single blocks, which also
+    /// makes the storaged repair the unreadable ones.
     async fn held_by(&self, replica: &Replica<'_>, piece: BlockRange) -> Result<Vec<Held>, String> {
         if let Some(digests) = self.digests(replica, piece).await? {
             return Ok(digests.into_iter().map(Held::Digest).collect());
@@ -223,7 +225,7 @@ impl<'a> Replicas<'a> {
         Ok(Held::Unreadable(u16::MAX))
     }
 
-    /// One for each chunk; `None`: some block cannot be read.
+    /// Returns one digest for each chunk, or `None` if some block is unreadable.
     async fn digests(
         &self,
         replica: &Replica<'_>,
@@ -259,7 +261,8 @@ impl<'a> Replicas<'a> {
 }
 
 impl Replica<'_> {
-    /// A store that fails to answer once is not asked any more; the first reason stays.
+    /// Returns the answer, or excludes the replica from all further requests if it is an error. The first reason is
+    /// kept.
     fn keep<T>(&self, answer: Result<T, String>) -> Option<T> {
         let why = match answer {
             Ok(answer) => return Some(answer),
@@ -270,7 +273,7 @@ impl Replica<'_> {
     }
 }
 
-/// `None`: the medium does not give it, or not what was written.
+/// Maps a medium error or a corrupt block to `None`, and any other error to its message.
 fn readable<T>(answer: Result<T, ErrandFault>) -> Result<Option<T>, String> {
     match answer {
         Ok(answer) => Ok(Some(answer)),

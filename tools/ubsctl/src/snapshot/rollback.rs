@@ -1,4 +1,4 @@
-//! `ubsctl snapshot rollback`.
+//! `ubsctl snapshot rollback`: starts the rollback of a volume to a snapshot, and optionally waits for its outcome.
 
 mod fits;
 
@@ -13,7 +13,8 @@ use indicatif::ProgressBar;
 use jiff::Timestamp;
 use serde_json::json;
 
-/// `keep_as`: name of the snapshot of what the volume shows now; without it one by the time.
+/// Starts a rollback. `keep_as` names the snapshot that saves the current contents; by default the name is derived from
+/// the time.
 pub(super) async fn run(
     context: &Context,
     which: &Which,
@@ -32,7 +33,7 @@ pub(super) async fn run(
         }
     };
     let client = &context.client;
-    // Its own events come after these.
+    // Remember the newest event, because the events of this rollback follow it.
     let newest = if wait {
         client.events(0, false).await?.last().map_or(0, |e| e.index)
     } else {
@@ -42,7 +43,7 @@ pub(super) async fn run(
         .roll_back(to.volume, to.generation, keep_as.clone())
         .await?;
     let kept = format!("{}@{keep_as}", to.volume_name);
-    // Before the wait, so that whoever ends that knows how to undo what goes on.
+    // Print this before waiting, so that an operator who interrupts the wait knows how to undo the rollback.
     tell(context, &to, &kept);
     if wait {
         until_done(context, (&to, newest), &kept).await?;
@@ -54,7 +55,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Refuses what was not meant, with what it would change.
+/// Refuses a rollback without `--yes`, and explains what it would change.
 fn confirm(to: &SnapshotView, yes: bool) -> Result<(), Failure> {
     if yes {
         return Ok(());
@@ -67,7 +68,8 @@ fn confirm(to: &SnapshotView, yes: bool) -> Result<(), Failure> {
     )))
 }
 
-/// A name by this machine's clock, which may stand still or be set back.
+/// Returns an unused snapshot name that contains the time. A number is added if the name is taken, because this
+/// machine's clock may stand still or jump back.
 fn free_name(taken: &[SnapshotView], now: Timestamp) -> String {
     let name = now.strftime("before-rollback-%Y%m%d-%H%M%S").to_string();
     let is_free = |name: &String| taken.iter().all(|s| s.name != *name);
@@ -94,15 +96,15 @@ fn tell(context: &Context, to: &SnapshotView, kept: &str) {
     one(context.format, "Rollback", kept, &pairs, json);
 }
 
-/// `kept`: how the snapshot of what the volume showed before is called in sentences; `newest`: the last event
-/// before it began.
+/// Waits for the rollback to end. `kept` is the name of the saved snapshot, for messages. `newest` is the index of the
+/// last event before the rollback began.
 async fn until_done(
     context: &Context,
     (to, newest): (&SnapshotView, u64),
     kept: &str,
 ) -> Result<(), Failure> {
     let (volume, back_to) = (&to.volume_name, full_name(to));
-    // It draws on standard error, and nothing where that is no terminal.
+    // The spinner is drawn on standard error, and only if that is a terminal.
     let progress = ProgressBar::new_spinner();
     let id = to.volume.to_string();
     let look = |v: Option<&VolumeView>| {
@@ -133,7 +135,7 @@ async fn until_done(
     }
 }
 
-/// Whether the volume is not being rolled back any more.
+/// Returns `Some` once the volume is no longer being rolled back to this snapshot.
 fn has_ended(to: &SnapshotView, v: Option<&VolumeView>) -> Result<Option<()>, Failure> {
     let volume = &to.volume_name;
     let Some(v) = v else {
@@ -141,7 +143,7 @@ fn has_ended(to: &SnapshotView, v: Option<&VolumeView>) -> Result<Option<()>, Fa
     };
     match v.phase {
         Phase::RollingBack if v.rolls_back_to == to.name => Ok(None),
-        // To something else: ours may have come to its end before.
+        // If another rollback is running, this one may have completed before it began.
         Phase::Ready | Phase::RollingBack => Ok(Some(())),
         Phase::Creating | Phase::Deleting => Err(Failure::error(format!(
             "volume {volume} is being deleted; see `ubsctl events`"
@@ -152,13 +154,14 @@ fn has_ended(to: &SnapshotView, v: Option<&VolumeView>) -> Result<Option<()>, Fa
 #[derive(Debug, PartialEq, Eq)]
 enum Fate {
     Completed,
-    /// Another one took its place.
+    /// Another rollback replaced it.
     Replaced,
-    /// A restored metad does not go on with it, and may not even know of it.
+    /// metad was restored from a backup. It does not continue the rollback, and may have no record of it.
     Abandoned,
 }
 
-/// `events`: those since it was asked for. The first rollback that began is ours.
+/// Determines the outcome from the events since the request. The first rollback that began among them is the one that
+/// this command requested.
 fn fate(to: &SnapshotView, events: &[EventRecord]) -> Fate {
     let of_volume = |e: &&EventRecord| e.subject == Subject::Volume(to.volume);
     let kinds = events.iter().filter(of_volume).map(|e| e.kind.as_str());
@@ -195,7 +198,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_kept_is_named_by_the_time_or_numbered_where_that_is_taken() {
+    fn the_saved_snapshot_is_named_by_the_time_and_numbered_if_the_name_is_taken() {
         let now: Timestamp = "2026-11-30T17:35:01.9Z".parse().unwrap();
         let mut taken = Vec::new();
         for name in ["", "-2", "-3"] {
@@ -206,7 +209,7 @@ mod test {
     }
 
     #[test]
-    fn a_rollback_that_another_one_or_a_deletion_has_replaced_is_not_waited_for() {
+    fn the_wait_ends_when_another_rollback_or_a_deletion_starts() {
         let to = snapshot_named("good");
         let mut v = rolling_back([true; 3]);
         assert_eq!(has_ended(&to, Some(&v)), Ok(None));
@@ -220,7 +223,7 @@ mod test {
     }
 
     #[test]
-    fn only_the_end_of_this_rollback_is_its_end() {
+    fn the_outcome_ignores_the_events_of_other_rollbacks() {
         let to = snapshot_named("good");
         let event = |subject: VolumeId, kind: &str| EventRecord {
             index: 1,
@@ -230,7 +233,7 @@ mod test {
             text: String::new(),
         };
         let (ours, other) = (to.volume, VolumeId([2; 16]));
-        // As a restored metad has it, which knows of neither.
+        // A restored metad may have neither the start event nor the end event.
         assert_eq!(fate(&to, &[]), Fate::Abandoned);
         assert_eq!(
             fate(&to, &[event(ours, "RollbackCompleted")]),

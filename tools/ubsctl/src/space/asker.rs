@@ -1,4 +1,4 @@
-//! Asks storageds what the space of slices is for.
+//! Queries storageds for the space usage of slices.
 
 use super::Space;
 use crate::parts::{self, Subject, Told};
@@ -6,7 +6,7 @@ use crate::storageds::{Ask, Storaged};
 use shardmap::units::Nsid;
 use std::time::Duration;
 
-/// What a slice's store says, or one sentence.
+/// The space usage of a slice, or an error message.
 pub(super) type Answer = Result<Space, String>;
 
 struct WhatFor;
@@ -25,7 +25,7 @@ impl Subject for WhatFor {
     }
 }
 
-/// The answers, in the order of the slices.
+/// Returns the space usage of each slice, in the order of `slices`.
 pub(super) async fn ask(
     host_nqn: String,
     slices: Vec<(Storaged, Nsid)>,

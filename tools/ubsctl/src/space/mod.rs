@@ -1,4 +1,5 @@
-//! `ubsctl volume space`, `ubsctl store space`: what the space of stores is for, as the stores themselves say.
+//! `ubsctl volume space` and `store space`: show how much space live data, snapshots and reclaimable data use, as the
+//! stores report it.
 
 mod asker;
 #[cfg(test)]
@@ -17,13 +18,13 @@ use shardmap::units::{Generation, StoreId, VolumeId};
 use slice::SliceSpace;
 use std::collections::BTreeMap;
 
-/// What space is for, in bytes. The first three sum up to what is allocated.
+/// Space usage, in bytes. The first three fields add up to the allocated space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Space {
     live_bytes: u64,
     snapshots_bytes: u64,
     reclaimable_bytes: u64,
-    /// By snapshot: what only it keeps.
+    /// For each snapshot, the space that only this snapshot uses.
     exclusive: BTreeMap<Generation, u64>,
 }
 
@@ -77,13 +78,13 @@ struct Asked<'a> {
 }
 
 impl<'a> Asked<'a> {
-    /// Asks the storageds of all slices that are there and for which `wanted`.
+    /// Queries the storageds for every slice that has been created and that `wanted` selects.
     async fn ask(
         context: &Context,
         volumes: &'a [VolumeView],
         wanted: impl Fn(&SliceView) -> bool,
     ) -> Result<Self, Failure> {
-        // A view has the slices of another volume.
+        // Skip views, because they use the slices of another volume.
         let real = volumes
             .iter()
             .filter(|v| v.shows.is_empty() && v.phase != Phase::Deleting);
@@ -98,7 +99,7 @@ impl<'a> Asked<'a> {
         })
     }
 
-    /// The sum of those who answered and for which `of` holds, and how many of them did not.
+    /// Returns the total usage of the slices that `of` selects, and the number of them that did not answer.
     fn sum(&self, of: impl Fn(&VolumeView, &SliceView) -> bool) -> (Space, usize) {
         let (mut sum, mut missing) = (Space::default(), 0);
         for ((volume, slice), answer) in self.slices.iter().zip(&self.answers) {
@@ -111,7 +112,7 @@ impl<'a> Asked<'a> {
         (sum, missing)
     }
 
-    /// That some have not answered is the command's end, after what is known was printed.
+    /// Fails if any slice did not answer. Call this after printing the known figures.
     fn complete(&self) -> Result<(), Failure> {
         let slices = self.slices.iter().zip(&self.answers);
         let why = slices.filter_map(|((volume, slice), answer)| {
@@ -130,7 +131,8 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// What volumes take on all their stores that answer, and the command's end if some do not.
+/// Returns the allocated space of each volume, summed over the stores that answer. The inner result is the error to
+/// exit with if some did not answer.
 pub(crate) async fn used(
     context: &Context,
     volumes: &[VolumeView],
@@ -145,7 +147,7 @@ pub(crate) async fn used(
     Ok((used, asked.complete()))
 }
 
-/// One volume, or all.
+/// Prints the space usage of one volume or of all volumes.
 pub(crate) async fn volumes(context: &Context, name: Option<&str>) -> Result<(), Failure> {
     if let Some(name) = name {
         return volume(context, name).await;
@@ -155,7 +157,7 @@ pub(crate) async fn volumes(context: &Context, name: Option<&str>) -> Result<(),
     let asked = Asked::ask(context, &volumes, |_| true).await?;
     let rows = volumes.iter().map(|v| {
         let (sum, missing) = asked.sum(|of, _| of.id == v.id);
-        // All replicas, like the rest of the row.
+        // The provisioned size covers all replicas, like the rest of the row.
         let replicas = v.map.replicas();
         let mut cells = vec![v.name.clone(), size(provisioned(v) * u64::from(replicas))];
         cells.extend(sum.cells());
@@ -185,7 +187,7 @@ fn provisioned(v: &VolumeView) -> u64 {
     v.map.size_bytes()
 }
 
-/// Sums over the replicas, and what that is of the volume itself.
+/// Returns the JSON form of a volume's usage: the sums over all replicas, and the logical amounts for one replica.
 fn volume_json(v: &VolumeView, sum: &Space, missing: usize) -> Value {
     let mut body = sum.json();
     let replicas = u64::from(v.map.replicas());
@@ -241,7 +243,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
     let mut snapshots: BTreeMap<Generation, String> = BTreeMap::new();
     snapshots.extend(names.into_iter().map(|s| (s.generation, s.name)));
     for generation in sum.exclusive.keys() {
-        // Kept for its clones, or not dropped by its stores yet.
+        // A deleted snapshot still uses space if clones need it, or if its stores have not dropped it yet.
         snapshots
             .entry(*generation)
             .or_insert_with(|| "(deleted)".into());
@@ -264,7 +266,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
     asked.complete()
 }
 
-/// One store, or all.
+/// Prints the space usage of one store or of all stores.
 pub(crate) async fn stores(context: &Context, name: Option<&str>) -> Result<(), Failure> {
     let stores = context.client.stores(named(name.unwrap_or(""))).await?.list;
     if let (Some(name), true) = (name, stores.is_empty()) {

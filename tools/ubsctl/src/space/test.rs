@@ -1,4 +1,4 @@
-//! Questions to a storaged that is played, over a socket.
+//! Tests of the space queries against a mock storaged on a loopback socket.
 
 use super::asker::ask;
 use super::*;
@@ -15,7 +15,8 @@ use std::time::Duration;
 
 const NQN: &str = "nqn.2026-01.io.ublkstor:storaged:played";
 
-/// What it says: by slice and first extent, the figures, a snapshot's, and where to go on.
+/// The mock's answers. Each maps a slice and a first extent to the three totals, the usage of one snapshot, and the
+/// next extent.
 type Script = BTreeMap<(u32, u64), ([u64; 3], Option<(u32, u64)>, u64)>;
 
 struct Slices {
@@ -112,7 +113,7 @@ impl App for Program {
     }
 }
 
-/// Plays a storaged until its first guest has gone.
+/// Runs a mock storaged until its first client disconnects.
 fn play(script: Script) -> (SocketAddr, std::thread::JoinHandle<()>) {
     let (tell, told) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || {
@@ -157,11 +158,11 @@ fn asked(questions: &[(u32, SocketAddr)], patience: Duration) -> Vec<asker::Answ
 }
 
 #[test]
-fn parts_are_summed_up_and_what_is_refused_is_told() {
+fn parts_are_summed_and_errors_are_reported_for_each_slice() {
     let script = Script::from([
         ((1, 0), ([1, 2, 3], Some((4, 20)), (1 << 32) + 7)),
         ((1, (1 << 32) + 7), ([10, 20, 30], Some((4, 2)), 0)),
-        // It would never end.
+        // This slice's answers do not advance, so following them would never end.
         ((3, 0), ([1, 1, 1], None, 5)),
         ((3, 5), ([1, 1, 1], None, 5)),
         ((4, 0), ([0, 0, 9], None, 0)),
@@ -201,8 +202,8 @@ fn parts_are_summed_up_and_what_is_refused_is_told() {
 }
 
 #[test]
-fn who_never_answers_is_waited_for_as_long_as_wanted() {
-    // It takes the connection and says nothing.
+fn a_server_that_never_answers_times_out() {
+    // The listener accepts the connection and never answers.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap();
     let answers = asked(&[(1, at)], Duration::from_millis(300));

@@ -1,4 +1,5 @@
-//! `ubsctl volume attach|detach|force-detach`.
+//! `ubsctl volume attach`, `detach` and `force-detach`: change a volume's desired attachment in metad, and optionally
+//! wait for the host to follow it.
 
 use super::still_going;
 use crate::context::Context;
@@ -13,11 +14,11 @@ use shardmap::device::Via;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Where clientd says which volume a device is, for udev.
+/// The directory in which clientd records the volume of each device, for udev.
 const DESCRIBED: &str = "/run/ublkstor/clientd/udev";
-/// There while udev runs.
+/// This socket exists while udev is running.
 const UDEV: &str = "/run/udev/control";
-/// Longest wait for udev. What it does not name is usable all the same.
+/// The timeout for udev to create a device's symbolic links. The device is usable without them.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);
 /// A host that is online reports at least every 5 s, so a report that outlasts this is current.
 const REPORT_REPLACED_WITHIN: Duration = Duration::from_secs(6);
@@ -26,11 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The values of `--via`.
 #[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum ViaArg {
-    /// A block device, /dev/ublkbN.
+    /// Serve the volume as a block device, /dev/ublkbN.
     Ublk,
-    /// An NBD export on the host's Unix socket.
+    /// Serve the volume as an NBD export on the host's Unix socket.
     Nbd,
-    /// An NBD export on the host's TCP listener.
+    /// Serve the volume as an NBD export on the host's TCP address.
     NbdTcp,
 }
 
@@ -44,7 +45,7 @@ impl From<ViaArg> for Via {
     }
 }
 
-/// Without `via`, a volume that is already attached keeps its front end.
+/// Attaches volumes to the host `on`. Without `via`, a volume that is already attached keeps its front end.
 pub(super) async fn attach(
     context: &Context,
     names: &[String],
@@ -108,7 +109,7 @@ struct EarlierReport {
 }
 
 impl EarlierReport {
-    /// Call this directly after the attach request. `before` is the volume before that request.
+    /// Fetches the report. Call this directly after the attach request. `before` is the volume before that request.
     async fn fetch(context: &Context, before: &VolumeView, on: &str) -> Result<Self, Failure> {
         if before.held_by == on && before.desired_on == on {
             return Ok(Self::default());
@@ -119,8 +120,8 @@ impl EarlierReport {
         })
     }
 
-    /// Whether `v` still shows this report. The new attachment may produce an identical report, so
-    /// the report is accepted once the host has had time to replace it.
+    /// Returns whether `v` still shows this report. The new attachment may produce an identical report, so the report
+    /// is accepted once the host has had time to replace it.
     fn is_shown(&mut self, v: &VolumeView, on: &str, now: Instant) -> bool {
         let held = v.held_by == on && v.holder_liveness == Liveness::Online;
         self.held_since = held.then(|| self.held_since.unwrap_or(now));
@@ -132,7 +133,7 @@ impl EarlierReport {
     }
 }
 
-/// Why the host does not serve the volume yet, if that is known.
+/// Returns the reason why the host does not serve the volume yet, if that is known.
 fn obstacle(v: &VolumeView) -> Option<String> {
     let host = [&v.held_by, &v.desired_on]
         .into_iter()
@@ -195,7 +196,8 @@ async fn until_attached(
     })
 }
 
-/// On the host itself, the device has its names when this ends: whoever waits for it uses them next.
+/// Waits until udev has created `/dev/ublkstor/NAME`, if the device is on this machine. A script is likely to use that
+/// name right after `attach --wait`.
 async fn until_named(device: &str, id: &str) {
     let Some(described) = device.strip_prefix("/dev/") else {
         return;
@@ -218,7 +220,7 @@ async fn until_named(device: &str, id: &str) {
     }
 }
 
-/// One document for one volume, as for those who attach one at a time.
+/// Prints an `Attachment` document for one volume, and an `AttachmentList` for several.
 fn print(mut attached: Vec<Value>) {
     match attached.pop() {
         Some(only) if attached.is_empty() => document("Attachment", only),
@@ -229,7 +231,7 @@ fn print(mut attached: Vec<Value>) {
     }
 }
 
-/// The path or NBD URI of the device once it serves.
+/// Returns the path or NBD URI of the device, once the host serves it.
 fn device(name: &str, on: &str, v: &VolumeView) -> Result<Option<String>, Failure> {
     // metad keeps the last report of a host that has stopped.
     let is_current = v.held_by == on && v.holder_liveness == Liveness::Online;

@@ -1,4 +1,4 @@
-//! `ubsctl volume create`.
+//! `ubsctl volume create`: creates a volume, or shows its placement with `--dry-run`.
 
 use super::still_going;
 use crate::context::Context;
@@ -21,26 +21,26 @@ use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// `volume create`.
+/// The arguments of `volume create`.
 #[derive(clap::Args)]
 pub(crate) struct Create {
-    /// Its name.
+    /// Name of the new volume.
     pub(super) name: String,
-    /// Its size, as 10GiB.
+    /// Give the volume this size, such as 10GiB.
     #[arg(long, value_parser = parse, allow_hyphen_values = true)]
     pub(super) size: u64,
     #[command(flatten)]
     pub(super) options: Options,
-    /// Open its single slice to standard NVMe/TCP hosts instead of attaching it.
+    /// Expose the volume directly to standard NVMe/TCP hosts, without clientd. Needs --replicas 1 --stride 1.
     #[arg(long)]
     pub(super) open_access: bool,
-    /// Be content with a volume of this name and size that is there already.
+    /// Succeed if a volume with this name and size already exists.
     #[arg(long)]
     pub(super) if_not_exists: bool,
-    /// Only say where it would go.
+    /// Show where the volume would be placed, without creating it.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Wait until it is ready.
+    /// Wait until the volume is ready.
     #[arg(long)]
     wait: bool,
 }
@@ -48,34 +48,35 @@ pub(crate) struct Create {
 /// The options that `volume create`, `volume import` and `backup restore` share.
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Replicas of each shard [default: 3]
+    /// Keep this many replicas of the data [default: 3]
     #[arg(long)]
     replicas: Option<u8>,
-    /// In-sync replicas below which IO is held [default: 1]
+    /// Make IO wait while a shard has fewer in-sync replicas than this [default: 1]
     #[arg(long)]
     min_in_sync: Option<u8>,
-    /// Shard size [default: 64MiB]
+    /// Divide the volume into shards of this size, a power of two from 4MiB to 1GiB [default: 64MiB]
     #[arg(long, value_parser = parse)]
     shard: Option<u64>,
-    /// How shards are distributed over the stores [default: ring]
+    /// Distribute the shards over the stores in this pattern [default: ring]
     #[arg(long, value_enum)]
     layout: Option<LayoutArg>,
-    /// Stores in its set [default: up to twice the replicas]
+    /// Spread the volume over this many stores [default: up to twice the replicas]
     #[arg(long)]
     stride: Option<u16>,
-    /// What must differ between its stores: store, server, or the key of a server label [default: server]
+    /// Place replicas in different failure domains of this kind: store, server, or the key of a server label such as
+    /// rack [default: server]
     #[arg(long)]
     domain: Option<String>,
-    /// Logical sector size in bytes: 512 or 4096 [default: 4096]
+    /// Use this logical sector size, in bytes: 512 or 4096 [default: 4096]
     #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size)]
     pub(super) sector_size: Option<SectorSize>,
-    /// A label, as app=web; may be repeated.
+    /// Add a label, such as app=web. May be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_label)]
     pub(super) labels: Vec<(String, String)>,
 }
 
 impl Options {
-    /// The options that the operator has given.
+    /// Returns the options that the operator has given.
     pub(crate) fn overrides(&self, size_bytes: Option<u64>) -> Overrides {
         Overrides {
             size_bytes,
@@ -96,14 +97,14 @@ impl Options {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum LayoutArg {
-    /// Every neighbour helps a resilver.
+    /// Use overlapping groups of stores, which spreads a resilver over more stores.
     Ring,
-    /// Fixed groups: fewest combinations of servers whose loss loses data.
+    /// Use fixed groups of stores, so that fewer combinations of failures lose data.
     Block,
 }
 
 impl Create {
-    /// The labels are set by a second command, so they are checked before the volume is created.
+    /// Validates the labels. A second command sets them, so they must be checked before the volume is created.
     pub(super) fn check_labels(&self) -> Result<(), Failure> {
         let mut labels: BTreeMap<String, String> = self.options.labels.iter().cloned().collect();
         labels.retain(|_, value| !value.is_empty());
@@ -128,7 +129,8 @@ impl Create {
     }
 }
 
-/// `store`, `server`, or a label: `rack`, or as `volume show` says it.
+/// Parses a failure domain: `store`, `server`, or the key of a label, written as `rack` or as `label:rack`, the form
+/// that `volume show` prints.
 pub(super) fn domain(text: &str) -> Domain {
     match text {
         "store" => Domain::Store,
@@ -185,7 +187,7 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
     Ok(())
 }
 
-/// The volume that has the name, if it has the requested size and sector size.
+/// Returns the ID of the existing volume with this name. Fails unless it has the requested size and sector size.
 pub(super) async fn the_same(
     context: &Context,
     name: &str,
@@ -214,7 +216,7 @@ pub(super) async fn the_same(
     Ok(there.id)
 }
 
-/// Waits for the slices of a volume that was just made.
+/// Waits until the servers have created the slices of a new volume.
 pub(crate) async fn until_ready(context: &Context, name: &str) -> Result<(), Failure> {
     let ready = |v: Option<&VolumeView>| Ok(v.filter(|v| v.phase == Phase::Ready).map(drop));
     still_going(context.follow_volume(name, ready).await?, || {

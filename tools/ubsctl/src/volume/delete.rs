@@ -1,4 +1,5 @@
-//! `ubsctl volume delete|restore`.
+//! `ubsctl volume delete` and `restore`: delete volumes permanently or move them to the trash, and restore them from
+//! the trash.
 
 use super::still_going;
 use crate::complete;
@@ -14,33 +15,34 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// `volume delete`.
+/// The arguments of `volume delete`.
 #[derive(clap::Args)]
 pub(crate) struct Delete {
-    /// Names or uuids.
+    /// Names or complete UUIDs of the volumes.
     #[arg(required = true, value_name = "VOLUME", add = complete::volumes())]
     volumes: Vec<String>,
-    /// Really delete them.
+    /// Confirm the deletion.
     #[arg(long)]
     yes: bool,
-    /// And their snapshots; otherwise a volume that has some is kept.
+    /// Delete the volumes' snapshots too. By default, a volume that has snapshots is refused.
     #[arg(long)]
     with_snapshots: bool,
-    /// Keep their snapshots: a volume goes with its last one.
+    /// Keep the volumes' snapshots. Each volume is then removed together with its last snapshot.
     #[arg(long, conflicts_with_all = ["with_snapshots", "keep_for", "now"])]
     keep_snapshots: bool,
-    /// Keep them for so long, as 7d or 12h: until then they can be restored
+    /// Keep the volumes in the trash for this long, such as 7d or 12h. Until then they can be restored.
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     keep_for: Option<u64>,
-    /// Keep them not at all, whatever `ubsctl cluster limits` says; also those that are kept already.
+    /// Delete permanently, bypassing the trash retention of `ubsctl cluster limits`. Name a volume that is already in
+    /// the trash by its UUID.
     #[arg(long, conflicts_with = "keep_for")]
     now: bool,
-    /// Wait until every server has let them go, if they are not kept.
+    /// Wait until every server has deleted the data. Has no effect on volumes that go to the trash.
     #[arg(long)]
     wait: bool,
 }
 
-/// Reads `7d`, `12h`, `1w 2d`, as seconds; a day has 24 hours.
+/// Parses a duration such as `7d`, `12h` or `1w 2d` into seconds. A day has 24 hours.
 pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is no length of time; use 12h, 7d or 4w");
     let span: Span = text.parse().map_err(|_| wrong())?;
@@ -49,7 +51,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     s.map_err(|_| wrong())?.map_err(|_| wrong())
 }
 
-/// `7 days`, `12 h`.
+/// Formats a duration in seconds, for example as `7 days` or `12 h`.
 pub(crate) fn seconds(s: u64) -> String {
     match (s / 86_400, s % 86_400, s / 3600, s % 3600) {
         (1, 0, ..) => "1 day".into(),
@@ -107,7 +109,7 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
     Ok(())
 }
 
-/// The command that deletes a volume, if one is needed, and the sentence to print afterwards.
+/// Returns the command that deletes a volume, if one is needed, and the sentence to print afterwards.
 fn plan(args: &Delete, volume: &VolumeView, keep_s: u64) -> (Option<Command>, String) {
     let (id, name, in_trash) = (volume.id, &volume.name, volume.trash.is_some());
     let change = |change| Some(Command::ChangeVolume { volume: id, change });
@@ -145,7 +147,7 @@ fn plan(args: &Delete, volume: &VolumeView, keep_s: u64) -> (Option<Command>, St
     }
 }
 
-/// Clones and views before what they show, which is not deleted as long as these are there.
+/// Sorts clones and views before their origins, because an origin cannot be deleted while they exist.
 fn in_order(mut volumes: Vec<VolumeView>) -> Vec<VolumeView> {
     let shown_by = |v: &VolumeView| {
         let of = v.shows.rsplit_once('@').map(|(of, _)| of);
@@ -166,7 +168,7 @@ fn is_uuid(wanted: &str, volume: VolumeId) -> bool {
     Uuid::try_parse(wanted.trim()).is_ok_and(|uuid| uuid.into_bytes() == volume.0)
 }
 
-/// The beginning of a UUID could be the name of a volume that is gone by now.
+/// Refuses a UUID prefix. It could be the name of a volume that no longer exists, and would then delete another one.
 fn is_named_whole(wanted: &str, volumes: &[VolumeView]) -> Result<(), Failure> {
     let names = |v: &VolumeView| v.name == wanted.trim() || is_uuid(wanted, v.id);
     if volumes.iter().any(names) {
@@ -177,7 +179,7 @@ fn is_named_whole(wanted: &str, volumes: &[VolumeView]) -> Result<(), Failure> {
     )))
 }
 
-/// Refuses what was not meant, with what it would have cost.
+/// Refuses a deletion without `--yes`, and states what would be lost.
 fn confirm(volumes: &[VolumeView], yes: bool) -> Result<(), Failure> {
     if yes {
         return Ok(());
@@ -231,7 +233,7 @@ async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Fai
     let called = context.client.volumes(named(wanted)).await?.list;
     let mut kept: Vec<VolumeView> = called.into_iter().filter(VolumeView::is_put_away).collect();
     if kept.is_empty() {
-        // Perhaps by the beginning of its UUID.
+        // The argument may be a UUID prefix.
         kept.push(context.volume(wanted).await?);
     }
     if kept.len() > 1 {
@@ -256,7 +258,7 @@ mod test {
     use shardmap::units::Generation;
 
     #[test]
-    fn what_others_show_is_deleted_after_them() {
+    fn clones_and_views_are_deleted_before_their_origins() {
         let volume = |id: u8, name: &str, of: Option<u8>, shows: &str| VolumeView {
             id: VolumeId([id; 16]),
             name: name.into(),
@@ -280,7 +282,7 @@ mod test {
     }
 
     #[test]
-    fn lengths_of_time_are_read_and_told() {
+    fn durations_are_parsed_and_formatted() {
         for (text, s, told) in [
             ("7d", 604_800, "7 days"),
             ("24h", 86_400, "1 day"),

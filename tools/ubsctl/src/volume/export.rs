@@ -23,16 +23,16 @@ use std::path::PathBuf;
 use std::pin::pin;
 use tokio::sync::mpsc;
 
-/// `volume export`.
+/// The arguments of `volume export`.
 #[derive(clap::Args)]
 pub(crate) struct Export {
     /// The volume, by name or UUID, and optionally one of its snapshots.
     #[arg(value_name = "VOLUME[@SNAPSHOT]", add = complete::volumes())]
     volume: String,
-    /// A new or empty file, a block device, a pipe, or `-` for standard output.
+    /// Write to this new or empty file, block device or pipe. Use `-` for standard output.
     #[arg(long, value_name = "PATH")]
     to: PathBuf,
-    /// Confirm that the data on a block device is to be overwritten.
+    /// Confirm overwriting the data on a block device.
     #[arg(long)]
     yes: bool,
 }
@@ -278,7 +278,8 @@ pub(crate) fn receive(
     })
 }
 
-/// The stores reclaim the blocks of a deleted snapshot, so data read from one cannot be trusted.
+/// Fails if the snapshot was deleted during the export. The stores reclaim the blocks of a deleted snapshot, so data
+/// read from one cannot be trusted.
 async fn check_still_exists(context: &Context, read: &SnapshotView) -> Result<(), Failure> {
     match snapshot::find(context, read.volume, &read.name).await? {
         Some(found) if found.generation == read.generation => Ok(()),

@@ -27,10 +27,10 @@ use std::path::PathBuf;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-/// Writes to the volume that may be in flight.
+/// The maximum number of writes to the volume that are in flight.
 const WRITES_MAX: usize = 16;
 
-/// `volume import`.
+/// The arguments of `volume import`.
 #[derive(clap::Args)]
 #[command(
     // `volume create` requires a size. Here the default of 0 stands for "not given".
@@ -46,7 +46,7 @@ const WRITES_MAX: usize = 16;
     mut_arg("open_access", |arg| arg.hide(true)),
 )]
 pub(crate) struct Import {
-    /// The raw image: a file, a block device, a pipe, or `-` for standard input.
+    /// Read the raw image from this file, block device or pipe. Use `-` for standard input.
     #[arg(long, value_name = "PATH")]
     from: PathBuf,
     #[command(flatten)]
@@ -158,7 +158,7 @@ fn adopt(detected: Detected, level: Level) -> Result<SectorSize, Failure> {
     Ok(detected.sector_size)
 }
 
-/// Rounds up to a size that a volume can have, and says so.
+/// Rounds up to a valid volume size, and prints a notice if that changes it.
 fn volume_bytes(wanted: u64) -> u64 {
     if wanted >= VOLUME_BYTES_MIN {
         return whole_blocks(wanted);

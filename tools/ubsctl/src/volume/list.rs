@@ -1,4 +1,4 @@
-//! `ubsctl volume ls`.
+//! `ubsctl volume ls`: filters, sorts and lists volumes.
 
 use super::{parse_label, to_json};
 use crate::complete;
@@ -17,53 +17,57 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use wildmatch::WildMatch;
 
-/// `volume ls`.
+/// The arguments of `volume ls`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Only these: names, uuids, or patterns as 'db-*'
+    /// List only these volumes, given as names, UUIDs or patterns such as 'db-*'.
     #[arg(value_name = "VOLUME", add = complete::volumes())]
     volumes: Vec<String>,
-    /// Only those in one of these states
+    /// List only volumes in one of these states.
     #[arg(long, value_name = "STATE", value_delimiter = ',',
         value_parser = PossibleValuesParser::new(volume::STATES))]
     state: Vec<String>,
-    /// Only those with one of these health values
+    /// List only volumes with one of these health values.
     #[arg(long, value_name = "HEALTH", value_delimiter = ',',
         value_parser = PossibleValuesParser::new(Health::ALL.map(Health::name)))]
     health: Vec<String>,
-    /// Only those that this host has, or is to have
+    /// List only volumes that are attached, or waiting to be attached, to this host.
     #[arg(long, value_name = "HOST", add = complete::hosts())]
     on: Option<String>,
-    /// Only those with this label, as app=web; may be repeated
+    /// List only volumes with this label, such as app=web. May be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
-    /// Those that were deleted and can be restored
+    /// List the deleted volumes that can still be restored, instead of the current ones.
     #[arg(long)]
     deleted: bool,
-    /// By what they are sorted
+    /// Sort by this column.
     #[arg(long, value_enum, default_value_t = Key::Name)]
     sort: Key,
-    /// The other way round
+    /// Reverse the sort order.
     #[arg(long)]
     reverse: bool,
-    /// Ask the storage servers how much space each takes, on all replicas
+    /// Show the space that each volume uses on all replicas. This queries the storage servers.
     #[arg(long)]
     used: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Key {
+    /// Sort by name.
     Name,
+    /// Sort by provisioned size.
     Size,
-    /// With --used
+    /// Sort by used space. Implies --used.
     Used,
+    /// Sort by state.
     State,
-    /// The worst first
+    /// Sort by health, the worst first.
     Health,
+    /// Sort by the name of the host.
     Host,
 }
 
-/// The host that has it, or is to have it.
+/// Returns the host that has the volume attached, or else the host that has been asked to attach it.
 fn host(v: &VolumeView) -> &str {
     match v.held_by.as_str() {
         "" => &v.desired_on,

@@ -1,4 +1,5 @@
-//! `ubsctl volume set`.
+//! `ubsctl volume set`: changes a volume's number of replicas, failure domain, stride, minimum of in-sync replicas or
+//! sector size.
 
 use super::create::domain;
 use crate::complete;
@@ -10,10 +11,10 @@ use control_api::{MoveView, VolumeView};
 use control_state::{Command, Copies, VolumeChange};
 use shardmap::device::SectorSize;
 
-/// `volume set`.
+/// The arguments of `volume set`.
 #[derive(clap::Args)]
 pub(crate) struct Set {
-    /// Name or uuid.
+    /// Name or UUID of the volume.
     #[arg(add = complete::volumes())]
     volume: String,
     #[command(flatten)]
@@ -28,19 +29,20 @@ pub(crate) struct Set {
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
 struct What {
-    /// Replicas of each shard.
+    /// Keep this many replicas of the data.
     #[arg(long)]
     replicas: Option<u8>,
-    /// What must differ between their stores: store, server, or the key of a server label.
+    /// Place replicas in different failure domains of this kind: store, server, or the key of a server label such as
+    /// rack.
     #[arg(long)]
     domain: Option<String>,
-    /// Stores that each replica is spread over: a multiple of what the volume was made with.
+    /// Spread the volume over this many stores, which must be a multiple of its original stride.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     stride: Option<u16>,
-    /// In-sync replicas below which IO is held.
+    /// Make IO wait while a shard has fewer in-sync replicas than this.
     #[arg(long)]
     min_in_sync: Option<u8>,
-    /// Logical sector size in bytes: 512 or 4096. The volume must be detached.
+    /// Change the logical sector size, in bytes: 512 or 4096. The volume must be detached.
     #[arg(long, value_name = "BYTES", value_parser = super::parse_sector_size,
         conflicts_with_all = ["replicas", "domain", "stride", "min_in_sync", "dry_run", "partly"])]
     sector_size: Option<SectorSize>,
@@ -148,7 +150,8 @@ async fn apply(
     Ok(())
 }
 
-/// A higher minimum is set after the replicas have changed, when it would be too late to refuse it.
+/// Validates a higher `--min-in-sync` in advance. It is set only after the replicas have changed, when it would be too
+/// late to refuse it.
 fn check_new_minimum(
     volume: &VolumeView,
     minimum: u8,
@@ -209,7 +212,7 @@ impl What {
         self.replicas.is_some() || self.domain.is_some() || self.stride.is_some()
     }
 
-    /// What the volume is to have, with what it has.
+    /// Returns the requested replica settings. An option that was not given leaves its setting unchanged.
     fn copies(&self, volume: &VolumeView) -> Copies {
         Copies {
             replicas: self.replicas.unwrap_or_else(|| volume.map.replicas()),

@@ -1,4 +1,4 @@
-//! `ubsctl volume show`, and a volume as a document.
+//! `ubsctl volume show`: prints the details of volumes and of their slices.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -26,7 +26,7 @@ pub(super) async fn run(context: &Context, names: &[String]) -> Result<(), Failu
     Ok(())
 }
 
-/// `app=web,tier=gold`.
+/// Formats labels as `app=web,tier=gold`.
 pub(super) fn labels(labels: &BTreeMap<String, String>) -> String {
     let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
     or_dash(&pairs.collect::<Vec<_>>().join(","))
@@ -48,7 +48,7 @@ fn deleted(v: &VolumeView) -> String {
     }
 }
 
-/// `100 GiB`, and what it grows to.
+/// Formats the size of a volume, and its target size while it is growing.
 fn size_of(v: &VolumeView) -> String {
     let now = size(v.map.size_bytes());
     match v.growing_to {
@@ -57,7 +57,7 @@ fn size_of(v: &VolumeView) -> String {
     }
 }
 
-/// `3, NAME pending`.
+/// Formats the number of snapshots and the pending one, if any, as `3, NAME pending`.
 fn snapshots(v: &VolumeView) -> String {
     match v.pending_snapshot.as_str() {
         "" => v.snapshots.to_string(),

@@ -37,7 +37,7 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
-    /// `volume` is a valid volume name.
+    /// Derives the staging name from `volume`, which must be a valid volume name.
     pub(crate) fn new(purpose: Purpose, volume: &str) -> Self {
         let (command, mut name) = match purpose {
             Purpose::Import => ("import", format!("importing-{volume}")),
@@ -130,8 +130,9 @@ impl Staging {
         signals.interruptible(work).await
     }
 
-    /// Labels come last, so that a schedule that selects by label never backs up an incomplete volume.
-    /// If this fails the volume is kept, because it is complete and a pipe cannot be read again.
+    /// Gives the complete volume its final name and its labels. Labels come last, so that a schedule that selects by
+    /// label never backs up an incomplete volume. If this fails the volume is kept, because it is complete and a pipe
+    /// cannot be read again.
     async fn publish(
         &self,
         context: &Context,
@@ -169,7 +170,7 @@ impl Staging {
         Ok(())
     }
 
-    /// The name of the host that proves that a run created the volume with this ID.
+    /// Returns the name of the host that proves that a run created the volume with this ID.
     fn host_name(&self, id: VolumeId) -> String {
         self.runs.name(Uuid::from_bytes(id.0))
     }
@@ -219,7 +220,8 @@ impl Staging {
         Ok(context.client.delete_volume(id, false).await?)
     }
 
-    /// A volume that is being deleted still counts against the capacity of its stores.
+    /// Waits briefly for a deleted staging volume to disappear. Until then it still counts against the capacity of its
+    /// stores.
     async fn wait_for_capacity(&self, context: &Context) -> Result<(), Failure> {
         let deadline = tokio::time::Instant::now() + RELEASE_WAIT.min(context.timeout / 2);
         let released = async || {
@@ -232,7 +234,7 @@ impl Staging {
     }
 }
 
-/// The volume that has this name now. Volumes in the trash do not reserve their names.
+/// Returns the volume that has this name now. Volumes in the trash do not reserve their names.
 pub(super) async fn find_live(
     context: &Context,
     name: &str,

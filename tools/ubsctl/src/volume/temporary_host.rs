@@ -76,12 +76,12 @@ pub(super) struct RunNames {
     prefix: String,
 }
 
-/// Whether this is the name of the temporary host of an import.
+/// Returns whether this is the name of the temporary host of an import.
 pub(crate) fn is_import_host(name: &str) -> bool {
     is_host_of("import-", name)
 }
 
-/// Whether this is the name of the temporary host of a restore.
+/// Returns whether this is the name of the temporary host of a restore.
 pub(crate) fn is_restore_host(name: &str) -> bool {
     is_host_of("restore-", name)
 }
@@ -93,7 +93,7 @@ fn is_host_of(prefix: &str, name: &str) -> bool {
     parts.is_some_and(|(checksum, run)| checksum.len() == 8 && Uuid::try_parse(run).is_ok())
 }
 
-/// What has become of a run.
+/// Whether a run of a command is still alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunState {
     Running,

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 /// The largest read or write that a volume accepts, in blocks.
 pub(super) const REQUEST_BLOCKS_MAX: u32 = 32;
-/// Pieces of data that may wait between the worker thread and the cluster.
+/// The maximum number of pieces of data that are queued between the worker thread and the cluster.
 pub(crate) const QUEUE_LENGTH: usize = 32;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,8 +60,8 @@ impl Signals {
         }
     }
 
-    /// Like [`Self::interruptible`], but ignores SIGHUP from now on. A closed terminal can send it
-    /// twice, through the shell and through the kernel, and the second must not cancel the cleanup.
+    /// Runs `work` like [`Self::interruptible`], but ignores SIGHUP from now on. A closed terminal can send it twice,
+    /// through the shell and through the kernel, and the second must not cancel the cleanup.
     pub(super) async fn clean_up<T>(
         &mut self,
         work: impl Future<Output = Result<T, Failure>>,
@@ -72,8 +72,8 @@ impl Signals {
     }
 }
 
-/// Whether SIGHUP would end this process. Without /proc that is unknown, and the answer is no, so
-/// that a handler never overrides nohup.
+/// Returns whether SIGHUP would end this process. Without /proc that is unknown, and the answer is no, so that a
+/// handler never overrides nohup.
 fn hangup_is_fatal() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -125,7 +125,7 @@ pub(crate) async fn in_thread<T: Send + 'static>(
     result.map_err(|_| Failure::error("the IO thread panicked; see the message above"))?
 }
 
-/// The error for a failed file operation.
+/// Builds the error for a failed file operation.
 pub(super) fn cannot(action: &str, path: &Path, error: impl Into<std::io::Error>) -> Failure {
     Failure::error(format!(
         "cannot {action} {}: {}",

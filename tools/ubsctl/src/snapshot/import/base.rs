@@ -101,8 +101,8 @@ pub(super) fn check(target: &Path, stream: &Begin, overwrite: bool) -> Result<()
     }
 }
 
-/// Call this before the first write. If the record cannot be written, an older one no longer matches the image's
-/// modification time, so it does no harm.
+/// Records that an import has started. Call this before the first write. If the record cannot be written, an older one
+/// no longer matches the image's modification time, so it does no harm.
 pub(super) fn record_start(target: &Path, stream: &Begin) {
     if Fingerprint::of(target).is_some()
         && let Err(failure) = write(target, stream, None)
@@ -113,7 +113,7 @@ pub(super) fn record_start(target: &Path, stream: &Begin) {
     }
 }
 
-/// Call this after the target is synced.
+/// Records that the import is complete. Call this after the target is synced.
 pub(super) fn record_end(target: &Path, stream: &Begin) {
     if let Some(image) = Fingerprint::of(target)
         && let Err(failure) = write(target, stream, Some(image))
@@ -128,7 +128,7 @@ fn record_path(target: &Path) -> PathBuf {
     target.with_added_extension("ubs-import")
 }
 
-/// A missing or corrupt record means that the contents of the target are unknown.
+/// Reads the record of a target. If it is missing or corrupt, the contents of the target are unknown.
 fn read(target: &Path) -> Option<Record> {
     let file = File::open(record_path(target)).ok()?;
     serde_json::from_reader(file.take(RECORD_BYTES_MAX)).ok()

@@ -1,4 +1,5 @@
-//! Whether the stores of a volume have room for a rollback: they say themselves what it takes and what they have left.
+//! Checks that the stores of a volume have enough free space for a rollback. Each store reports how much the rollback
+//! needs and how much is free.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -27,8 +28,8 @@ impl Subject for CostOf {
     }
 }
 
-/// Refuses a rollback that would fill stores and then stand still, with nobody able to attach the volume. One that takes the
-/// place of another is only warned of: it may be the way out of that.
+/// Refuses a rollback that would fill a store and then stall, while no host can attach the volume. A rollback that
+/// replaces a running one only gets a warning, because it may be the way out of such a stall.
 pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Failure> {
     let volume = context.volume(&to.volume.to_string()).await?;
     let answers = |s: &&SliceView| s.in_sync && s.liveness < Liveness::Suspect;
@@ -85,7 +86,7 @@ fn add(sum: &mut RollbackCost, part: &RollbackCost) {
     (sum.free_bytes, sum.free_pages) = (part.free_bytes, part.free_pages);
 }
 
-/// The stores that it does not fit into, with what it takes there and what they have.
+/// Describes the stores that lack the space, with the needed and the free amount for each.
 fn lacking(stores: &BTreeMap<StoreId, (&str, RollbackCost)>) -> Option<String> {
     let lacks = stores.iter().filter_map(|(store, (server, cost))| {
         let (needed, free) = if cost.needed_bytes > cost.free_bytes {
@@ -109,7 +110,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_store_lacks_room_by_all_its_parts_together_for_data_or_pages() {
+    fn the_space_and_pages_needed_on_a_store_are_summed_over_its_parts() {
         let part = RollbackCost {
             needed_bytes: 3 << 20,
             needed_pages: 4,

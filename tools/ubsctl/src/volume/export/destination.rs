@@ -35,7 +35,7 @@ enum Kind {
 
 pub(crate) struct Destination {
     file: File,
-    /// For messages.
+    /// The name of the destination, for messages.
     path: PathBuf,
     kind: Kind,
 }
@@ -164,7 +164,7 @@ impl Destination {
     }
 }
 
-/// Leaves a hole for every zero block.
+/// Writes the pieces to a file, and leaves a hole for every zero block.
 fn write_file(
     file: &Target,
     pieces: impl Iterator<Item = Result<Piece, Failure>>,

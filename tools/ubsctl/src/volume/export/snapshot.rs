@@ -108,7 +108,7 @@ pub(super) async fn find(
     Ok(found.list.into_iter().next())
 }
 
-/// A volume can have only one pending snapshot.
+/// Waits until the volume has no pending snapshot, because it can have only one.
 async fn until_none_pending(context: &Context, volume: VolumeId) -> Result<(), Failure> {
     let idle = async || {
         let volume = context.volume(&volume.to_string()).await?;
@@ -123,7 +123,7 @@ async fn until_none_pending(context: &Context, volume: VolumeId) -> Result<(), F
     .await
 }
 
-/// Like [`poll`], and adds to a timeout why the snapshot cannot complete, if that is known.
+/// Calls [`poll`], and adds to a timeout error why the snapshot cannot complete, if that is known.
 async fn poll_snapshot<T>(
     context: &Context,
     volume: VolumeId,
@@ -162,7 +162,7 @@ fn why_pending(volume: &VolumeView) -> Option<String> {
     })
 }
 
-/// metad refuses to delete a pending snapshot, so this waits for its completion until `deadline`.
+/// Deletes the snapshot. metad refuses to delete a pending snapshot, so this waits for its completion until `deadline`.
 async fn delete(
     context: &Context,
     volume: VolumeId,

@@ -69,7 +69,7 @@ pub(super) fn detect(head: &[u8]) -> Option<Format> {
     }
 }
 
-/// The error message, with the commands that import this format. `file` is `None` for a pipe.
+/// Returns the error message, with the commands that import this format. `file` is `None` for a pipe.
 pub(super) fn advice(format: Format, file: Option<&Path>, volume: &str) -> String {
     let input = file.map_or("the input".into(), |file| file.display().to_string());
     let file = file.map_or("FILE".into(), |file| quote(&file.display().to_string()));

@@ -20,15 +20,15 @@ const CHUNK_BYTES: u64 = REQUEST_BLOCKS_MAX as u64 * BLOCK;
 
 /// Receives the image in ascending order.
 pub(super) trait Sink {
-    /// Whole blocks, none of which is zero.
+    /// Receives whole blocks, none of which is zero.
     fn data(&mut self, range: BlockRange, bytes: &[u8]) -> Result<(), Failure>;
-    /// The input has been read up to this byte.
+    /// Reports that the input has been read up to this byte.
     fn progress(&mut self, offset: u64);
 }
 
 pub(super) struct Source {
     file: File,
-    /// For messages.
+    /// The name of the input, for messages.
     path: PathBuf,
     is_stdin: bool,
     kind: Kind,
@@ -96,7 +96,7 @@ impl Source {
         self.length
     }
 
-    /// The path, if the input can be read a second time.
+    /// Returns the path, if the input can be read a second time.
     pub(super) fn seekable_path(&self) -> Option<&Path> {
         (!self.is_stdin && !matches!(self.kind, Kind::Stream { .. })).then_some(&self.path)
     }
@@ -153,7 +153,7 @@ impl Source {
         Ok(offset)
     }
 
-    /// The next range at or after `offset` that is not a hole, widened to block boundaries.
+    /// Returns the next range at or after `offset` that is not a hole, widened to block boundaries.
     fn next_extent(&self, offset: u64) -> Result<Option<Range<u64>>, Failure> {
         if offset >= self.length {
             return Ok(None);
@@ -184,7 +184,8 @@ impl Source {
         Ok(())
     }
 
-    /// A file that is written during the import, as by a running VM, gives an inconsistent copy.
+    /// Fails if the file was modified during the import, for example by a running VM, because the copy would be
+    /// inconsistent.
     fn check_unchanged(&self, modified: SystemTime) -> Result<(), Failure> {
         let now = self
             .file
