@@ -1,4 +1,4 @@
-//! ubsctl as a process, against a metad of one member and daemons that are played.
+//! Runs ubsctl as a process, against a single-member metad and mock daemons.
 
 #[cfg(test)]
 mod test {

@@ -84,7 +84,7 @@ impl Cluster {
         serde_json::from_str(&self.ok(&format!("{line} -o json"))).unwrap()
     }
 
-    /// The output of `ubsctl NOUN ls -o name`, sorted.
+    /// Returns the output of `ubsctl NOUN ls -o name`, sorted.
     pub(super) fn names(&self, noun: &str) -> Vec<String> {
         let listing = self.ok(&format!("{noun} ls -o name"));
         let mut names: Vec<String> = listing.lines().map(str::to_owned).collect();
@@ -146,7 +146,7 @@ pub(super) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Bytes without a zero, in which every block differs from the others and from those of other seeds.
+/// Returns non-zero bytes in which every block differs from the others and from those of other seeds.
 pub(super) fn pattern(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(length + 4096);
     for block in 0..length.div_ceil(4096) {

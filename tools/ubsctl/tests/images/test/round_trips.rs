@@ -1,4 +1,4 @@
-//! What is imported comes back unchanged.
+//! Round trips: an imported image is exported unchanged.
 
 use super::cluster::{Cluster, MIB, allocated_bytes, expect, pattern, read_at};
 use rustix::fs::{SeekFrom, seek};

@@ -1,4 +1,4 @@
-//! What is said when nobody answers, when something cannot be, and when it is done.
+//! The messages for an unreachable metad, for errors and for success.
 
 use super::lab::{Lab, nobody};
 use serde_json::Value;
@@ -10,7 +10,7 @@ fn said(of: &Output) -> String {
 }
 
 #[test]
-fn without_a_metad_a_command_ends_in_seconds_and_says_who_was_tried() {
+fn without_metad_a_command_fails_in_seconds_and_lists_the_addresses_tried() {
     let address = nobody();
     let began = Instant::now();
     let ended = Command::new(env!("CARGO_BIN_EXE_ubsctl"))
@@ -31,7 +31,7 @@ fn without_a_metad_a_command_ends_in_seconds_and_says_who_was_tried() {
 }
 
 #[test]
-fn a_script_gets_one_document_and_nothing_else_when_nobody_answers() {
+fn an_unreachable_metad_gives_exactly_one_json_error_document() {
     let mut run = Command::new(env!("CARGO_BIN_EXE_ubsctl"));
     run.env("UBS_METAD", nobody())
         .args(["volume", "ls", "-o", "json"]);
@@ -40,7 +40,7 @@ fn a_script_gets_one_document_and_nothing_else_when_nobody_answers() {
 }
 
 #[test]
-fn a_reader_that_has_gone_ends_a_command_quietly() {
+fn a_closed_output_pipe_ends_a_command_quietly() {
     let lab = Lab::begin();
     let dir = lab.dir.path().join("none").display().to_string();
     for args in [
@@ -61,7 +61,7 @@ fn a_reader_that_has_gone_ends_a_command_quietly() {
 }
 
 #[test]
-fn an_empty_variable_and_an_empty_configuration_are_said_to_be_empty() {
+fn an_empty_variable_and_an_empty_configuration_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let config = dir.path().join("ubsctl.toml");
     let run = |text: &str| {
@@ -82,7 +82,7 @@ fn an_empty_variable_and_an_empty_configuration_are_said_to_be_empty() {
 }
 
 #[test]
-fn errors_are_documents_where_answers_are() {
+fn errors_are_documents_if_the_output_is_json_or_yaml() {
     let lab = Lab::begin();
     for (args, code, word) in [
         (&["volume", "show", "x", "-o", "json"][..], 5, "not-found"),
@@ -108,7 +108,7 @@ fn errors_are_documents_where_answers_are() {
 }
 
 #[test]
-fn what_is_done_is_said_and_several_things_are_done_at_once() {
+fn commands_accept_several_volumes_and_report_each_result() {
     let lab = Lab::begin();
     for name in ["a", "b"] {
         let made = lab.ctl(&["volume", "create", name, "--size", "1.5GB", "--wait"]);
@@ -140,7 +140,7 @@ fn what_is_done_is_said_and_several_things_are_done_at_once() {
 }
 
 #[test]
-fn what_takes_a_name_takes_several() {
+fn commands_that_take_a_name_accept_several_names() {
     let lab = Lab::begin();
     for name in ["a", "b"] {
         lab.ok(&["volume", "create", name, "--size", "1GiB", "--wait"]);

@@ -1,4 +1,4 @@
-//! `volume attach --wait` does not believe outdated reports.
+//! `volume attach --wait` ignores outdated reports.
 
 use super::lab::Lab;
 use control_api::client::MetadClient;

@@ -1,4 +1,4 @@
-//! Bad input as a user would type it: a sentence, an exit code, and nothing changed.
+//! Bad input, as a user might type it, gives an error message and an exit code, and changes nothing.
 
 use super::lab::Lab;
 use std::fs::{File, OpenOptions};
@@ -8,8 +8,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A command line, exit code, a part of the sentence that names the thing and one that says what
-/// helps.
+/// A command line, its exit code, a part of the message that names the problem, and a part that gives the remedy.
 pub(super) type Case<'a> = (&'a str, i32, &'a str, &'a str);
 
 pub(super) fn refuse_all(lab: &Lab, cases: &[Case<'_>]) {
@@ -88,7 +87,7 @@ fn names_that_are_taken_unknown_or_mistyped() {
 }
 
 #[test]
-fn a_second_attach_is_refused_and_the_first_goes_on() {
+fn a_second_attach_is_refused_and_the_first_is_unaffected() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["volume", "attach", "v", "--on", "h1", "--wait"]);
@@ -110,7 +109,7 @@ fn a_second_attach_is_refused_and_the_first_goes_on() {
             ("host rm h1", 3, "clientd runs on h1", "stop it first"),
         ],
     );
-    // The same once more is no second attach.
+    // Repeating the attach for the same host succeeds.
     lab.ok(&["volume", "attach", "v", "--on", "h1", "--wait"]);
 }
 
@@ -199,11 +198,11 @@ fn a_device_that_holds_something_is_not_overwritten() {
     );
 }
 
-/// A loop device, for as long as it is held.
+/// A loop device that is detached when this value is dropped.
 struct Loop(String);
 
 impl Loop {
-    /// `None` where that needs rights that we do not have.
+    /// Creates a loop device over a file. Returns `None` if that fails, for example without root.
     fn over(path: &Path) -> Option<Self> {
         let made = Command::new("losetup")
             .arg("-f")
@@ -223,7 +222,7 @@ impl Drop for Loop {
 }
 
 #[test]
-fn a_device_that_is_in_use_is_not_taken_even_with_wipe() {
+fn a_device_that_is_in_use_is_refused_even_with_wipe() {
     let lab = Lab::begin();
     let path = image(&lab, "disk", None);
     let file = path.to_str().unwrap();
@@ -258,20 +257,20 @@ fn a_device_that_is_in_use_is_not_taken_even_with_wipe() {
     lab.ok(&["store", "prepare", &device.0]);
 }
 
-/// What is cut off in the middle, or is no message at all, costs that connection.
+/// A truncated or malformed message affects only its own connection to metad.
 #[test]
 fn truncated_and_senseless_messages_harm_nobody_else() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     let before = lab.state();
     let messages: [&[u8]; 5] = [
-        // One segment of two words is announced, and one word and a half come.
+        // The header announces one segment of two words, but only one and a half words follow.
         &[
             0, 0, 0, 0, 2, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12,
         ],
         // Half a header.
         &[0, 0, 0],
-        // More segments than there can be.
+        // More segments than are allowed.
         &[0xff; 64],
         // A segment of many gigabytes.
         &[0, 0, 0, 0, 0xff, 0xff, 0xff, 0x7f, 0, 0, 0, 0],

@@ -1,4 +1,4 @@
-//! `ubsctl doctor`. What it finds on this machine depends on the machine; that it speaks, does not.
+//! `ubsctl doctor`. Its findings about this machine vary, so the tests check only that each check is reported.
 
 use super::lab::{Lab, nobody};
 use serde_json::Value;
@@ -26,7 +26,7 @@ fn find<'a>(items: &'a [Value], check: &str) -> Vec<&'a Value> {
 }
 
 #[test]
-fn a_host_is_looked_at_without_a_cluster_and_without_configurations() {
+fn a_host_is_checked_without_a_cluster_and_without_configurations() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_str().unwrap();
     let output = doctor(&["--host-only", "--config-dir", path, "-o", "json"]);
@@ -54,7 +54,7 @@ fn a_host_is_looked_at_without_a_cluster_and_without_configurations() {
     assert_eq!(output.status.code(), Some(i32::from(problems)));
 }
 
-/// ubsctl in a directory of its own, with scripts beside it that play the daemons' programs.
+/// Copies ubsctl to a new directory, beside scripts that stand in for the daemons' executables.
 fn beside(dir: &Path, scripts: [(&str, &str); 2]) -> PathBuf {
     std::fs::create_dir(dir).unwrap();
     let ubsctl = dir.join("ubsctl");
@@ -67,7 +67,7 @@ fn beside(dir: &Path, scripts: [(&str, &str); 2]) -> PathBuf {
     ubsctl
 }
 
-/// The daemon's own program judges a configuration, a superblock tells of which cluster a store is.
+/// The daemon's own executable validates its configuration, and a store's superblock identifies its cluster.
 #[test]
 fn configurations_and_stores_are_judged() {
     let lab = Lab::begin();
@@ -128,7 +128,7 @@ fn configurations_and_stores_are_judged() {
 }
 
 #[test]
-fn a_cluster_is_judged_and_one_that_does_not_answer_is_a_problem() {
+fn a_cluster_is_checked_and_an_unreachable_one_is_a_problem() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     let output = doctor(&["--cluster-only", "--metad", &lab.address, "-o", "json"]);
@@ -141,7 +141,7 @@ fn a_cluster_is_judged_and_one_that_does_not_answer_is_a_problem() {
             .contains("1 of 1 members answer")
     );
     assert_eq!(find(&found, "fsck")[0]["level"], "ok");
-    // Played servers report and serve nothing.
+    // The mock servers report to metad, but accept no connections.
     assert_eq!(find(&found, "reachability").len(), 3);
     assert_eq!(output.status.code(), Some(0), "warnings do not fail");
     drop(lab);

@@ -1,4 +1,4 @@
-//! The same health in every output.
+//! Every command shows the same health for a volume.
 
 use super::lab::Lab;
 use control_api::Question;

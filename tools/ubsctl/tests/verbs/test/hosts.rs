@@ -1,11 +1,11 @@
-//! Hosts, servers and stores that come and go.
+//! Adding and removing hosts, servers and stores, and maintenance mode.
 
 use super::lab::Lab;
 
 const NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:2cd2c43b-a90a-45c1-a8cd-86b33ab273b5";
 
 #[test]
-fn a_standard_host_is_added_listed_and_forgotten() {
+fn a_standard_host_is_added_listed_and_removed() {
     let lab = Lab::begin();
     let said = lab.ok(&["host", "add", "web1", "--nqn", NQN]);
     assert!(
@@ -53,7 +53,7 @@ fn a_standard_host_is_added_listed_and_forgotten() {
 }
 
 #[test]
-fn a_host_with_a_volume_is_kept() {
+fn a_host_with_a_volume_cannot_be_removed() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["volume", "attach", "v", "--on", "absent"]);
@@ -68,7 +68,7 @@ fn a_host_with_a_volume_is_kept() {
 }
 
 #[test]
-fn servers_and_stores_that_serve_are_kept() {
+fn servers_and_stores_in_use_cannot_be_removed() {
     let lab = Lab::begin();
     let (code, said) = lab.fails(&["server", "rm", "s1"]);
     assert_eq!(code, 3, "{said}");

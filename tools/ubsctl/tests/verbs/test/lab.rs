@@ -1,4 +1,4 @@
-//! A metad of one member in this process, and daemons that are played.
+//! The test cluster: a single-member metad in this process, with mock storageds and a mock clientd.
 
 use control_api::client::{ClientConfig, IsrAnswer, MetadClient};
 use control_api::{
@@ -18,7 +18,8 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpSocket};
 use uuid::Uuid;
 
-/// An address where nobody listens. It stays bound: a port that is free may go to the metad of another test.
+/// Returns an address that refuses connections. The port stays bound, because a free port could be given to the metad
+/// of another test.
 pub(super) fn nobody() -> String {
     static HELD: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
     let socket = TcpSocket::new_v4().unwrap();
@@ -28,7 +29,8 @@ pub(super) fn nobody() -> String {
     address
 }
 
-/// A cluster with three servers and a host whose daemons do what they are told, at once.
+/// A cluster with three servers and the host `h1`, whose mock daemons follow metad's desired state at once. The host
+/// `absent` is registered, but has no daemon.
 pub(super) struct Lab {
     pub(super) address: String,
     pub(super) dir: TempDir,
@@ -41,7 +43,7 @@ impl Lab {
         Self::begin_at(Level::NEWEST)
     }
 
-    /// A cluster that members of that level have begun.
+    /// Starts a cluster that was created at `level`, and now runs the current metad.
     pub(super) fn begin_at(level: Level) -> Self {
         let dir = TempDir::new().unwrap();
         let data = dir.path().join("metad");
@@ -117,7 +119,7 @@ impl Lab {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// The exit code and the sentence of a run that fails.
+    /// Runs a command that must fail, and returns its exit code and its error message.
     pub(super) fn fails(&self, args: &[&str]) -> (i32, String) {
         let output = self.ctl(args);
         let said = String::from_utf8(output.stderr).unwrap();
@@ -135,13 +137,13 @@ impl Lab {
 }
 
 impl Lab {
-    /// What metad knows, to show that nothing was lost or changed.
+    /// Returns metad's listings, so that a test can check that nothing was lost or changed.
     pub(super) fn state(&self) -> Vec<serde_json::Value> {
         let nouns = ["volume", "snapshot", "server", "store", "host"];
         nouns.map(|noun| self.json(&[noun, "ls"])).into()
     }
 
-    /// What a played daemon is about to do is done.
+    /// Polls until `done` returns true, to give the mock daemons time to act. Panics after 100 attempts.
     pub(super) fn until(&self, done: impl Fn() -> bool) {
         for _ in 0..100 {
             if done() {
@@ -152,7 +154,7 @@ impl Lab {
         panic!("{}", self.ok(&["volume", "explain", "v"]));
     }
 
-    /// The host that has a volume goes on without a store.
+    /// Removes a store from the volume's in-sync set, as the attached host does when that store fails.
     pub(super) fn leave_out(&self, volume: &str, store: u32) {
         let shown = self.json(&["volume", "show", volume]);
         let id: Uuid = shown["id"].as_str().unwrap().parse().unwrap();
@@ -178,7 +180,7 @@ impl Lab {
         tokio::task::LocalSet::new().block_on(&runtime, async { work(client()).await });
     }
 
-    /// The storaged that has a volume says that it has rolled it back.
+    /// Completes a rollback, as the storaged that performs it would.
     pub(super) fn end_rollback(&self, volume: &str, rollback: Rollback) {
         let shown = self.json(&["volume", "show", volume]);
         let id: Uuid = shown["id"].as_str().unwrap().parse().unwrap();
@@ -222,8 +224,8 @@ async fn storaged(client: &MetadClient, i: u16) -> ServerId {
     server
 }
 
-/// Only the third server tells of its store: it is 80 % full. A volume that is to be rolled back is
-/// kept, and nothing is written to it ([`Lab::end_rollback`]).
+/// Runs a mock storaged. Only the third server reports its store, which is 80 % full. The mock holds a volume that is
+/// being rolled back, and writes nothing to it, until the test calls [`Lab::end_rollback`].
 async fn make_slices(client: MetadClient, server: ServerId) {
     let reports = client.reporter(Reporter::Server(server));
     let third = StoreReport {
@@ -278,7 +280,7 @@ fn rolling_back(volume: VolumeId) -> VolumeReport {
     }
 }
 
-/// Who has the volume goes on with its pending snapshot.
+/// Advances the volume's pending snapshot by one step, as the daemon that holds the volume would.
 async fn go_on(client: &MetadClient, volume: VolumeId, epoch: Epoch, now: &VolumeGenerations) {
     let Some(pending) = now.pending() else { return };
     let told = if now.hold {
@@ -312,7 +314,7 @@ const fn half_done(volume: VolumeId, store: StoreId) -> ResilverReport {
     }
 }
 
-/// The report of a host that has ublk and an NBD socket, but no TCP listener.
+/// Returns the report of a host that has ublk and an NBD socket, but no TCP listener.
 fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
     let (health, device, note) = match via {
         Via::Auto | Via::Ublk => (VolumeHealth::Online, "/dev/ublkb0".into(), ""),
@@ -334,7 +336,8 @@ fn served(volume: VolumeId, name: &str, via: Via) -> VolumeReport {
     }
 }
 
-/// Attaches what is wanted; the first volume is being resilvered until it is detached.
+/// Runs a mock clientd that attaches and detaches volumes as metad requests. It reports a resilver of the first volume
+/// until that volume is detached.
 async fn make_devices(client: MetadClient, host: HostId) {
     let reports = client.reporter(Reporter::Host(host));
     let mut after = 0;

@@ -1,4 +1,4 @@
-//! Lists: what is in them, in which order, and how they look.
+//! The contents, order and formats of listings.
 
 use super::lab::Lab;
 use control_state::NewStore;
@@ -13,7 +13,7 @@ fn make(lab: &Lab) {
 }
 
 #[test]
-fn volumes_are_sorted_and_chosen() {
+fn volumes_are_sorted_and_filtered() {
     let lab = Lab::begin();
     make(&lab);
     let names = |args: &[&str]| {
@@ -34,7 +34,7 @@ fn volumes_are_sorted_and_chosen() {
     }
     let (code, said) = lab.fails(&["volume", "ls", "--state", "degrded"]);
     assert!(code == 2 && said.contains("'degraded'"), "{said}");
-    // Nobody listens where the played servers are.
+    // The mock servers accept no connections.
     let used = lab.ctl(&["volume", "ls", "--used"]);
     let table = String::from_utf8(used.stdout).unwrap();
     assert!(table.starts_with("NAME  SIZE     USED  STATE"), "{table}");
@@ -42,7 +42,7 @@ fn volumes_are_sorted_and_chosen() {
 }
 
 #[test]
-fn tables_go_without_headings_and_documents_come_as_yaml() {
+fn tables_can_omit_headers_and_documents_can_be_yaml() {
     let lab = Lab::begin();
     make(&lab);
     let table = lab.ok(&["volume", "list", "--no-headers"]);
@@ -61,7 +61,7 @@ fn tables_go_without_headings_and_documents_come_as_yaml() {
 }
 
 #[test]
-fn what_needs_attention_is_coloured_where_that_is_wanted() {
+fn states_that_need_attention_are_coloured_if_colour_is_enabled() {
     let lab = Lab::begin();
     lab.ok(&["server", "cordon", "s2"]);
     let list = |forced: &str| {
@@ -94,7 +94,7 @@ fn status_names_cordoned_servers() {
 }
 
 #[test]
-fn events_of_one_volume_also_of_one_that_is_gone() {
+fn events_are_filtered_by_volume_even_after_its_deletion() {
     let lab = Lab::begin();
     make(&lab);
     lab.ok(&["volume", "delete", "db-1", "db-2", "--yes", "--wait"]);
@@ -114,9 +114,9 @@ fn events_of_one_volume_also_of_one_that_is_gone() {
 }
 
 #[test]
-fn a_store_that_another_server_has_too_is_told_of() {
+fn a_duplicate_of_a_store_on_another_server_is_reported() {
     let lab = Lab::begin();
-    // The only one of which a report has come.
+    // This is the only store for which a mock server sends reports.
     let served = || lab.json(&["store", "show", "store-3"])["state"] == "online";
     lab.until(served);
     assert!(!lab.ok(&["store", "ls"]).contains("NOTE"));

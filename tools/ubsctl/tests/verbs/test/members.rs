@@ -1,9 +1,9 @@
-//! Members of metad, of which one runs.
+//! Membership changes of metad, with a single running member.
 
 use super::lab::{Lab, nobody};
 
 #[test]
-fn members_are_wanted_shown_and_dismissed() {
+fn members_are_added_listed_and_removed() {
     let lab = Lab::begin();
     let members = || lab.json(&["meta", "members"])["items"].clone();
     assert_eq!(members()[0]["role"], "leader");

@@ -1,4 +1,4 @@
-//! What is refused of emptying, replacing and changing replicas, and what is said while it goes on.
+//! Refusals and progress output of drains, store replacements and replica changes.
 
 use super::bad_input::{Case, refuse_all};
 use super::lab::Lab;
@@ -41,7 +41,7 @@ fn nothing_moves_before_the_upgrade_is_finished() {
     refuse_all(&lab, &cases);
 }
 
-/// On as many stores as it has replicas; these.
+/// Creates a volume on as many stores as it has replicas, and returns those stores.
 fn create(lab: &Lab, name: &str, replicas: &str) -> Vec<String> {
     let on = ["--replicas", replicas, "--stride", replicas];
     lab.ok(&[
@@ -54,7 +54,7 @@ fn create(lab: &Lab, name: &str, replicas: &str) -> Vec<String> {
     slices.map(|s| format!("store-{}", s["store"])).collect()
 }
 
-/// The daemons that are played copy nothing.
+/// The mock daemons copy nothing, so the move never completes.
 #[test]
 fn the_same_wish_twice_is_one_and_who_waits_is_told_how_far_it_is() {
     let lab = Lab::begin();
@@ -79,7 +79,7 @@ fn the_same_wish_twice_is_one_and_who_waits_is_told_how_far_it_is() {
 }
 
 #[test]
-fn nobody_watches_for_ever_what_has_no_place() {
+fn watching_moves_ends_if_a_replica_cannot_be_placed() {
     let lab = Lab::begin();
     create(&lab, "v", "3");
     assert!(lab.ok(&["moves", "--watch"]).starts_with("VOLUME"));

@@ -1,10 +1,10 @@
-//! What volumes are called: names, UUIDs, labels; and those that were deleted.
+//! The names, UUIDs and labels of volumes, and the trash.
 
 use super::lab::{Lab, nobody};
 use std::process::Command;
 
 #[test]
-fn a_volume_is_found_by_its_uuid_in_every_spelling() {
+fn a_volume_is_found_by_its_uuid_in_every_notation() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v", "a"]);
@@ -26,7 +26,7 @@ fn a_volume_is_found_by_its_uuid_in_every_spelling() {
     }
     let snapshot = format!("{}@a", &id[..8]);
     assert_eq!(lab.json(&["snapshot", "show", &snapshot])["name"], "a");
-    // The UUIDs of the played servers are 1, 2 and 3.
+    // The UUIDs of the mock servers are 1, 2 and 3.
     let (code, said) = lab.fails(&["server", "show", "00000000-0000"]);
     assert!(
         code == 2 && said.contains("s1, s2, s3 begin with"),
@@ -36,7 +36,7 @@ fn a_volume_is_found_by_its_uuid_in_every_spelling() {
 }
 
 #[test]
-fn volumes_are_renamed_labelled_and_found_by_that() {
+fn volumes_are_renamed_labelled_and_selected_by_label() {
     let lab = Lab::begin();
     for name in ["a", "b"] {
         lab.ok(&[
@@ -62,7 +62,7 @@ fn volumes_are_renamed_labelled_and_found_by_that() {
 }
 
 #[test]
-fn a_volume_that_is_there_already_is_enough_if_it_is_the_same() {
+fn if_not_exists_accepts_an_existing_volume_of_the_same_size() {
     let lab = Lab::begin();
     let create = [
         "volume",
@@ -84,7 +84,7 @@ fn a_volume_that_is_there_already_is_enough_if_it_is_the_same() {
 }
 
 #[test]
-fn a_deleted_volume_can_be_had_back_until_its_time_is_up() {
+fn a_deleted_volume_can_be_restored_until_its_retention_expires() {
     let lab = Lab::begin();
     let create = ["volume", "create", "v", "--size", "1GiB", "--wait"];
     let id = lab.json(&create)["id"].clone();
@@ -95,7 +95,7 @@ fn a_deleted_volume_can_be_had_back_until_its_time_is_up() {
     );
     assert_eq!(lab.ok(&["volume", "ls", "-o", "name"]), "");
     assert_eq!(lab.ok(&["volume", "ls", "--deleted", "-o", "name"]), "v\n");
-    // A command is repeated, as when it was refused for another volume.
+    // An operator may repeat the command, for example after it was refused for another volume.
     let said = lab.ok(&["volume", "rm", "v", "--yes", "--keep-for", "7d"]);
     assert!(said.contains("deleted already, and kept"), "{said}");
     assert_eq!(lab.ok(&["volume", "ls", "--deleted", "-o", "name"]), "v\n");

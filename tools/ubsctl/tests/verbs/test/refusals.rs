@@ -56,7 +56,7 @@ fn a_refusal_for_the_last_object_leaves_the_first_unchanged() {
 }
 
 #[test]
-fn labels_are_refused_before_the_volume_is_created_if_the_cluster_has_none() {
+fn below_level_12_labels_are_refused_before_the_volume_is_created() {
     let lab = Lab::begin_at(Level::FIRST);
     refused_without_change(
         &lab,

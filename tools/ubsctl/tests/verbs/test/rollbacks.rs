@@ -1,10 +1,10 @@
-//! Rolling back by name. Nothing is written to the volumes.
+//! `ubsctl snapshot rollback`. The mock daemons write nothing to the volumes.
 
 use super::lab::Lab;
 use control_state::Rollback;
 use shardmap::units::Generation;
 
-/// A lab with the detached volume `v` and its complete snapshot `good`, generation 1.
+/// Returns a lab with the detached volume `v` and its complete snapshot `good`, of generation 1.
 fn with_snapshot() -> Lab {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
@@ -12,7 +12,7 @@ fn with_snapshot() -> Lab {
     lab
 }
 
-/// A storaged has the volume, and what it showed is kept.
+/// Waits until the rollback is in progress and the snapshot of the previous contents is complete.
 fn until_under_way(lab: &Lab) {
     lab.until(|| {
         let shown = lab.json(&["volume", "show", "v"]);
@@ -23,7 +23,7 @@ fn until_under_way(lab: &Lab) {
 const GOOD: &[&str] = &["snapshot", "rollback", "v@good", "--yes"];
 
 #[test]
-fn a_rollback_says_what_is_kept_how_far_it_is_and_how_it_is_undone() {
+fn a_rollback_shows_the_saved_snapshot_its_progress_and_how_to_undo_it() {
     let lab = with_snapshot();
     let told = lab.ok(&[GOOD, &["--keep-as", "bad"]].concat());
     for part in [
@@ -111,7 +111,7 @@ fn what_is_not_meant_or_in_use_is_not_rolled_back() {
 }
 
 #[test]
-fn a_rollback_in_scripts_names_what_is_kept_and_another_takes_its_place() {
+fn script_output_names_the_saved_snapshot_and_a_new_rollback_replaces_the_old() {
     let lab = with_snapshot();
     let told = lab.json(GOOD);
     assert_eq!(
@@ -137,7 +137,7 @@ fn a_rollback_in_scripts_names_what_is_kept_and_another_takes_its_place() {
 }
 
 #[test]
-fn a_rollback_is_waited_for() {
+fn waiting_for_a_rollback_times_out_or_reports_its_completion() {
     let lab = with_snapshot();
     let bad: &[&str] = &["--keep-as", "bad", "--wait", "--timeout", "1"];
     let (code, said) = lab.fails(&[GOOD, bad].concat());

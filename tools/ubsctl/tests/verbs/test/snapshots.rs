@@ -1,8 +1,8 @@
-//! Snapshots by name.
+//! The commands for snapshots, snapshot groups and clones.
 
 use super::lab::Lab;
 
-/// `STATE` of a snapshot.
+/// Returns the `STATE` of a snapshot.
 fn state(lab: &Lab, name: &str) -> String {
     let shown = lab.json(&["snapshot", "show", name]);
     shown["state"].as_str().unwrap().to_owned()
@@ -15,7 +15,7 @@ fn names(lab: &Lab, args: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_snapshot_from_create_to_rm() {
+fn snapshots_are_created_listed_and_deleted() {
     let lab = Lab::begin();
     for volume in ["v", "w"] {
         lab.ok(&["volume", "create", volume, "--size", "1GiB", "--wait"]);
@@ -26,7 +26,7 @@ fn a_snapshot_from_create_to_rm() {
     assert_eq!(made["items"][0]["state"], "complete");
     assert_eq!(made["items"][0]["generation"], 1);
     assert!(made["items"][0]["createdUnixMs"].as_u64().unwrap() > 1 << 40);
-    // One that a host has, and one that nobody has.
+    // One volume is attached, and the other is detached.
     let table = lab.ok(&["snapshot", "create", "v,w", "b"]);
     assert_eq!(table.matches("complete").count(), 2, "{table}");
     assert_eq!(names(&lab, &[]), ["v@a", "v@b", "w@b"]);
@@ -77,7 +77,7 @@ fn a_snapshot_from_create_to_rm() {
 }
 
 #[test]
-fn a_clone_from_its_snapshot_to_the_end() {
+fn a_clone_outlives_its_snapshot_and_blocks_the_deletion_of_its_origin() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v", "a"]);
@@ -110,12 +110,12 @@ fn a_clone_from_its_snapshot_to_the_end() {
 }
 
 #[test]
-fn a_snapshot_of_several_volumes_is_there_of_all_or_of_none() {
+fn a_group_snapshot_exists_for_all_volumes_or_for_none() {
     let lab = Lab::begin();
     for volume in ["v", "w"] {
         lab.ok(&["volume", "create", volume, "--size", "1GiB", "--wait"]);
     }
-    // Nobody plays a clientd on this host: w is never held, and v waits for it.
+    // No clientd runs on this host, so the writes of w are never paused, and v waits for that.
     lab.ok(&["volume", "attach", "w", "--on", "absent"]);
     let args = ["snapshot", "create", "v@a", "w@a", "--timeout", "1"];
     let (code, said) = lab.fails(&args);
@@ -126,7 +126,7 @@ fn a_snapshot_of_several_volumes_is_there_of_all_or_of_none() {
         why.contains("of one moment with others and waits for w"),
         "{why}"
     );
-    // Of one who gives it up all are gone, and their names are free.
+    // Deleting one pending snapshot aborts the whole group and frees its names.
     lab.ok(&["snapshot", "rm", "w@a"]);
     assert_eq!(names(&lab, &[]), [""; 0]);
     let events = lab.ok(&["events"]);
@@ -137,10 +137,10 @@ fn a_snapshot_of_several_volumes_is_there_of_all_or_of_none() {
 }
 
 #[test]
-fn a_snapshot_that_nobody_can_complete_is_waited_for_and_said_to_be_pending() {
+fn a_snapshot_that_cannot_complete_times_out_and_is_reported_as_pending() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
-    // Nobody plays a clientd on this host.
+    // No clientd runs on this host.
     lab.ok(&["volume", "attach", "v", "--on", "absent"]);
     let (code, said) = lab.fails(&["snapshot", "create", "v", "a", "--timeout", "1"]);
     assert_eq!(code, 4, "{said}");
@@ -156,14 +156,14 @@ fn a_snapshot_that_nobody_can_complete_is_waited_for_and_said_to_be_pending() {
     assert!(said.contains("snapshot v@a is still pending"), "{said}");
     let (code, said) = lab.fails(&["snapshot", "rm", "v@a"]);
     assert_eq!(code, 1, "{said}");
-    // Now that nobody shall have it, a storaged does it.
+    // Once the volume is no longer assigned to a host, a storaged completes the snapshot.
     lab.ok(&["volume", "detach", "v"]);
     lab.ok(&["volume", "force-detach", "v"]);
     lab.until(|| state(&lab, "v@a") == "complete");
 }
 
 #[test]
-fn a_comparison_says_what_cannot_be_compared() {
+fn a_comparison_reports_the_replicas_that_cannot_be_compared() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v@a"]);
@@ -173,7 +173,7 @@ fn a_comparison_says_what_cannot_be_compared() {
     let (code, said) = lab.fails(&args);
     assert_eq!(code, 2, "{said}");
     assert!(said.contains("at least 64KiB"), "{said}");
-    // The played storageds do not listen.
+    // The mock storageds accept no connections.
     let output = lab.ctl(&["snapshot", "compare", "v@a", "-o", "json"]);
     let said = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{said}");

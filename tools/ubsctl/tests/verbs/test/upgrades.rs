@@ -1,4 +1,4 @@
-//! From one level to the next.
+//! `ubsctl upgrade check` and `finish`, which raises the cluster level.
 
 use super::lab::Lab;
 use control_api::client::{ClientConfig, MetadClient};
@@ -17,7 +17,7 @@ fn one_finish_upgrades_from_level_12() {
 }
 
 #[test]
-fn no_step_is_taken_while_a_host_knows_only_the_level_between() {
+fn the_level_is_not_raised_while_a_host_supports_only_the_intermediate_level() {
     let lab = Lab::begin_at(Level(11));
     lab.run(async |client| {
         let hosts = client.hosts(Filter::default()).await.unwrap().list;
@@ -55,7 +55,7 @@ fn finish_from(level: Level) {
         (&level.0.into(), &13.into())
     );
     assert_eq!(standing["ready"], false);
-    // Daemons that are there report by and by; this host never does.
+    // The running daemons report eventually, but the host `absent` never does.
     let said = || lab.ok(&["upgrade", "check"]);
     lab.until(|| said().matches("has not reported").count() == 1);
     assert!(

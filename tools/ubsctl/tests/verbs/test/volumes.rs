@@ -1,4 +1,4 @@
-//! The life of a volume, and what every verb has.
+//! The lifecycle of a volume, and behaviour that all commands share.
 
 use super::lab::{Lab, nobody};
 use std::fs::File;
@@ -55,14 +55,14 @@ fn a_volume_from_create_to_delete() {
 }
 
 #[test]
-fn waiting_that_times_out_says_that_the_work_goes_on() {
+fn a_wait_that_times_out_reports_that_the_work_continues() {
     let lab = Lab::begin();
     lab.ok(&["server", "cordon", "s3"]);
     let (code, _) = lab.fails(&["volume", "create", "v", "--size", "1G"]);
     assert_eq!(code, 1, "too few servers");
     lab.ok(&["server", "uncordon", "s3"]);
     lab.ok(&["volume", "create", "v", "--size", "1G", "--wait"]);
-    // Nobody plays a clientd on this host.
+    // No clientd runs on this host.
     let attach = [
         "volume",
         "attach",
@@ -87,7 +87,7 @@ fn waiting_that_times_out_says_that_the_work_goes_on() {
 }
 
 #[test]
-fn stores_are_filled_as_far_as_the_limits_say() {
+fn placement_respects_the_capacity_limits() {
     let lab = Lab::begin();
     let limits = lab.json(&["cluster", "limits"]);
     assert_eq!(
@@ -151,7 +151,7 @@ fn resilvers_are_followed_to_their_end() {
 }
 
 #[test]
-fn a_store_with_one_superblock_is_sound_and_with_none_it_is_not() {
+fn fsck_accepts_one_corrupt_superblock_but_not_two() {
     let lab = Lab::begin();
     let path = lab.dir.path().join("disk");
     let name = path.to_str().unwrap();
@@ -217,7 +217,7 @@ fn status_and_listings_come_in_every_format() {
 }
 
 #[test]
-fn nobody_answering_is_an_error_that_names_the_address() {
+fn an_unreachable_metad_is_an_error_that_names_the_address() {
     let lab = Lab::begin();
     let address = nobody();
     let (code, said) = lab.fails(&["--metad", &address, "--timeout", "1", "volume", "ls"]);
@@ -231,11 +231,11 @@ fn nobody_answering_is_an_error_that_names_the_address() {
 }
 
 #[test]
-fn space_of_stores_that_do_not_answer_is_missing_and_said_to_be() {
+fn the_space_of_unreachable_stores_is_reported_as_missing() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     lab.ok(&["snapshot", "create", "v", "a"]);
-    // The servers are played, and nobody listens at their addresses.
+    // The mock servers accept no connections.
     for args in [
         &["volume", "space"][..],
         &["volume", "space", "v"],
@@ -270,9 +270,9 @@ fn space_of_stores_that_do_not_answer_is_missing_and_said_to_be() {
 }
 
 #[test]
-fn a_store_that_does_not_answer_or_is_not_there_does_not_grow() {
+fn an_unreachable_or_unknown_store_cannot_be_grown() {
     let lab = Lab::begin();
-    // The servers are played, and nobody listens at their addresses.
+    // The mock servers accept no connections.
     let (code, said) = lab.fails(&["store", "grow", "store-1"]);
     assert_eq!(code, 1, "{said}");
     assert!(said.contains("does not answer"), "{said}");

@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
 #[test]
-fn an_interrupted_wait_says_that_the_work_goes_on() {
+fn an_interrupted_wait_reports_that_the_work_continues() {
     let lab = Lab::begin();
     lab.ok(&["volume", "create", "v", "--size", "1GiB", "--wait"]);
     // No clientd runs on this host.
@@ -27,14 +27,14 @@ fn an_interrupted_wait_says_that_the_work_goes_on() {
 }
 
 #[test]
-fn resilvers_are_followed_until_every_volume_is_whole() {
+fn resilvers_are_followed_until_every_volume_is_fully_replicated() {
     let lab = Lab::begin();
     for name in ["v", "w"] {
         lab.ok(&["volume", "create", name, "--size", "1GiB", "--wait"]);
         lab.ok(&["volume", "attach", name, "--on", "h1", "--wait"]);
     }
     lab.leave_out("w", 3);
-    // The played clientd reports a resilver of one volume, and never one of the other.
+    // The mock clientd reports a resilver of the first volume, and never one of the other.
     let mut watch = lab.command(&["resilver", "ls", "--watch"]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
