@@ -88,14 +88,14 @@ pub(crate) enum Verb {
     )]
     Restore(restore::Restore),
     /// Schedule backups of one volume at an interval, or list such schedules. `ubsctl schedule` has more options.
-    #[command(
-        after_help = "Examples:\n  ubsctl backup schedule data --bucket site --every 1h --keep 24\n  ubsctl backup schedule \
-        data --bucket site --off\n  ubsctl backup schedule                 # all, with the last one and the next\nThe \
-        backups are made where ubs-backups.service runs. `ubsctl schedule create` adds label selectors, times of day and \
-        tiered retention."
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl backup schedule data --bucket site --every 1h --keep 24\n  \
+        ubsctl backup schedule data --bucket site --off\n  \
+        ubsctl backup schedule                 # list all, with their last and next backup\n\
+        The backups are made on the machines that run ubs-backups.service. `ubsctl schedule create` \
+        adds label selectors, times of day and tiered retention.")]
     Schedule {
-        /// Name or UUID of the volume to back up [default: show all]
+        /// Name or UUID of the volume to back up [default: list all schedules]
         #[arg(add = complete::volumes(), requires = "bucket")]
         volume: Option<String>,
         /// Use this bucket, named after its file in /etc/ublkstor/buckets.

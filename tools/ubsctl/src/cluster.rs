@@ -19,7 +19,7 @@ pub(crate) enum Verb {
     /// Show or change the capacity limits, the trash retention and the replacement timeout.
     #[command(
         after_help = "Example: ubsctl cluster limits --overcommit-percent 400 --high-water-percent 80\n\
-        What is promised or in use already stays."
+        Lowering a limit does not affect what is already provisioned or used."
     )]
     Limits {
         /// Set how much volume size may be provisioned on a store, in percent of its capacity: 10 to 10000.

@@ -35,7 +35,7 @@ pub(crate) struct Globals {
         value_name = "ADDRESSES"
     )]
     metad: Vec<String>,
-    /// Read this configuration file [default: /etc/ublkstor/ubsctl.toml, if it is there]
+    /// Read this configuration file [default: /etc/ublkstor/ubsctl.toml, if it exists]
     #[arg(long, global = true, help_heading = COMMON, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Print the output in this format.

@@ -4,8 +4,8 @@ use control_api::client::MetadError;
 use control_state::RefusalCode;
 
 /// The summary of the exit codes in `--help`.
-pub(crate) const EXIT_CODES: &str = "Exit codes: 0 done; 1 error; 2 wrong usage; 3 refused for \
-    safety; 4 timed out or interrupted, the work goes on; 5 not found.";
+pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success; 1 error; 2 wrong usage; 3 refused for safety; 4 timed out or \
+        interrupted, and the work continues; 5 not found.";
 
 /// The reason why a command failed: one sentence that includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

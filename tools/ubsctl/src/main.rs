@@ -65,12 +65,11 @@ enum Noun {
     /// Show a summary of the cluster and its health.
     Status,
     /// Check this machine and the cluster for problems, and suggest remedies.
-    #[command(
-        after_help = "Examples:\n  ubsctl doctor                 # this host and the cluster\n  \
-        ubsctl doctor --host-only     # before anything runs\n  \
-        ubsctl doctor --cluster-only -o json\nExit code 1 if something does not work; warnings do \
-        not fail."
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl doctor                 # this machine and the cluster\n  \
+        ubsctl doctor --host-only     # works without a cluster\n  \
+        ubsctl doctor --cluster-only -o json\n\
+        The exit code is 1 if there is a problem, and 0 if there are only warnings.")]
     Doctor(doctor::Args),
     /// Create, attach, change and delete volumes.
     #[command(subcommand)]
@@ -125,11 +124,13 @@ enum Noun {
 }
 
 /// Examples of the most common commands, for `--help`.
-const EXAMPLES: &str = "Examples:\n  ubsctl dev up --dir /tmp/ubs           # a cluster to try out\n  \
-    ubsctl volume create data --size 10GiB --wait\n  \
-    ubsctl volume attach data --on HOST --wait\n  \
-    ubsctl volume explain data             # why it is as it is, what would mend it\n  \
-    ubsctl doctor\n\n";
+const EXAMPLES: &str = "Examples:\n  \
+        ubsctl dev up --dir /tmp/ubs           # a cluster to try out\n  \
+        ubsctl volume create data --size 10GiB --wait\n  \
+        ubsctl volume attach data --on HOST --wait\n  \
+        ubsctl volume explain data             # its health, the cause and the remedy\n  \
+        ubsctl doctor\n\
+        \n";
 
 fn main() -> ExitCode {
     // The program exits here if a shell called it for completions.

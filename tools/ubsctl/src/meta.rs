@@ -12,20 +12,25 @@ use serde_json::json;
 #[derive(Subcommand)]
 pub(crate) enum Verb {
     /// List the members as the leader sees them, including pending changes.
-    #[command(after_help = "`ubsctl cluster status` asks each member itself, and needs no leader.")]
+    #[command(
+        after_help = "`ubsctl cluster status` asks each member directly, and works without a leader."
+    )]
     Members,
     /// Add a member, or move a member to another address.
     #[command(
-        after_help = "It is taken in with an empty data directory. One that moves may bring its own \
-        with its machine or disk; never start a copy of it.\n\nExamples:\n  \
-        ubsctl meta add 4 node4:7700 --wait  # one more\n  \
-        ubsctl meta add 3 node9:7700 --wait  # member 3 on another machine"
+        after_help = "Start a new member with an empty data directory. A member that moves may keep its \
+        directory, but never start a copy of it.\n\
+        \nExamples:\n  \
+        ubsctl meta add 4 node4:7700 --wait  # add member 4\n  \
+        ubsctl meta add 3 node9:7700 --wait  # move member 3 to another machine"
     )]
     Add(members::Add),
     /// Remove members, if the remaining ones have a quorum.
     #[command(
         visible_aliases = ["remove", "delete"],
-        after_help = "Refused if those that are left and answer have no majority.\n\nExample:\n  \
+        after_help = "The command is refused (exit code 3) if the remaining members that answer would have no \
+        quorum.\n\
+        \nExample:\n  \
         ubsctl meta rm 4 --wait && ssh node4 systemctl disable --now metad"
     )]
     Rm(members::Rm),
@@ -34,10 +39,9 @@ pub(crate) enum Verb {
     /// Check the leader's metadata for inconsistencies.
     Fsck,
     /// List the metadata backups (images) in a bucket, newest last, for `metad --restore`. Needs only the bucket.
-    #[command(
-        after_help = "Example: ubsctl meta images --bucket site\nIt reads /etc/ublkstor/buckets/site.toml, as \
-        metad does. To bring a lost cluster back: `metad --restore CLUSTER`."
-    )]
+    #[command(after_help = "Example: ubsctl meta images --bucket site\n\
+        The command reads /etc/ublkstor/buckets/site.toml, as metad does. To restore a metadata \
+        backup, run `metad --restore CLUSTER`.")]
     Images(images::Args),
 }
 

@@ -39,9 +39,10 @@ pub(crate) enum Verb {
     },
     /// Move all replicas off servers, so that the servers can be removed.
     #[command(
-        after_help = "Volumes are used meanwhile, and no copy is missing at any time. `uncordon` takes it back: what has \
-        begun to move goes on.\n\nExample:\n  ubsctl server drain s3 --wait && ubsctl store rm store-5 && \
-        ubsctl server rm s3"
+        after_help = "Volumes stay in use and keep all their replicas throughout. `uncordon` cancels the drain; \
+        moves that have started continue.\n\
+        \nExample:\n  \
+        ubsctl server drain s3 --wait && ubsctl store rm store-5 && ubsctl server rm s3"
     )]
     Drain {
         /// Names, IDs or UUIDs of the servers.
@@ -52,8 +53,10 @@ pub(crate) enum Verb {
     },
     /// Check whether all volumes and metad would stay available if these servers were stopped together.
     #[command(
-        after_help = "Ends with 0 for yes and 3 for no. Before the next one is stopped, ask again: the first has to be \
-        back, and brought up to date.\n\nExample:\n  ubsctl server can-stop s2 && ssh s2 reboot"
+        after_help = "The exit code is 0 for yes and 3 for no. Check again before you stop the next server, \
+        because the previous one may still be offline or resilvering.\n\
+        \nExample:\n  \
+        ubsctl server can-stop s2 && ssh s2 reboot"
     )]
     CanStop {
         /// Names, IDs or UUIDs of the servers.
@@ -62,10 +65,12 @@ pub(crate) enum Verb {
     },
     /// Put servers in maintenance mode, if the cluster can run without them. This does not stop them.
     #[command(
-        after_help = "Until the time is up, or `--end`, they take nothing new, others do not take their place, and no server \
-        is let go that is needed meanwhile. Ends with 3 if these are needed themselves.\n\nExample, one server after the \
-        other:\n  ubsctl server maintenance s2 --for 1h && ssh s2 reboot\n  ubsctl server maintenance s2 --end  # when it \
-        is back"
+        after_help = "Until the time is up or you use --end, the servers receive no new replicas, their stores \
+        are not replaced, and maintenance mode is refused for any server that the cluster needs in \
+        their absence. The exit code is 3 if the cluster needs these servers now.\n\
+        \nExample, one server at a time:\n  \
+        ubsctl server maintenance s2 --for 1h && ssh s2 reboot\n  \
+        ubsctl server maintenance s2 --end  # when it is back"
     )]
     Maintenance(stop::Maintenance),
     /// Remove servers that have no stores and are permanently stopped.

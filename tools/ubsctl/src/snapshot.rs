@@ -27,13 +27,12 @@ use uuid::Uuid;
 #[derive(Subcommand)]
 pub(crate) enum Verb {
     /// Create a crash-consistent snapshot of one volume, or of several at the same moment. No data is copied.
-    #[command(
-        after_help = "Examples:\n  ubsctl snapshot create data before-upgrade\n  \
-        ubsctl snapshot create data@nightly log@nightly    # of one moment, both or none\n  \
-        ubsctl snapshot create data,log nightly            # the same\nOf several volumes: what was \
-        acknowledged on one of them before something began on another is there if that is. Writes to \
-        all of them wait for it, at most 3 s; if that is not enough there is no snapshot at all."
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl snapshot create data before-upgrade\n  \
+        ubsctl snapshot create data@nightly log@nightly    # both at the same moment\n  \
+        ubsctl snapshot create data,log nightly            # the same\n\
+        Snapshots of several volumes are crash-consistent as a group. Writes to the volumes pause \
+        for at most 3 s. Either all snapshots of the group complete, or none does.")]
     Create {
         /// VOLUME@NAME for each volume, or a comma-separated list of volumes followed by the snapshot's name.
         #[arg(required = true, value_name = "VOLUME@NAME")]
@@ -57,11 +56,13 @@ pub(crate) enum Verb {
         snapshots: Vec<Which>,
     },
     /// Create a view: a read-only volume that shows a snapshot. Attach and delete it like any other volume.
-    #[command(after_help = "Examples:\n  ubsctl snapshot view data@mon data-mon\n  \
+    #[command(after_help = "Examples:\n  \
+        ubsctl snapshot view data@mon data-mon\n  \
         ubsctl volume attach data-mon --on HOST --wait    # then mount it read-only\n  \
-        ubsctl volume delete data-mon\nNothing is copied. The snapshot cannot be deleted while a \
-        view shows it. A file system that was in use when the snapshot was made wants its journal \
-        replayed: mount ext4 with -o ro,noload, xfs with -o ro,norecovery.")]
+        ubsctl volume delete data-mon\n\
+        No data is copied. The snapshot cannot be deleted while the view exists. A file system that \
+        was mounted during the snapshot cannot replay its journal on a view: mount ext4 with -o \
+        ro,noload, and xfs with -o ro,norecovery,nouuid.")]
     View {
         /// The snapshot that the view shows. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
@@ -71,13 +72,13 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Create a clone: a writable, copy-on-write volume that starts with the contents of a snapshot.
-    #[command(
-        after_help = "Examples:\n  ubsctl snapshot clone data@mon data2 --wait\n  \
-        ubsctl volume attach data2 --on HOST --wait\nNothing is copied: data2 takes space for what is \
-        written to it, and lies on the stores of data. Volume data cannot be deleted while it has \
-        clones; snapshot data@mon can, and its space comes back with the last clone of it. A clone \
-        has the UUIDs of the file system that was copied: mount xfs with -o nouuid."
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl snapshot clone data@mon data2 --wait\n  \
+        ubsctl volume attach data2 --on HOST --wait\n\
+        No data is copied: a clone is on the stores of its origin, and uses space only for what is \
+        written to it. The origin cannot be deleted while it has clones. The snapshot can, and its \
+        space is freed with the last clone. A clone has the same file system UUID as its origin, so \
+        mount xfs with -o nouuid.")]
     Clone {
         /// The snapshot to clone. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
@@ -90,13 +91,14 @@ pub(crate) enum Verb {
         wait: bool,
     },
     /// Roll a detached volume back to one of its snapshots. The current contents are saved as a new snapshot.
-    #[command(after_help = "Examples:\n  ubsctl volume detach data --wait\n  \
+    #[command(after_help = "Examples:\n  \
+        ubsctl volume detach data --wait\n  \
         ubsctl snapshot rollback data@mon --yes --wait --timeout 3600\n  \
         ubsctl snapshot rollback data@mon --keep-as bad --yes\n  \
-        ubsctl snapshot rollback data@bad --yes            # undo that, also half way\nA storaged \
-        writes what differs, which takes space in the stores, and nothing else; newer snapshots stay. \
-        Nobody can attach the volume until that is done. To look before, use `snapshot view`; to \
-        have both, `snapshot clone`.")]
+        ubsctl snapshot rollback data@bad --yes            # undo it, even while it runs\n\
+        A storaged writes only the blocks that differ, which needs space on the stores. Newer \
+        snapshots are kept. The volume cannot be attached until the rollback is complete. To \
+        inspect the snapshot first, use `snapshot view`; to use both states, use `snapshot clone`.")]
     Rollback {
         /// The snapshot to roll back to. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
@@ -112,11 +114,11 @@ pub(crate) enum Verb {
         wait: bool,
     },
     /// List the ranges that changed between two snapshots, without reading their data.
-    #[command(
-        after_help = "Examples:\n  ubsctl snapshot diff data@tue --since mon\n  \
-        ubsctl snapshot diff data@mon -o json     # all that it holds\nWhat was written again with \
-        the same bytes counts as changed. OFFSET and LENGTH are bytes."
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl snapshot diff data@tue --since mon\n  \
+        ubsctl snapshot diff data@mon -o json     # all written ranges\n\
+        Blocks that were rewritten with the same bytes count as changed. OFFSET and LENGTH are in \
+        bytes.")]
     Diff {
         /// The snapshot whose changes are listed.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
@@ -126,13 +128,12 @@ pub(crate) enum Verb {
         since: Option<String>,
     },
     /// Check that all in-sync replicas of a snapshot are identical. The volume stays in use.
-    #[command(
-        after_help = "Examples:\n  ubsctl snapshot create data now && ubsctl snapshot compare data@now\n  \
-        ubsctl snapshot compare data@now --bytes-per-s-max 32MiB\nEach store reads all it has of the \
-        snapshot and tells digests of it; nothing is changed, and whoever has the volume is not \
-        disturbed. This machine must reach the storage servers. Exit code 1 if stores hold different \
-        data, cannot read it, or do not answer. OFFSET and LENGTH are bytes."
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl snapshot create data now && ubsctl snapshot compare data@now\n  \
+        ubsctl snapshot compare data@now --bytes-per-s-max 32MiB\n\
+        Each store reads its whole part of the snapshot and returns digests. This machine must be \
+        able to reach the storage servers. The exit code is 1 if stores have different data, cannot \
+        read it, or do not answer. OFFSET and LENGTH are in bytes.")]
     Compare {
         /// The snapshot to check. It must be complete.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
@@ -142,13 +143,12 @@ pub(crate) enum Verb {
         bytes_per_s_max: Option<u64>,
     },
     /// Export a snapshot, or only the changes since an earlier one, as a stream to a file or a pipe.
-    #[command(
-        after_help = "Examples:\n  ubsctl snapshot export data@mon --to mon.ubs\n  \
+    #[command(after_help = "Examples:\n  \
+        ubsctl snapshot export data@mon --to mon.ubs\n  \
         ubsctl snapshot export data@tue --since mon --to tue.ubs\n  \
-        ubsctl snapshot export data@tue | ssh vault ubsctl snapshot import --to data.img\nThe \
-        stream carries checksums and is refused if it was cut off. Whoever has the volume is not \
-        disturbed; this machine must reach the storage servers."
-    )]
+        ubsctl snapshot export data@tue | ssh vault ubsctl snapshot import --to data.img\n\
+        The stream has checksums, and the import detects a truncated or corrupt one. The volume \
+        stays in use. This machine must be able to reach the storage servers.")]
     Export {
         /// The snapshot to export.
         #[arg(value_name = "VOLUME@NAME", add = complete::snapshots())]
@@ -161,14 +161,14 @@ pub(crate) enum Verb {
         to: PathBuf,
     },
     /// Import a stream from `snapshot export` into a block device or an image file.
-    #[command(
-        after_help = "Examples:\n  ubsctl snapshot import --from mon.ubs --to data.img\n  \
-        ubsctl snapshot import --from tue.ubs --to data.img     # on top of that\n  \
-        ubsctl snapshot import --from mon.ubs --to /dev/ublkb3  # into an attached volume\nStreams \
-        of changes are imported in the order of their snapshots onto what the earlier ones left, \
-        which must not have been written since. The file TARGET.ubs-import records which snapshot an \
-        image file holds. A block device has no such record, so an incremental stream needs --overwrite."
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl snapshot import --from mon.ubs --to data.img\n  \
+        ubsctl snapshot import --from tue.ubs --to data.img     # incremental\n  \
+        ubsctl snapshot import --from mon.ubs --to /dev/ublkb3  # into an attached volume\n\
+        Import incremental streams in the order of their snapshots, and do not modify the target in \
+        between. The file TARGET.ubs-import records which snapshot an image file holds. A block \
+        device has no such record, so the import prints a warning and assumes that it holds the \
+        right base.")]
     Import {
         /// Read the stream from this file. Use `-` for standard input.
         #[arg(long, value_name = "FILE", default_value = "-")]

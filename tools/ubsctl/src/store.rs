@@ -44,8 +44,8 @@ pub(crate) enum Verb {
     },
     /// Grow stores after their devices were enlarged. The stores stay online.
     #[command(
-        after_help = "Enlarge the device first, on its server: `lvextend`, a larger partition, \
-        `fallocate -l` for a file. A store does not shrink."
+        after_help = "First enlarge the device on its server, for example with `lvextend`, or with `fallocate -l` \
+        for a file. A store cannot shrink."
     )]
     Grow {
         /// IDs or UUIDs of the stores.
@@ -54,8 +54,10 @@ pub(crate) enum Verb {
     },
     /// Replace the lost disk of a store with an empty device on this machine.
     #[command(
-        after_help = "What the old one had is copied from the other replicas. What is on the new device is lost.\n\n\
-        Example:\n  ubsctl store replace store-3 /dev/disk/by-id/nvme-X"
+        after_help = "The new device takes over the store's identity and is resilvered from the other replicas. \
+        Its contents are erased.\n\
+        \nExample:\n  \
+        ubsctl store replace store-3 /dev/disk/by-id/nvme-X"
     )]
     Replace {
         /// ID or UUID of the lost store.
@@ -68,8 +70,8 @@ pub(crate) enum Verb {
     },
     /// Move all replicas off stores, so that their disks can be removed.
     #[command(
-        after_help = "Volumes are used meanwhile, and no copy is missing at any time. `uncordon` takes it back: what has \
-        begun to move goes on."
+        after_help = "Volumes stay in use and keep all their replicas throughout. `uncordon` cancels the \
+        evacuation; moves that have started continue."
     )]
     Evacuate {
         /// IDs or UUIDs of the stores.
@@ -92,8 +94,10 @@ pub(crate) enum Verb {
     },
     /// Declare stores permanently lost, so that volumes stop waiting for them.
     #[command(
-        after_help = "Volumes that nobody has attached are then repaired without them, and those of a restored metad open. \
-        What only they have is lost, and refused as far as metad knows of it. `store replace` does this itself."
+        after_help = "Detached volumes are then repaired without these stores, and after a restore of metad, \
+        volumes no longer wait for them. The stores' data is discarded even if they return. The \
+        command is refused if metad knows that a store has the last in-sync replica of some data. \
+        `store replace` includes this step."
     )]
     GiveUp {
         /// IDs or UUIDs of the stores.
@@ -116,8 +120,8 @@ pub(crate) enum Verb {
     },
     /// Check a store on this machine for corruption, without changing it. No storaged may have it open.
     #[command(
-        after_help = "Ends with 0 if it is sound. What is damaged is listed; reads through clientd \
-        and a resilver write such blocks again."
+        after_help = "The exit code is 0 if no damage is found. Corrupt blocks are listed; once the store is in \
+        service, storaged repairs them from another replica when a read or the scrub finds them."
     )]
     Fsck {
         /// Path of the block device or file.
@@ -135,7 +139,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         device: Device,
         /// Prepare the store for the cluster with this UUID, without asking metad
-        /// [default: the one that metad answers for]
+        /// [default: metad's cluster]
         #[arg(long, value_name = "UUID")]
         cluster: Option<Uuid>,
     },

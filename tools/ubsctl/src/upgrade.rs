@@ -17,8 +17,9 @@ pub(crate) enum Verb {
     /// Raise the cluster to the newest level, which enables the new features. Earlier releases cannot be reinstalled
     /// afterwards.
     #[command(
-        after_help = "Refused, with exit code 3, while a member of metad, a server or a host has not reported \
-        that it knows the newest level.\nExample: ubsctl upgrade finish --without s4   # s4 is gone"
+        after_help = "The command is refused (exit code 3) until every metad member, server and host has reported \
+        that it supports the newest level.\n\
+        Example: ubsctl upgrade finish --without s4   # s4 is permanently lost"
     )]
     Finish {
         /// Finish without these lost servers. A server that returns is used again once it runs the new release.

@@ -75,9 +75,10 @@ pub(crate) enum Verb {
     },
     /// Show how much space a volume uses for live data and snapshots, and how much is being freed.
     #[command(
-        after_help = "LIVE would be left if all snapshots were deleted, SNAPSHOTS would be freed \
-        by that, RECLAIMABLE comes back by itself; they sum up to ALLOCATED, on all replicas. With \
-        a name: what the deletion of each snapshot alone would free, too."
+        after_help = "LIVE is the space that would remain if all snapshots were deleted, SNAPSHOTS is the space \
+        that this would free, and RECLAIMABLE is being freed in the background. ALLOCATED is their \
+        sum, over all replicas. For a single volume, the command also shows how much the deletion \
+        of each snapshot would free."
     )]
     Space {
         /// Name or UUID of the volume [default: all volumes]
@@ -93,9 +94,11 @@ pub(crate) enum Verb {
     /// Delete volumes and their data, either permanently or by moving them to the trash.
     #[command(
         visible_alias = "rm",
-        after_help = "Examples:\n  ubsctl volume delete old --yes\n  \
+        after_help = "Examples:\n  \
+        ubsctl volume delete old --yes\n  \
         ubsctl volume delete old --yes --keep-for 7d     # until then: ubsctl volume restore old\n\
-        How long deleted volumes are kept otherwise says `ubsctl cluster limits`; at first they are not."
+        By default, volumes are deleted immediately and permanently. `ubsctl cluster limits \
+        --keep-deleted` sets a trash retention for all deletions."
     )]
     Delete(delete::Delete),
     /// Restore deleted volumes from the trash. `volume ls --deleted` lists them.
@@ -110,7 +113,8 @@ pub(crate) enum Verb {
     },
     /// Rename a volume.
     #[command(
-        after_help = "It may be in use. /dev/ublkstor/NAME follows when it is attached next, so mend /etc/fstab."
+        after_help = "The volume may be in use. /dev/ublkstor/NAME changes at the next attach, so update \
+        /etc/fstab."
     )]
     Rename {
         /// Name or UUID of the volume.
@@ -120,10 +124,10 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Set or remove the labels of a volume. `volume ls` and schedules can select volumes by label.
-    #[command(
-        after_help = "Examples:\n  ubsctl volume label data app=web tier=gold\n  \
-        ubsctl volume label data tier=      # takes it away\n  ubsctl volume ls --label app=web"
-    )]
+    #[command(after_help = "Examples:\n  \
+        ubsctl volume label data app=web tier=gold\n  \
+        ubsctl volume label data tier=      # removes the label\n  \
+        ubsctl volume ls --label app=web")]
     Label {
         /// Name or UUID of the volume.
         #[arg(add = complete::volumes())]
@@ -135,10 +139,12 @@ pub(crate) enum Verb {
     /// Grow a volume, even while it is in use. Resize its file system yourself afterwards.
     #[command(
         visible_alias = "resize",
-        after_help = "Examples:\n  ubsctl volume grow data --size 200GiB --wait\n  \
-        resize2fs /dev/ublkb0      # ext4, mounted or not\n  xfs_growfs /mnt/data       # xfs, \
-        mounted\nIt has the new size when all its stores have grown. A device that is live grows \
-        with it from Linux 6.16 on; on earlier kernels detach and attach it."
+        after_help = "Examples:\n  \
+        ubsctl volume grow data --size 200GiB --wait\n  \
+        resize2fs /dev/ublkb0      # ext4, mounted or not\n  \
+        xfs_growfs /mnt/data       # xfs, mounted\n\
+        The volume has its new size when all its stores have grown their slices. With Linux 6.16 or \
+        later, an attached device grows at once; on earlier kernels, detach and attach the volume."
     )]
     Grow {
         /// Name or UUID of the volume.
@@ -153,12 +159,13 @@ pub(crate) enum Verb {
     },
     /// Change a volume's replicas, failure domain or stride while it is in use, or its sector size while it is
     /// detached.
-    #[command(
-        after_help = "Examples:\n  ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
-        ubsctl volume set data --replicas 3 --wait\n  ubsctl volume set data --domain rack\n  \
+    #[command(after_help = "Examples:\n  \
+        ubsctl volume set data --replicas 3 --dry-run   # what would be copied where\n  \
+        ubsctl volume set data --replicas 3 --wait\n  \
+        ubsctl volume set data --domain rack\n  \
         ubsctl volume set data --sector-size 512 --yes\n\
-        No replica is given up before others are in sync. Whatever is said last counts, also half-way."
-    )]
+        No replica is removed before the new ones are in sync. A new `volume set` replaces one that \
+        is in progress.")]
     Set(set::Set),
     /// Attach volumes to a host as block devices or NBD exports.
     #[command(

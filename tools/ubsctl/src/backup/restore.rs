@@ -21,15 +21,15 @@ use serde_json::json;
 /// The arguments of `backup restore`.
 #[derive(clap::Args)]
 #[command(
-    mut_arg("replicas", |arg| arg.help("Replicas of each shard [default: as in the backup]")),
-    mut_arg("min_in_sync", |arg| arg.help("In-sync replicas below which IO is held [default: as in the backup]")),
-    mut_arg("shard", |arg| arg.help("Shard size [default: as in the backup]")),
-    mut_arg("layout", |arg| arg.help("How shards are distributed over the stores [default: as in the backup]")),
-    mut_arg("stride", |arg| arg.help("Stores in its set [default: as in the backup, if the cluster is large enough]")),
+    mut_arg("replicas", |arg| arg.help("Keep this many replicas of the data [default: as in the backup]")),
+    mut_arg("min_in_sync", |arg| arg.help("Make IO wait while a shard has fewer in-sync replicas than this [default: as in the backup]")),
+    mut_arg("shard", |arg| arg.help("Divide the volume into shards of this size [default: as in the backup]")),
+    mut_arg("layout", |arg| arg.help("Distribute the shards over the stores in this pattern [default: as in the backup]")),
+    mut_arg("stride", |arg| arg.help("Spread the volume over this many stores [default: as in the backup, if the cluster is large enough]")),
     mut_arg("domain", |arg| arg.help(
-        "What must differ between its stores: store, server, or the key of a server label [default: as in the backup]"
+        "Place replicas in different failure domains of this kind: store, server, or the key of a server label [default: as in the backup]"
     )),
-    mut_arg("sector_size", |arg| arg.help("Logical sector size in bytes: 512 or 4096 [default: as in the backup]")),
+    mut_arg("sector_size", |arg| arg.help("Use this logical sector size, in bytes: 512 or 4096 [default: as in the backup]")),
     mut_arg("labels", |arg| arg.help("Add a label to those in the backup, or remove one with KEY=; may be repeated")),
 )]
 pub(crate) struct Restore {

@@ -1,5 +1,5 @@
 //! The stream format of `snapshot export`. A full stream holds a whole snapshot, and an incremental one holds the
-//! changes since an earlier snapshot. `docs/formats.md` specifies the bytes.
+//! changes since an earlier snapshot. `docs/internals/formats.md` specifies the bytes.
 //!
 //! ```text
 //! begin, (data | zeroes)…, end          each a frame with a number and a checksum

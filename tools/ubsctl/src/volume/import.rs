@@ -35,11 +35,11 @@ const WRITES_MAX: usize = 16;
 #[command(
     // `volume create` requires a size. Here the default of 0 stands for "not given".
     mut_arg("size", |arg| arg.required(false).default_value("0").hide_default_value(true).help(
-        "Size of the volume [default: the size of the image]. For a pipe it is required, and is \
+        "Give the volume this size [default: the size of the image]. For a pipe it is required, and is \
          the exact length of the input"
     )),
     mut_arg("sector_size", |arg| arg.help(
-        "Logical sector size in bytes: 512 or 4096 [default: what the partition table or file \
+        "Use this logical sector size, in bytes: 512 or 4096 [default: what the partition table or file \
          system of the image needs, otherwise 4096]"
     )),
     mut_arg("wait", |arg| arg.hide(true)),
