@@ -168,10 +168,11 @@ pub(crate) fn several(format: Format, kind: &str, things: Vec<Detail>) {
     }
 }
 
-/// Prints a success message, in the table format only. Scripts use the exit code.
+/// Prints a success message, in the table format only. Scripts use the exit code. A closed pipe does not end the
+/// program, because the command may have further steps.
 pub(crate) fn done(format: Format, sentence: &str) {
     if format == Format::Table {
-        say(sentence);
+        try_say(sentence);
     }
 }
 
@@ -206,11 +207,23 @@ fn lay_out(mut table: tabled::Table, width: Option<usize>) -> String {
     lines.join("\n")
 }
 
-/// Prints a line on standard output. If that fails, as after `| head` closes the pipe, the program exits silently with
-/// code 0.
+/// Prints a line on standard output. If the reader has closed the pipe, as `| head` does, the program exits silently
+/// with code 0.
 pub(crate) fn say(line: &str) {
-    if writeln!(std::io::stdout(), "{line}").is_err() {
+    if !try_say(line) {
         std::process::exit(0);
+    }
+}
+
+/// Returns false if the reader has closed the pipe. Any other write error ends the program with code 1.
+fn try_say(line: &str) -> bool {
+    match writeln!(std::io::stdout(), "{line}") {
+        Ok(()) => true,
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => false,
+        Err(error) => {
+            remark(&format!("ubsctl: cannot write to standard output: {error}"));
+            std::process::exit(1);
+        }
     }
 }
 

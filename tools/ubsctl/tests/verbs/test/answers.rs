@@ -61,6 +61,25 @@ fn a_closed_output_pipe_ends_a_command_quietly() {
 }
 
 #[test]
+fn a_full_output_device_is_an_error_and_a_closed_pipe_skips_no_step() {
+    let lab = Lab::begin();
+    for name in ["a", "b"] {
+        lab.ok(&["volume", "create", name, "--size", "1GiB", "--wait"]);
+    }
+    let full = std::fs::File::options().write(true).open("/dev/full");
+    let mut list = lab.command(&["volume", "ls"]);
+    let ended = list.stdout(full.unwrap()).output().unwrap();
+    assert_eq!(ended.status.code(), Some(1));
+    assert!(said(&ended).contains("cannot write to standard output"));
+
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut attach = lab.command(&["volume", "attach", "a", "b", "--on", "h1"]);
+    assert!(attach.stdout(writer).status().unwrap().success());
+    assert_eq!(lab.json(&["volume", "show", "b"])["desiredOn"], "h1");
+}
+
+#[test]
 fn an_empty_variable_and_an_empty_configuration_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let config = dir.path().join("ubsctl.toml");
