@@ -81,17 +81,25 @@ impl Globals {
         if matches!(named, Ok(Some(_))) {
             return format!("{path} names them");
         }
-        let variable = match std::env::var_os(METAD_VARIABLE) {
-            Some(_) => "is empty",
-            None => "is not set",
-        };
-        let file = if self.config_path().exists() {
-            "names none"
-        } else {
-            "is not there"
-        };
-        format!("nobody has named it: {METAD_VARIABLE} {variable}, and {path} {file}")
+        let has_variable = std::env::var_os(METAD_VARIABLE).is_some();
+        why_default_address(has_variable, self.config_path())
     }
+}
+
+/// Explains why the default address of metad is used.
+fn why_default_address(has_variable: bool, config: &Path) -> String {
+    let variable = if has_variable {
+        "is empty"
+    } else {
+        "is not set"
+    };
+    let file = if config.exists() {
+        "names none"
+    } else {
+        "is not there"
+    };
+    let path = config.display();
+    format!("nobody has named it: {METAD_VARIABLE} {variable}, and {path} {file}")
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -179,6 +187,14 @@ async fn tell_outdated(client: MetadClient, who_named: String) {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn the_default_address_is_explained_by_the_variable_and_the_file() {
+        let empty = why_default_address(true, Path::new("/dev/null"));
+        assert!(empty.ends_with("UBS_METAD is empty, and /dev/null names none"));
+        let absent = why_default_address(false, Path::new("/dev/null/x"));
+        assert!(absent.ends_with("UBS_METAD is not set, and /dev/null/x is not there"));
+    }
 
     #[test]
     fn the_interface_keeps_the_configuration() {
