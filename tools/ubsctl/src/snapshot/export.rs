@@ -6,6 +6,7 @@ use super::{Which, full_name, progress, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, one, remark, say, size};
+use crate::volume::export::partial_file::PartialFile;
 use backup::reader::{Changes, READS_MAX, Reader, runs};
 use control_api::{SnapshotView, VolumeView};
 use futures::stream::{TryStreamExt as _, iter};
@@ -14,7 +15,7 @@ use serde_json::json;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};
 use std::fs::File;
 use std::io::{BufWriter, IsTerminal as _, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use uuid::Uuid;
 
 /// The width of the OFFSET column, which is enough for 16 PiB.
@@ -175,7 +176,7 @@ impl Ranges {
 /// The destination of a stream: standard output, or a file that gets its final name only when it is complete.
 enum Out {
     Stdout(std::io::Stdout),
-    File(File, PathBuf),
+    File(File, PartialFile),
 }
 
 impl Out {
@@ -195,10 +196,7 @@ impl Out {
                 to.display()
             )));
         }
-        let mut part = to.as_os_str().to_owned();
-        part.push(".part");
-        let part = PathBuf::from(part);
-        let file = File::create(&part).map_err(|e| cannot("create", &part, &e))?;
+        let (part, file) = PartialFile::create(to)?;
         Ok(Self::File(file, part))
     }
 
@@ -206,8 +204,8 @@ impl Out {
         match self {
             Self::Stdout(_) => Ok(()),
             Self::File(file, part) => {
-                file.sync_all().map_err(|e| cannot("write", &part, &e))?;
-                std::fs::rename(&part, to).map_err(|e| cannot("rename", &part, &e))
+                file.sync_all().map_err(|e| cannot("write", to, &e))?;
+                part.commit()
             }
         }
     }
@@ -240,25 +238,6 @@ pub(super) async fn export(
     to: &Path,
 ) -> Result<(), Failure> {
     let out = Out::open(to)?;
-    let part = match &out {
-        Out::Stdout(_) => None,
-        Out::File(_, part) => Some(part.clone()),
-    };
-    let result = export_to(context, of, since, out, to).await;
-    if let (Err(_), Some(part)) = (&result, part) {
-        // A partial stream is useless. If it cannot be removed, the error of the export is still the one to report.
-        drop(std::fs::remove_file(part));
-    }
-    result
-}
-
-async fn export_to(
-    context: &Context,
-    of: &Which,
-    since: Option<&str>,
-    out: Out,
-    to: &Path,
-) -> Result<(), Failure> {
     let pair = Pair::open(context, of, since).await?;
     let begin = Begin {
         volume: Uuid::from_bytes(pair.volume.id.0),

@@ -1,7 +1,7 @@
 //! `ubsctl volume export`: writes a volume or a snapshot as a raw disk image.
 
 pub(crate) mod destination;
-mod partial_file;
+pub(crate) mod partial_file;
 mod snapshot;
 
 use super::transfer::{QUEUE_LENGTH, REQUEST_BLOCKS_MAX, Signals, in_thread, with_timeout};

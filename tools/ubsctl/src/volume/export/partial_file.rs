@@ -20,7 +20,7 @@ pub(crate) struct PartialFile {
 
 impl PartialFile {
     /// Returns the guard and a handle for writing. `target` must be absent or an empty file.
-    pub(super) fn create(target: &Path) -> Result<(Self, File), Failure> {
+    pub(crate) fn create(target: &Path) -> Result<(Self, File), Failure> {
         let target = resolve(target)?;
         let existing = check_replaceable(&target)?;
         let mut path = target.clone().into_os_string();
