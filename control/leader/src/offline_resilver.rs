@@ -24,7 +24,7 @@ impl LeaderView<'_> {
         }
         let not_now = |why: String| {
             let sentence = format!("volume {}: {why}", volume.name);
-            let remedy = "start the storaged that is missing; it is tried again by itself";
+            let remedy = "see `ubsctl store ls` for offline or faulted stores; the resilver is retried automatically";
             Err(Refusal::new(RefusalCode::NotReady, sentence, remedy))
         };
         if let Some(host) = self.possible_users(id, volume).next() {

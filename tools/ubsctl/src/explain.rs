@@ -10,13 +10,13 @@ use crate::survey::Around;
 use crate::together::on_one_server;
 use crate::volume::{is_import_host, is_restore_host};
 use control_api::health::{assess, awaits_acceptance, blocking_growth, in_sync_replicas};
-use control_api::{Liveness, SliceView, StoreHealth, VolumeHealth, VolumeView};
+use control_api::{Liveness, SliceView, StoreHealth, StoreView, VolumeHealth, VolumeView};
 use control_state::Phase;
 use documents::volume::{add_health, state};
 use serde_json::{Value, json};
 use shardmap::device::Via;
 use shardmap::units::{BLOCK_BYTES, ServerId, StoreId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), Failure> {
     let volumes = context.volumes(names).await?;
@@ -503,6 +503,43 @@ fn all_out_of_sync(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = M
     out.map(move |s| out_of_sync(v, s, around))
 }
 
+/// Names the unreachable in-sync stores that block the resilver of a detached volume, and the remedy.
+///
+/// To proceed without them, the leader would have to remove them from the in-sync set. That discards current replicas,
+/// so it waits for the operator or for their replacement timeout.
+pub(crate) fn resilver_waits_for(v: &VolumeView, stores: &[StoreView]) -> Option<String> {
+    if v.phase != Phase::Ready || !v.held_by.is_empty() || v.doubt.is_some() {
+        return None;
+    }
+    let is_replaced = |id| {
+        stores
+            .iter()
+            .any(|s| s.id == id && s.replaced_in_s == Some(0))
+    };
+    let unreachable = v
+        .slices
+        .iter()
+        .filter(|s| s.in_sync && !s.leaving && s.liveness >= Liveness::Suspect);
+    let mut awaited: BTreeSet<StoreId> = unreachable.map(|s| s.store.disk()).collect();
+    awaited.retain(|id| !is_replaced(*id));
+    if awaited.is_empty() {
+        return None;
+    }
+    let names: Vec<String> = awaited.iter().map(ToString::to_string).collect();
+    let remedy = if least_in_reach(v) == 0 {
+        "some data has no other reachable replica, so restore access".to_owned()
+    } else {
+        format!(
+            "restore access, or, if the data there is permanently lost, end the wait with `ubsctl store give-up {}`",
+            names.join(" ")
+        )
+    };
+    Some(format!(
+        "the resilver of a detached volume needs every in-sync store, and waits for {} (offline or faulted): {remedy}",
+        names.join(", ")
+    ))
+}
+
 pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, around: Around<'_>) -> Matter {
     let who = format!("{} on {} is out of sync", s.store.disk(), s.server_name);
     let mut running = around.resilvers.running.iter();
@@ -520,9 +557,10 @@ pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, around: Around<'_>) -> 
         }
         Liveness::Online if v.held_by.is_empty() => {
             let by = &v.maintained_by;
+            let soon = || format!("{by} should resilver it soon, without an attach");
             Matter::new(
                 who,
-                format!("{by} should resilver it soon, without an attach"),
+                resilver_waits_for(v, around.stores).unwrap_or_else(soon),
             )
         }
         Liveness::Online => Matter::new(who, format!("{} should resilver it soon", v.held_by)),
@@ -941,6 +979,25 @@ pub(crate) mod test {
                 assert_eq!(text.contains("fuser"), remedy == "fuser", "{text}");
             }
         }
+    }
+
+    #[test]
+    fn a_blocked_resilver_names_the_in_sync_store_that_it_waits_for() {
+        let mut v = volume([false, true, true]);
+        (v.held_by, v.desired_on, v.maintained_by) = (String::new(), String::new(), "s2".into());
+        (v.slices[0].liveness, v.slices[2].liveness) = (Liveness::Online, Liveness::Offline);
+        let text = lines(&v, AROUND).join("\n");
+        assert!(text.contains("`ubsctl store give-up store-3`"), "{text}");
+        assert!(!text.contains("soon"), "{text}");
+        let mut replaced = crate::room::test::store(50, 0);
+        replaced.replaced_in_s = Some(0);
+        assert_eq!(resilver_waits_for(&v, &[replaced]), None);
+        v.slices[1].liveness = Liveness::Offline;
+        let text = resilver_waits_for(&v, &[]).unwrap();
+        assert!(
+            text.contains("store-2, store-3") && !text.contains("give-up"),
+            "{text}"
+        );
     }
 
     #[test]

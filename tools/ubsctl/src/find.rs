@@ -4,6 +4,8 @@ use crate::context::Context;
 use crate::failure::Failure;
 use control_api::client::MetadError;
 use control_api::{Filter, HostView, ServerView, SnapshotView, StoreView, Versioned, VolumeView};
+use control_state::Phase;
+use shardmap::units::VolumeId;
 use uuid::Uuid;
 
 /// The shortest accepted UUID prefix, which is the first group of a UUID. A shorter one could be meant as a name.
@@ -17,7 +19,31 @@ pub(crate) fn named(name: &str) -> Filter {
     }
 }
 
+/// Returns the volume that a command waits for, or fails if another command has deleted it permanently.
+pub(crate) fn not_deleted<'v>(
+    volume: Option<&'v VolumeView>,
+    name: &str,
+) -> Result<&'v VolumeView, Failure> {
+    let volume = volume.filter(|v| v.phase != Phase::Deleting);
+    volume.ok_or_else(|| deleted_meanwhile(name))
+}
+
+pub(crate) fn deleted_meanwhile(volume: &str) -> Failure {
+    Failure::error(format!(
+        "volume {volume} was deleted while this command waited; see `ubsctl events`"
+    ))
+}
+
 impl Context {
+    /// Returns the current state of a volume, or `None` if it no longer exists.
+    pub(crate) async fn volume_by_id(
+        &self,
+        id: VolumeId,
+    ) -> Result<Option<VolumeView>, MetadError> {
+        let found = self.client.volumes(named(&id.to_string())).await?;
+        Ok(found.list.into_iter().next())
+    }
+
     pub(crate) async fn volume(&self, name: &str) -> Result<VolumeView, Failure> {
         let look = |filter| self.client.volumes(filter);
         let uuid = |v: &VolumeView| (Uuid::from_bytes(v.id.0), v.name.clone());
@@ -80,13 +106,23 @@ impl Context {
         self.follow(name, look, |list| done(list.first())).await
     }
 
-    /// Watches the snapshot `VOLUME@NAME`, like [`Self::follow_volume`]. `done` receives `None` if it does not exist.
+    /// Watches the snapshot `VOLUME@NAME`, like [`Self::follow_volume`]. `done` receives `None` if it does not exist,
+    /// or if it can never complete because its volume is being deleted.
     pub(crate) async fn follow_snapshot<T>(
         &self,
         name: &str,
         done: impl Fn(Option<&SnapshotView>) -> Result<Option<T>, Failure>,
     ) -> Result<Option<T>, Failure> {
-        let look = |filter| self.client.snapshots(filter);
+        let look = async |filter: Filter| {
+            let mut seen = self.client.snapshots(filter).await?;
+            if let Some(pending) = seen.list.first().filter(|s| s.pending) {
+                let volume = self.volume_by_id(pending.volume).await?;
+                if volume.is_none_or(|v| v.phase == Phase::Deleting) {
+                    seen.list.clear();
+                }
+            }
+            Ok::<_, MetadError>(seen)
+        };
         self.follow(name, look, |list| done(list.first())).await
     }
 

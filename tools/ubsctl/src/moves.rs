@@ -1,17 +1,18 @@
 //! Starts moves of replicas between stores and waits for them, for `server drain`, `store evacuate`, `rebalance` and
 //! `volume set`.
 
+mod drain;
 mod show;
+
+pub(crate) use drain::drain;
 
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{count_of, done};
-use crate::standing::{self, Subject};
 use clap::Args;
 use control_api::{Liveness, MoveStage, MoveView, StoreView};
-use control_state::{NewSpaceLimits, Standing};
-use shardmap::units::StoreId;
+use control_state::{EventRecord, NewSpaceLimits, Standing, Subject};
 use show::{Progress, print};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -68,7 +69,7 @@ pub(crate) struct Look {
 
 pub(crate) async fn ls(context: &Context, how: &Look) -> Result<(), Failure> {
     if how.watch {
-        wait(context, |_| true, true).await?;
+        wait(context, |_| true, true, async |is_idle| Ok(is_idle)).await?;
     }
     show::ls(context).await
 }
@@ -98,6 +99,11 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
         even_out: Some(!how.stop),
         ..NewSpaceLimits::default()
     };
+    let newest_event = if how.wait {
+        client.events(0, false).await?.last().map_or(0, |e| e.index)
+    } else {
+        0
+    };
     client.set_space_limits(limits).await?;
     if how.stop {
         done(context.format, "no more volumes begin to move");
@@ -111,6 +117,8 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
             Ok::<(), Failure>(())
         };
         in_time(context, even).await?;
+        let remaining = client.moves(BTreeSet::new(), true).await?;
+        check_not_stopped(&remaining, &client.events(newest_event, false).await?)?;
         done(
             context.format,
             &how_even(&client.stores(named("")).await?.list),
@@ -122,6 +130,21 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
         );
     }
     Ok(())
+}
+
+/// Fails if a rebalance has ended although replicas can still move. That is no failure if the leader ended it, because
+/// a later write or report can make a new move possible at any time. `events` are those since the rebalance started.
+fn check_not_stopped(remaining: &[MoveView], events: &[EventRecord]) -> Result<(), Failure> {
+    let is_completion = |e: &EventRecord| {
+        e.subject == Subject::Cluster && e.text.starts_with("stores are filled as evenly")
+    };
+    if remaining.iter().all(|m| m.stage == MoveStage::Stuck) || events.iter().any(is_completion) {
+        return Ok(());
+    }
+    Err(Failure::error(
+        "the rebalance was stopped before it finished; moves that have started continue, and `ubsctl rebalance` \
+         resumes it",
+    ))
 }
 
 /// Describes how evenly the stores are filled after a rebalance has finished.
@@ -160,50 +183,27 @@ fn extremes(
     (most.0 > least.0 + UNEVEN_PERCENT).then(|| format!("{}, and {}", told(most), told(least)))
 }
 
-/// Drains these servers or stores. Refuses if a replica cannot be placed elsewhere, unless `--partly` was given.
-pub(crate) async fn drain(
-    context: &Context,
-    emptied: &[Subject],
-    how: &HowToMove,
-) -> Result<(), Failure> {
-    let all = context.client.stores(named("")).await?.list;
-    let is_emptied = |store: &&StoreView| {
-        emptied.iter().any(|one| match one {
-            Subject::Server(server, _) => *server == store.server,
-            Subject::Store(id) => *id == store.id,
-        })
-    };
-    let stores: BTreeSet<StoreId> = all.iter().filter(is_emptied).map(|s| s.id).collect();
-    let planned = context.client.moves(stores.clone(), false).await?;
-    let ours = |m: &MoveView| stores.contains(&m.from);
-    let planned: Vec<MoveView> = planned.into_iter().filter(ours).collect();
-    if !how.begins(context, &planned)? {
-        return Ok(());
-    }
-    standing::set(context, emptied, Standing::Draining).await?;
-    if how.wait {
-        wait(context, ours, how.partly).await?;
-        for one in emptied {
-            done(context.format, &format!("{} is empty", one.name()));
-        }
-    }
-    Ok(())
-}
-
-/// Waits until the moves that `is_ours` selects are complete, or until the timeout. With `partly`, it fails as soon as
-/// only stuck moves remain.
+/// Follows the moves that `is_ours` selects until `is_complete` returns true, or until the timeout. With `partly`, it
+/// fails as soon as only stuck moves remain.
+///
+/// Moves also disappear when another command cancels them, so their absence proves nothing. `is_complete` is told
+/// whether none remains. It checks the requested result, and fails if that is no longer requested.
 pub(crate) async fn wait(
     context: &Context,
     is_ours: impl Fn(&MoveView) -> bool,
     partly: bool,
+    is_complete: impl AsyncFn(bool) -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
     let follow = async {
         let mut progress = Progress::default();
         loop {
             let mut ours = context.client.moves(BTreeSet::new(), false).await?;
             ours.retain(&is_ours);
-            if ours.iter().all(|m| partly && m.stage == MoveStage::Stuck) {
-                return Ok::<usize, Failure>(ours.len());
+            if is_complete(ours.is_empty()).await? {
+                return Ok::<usize, Failure>(0);
+            }
+            if partly && !ours.is_empty() && ours.iter().all(|m| m.stage == MoveStage::Stuck) {
+                return Ok(ours.len());
             }
             progress.tell(context, &ours);
             tokio::time::sleep(LOOK).await;

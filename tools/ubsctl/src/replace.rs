@@ -5,10 +5,10 @@
 
 use crate::complete;
 use crate::context::Context;
-use crate::explain::{has_last_copy, least_in_reach, some_names};
+use crate::explain::{has_last_copy, least_in_reach, resilver_waits_for, some_names};
 use crate::failure::Failure;
 use crate::find::named;
-use crate::output::{Format, say, size};
+use crate::output::{Format, remark, say, size};
 use crate::replace_domain;
 use crate::store::prepare;
 use ::store::{PrepareOptions, Store};
@@ -17,6 +17,7 @@ use control_api::{Liveness, StoreHealth, StoreView, VolumeView};
 use control_state::{Command, Phase, VolumeChange};
 use shardmap::level::Level;
 use shardmap::units::StoreId;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// The options of `store replace` that concern its safety checks.
@@ -48,6 +49,7 @@ pub(crate) async fn run(
         others_answer(old.id, &volumes)?;
     }
     let servers = context.client.servers(named("")).await?.list;
+    let stores = context.client.stores(named("")).await?.list;
     let named_server = match &checks.server {
         Some(name) => Some(context.server(name).await?),
         None => None,
@@ -88,8 +90,35 @@ pub(crate) async fn run(
                 .first()
                 .map_or(&old.server_name, |server| &server.name)
         ));
+        let warnings = blocked_resilvers(old.id, volumes, &stores);
+        warnings.iter().for_each(|warning| remark(warning));
     }
     Ok(())
+}
+
+/// Returns warnings about the volumes that cannot be resilvered to the new disk of `replaced` yet.
+fn blocked_resilvers(
+    replaced: StoreId,
+    mut volumes: Vec<VolumeView>,
+    stores: &[StoreView],
+) -> Vec<String> {
+    volumes.retain(|v| v.shows.is_empty() && v.slices.iter().any(|s| s.store.disk() == replaced));
+    for slice in volumes.iter_mut().flat_map(|v| &mut v.slices) {
+        slice.in_sync &= slice.store.disk() != replaced;
+    }
+    let mut by_reason: BTreeMap<String, Vec<&VolumeView>> = BTreeMap::new();
+    for volume in &volumes {
+        if let Some(reason) = resilver_waits_for(volume, stores) {
+            by_reason.entry(reason).or_default().push(volume);
+        }
+    }
+    let warnings = by_reason.iter().map(|(reason, volumes)| {
+        format!(
+            "ubsctl: {} cannot be resilvered yet: {reason}",
+            some_names(volumes)
+        )
+    });
+    warnings.collect()
 }
 
 /// Declares stores permanently lost. With `is_sure` (`--yes`), does so even if some data has no other reachable
@@ -251,5 +280,21 @@ mod test {
             matches!(&refused, Err(Failure::Unsafe(why)) if why.contains("--yes")),
             "{refused:?}"
         );
+    }
+
+    #[test]
+    fn a_replacement_warns_if_another_lost_store_blocks_its_resilver() {
+        let warnings = |lost: usize, held_by: &str| {
+            let mut v = volume([true; 3]);
+            v.held_by = held_by.into();
+            for slice in &mut v.slices[..lost] {
+                slice.liveness = Liveness::Offline;
+            }
+            blocked_resilvers(StoreId(1), vec![v], &[]).concat()
+        };
+        assert_eq!(warnings(1, ""), "");
+        assert_eq!(warnings(2, "h"), "");
+        let text = warnings(2, "");
+        assert!(text.ends_with("`ubsctl store give-up store-2`"), "{text}");
     }
 }

@@ -5,12 +5,9 @@ use crate::explain::{not_restored, out_of_sync};
 use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, Row, print_list, say, size, time};
-use crate::room::lacks_room;
 use crate::survey::Around;
 use clap::Subcommand;
-use control_api::{
-    Filter, Liveness, ResilverOutcome, ResilverView, Resilvers, SliceView, VolumeView,
-};
+use control_api::{Filter, ResilverOutcome, ResilverView, Resilvers, SliceView, VolumeView};
 use control_state::Phase;
 use documents::resilver::{eta_s, state, to_json};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -24,8 +21,8 @@ pub(crate) enum Verb {
     /// List the running resilvers, and those that have finished since metad's leader last changed.
     #[command(visible_alias = "list")]
     Ls {
-        /// Follow the resilvers until every volume is fully replicated. Exits with code 4 if no resilver can start
-        /// within --timeout, for example because a store stays offline.
+        /// Follow the resilvers until every volume is fully replicated. Exits with code 4 if there is no progress
+        /// for --timeout, for example because a store stays offline.
         #[arg(long)]
         watch: bool,
     },
@@ -89,7 +86,46 @@ async fn watch(context: &Context) -> Result<(), Failure> {
     watched.unwrap_or_else(|| {
         let text = "resilvers go on without being watched; see `ubsctl resilver ls`";
         Err(Failure::StillGoing(text.into()))
-    })
+    })?;
+    if context.format != Format::Table {
+        return ls(context).await;
+    }
+    if seen.shown.is_empty() {
+        say("every volume is in sync: there is nothing to resilver");
+    }
+    Ok(())
+}
+
+/// Detects progress. A resilver that is merely expected, or that runs without copying anything, makes none.
+#[derive(Default)]
+struct Progress {
+    /// The bytes that each listed resilver had copied when it was last seen.
+    copied: BTreeMap<Key, u64>,
+    /// The lowest number of waiting volumes so far.
+    fewest_waiting: Option<usize>,
+    comparisons: Vec<String>,
+}
+
+impl Progress {
+    /// Returns whether a resilver has copied data since the previous call.
+    fn has_copied(&mut self, all: &Resilvers) -> bool {
+        let listed = all.history.iter().chain(&all.running);
+        let now = listed.map(|r| (key(r), r.report.done_bytes)).collect();
+        let before = std::mem::replace(&mut self.copied, now);
+        let mut copied = self.copied.iter();
+        copied.any(|(key, bytes)| *bytes > 0 && before.get(key) != Some(bytes))
+    }
+
+    /// Returns whether fewer volumes wait than ever before, or a comparison of replicas has advanced.
+    fn has_advanced(&mut self, missing: &Missing) -> bool {
+        let waiting = missing.said.len();
+        let are_fewer = self.fewest_waiting.is_none_or(|fewest| waiting < fewest);
+        if are_fewer {
+            self.fewest_waiting = Some(waiting);
+        }
+        let before = std::mem::replace(&mut self.comparisons, missing.comparisons.clone());
+        are_fewer || before != self.comparisons
+    }
 }
 
 /// The state of the `--watch` display.
@@ -99,8 +135,8 @@ struct Seen {
     bars: bool,
     /// The reason that was last printed for each waiting volume.
     said: BTreeMap<VolumeId, String>,
-    /// Since when no resilver has been running or has been expected to start.
-    stuck_since: Option<Instant>,
+    /// False if the output is a document or a list of names, which is printed only at the end.
+    is_table: bool,
 }
 
 impl Seen {
@@ -110,71 +146,71 @@ impl Seen {
             screen: MultiProgress::with_draw_target(ProgressDrawTarget::stdout()),
             bars: format == Format::Table && std::io::stdout().is_terminal(),
             said: BTreeMap::new(),
-            stuck_since: None,
+            is_table: format == Format::Table,
         }
     }
 
     async fn follow(&mut self, context: &Context) -> Result<(), Failure> {
-        let mut version = 0;
+        let (mut version, mut progress) = (0, Progress::default());
+        let mut deadline = Instant::now() + context.timeout;
         loop {
-            let all = match self.news(context, version).await? {
-                Some(all) => all,
-                None => context.client.resilvers(Filter::default()).await?,
-            };
+            let all = next_list(context, version, deadline).await?;
             version = all.version;
-            for r in &all.running {
-                let (bars, screen) = (self.bars, &self.screen);
-                let shown = self.shown.entry(key(r));
-                shown
-                    .or_insert_with(|| Shown::new(r, bars, screen))
-                    .update(r);
-            }
-            end_finished(&mut self.shown, &all);
-            if !all.running.is_empty() {
-                self.stuck_since = None;
-                continue;
-            }
-            let missing = Missing::of(context, &all).await?;
-            if missing.said.is_empty() {
-                if self.shown.is_empty() {
-                    say("every volume is in sync: there is nothing to resilver");
+            self.show(&all);
+            let mut has_progressed = progress.has_copied(&all);
+            if all.running.is_empty() {
+                let missing = Missing::of(context, &all).await?;
+                if missing.said.is_empty() {
+                    return Ok(());
                 }
-                return Ok(());
+                has_progressed |= progress.has_advanced(&missing);
+                self.tell(missing.said);
             }
-            self.tell(missing.said);
-            if missing.comes {
-                self.stuck_since = None;
-            } else if self.stuck_since.get_or_insert_with(Instant::now).elapsed() >= context.timeout
-            {
-                let left: Vec<&str> = self.said.values().map(String::as_str).collect();
-                return Err(Failure::StillGoing(format!(
-                    "not every volume is whole: {}",
-                    left.join("; ")
-                )));
+            if has_progressed {
+                deadline = Instant::now() + context.timeout;
+            } else if Instant::now() >= deadline {
+                return Err(self.timed_out(context, &all));
             }
         }
     }
 
-    /// Waits for a list of resilvers that differs from `version`. Returns `None` if the timeout since `stuck_since`
-    /// expires first.
-    async fn news(&self, context: &Context, version: u64) -> Result<Option<Resilvers>, Failure> {
-        let filter = Filter {
-            name: String::new(),
-            version,
+    fn timed_out(&self, context: &Context, all: &Resilvers) -> Failure {
+        let stalled = |r: &ResilverView| {
+            let (volume, store) = (&r.volume_name, &r.store_name);
+            format!(
+                "the resilver of volume {volume} to {store} is stalled, see `ubsctl volume explain {volume}`"
+            )
         };
-        let news = context.client.resilvers(filter);
-        let Some(since) = self.stuck_since else {
-            return Ok(Some(news.await?));
+        let reasons: Vec<String> = if all.running.is_empty() {
+            self.said.values().cloned().collect()
+        } else {
+            all.running.iter().map(stalled).collect()
         };
-        let left = context.timeout.saturating_sub(since.elapsed());
-        let news = tokio::time::timeout(left, news).await;
-        news.map_or(Ok(None), |news| news.map(Some).map_err(Into::into))
+        Failure::StillGoing(format!(
+            "no resilver has made progress for {} s: {}",
+            context.timeout.as_secs(),
+            reasons.join("; ")
+        ))
+    }
+
+    fn show(&mut self, all: &Resilvers) {
+        if !self.is_table {
+            return;
+        }
+        for r in &all.running {
+            let (bars, screen) = (self.bars, &self.screen);
+            let shown = self.shown.entry(key(r));
+            shown
+                .or_insert_with(|| Shown::new(r, bars, screen))
+                .update(r);
+        }
+        end_finished(&mut self.shown, all);
     }
 
     /// Prints the reason why each volume waits, if it has changed.
     fn tell(&mut self, now: BTreeMap<VolumeId, String>) {
         for (volume, text) in &now {
-            if self.said.get(volume) == Some(text) {
+            if !self.is_table || self.said.get(volume) == Some(text) {
                 continue;
             }
             // Print above the progress bars, if there are any.
@@ -186,11 +222,30 @@ impl Seen {
     }
 }
 
-/// The volumes that are not fully replicated while no resilver is running. `said` has the reason for each, and `comes`
-/// is true if a resilver or restore is expected to start.
+/// Waits for a list of resilvers that differs from `version`. At the deadline, returns the current list.
+async fn next_list(
+    context: &Context,
+    version: u64,
+    deadline: Instant,
+) -> Result<Resilvers, Failure> {
+    let filter = Filter {
+        name: String::new(),
+        version,
+    };
+    let changed = context.client.resilvers(filter);
+    match tokio::time::timeout_at(deadline.into(), changed).await {
+        Ok(changed) => Ok(changed?),
+        Err(_) => Ok(context.client.resilvers(Filter::default()).await?),
+    }
+}
+
+/// The volumes that are not fully replicated while no resilver is running.
+#[derive(Default)]
 struct Missing {
+    /// The reason for each volume.
     said: BTreeMap<VolumeId, String>,
-    comes: bool,
+    /// The progress notes of the volumes whose replicas are being compared.
+    comparisons: Vec<String>,
 }
 
 impl Missing {
@@ -199,27 +254,17 @@ impl Missing {
         let stores = context.client.stores(named("")).await?.list;
         let stores = &stores;
         let around = Around { resilvers, stores };
-        let mut it = Self {
-            said: BTreeMap::new(),
-            comes: false,
-        };
+        let mut it = Self::default();
         let there = |v: &&VolumeView| matches!(v.phase, Phase::Ready | Phase::RollingBack);
         for v in volumes.iter().filter(there).filter(|v| !v.open_access) {
             if !v.restores_from.is_empty() {
-                let (text, comes) = restore(v, around);
-                it.comes |= comes;
-                it.said.insert(v.id, text);
+                it.said.insert(v.id, restore(v, around));
                 continue;
             }
             let out: Vec<&SliceView> = v.slices.iter().filter(|s| !s.in_sync).collect();
             if out.is_empty() {
                 continue;
             }
-            let somebody = !v.held_by.is_empty() || !v.maintained_by.is_empty();
-            let may_come = |s: &&SliceView| {
-                s.liveness < Liveness::Suspect && lacks_room(v, s, around).is_none()
-            };
-            it.comes |= somebody && out.iter().any(may_come);
             let mut text = format!("volume {}", v.name);
             for matter in out.iter().map(|s| out_of_sync(v, s, around)) {
                 text += &format!(": {}; {}", matter.what, matter.cure);
@@ -227,6 +272,7 @@ impl Missing {
             let note = v.report.as_ref().map_or("", |r| &r.note);
             if note.starts_with("comparing") {
                 text += &format!("; {note}");
+                it.comparisons.push(note.to_owned());
             }
             it.said.insert(v.id, text);
         }
@@ -234,8 +280,8 @@ impl Missing {
     }
 }
 
-/// Explains why the instant restore of a volume is not fetching data, and returns whether it is expected to start.
-fn restore(v: &VolumeView, around: Around<'_>) -> (String, bool) {
+/// Explains why the instant restore of a volume is not fetching data.
+fn restore(v: &VolumeView, around: Around<'_>) -> String {
     let mut text = format!("volume {}", v.name);
     let troubles = not_restored(v, around);
     for matter in &troubles {
@@ -244,8 +290,7 @@ fn restore(v: &VolumeView, around: Around<'_>) -> (String, bool) {
     if troubles.is_empty() {
         text += ": what it is restored from is about to come";
     }
-    let is_there = |s: &SliceView| s.liveness < Liveness::Suspect;
-    (text, troubles.is_empty() && v.slices.iter().all(is_there))
+    text
 }
 
 fn end_finished(shown: &mut BTreeMap<Key, Shown>, all: &Resilvers) {
@@ -346,10 +391,39 @@ mod test {
     use crate::explain::test::{AROUND, volume};
 
     #[test]
-    fn an_instant_restore_is_expected_to_start_if_its_servers_are_online() {
-        let (text, comes) = restore(&volume([true; 3]), AROUND);
-        assert!(comes && text.contains("about to come"), "{text}");
-        assert!(!restore(&volume([true, true, false]), AROUND).1);
+    fn an_instant_restore_without_errors_is_expected_to_start() {
+        let text = restore(&volume([true; 3]), AROUND);
+        assert!(text.contains("about to come"), "{text}");
+    }
+
+    #[test]
+    fn only_copied_data_counts_as_progress() {
+        let mut progress = Progress::default();
+        let mut has_copied = |started_unix_ms, done_bytes| {
+            let running = vec![ResilverView {
+                volume_name: "v".into(),
+                store_name: "store-1 on s1".into(),
+                report: control_api::ResilverReport {
+                    volume: VolumeId([1; 16]),
+                    store: StoreId(1),
+                    started_unix_ms,
+                    done_bytes,
+                    total_bytes: 100,
+                    bytes_per_s: 1,
+                    outcome: ResilverOutcome::Running,
+                    ended_unix_ms: 0,
+                    generation: shardmap::units::Generation(0),
+                },
+            }];
+            progress.has_copied(&Resilvers {
+                running,
+                ..AROUND.resilvers.clone()
+            })
+        };
+        assert!(has_copied(1, 10) && has_copied(1, 20));
+        assert!(!has_copied(1, 20), "stalled");
+        assert!(!has_copied(2, 0), "restarted");
+        assert!(has_copied(2, 5));
     }
 
     #[test]

@@ -336,7 +336,9 @@ async fn until_complete(
     alone: bool,
 ) -> Result<SnapshotView, Failure> {
     let complete = |s: Option<&SnapshotView>| match s {
-        None if alone => Err(Failure::not_found("snapshot", shown)),
+        None if alone => Err(Failure::error(format!(
+            "snapshot {shown} or its volume was deleted while this command waited; see `ubsctl events`"
+        ))),
         None => Err(Failure::error(format!(
             "snapshot {shown} and those with it were given up: not all volumes could be cut at one moment; \
              try again, `ubsctl events` says which volume changed hands or was late"
@@ -453,7 +455,7 @@ async fn clone(context: &Context, which: &Which, name: String, wait: bool) -> Re
         .create_clone(id, name.clone(), origin)
         .await?;
     if wait {
-        crate::volume::until_ready(context, &name).await?;
+        crate::volume::until_ready(context, id, &name).await?;
     }
     let pairs = [("clone", name.clone()), ("clone of", full_name(&s))];
     let json = json!({ "name": name, "id": id.to_string(), "cloneOf": full_name(&s) });

@@ -22,6 +22,7 @@ use crate::complete;
 use crate::context::Context;
 use crate::explain;
 use crate::failure::Failure;
+use crate::find::not_deleted;
 use crate::output::{Format, document, done, remark, size, whole_blocks};
 use crate::space;
 use clap::Subcommand;
@@ -313,9 +314,9 @@ async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), 
         done(context.format, &sentence);
         return Ok(());
     }
-    let grown = |v: Option<&VolumeView>| match v {
-        None => Err(Failure::not_found("volume", name)),
-        Some(v) => Ok((v.map.size_bytes() >= to).then_some(())),
+    let grown = |v: Option<&VolumeView>| {
+        let size_bytes = not_deleted(v, &volume.name)?.map.size_bytes();
+        Ok((size_bytes >= to).then_some(()))
     };
     still_going(context.follow_volume(&id, grown).await?, || {
         format!("volume {name} is still growing; see `ubsctl volume explain {name}`")

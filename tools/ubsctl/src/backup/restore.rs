@@ -159,7 +159,7 @@ async fn instant(
 ) -> Result<(), Failure> {
     let (id, name) = (plan.volume.id, &plan.volume.name);
     restore::start_instant(&context.client, plan, address).await?;
-    until_ready(context, name).await?;
+    until_ready(context, id, name).await?;
     restore::wait_for_servers(&context.client, plan, &Terminal::default()).await?;
     let pairs = [
         ("volume", name.clone()),

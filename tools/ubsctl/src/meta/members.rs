@@ -91,11 +91,7 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
         done(context.format, &said);
         return Ok(());
     }
-    let votes = |m: &MemberView| {
-        let here = m.id == *id && m.address == address;
-        here && m.note.is_empty() && matches!(m.role.as_str(), "leader" | "follower")
-    };
-    until(context, |members| members.iter().any(votes)).await?;
+    until(context, |members| has_joined(members, *id, &address)).await?;
     done(context.format, &format!("member {id} takes part"));
     Ok(())
 }
@@ -111,7 +107,7 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
     for id in &ids {
         context.client.set_member(*id, String::new()).await?;
         if args.wait {
-            until(context, |members| members.iter().all(|m| m.id != *id)).await?;
+            until(context, |members| has_left(members, *id)).await?;
         }
         let when = if args.wait { "has left" } else { "leaves" };
         let said = format!("member {id} {when}; then `systemctl disable --now metad` there");
@@ -120,10 +116,34 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns whether the member votes. The leader lists a requested member at once, with the requested address.
+fn has_joined(members: &[MemberView], id: u64, address: &str) -> Result<bool, Failure> {
+    match members.iter().find(|m| m.id == id && m.address == address) {
+        Some(m) => Ok(m.note.is_empty() && matches!(m.role.as_str(), "leader" | "follower")),
+        None => Err(Failure::error(format!(
+            "another command removed member {id} or changed its address; see `ubsctl meta members`"
+        ))),
+    }
+}
+
+/// Returns whether the member is gone. A member that is leaving always has a note, and is never waiting to join.
+fn has_left(members: &[MemberView], id: u64) -> Result<bool, Failure> {
+    match members.iter().find(|m| m.id == id) {
+        None => Ok(true),
+        Some(m) if m.note.is_empty() || m.role == "waiting" => Err(Failure::error(format!(
+            "another command added member {id} again; see `ubsctl meta members`"
+        ))),
+        Some(_) => Ok(false),
+    }
+}
+
 /// Polls the members until `are_so` returns true. Fails after the timeout or Ctrl-C.
-async fn until(context: &Context, are_so: impl Fn(&[MemberView]) -> bool) -> Result<(), Failure> {
+async fn until(
+    context: &Context,
+    are_so: impl Fn(&[MemberView]) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
     let follow = async {
-        while !are_so(&context.client.members().await?) {
+        while !are_so(&context.client.members().await?)? {
             tokio::time::sleep(LOOK).await;
         }
         Ok(())
@@ -147,4 +167,26 @@ pub(crate) async fn transfer(context: &Context, args: &Transfer) -> Result<(), F
     }
     done(context.format, &format!("member {} leads", leader.id));
     Ok(())
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_removal_fails_if_the_member_is_added_again() {
+        let left = |role: &str, note: &str| {
+            let member = MemberView {
+                id: 2,
+                address: "node2:7700".into(),
+                life: 0,
+                role: role.into(),
+                note: note.into(),
+            };
+            has_left(&[member], 2)
+        };
+        assert_eq!(has_left(&[], 2), Ok(true));
+        assert_eq!(left("follower", "is to leave"), Ok(false));
+        assert!(left("follower", "").is_err() && left("waiting", "is to take part").is_err());
+    }
 }

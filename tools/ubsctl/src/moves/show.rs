@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::find::named;
 use crate::output::{Format, Row, or_dash, print_list, remark, size};
 use crate::resilver::eta;
-use control_api::{MoveStage, MoveView, StoreView};
+use control_api::{Liveness, MoveStage, MoveView, StoreView};
 use control_state::Standing;
 use documents::moves::{eta_s, state, to_json};
 use shardmap::map::NOBODY;
@@ -39,14 +39,21 @@ fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
     let away: Vec<(&StoreView, u64)> = away.collect();
     let told = |(store, in_s): &(&StoreView, u64)| {
         let (id, server, left) = (store.id, &store.server_name, eta(*in_s));
-        format!("{id} on {server} is away: other stores take its place in {left}")
+        let state = match store.liveness {
+            Liveness::Online => "faulted",
+            Liveness::Unknown | Liveness::Suspect | Liveness::Offline => "offline",
+        };
+        format!("{id} on {server} is {state}: other stores take its place in {left}")
     };
     let mut lines: Vec<String> = away.iter().take(NAMED_MAX).map(told).collect();
     if away.len() > NAMED_MAX {
         lines.push(format!("and {} more", away.len() - NAMED_MAX));
     }
     if away.iter().any(|(_, in_s)| *in_s > after_s) {
-        lines.push("several servers are away together, so they are waited for longer".into());
+        lines.push(
+            "stores on several servers failed at about the same time, so the timeout is longer"
+                .into(),
+        );
     } else if let [(only, _)] = away[..] {
         lines.push(format!(
             "if it is lost for good: put in a disk and `ubsctl store replace {0} DEVICE`, or `ubsctl store give-up {0} && \
@@ -147,7 +154,11 @@ mod test {
             "{one}"
         );
         let many = waited_for(&vec![away(Some(9_000), 1); 10], 3_600).join("\n");
-        assert!(many.contains("and 2 more\nseveral servers"), "{many}");
+        assert!(
+            many.contains("and 2 more\nstores on several servers"),
+            "{many}"
+        );
+        assert!(many.starts_with("store-3 on s3 is faulted: "), "{many}");
         assert!(!many.contains("give-up"), "nobody knows which one is lost");
     }
 

@@ -6,6 +6,7 @@ use super::{Which, full_name, progress, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{Format, document, one, remark, say, size};
+use crate::volume::export::check_still_exists;
 use crate::volume::export::partial_file::PartialFile;
 use backup::reader::{Changes, READS_MAX, Reader, runs};
 use control_api::{SnapshotView, VolumeView};
@@ -274,6 +275,8 @@ pub(super) async fn export(
         bar.set_message(size(moved));
     }
     bar.finish_and_clear();
+    // Check before the final frame is written, so that an import rejects the stream too.
+    check_still_exists(context, &pair.of).await?;
     let (out, totals) = sink.end().map_err(broken)?;
     let out = out.into_inner().map_err(|e| broken(e.into_error()))?;
     let streamed = matches!(out, Out::Stdout(_));

@@ -35,6 +35,7 @@ const PIECES_MAX: usize = 16;
 const TRIES_MAX: u32 = 3;
 /// The delay before retrying a request to a busy store.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
+const BUSY: ErrandFault = ErrandFault::Refused(Status::COMMAND_INTERRUPTED);
 
 const SENSELESS: &str = "gives an answer that makes no sense; see its version";
 
@@ -53,6 +54,8 @@ pub(super) struct Replicas<'a> {
     volume: &'a VolumeView,
     generation: Generation,
     bytes_per_s_max: Option<u64>,
+    /// How long a request is retried while its store is busy.
+    timeout: Duration,
     storageds: Storageds,
     all: Vec<Replica<'a>>,
 }
@@ -85,6 +88,7 @@ impl<'a> Replicas<'a> {
             volume,
             generation,
             bytes_per_s_max,
+            timeout: context.timeout,
             storageds: Storageds::begin(nqn).await.map_err(Failure::Error)?,
             all: volume.slices.iter().zip(places).map(replica).collect(),
         })
@@ -173,6 +177,9 @@ impl<'a> Replicas<'a> {
         });
         let asked = holders.map(async |replica| {
             let _turn = replica.turns.acquire().await.expect("never closed");
+            if replica.left.get().is_some() {
+                return None;
+            }
             self.pace(replica, piece).await;
             let held = replica.keep(self.held_by(replica, piece).await)?;
             Some((replica.slice.store, held))
@@ -247,16 +254,27 @@ impl<'a> Replicas<'a> {
     }
 
     async fn ask(&self, replica: &Replica<'_>, question: Question) -> Result<Reply, ErrandFault> {
-        loop {
-            let answer = self
-                .storageds
+        let ask = async || {
+            self.storageds
                 .ask(&replica.storaged, question.clone())
-                .await;
-            if answer != Err(ErrandFault::Refused(Status::COMMAND_INTERRUPTED)) {
-                return answer;
-            }
-            sleep(BUSY_PAUSE).await;
+                .await
+        };
+        retry_while_busy(self.timeout, ask).await
+    }
+}
+
+/// Repeats a request until the store accepts it. After the timeout, returns the refusal.
+async fn retry_while_busy<T>(
+    timeout: Duration,
+    ask: impl AsyncFn() -> Result<T, ErrandFault>,
+) -> Result<T, ErrandFault> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match ask().await {
+            Err(fault) if fault == BUSY && Instant::now() < deadline => {}
+            answer => return answer,
         }
+        sleep(BUSY_PAUSE).await;
     }
 }
 
@@ -287,5 +305,31 @@ fn why(fault: ErrandFault) -> String {
         let whole = "does not have all of the snapshot, or not any more";
         return format!("{whole}, or its storaged is of an earlier release");
     }
+    if fault == BUSY {
+        return "was still busy when --timeout expired".into();
+    }
     fault.to_string()
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_busy_store_is_retried_until_the_timeout() {
+        for (timeout, expected) in [
+            (Duration::from_secs(3600), Ok(())),
+            (Duration::ZERO, Err(BUSY)),
+        ] {
+            let is_busy = Cell::new(true);
+            let ask = async || {
+                if is_busy.replace(false) {
+                    Err(BUSY)
+                } else {
+                    Ok(())
+                }
+            };
+            assert_eq!(retry_while_busy(timeout, ask).await, expected);
+        }
+    }
 }

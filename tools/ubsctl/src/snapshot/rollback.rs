@@ -5,7 +5,7 @@ mod fits;
 use super::{Which, full_name, snapshot};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
+use crate::find::{deleted_meanwhile, named};
 use crate::output::{Format, one, say, time};
 use control_api::{SnapshotView, VolumeView};
 use control_state::{EventRecord, Phase, Subject};
@@ -139,7 +139,7 @@ async fn until_done(
 fn has_ended(to: &SnapshotView, v: Option<&VolumeView>) -> Result<Option<()>, Failure> {
     let volume = &to.volume_name;
     let Some(v) = v else {
-        return Err(Failure::not_found("volume", volume));
+        return Err(deleted_meanwhile(volume));
     };
     match v.phase {
         Phase::RollingBack if v.rolls_back_to == to.name => Ok(None),

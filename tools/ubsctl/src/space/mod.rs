@@ -268,10 +268,10 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
 
 /// Prints the space usage of one store or of all stores.
 pub(crate) async fn stores(context: &Context, name: Option<&str>) -> Result<(), Failure> {
-    let stores = context.client.stores(named(name.unwrap_or(""))).await?.list;
-    if let (Some(name), true) = (name, stores.is_empty()) {
-        return Err(Failure::not_found("store", name));
-    }
+    let stores = match name {
+        Some(name) => vec![context.store(name).await?],
+        None => context.client.stores(named("")).await?.list,
+    };
     let volumes = context.client.volumes(named("")).await?.list;
     let wanted: Vec<StoreId> = stores.iter().map(|s| s.id).collect();
     let asked = Asked::ask(context, &volumes, |s| wanted.contains(&s.store.disk())).await?;

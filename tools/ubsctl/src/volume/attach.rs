@@ -5,6 +5,7 @@ use super::still_going;
 use crate::context::Context;
 use crate::explain::how_to_stop_users;
 use crate::failure::Failure;
+use crate::find::not_deleted;
 use crate::output::{Format, document, done, or_dash, remark, say};
 use clap::ValueEnum;
 use control_api::{Filter, Liveness, VolumeHealth, VolumeReport, VolumeView};
@@ -146,6 +147,20 @@ fn obstacle(v: &VolumeView) -> Option<String> {
         .then(|| report.note.clone())
 }
 
+/// Fails if the attach request was withdrawn. metad records it at once and its reads are linearizable, so no transient
+/// state lacks it.
+fn check_still_requested(v: &VolumeView, on: &str) -> Result<(), Failure> {
+    let instead = match v.desired_on.as_str() {
+        host if host == on => return Ok(()),
+        "" => "detached it".to_owned(),
+        host => format!("assigned it to {host}"),
+    };
+    Err(Failure::error(format!(
+        "the attach of volume {} on {on} was cancelled: another command {instead}; see `ubsctl events`",
+        v.name
+    )))
+}
+
 /// Waits for the device. If it is known why the host cannot serve the volume yet, that is shown at once.
 async fn until_attached(
     context: &Context,
@@ -163,10 +178,8 @@ async fn until_attached(
                 version,
             };
             let seen = context.client.volumes(filter).await?;
-            let v = seen
-                .list
-                .first()
-                .ok_or_else(|| Failure::not_found("volume", name))?;
+            let v = not_deleted(seen.list.first(), name)?;
+            check_still_requested(v, on)?;
             let now = obstacle(v)
                 .map(|why| format!(": {why}"))
                 .unwrap_or_default();
@@ -263,10 +276,17 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
         id, name, held_by, ..
     } in &volumes
     {
+        let held_by = if held_by.is_empty() {
+            // The host may have attached the volume just before the request.
+            let now = context.volume_by_id(*id).await?;
+            now.map(|v| v.held_by).unwrap_or_default()
+        } else {
+            held_by.clone()
+        };
         if held_by.is_empty() {
             done(context.format, &format!("volume {name} is not attached"));
         } else if wait {
-            until_detached(context, &id.to_string(), name).await?;
+            until_detached(context, &id.to_string(), name, &held_by).await?;
             done(
                 context.format,
                 &format!("volume {name} is detached from {held_by}"),
@@ -281,8 +301,19 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
     Ok(())
 }
 
-async fn until_detached(context: &Context, id: &str, name: &str) -> Result<(), Failure> {
-    let free = |v: Option<&VolumeView>| Ok(v.is_none_or(|v| v.held_by.is_empty()).then_some(()));
+async fn until_detached(
+    context: &Context,
+    id: &str,
+    name: &str,
+    host: &str,
+) -> Result<(), Failure> {
+    let free = |v: Option<&VolumeView>| match v.filter(|v| v.held_by == host) {
+        None => Ok(Some(())),
+        Some(v) if v.desired_on == host => Err(Failure::error(format!(
+            "the detach of volume {name} was cancelled: another command attached it on {host} again; see `ubsctl events`"
+        ))),
+        Some(_) => Ok(None),
+    };
     if context.follow_volume(id, free).await?.is_some() {
         return Ok(());
     }

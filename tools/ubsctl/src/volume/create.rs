@@ -3,7 +3,7 @@
 use super::still_going;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::find::named;
+use crate::find::{deleted_meanwhile, named};
 use crate::output::{Format, document, say, size, table, whole_blocks};
 use backup::restore::Overrides;
 use clap::ValueEnum;
@@ -172,7 +172,7 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
         context.client.change_volume(id, labels).await?;
     }
     if create.wait {
-        until_ready(context, name).await?;
+        until_ready(context, id, name).await?;
     }
     let what = if there.is_some() {
         "is there already"
@@ -217,9 +217,17 @@ pub(super) async fn the_same(
 }
 
 /// Waits until the servers have created the slices of a new volume.
-pub(crate) async fn until_ready(context: &Context, name: &str) -> Result<(), Failure> {
-    let ready = |v: Option<&VolumeView>| Ok(v.filter(|v| v.phase == Phase::Ready).map(drop));
-    still_going(context.follow_volume(name, ready).await?, || {
+pub(crate) async fn until_ready(
+    context: &Context,
+    id: VolumeId,
+    name: &str,
+) -> Result<(), Failure> {
+    let ready = |v: Option<&VolumeView>| match v.filter(|v| !v.is_deleted()) {
+        None => Err(deleted_meanwhile(name)),
+        Some(v) => Ok((v.phase == Phase::Ready).then_some(())),
+    };
+    // By ID, because the volume may be renamed, and another one may take its name.
+    still_going(context.follow_volume(&id.to_string(), ready).await?, || {
         format!(
             "volume {name} is not ready yet; its servers are still making it, see `ubsctl \
              volume explain {name}`"

@@ -280,7 +280,10 @@ pub(crate) fn receive(
 
 /// Fails if the snapshot was deleted during the export. The stores reclaim the blocks of a deleted snapshot, so data
 /// read from one cannot be trusted.
-async fn check_still_exists(context: &Context, read: &SnapshotView) -> Result<(), Failure> {
+pub(crate) async fn check_still_exists(
+    context: &Context,
+    read: &SnapshotView,
+) -> Result<(), Failure> {
     match snapshot::find(context, read.volume, &read.name).await? {
         Some(found) if found.generation == read.generation => Ok(()),
         _ => Err(Failure::error(format!(

@@ -5,6 +5,7 @@ use super::create::domain;
 use crate::complete;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::find::not_deleted;
 use crate::moves::{self, HowToMove};
 use crate::output::{count_of, done};
 use control_api::{MoveView, VolumeView};
@@ -85,8 +86,7 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     if set.how.dry_run {
         return Ok(());
     }
-    let new_copies = changes_copies.then(|| copies.clone());
-    apply(context, &volume, &set.how, new_copies, less, more).await?;
+    apply(context, &volume, set, &copies, less, more).await?;
     let (name, replicas) = (&volume.name, count_of(copies.replicas.into(), "replica"));
     let spread = match copies.stride {
         0 => String::new(),
@@ -105,11 +105,12 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
 async fn apply(
     context: &Context,
     volume: &VolumeView,
-    how: &HowToMove,
-    copies: Option<Copies>,
+    set: &Set,
+    copies: &Copies,
     less: Option<u8>,
     more: Option<u8>,
 ) -> Result<(), Failure> {
+    let how = &set.how;
     let command = |change| Command::ChangeVolume {
         volume: volume.id,
         change,
@@ -120,13 +121,13 @@ async fn apply(
         .map(command)
         .into_iter()
         .collect();
-    if let Some(copies) = copies {
+    if set.what.changes_copies() {
         let Copies {
             replicas,
             domain,
             stride,
             ..
-        } = copies;
+        } = copies.clone();
         commands.push(command(VolumeChange::Copies {
             replicas,
             domain,
@@ -142,12 +143,32 @@ async fn apply(
         context.client.run::<()>(command).await?;
     }
     if how.wait {
-        moves::wait(context, |m: &MoveView| m.volume == volume.id, how.partly).await?;
+        let is_complete = async |is_idle| {
+            let now = context.volume_by_id(volume.id).await?;
+            check_not_superseded(not_deleted(now.as_ref(), &volume.name)?, copies)?;
+            Ok(is_idle)
+        };
+        let is_ours = |m: &MoveView| m.volume == volume.id;
+        moves::wait(context, is_ours, how.partly, is_complete).await?;
     }
     if let Some(raise) = raise {
         context.client.run::<()>(raise).await?;
     }
     Ok(())
+}
+
+/// Fails if the volume's settings are no longer the requested ones.
+fn check_not_superseded(now: &VolumeView, requested: &Copies) -> Result<(), Failure> {
+    let (replicas, stride) = (now.map.replicas(), now.map.stride());
+    let same_stride = requested.stride == 0 || requested.stride == stride;
+    if replicas == requested.replicas && same_stride && domain(&now.domain) == requested.domain {
+        return Ok(());
+    }
+    Err(Failure::error(format!(
+        "another `ubsctl volume set` superseded this one: volume {} is now set to --replicas {replicas} --stride \
+         {stride} --domain {}",
+        now.name, now.domain
+    )))
 }
 
 /// Validates a higher `--min-in-sync` in advance. It is set only after the replicas have changed, when it would be too
@@ -220,5 +241,27 @@ impl What {
             domain: domain(self.domain.as_deref().unwrap_or(&volume.domain)),
             stride: self.stride.unwrap_or(0),
         }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::explain::test::volume;
+
+    #[test]
+    fn a_change_of_any_requested_setting_supersedes_the_request() {
+        let now = volume([true; 3]);
+        let holds = |replicas, kind, stride| {
+            let requested = Copies {
+                volume: now.id,
+                replicas,
+                domain: domain(kind),
+                stride,
+            };
+            check_not_superseded(&now, &requested).is_ok()
+        };
+        assert!(holds(3, "server", 0) && holds(3, "server", 3));
+        assert!(!holds(2, "server", 0) && !holds(3, "rack", 0) && !holds(3, "server", 6));
     }
 }

@@ -5,6 +5,7 @@ mod test {
     mod answers;
     mod attach_reports;
     mod bad_input;
+    mod cancelled_waits;
     mod devices;
     mod doctor;
     mod health;

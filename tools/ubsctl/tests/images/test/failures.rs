@@ -133,6 +133,26 @@ fn an_export_fails_if_its_snapshot_is_deleted() {
     expect(&export.wait_with_output().unwrap(), 1, "");
 }
 
+/// The snapshot is larger than a pipe's buffer, but so small that the export has read all of it when it stalls.
+#[test]
+fn a_stream_is_incomplete_if_its_snapshot_is_deleted() {
+    let cluster = Cluster::start();
+    let mut image = pattern(1, MIB / 8);
+    image.resize(4 * MIB, 0);
+    cluster.import("v", &image);
+    cluster.ok("snapshot create v@s");
+    let mut export = cluster.spawn("snapshot export v@s");
+    let mut stream = vec![0];
+    let stdout = export.stdout.as_mut().unwrap();
+    stdout.read_exact(&mut stream).unwrap();
+    cluster.ok("snapshot rm v@s");
+    let output = export.wait_with_output().unwrap();
+    expect(&output, 1, "v@s was deleted during the export");
+    stream.extend(output.stdout);
+    let import = cluster.run_with_input("snapshot import --to out.raw", &stream);
+    assert!(!import.status.success(), "{import:?}");
+}
+
 #[test]
 fn full_stores_fail_the_import_and_get_their_space_back() {
     let cluster = Cluster::start_with("--storageds 1 --store-bytes 128MiB --no-clientd");

@@ -45,6 +45,15 @@ impl Lab {
 
     /// Starts a cluster that was created at `level`, and now runs the current metad.
     pub(super) fn begin_at(level: Level) -> Self {
+        Self::start(level, false)
+    }
+
+    /// Starts a cluster with a fourth server, `s4`, which sends heartbeats but does no work.
+    pub(super) fn begin_with_hung_server() -> Self {
+        Self::start(Level::NEWEST, true)
+    }
+
+    fn start(level: Level, has_hung_server: bool) -> Self {
         let dir = TempDir::new().unwrap();
         let data = dir.path().join("metad");
         let (told, address) = std::sync::mpsc::channel();
@@ -55,8 +64,11 @@ impl Lab {
                 .build()
                 .unwrap();
             tokio::task::LocalSet::new().block_on(&runtime, async {
-                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-                let address = listener.local_addr().unwrap().to_string();
+                // The port stays bound while metad restarts, because binding it again could fail.
+                let bound = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+                bound.set_nonblocking(true).unwrap();
+                let listener = || TcpListener::from_std(bound.try_clone().unwrap()).unwrap();
+                let address = bound.local_addr().unwrap().to_string();
                 let members = vec![MemberAddress {
                     id: 1,
                     address: address.clone(),
@@ -74,17 +86,20 @@ impl Lab {
                     levels: Level::FIRST..=level,
                     ..config.clone()
                 };
-                let mut node = Node::start(first, listener).await.unwrap();
+                let mut node = Node::start(first, listener()).await.unwrap();
                 if level < Level::NEWEST {
                     client.cluster().await.unwrap();
                     node.stop().await;
-                    let listener = TcpListener::bind(&address).await.unwrap();
-                    node = Node::start(config, listener).await.unwrap();
+                    node = Node::start(config, listener()).await.unwrap();
                 }
                 for i in 1..=3 {
                     let server = storaged(&client, i).await;
                     tokio::task::spawn_local(make_slices(client.clone(), server));
                 }
+                let _heartbeats = match has_hung_server {
+                    true => Some(client.reporter(Reporter::Server(storaged(&client, 4).await))),
+                    false => None,
+                };
                 clientd(&client, 9, "absent").await;
                 let host = clientd(&client, 8, "h1").await;
                 tokio::task::spawn_local(make_devices(client.clone(), host));

@@ -261,6 +261,8 @@ fn the_space_of_unreachable_stores_is_reported_as_missing() {
     );
     let (code, said) = lab.fails(&["volume", "space", "w"]);
     assert_eq!(code, 5, "{said}");
+    let (_, said) = lab.fails(&["store", "space", "00000000"]);
+    assert!(said.contains("begin with 00000000"), "{said}");
     let (code, said) = lab.fails(&["store", "space", "77"]);
     assert_eq!(code, 5, "{said}");
     lab.ok(&["snapshot", "view", "v@a", "shown"]);

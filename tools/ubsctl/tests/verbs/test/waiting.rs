@@ -45,3 +45,30 @@ fn resilvers_are_followed_until_every_volume_is_fully_replicated() {
     kill_process(Pid::from_child(&watch), Signal::INT).unwrap();
     assert_eq!(watch.wait().unwrap().code(), Some(4));
 }
+
+#[test]
+fn watching_resilvers_times_out_without_progress_and_prints_only_documents() {
+    let lab = Lab::begin();
+    assert_eq!(
+        lab.json(&["resilver", "ls", "--watch"])["kind"],
+        "ResilverList"
+    );
+    for name in ["v", "w"] {
+        lab.ok(&["volume", "create", name, "--size", "1GiB", "--wait"]);
+        lab.ok(&["volume", "attach", name, "--on", "h1", "--wait"]);
+    }
+    lab.leave_out("w", 3);
+    let times_out = |reason: &str| {
+        let output = lab.ctl(&["resilver", "ls", "--watch", "--timeout", "2", "-o", "json"]);
+        assert_eq!(output.status.code(), Some(4), "{output:?}");
+        assert!(output.stdout.is_empty(), "{output:?}");
+        let error: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
+        assert!(
+            error["message"].as_str().unwrap().contains(reason),
+            "{error}"
+        );
+    };
+    times_out("is stalled");
+    lab.ok(&["volume", "detach", "v", "--wait"]);
+    times_out("volume w: store-3 on s3 is out of sync");
+}

@@ -1,0 +1,98 @@
+//! `ubsctl server drain` and `store evacuate`: move all replicas off servers or stores.
+
+use super::{HowToMove, wait};
+use crate::context::Context;
+use crate::explain::some_names;
+use crate::failure::Failure;
+use crate::find::named;
+use crate::output::done;
+use crate::standing::{self, Subject};
+use control_api::{MoveView, StoreView, VolumeView};
+use control_state::{Phase, Standing};
+use shardmap::units::StoreId;
+use std::collections::BTreeSet;
+
+/// Drains these servers or stores. Refuses if a replica cannot be placed elsewhere, unless `--partly` was given.
+pub(crate) async fn drain(
+    context: &Context,
+    emptied: &[Subject],
+    how: &HowToMove,
+) -> Result<(), Failure> {
+    let all = context.client.stores(named("")).await?.list;
+    let stores: BTreeSet<StoreId> = stores_of(emptied, &all).map(|s| s.id).collect();
+    let planned = context.client.moves(stores.clone(), false).await?;
+    let ours = |m: &MoveView| stores.contains(&m.from);
+    let planned: Vec<MoveView> = planned.into_iter().filter(ours).collect();
+    if !how.begins(context, &planned)? {
+        return Ok(());
+    }
+    standing::set(context, emptied, Standing::Draining).await?;
+    if how.wait {
+        let is_complete = async |is_idle| are_empty(context, emptied, is_idle).await;
+        wait(context, ours, how.partly, is_complete).await?;
+        for one in emptied {
+            done(context.format, &format!("{} is empty", one.name()));
+        }
+    }
+    Ok(())
+}
+
+fn stores_of<'a>(
+    subjects: &'a [Subject],
+    all: &'a [StoreView],
+) -> impl Iterator<Item = &'a StoreView> {
+    all.iter().filter(move |store| {
+        subjects.iter().any(|one| match one {
+            Subject::Server(server, _) => *server == store.server,
+            Subject::Store(id) => *id == store.id,
+        })
+    })
+}
+
+/// Returns whether the stores hold no replicas. Fails if one holds some and is no longer draining. `is_idle` is true if
+/// no move leaves the stores.
+async fn are_empty(context: &Context, emptied: &[Subject], is_idle: bool) -> Result<bool, Failure> {
+    let stores = context.client.stores(named("")).await?.list;
+    let servers = context.client.servers(named("")).await?.list;
+    let is_draining = |store: &StoreView| {
+        let server = servers.iter().find(|server| server.id == store.server);
+        store.standing == Standing::Draining
+            || server.is_some_and(|server| server.standing == Standing::Draining)
+    };
+    let used: Vec<&StoreView> = stores_of(emptied, &stores)
+        .filter(|s| s.slices > 0)
+        .collect();
+    if used.is_empty() {
+        return Ok(true);
+    }
+    if !is_idle && used.iter().all(|store| is_draining(store)) {
+        return Ok(false);
+    }
+    let volumes = context.client.volumes(named("")).await?.list;
+    let mut is_empty = true;
+    for store in used {
+        let remaining = volumes_on(store.id, &volumes);
+        if !remaining.is_empty() && !is_draining(store) {
+            return Err(Failure::error(format!(
+                "another command cancelled the drain, and {} on {} still holds replicas of {}; run this command \
+                 again before you remove it",
+                store.id,
+                store.server_name,
+                some_names(&remaining)
+            )));
+        }
+        is_empty &= remaining.is_empty();
+    }
+    Ok(is_empty)
+}
+
+/// Returns the volumes that need the store. A volume that is being deleted does not, although its slice stays until the
+/// store answers or is removed.
+fn volumes_on(store: StoreId, volumes: &[VolumeView]) -> Vec<&VolumeView> {
+    let needed = volumes
+        .iter()
+        .filter(|v| v.phase != Phase::Deleting && v.shows.is_empty());
+    needed
+        .filter(|v| v.slices.iter().any(|s| s.store.disk() == store))
+        .collect()
+}
