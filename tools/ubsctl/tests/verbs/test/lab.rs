@@ -77,6 +77,8 @@ impl Lab {
                     heartbeat_ms: 50,
                     election_min_ms: 150,
                     election_max_ms: 300,
+                    // Otherwise the host `absent` and the unreported stores go offline during a slow test.
+                    offline_after_ms: 600_000,
                     log_map_bytes: 64 << 20,
                     state_map_bytes: 64 << 20,
                     ..NodeConfig::new(1, data, members)
