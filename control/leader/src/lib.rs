@@ -22,6 +22,7 @@ mod expiry_guard;
 mod fixtures;
 mod health;
 mod listings;
+mod lost_history;
 mod maintenance_mode;
 pub mod members;
 mod move_progress;
@@ -37,6 +38,7 @@ pub mod upgrade;
 
 pub use duties::Outcome;
 pub use listings::{ClusterHealth, backup_view};
+pub use lost_history::HistoryCheck;
 pub use page::Page;
 pub use upgrade::Program;
 

@@ -258,13 +258,20 @@ impl Control {
             client.clone(),
             (self.reactors.clone(), maintenance),
         );
+        let seen_before = memory::load_list_index(&self.config.data_dir)?;
         let watch = client.watch_slices(server, self.server.seen());
         tokio::pin!(watch);
         loop {
             tokio::select! {
                 desire = &mut watch => {
                     let desire = desire.context("metad ended the watch")?;
-                    watch.set(client.watch_slices(server, desire.index));
+                    // The next watch shows a reverted metad what this server has seen.
+                    watch.set(client.watch_slices(server, desire.index.max(seen_before)));
+                    if desire.index < seen_before {
+                        tracing::error!("metad was reverted to an old copy, so its list is ignored; run `metad --recover`");
+                        continue;
+                    }
+                    memory::keep_list_index(&self.config.data_dir, desire.index);
                     self.step(Event::Desired {
                         index: desire.index,
                         slices: desire.slices,

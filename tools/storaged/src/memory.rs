@@ -16,6 +16,8 @@ const STORES: &str = "stores";
 const LIVES: &str = "lives";
 /// NQN of a host that may connect.
 const HOSTS: &str = "hosts";
+/// The highest index of a list that metad has sent. It reveals a metad that was reverted to an old copy.
+const LIST_INDEX: &str = "list-index";
 
 /// What there is; nothing before the first start.
 pub(crate) fn load(data_dir: &Path) -> Result<Memory> {
@@ -52,6 +54,15 @@ pub(crate) fn keep_lives(data_dir: &Path, lives: &BTreeMap<Uuid, Life>) {
 
 pub(crate) fn keep_hosts(data_dir: &Path, nqns: &[String]) {
     write(data_dir, HOSTS, &nqns.join("\n"));
+}
+
+/// Zero if the file is missing or was torn by a crash.
+pub(crate) fn load_list_index(data_dir: &Path) -> Result<u64> {
+    Ok(read(data_dir, LIST_INDEX)?.trim().parse().unwrap_or(0))
+}
+
+pub(crate) fn keep_list_index(data_dir: &Path, index: u64) {
+    write(data_dir, LIST_INDEX, &format!("{index}\n"));
 }
 
 fn read(data_dir: &Path, file: &str) -> Result<String> {

@@ -10,7 +10,7 @@ use control_api::{
     Answer, ClusterView, Filter, Listing, Question, Report, Reporter, Resilvers, SchedulesView,
     Versioned,
 };
-use control_leader::{Connection, LeaderView, Page, Program, upgrade};
+use control_leader::{Connection, HistoryCheck, LeaderView, Page, Program, upgrade};
 use control_state::{ClientId, Command, Envelope, HostId, NewVolume, Refusal, RefusalCode, fsck};
 use futures::future::select_all;
 use shardmap::level::Level;
@@ -49,6 +49,10 @@ impl Node {
         if question != Question::MemberStatus {
             if !self.is_leader() {
                 return self.not_leader();
+            }
+            if let Some(why) = self.lost_history() {
+                // Daemons retry after this answer, as they do without a quorum. A refusal would end them.
+                return Answer::Unavailable(why);
             }
             if let Err(refusal) = upgrade::check_program(self.level(), program, &question) {
                 return Answer::Refused(refusal);
@@ -253,10 +257,32 @@ impl Node {
         .await
     }
 
-    async fn watch_slices(self: &Rc<Self>, server: ServerId, after: u64, known: u64) -> Answer {
-        if after == 0
+    /// Why this member does not serve, if a daemon has shown that metad was reverted to an old copy.
+    pub(super) fn lost_history(&self) -> Option<String> {
+        self.history_check.borrow().loss().map(str::to_owned)
+    }
+
+    /// Compares the index that a daemon has seen with the state. Returns the answer if its watch must not be served.
+    async fn check_watch(self: &Rc<Self>, daemon: Reporter, after: u64) -> Option<Answer> {
+        let is_ahead = HistoryCheck::is_ahead(&self.machine.state(), daemon, after);
+        if (after == 0 || is_ahead)
             && let Some(refused) = self.linearizable().await
         {
+            return Some(refused);
+        }
+        let was_known = self.lost_history().is_some();
+        self.history_check
+            .borrow_mut()
+            .on_watch(&self.machine.state(), self.now(), daemon, after);
+        let why = self.lost_history()?;
+        if !was_known {
+            tracing::error!("{why}");
+        }
+        Some(Answer::Unavailable(why))
+    }
+
+    async fn watch_slices(self: &Rc<Self>, server: ServerId, after: u64, known: u64) -> Answer {
+        if let Some(refused) = self.check_watch(Reporter::Server(server), after).await {
             return refused;
         }
         if !self.machine.state().servers.contains_key(&server) {
@@ -288,9 +314,7 @@ impl Node {
     }
 
     async fn watch_attachments(self: &Rc<Self>, host: HostId, after: u64, known: u64) -> Answer {
-        if after == 0
-            && let Some(refused) = self.linearizable().await
-        {
+        if let Some(refused) = self.check_watch(Reporter::Host(host), after).await {
             return refused;
         }
         if !self.machine.state().hosts.contains_key(&host) {

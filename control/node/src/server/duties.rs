@@ -50,7 +50,11 @@ async fn tick(node: &Rc<Node>) {
     let began = node.now();
     let commands = node.with_policy(|leader, state, now| {
         let unix_ms = unix_ms();
-        leader.tick(state, Time { now, unix_ms })
+        let mut commands = leader.tick(state, Time { now, unix_ms });
+        node.history_check
+            .borrow_mut()
+            .postpone_expiries(state, now, &mut commands);
+        commands
     });
     let tick_ns = node.now().since_ns(began);
     let committed = node.propose_in_order(commands).await;
@@ -125,7 +129,7 @@ impl Node {
     }
 
     async fn propose_at(self: &Rc<Self>, level: Level, command: Command) -> bool {
-        let Some(raft) = self.raft() else {
+        let Some(raft) = self.raft().filter(|_| self.lost_history().is_none()) else {
             return false;
         };
         let sequence = self.own_sequence.get() + 1;

@@ -17,7 +17,7 @@ use crate::raft::network::Network;
 use crate::raft::progress::{Progress, Promises};
 use control_api::{BackupView, Doubt, MemberAddress, MemberFacts, MemberStatus, Stage};
 use control_leader::members::{Place, id_of, member_of};
-use control_leader::{Leader, backup_view};
+use control_leader::{HistoryCheck, Leader, backup_view};
 use control_state::ClientId;
 use openraft::{ServerState, SnapshotPolicy};
 use shardmap::level::Level;
@@ -152,6 +152,7 @@ pub struct Node {
     pub(super) machine: Machine,
     /// The leader's policy and memory. It is replaced whenever this member starts to lead.
     pub(super) policy: RefCell<Leader>,
+    pub(super) history_check: RefCell<HistoryCheck>,
     /// Places for connections that are not of daemons.
     pub(super) tools: Arc<Semaphore>,
     /// What the leader has told daemons.
@@ -217,6 +218,7 @@ impl Node {
         let node = Rc::new(Self {
             machine,
             policy: RefCell::new(Leader::new(config.leader(), clock.now())),
+            history_check: RefCell::new(HistoryCheck::new(config.offline_after_ms)),
             tools: Arc::new(Semaphore::new(TOOLS_MAX)),
             lists: RefCell::default(),
             reported: watch::Sender::new(0),
@@ -431,7 +433,9 @@ impl Node {
             role: "waiting".into(),
             members: self.config.members.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            note: self.note.borrow().clone(),
+            note: self
+                .lost_history()
+                .unwrap_or_else(|| self.note.borrow().clone()),
             applied_index: self.machine.state().applied_index,
             log_fill_percent: self.log_fill_percent(),
             knows: *self.config.levels.end(),

@@ -226,3 +226,28 @@ fn a_member_with_entries_that_the_others_have_lost_says_so_and_can_go_on_alone()
         it.end(known).await;
     });
 }
+
+/// The others may have elected a leader that sent the later list.
+#[test]
+fn a_leader_without_a_majority_does_not_conclude_that_metad_was_reverted() {
+    run(async {
+        let (mut cluster, client, _) = begin_hasty().await;
+        let (server, _) = server(&client, 1).await;
+        let seen = client.watch_slices(server, 0).await.unwrap().index;
+        let leader = cluster.leader(&client).await;
+        for other in [(leader + 1) % 3, (leader + 2) % 3] {
+            cluster.stop(other).await;
+        }
+        tokio::select! {
+            answer = client.watch_slices(server, seen + 1) => panic!("{answer:?}"),
+            () = async {
+                while !client.is_retrying() {
+                    tokio::task::yield_now().await;
+                }
+            } => {}
+        }
+        let note = cluster.node(leader).status().note;
+        assert!(!note.contains("reverted"), "{note}");
+        cluster.stop_all().await;
+    });
+}

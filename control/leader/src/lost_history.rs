@@ -1,0 +1,127 @@
+//! Detects that all members of metad were reverted to old copies and started without `--recover` (ADR 0038).
+//!
+//! The watch of a daemon names the index of the last list that it received. Only committed lists are sent, so a leader
+//! that has applied every committed entry can have an older list only if committed entries were lost.
+
+use crate::events::daemon_name;
+use control_api::Reporter;
+use control_state::{Command, State};
+use shardmap::units::{Moment, ServerId};
+use std::collections::BTreeSet;
+
+/// What the watches of the daemons have shown since this member started. It outlives the member's terms.
+#[derive(Debug)]
+pub struct HistoryCheck {
+    /// How long the other servers are awaited after the first one has confirmed the history.
+    timeout_ms: u64,
+    confirmed_by: BTreeSet<ServerId>,
+    first_confirmed: Option<Moment>,
+    is_confirmed: bool,
+    loss: Option<String>,
+}
+
+impl HistoryCheck {
+    pub const fn new(timeout_ms: u64) -> Self {
+        Self {
+            timeout_ms,
+            confirmed_by: BTreeSet::new(),
+            first_confirmed: None,
+            is_confirmed: false,
+            loss: None,
+        }
+    }
+
+    /// Whether the daemon has received a later list than the state has. This alone proves nothing, because a new or
+    /// deposed leader is behind too.
+    pub fn is_ahead(state: &State, daemon: Reporter, seen: u64) -> bool {
+        let ours = match daemon {
+            Reporter::Server(id) => state.servers.get(&id).map(|s| s.desired_index),
+            Reporter::Host(id) => state.hosts.get(&id).map(|h| h.desired_index),
+        };
+        ours.is_some_and(|ours| seen > ours)
+    }
+
+    /// Records a watch. If [`Self::is_ahead`] was true, the caller must first have completed a linearizable read.
+    pub fn on_watch(&mut self, state: &State, now: Moment, daemon: Reporter, seen: u64) {
+        if Self::is_ahead(state, daemon, seen) {
+            self.loss.get_or_insert_with(|| describe(state, daemon));
+        } else if let Reporter::Server(id) = daemon
+            && seen != 0
+            && state.servers.contains_key(&id)
+        {
+            self.confirmed_by.insert(id);
+            self.first_confirmed.get_or_insert(now);
+        }
+    }
+
+    /// Why this member must not serve, with the remedy.
+    pub fn loss(&self) -> Option<&str> {
+        self.loss.as_deref()
+    }
+
+    /// Removes the expiries from the commands of a tick until the servers have had the chance to show a loss.
+    pub fn postpone_expiries(&mut self, state: &State, now: Moment, commands: &mut Vec<Command>) {
+        let has_timed_out = |first: Moment| now >= first.plus_ms(self.timeout_ms);
+        self.is_confirmed = self.is_confirmed
+            || self.first_confirmed.is_some_and(has_timed_out)
+            || state
+                .servers
+                .keys()
+                .all(|id| self.confirmed_by.contains(id));
+        if !self.is_confirmed {
+            commands.retain(|command| !matches!(command, Command::DeleteVolume { .. }));
+        }
+    }
+}
+
+fn describe(state: &State, daemon: Reporter) -> String {
+    let (_, name) = daemon_name(state, daemon);
+    let cluster = state.cluster.as_ref().map_or("NAME", |c| c.name.as_str());
+    format!(
+        "metad was reverted to an old copy and does not serve, because {name} has seen later changes; stop all members, \
+         run `metad --recover {cluster}` on one and start it, then start the others with empty data directories"
+    )
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::fixtures::with_volume_in_trash;
+    use control_state::fixtures::{VOL, asks};
+
+    fn watch(check: &mut HistoryCheck, state: &State, server: u32, ahead: u64) {
+        let id = ServerId(server);
+        let seen = state.servers[&id].desired_index + ahead;
+        check.on_watch(state, Moment(0), Reporter::Server(id), seen);
+    }
+
+    fn expires(check: &mut HistoryCheck, state: &State, now_ms: u64) -> bool {
+        let mut commands = vec![asks::delete(VOL, true)];
+        check.postpone_expiries(state, Moment(0).plus_ms(now_ms), &mut commands);
+        !commands.is_empty()
+    }
+
+    #[test]
+    fn only_a_known_daemon_with_a_later_list_shows_a_loss() {
+        let (state, mut check) = (with_volume_in_trash().state, HistoryCheck::new(30));
+        watch(&mut check, &state, 1, 0);
+        check.on_watch(&state, Moment(0), Reporter::Server(ServerId(9)), u64::MAX);
+        assert_eq!(check.loss(), None);
+        watch(&mut check, &state, 2, 1);
+        watch(&mut check, &state, 2, 0);
+        assert!(check.loss().unwrap().contains("--recover"));
+    }
+
+    #[test]
+    fn the_trash_waits_for_all_servers_or_for_a_timeout_after_the_first() {
+        let (state, mut check) = (with_volume_in_trash().state, HistoryCheck::new(30));
+        check.on_watch(&state, Moment(0), Reporter::Server(ServerId(1)), 0);
+        assert!(!expires(&mut check, &state, 1_000_000));
+        watch(&mut check, &state, 1, 0);
+        assert!(!expires(&mut check, &state, 29));
+        assert!(expires(&mut check, &state, 30));
+        let mut check = HistoryCheck::new(30);
+        (1..=3).for_each(|server| watch(&mut check, &state, server, 0));
+        assert!(expires(&mut check, &state, 0));
+    }
+}
