@@ -284,7 +284,7 @@ impl Control {
                     Some(event) => self.step(event).await?,
                     None => return Ok(()),
                 },
-                _ = report_due.tick() => {}
+                _ = report_due.tick() => self.reports.check_devices(),
             }
             self.report(&reporter, &upkeep);
         }

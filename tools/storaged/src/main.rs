@@ -7,6 +7,7 @@ mod config;
 mod control;
 mod holdings;
 mod instant_restore;
+mod integrity;
 mod memory;
 mod metrics;
 mod probe;

@@ -2,14 +2,16 @@
 
 use crate::config::StoreConfig;
 use crate::holdings::Holdings;
+use crate::integrity::Integrity;
 use crate::serial;
 use control_api::wall_clock::unix_ms;
 use control_api::{ScrubReport, StoreHealth, StoreReport};
 use server::Server;
-use shardmap::units::BLOCK_BYTES;
+use shardmap::units::{BLOCK_BYTES, Life};
 use std::path::PathBuf;
 use std::sync::Arc;
 use storaged::Fill;
+use store::OpenFacts;
 
 /// metad refuses reports with longer notes.
 const NOTE_BYTES_MAX: usize = 512;
@@ -30,6 +32,8 @@ struct Device {
     /// Of the disk that last held the open store. It is kept after a failure, when the operator needs it most.
     serial: String,
     was_open: bool,
+    /// Present while the store is open, with the ID of that opening.
+    integrity: Option<(Life, Integrity)>,
 }
 
 impl Device {
@@ -39,6 +43,13 @@ impl Device {
             self.serial = serial::of(&self.path).unwrap_or_default();
         }
         self.was_open = is_open;
+    }
+
+    /// Starts to watch the device again whenever the store has been opened.
+    fn follow_opening(&mut self, facts: Option<&OpenFacts>) {
+        if self.integrity.as_ref().map(|(life, _)| *life) != facts.map(|facts| facts.life) {
+            self.integrity = facts.map(|f| (f.life, Integrity::new(&self.path, f.capacity_bytes)));
+        }
     }
 }
 
@@ -57,6 +68,7 @@ impl Reports {
             path: store.path.clone(),
             serial: String::new(),
             was_open: false,
+            integrity: None,
         };
         let passes = vec![Passes::default(); fills.len()];
         Self {
@@ -65,6 +77,12 @@ impl Reports {
             holdings,
             devices: stores.iter().map(device).collect(),
         }
+    }
+
+    /// Checks that the devices of the open stores are still complete. Called with each periodic report.
+    pub(crate) fn check_devices(&mut self) {
+        let open = self.devices.iter_mut().filter_map(|d| d.integrity.as_mut());
+        open.for_each(|(_, integrity)| integrity.check());
     }
 
     /// One for each store that metad knows.
@@ -81,6 +99,8 @@ impl Reports {
             let unknown = server.unknown_slices(index);
             let device = &mut self.devices[index];
             device.refresh(failure.is_none());
+            device.follow_opening(server.facts(index));
+            let failure = failure.or_else(|| device.integrity.as_ref()?.1.fault());
             StoreReport {
                 path: note(&device.path.to_string_lossy()),
                 serial: note(&device.serial),

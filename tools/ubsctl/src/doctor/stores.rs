@@ -60,6 +60,18 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
         )
         .needs(format!("a store of cluster {cluster}"));
     }
+    if info.device_bytes_now < info.device_bytes {
+        return Finding::new(
+            Level::Problem,
+            CHECK,
+            format!("{path} has only {}, so store {} has lost data", size(info.device_bytes_now), info.store),
+            format!(
+                "put the complete device back, or refill another one with `ubsctl store replace {} DEVICE`",
+                info.store
+            ),
+        )
+        .needs(size(info.device_bytes));
+    }
     let in_use = match Store::vacancy(&configured.path) {
         Err(PrepareError::InUse { .. }) => ", in use",
         Ok(()) | Err(_) => "",
@@ -165,6 +177,17 @@ mod test {
         assert_eq!(found.level, Level::Hint);
         assert!(found.found.contains("16.0 MiB more"), "{found:?}");
         assert!(found.remedy.contains("store grow"), "{found:?}");
+    }
+
+    #[test]
+    fn a_truncated_store_is_a_problem() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = prepared(dir.path(), Uuid::from_u128(1));
+        let file = std::fs::OpenOptions::new().write(true).open(&disk.path);
+        file.unwrap().set_len(1 << 20).unwrap();
+        let found = store(&disk, None);
+        assert_eq!(found.level, Level::Problem);
+        assert!(found.remedy.contains("store replace"), "{found:?}");
     }
 
     #[test]
