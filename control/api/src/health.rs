@@ -44,6 +44,7 @@ pub enum Cause {
     BelowMinInSync,
     CreationBlocked,
     Reverted,
+    VerificationFailed,
     FailedOnHost,
     StalledOnHost,
     GrowthBlocked,
@@ -61,6 +62,7 @@ impl Cause {
             | Self::BelowMinInSync
             | Self::CreationBlocked
             | Self::Reverted
+            | Self::VerificationFailed
             | Self::FailedOnHost
             | Self::StalledOnHost => Health::Unavailable,
             Self::GrowthBlocked
@@ -80,6 +82,9 @@ impl fmt::Display for Cause {
             Self::BelowMinInSync => "fewer in-sync replicas answer than min-in-sync requires",
             Self::CreationBlocked => "its creation waits for a store that does not answer",
             Self::Reverted => "its last in-sync replica was reverted to an old image",
+            Self::VerificationFailed => {
+                "it cannot be opened with the stores that the restored metad knows"
+            }
             Self::FailedOnHost => "it has failed on its host",
             Self::StalledOnHost => "IO is stalled on its host",
             Self::GrowthBlocked => {
@@ -153,6 +158,8 @@ fn why_unavailable(volume: &VolumeView, replicas: u8) -> Option<Cause> {
         Some(Cause::CreationBlocked)
     } else if awaits_acceptance(volume) {
         Some(Cause::Reverted)
+    } else if verification_failure(volume).is_some() {
+        Some(Cause::VerificationFailed)
     } else if on_host == Some(VolumeHealth::Failed) {
         Some(Cause::FailedOnHost)
     } else {
@@ -165,6 +172,16 @@ pub fn awaits_acceptance(volume: &VolumeView) -> bool {
     let serves =
         |r: &VolumeReport| matches!(r.health, VolumeHealth::Online | VolumeHealth::Degraded);
     volume.reverted && (volume.held_by.is_empty() || !volume.report.as_ref().is_some_and(serves))
+}
+
+/// Why the last attempt to open the volume failed, if it is still unverified after a restore of metad.
+pub fn verification_failure(volume: &VolumeView) -> Option<&str> {
+    let report = volume.report.as_ref()?;
+    let is_current = volume.doubt.is_some() && volume.holder_liveness == Liveness::Online;
+    // A host retries a failed attach, and reports the reason meanwhile.
+    let is_retrying = report.health == VolumeHealth::Attaching && !report.note.is_empty();
+    let has_failed = is_retrying || report.health == VolumeHealth::Failed;
+    (is_current && has_failed).then_some(report.note.as_str())
 }
 
 /// The slices that must still grow, and whose stores do not answer.

@@ -101,6 +101,8 @@ struct Wanted {
     recorded: Option<Generation>,
     /// Why it is not done yet, for people.
     note: String,
+    /// Why the volume could not be opened while it was unverified.
+    verification_failure: Option<String>,
 }
 
 impl Wanted {
@@ -263,6 +265,8 @@ impl Maintenance {
             let same_history = |w: &&Wanted| !was_restored_between(w.due_index, d.due_index);
             let recorded = known.as_ref().filter(same_history);
             let recorded = recorded.and_then(|w| w.recorded);
+            let failure = known.as_ref().filter(same_history);
+            let failure = failure.and_then(|w| w.verification_failure.clone());
             let known = known.filter(|w| w.due_index >= d.due_index);
             let mut wanted = known.unwrap_or(Wanted {
                 name: d.name,
@@ -274,7 +278,9 @@ impl Maintenance {
                 pause_ms: PAUSE_MS.0,
                 recorded,
                 note: String::new(),
+                verification_failure: None,
             });
+            wanted.verification_failure = failure.filter(|_| d.unverified);
             if wanted.rollback.is_some() && d.rollback.is_none() {
                 wanted.note.clear(); // how far it was
             }
@@ -353,6 +359,12 @@ impl Maintenance {
         self.work.remove(&volume);
         self.pause(now, volume, REFUSED_PAUSE_MS_MAX, why);
         self.next(now)
+    }
+
+    /// The volumes that are unverified after a restore of metad and could not be opened, each with the reason.
+    pub fn verification_failures(&self) -> impl Iterator<Item = (VolumeId, &str)> {
+        let wanted = self.wanted.iter();
+        wanted.filter_map(|(volume, w)| Some((*volume, w.verification_failure.as_deref()?)))
     }
 
     /// metad has recorded that a snapshot is complete here.
@@ -518,7 +530,12 @@ impl Maintenance {
                 Parting::Missed => self.pause(now, volume, PAUSE_MS.1, MISSED),
                 Parting::Still => self.pause(now, volume, PAUSE_MS.1, "some store is not there"),
             },
-            Ending::Failed(why) => self.pause(now, volume, PAUSE_MS.1, why),
+            Ending::Failed(why) => {
+                if let Some(wanted) = self.wanted.get_mut(&volume).filter(|w| w.unverified) {
+                    wanted.verification_failure = Some(why.clone());
+                }
+                self.pause(now, volume, PAUSE_MS.1, why);
+            }
         }
         vec![Step::TellGone(volume, epoch)]
     }

@@ -7,6 +7,7 @@ use control_api::{ResilverReport, VolumeHealth, VolumeReport};
 use control_state::{AttachGrant, DesiredMaintenance, Rollback};
 use shardmap::generations::{SnapshotNews, SnapshotStep};
 use shardmap::units::{Epoch, Generation, Moment, ServerId, VolumeId};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use storaged::{Ending, Look, Maintenance, MaintenanceNews, Order, Step, hosting};
 use tokio::sync::{mpsc, oneshot};
@@ -16,6 +17,8 @@ use volume::{MetadAnswer, TraceEvent, VolumeStatus};
 const OUTCOMES_MAX: usize = 64;
 /// Volumes that are reported: what keeps the first ones from being whole mostly keeps all.
 const REPORTED_MAX: usize = 64;
+/// Failed verifications that are reported in addition. Each one makes its volume unavailable.
+const FAILURES_MAX: usize = 1024;
 
 /// What a task ended with, or what the reactor says.
 #[derive(Debug)]
@@ -280,13 +283,21 @@ impl Upkeep {
 
     /// For the report to metad.
     pub(crate) fn report(&self) -> (Vec<VolumeReport>, Vec<ResilverReport>) {
-        let volumes = self.machine.notes().take(REPORTED_MAX);
-        let volumes = volumes.map(|(volume, note)| VolumeReport {
-            volume,
-            health: VolumeHealth::Degraded,
-            device: String::new(),
-            note: crate::report::note(note),
-        });
+        let mut volumes = BTreeMap::new();
+        for (volume, note) in self.machine.notes().take(REPORTED_MAX) {
+            volumes.insert(volume, (VolumeHealth::Degraded, note));
+        }
+        for (volume, why) in self.machine.verification_failures().take(FAILURES_MAX) {
+            volumes.insert(volume, (VolumeHealth::Failed, why));
+        }
+        let volumes = volumes
+            .into_iter()
+            .map(|(volume, (health, note))| VolumeReport {
+                volume,
+                health,
+                device: String::new(),
+                note: crate::report::note(note),
+            });
         (volumes.collect(), self.resilvers.reports())
     }
 }

@@ -4,6 +4,7 @@ use crate::doctor::{Finding, Level};
 use crate::explain::Matter;
 use crate::output::{count_of, time};
 use crate::survey::Survey;
+use control_api::health::verification_failure;
 use control_api::{MemberView, StoreView, VolumeView};
 use control_state::limits::RESTORE_HOLD_S;
 use control_state::{Phase, Trash};
@@ -47,6 +48,9 @@ pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
         Matter::new(what, for_host(host))
     });
     let mut matters: Vec<Matter> = stores.chain(hosts).collect();
+    if let Some(why) = verification_failure(v) {
+        matters.push(Matter::new(what, after_failed_verification(v, why)));
+    }
     if matters.is_empty() {
         let remedy = format!(
             "that is being done, but never finishes if the volume was deleted after the metadata backup; in that case run {}",
@@ -55,6 +59,16 @@ pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
         matters.push(Matter::new(what, remedy));
     }
     matters
+}
+
+/// The remedy for an unverified volume that could not be opened. The daemon's message names the stores concerned.
+fn after_failed_verification(v: &VolumeView, why: &str) -> String {
+    format!(
+        "opening it failed ({why}). If its stores are online and that names no command, the volume was moved off them or \
+         deleted after the metadata backup: restore metad from a newer metadata backup, or restore the volume with \
+         `ubsctl backup restore` and delete this one with {}",
+        how_to_delete(v)
+    )
 }
 
 /// The command that deletes a volume permanently, whether it is verified or not, and in the trash or not.
@@ -79,6 +93,10 @@ pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
         .map(|m| format!("member {} of metad, at {}: it {}", m.id, m.address, m.note))
         .collect();
     steps.extend(by_obstacle(&doubtful));
+    steps.extend(doubtful.iter().filter_map(|v| {
+        let remedy = after_failed_verification(v, verification_failure(v)?);
+        Some(format!("volume {}: {remedy}", v.name))
+    }));
     if steps.is_empty() && doubtful.is_empty() {
         return None;
     }

@@ -139,6 +139,36 @@ fn the_report_of_a_host_counts_while_the_host_is_online() {
 }
 
 #[test]
+fn an_unverified_volume_is_unavailable_once_opening_it_has_failed() {
+    for (health, note, expected) in [
+        (VolumeHealth::Failed, "no store", Cause::VerificationFailed),
+        (
+            VolumeHealth::Attaching,
+            "no store",
+            Cause::VerificationFailed,
+        ),
+        (VolumeHealth::Attaching, "", Cause::Unverified),
+        (
+            VolumeHealth::Degraded,
+            "a host has not reported",
+            Cause::Unverified,
+        ),
+    ] {
+        let mut v = volume(&[Online; 3]);
+        (v.doubt, v.holder_liveness) = (Some(VolumeDoubt::default()), Online);
+        v.report = Some(VolumeReport {
+            volume: v.id,
+            health,
+            device: String::new(),
+            note: note.into(),
+        });
+        assert_eq!(cause(&v), Some(expected), "{health:?} {note}");
+        v.doubt = None;
+        assert_eq!(cause(&v), None);
+    }
+}
+
+#[test]
 fn full_stores_unverified_replicas_and_a_blocked_creation_are_not_healthy() {
     let mut v = volume(&[Online; 3]);
     v.doubt = Some(VolumeDoubt::default());

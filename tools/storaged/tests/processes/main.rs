@@ -8,6 +8,7 @@ mod test {
     mod compare;
     mod copies;
     mod drains;
+    mod false_health;
     mod filling;
     mod groups;
     mod growth;

@@ -1,0 +1,133 @@
+//! Faults that the daemons once did not notice: damaged store files, and a metad that was reverted to an old copy.
+
+use super::lab::{Metad, PATIENCE, Storaged, run};
+use super::programs::{Programs, program};
+use control_api::health::{Cause, assess};
+use control_api::{StoreHealth, StoreView, VolumeView};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+fn note_if(health: StoreHealth, stores: &[StoreView]) -> Option<&str> {
+    let report = stores.first()?.report.as_ref()?;
+    (report.health == health).then_some(report.note.as_str())
+}
+
+fn is_faulted_after(damage: fn(&Path), expected: &str) {
+    run(async |dir| {
+        let metad = Metad::begin(dir).await;
+        let _storaged = Storaged::with_store(dir, &metad, 64 << 20);
+        metad
+            .stores_until(|s| note_if(StoreHealth::Online, s).is_some())
+            .await;
+        damage(&dir.join("s1.img"));
+        let is_faulted = |s: &[StoreView]| {
+            note_if(StoreHealth::Faulted, s).is_some_and(|n| n.contains(expected))
+        };
+        metad.stores_until(is_faulted).await;
+    });
+}
+
+#[test]
+fn a_store_whose_file_is_truncated_is_faulted() {
+    let truncate = |path: &Path| {
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        file.set_len(63 << 20).unwrap();
+    };
+    is_faulted_after(truncate, "was truncated");
+}
+
+#[test]
+fn a_store_whose_file_is_deleted_is_faulted() {
+    is_faulted_after(|path| std::fs::remove_file(path).unwrap(), "was deleted");
+}
+
+/// Starts a cluster with the volume `v`, and keeps a copy of metad's directory.
+async fn start_with_copy(dir: &Path) -> Programs {
+    let mut it = Programs::new(dir);
+    it.start().await;
+    it.ctl("volume create v --size 8MiB --replicas 1 --stride 1 --wait")
+        .await;
+    it.stop("metad");
+    let mut copy = Command::new("cp");
+    copy.arg("-a").args([it.path("metad"), it.path("copy")]);
+    assert!(copy.status().unwrap().success());
+    it.start_metad();
+    it
+}
+
+fn revert(it: &mut Programs) {
+    it.stop("metad");
+    std::fs::remove_dir_all(it.path("metad")).unwrap();
+    std::fs::rename(it.path("copy"), it.path("metad")).unwrap();
+}
+
+fn recover(it: &mut Programs) {
+    let mut command = Command::new(program("metad"));
+    command
+        .args(["--recover", "ublkstor", "--config"])
+        .arg(it.path("metad.toml"));
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    it.start_metad();
+}
+
+async fn until_metad_asks_for_recovery(it: &Programs) {
+    let began = Instant::now();
+    loop {
+        let (_, status) = it.metad.client.member_statuses().await.remove(0);
+        if status.is_ok_and(|status| status.note.contains("--recover ublkstor")) {
+            return;
+        }
+        assert!(began.elapsed() < PATIENCE, "metad has noticed nothing");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+fn a_reverted_metad_stops_serving_even_if_the_servers_restart() {
+    run(async |dir| {
+        let mut it = start_with_copy(dir).await;
+        it.ctl("volume grow v --size 16MiB --wait").await;
+        let grown = it
+            .metad
+            .one_until("v", "grown", |v| v.growing_to == 0)
+            .await;
+        revert(&mut it);
+        it.start_metad();
+        until_metad_asks_for_recovery(&it).await;
+        let refused = it.try_ctl("--timeout 2 volume label v a=b").await;
+        assert!(!refused.status.success(), "{refused:?}");
+
+        it.stop_all();
+        it.start_metad();
+        (1..=3).for_each(|number| it.start_server(number));
+        until_metad_asks_for_recovery(&it).await;
+
+        it.stop("metad");
+        recover(&mut it);
+        let has_grown = |v: &VolumeView| v.map.size_blocks == grown.map.size_blocks;
+        it.metad.one_until("v", "grown again", has_grown).await;
+    });
+}
+
+#[test]
+fn a_volume_that_cannot_be_verified_after_a_recovery_is_unavailable() {
+    run(async |dir| {
+        let mut it = start_with_copy(dir).await;
+        let before = it.metad.one_until("v", "listed", |_| true).await;
+        let server = &before.slices[0].server_name;
+        it.ctl(&format!("server drain {server} --wait")).await;
+        revert(&mut it);
+        recover(&mut it);
+        let has_failed =
+            |v: &VolumeView| assess(v).unwrap().cause == Some(Cause::VerificationFailed);
+        it.metad.one_until("v", "unavailable", has_failed).await;
+        let doctor = it.try_ctl("doctor --cluster-only").await;
+        let found = String::from_utf8_lossy(&doctor.stdout);
+        assert!(
+            !doctor.status.success() && found.contains("newer metadata backup"),
+            "{found}"
+        );
+    });
+}
