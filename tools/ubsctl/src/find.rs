@@ -29,7 +29,7 @@ pub(crate) fn not_deleted<'v>(
 }
 
 pub(crate) fn deleted_meanwhile(volume: &str) -> Failure {
-    Failure::error(format!(
+    Failure::NotFound(format!(
         "volume {volume} was deleted while this command waited; see `ubsctl events`"
     ))
 }

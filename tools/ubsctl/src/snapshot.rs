@@ -336,7 +336,7 @@ async fn until_complete(
     alone: bool,
 ) -> Result<SnapshotView, Failure> {
     let complete = |s: Option<&SnapshotView>| match s {
-        None if alone => Err(Failure::error(format!(
+        None if alone => Err(Failure::NotFound(format!(
             "snapshot {shown} or its volume was deleted while this command waited; see `ubsctl events`"
         ))),
         None => Err(Failure::error(format!(

@@ -1,4 +1,5 @@
-//! A command that waits exits with 1 if another command cancels or supersedes its request.
+//! A command that waits exits with 1 if another command cancels or supersedes its request, and with 5 if its volume is
+//! deleted.
 
 use super::lab::Lab;
 use control_api::Filter;
@@ -21,7 +22,12 @@ fn start(lab: &Lab, line: &str, (probe, expected): (&str, &str)) -> Child {
 fn assert_fails(child: Child, expected: &str) {
     let output = child.wait_with_output().unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let code = if expected.contains("was deleted") {
+        5
+    } else {
+        1
+    };
+    assert_eq!(output.status.code(), Some(code), "{stderr}");
     assert!(stderr.contains(expected), "{stderr}");
 }
 
