@@ -1,4 +1,4 @@
-//! What may be asked of the state machine, and what it answers.
+//! The commands of metad's replicated state machine, its replies, and the changes that it reports as events.
 
 use super::model::{Content, Domain, HostId, Origin, Rollback, SpaceLimits, Standing};
 use super::refusal::Refusal;
@@ -17,47 +17,48 @@ use std::net::SocketAddr;
 use ubs_capnp::Wire;
 use uuid::Uuid;
 
-/// One run of a client program; it numbers its commands from 1.
+/// Identifies one run of a client program. Each run numbers its commands from 1.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Wire,
 )]
 pub struct ClientId(pub Uuid);
 
-/// A command as it stands in the log.
+/// A command as it is stored in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// The level it was proposed and is written at.
+    /// The level at which the command was proposed and is encoded.
     pub level: Level,
     pub client: ClientId,
-    /// The client's number of this command; a repeat is answered as the first time.
+    /// The client's sequence number for this command. A retry gets the same reply as the first attempt.
     pub sequence: u64,
-    /// Wall clock of the leader when it proposed, milliseconds since 1970; for event lists only.
+    /// The leader's wall clock when it proposed the command, in milliseconds since 1970. This is the state machine's
+    /// only source of time, for events, trash retention and leases.
     pub at_unix_ms: u64,
     pub command: Command,
 }
 
-/// What is to change of [`SpaceLimits`]; `None`: as it is.
+/// Changes to the [`SpaceLimits`]. A field that is `None` keeps its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSpaceLimits {
-    /// Thin promises, in percent of a store's size.
+    /// The limit on provisioned space, in percent of a store's size.
     pub overcommit_percent: Option<u32>,
-    /// In use, in percent, from which on a store is given nothing new.
+    /// The usage, in percent, at which a store stops receiving new slices.
     pub high_water_percent: Option<u32>,
-    /// How long deleted volumes are kept, in seconds.
+    /// How long deleted volumes stay in the trash, in seconds.
     #[serde(with = "Since::<12>")]
     pub keep_deleted_s: Option<u64>,
-    /// How long a store may be away until others take its place, in seconds.
+    /// How long a store may be offline before its replicas are replaced, in seconds.
     #[serde(with = "Since::<12>")]
     pub replace_after_s: Option<u64>,
-    /// Let volumes move until stores are filled evenly.
+    /// Whether volumes are rebalanced until the stores are evenly filled.
     #[serde(with = "Since::<12>")]
     pub even_out: Option<bool>,
 }
 
-/// A storage server as it describes itself.
+/// The registration of a storage server, sent by its storaged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct NewServer {
-    /// Cluster its data directory belongs to; `None` before it has joined one.
+    /// The cluster that the server's data directory belongs to, or `None` if it has not joined one yet.
     pub cluster: Option<Uuid>,
     pub uuid: Uuid,
     /// Unique name.
@@ -76,12 +77,12 @@ pub struct NewStore {
     pub uuid: Uuid,
     /// Usable size in bytes.
     pub size_bytes: u64,
-    /// Where it is reached, if not at its server's address.
+    /// The store's own address, if it differs from its server's.
     #[serde(with = "Since::<12>")]
     pub address: Option<SocketAddr>,
 }
 
-/// A client host: a clientd as it describes itself, or a standard NVMe host as the operator does.
+/// The registration of a host. A clientd registers itself, and the operator adds a standard NVMe host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct NewHost {
     pub uuid: Uuid,
@@ -92,7 +93,7 @@ pub struct NewHost {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct NewVolume {
-    /// Its identity, chosen by who asks.
+    /// The volume's ID, chosen by the client.
     pub id: VolumeId,
     /// Unique name.
     pub name: String,
@@ -102,22 +103,23 @@ pub struct NewVolume {
     /// Shard size in bytes, a power of two.
     pub shard_bytes: u64,
     pub layout: Layout,
-    /// Stores in its set; `None`: as many domains as there are, up to twice the replicas.
+    /// The number of stores to spread the volume over. `None` means one per failure domain, up to twice the number of
+    /// replicas.
     pub stride: Option<u16>,
-    /// In-sync replicas of a shard below which IO is held, 1 ..= replicas.
+    /// IO is held while a shard has fewer in-sync replicas than this. The range is `1..=replicas`.
     pub min_in_sync: u8,
-    /// What must differ between its stores.
+    /// The failure domain that must differ between the replicas of a shard.
     pub domain: Domain,
-    /// A single slice that standard NVMe hosts may use without a session.
+    /// Whether the volume is a single slice that standard NVMe hosts may use without a session.
     pub open_access: bool,
-    /// Stores that take nothing new now (suspect, too full); filled in by the leader.
+    /// Stores that must not receive new slices now, because they are suspect or too full. The leader fills this in.
     pub avoid: BTreeSet<StoreId>,
     #[serde(with = "Since::<13>")]
     pub sector_size: SectorSize,
 }
 
 impl NewVolume {
-    /// With three replicas on different servers.
+    /// Describes a volume with the default settings: three replicas on different servers.
     pub fn new(id: VolumeId, name: impl Into<String>, size_bytes: u64) -> Self {
         Self {
             id,
@@ -136,11 +138,11 @@ impl NewVolume {
     }
 }
 
-/// What may be asked. New variants go to the end: the log holds them by position.
+/// A request to change the replicated state. Append new variants, because the log encodes them by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 #[wire(also(DeleteVolumeWithSnapshots = wire::delete_volume::get_with_snapshots))]
 pub enum Command {
-    /// Give the cluster its identity. Repeating it with the same uuid is harmless.
+    /// Set the cluster's UUID and name. Repeating the command with the same UUID has no effect.
     InitCluster {
         uuid: Uuid,
         name: String,
@@ -149,11 +151,11 @@ pub enum Command {
     RegisterStore(NewStore),
     RegisterHost(NewHost),
     CreateVolume(NewVolume),
-    /// Remove a volume that nobody has attached.
+    /// Permanently delete a volume that is not attached.
     #[wire(by = wire::delete_volume)]
     DeleteVolume {
         volume: VolumeId,
-        /// Its snapshots go with it; otherwise a volume that has some is kept.
+        /// Also delete its snapshots. Otherwise the command is refused if the volume has any.
         with_snapshots: bool,
     },
     /// Ask a host to attach a volume.
@@ -161,42 +163,42 @@ pub enum Command {
         volume: VolumeId,
         host: HostId,
     },
-    /// Ask the host that has it to detach.
+    /// Ask the volume's host to detach it.
     ClearDesiredAttachment {
         volume: VolumeId,
     },
-    /// A clientd takes the volume: mints an epoch that fences every earlier holder.
+    /// Attach the volume to a clientd. This issues a new epoch, which fences every earlier holder.
     Attach {
         volume: VolumeId,
         host: HostId,
     },
-    /// A clientd has stopped using the volume.
+    /// Report that the holder has stopped using the volume.
     Detach {
         volume: VolumeId,
-        /// The epoch it held.
+        /// The epoch under which it held the volume.
         epoch: Epoch,
     },
-    /// Take the volume from a holder that does not answer. Its unflushed writes may be lost.
+    /// Detach the volume from a host that does not respond. The host's unflushed writes may be lost.
     ForceDetach {
         volume: VolumeId,
     },
     SetIsr {
         volume: VolumeId,
-        /// The epoch of the asker.
+        /// The sender's epoch.
         epoch: Epoch,
-        /// The membership it knows.
+        /// The version of the membership that the sender knows.
         seq: MembershipSeq,
-        /// The in-sync set it wants.
+        /// The requested in-sync set.
         new_isr: BTreeSet<StoreId>,
     },
-    /// A storaged made the slice, or grew it.
+    /// Report that a storaged has created or grown a slice.
     ConfirmSlice {
         store: StoreId,
         nsid: Nsid,
-        /// Blocks of the volume that it reaches to.
+        /// The volume size that the slice now covers, in blocks.
         size_blocks: u64,
     },
-    /// A slice that had been confirmed is blank, or incomplete: its storaged had to make it anew.
+    /// Report that a confirmed slice is blank or incomplete, because its storaged had to create it again.
     ReportBlankSlice {
         store: StoreId,
         nsid: Nsid,
@@ -205,198 +207,201 @@ pub enum Command {
         store: StoreId,
         nsid: Nsid,
     },
-    /// Cordon or uncordon.
+    /// Set a server's admin state: active, cordoned or draining.
     SetServerStanding {
         server: ServerId,
-        /// What is wanted of it.
+        /// The new admin state.
         standing: Standing,
     },
-    /// Note something that is not part of the state in the event log (liveness, resilver).
+    /// Add an event to the event log for something outside the replicated state, such as liveness or a resilver.
     Note {
         subject: Subject,
         text: String,
     },
     /// Let a standard NVMe host use open-access volumes.
     AddHost(NewHost),
-    /// Forget a host that has no volume.
+    /// Remove a host that has no volumes.
     RemoveHost {
         host: HostId,
     },
-    /// Forget a store that holds nothing which is wanted.
+    /// Remove a store that holds no replica that is still needed.
     RemoveStore {
         store: StoreId,
     },
-    /// Forget a server without stores.
+    /// Remove a server that has no stores.
     RemoveServer {
         server: ServerId,
     },
-    /// This state was restored from a backup: it is a new history, whose epochs are past all that
-    /// anybody can have seen. Nobody holds a volume, and every membership is to be verified.
+    /// Start a new lineage after the state was restored from a metadata backup. Its epochs are higher than any that
+    /// were issued before. All attachments end, and every membership becomes unverified.
     BeginLineage {
-        /// Number of the history, above that in the state.
+        /// The number of the new lineage. It must be higher than the current one.
         lineage: u16,
     },
-    /// The holder of an unverified volume has found its newest membership and its snapshots on the stores.
+    /// Report the newest membership and the snapshots that the holder of an unverified volume found on the stores.
     VerifyMembership {
         volume: VolumeId,
-        /// The epoch of the asker.
+        /// The sender's epoch.
         epoch: Epoch,
-        /// The membership it was granted.
+        /// The version of the membership in the sender's grant.
         seq: MembershipSeq,
-        /// The newest version, at least `seq`, the generations and the size.
+        /// The newest membership version that was found (at least `seq`), the generations and the size.
         #[wire(flat(seq = found_seq, generations, size_blocks))]
         found: Found,
-        /// In-sync set of that version, every member of which has answered.
+        /// The in-sync set of that version. All of its stores have responded.
         isr: BTreeSet<StoreId>,
     },
-    /// A storaged takes a volume that nobody has, to bring it up to date: mints an epoch.
+    /// Attach a detached volume to a storaged for an offline resilver. This issues a new epoch.
     Maintain {
         volume: VolumeId,
         /// The storaged's server.
         server: ServerId,
-        /// Stores that are lost, as the leader says: if they do not answer, they leave the in-sync set.
+        /// Stores that the leader considers lost. If they do not respond, they are removed from the in-sync set.
         #[serde(with = "Since::<12>")]
         without: BTreeSet<StoreId>,
     },
-    /// Let another server bring a volume up to date, because the one that should is gone.
+    /// Reassign a volume's offline resilver, because the assigned server is offline.
     AssignMaintenance {
         volume: VolumeId,
-        /// The server, of one of its in-sync stores.
+        /// The new server, which must have an in-sync store of the volume.
         server: ServerId,
     },
-    /// End the present generation of each of these volumes and keep it as a snapshot, all of one moment:
-    /// all or none.
+    /// Snapshot these volumes by ending their current generations. The snapshots are crash-consistent with each other,
+    /// and either all or none of them are created.
     CreateSnapshot {
         volumes: BTreeSet<VolumeId>,
-        /// What each snapshot is called.
+        /// The name of each snapshot.
         name: String,
     },
-    /// Who has the volume has brought the snapshot to an end: it is the same on every in-sync store
-    /// and never changes any more.
+    /// Report that the holder has completed a snapshot: it is identical on every in-sync store, and immutable.
     CompleteSnapshot {
         volume: VolumeId,
-        /// The epoch of the asker.
+        /// The sender's epoch.
         epoch: Epoch,
         generation: Generation,
-        /// Of a group: writes waited from [`Self::HoldSnapshot`] until its cut was heard of.
+        /// For a group snapshot: whether writes were held from [`Self::HoldSnapshot`] until the holder learned of the
+        /// cut.
         held: bool,
     },
-    /// Give up a snapshot; what only it has is given back by the stores. One that is pending with those of
-    /// other volumes takes these with it.
+    /// Delete a snapshot. The stores free the space that only this snapshot uses. Deleting a part of a pending group
+    /// snapshot aborts the whole group.
     DeleteSnapshot {
         volume: VolumeId,
         generation: Generation,
     },
-    /// Make a volume that shows a complete snapshot, for reading only.
+    /// Create a view: a read-only volume that shows a complete snapshot.
     CreateView {
         id: VolumeId,
         name: String,
         #[wire(flat(volume, generation))]
         origin: Origin,
     },
-    /// Make a volume larger, while it is used.
+    /// Grow a volume, which may be in use.
     GrowVolume {
         volume: VolumeId,
         /// Its new size, a multiple of 4096.
         size_bytes: u64,
     },
-    /// Say how far stores may be filled.
+    /// Change the cluster's space limits, trash retention, replacement timeout or rebalancing.
     #[wire(by = wire::space_limits)]
     SetSpaceLimits(NewSpaceLimits),
-    /// Make a volume that begins with what a complete snapshot shows.
+    /// Create a clone: a writable volume that starts with the contents of a complete snapshot.
     CreateClone {
         id: VolumeId,
         name: String,
         #[wire(flat(volume, generation))]
         origin: Origin,
-        /// Stores that are away, filled in by the leader: they get their slices later.
+        /// Offline stores, which get their slices later. The leader fills this in.
         #[serde(with = "Since::<12>")]
         avoid: BTreeSet<StoreId>,
     },
-    /// Who has the volume lets no write begin until all volumes of the snapshot's group are cut.
+    /// Report that the holder starts no new write until the group snapshot is cut on all of its volumes.
     HoldSnapshot {
         volume: VolumeId,
-        /// The epoch of the asker.
+        /// The sender's epoch.
         epoch: Epoch,
         generation: Generation,
     },
-    /// Let a volume that nobody has show again what a complete snapshot of it shows.
+    /// Roll a detached volume back to one of its complete snapshots.
     RollBack {
         volume: VolumeId,
         to: Generation,
-        /// Name of the snapshot that keeps what it shows now.
+        /// The name of the snapshot that preserves the volume's current contents.
         keep_as: String,
     },
-    /// A storaged has written what a rollback had to write, and it is durable.
+    /// Report that a storaged has written all data of a rollback, and that the data is durable.
     CompleteRollback {
         volume: VolumeId,
-        /// The epoch of the asker.
+        /// The sender's epoch.
         epoch: Epoch,
         #[wire(flat(to, before))]
         rollback: Rollback,
     },
-    /// Everybody knows the next level: use it from now on. There is no way back.
+    /// Raise the cluster to the next level, which all daemons support. This cannot be undone.
     SetLevel {
         level: Level,
-        /// Servers that do not count, because they are gone.
+        /// Servers that are left out of the upgrade because they are offline.
         without: BTreeSet<ServerId>,
-        /// Members of metad that do not count.
+        /// Members of metad that are left out of the upgrade.
         without_members: BTreeSet<u64>,
     },
-    /// A store is in this life: if it comes back without having had it, it was set back.
+    /// Record a store's current open ID. A store that later returns without that ID in its history was reverted.
     WitnessStore {
         store: StoreId,
         life: Life,
     },
-    /// A store was set back to an older state: what it has is lost, but for slices that nobody else has.
+    /// Report that a store was reverted to an old image. Its slices count as lost, except those that are the last
+    /// in-sync replica.
     ReportSetBack {
         store: StoreId,
     },
-    /// Change what is noted of a volume, and nothing of its data.
+    /// Change a volume's record: its name, labels, placement or another property.
     ChangeVolume {
         volume: VolumeId,
         change: VolumeChange,
     },
-    /// A store will never answer again: nobody waits for it any more.
+    /// Declare a store permanently lost, so that volumes no longer wait for it.
     GiveUpStore {
         store: StoreId,
     },
     SetStoreStanding {
         store: StoreId,
-        /// What is wanted of it.
+        /// The new admin state.
         standing: Standing,
     },
-    /// Say where a member of metad is to take part.
+    /// Add a metad member, change its address, or remove it.
     SetMember {
         member: u64,
-        /// `host:port`; empty: nowhere.
+        /// The member's `host:port`, or empty to remove it.
         address: String,
-        /// Its last life so far; filled in by the leader.
+        /// The member's latest incarnation. The leader fills this in.
         over: u16,
     },
-    /// Somebody is about to work on a server, or has ended that.
+    /// Put a server in maintenance mode, or take it out.
     PauseServer {
         server: ServerId,
-        /// Until when at most, milliseconds since 1970; 0: it is over.
+        /// When maintenance mode expires, in milliseconds since 1970. 0 ends it now.
         until_unix_ms: u64,
-        /// Servers that are not heard of; filled in by the leader.
+        /// Servers that are not reporting. The leader fills this in.
         silent: BTreeSet<ServerId>,
         /// In-sync slices that cannot be read although their server answers; filled in by the leader.
         #[serde(with = "Since::<13>")]
         unreadable: BTreeSet<Nsid>,
     },
-    /// Make a volume that shows a backup, and can be used at once: the storageds bring what it holds.
+    /// Start an instant restore: create a volume that is usable at once, while the storageds fetch its data from a
+    /// backup.
     RestoreVolume {
-        /// As it is to be.
+        /// The settings of the new volume.
         new: NewVolume,
-        /// Where the backup is, in words that storageds understand.
+        /// The location of the backup, in a form that the storageds can parse.
         backup: String,
     },
-    /// A store has all of the backup that a volume is restored from, or never has to: its slice was made anew.
+    /// Report that a store needs no more data for an instant restore. Either it has fetched everything, or its slice
+    /// was created again and will be resilvered.
     SliceArrived {
-        /// Which store.
+        /// The reporting store.
         store: StoreId,
-        /// Its slice.
+        /// The store's slice of the volume.
         nsid: Nsid,
     },
     /// Create or change a named schedule.
@@ -411,101 +416,102 @@ pub enum Command {
     },
 }
 
-/// What [`Command::ChangeVolume`] changes. New variants go to the end.
+/// The change that [`Command::ChangeVolume`] makes. Append new variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum VolumeChange {
-    /// Call it so.
+    /// Rename the volume.
     Rename(String),
-    /// Give it these labels; one without a value is taken away.
+    /// Set these labels. A label with an empty value is removed.
     Label(BTreeMap<String, String>),
-    /// Delete it, and keep it for a while.
+    /// Move the volume to the trash.
     Trash {
-        /// Its snapshots go with it, and come back with it; otherwise a volume that has some stays.
+        /// Its snapshots enter and leave the trash with it. Otherwise the command is refused if the volume has any.
         with_snapshots: bool,
-        /// For how long, in seconds.
+        /// The retention, in seconds.
         keep_s: u64,
     },
-    /// Take it back that was deleted, under this name; empty: its own.
+    /// Restore a deleted volume under this name. An empty name means its previous name.
     Restore(String),
-    /// Delete it, and keep its snapshots as long as they or clones of them are wanted; it is kept itself as long as the
-    /// cluster keeps deleted volumes.
+    /// Delete the volume, but keep its snapshots as long as they or their clones are needed. The volume itself can be
+    /// restored during the cluster's trash retention.
     Retire,
-    /// Hold IO below so many in-sync replicas of a shard.
+    /// Hold IO while a shard has fewer in-sync replicas than this.
     MinInSync(u8),
-    /// Who deals out volumes wants it on this host.
+    /// Request an attachment on this host on behalf of an orchestrator, such as the CSI driver.
     Publish(HostId),
-    /// The opposite of [`Self::Publish`], if the volume is there.
+    /// Undo [`Self::Publish`], if the volume is on the given host.
     Release {
-        /// From which host; `None`: from whoever has it.
+        /// The host to release the volume from. `None` means any host.
         host: Option<HostId>,
-        /// Take it from a host that does not answer.
+        /// Force the detach, because the host does not respond.
         force: bool,
     },
-    /// Who has the volume is about to let it be written to.
+    /// Record what the volume will contain, before its host lets applications write to it.
     Content {
-        /// The epoch of the asker.
+        /// The sender's epoch.
         epoch: Epoch,
         content: Content,
     },
-    /// Let another store have what this one has of it. A volume that is being created is placed again instead.
+    /// Move a replica to another store. A volume that is being created is placed again instead.
     Move {
         /// A store of the volume.
         from: StoreId,
-        /// One that has no replica of the same shards.
+        /// A store that has no replica of the same shards.
         to: StoreId,
     },
-    /// Have so many replicas of each shard, in different domains.
+    /// Set the number of replicas, their failure domain and the stride.
     Copies {
-        /// How many.
+        /// The number of replicas of each shard.
         replicas: u8,
-        /// What must differ between their stores.
+        /// The failure domain that must differ between the replicas of a shard.
         domain: Domain,
-        /// Stores that each of them is spread over; 0: as many as it is.
+        /// The number of stores that each replica set is spread over. 0 keeps the current stride.
         stride: u16,
     },
-    /// Let a store have what is lacking.
+    /// Add a missing replica.
     Fill {
-        /// Where nobody is.
+        /// A shard group that has no store.
         #[wire(flat(layer, position))]
         place: Place,
-        /// The store.
+        /// The store that receives the replica.
         to: StoreId,
     },
-    /// Let go of a store: others have enough replicas of all that it has. A volume that is being created only stops waiting
-    /// for it.
+    /// Remove a replica whose shards all have enough other replicas. A volume that is being created only stops waiting
+    /// for the store.
     Spare(StoreId),
-    /// Let backups be made to a bucket by themselves.
+    /// Schedule automatic backups to a bucket.
     Schedule {
-        /// Name of the bucket's file.
+        /// The name of the bucket's configuration file.
         bucket: String,
-        /// Seconds from one to the next; 0: no more.
+        /// The interval between backups, in seconds. 0 ends the schedule.
         every_s: u64,
-        /// Points that stay; 0: all.
+        /// The number of backups to retain. 0 retains all.
         keep: u32,
     },
-    /// A bucket has a new point of it.
+    /// Record a new backup of the volume.
     BackedUp {
-        /// Name of the bucket's file.
+        /// The name of the bucket's configuration file.
         bucket: String,
-        /// Its number.
+        /// The number of the backup.
         point: u32,
-        /// When what it shows was, milliseconds since 1970.
+        /// When the backup's snapshot was taken, in milliseconds since 1970.
         at_unix_ms: u64,
     },
-    /// metad was restored, and has forgotten who was at the place of this store, too: nobody waits for those any more.
+    /// For an unverified volume: stop waiting for this store, and for stores that joined its shard group after the
+    /// metadata backup and that the restored metad therefore does not know.
     GiveUp(StoreId),
-    /// Delete this snapshot, and keep what it shows: a store is being given that.
+    /// Delete this snapshot, but retain its data because a resilver is copying it.
     DeleteLater(Generation),
-    /// No copy needs this deleted snapshot any more.
+    /// Drop a retained snapshot that no resilver needs any more.
     DropKept(Generation),
-    /// Let a store have some of the shards that this one has: nobody can take all of them.
+    /// Move some of a store's shards to another store, because no single store can take all of them.
     Split {
         /// A store of the volume.
         from: StoreId,
-        /// Where nobody is.
+        /// A shard group that has no store.
         #[wire(flat(layer, position))]
         place: Place,
-        /// One that has no replica of these shards.
+        /// A store that has no replica of these shards.
         to: StoreId,
     },
     /// Like [`Command::SetDesiredAttachment`], with a specific front end.
@@ -541,16 +547,16 @@ pub enum VolumeChange {
     EndRevert,
 }
 
-/// How many replicas of its shards a volume is to have, and where.
+/// The requested replication of a volume: the number of replicas, their failure domain and the stride.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copies {
-    /// Of each shard.
+    /// The number of replicas of each shard.
     pub replicas: u8,
-    /// Which volume.
+    /// The volume to change.
     pub volume: VolumeId,
-    /// What must differ between their stores.
+    /// The failure domain that must differ between the replicas of a shard.
     pub domain: Domain,
-    /// Stores that each of them is spread over; 0: as many as it is.
+    /// The number of stores that each replica set is spread over. 0 keeps the current stride.
     pub stride: u16,
 }
 
@@ -561,16 +567,16 @@ const COMMANDS_AT_12: u8 = 45;
 /// The number of [`VolumeChange`] variants at level 12.
 const VOLUME_CHANGES_AT_12: u8 = 19;
 
-/// The position of an enum's variant, with which its record begins. `None` if a field has a value that
-/// cannot be written at this level.
+/// Returns the index of an enum's variant, which is the first byte of its encoding. Returns `None` if a field has a
+/// value that cannot be encoded at this level.
 fn variant_at(level: Level, value: &impl Serialize) -> Option<u8> {
     let record = level::at(level, || postcard::to_stdvec(value)).ok()?;
     record.first().copied()
 }
 
 impl Command {
-    /// Whether members that know nothing newer than this level can read it from the log: they know the
-    /// variant, and no field has a value that came later.
+    /// Returns whether a member that supports only this level can decode the command: the variant exists at the level,
+    /// and no field has a value that a later level added.
     pub fn is_known_at(&self, level: Level) -> bool {
         let Some(variant) = variant_at(level, self) else {
             return false;
@@ -586,7 +592,7 @@ impl Command {
         }
     }
 
-    /// The lowest level at which a cluster accepts the command.
+    /// Returns the lowest level at which a cluster accepts the command.
     pub fn required_level(&self) -> Level {
         let mut earlier = (Level::FIRST.0..Level::NEWEST.0).map(Level);
         let found = earlier.find(|level| self.is_known_at(*level));
@@ -594,35 +600,35 @@ impl Command {
     }
 }
 
-/// What is answered. New variants go to the end.
+/// The state machine's reply to a command. Append new variants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum Reply {
-    /// Done, or it was so already.
+    /// The command was applied, or the state was already as requested.
     #[default]
     Done,
     Server(ServerId),
     Store(StoreId),
     Host(HostId),
     Volume(VolumeId),
-    /// The volume may be used.
+    /// The attach succeeded, and the sender may use the volume.
     Granted(Box<AttachGrant>),
-    /// The membership is now as asked; its version.
+    /// The membership is now as requested, and has this version.
     IsrSet(MembershipSeq),
-    /// The asker's epoch is not the holder's any more.
+    /// The sender's epoch is no longer the holder's.
     Fenced {
         epoch: Epoch,
     },
-    /// The asker's membership is not the current one.
+    /// The sender's membership is out of date.
     Stale {
         seq: MembershipSeq,
         isr: BTreeSet<StoreId>,
     },
     Refused(Refusal),
-    /// Slices that stay as they are.
+    /// The slices of a reverted store that keep their data.
     Kept(BTreeSet<Nsid>),
 }
 
-/// What a transition is about.
+/// The object that an event is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Wire)]
 pub enum Subject {
     /// The cluster as a whole.
@@ -633,28 +639,28 @@ pub enum Subject {
     Volume(VolumeId),
 }
 
-/// A transition. Each becomes one event and one log line.
+/// A change of the state. Each one produces one event and one log line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     ClusterInitialised,
     ServerRegistered(ServerId),
-    /// A known server has another name, address, NQN or label.
+    /// A known server's name, address, NQN or labels changed.
     ServerChanged(ServerId),
-    /// The operator wants something else of a server.
+    /// The operator changed a server's admin state.
     ServerStanding(ServerId, Standing),
     StoreRegistered(StoreId),
-    /// A known store has another size or server.
+    /// A known store's size, server or address changed.
     StoreChanged(StoreId),
     HostRegistered(HostId),
-    /// A known host has another name or NQN.
+    /// A known host's name or NQN changed.
     HostChanged(HostId),
-    /// A volume waits for its slices.
+    /// A volume was created and waits for its slices.
     VolumeCreated(VolumeId),
     VolumeReady(VolumeId),
     VolumeDeleting(VolumeId),
-    /// The volume of this name is gone.
+    /// The volume of this name was removed completely.
     VolumeGone(VolumeId, String),
-    /// A host should attach it (or nobody should any more).
+    /// The host that should attach the volume changed. `None` means that it should be detached.
     DesiredAttachment(VolumeId, Option<HostId>),
     Attached(VolumeId, HostId, Epoch),
     Detached(VolumeId, HostId),
@@ -666,45 +672,45 @@ pub enum Change {
         left: Vec<StoreId>,
         joined: Vec<StoreId>,
     },
-    /// The state was restored and a new history begins.
+    /// The state was restored, and a new lineage began.
     LineageBegan(u16),
-    /// A restored membership is the newest one again.
+    /// A restored membership was verified against the stores.
     MembershipVerified {
         volume: VolumeId,
         seq: MembershipSeq,
         isr: Vec<StoreId>,
     },
-    /// Something worth knowing that is not part of the state.
+    /// An event about something outside the replicated state.
     Noted(Subject, String),
-    /// The host is forgotten; what it was called.
+    /// The host of this name was removed.
     HostRemoved(HostId, String),
-    /// The store is forgotten; what it was called.
+    /// The store of this name was removed.
     StoreRemoved(StoreId, String),
-    /// The server is forgotten; what it was called.
+    /// The server of this name was removed.
     ServerRemoved(ServerId, String),
-    /// An in-sync store of a volume that nobody has says that it lost its slice.
+    /// An in-sync store reported that it has lost its slice of the volume.
     SliceBlank(VolumeId, StoreId),
-    /// A storaged took the volume to bring it up to date.
+    /// A storaged began an offline resilver.
     MaintenanceBegan(VolumeId, ServerId, Epoch),
-    /// It let it go, or was replaced.
+    /// The storaged released the volume, or the offline resilver was reassigned.
     MaintenanceEnded(VolumeId, ServerId),
     Snapshot(VolumeId, String, SnapshotFate),
     /// A view of a snapshot is ready.
     ViewCreated(VolumeId),
-    /// Its slices are to grow so that it can have so many bytes.
+    /// The volume's slices are growing to this volume size, in bytes.
     VolumeGrowing(VolumeId, u64),
-    /// It has so many bytes.
+    /// The volume has grown to this size, in bytes.
     VolumeGrown(VolumeId, u64),
-    /// How far stores may be filled.
+    /// The cluster's space limits changed.
     SpaceLimits(SpaceLimits),
     /// A clone of a snapshot waits for its slices.
     CloneCreated(VolumeId),
-    /// What became of the rollback to the snapshot of this name.
+    /// The rollback to the snapshot of this name began or ended.
     Rollback(VolumeId, String, RollbackFate),
-    /// Everybody writes and works at this level now.
+    /// The cluster now runs at this level.
     LevelRaised(Level),
     VolumeChanged(VolumeId, VolumeNews),
-    /// The operator wants something else of a store.
+    /// The operator changed a store's admin state.
     StoreStanding(StoreId, Standing),
     Schedule(String, ScheduleEvent),
 }
@@ -717,35 +723,35 @@ pub enum ScheduleEvent {
     Deleted,
 }
 
-/// What people say of a volume.
+/// An event about a change to a volume's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeNews {
-    /// It had this name before.
+    /// The volume was renamed. This is its previous name.
     Renamed(String),
     Labelled,
-    /// It was deleted, and is kept for so many seconds.
+    /// The volume was moved to the trash for this number of seconds.
     Trashed(u64),
-    /// It was deleted, and is there again.
+    /// The deleted volume was restored.
     Restored,
-    /// It was deleted, and its snapshots are kept.
+    /// The volume was deleted, and its snapshots are kept.
     Retired,
-    /// IO is held below so many in-sync replicas.
+    /// IO is now held while a shard has fewer in-sync replicas than this.
     MinInSync(u8),
-    /// It moves from one store to another.
+    /// A replica began to move from the first store to the second.
     Moving(StoreId, StoreId),
-    /// It has left this store.
+    /// The volume has left this store.
     Moved(StoreId),
-    /// It is to have so many replicas, in different domains.
+    /// The requested number of replicas, their failure domain or the stride changed.
     Copies(u8, Domain),
-    /// This store gets a replica that is lacking.
+    /// This store is receiving a missing replica.
     Filling(StoreId),
-    /// This store is not needed any more.
+    /// The replica on this store is no longer needed.
     Spared(StoreId),
-    /// It needs the backup no more that it was restored from.
+    /// The instant restore is complete, and the volume no longer needs its backup.
     Arrived,
-    /// Backups are made to this bucket by themselves, or no more.
+    /// Automatic backups to this bucket were enabled or disabled.
     Scheduled(String, bool),
-    /// This bucket has this point of it.
+    /// The backup with this number was made in this bucket.
     BackedUp(String, u32),
     /// Its sector size was changed to this value.
     SectorSize(SectorSize),
@@ -759,49 +765,49 @@ pub enum VolumeNews {
     RevertAccepted,
 }
 
-/// A step in the life of a rollback.
+/// A stage of a rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RollbackFate {
-    /// Nobody can attach the volume.
+    /// The rollback began. No host can attach the volume until it ends.
     Begun,
-    /// The volume shows what the snapshot shows.
+    /// The volume has the contents of the snapshot.
     Completed,
-    /// metad was restored from a backup: whether it was completed nobody knows.
+    /// metad was restored from a backup, so it is unknown whether the rollback completed.
     Abandoned,
 }
 
-/// A step in the life of a snapshot.
+/// A stage in the lifetime of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotFate {
-    /// It is pending.
+    /// The snapshot was requested and is pending.
     Begun,
-    /// metad was restored from a backup that did not have it, and the stores do.
+    /// The snapshot was found on the stores after metad was restored from a backup that lacked it.
     Found,
     Completed,
     Deleted,
-    /// It is given up, and kept for clones.
+    /// The snapshot was deleted, and is retained for its clones.
     Kept,
-    /// It was kept, and the last clone is gone.
+    /// The retained snapshot was dropped, because its last clone is gone.
     Released,
-    /// Its volume, or another one of its group, was not cut with the others.
+    /// The group snapshot was aborted, because its volumes could not be cut at the same moment.
     Abandoned,
-    /// It is given up, and kept for a store that is being given it.
+    /// The snapshot was deleted, and is retained for a resilver that is copying it.
     KeptForCopy,
-    /// It was kept, and no copy needs it any more.
+    /// The retained snapshot was dropped, because no resilver needs it any more.
     Copied,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 #[wire(name = event)]
 pub struct EventRecord {
-    /// Counts events from 1 without holes.
+    /// The number of the event. Events are numbered from 1, without gaps.
     pub index: u64,
     /// The leader's wall clock, milliseconds since 1970.
     pub at_unix_ms: u64,
     pub subject: Subject,
-    /// Stable name of the kind, for scripts.
+    /// The stable name of the event's kind, for scripts.
     pub kind: String,
-    /// One sentence, with names as they were then.
+    /// One sentence that describes the event, with the names that objects had at the time.
     pub text: String,
 }
 

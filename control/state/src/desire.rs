@@ -1,8 +1,8 @@
-//! What each daemon should be doing, derived from the state.
+//! The desired state of each daemon: the slices, offline resilvers and attachments that it should have.
 //!
-//! A daemon watches its list by when it last changed (`desired_index` of its server or host: the log
-//! index, past all of earlier lineages), so a watch can be resumed on any member, also one that was
-//! restored from a backup, and never needs polling.
+//! It is derived from the replicated state. A daemon watches it by the `desired_index` of its server or host, which is
+//! the log index of the last change with the lineage in the high bits. A watch therefore needs no polling and can
+//! resume on any member, even one that was restored from a backup.
 
 use super::command::SliceAddress;
 use super::marks::{SliceMark, VolumeMark};
@@ -22,97 +22,97 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ubs_capnp::Wire;
 use uuid::Uuid;
 
-/// What clients are told of a server that they must not use; nobody ever listens there.
+/// The address that clients get for a server that they must not use. No server can listen on it.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// Of a `desired_index`; the lineage is above them.
+/// The number of bits of a `desired_index` that hold the log index. The bits above them hold the lineage.
 pub(super) const TURN_BITS: u32 = 48;
 
-/// Whether metad was restored from a backup between two changes of a list: what was registered since the
-/// backup is forgotten.
+/// Returns whether metad was restored from a backup between two values of a `desired_index`. If so, metad has lost the
+/// registrations that were made after the backup.
 pub const fn was_restored_between(before: u64, after: u64) -> bool {
     before >> TURN_BITS != after >> TURN_BITS
 }
 
-/// Whether a list was last changed before the restore of metad after which this epoch was minted: what it says of
-/// snapshots may never have been.
+/// Returns whether a desired state belongs to an earlier lineage than `epoch`. The current lineage may never have had
+/// the snapshot changes that it describes.
 pub const fn is_of_lost_history(desired_index: u64, epoch: Epoch) -> bool {
     (desired_index >> TURN_BITS) + 1 < epoch.lineage()
 }
 
-/// A slice that a store should hold, or should let go.
+/// A slice that a store should hold or remove.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct DesiredSlice {
-    /// The store, of the asking server.
+    /// The store, which belongs to the requesting server.
     pub store: StoreId,
     pub store_uuid: Uuid,
     pub nsid: Nsid,
     pub volume: VolumeId,
-    /// Size in blocks that the slice is to reach to.
+    /// The volume size that the slice should cover, in blocks.
     pub size_blocks: u64,
-    /// Blocks that it reaches to, as the storaged said last.
+    /// The volume size that the slice covers, in blocks, as last reported by the storaged.
     pub has_blocks: u64,
     pub shape: Shape,
-    /// Position of this slice in the stride set.
+    /// The slice's replica slot.
     pub position: u16,
     /// Any known host may do IO without a session.
     pub open_access: bool,
-    /// What it begins with: it is a clone's.
+    /// For a clone, the parent's slice and snapshot.
     #[wire(flat(nsid = parent_nsid, generation = parent_generation))]
     pub parent: Option<SliceParent>,
-    /// If it is not there it must be resilvered: it was there before, or has missed what others have.
+    /// If the slice is missing, it must be created as incomplete and resilvered: it existed before, or has missed
+    /// writes.
     pub confirmed: bool,
-    /// Remove it and confirm with `ConfirmSliceGone`.
+    /// The storaged should remove the slice, and confirm that with `ConfirmSliceGone`.
     pub remove: bool,
-    /// Generations of the volume; those before the head that are not among its snapshots are to be
-    /// dropped. `None`: nothing is to be dropped, a restored state does not know what there is.
+    /// The volume's generations. The store should drop every generation before the head that is not a snapshot. `None`
+    /// means that nothing may be dropped, because a restored metad does not know which snapshots exist.
     #[wire(by = wire::generations)]
     pub generations: Option<VolumeGenerations>,
-    /// The backup that its first snapshot is to come from; empty: it is there.
+    /// The backup from which to fetch the first snapshot, or empty if there is nothing to fetch.
     pub backup: String,
 }
 
-/// What a slice of a clone begins with: a complete snapshot of a slice on the same store.
+/// The snapshot that a clone's slice starts from: a complete snapshot of another slice on the same store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SliceParent {
     pub nsid: Nsid,
     pub generation: Generation,
 }
 
-/// A volume that a host should have, or should let go.
+/// A volume that a host should attach or detach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct DesiredAttachment {
     pub volume: VolumeId,
     /// Its name, for the device link.
     pub name: String,
     pub size_blocks: u64,
-    /// The host should have it; otherwise it should detach.
+    /// Whether the host should attach the volume. Otherwise it should detach it.
     pub wanted: bool,
-    /// All its slices are there: `Attach` will not be refused for that.
+    /// Whether the volume is ready, so that `Attach` will not be refused because of its phase.
     pub ready: bool,
-    /// The epoch metad has for this host; `None`: not attached.
+    /// The epoch of this host's attachment, or `None` if metad records none.
     pub epoch: Option<Epoch>,
-    /// The newest epoch of the volume, whoever it was minted for; `Epoch(0)`: none yet.
+    /// The newest epoch that was issued to any holder of the volume, or `Epoch(0)` if there is none yet.
     pub newest: Epoch,
     pub content: Content,
-    /// Where the slices are now (a server may have moved).
+    /// The current addresses of the slices. A server's address can change.
     pub slices: Vec<SliceAddress>,
-    /// Head and snapshots; the pending one is to be completed by who has the volume.
+    /// The head and the snapshots. The holder must complete the pending snapshot.
     pub generations: VolumeGenerations,
-    /// These are the generations of a backup of metad, and the stores may have others.
+    /// The generations come from a metadata backup, and the stores may have different ones.
     pub unverified: bool,
 }
 
 impl DesiredAttachment {
-    /// Whether an attachment that was granted to the host under this epoch has been ended without the
-    /// host: by a forced detach, after which the host may be wanted to have the volume again. The word
-    /// may be older than the grant, then it says nothing of it.
+    /// Returns whether the attachment with epoch `granted` was ended without the host, by a forced detach. The host may
+    /// since have been asked to attach the volume again. Returns false if this desired state is older than the grant.
     pub fn has_ended(&self, granted: Epoch) -> bool {
         self.newest >= granted && self.epoch != Some(granted)
     }
 }
 
-/// Everything the storaged of a server should hold or remove, by NSID.
+/// Returns the slices that a server's storaged should hold or remove, ordered by NSID.
 pub fn slices_of_server(state: &State, server: ServerId) -> Vec<DesiredSlice> {
     let stores = state.stores.iter().filter(|(_, s)| s.server == server);
     let slices = stores.flat_map(|(id, store)| {
@@ -124,15 +124,15 @@ pub fn slices_of_server(state: &State, server: ServerId) -> Vec<DesiredSlice> {
     slices.into_iter().filter_map(desired).collect()
 }
 
-/// The entry for one slice in [`slices_of_server`], if that list has one.
+/// Returns the entry for one slice in [`slices_of_server`], if that list has one.
 pub fn slice_of_server(state: &State, server: ServerId, nsid: Nsid) -> Option<DesiredSlice> {
     let slice = state.slices.get(&nsid)?;
     let store = state.store(slice.store).filter(|s| s.server == server)?;
     desired_slice(state, nsid, store, slice)
 }
 
-/// The slices whose [`DesiredSlice`] may have changed after the entry at `log_index`, provided that no store has moved.
-/// `None` if that is not known, or if there were more than `changes_max` changes.
+/// Returns the slices whose [`DesiredSlice`] may have changed after the entry at `log_index`, provided that no store
+/// has moved. Returns `None` if that is not known, or if there were more than `changes_max` changes.
 pub fn slices_changed_after(
     state: &State,
     log_index: u64,
@@ -180,8 +180,8 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
         position: slice.position,
         open_access: volume.open_access,
         parent: parent_of(state, volume, slice.store),
-        // A restored state may not know that it was there: one made anew would look whole. Of a
-        // clone, a store that was behind gets its slice when others may have written to theirs.
+        // A restored state may not know that the slice existed, and a newly created one would look complete. An
+        // out-of-sync store gets its slice of a clone late, when the other replicas may already have writes.
         confirmed: slice.confirmed || !volume.verified || !volume.isr.contains(&slice.store),
         remove: slice.dropped || state.is_to_go(slice.volume),
         generations: volume.verified.then(|| volume.generations()),
@@ -189,18 +189,18 @@ fn desired_slice(state: &State, nsid: Nsid, store: &Store, slice: &Slice) -> Opt
     })
 }
 
-/// What a store still needs of the backup that a volume is restored from.
+/// Returns the backup that a store still has to fetch for an instant restore, or an empty string.
 fn backup_for(volume: &Volume, store: StoreId) -> String {
     let arriving = volume.arriving.as_ref();
     let arriving = arriving.filter(|arriving| arriving.stores.contains(&store));
     arriving.map_or_else(String::new, |arriving| arriving.backup.clone())
 }
 
-/// What the slice of a volume on a store begins with.
+/// Returns the parent slice and snapshot of a clone's slice on a store.
 fn parent_of(state: &State, volume: &Volume, store: StoreId) -> Option<SliceParent> {
     let origin = volume.clone_of?;
     let of = state.volumes.get(&origin.volume)?;
-    // After a drain was cancelled and restarted, the disk can have two slices of the origin. A clone of the one that is
+    // After a drain was cancelled and restarted, the disk can have two slices of the parent. A clone of the one that is
     // leaving would keep it from being deleted.
     let stays = |theirs: &StoreId| {
         theirs.disk() == store.disk() && of.isr.contains(theirs) && !of.leaving.contains(theirs)
@@ -215,24 +215,25 @@ fn parent_of(state: &State, volume: &Volume, store: StoreId) -> Option<SlicePare
     })
 }
 
-/// A volume that nobody has, which a storaged should bring up to date.
+/// A detached volume on which a storaged should run an offline resilver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub struct DesiredMaintenance {
     pub volume: VolumeId,
     /// Its name, for logs.
     pub name: String,
-    /// Grows when something changed that may let it succeed where it has failed.
+    /// Increases with each change that may let a failed attempt succeed.
     pub due_index: u64,
-    /// Head and snapshots; the pending one is to be completed.
+    /// The head and the snapshots. The storaged must complete the pending snapshot.
     pub generations: VolumeGenerations,
-    /// These are the generations of a backup of metad, and the stores may have others.
+    /// The generations come from a metadata backup, and the stores may have different ones.
     pub unverified: bool,
-    /// It is to be rolled back, when that snapshot is complete.
+    /// The rollback to perform once the pending snapshot is complete.
     #[wire(flat(to = rollback_to, before = rollback_before))]
     pub rollback: Option<Rollback>,
 }
 
-/// Host NQNs a storaged admits: clients, in order, the other storageds, and who reads snapshots.
+/// Returns the host NQNs that a storaged admits: the hosts in order of ID, then the storageds, then the snapshot
+/// reader.
 pub fn known_hosts(state: &State) -> Vec<String> {
     let hosts = state.hosts.values().map(|h| h.host_nqn.clone());
     let servers = state.servers.values().map(|s| storaged_host_nqn(s.uuid));
@@ -240,13 +241,13 @@ pub fn known_hosts(state: &State) -> Vec<String> {
     hosts.chain(servers).chain(reader).collect()
 }
 
-/// The slices that who has the volume reads: its own, or those of the volume whose snapshot it shows.
+/// Returns the slices that a volume's holder reads. For a view, these are the slices of the snapshot's volume.
 pub fn slices_read<'s>(state: &'s State, volume: &'s Volume) -> &'s [Nsid] {
     let shown = volume.origin.and_then(|o| state.volumes.get(&o.volume));
     &shown.unwrap_or(volume).slices
 }
 
-/// Everything the storaged of a server should bring up to date, by volume.
+/// Returns the offline resilvers that a server's storaged should run, ordered by volume.
 pub fn maintenance_of_server(state: &State, server: ServerId) -> Vec<DesiredMaintenance> {
     let volumes = state.volumes.with(VolumeMark::Maintainer(server));
     let ours = volumes.filter_map(|(id, volume)| {
@@ -263,7 +264,7 @@ pub fn maintenance_of_server(state: &State, server: ServerId) -> Vec<DesiredMain
     ours.collect()
 }
 
-/// Everything the clientd of a host should attach or detach, by volume.
+/// Returns the volumes that a host's clientd should attach or detach, ordered by volume.
 pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment> {
     state
         .volumes
@@ -291,7 +292,8 @@ pub fn attachments_of_host(state: &State, host: HostId) -> Vec<DesiredAttachment
         .collect()
 }
 
-/// Where the slices of a volume are, by position; of a view those that it shows.
+/// Returns the addresses of a volume's slices, in slot order. For a view, these are the slices of the snapshot's
+/// volume.
 pub fn slice_addresses(state: &State, volume: &Volume) -> Vec<SliceAddress> {
     let joining: Vec<StoreId> = newcomers(volume).collect();
     slices_read(state, volume)

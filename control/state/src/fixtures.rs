@@ -14,11 +14,11 @@ use uuid::Uuid;
 #[derive(Clone, Debug)]
 pub struct Cluster0 {
     pub state: State,
-    /// That commands are proposed at.
+    /// The level at which commands are proposed.
     pub level: Level,
-    /// Whom they have woken so far.
+    /// The daemons that the commands have woken so far.
     pub woken: Woken,
-    /// Of the last command.
+    /// The sequence number of the last command.
     pub sequence: u64,
 }
 
@@ -56,7 +56,7 @@ pub const CLUSTER: Uuid = Uuid::from_u128(0xc1);
 pub const VOL: VolumeId = VolumeId([7; 16]);
 
 impl Cluster0 {
-    /// `n` servers with one 64 GiB store each, and two hosts.
+    /// Builds a cluster of two hosts and `n` servers, each with one 64 GiB store.
     pub fn with_servers(n: u32) -> Self {
         Self::at_level(Level::NEWEST, n)
     }
@@ -115,7 +115,7 @@ impl Cluster0 {
         refusal.code
     }
 
-    /// A ready volume beside [`VOL`].
+    /// Creates a ready volume in addition to [`VOL`].
     pub fn second_volume(&mut self) -> VolumeId {
         let mut second = volume("w");
         second.id = VolumeId([8; 16]);
@@ -131,7 +131,7 @@ impl Cluster0 {
         }
     }
 
-    /// A storaged has made a slice.
+    /// Confirms a slice, as its storaged would.
     pub fn confirm(&mut self, nsid: Nsid) {
         let slice = &self.state.slices[&nsid];
         let size_blocks = self.state.volumes[&slice.volume].map.size_blocks;
@@ -143,7 +143,7 @@ impl Cluster0 {
         });
     }
 
-    /// The volume is deleted, and the storageds let go of its slices.
+    /// Deletes the volume and confirms the removal of its slices, as the storageds would.
     pub fn delete(&mut self, volume: VolumeId) {
         self.run(asks::delete(volume, false));
         let slices = self.state.slices.iter();
@@ -154,7 +154,7 @@ impl Cluster0 {
         }
     }
 
-    /// A ready volume on three stores.
+    /// Creates a ready volume on three stores.
     pub fn ready_volume(&mut self) {
         assert_eq!(
             self.run(Command::CreateVolume(volume("v"))),
@@ -163,7 +163,7 @@ impl Cluster0 {
         self.confirm_all();
     }
 
-    /// A storaged takes the volume, which nobody has, and changes its in-sync set.
+    /// Runs an offline resilver of a detached volume, which applies `change` to its in-sync set.
     pub fn maintain<T>(
         &mut self,
         volume: VolumeId,

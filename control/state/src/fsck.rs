@@ -1,5 +1,5 @@
-//! Checks the whole state against itself. Run by tests after every command, by `ubsctl meta fsck`
-//! and by a member after it has loaded a snapshot.
+//! Checks the internal consistency of the whole replicated state. It runs in tests after every command, for
+//! `ubsctl meta fsck`, and when a member has loaded a Raft snapshot.
 
 use super::limits;
 use super::model::{Part, PartStep, Phase, Slice, State, Volume};
@@ -11,14 +11,14 @@ use shardmap::units::{Epoch, Nsid, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-/// Something in the state that contradicts something else.
+/// An inconsistency in the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// What is wrong, with the ids and values.
     pub sentence: String,
 }
 
-/// Every contradiction found; empty for a sound state.
+/// Returns every inconsistency found. The result is empty for a consistent state.
 pub fn fsck(state: &State) -> Vec<Finding> {
     let mut found = Findings(Vec::new());
     check_identities(state, &mut found);
@@ -149,7 +149,7 @@ fn check_seats(state: &State, volume: &Volume, found: &mut Findings) {
         &format!("stores of volume {name}"),
         volume.map.seats().map(|(_, store)| store),
     );
-    // The set of a volume that is being deleted may be gone with a store that was removed.
+    // A volume that is being deleted may have lost its stride set when one of its stores was removed.
     let set = state.sets.get(&volume.set);
     found.unless(
         set.map_or(volume.phase == Phase::Deleting, |s| {
@@ -307,7 +307,7 @@ fn check_kept(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Find
     for (generation, kept) in &volume.kept {
         let mut clones = state.clones_of(id, Some(*generation));
         let named = volume.snapshots.contains_key(generation);
-        let is_needed = clones.next().is_some() || state.level() >= Level(12); // by a copy
+        let is_needed = clones.next().is_some() || state.level() >= Level(12); // by a resilver
         found.unless(is_needed && !named, || {
             let (of, name) = (&volume.name, &kept.name);
             format!(

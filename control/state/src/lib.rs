@@ -1,10 +1,9 @@
-//! The replicated state machine: what the cluster is, and how a command changes it.
+//! metad's replicated state machine: the records of the cluster, and how each command changes them.
 //!
-//! [`apply`](apply::apply) is total and deterministic: the same commands in the same order give the
-//! same [`State`], replies and [`Change`]s on every member. It has no clock, no IO and no
-//! randomness: identities and times arrive inside the [`Envelope`]. Referential checks happen here
-//! and nowhere else; a command that fails them changes nothing and is answered with a
-//! [`Refusal`] that names the thing, the value and the remedy.
+//! [`apply`](apply::apply) is total and deterministic: the same commands in the same order give the same [`State`],
+//! replies and [`Change`]s on every member. It has no clock, no IO and no randomness: identities and times arrive
+//! inside the [`Envelope`]. Referential checks happen here and nowhere else; a command that fails them changes nothing
+//! and is answered with a [`Refusal`] that names the thing, the value and the remedy.
 //!
 //! The modules are layered, and each imports only those before it: [`model`], [`query`], [`placement`],
 //! [`apply`](mod@apply).

@@ -1,4 +1,4 @@
-//! What records are looked for by, beside their id, and which of them lie together.
+//! The secondary index keys (marks) of volumes and slices, and how IDs are grouped into table chunks.
 
 use super::command::ClientId;
 use super::model::{ClientMemory, HostId, Slice, State, Volume};
@@ -6,16 +6,16 @@ use super::table::{Id, Record};
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use uuid::Uuid;
 
-/// What volumes are looked for by.
+/// A key by which volumes are indexed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VolumeMark {
-    /// It has this name.
+    /// The volume has this name.
     Name(String),
-    /// This host has it, or is to have it.
+    /// This host has attached the volume, or should attach it.
     Host(HostId),
-    /// The storaged of this server is to bring it up to date.
+    /// This server is assigned the volume's offline resilver.
     Maintainer(ServerId),
-    /// It shows a snapshot of this volume, or begins with one.
+    /// The volume is a view or a clone of a snapshot of this volume.
     Origin(VolumeId),
 }
 
@@ -43,17 +43,17 @@ impl Id for VolumeId {
     }
 }
 
-/// Ids that were chosen at random are spread over them.
+/// Returns the first twelve bits of an ID, which spread random IDs evenly over the chunks.
 fn twelve_bits([first, second, ..]: [u8; 16]) -> u32 {
     u32::from(first) << 4 | u32::from(second) >> 4
 }
 
-/// What slices are looked for by.
+/// A key by which slices are indexed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SliceMark {
-    /// It is on this store.
+    /// The slice is on this store.
     Store(StoreId),
-    /// What is left of it where this volume has moved away.
+    /// The slice is waiting for removal, because this volume has left its store.
     LeftBy(VolumeId),
 }
 
@@ -97,7 +97,7 @@ impl Id for ClientId {
 }
 
 impl State {
-    /// Brings what is derived from the records up to date.
+    /// Updates the indexes, totals and change journals of all tables.
     pub fn reindex(&mut self) {
         let index = self.applied_index;
         for mark in self.volumes.reindex(index) {
@@ -110,7 +110,7 @@ impl State {
         self.clients.reindex(index);
     }
 
-    /// The same to be written: copied quickly, and slow to search.
+    /// Returns a copy without indexes, for serialisation. It is cheap to make and slow to search.
     pub fn bare(&self) -> Self {
         Self {
             cluster: self.cluster.clone(),

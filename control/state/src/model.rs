@@ -1,4 +1,4 @@
-//! The records of the replicated state.
+//! The records of the replicated state: the cluster, servers, stores, hosts, volumes, snapshots and slices.
 //!
 //! Only `apply` changes them. All maps are ordered, so that iteration is the same on every member.
 
@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use ubs_capnp::Wire;
 use uuid::Uuid;
 
-/// A client host, minted by metad, never reused.
+/// The ID of a client host. metad assigns it and never reuses it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Wire,
 )]
@@ -33,7 +33,7 @@ impl fmt::Display for HostId {
     }
 }
 
-/// A stride set of the catalogue, minted by metad, never reused.
+/// The ID of a stride set in the catalogue. metad assigns it and never reuses it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -47,7 +47,7 @@ impl fmt::Display for SetId {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// Identity; `None` until `InitCluster`.
+    /// The cluster's identity and settings, or `None` before `InitCluster`.
     pub cluster: Option<Cluster>,
     /// Log index of the last applied entry.
     pub applied_index: u64,
@@ -56,16 +56,16 @@ pub struct State {
     pub hosts: BTreeMap<HostId, Host>,
     /// The catalogue of stride sets.
     pub sets: BTreeMap<SetId, StrideSet>,
-    /// Volumes, also those being deleted.
+    /// All volumes, including those being deleted.
     pub volumes: Table<VolumeId, Volume>,
     pub slices: Table<Nsid, Slice>,
-    /// Last ids handed out.
+    /// The last ID that was assigned of each kind.
     pub minted: Minted,
-    /// Snapshots that are to be of one moment and are pending, by group.
+    /// The pending group snapshots, by group number.
     pub groups: BTreeMap<u64, BTreeMap<VolumeId, Generation>>,
-    /// What was answered to whom, so that a repeated command is not carried out twice.
+    /// Recent replies to each client, so that a retried command is not applied twice.
     pub clients: Table<ClientId, ClientMemory>,
-    /// The last [`limits::EVENTS_MAX`] transitions, oldest first.
+    /// The last [`limits::EVENTS_MAX`] events, oldest first.
     pub events: VecDeque<EventRecord>,
 }
 
@@ -73,16 +73,16 @@ pub struct State {
 pub struct Cluster {
     /// Chosen when the first member booted.
     pub uuid: Uuid,
-    /// For people.
+    /// The cluster's display name.
     pub name: String,
-    /// Which history this is: 1, and one more after each disaster restore. High bits of epochs.
+    /// Starts at 1 and increases with each restore or recovery of metad. It forms the high bits of epochs.
     pub lineage: u16,
-    /// How everything is written, and what commands do.
+    /// Determines how records are encoded and how commands behave.
     pub level: Level,
-    /// How far stores may be filled.
+    /// The space limits, trash retention, replacement timeout and rebalancing.
     pub space: SpaceLimits,
-    /// What commands have said of members of metad, by id. Whoever is not here takes part if he does, or if the
-    /// configurations say so.
+    /// The desired state of metad members, by ID, as set by commands. A member without an entry stays in the group if
+    /// it is already in it, and joins if the configuration files list it.
     #[serde(with = "Since::<12>")]
     pub members: BTreeMap<u64, MemberWish>,
     /// The named schedules, by name.
@@ -93,35 +93,36 @@ pub struct Cluster {
     pub restored_unix_ms: u64,
 }
 
-/// What is wanted of a member of metad.
+/// The desired state of a metad member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberWish {
-    /// Where it is to take part; empty: nowhere.
+    /// The address at which it should be a member, or empty if it should be removed.
     pub address: String,
-    /// Its lives up to this one may be over: a directory of them does not come back once the log has forgotten it.
+    /// Its incarnations up to this one may have ended. A data directory of such an incarnation cannot rejoin once the
+    /// Raft membership no longer lists it.
     pub over: u16,
 }
 
-/// How far stores may be filled, in percent of their size.
+/// The cluster's settings for space: limits, trash retention, replacement and rebalancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceLimits {
-    /// Thin promises a store may make.
+    /// The limit on provisioned space, in percent of a store's size.
     pub overcommit_percent: u32,
-    /// In use: from there on a store is given no new slices.
+    /// The usage, in percent, at which a store stops receiving new slices.
     pub high_water_percent: u32,
-    /// How long volumes that are deleted are kept, in seconds, unless who deletes them says otherwise; 0: not at all.
+    /// The default trash retention, in seconds. 0 disables the trash.
     #[serde(with = "Since::<12>")]
     pub keep_deleted_s: u64,
-    /// How long a store may be away until others take its place, in seconds; 0: for ever.
+    /// How long a store may be offline before its replicas are replaced, in seconds. 0 disables automatic replacement.
     #[serde(with = "Since::<12>")]
     pub replace_after_s: u64,
-    /// Volumes move until stores are filled evenly.
+    /// Whether volumes are rebalanced until the stores are evenly filled.
     #[serde(with = "Since::<12>")]
     pub even_out: bool,
 }
 
 impl SpaceLimits {
-    /// What a level adds begins as a new cluster has it.
+    /// Gives the settings that a level adds the defaults of a new cluster, when the cluster reaches that level.
     pub(super) fn reach(&mut self, before: Level, now: Level) {
         if before < Level(12) && now >= Level(12) {
             self.replace_after_s = limits::REPLACE_AFTER_S_DEFAULT;
@@ -141,7 +142,7 @@ impl Default for SpaceLimits {
     }
 }
 
-/// Last ids handed out; ids start at 1 and are never reused.
+/// The last ID that was assigned of each kind. IDs start at 1 and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Minted {
     pub server: u32,
@@ -152,27 +153,27 @@ pub struct Minted {
     /// Slices.
     pub nsid: u32,
     pub event: u64,
-    /// Groups of snapshots.
+    /// Group snapshots.
     pub group: u64,
 }
 
-/// What the operator wants of a server, or of a store.
+/// The admin state of a server or store.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Wire,
 )]
 pub enum Standing {
-    /// Takes new slices.
+    /// Accepts new slices.
     #[default]
     Active,
-    /// Keeps what it has, takes nothing new.
+    /// Keeps its slices, but accepts no new ones.
     Cordoned,
-    /// Volumes move away from it. Known from level 12 on.
+    /// Its replicas move to other stores. Available from level 12.
     Draining,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// Its own identity, from its data directory.
+    /// The server's own identity, from its data directory.
     pub uuid: Uuid,
     /// Unique name.
     pub name: String,
@@ -181,19 +182,20 @@ pub struct Server {
     /// Failure-domain and other labels.
     pub labels: BTreeMap<String, String>,
     pub standing: Standing,
-    /// When what its storaged should do last changed: the log index, past all of earlier lineages.
+    /// When the desired state of its storaged last changed: the log index, with the lineage in the high bits.
     pub desired_index: u64,
-    /// The level was raised without it: nobody uses its stores until a program that knows the level
-    /// registers it.
+    /// The level was raised without this server. Its stores are not used until a storaged that supports the level
+    /// registers it again.
     #[serde(with = "Since::<12>")]
     pub left_out: bool,
-    /// Until when somebody works on it, milliseconds since 1970; 0: nobody does.
+    /// When its maintenance mode expires, in milliseconds since 1970. 0 means that it is not in maintenance mode.
     #[serde(with = "Since::<12>")]
     pub paused_until_unix_ms: u64,
 }
 
 impl Server {
-    /// What is wanted of it: while somebody works on it, it takes nothing new, and nothing of it is replaced.
+    /// Returns the effective admin state. A server in maintenance mode is at least cordoned, so it receives no new
+    /// slices and its replicas are not replaced.
     fn standing(&self) -> Standing {
         let is_paused = self.paused_until_unix_ms > 0;
         let least = if is_paused {
@@ -210,34 +212,34 @@ impl Server {
 pub struct Store {
     /// From its superblock.
     pub uuid: Uuid,
-    /// The server it was last seen in.
+    /// The server that last registered the store.
     pub server: ServerId,
     pub size_bytes: u64,
-    /// The last life that it has told; zero: none.
+    /// The last open ID that the store reported, or zero if it has reported none.
     #[serde(with = "Since::<12>")]
     pub life: Life,
-    /// What the operator wants of it, beside what he wants of its server.
+    /// The store's own admin state. That of its server also applies.
     #[serde(with = "Since::<12>")]
     pub standing: Standing,
-    /// Where it is reached, if not at its server's address: its server has several reactors.
+    /// The store's own address, if it differs from its server's because the server has several reactors.
     #[serde(with = "Since::<12>")]
     pub address: Option<SocketAddr>,
 }
 
-/// What the NQN of a clientd begins with; its UUID follows. No other host may be called so.
+/// The prefix of a clientd's NQN, which is followed by its UUID. No other host may use this prefix.
 pub const CLIENTD_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:clientd:";
-/// What the NQN begins with under which a storaged connects to others; its UUID follows.
+/// The prefix of the NQN with which a storaged connects to other storageds. It is followed by the server's UUID.
 pub const STORAGED_HOST_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:storaged-host:";
 
-/// NQN under which the storaged of a server connects to others, to bring volumes up to date.
+/// Returns the NQN with which a server's storaged connects to other storageds, for example for an offline resilver.
 pub fn storaged_host_nqn(server: Uuid) -> String {
     format!("{STORAGED_HOST_NQN_PREFIX}{server}")
 }
 
-/// What the NQN begins with under which `ubsctl` reads snapshots; the cluster's UUID follows.
+/// The prefix of the NQN with which `ubsctl` reads snapshots. It is followed by the cluster's UUID.
 pub const READER_HOST_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:reader:";
 
-/// NQN under which snapshots of a cluster are read from its storageds.
+/// Returns the NQN with which snapshots of a cluster are read from its storageds.
 pub fn reader_host_nqn(cluster: Uuid) -> String {
     format!("{READER_HOST_NQN_PREFIX}{cluster}")
 }
@@ -245,23 +247,23 @@ pub fn reader_host_nqn(cluster: Uuid) -> String {
 /// A client host: one clientd, or a standard NVMe host that uses open-access volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
-    /// Its own identity.
+    /// The host's own identity.
     pub uuid: Uuid,
     /// Unique name.
     pub name: String,
     pub host_nqn: String,
-    /// When what its clientd should do last changed: the log index, past all of earlier lineages.
+    /// When the desired state of its clientd last changed: the log index, with the lineage in the high bits.
     pub desired_index: u64,
 }
 
 impl Host {
-    /// Whether it is a standard NVMe host: no clientd, attaches nothing, reports to nobody.
+    /// Returns whether this is a standard NVMe host, which has no clientd, attaches no volumes and sends no reports.
     pub fn is_standard(&self) -> bool {
         !self.host_nqn.starts_with(CLIENTD_NQN_PREFIX)
     }
 }
 
-/// What must differ between two stores of a stride set.
+/// The failure domain: what must differ between the stores that hold replicas of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Wire)]
 pub enum Domain {
     Store,
@@ -285,65 +287,65 @@ impl fmt::Display for Domain {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StrideSet {
     pub stores: Vec<StoreId>,
-    /// The rule it was made under.
+    /// The failure domain that the set was chosen for.
     pub domain: Domain,
 }
 
-/// Where a volume is in its life.
+/// The stage of a volume's lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum Phase {
     /// Some slice has not been confirmed by its storaged.
     Creating,
-    /// All slices are there.
+    /// The volume can be attached.
     Ready,
-    /// Slices are being removed; the volume goes with the last one.
+    /// The slices are being removed. The volume's record is removed with the last one.
     Deleting,
-    /// Ready for nobody but a storaged, which writes what a snapshot shows: see [`Rollback`].
+    /// A storaged is writing a snapshot's contents to the volume, and no host can attach it. See [`Rollback`].
     RollingBack,
 }
 
-/// Who holds a volume. Its epoch is the volume's epoch.
+/// A volume's attachment to a host. Its epoch is the volume's epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     pub host: HostId,
-    /// Minted for this attachment.
+    /// The epoch that was issued for this attachment.
     pub epoch: Epoch,
-    /// The epoch with which the host began to hold it. Since then nobody else has, so a device that
-    /// the host's clientd left in the kernel under this or a later epoch may be taken over.
+    /// The epoch at which the host first attached the volume, with no other holder since. A device that the host's
+    /// clientd left in the kernel under this or a later epoch may therefore be taken over.
     pub since: Epoch,
 }
 
-/// A storaged that brings a volume up to date while nobody uses it.
+/// The offline resilver of a detached volume, and the storaged that is assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Maintenance {
     pub server: ServerId,
-    /// While it is at work: minted for it, the volume's epoch.
+    /// The epoch that was issued to the storaged, while it holds the volume. It is also the volume's epoch.
     pub epoch: Option<Epoch>,
-    /// Log index of the last change that may let it succeed where it has failed.
+    /// The log index of the last change that may let a failed attempt succeed.
     pub due_index: u64,
-    /// An in-sync store has lost its slice, as its storaged says: somebody has to open the stores and see.
+    /// A storaged reported that an in-sync store has lost its slice, so a holder must open the stores and check.
     pub blank: bool,
 }
 
-/// What a volume is known to hold, for who formats it: only [`Content::Unmade`] may be formatted.
+/// What a volume is known to contain. Only a volume that is [`Content::Unmade`] may be formatted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum Content {
-    /// Whatever somebody put there.
+    /// The volume may contain any data.
     #[default]
     Unknown,
-    /// Nobody has ever been given it to write to.
+    /// No host has ever been allowed to write to the volume.
     Unmade,
-    /// This file system.
+    /// An ext4 file system.
     Ext4,
-    /// This file system.
+    /// An XFS file system.
     Xfs,
-    /// Written to as a block device.
+    /// Data that was written to the raw block device.
     Raw,
-    /// This file system, in LUKS.
+    /// An ext4 file system inside LUKS.
     LuksExt4,
-    /// This file system, in LUKS.
+    /// An XFS file system inside LUKS.
     LuksXfs,
-    /// What somebody has written to a block device, in LUKS.
+    /// Raw block data inside LUKS.
     LuksRaw,
 }
 
@@ -352,12 +354,12 @@ pub enum Content {
 pub struct Snapshot {
     /// Unique among the snapshots of the volume.
     pub name: String,
-    /// The leader's wall clock when it was asked for, milliseconds since 1970; for people only.
+    /// The leader's wall clock when the snapshot was requested, in milliseconds since 1970.
     pub created_unix_ms: u64,
     pub state: SnapshotState,
-    /// While it is pending with those of other volumes.
+    /// Its progress in a group snapshot, while the group is pending.
     pub part: Option<Part>,
-    /// It is not of one moment with the others of its group: it goes as soon as it is at an end.
+    /// Its group snapshot was aborted, so it is deleted as soon as it completes.
     pub abandoned: bool,
     #[serde(with = "Since::<12>")]
     pub content: Content,
@@ -368,41 +370,42 @@ pub struct Snapshot {
     pub owner: SnapshotOwner,
 }
 
-/// What a snapshot is in the group that it is pending with.
+/// One volume's part in a pending group snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     pub group: u64,
-    /// Who may speak for the volume: its holder when the group was made, or else the first one before the
-    /// cut. If there was none, whoever ends it.
+    /// The epoch that may hold writes and complete this part: that of the holder when the group was created, or else of
+    /// the first holder before the cut. If this is `None`, any holder may complete the part.
     pub holder: Option<Epoch>,
     pub step: PartStep,
 }
 
-/// How far a part of a group is.
+/// The progress of one volume's part in a group snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PartStep {
     /// Writes of the volume may still belong to the snapshot.
     Waiting,
-    /// No write begins.
+    /// The holder starts no new write.
     Held,
-    /// All were held: writes begin again, and do not belong to the snapshot.
+    /// All volumes were held at once. Writes resume, and do not belong to the snapshot.
     Cut,
     /// Complete on the stores.
     Whole,
 }
 
-/// A snapshot that a view shows, or that a clone begins with.
+/// The snapshot that a view shows, or that a clone starts from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     pub volume: VolumeId,
     pub generation: Generation,
 }
 
-/// A volume that was deleted and can be had back. Times are the leader's wall clock, milliseconds since 1970.
+/// The time that a deleted volume spends in the trash. Times are from the leader's wall clock, in milliseconds since
+/// 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trash {
     pub since_unix_ms: u64,
-    /// From then on it may be removed for good.
+    /// When the retention expires and the volume may be deleted permanently.
     pub until_unix_ms: u64,
 }
 
@@ -413,78 +416,79 @@ pub struct Volume {
     pub map: VolumeMap,
     /// The stride set it took its stores from.
     pub set: SetId,
-    /// Size in blocks that it will have when every slice has it.
+    /// During a growth, the size in blocks that the volume gets when every slice has grown.
     pub growing_to: Option<u64>,
-    /// Slices, one for each seat that is taken, in that order.
+    /// One slice for each occupied replica slot, in slot order.
     pub slices: Vec<Nsid>,
     /// Below this many in-sync replicas of a shard, clientd holds IO.
     pub min_in_sync: u8,
     /// Any known host may do IO on the single slice without a session (standard NVMe hosts).
     pub open_access: bool,
     pub phase: Phase,
-    /// Which host should have it.
+    /// The host that should attach the volume.
     pub desired: Option<HostId>,
     pub attachment: Option<Attachment>,
-    /// The last epoch minted; `Epoch(0)` before the first attach.
+    /// The last epoch that was issued, or `Epoch(0)` before the first attach.
     pub epoch: Epoch,
     /// Version of the membership.
     pub seq: MembershipSeq,
     pub isr: BTreeSet<StoreId>,
-    /// The membership is the newest there ever was. False after a disaster restore, until a clientd
-    /// has asked the stores for their stamps.
+    /// Whether the membership is known to be the newest. False after metad was restored, until a holder has read the
+    /// stamps of the stores.
     pub verified: bool,
-    /// Which storaged should bring it up to date; `None` while a host has it or should have it, and
-    /// once it is whole and no snapshot is pending.
+    /// The offline resilver that the volume needs. `None` while a host has or should have the volume, and when all
+    /// replicas are in sync and no snapshot is pending.
     pub maintenance: Option<Maintenance>,
-    /// The generation that takes the writes; only grows.
+    /// The generation that receives writes. It only increases.
     pub head: Generation,
-    /// The generations before the head that are kept. Those that are missing were deleted.
+    /// The snapshots, by generation. A generation before the head that is missing here was deleted.
     pub snapshots: BTreeMap<Generation, Snapshot>,
-    /// It is a view of this snapshot: read-only, without slices of its own.
+    /// For a view, the snapshot that it shows. A view is read-only and has no slices of its own.
     pub origin: Option<Origin>,
-    /// It is a clone of this snapshot: its slices begin with what those of the other volume show.
+    /// For a clone, the snapshot of its parent that it started from.
     pub clone_of: Option<Origin>,
-    /// Snapshots that were deleted, and that clones still show or a store is being given.
+    /// Retained snapshots: deleted, but still needed by a clone or a resilver.
     pub kept: BTreeMap<Generation, Snapshot>,
-    /// It was taken from a host, which may go on writing until the stores are opened by somebody else. Known
-    /// to be over when a snapshot is complete.
+    /// The volume is unfenced: its previous host may still be writing until another holder opens the stores. Cleared
+    /// when a snapshot completes, which shows that this has happened.
     pub forsaken: bool,
-    /// While it is being rolled back.
+    /// The rollback that is in progress.
     pub rollback: Option<Rollback>,
-    /// Stores that were set back to an older state and have not left the in-sync set yet.
+    /// Stores that were reverted to an old image and have not left the in-sync set yet.
     #[serde(with = "Since::<12>")]
     pub set_back: BTreeSet<StoreId>,
-    /// Stores that will never answer, as long as the membership is not verified.
+    /// Stores that were declared lost while the volume is unverified.
     #[serde(with = "Since::<12>")]
     pub given_up: BTreeSet<StoreId>,
-    /// What people note of it, to find it by.
+    /// Labels by which operators and schedules select the volume.
     #[serde(with = "Since::<12>")]
     pub labels: BTreeMap<String, String>,
-    /// It was deleted, and is kept for a while: nobody can use it.
+    /// Set while the deleted volume is in the trash, where it cannot be used.
     #[serde(with = "Since::<12>")]
     pub trash: Option<Trash>,
-    /// It was deleted, and its snapshots are still wanted: it goes with the last one.
+    /// The volume was deleted, but its snapshots are still needed. It is removed with the last of them.
     #[serde(with = "Since::<12>")]
     pub retired: bool,
     #[serde(with = "Since::<12>")]
     pub content: Content,
-    /// Where whoever deals out volumes wants it, whatever an operator has done since.
+    /// The host on which an orchestrator such as the CSI driver wants the volume, even if an operator has since
+    /// attached or detached it.
     #[serde(with = "Since::<12>")]
     pub published: Option<HostId>,
-    /// Stores that it moves away from, and that it does not need any more. None of them stays.
+    /// Stores whose replicas are no longer needed and are being removed.
     #[serde(with = "Since::<12>")]
     pub leaving: BTreeSet<StoreId>,
-    /// Stores that are to have replicas that were lacking, and have never been in sync.
+    /// Stores that are receiving missing replicas and have never been in sync.
     #[serde(with = "Since::<12>")]
     pub coming: BTreeSet<StoreId>,
-    /// What it has called each store last that came later, or that it has left. The next name comes after that one: who has
-    /// the volume may not have heard, and still speak of what was there before.
+    /// The last alias of each store that the volume has added or left. A new replica on the store gets a later alias,
+    /// because the holder may not know of the change yet and may still refer to the old replica.
     #[serde(with = "Since::<12>")]
     pub left: BTreeMap<StoreId, StoreId>,
-    /// While it is restored from a backup.
+    /// The instant restore that is in progress.
     #[serde(with = "Since::<12>")]
     pub arriving: Option<Arriving>,
-    /// Its backups, by the name of the bucket's file.
+    /// The volume's backups, by bucket name.
     #[serde(with = "Since::<12>")]
     pub backups: BTreeMap<String, Backups>,
     /// The front end requested for the current attachment; [`Via::Auto`] while the volume is not in use.
@@ -501,71 +505,71 @@ pub struct Volume {
     pub reverted: bool,
 }
 
-/// Backups of a volume to one bucket.
+/// The schedule and the latest backup of a volume in one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backups {
-    /// Seconds from one to the next; 0: none are made by themselves.
+    /// The interval between automatic backups, in seconds. 0 means that there is no schedule.
     pub every_s: u64,
-    /// Points that stay; 0: all.
+    /// The number of backups to retain. 0 retains all.
     pub keep: u32,
-    /// When they were scheduled, by the leader's wall clock, milliseconds since 1970.
+    /// When the schedule was created, by the leader's wall clock, in milliseconds since 1970.
     pub since_unix_ms: u64,
-    /// Number of the last point; 0: there is none.
+    /// The number of the latest backup, or 0 if there is none.
     pub last_point: u32,
-    /// When what it shows was.
+    /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,
 }
 
-/// A backup of which a volume does not have all yet. Its first snapshot shows it.
+/// An instant restore in progress. The backup's data becomes the volume's first snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arriving {
-    /// Where it is: see [`Command::RestoreVolume`](super::Command::RestoreVolume).
+    /// The location of the backup. See [`Command::RestoreVolume`](super::Command::RestoreVolume).
     pub backup: String,
-    /// Stores that lack some of it.
+    /// Stores that have not fetched all of the backup yet.
     pub stores: BTreeSet<StoreId>,
 }
 
 impl Volume {
-    /// Deleted, whether it can still be had back or not: others may have its name.
+    /// Returns whether the volume is deleted, even if it can still be restored. Another volume may then use its name.
     pub fn is_deleted(&self) -> bool {
         self.phase == Phase::Deleting || self.is_put_away()
     }
 
-    /// Deleted, and all of it is still there.
+    /// Returns whether the volume is in the trash or retired: deleted, but with its data kept.
     pub fn is_put_away(&self) -> bool {
         self.trash.is_some() || self.retired
     }
 
-    /// Whether metad was restored and still has to learn the volume's state from its stores. An open-access volume has
-    /// one replica and no snapshots, so it is never verified and never waits for that.
+    /// Returns whether metad was restored and still has to learn the volume's state from its stores. An open-access
+    /// volume has one replica and no snapshots, so it is never verified and never waits for that.
     pub const fn awaits_verification(&self) -> bool {
         !self.verified && !self.open_access
     }
 
-    /// The host that has the volume attached or has been asked to attach it.
+    /// Returns the host that has the volume attached or has been asked to attach it.
     pub fn user(&self) -> Option<HostId> {
         self.attachment.map(|held| held.host).or(self.desired)
     }
 
-    /// Whether this epoch may change the membership: that of a host that has the volume, or of a
-    /// storaged that brings it up to date.
+    /// Returns whether this is the epoch of the holder, which may change the membership. The holder is a host, or a
+    /// storaged that runs an offline resilver.
     pub fn is_held_under(&self, epoch: Epoch) -> bool {
         self.holder_epoch() == Some(epoch)
     }
 
-    /// The epoch of who has the volume, if anybody has.
+    /// Returns the holder's epoch, if the volume has a holder.
     pub fn holder_epoch(&self) -> Option<Epoch> {
         let maintained = self.maintenance.and_then(|m| m.epoch);
         self.attachment.map(|a| a.epoch).or(maintained)
     }
 
-    /// The epoch to mint next, of the present lineage.
+    /// Returns the next epoch to issue in the given lineage.
     pub fn next_epoch(&self, lineage: u16) -> Epoch {
         let floor = Epoch::new(lineage, 0).expect("counter zero fits");
         self.epoch.max(floor).next()
     }
 
-    /// Head and snapshots as the data path knows them: with those that are kept for clones.
+    /// Returns the head and the snapshots as the data path sees them, including retained snapshots.
     pub fn generations(&self) -> VolumeGenerations {
         let snapshots = self.snapshots.iter().chain(&self.kept);
         VolumeGenerations {
@@ -575,7 +579,7 @@ impl Volume {
         }
     }
 
-    /// The snapshot that is not complete yet: the newest, if any.
+    /// Returns the snapshot that is not complete yet. Only the newest one can be pending.
     pub fn pending_snapshot(&self) -> Option<(Generation, &Snapshot)> {
         let newest = self.snapshots.last_key_value();
         newest
@@ -583,12 +587,12 @@ impl Volume {
             .map(|(g, s)| (*g, s))
     }
 
-    /// What the pending snapshot is in its group.
+    /// Returns the volume's part in a pending group snapshot.
     pub fn pending_part(&self) -> Option<Part> {
         self.pending_snapshot().and_then(|(_, s)| s.part)
     }
 
-    /// Whether there is a snapshot that who has the volume must bring to an end.
+    /// Returns whether there is a snapshot that the holder still has to complete.
     pub fn has_unfinished_snapshot(&self) -> bool {
         let whole = self
             .pending_part()
@@ -601,8 +605,8 @@ impl Volume {
         all.find(|(_, s)| s.name == name).map(|(g, s)| (*g, s))
     }
 
-    /// One store for each place, as if it did not move: one that is in sync, and stays if there is such. Nobody where all
-    /// are leaving for good.
+    /// Picks one store for each shard group, ignoring moves in progress. Prefers a store that is in sync, and then one
+    /// that is not leaving. Omits shard groups whose stores are all leaving.
     fn resting(&self) -> BTreeMap<Place, StoreId> {
         let mut resting = BTreeMap::new();
         for (seat, store) in self.map.seats() {
@@ -616,7 +620,7 @@ impl Volume {
         resting
     }
 
-    /// Its map with one store for each position of the first layer, as if it did not move.
+    /// Returns the volume map with one store at each position of the first replica set, ignoring moves in progress.
     pub fn resting_map(&self) -> VolumeMap {
         let resting = self.resting();
         let at = |position| {
@@ -631,7 +635,8 @@ impl Volume {
         }
     }
 
-    /// The same of all layers, with the stores where they are: what a clone lies on.
+    /// Like `resting_map`, but for all replica sets and with each store in its current slot. A new clone is placed on
+    /// this map.
     pub fn resting_seats(&self) -> VolumeMap {
         let resting: BTreeSet<StoreId> = self.resting().into_values().collect();
         let mut map = self.map.clone();
@@ -644,32 +649,34 @@ impl Volume {
         map
     }
 
-    /// Whether all who are at a place are leaving for good.
+    /// Returns whether all stores of a shard group are leaving.
     pub fn is_left(&self, place: Place) -> bool {
         let mut there = self.map.stores_at(place);
         there.all(|store| self.leaving.contains(&store))
     }
 
-    /// What another volume calls the part that lies beside this one: of a clone, or of what it looks through to.
+    /// Returns the alias under which `other`, a clone or the parent, has the same shard group on the same disk as
+    /// `store`.
     pub fn beside(&self, store: StoreId, other: &Self) -> Option<StoreId> {
         let place = self.map.place_of_store(store)?;
         let mut there = other.map.stores_at(place);
         there.find(|theirs| theirs.disk() == store.disk())
     }
 
-    /// What a store is called that has parts of it, once for each.
+    /// Iterates over the aliases under which a disk holds replicas of the volume.
     pub fn parts_on(&self, disk: StoreId) -> impl Iterator<Item = StoreId> + '_ {
         let stores = self.map.seats().map(|(_, store)| store);
         stores.filter(move |store| store.disk() == disk)
     }
 
-    /// Its slices, unless it is being deleted: seat, store and number.
+    /// Iterates over the replica slot, store and NSID of each slice. The result is not valid while the volume is being
+    /// deleted.
     pub fn parts(&self) -> impl Iterator<Item = (u16, StoreId, Nsid)> + '_ {
         let seats = self.map.seats().zip(&self.slices);
         seats.map(|((seat, store), nsid)| (seat, store, *nsid))
     }
 
-    /// Whether whoever brings it up to date has nothing to do but to copy.
+    /// Returns whether copying data to stale replicas is the only work left for an offline resilver.
     pub fn lacks_copies_alone(&self) -> bool {
         self.verified
             && !self.has_unfinished_snapshot()
@@ -679,7 +686,7 @@ impl Volume {
             && self.leaving.is_disjoint(&self.isr)
     }
 
-    /// Stores that are not in the in-sync set.
+    /// Iterates over the volume's stores that are not in the in-sync set.
     pub fn out_of_sync(&self) -> impl Iterator<Item = StoreId> + '_ {
         let stores = self.map.seats().map(|(_, store)| store);
         stores.filter(|s| !self.isr.contains(s))
@@ -690,17 +697,17 @@ impl Volume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub volume: VolumeId,
-    /// The store, as the volume calls it.
+    /// The store, by the alias that the volume uses for it.
     pub store: StoreId,
-    /// Its seat.
+    /// The replica slot.
     pub position: u16,
-    /// Bytes it can grow to.
+    /// The provisioned size: the number of bytes that the slice can grow to.
     pub promised_bytes: u64,
-    /// It is there, says its storaged, or who has brought it up to date.
+    /// The slice exists: its storaged confirmed it, or a holder added it to the in-sync set.
     pub confirmed: bool,
-    /// Blocks of the volume that it reaches to, as its storaged said last.
+    /// The volume size that the slice covers, in blocks, as last reported by its storaged.
     pub size_blocks: u64,
-    /// The volume has moved away; the storaged removes what is left.
+    /// The volume has left the store, and the storaged should remove the slice.
     #[serde(with = "Since::<12>")]
     pub dropped: bool,
 }
@@ -714,13 +721,13 @@ pub struct ClientMemory {
 }
 
 impl State {
-    /// The cluster's level; the first one before it has an identity.
+    /// Returns the cluster's level, or the first level if the cluster is not initialised yet.
     pub fn level(&self) -> Level {
         self.cluster.as_ref().map_or(Level::FIRST, |c| c.level)
     }
 
-    /// When metad was last restored; 0 if it never was. Below level 13 the time is known only while the event log
-    /// still has the event.
+    /// Returns when metad was last restored, or 0 if it never was. Below level 13 the time is known only while the
+    /// event log still has the event.
     pub fn restored_unix_ms(&self) -> u64 {
         match &self.cluster {
             Some(cluster) if cluster.lineage > 1 && cluster.level < Level(13) => {
@@ -732,7 +739,7 @@ impl State {
         }
     }
 
-    /// The volume of a name; one that is deleted only if no other has the name.
+    /// Finds a volume by name. Returns a deleted volume only if no live one has the name.
     pub fn volume_named(&self, name: &str) -> Option<(VolumeId, &Volume)> {
         let mut named = self.volumes.with(VolumeMark::Name(name.to_owned()));
         let first = named.next()?;
@@ -744,7 +751,7 @@ impl State {
         Some((*best.0, best.1))
     }
 
-    /// The named schedules, in the order of their names.
+    /// Iterates over the named schedules, in the order of their names.
     pub fn schedules(&self) -> impl Iterator<Item = &Schedule> {
         self.cluster.iter().flat_map(|c| c.schedules.values())
     }
@@ -767,13 +774,13 @@ impl State {
             .map(|(id, s)| (*id, s))
     }
 
-    /// Snapshots of all volumes, with those that are kept for clones.
+    /// Counts the snapshots of all volumes, including retained snapshots.
     pub fn snapshot_count(&self) -> usize {
         let of = |v: &Volume| v.snapshots.len() + v.kept.len();
         self.volumes.values().map(of).sum()
     }
 
-    /// Names of the volumes of a group whose part is at most that far, and not whole.
+    /// Iterates over the names of a group's volumes whose part is incomplete and not past `step`.
     pub fn behind_in_group(&self, group: u64, step: PartStep) -> impl Iterator<Item = &String> {
         let members = self.groups.get(&group).into_iter().flatten();
         let volumes = members.filter_map(|(id, _)| self.volumes.get(id));
@@ -784,7 +791,8 @@ impl State {
         volumes.filter(far).map(|v| &v.name)
     }
 
-    /// Clones of a snapshot, or of any of the volume; also those that are being deleted.
+    /// Iterates over the clones of one snapshot, or of all snapshots of the volume. Includes clones that are being
+    /// deleted.
     pub fn clones_of(
         &self,
         volume: VolumeId,
@@ -798,41 +806,42 @@ impl State {
         volumes.filter(move |v| v.clone_of.is_some_and(begins))
     }
 
-    /// Whether a store has made its slice of a volume. That of a clone is made when what it begins with is whole there.
+    /// Returns whether a store has created its slice of a volume. A clone's slice is created only when the parent's
+    /// snapshot is complete on that store.
     pub fn has_slice(&self, volume: &Volume, store: StoreId) -> bool {
         let mut parts = volume.parts();
         parts.any(|(_, s, nsid)| s == store && self.slices[&nsid].confirmed)
     }
 
-    /// Whether the stores are to let go of a volume: it is being deleted, and its clones are gone.
+    /// Returns whether the stores should remove a volume's slices: it is being deleted, and its clones are gone.
     pub fn is_to_go(&self, id: VolumeId) -> bool {
         let deleting = |v: &Volume| v.phase == Phase::Deleting;
         self.volumes.get(&id).is_some_and(deleting) && self.clones_of(id, None).next().is_none()
     }
 
-    /// A store, whichever part of a volume is meant.
+    /// Finds a store by its ID or by one of its aliases.
     pub fn store(&self, id: StoreId) -> Option<&Store> {
         self.stores.get(&id.disk())
     }
 
-    /// What must differ between the stores of a volume.
+    /// Returns the failure domain of a volume.
     pub fn domain_of(&self, volume: &Volume) -> Option<&Domain> {
         self.sets.get(&volume.set).map(|set| &set.domain)
     }
 
-    /// What is wanted of a store: as of its server, unless more is wanted of it alone.
+    /// Returns a store's effective admin state: the stricter of its own and its server's.
     pub fn standing_of(&self, store: &Store) -> Standing {
         let server = self.servers.get(&store.server);
         server.map_or(store.standing, |s| s.standing().max(store.standing))
     }
 
-    /// Where a store is reached; `None`: its server is forgotten.
+    /// Returns a store's address, or `None` if its server was removed.
     pub fn address_of(&self, store: &Store) -> Option<SocketAddr> {
         let server = self.servers.get(&store.server)?;
         Some(store.address.unwrap_or(server.address))
     }
 
-    /// Bytes promised to slices, by store; stores without slices are absent.
+    /// Returns the provisioned bytes of each store. Stores without slices are omitted.
     pub fn promised_bytes(&self) -> BTreeMap<StoreId, u64> {
         let of_store = |(mark, bytes)| match mark {
             SliceMark::Store(store) => Some((store, bytes)),
@@ -841,12 +850,12 @@ impl State {
         self.slices.totals().filter_map(of_store).collect()
     }
 
-    /// How far stores may be filled.
+    /// Returns the cluster's space limits.
     pub fn space_limits(&self) -> SpaceLimits {
         self.cluster.as_ref().map(|c| c.space).unwrap_or_default()
     }
 
-    /// Bytes a store of this size may promise.
+    /// Returns how many bytes may be provisioned on a store of this size.
     pub fn promisable_bytes(&self, size_bytes: u64) -> u64 {
         let percent = self.space_limits().overcommit_percent;
         u64::try_from(u128::from(size_bytes) * u128::from(percent) / 100).unwrap_or(u64::MAX)

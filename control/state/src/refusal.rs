@@ -1,15 +1,15 @@
-//! Typed refusals: what was wrong, as a sentence, and what helps.
+//! Typed refusals of commands. Each has a code, a sentence that states the problem, and a remedy.
 
 use serde::{Deserialize, Serialize};
 use shardmap::level::Level;
 use std::fmt;
 use ubs_capnp::Wire;
 
-/// What kind of refusal; stable names, part of the RPC and of `ubsctl`'s JSON.
+/// The kind of a refusal. The names are stable, because they are part of the RPC and of `ubsctl`'s JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RefusalCode {
     NotInitialised,
-    /// The thing belongs to, or names, another cluster.
+    /// The object belongs to, or names, another cluster.
     WrongCluster,
     /// Another volume, server or host has the name.
     NameTaken,
@@ -17,22 +17,22 @@ pub enum RefusalCode {
     Invalid,
     /// Too few servers (failure domains) for the replicas.
     TooFewServers,
-    /// Stores have no room for more promises.
+    /// The stores have too little free or provisionable space.
     NoRoom,
-    /// Another host has it, or shall have it.
+    /// Another host has attached the volume, or has been asked to.
     AttachedElsewhere,
-    /// It is attached, so it cannot go away.
+    /// The operation requires a detached volume.
     StillAttached,
-    /// Its slices are not all there yet, or it is being deleted.
+    /// The volume or snapshot is in the wrong state, for example still being created or already being deleted.
     NotReady,
-    /// The host was not asked to attach it.
+    /// The sender was not asked to attach the volume.
     NotDesired,
     /// Some shard would be left without an in-sync replica.
     LastReplica,
     Limit,
-    /// The client's sequence number is older than what is remembered.
+    /// The client's sequence number is older than the oldest remembered reply.
     TooOld,
-    /// The cluster's level is too low for it, or too high for the program that asks.
+    /// The cluster's level is too low for the request, or too high for the program that sent it.
     Schema,
     StillUsed,
 }
@@ -58,7 +58,7 @@ impl RefusalCode {
         Self::StillUsed,
     ];
 
-    /// The stable name.
+    /// Returns the stable name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NotInitialised => "NotInitialised",
@@ -81,7 +81,7 @@ impl RefusalCode {
     }
 }
 
-/// A command was understood and not carried out; nothing changed.
+/// The reason why a well-formed command was rejected. A refused command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, Wire)]
 pub struct Refusal {
     pub code: RefusalCode,
@@ -111,7 +111,7 @@ impl Refusal {
         }
     }
 
-    /// `no <kind> <name>`, with where to look.
+    /// Returns the refusal for a missing object, with the command that lists the existing ones.
     pub fn not_found(kind: &str, name: impl fmt::Display) -> Self {
         Self::new(
             RefusalCode::NotFound,
@@ -120,7 +120,8 @@ impl Refusal {
         )
     }
 
-    /// A request needs a higher level than the cluster's. This refusal is never part of the replicated state.
+    /// Returns the refusal for a request that needs a higher level than the cluster's. It is never part of the
+    /// replicated state.
     pub fn needs_level(required: Level, level: Level) -> Self {
         Self::new(
             RefusalCode::Schema,

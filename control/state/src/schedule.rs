@@ -10,7 +10,7 @@ use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 use ubs_capnp::Wire;
 
-/// What created a snapshot, and may therefore delete it automatically.
+/// The creator of a snapshot, which may therefore delete it automatically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum SnapshotOwner {
     /// The operator or the CSI driver. Below level 13, every snapshot has this owner.
@@ -96,14 +96,15 @@ pub struct RunRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
 pub enum RunOutcome {
-    /// With the number of the backup, or 0 for a snapshot.
+    /// Holds the number of the backup, or 0 for a snapshot.
     Succeeded(u32),
     Failed(String),
     /// The run did nothing, and the schedule is still due.
     Cancelled,
 }
 
-/// The key under which runs of a `ubsctl backup schedule` schedule are recorded. No schedule name contains a colon.
+/// Returns the key under which runs of a `ubsctl backup schedule` schedule are recorded. It cannot collide with a named
+/// schedule, because no schedule name contains a colon.
 pub fn unnamed_schedule(bucket: &str) -> String {
     format!("{UNNAMED_PREFIX}{bucket}")
 }
@@ -111,7 +112,8 @@ pub fn unnamed_schedule(bucket: &str) -> String {
 pub(crate) const UNNAMED_PREFIX: &str = "bucket:";
 
 impl Selector {
-    /// Views and open-access volumes have no snapshots, so no selector covers them.
+    /// Returns whether the selector covers a volume. Views and open-access volumes have no snapshots, so they are never
+    /// covered.
     pub fn covers(&self, id: VolumeId, volume: &Volume) -> bool {
         let selected = match self {
             Self::Volume(only) => *only == id,
@@ -125,7 +127,7 @@ impl Timing {
     /// The value of `weekdays` that selects all seven days.
     pub const EVERY_DAY: u8 = 0x7f;
 
-    /// The longest time between two runs, in seconds, without regard to daylight saving time.
+    /// Returns the longest time between two runs, in seconds, without regard to daylight saving time.
     pub fn period_s(self) -> u64 {
         match self {
             Self::Every(seconds) => seconds,
@@ -140,7 +142,7 @@ impl Timing {
 }
 
 impl Retention {
-    /// The name and count of each tier, from the finest to the coarsest.
+    /// Returns the name and count of each tier, from the finest to the coarsest.
     pub const fn tiers(&self) -> [(&'static str, u32); 6] {
         [
             ("last", self.last),
@@ -158,14 +160,14 @@ impl Retention {
 }
 
 impl RunRecord {
-    /// Whether a scheduler holds the lease on a run. A step of the clock in either direction ends the lease.
+    /// Returns whether a scheduler holds the lease on a run. A clock step in either direction can end the lease.
     pub const fn is_running(&self, now_unix_ms: u64) -> bool {
         self.renewed_unix_ms > 0
             && self.renewed_unix_ms.abs_diff(now_unix_ms) < limits::RUN_LEASE_MS
     }
 
-    /// The time since the last successful run, or since `since_unix_ms` if that is later. A time that is more than one
-    /// period in the future was recorded while the clock was wrong, and is ignored.
+    /// Returns the time since the last successful run, or since `since_unix_ms` if that is later. A time that is more
+    /// than one period in the future was recorded while the clock was wrong, and is ignored.
     pub fn age_ms(&self, now_unix_ms: u64, timing: Timing) -> u64 {
         let latest = now_unix_ms.saturating_add(timing.period_s() * 1000);
         let times = [self.succeeded_unix_ms, self.since_unix_ms].into_iter();

@@ -1,4 +1,5 @@
-//! Numbers for the commands of one client, none so far from the oldest that it may repeat that its reply is forgotten.
+//! Assigns sequence numbers to one client's commands. It never runs so far ahead of the oldest unanswered command that
+//! metad would forget the reply to it, so a retry is always recognised.
 
 use super::limits::REPLIES_PER_CLIENT_MAX;
 use std::collections::BTreeSet;
@@ -6,12 +7,12 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default)]
 pub struct Sequence {
     last: u64,
-    /// Commands without an answer.
+    /// The commands that have no answer yet.
     open: BTreeSet<u64>,
 }
 
 impl Sequence {
-    /// For the next command; `None`: an older one has to end first.
+    /// Returns the number for the next command, or `None` if an older command must end first.
     pub fn begin(&mut self) -> Option<u64> {
         let next = self.last + 1;
         let oldest = self.open.first().copied().unwrap_or(next);
@@ -23,7 +24,7 @@ impl Sequence {
         Some(next)
     }
 
-    /// It was answered, or is not repeated any more.
+    /// Records that a command was answered, or will not be retried.
     pub fn end(&mut self, number: u64) {
         self.open.remove(&number);
     }

@@ -1,8 +1,8 @@
-//! Records by id, and by what else they are looked for.
+//! A table of records with lookup by ID and by secondary index keys (marks).
 //!
-//! They lie in chunks that copies share, so that a snapshot of many costs the thread that answers next to nothing. The
-//! index follows from the records: it is not stored, copies for snapshots go without, and what is found is the same with
-//! it and without.
+//! Records are stored in copy-on-write chunks, so a Raft snapshot of a large table costs the request thread almost
+//! nothing. The index is derived from the records. It is not stored, copies for snapshots omit it, and queries return
+//! the same results with and without it.
 
 use serde::de::{Deserialize, Deserializer};
 use serde::ser::{Serialize, Serializer};
@@ -14,24 +14,24 @@ use std::sync::Arc;
 /// How many changes a table remembers for [`Table::changed_after`].
 const JOURNAL_MAX: usize = 4096;
 
-/// An id of records.
+/// The primary key of a record.
 pub trait Id: Copy + Ord + fmt::Debug {
-    /// The lowest one.
+    /// The lowest ID.
     const FIRST: Self;
 
-    /// Which records lie together; never falls while ids grow.
+    /// Returns the chunk that holds this ID. A higher ID must never have a lower chunk.
     fn chunk(self) -> u32;
 }
 
-/// What a table can hold.
+/// A value that a table can hold.
 pub trait Record: Clone {
-    /// Something that it is looked for by.
+    /// A secondary index key.
     type Mark: Clone + Ord + fmt::Debug;
 
-    /// All that it is looked for by now.
+    /// Returns all of the record's current index keys.
     fn marks(&self) -> Vec<Self::Mark>;
 
-    /// An amount that the table sums up under a mark ([`Table::totals`]).
+    /// Returns an amount that the table sums under an index key ([`Table::totals`]).
     fn amount(&self) -> Option<(Self::Mark, u64)> {
         None
     }
@@ -53,7 +53,7 @@ impl<M> Indexed<M> {
     }
 }
 
-/// For each mark, the number of records that have an amount under it, and the sum of these amounts.
+/// For each index key, the number of records that have an amount under it, and the sum of these amounts.
 type Totals<M> = BTreeMap<M, (usize, u64)>;
 
 fn add_to<M: Ord>(totals: &mut Totals<M>, (mark, amount): (M, u64)) {
@@ -71,14 +71,14 @@ fn subtract_from<M: Ord>(totals: &mut Totals<M>, (mark, amount): (M, u64)) {
     }
 }
 
-/// Records by id, as a `BTreeMap` has them.
+/// An ordered map from IDs to records, like `BTreeMap`, with a secondary index.
 #[derive(Clone)]
 pub struct Table<K: Id, V: Record> {
     chunks: BTreeMap<u32, Arc<BTreeMap<K, V>>>,
     len: usize,
-    /// `None`: records are looked at one by one.
+    /// The secondary index. If it is `None`, queries scan all records.
     index: Option<BTreeSet<(V::Mark, K)>>,
-    /// Records that may have changed since the index was brought up to date, with their marks there.
+    /// Records that may have changed since the last reindex, with the keys that the index has for them.
     changed: BTreeMap<K, Indexed<V::Mark>>,
     /// Part of the index, and valid only with it.
     totals: Totals<V::Mark>,
@@ -89,27 +89,27 @@ pub struct Table<K: Id, V: Record> {
 }
 
 impl<K: Id, V: Record> Table<K, V> {
-    /// How many there are.
+    /// Returns the number of records.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is none.
+    /// Returns whether the table has no records.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// One of them.
+    /// Returns the record with this ID.
     pub fn get(&self, id: &K) -> Option<&V> {
         self.chunks.get(&id.chunk())?.get(id)
     }
 
-    /// Whether it is there.
+    /// Returns whether a record has this ID.
     pub fn contains_key(&self, id: &K) -> bool {
         self.get(id).is_some()
     }
 
-    /// One of them, to change it.
+    /// Returns the record with this ID for modification, and flags it for reindexing.
     pub fn get_mut(&mut self, id: &K) -> Option<&mut V> {
         let chunk = self.chunks.get_mut(&id.chunk())?;
         let record = Arc::make_mut(chunk).get_mut(id)?;
@@ -118,7 +118,7 @@ impl<K: Id, V: Record> Table<K, V> {
         Some(record)
     }
 
-    /// All of them, to change them.
+    /// Iterates over all records for modification, and flags them for reindexing.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         let Self {
             chunks, changed, ..
@@ -133,7 +133,7 @@ impl<K: Id, V: Record> Table<K, V> {
         })
     }
 
-    /// Adds one, or replaces it.
+    /// Inserts or replaces a record, and returns the previous one.
     pub fn insert(&mut self, id: K, record: V) -> Option<V> {
         let chunk = self.chunks.entry(id.chunk()).or_default();
         let before = Arc::make_mut(chunk).insert(id, record);
@@ -143,7 +143,7 @@ impl<K: Id, V: Record> Table<K, V> {
         before
     }
 
-    /// Takes one away.
+    /// Removes a record and returns it.
     pub fn remove(&mut self, id: &K) -> Option<V> {
         let chunk = self.chunks.get_mut(&id.chunk())?;
         let chunk = Arc::make_mut(chunk);
@@ -157,12 +157,12 @@ impl<K: Id, V: Record> Table<K, V> {
         Some(gone)
     }
 
-    /// All, by id.
+    /// Iterates over all IDs and records, in order of ID.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.chunks.values().flat_map(|chunk| chunk.iter())
     }
 
-    /// Those with a higher id, by id; without one, all.
+    /// Iterates in order over the records with an ID above `id`, or over all records if `id` is `None`.
     pub fn after(&self, id: Option<K>) -> impl Iterator<Item = (&K, &V)> {
         let first = id.map_or(0, K::chunk);
         let chunks = self.chunks.range(first..);
@@ -170,22 +170,22 @@ impl<K: Id, V: Record> Table<K, V> {
         all.skip_while(move |(other, _)| id.is_some_and(|id| **other <= id))
     }
 
-    /// All records, by id.
+    /// Iterates over all records, in order of ID.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, record)| record)
     }
 
-    /// All ids.
+    /// Iterates over all IDs, in order.
     pub fn keys(&self) -> impl Iterator<Item = &K> {
         self.iter().map(|(id, _)| id)
     }
 
-    /// The one with the highest id.
+    /// Returns the record with the highest ID.
     pub fn last_key_value(&self) -> Option<(&K, &V)> {
         self.chunks.last_key_value()?.1.last_key_value()
     }
 
-    /// Those that have a mark, by id.
+    /// Iterates over the records that have an index key, in order of ID.
     pub fn with(&self, mark: V::Mark) -> impl Iterator<Item = (&K, &V)> {
         let ids: BTreeSet<K> = match &self.index {
             None => self.keys().copied().collect(),
@@ -206,7 +206,8 @@ impl<K: Id, V: Record> Table<K, V> {
         records.filter(move |(id, record)| is_sure(id) || record.marks().contains(&mark))
     }
 
-    /// The sum of [`Record::amount`] for each mark. With an index, the cost does not depend on the number of records.
+    /// Returns the sum of [`Record::amount`] for each index key. With an index, the cost does not depend on the number
+    /// of records.
     pub fn totals(&self) -> impl Iterator<Item = (V::Mark, u64)> {
         let totals = if self.index.is_some() && self.changed.is_empty() {
             self.totals.clone()
@@ -216,8 +217,8 @@ impl<K: Id, V: Record> Table<K, V> {
         totals.into_iter().map(|(mark, (_, sum))| (mark, sum))
     }
 
-    /// The ids of the records that entries after `log_index` may have added, changed or removed, possibly with repetitions.
-    /// `None` if the journal does not reach back that far.
+    /// Returns the IDs of the records that entries after `log_index` may have added, changed or removed, possibly with
+    /// repetitions. Returns `None` if the journal does not reach back that far.
     pub fn changed_after(&self, log_index: u64) -> Option<impl ExactSizeIterator<Item = K>> {
         let is_current = self.index.is_some() && self.changed.is_empty();
         let first = self.journal.partition_point(|(at, _)| *at <= log_index);
@@ -235,7 +236,7 @@ impl<K: Id, V: Record> Table<K, V> {
         self.journal.push_back((log_index, id));
     }
 
-    /// Brings the index up to date with the entry at `log_index`. Returns the marks that records have gained or lost.
+    /// Updates the index after the entry at `log_index`. Returns the index keys that records have gained or lost.
     pub(super) fn reindex(&mut self, log_index: u64) -> Vec<V::Mark> {
         let changed = std::mem::take(&mut self.changed);
         let Some(mut index) = self.index.take() else {
@@ -281,7 +282,7 @@ impl<K: Id, V: Record> Table<K, V> {
             .collect()
     }
 
-    /// Whether the index, if there is one, is what follows from the records.
+    /// Returns whether the index, if there is one, matches the records.
     pub(super) fn is_sound(&self) -> bool {
         let Some(index) = &self.index else {
             return true;
@@ -296,7 +297,7 @@ impl<K: Id, V: Record> Table<K, V> {
                 .eq(fresh.iter().filter(is_up_to_date))
     }
 
-    /// The same records without an index: to be written.
+    /// Returns a copy without the index, for serialisation.
     pub(super) fn bare(&self) -> Self {
         Self {
             chunks: self.chunks.clone(),
@@ -385,7 +386,7 @@ mod test {
         }
     }
 
-    /// Looked for by its digits.
+    /// A number is indexed by its last two digits.
     impl Record for u32 {
         type Mark = u32;
 
@@ -441,9 +442,10 @@ mod test {
     }
 
     proptest! {
-        /// Whatever happens, it holds what a plain map holds, finds what one by one would be found, and copies stay.
+        /// After any operations the table equals a plain map, index queries match a full scan, and copies are
+        /// unchanged.
         #[test]
-        fn a_table_is_a_map_that_also_finds(deeds in prop::collection::vec(any_deed(), 0..60)) {
+        fn a_table_is_a_map_with_a_lookup(deeds in prop::collection::vec(any_deed(), 0..60)) {
             let (mut table, mut map) = (Table::<u16, u32>::default(), BTreeMap::new());
             let mut copies = Vec::new();
             for deed in deeds {
@@ -481,7 +483,7 @@ mod test {
     }
 
     #[test]
-    fn an_index_that_is_wrong_is_found() {
+    fn a_corrupt_index_is_detected() {
         let mut table: Table<u16, u32> = [(1, 12), (9, 34)].into_iter().collect();
         table.reindex(0);
         assert!(table.is_sound());

@@ -1,4 +1,4 @@
-//! The state machine's promises.
+//! Tests of the state machine's basic commands and invariants.
 
 mod commands;
 mod history;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 #[test]
-fn nothing_happens_before_the_cluster_has_an_identity() {
+fn commands_are_refused_before_the_cluster_is_initialised() {
     let mut it = Cluster0::default();
     assert_eq!(it.refused(server(1)), RefusalCode::NotInitialised);
     assert_eq!(
@@ -171,7 +171,7 @@ fn a_standard_host_is_admitted_and_attaches_nothing() {
 }
 
 #[test]
-fn a_host_with_a_volume_is_not_forgotten() {
+fn a_host_with_a_volume_cannot_be_removed() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let grant = it.attach(1);
@@ -190,7 +190,7 @@ fn a_host_with_a_volume_is_not_forgotten() {
 
 /// A volume could otherwise not be deleted after the loss of one of its stores.
 #[test]
-fn a_lost_store_is_forgotten_once_nothing_wanted_is_on_it() {
+fn a_lost_store_can_be_removed_once_it_holds_no_live_volume() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let forget = Command::RemoveStore { store: StoreId(3) };
@@ -225,7 +225,7 @@ fn a_lost_store_is_forgotten_once_nothing_wanted_is_on_it() {
 }
 
 #[test]
-fn a_cordoned_server_takes_nothing_new() {
+fn a_cordoned_server_receives_no_new_slices() {
     let mut it = Cluster0::with_servers(3);
     let cordon = Command::SetServerStanding {
         server: ServerId(2),
@@ -261,7 +261,7 @@ fn volumes_share_the_catalogue() {
 }
 
 #[test]
-fn a_second_attach_is_refused_until_the_holder_lets_go() {
+fn a_second_attach_is_refused_until_the_holder_detaches() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let first = it.attach(1);
@@ -288,7 +288,7 @@ fn a_second_attach_is_refused_until_the_holder_lets_go() {
 }
 
 #[test]
-fn a_host_is_told_that_an_attachment_has_ended_although_it_is_to_have_the_volume() {
+fn a_host_learns_of_a_forced_detach_even_if_it_should_attach_again() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let first = it.attach(1).epoch;
@@ -304,7 +304,7 @@ fn a_host_is_told_that_an_attachment_has_ended_although_it_is_to_have_the_volume
 }
 
 #[test]
-fn attaching_unasked_is_refused() {
+fn an_attach_that_was_not_requested_is_refused() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let attach = asks::attach(VOL, 1);
@@ -332,7 +332,7 @@ fn the_same_host_attaching_again_gets_a_newer_epoch() {
 }
 
 #[test]
-fn membership_changes_only_for_the_holder_who_knows_the_current_one() {
+fn only_the_holder_with_the_current_version_can_change_the_membership() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let grant = it.attach(1);
@@ -342,7 +342,7 @@ fn membership_changes_only_for_the_holder_who_knows_the_current_one() {
         it.run(set(grant.epoch, seq, &[1, 2])),
         Reply::IsrSet(MembershipSeq(seq + 1))
     );
-    // The same question again, from another client run that lost the answer.
+    // The same request again, from a restarted client that lost the answer.
     let again = it.run_as(9, 1, set(grant.epoch, seq, &[1, 2]));
     assert_eq!(again, Reply::IsrSet(MembershipSeq(seq + 1)));
     assert_eq!(
@@ -397,7 +397,7 @@ fn every_shard_keeps_a_replica_in_a_wide_set() {
 }
 
 #[test]
-fn a_deleted_volume_goes_with_its_last_slice_and_frees_its_name_at_once() {
+fn a_deleted_volume_frees_its_name_at_once_and_is_removed_with_its_last_slice() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.run(asks::delete(VOL, false));
@@ -496,7 +496,7 @@ fn holders_are_sent_to_the_address_of_a_store_if_it_has_one() {
 }
 
 #[test]
-fn a_repeated_command_is_answered_as_the_first_time() {
+fn a_retried_command_gets_the_same_reply() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.run(asks::desire(VOL, 1));
@@ -509,7 +509,7 @@ fn a_repeated_command_is_answered_as_the_first_time() {
 }
 
 #[test]
-fn a_sequence_number_older_than_the_memory_is_refused_not_repeated() {
+fn a_sequence_number_older_than_the_remembered_replies_is_refused() {
     let mut it = Cluster0::with_servers(3);
     let note = || Command::Note {
         subject: Subject::Cluster,
@@ -525,7 +525,7 @@ fn a_sequence_number_older_than_the_memory_is_refused_not_repeated() {
 }
 
 #[test]
-fn a_command_whose_answer_is_lost_is_known_however_many_come_after_it() {
+fn a_retry_is_recognised_however_many_commands_follow_it() {
     let mut it = Cluster0::with_servers(3);
     let note = |text: u64| Command::Note {
         subject: Subject::Cluster,
@@ -551,7 +551,7 @@ fn a_command_whose_answer_is_lost_is_known_however_many_come_after_it() {
 }
 
 #[test]
-fn the_event_log_is_bounded_and_counts_without_holes() {
+fn the_event_log_is_bounded_and_numbered_without_gaps() {
     let mut it = Cluster0::with_servers(1);
     for i in 0..limits::EVENTS_MAX + 10 {
         let text = i.to_string();
@@ -563,8 +563,8 @@ fn the_event_log_is_bounded_and_counts_without_holes() {
     assert_eq!(it.state.events.len(), limits::EVENTS_MAX);
 }
 
-/// A generation that is what it must not become: new ones only begin at the head, what is complete
-/// stays so until it is deleted, and what is deleted stays so.
+/// Returns a generation that made an illegal transition. A new snapshot begins only at the head, a complete one stays
+/// complete until it is deleted, and a deleted one never returns.
 fn generations_moved_back(before: &Volume, after: &Volume) -> Option<Generation> {
     if after.head < before.head {
         return Some(after.head);
@@ -634,7 +634,7 @@ proptest! {
 }
 
 #[test]
-fn a_host_that_attaches_again_has_held_the_volume_all_along() {
+fn a_repeated_attach_by_the_same_host_keeps_held_since() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let first = it.attach(1);
@@ -671,7 +671,7 @@ fn put_snapshots(state: &mut State, head: u32, snapshots: &[(u32, SnapshotState,
 }
 
 #[test]
-fn fsck_finds_what_it_should() {
+fn fsck_detects_each_kind_of_corruption() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.attach(1);

@@ -1,4 +1,5 @@
-//! What messages have of commands and wishes in another form, so that no line beside a field can say it.
+//! Hand-written Cap'n Proto conversions for the commands and desired states whose schema form cannot be described with
+//! a `#[wire]` attribute.
 
 use super::command::{Command, NewSpaceLimits};
 use super::desire::DesiredSlice;
@@ -8,7 +9,7 @@ use shardmap::units::VolumeId;
 use ubs_capnp::control_capnp as wire;
 use ubs_capnp::wire::{Decoded, Wire, Written as _, malformed};
 
-/// Two members of the union: releases that knew no snapshots deleted none.
+/// `DeleteVolume` maps to two union members, because releases that had no snapshots never deleted any.
 pub(super) mod delete_volume {
     use super::*;
 
@@ -41,7 +42,7 @@ pub(super) mod delete_volume {
     }
 }
 
-/// 0: as it is. As no time at all is one, too, the message has a second more.
+/// In the message, 0 means unchanged. A duration of zero is also valid, so durations are sent as seconds plus one.
 pub(super) mod space_limits {
     use super::*;
 
@@ -73,7 +74,7 @@ pub(super) mod space_limits {
     }
 }
 
-/// `None`: there are none in the message.
+/// `None` is encoded as an unset `generations` field.
 pub(super) mod generations {
     use super::*;
 
@@ -89,7 +90,7 @@ pub(super) mod generations {
     }
 }
 
-/// By its name.
+/// A refusal code is encoded as its name.
 impl Wire for RefusalCode {
     type Put<'a> = &'static str;
     type Got<'a> = capnp::Result<capnp::text::Reader<'a>>;

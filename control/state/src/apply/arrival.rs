@@ -1,9 +1,11 @@
-//! Volumes that are restored from a backup, and can be used meanwhile. What the backup shows is their first snapshot,
-//! which is complete from the start for everybody but the storageds: these bring what it holds.
+//! Instant restore: a volume that can be used while it is being restored from a backup.
+//!
+//! The backup's data becomes the volume's first snapshot. All other components treat that snapshot as complete from the
+//! start, while the storageds fetch its blocks.
 //!
 //! ```text
-//! RestoreVolume:  snapshot 1 + head 2, on stores that have nothing of it yet ──► Creating, Ready as any volume
-//! SliceArrived:   … a store has all of it; with the last one the snapshot goes, and the backup is not needed any more
+//! RestoreVolume:  snapshot 1 + head 2, on stores that have no data yet ──► Creating, then Ready like any volume
+//! SliceArrived:   a store has fetched everything; after the last one, the snapshot is deleted and the backup is unused
 //! ```
 
 use super::super::command::{Change, NewVolume, Reply, VolumeNews};
@@ -16,7 +18,7 @@ use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::level::Level;
 use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
 
-/// What the first snapshot is called.
+/// The name of the first snapshot.
 const NAME: &str = "restoring";
 
 impl Step<'_> {
@@ -61,7 +63,7 @@ impl Step<'_> {
     }
 
     pub(super) fn slice_arrived(&mut self, store: StoreId, nsid: Nsid) -> Result<Reply, Refusal> {
-        // A volume that was placed again may call the store by another name than its storaged does.
+        // A volume that was placed again may use an alias for the store, whereas the storaged reports the real ID.
         let by_disk = self.state.level() >= Level(13);
         let is_there = |s: &&Slice| s.store == store || by_disk && s.store.disk() == store;
         let slice = self.state.slices.get(&nsid).filter(is_there);
@@ -81,8 +83,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// With the last store that lacked something the snapshot goes. Those that the volume has left will never say that they
-    /// have all.
+    /// Ends the instant restore and deletes its snapshot once no store has data left to fetch. Stores that the volume
+    /// has left are not awaited, because they will never report.
     pub(super) fn finish_arrival(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         let Some(arriving) = &mut volume.arriving else {
@@ -95,13 +97,13 @@ impl Step<'_> {
         if arriving.stores.is_empty() {
             volume.arriving = None;
             self.say(Change::VolumeChanged(id, VolumeNews::Arrived));
-            // If somebody uses it by now, it stays as a snapshot like any other.
+            // If the deletion is refused because the snapshot is in use, it stays as an ordinary snapshot.
             drop(self.delete_snapshot(id, FIRST_GENERATION, false));
         }
     }
 }
 
-/// Refuses to delete what a volume is restored with.
+/// Refuses to delete the snapshot that an instant restore is filling.
 pub(super) fn not_arriving(volume: &Volume, generation: Generation) -> Result<(), Refusal> {
     if volume.arriving.is_none() || generation != FIRST_GENERATION {
         return Ok(());
@@ -165,7 +167,7 @@ mod test {
         it.run(arrived(slices[1]));
     }
 
-    /// Its server is dead, and another store gets what it lacks from those that have all.
+    /// Its server is dead, and the replacement is resilvered from the stores that have finished.
     #[test]
     fn a_store_that_the_volume_leaves_is_not_waited_for() {
         let (mut it, slices) = restoring();
@@ -186,7 +188,7 @@ mod test {
     }
 
     #[test]
-    fn what_somebody_has_cloned_meanwhile_stays() {
+    fn a_snapshot_that_was_cloned_during_the_restore_is_retained() {
         let (mut it, slices) = restoring();
         it.run(Command::CreateClone {
             id: VolumeId([8; 16]),

@@ -1,4 +1,4 @@
-//! Who has a volume, and which of its replicas are in sync.
+//! Attaching and detaching volumes, fencing by epoch, and changes of the in-sync set.
 
 use super::super::command::{AttachGrant, Change, Reply, SliceAddress};
 use super::super::desire::slice_addresses;
@@ -161,7 +161,7 @@ impl Step<'_> {
         } else if let Some(ours) = &mut volume.maintenance
             && ours.epoch.take().is_some()
         {
-            // It has opened the stores and seen.
+            // The storaged has opened the stores and checked their slices.
             ours.blank = false;
             let server = ours.server;
             self.say(Change::MaintenanceEnded(id, server));
@@ -174,8 +174,8 @@ impl Step<'_> {
         let volume = self.volume(id)?;
         let desired = volume.desired.take();
         if let Some(held) = volume.attachment.take() {
-            // The old holder's epoch ends here: metad answers it `Fenced` from now on, the stores
-            // from the next attach on.
+            // End the old holder's epoch. metad answers it with `Fenced` from now on, and the stores do so after the
+            // next attach.
             volume.epoch = volume.epoch.next();
             volume.forsaken = true;
             self.say(Change::ForceDetached(id, held.host));

@@ -1,4 +1,5 @@
-//! When volumes are backed up, and when that was done last. Who makes backups asks for this; metad knows no bucket.
+//! Records a volume's backup schedule and its latest backup in each bucket. The backup jobs send these commands; metad
+//! itself never reads a volume's backups.
 
 use super::super::command::{Change, Reply, VolumeNews};
 use super::super::limits;
@@ -42,8 +43,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// An older one that is told late says nothing. Points are numbered in their order, whatever clocks say; a bucket that
-    /// was emptied may begin anew.
+    /// Records the latest backup, and ignores a late report of an older one. A backup is newer if its number is higher,
+    /// whatever the clocks say, or if its time is later, because an emptied bucket restarts the numbering.
     pub(super) fn backed_up(
         &mut self,
         id: VolumeId,
@@ -116,7 +117,7 @@ mod test {
     }
 
     #[test]
-    fn the_last_backup_is_known_also_when_they_are_not_made_by_themselves() {
+    fn the_last_backup_is_recorded_with_or_without_a_schedule() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         it.run(backed_up(4, 900));
@@ -147,7 +148,7 @@ mod test {
     }
 
     #[test]
-    fn a_schedule_that_makes_no_sense_is_refused() {
+    fn an_invalid_schedule_is_refused() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         assert_eq!(it.refused(schedule("site", 59)), RefusalCode::Invalid);

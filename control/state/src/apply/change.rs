@@ -1,11 +1,10 @@
-//! What people say of a volume: its name, its labels, that it is not needed any more.
+//! Dispatches `ChangeVolume`, and implements renaming, labels, the trash and `min_in_sync`.
 //!
 //! ```text
-//! Trash:    in use by nobody ──► in the trash: kept as it is, and refused to everybody
-//! Retire:   in use by nobody ──► kept for its snapshots, which are used as ever; after the last one it is
-//!           in the trash, as long as the cluster keeps deleted volumes
-//! Restore:  in the trash, or retired ──► as before
-//! DeleteVolume, by the leader when the time is up or by an operator: gone for good
+//! Trash:         detached ──► in the trash: the data is kept, and every use is refused
+//! Retire:        detached ──► retired: its snapshots stay usable ──last one deleted──► in the trash, if time is left
+//! Restore:       in the trash, or retired ──► live again
+//! DeleteVolume:  permanent; sent by the operator, or by the leader when the retention expires
 //! ```
 
 use super::super::command::{Change, Command, Copies, Reply, VolumeChange, VolumeNews};
@@ -206,7 +205,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A retired volume goes with its last needed snapshot, or when its time in the trash is up.
+    /// Deletes a retired volume once it has no needed snapshot. If its retention has not expired, it stays in the
+    /// trash.
     pub(super) fn end_retired(&mut self, id: VolumeId) {
         let now = self.at_unix_ms;
         let is_retired = |v: &Volume| v.retired && v.phase == Phase::Ready;
@@ -247,7 +247,7 @@ impl Step<'_> {
     }
 }
 
-/// Whether something can be kept for so long.
+/// Checks that a trash retention is in range.
 pub(super) fn check_keep(s: u64) -> Result<(), Refusal> {
     check_time("deleted volumes kept for", s)
 }
@@ -262,7 +262,7 @@ pub(super) fn check_time(what: &str, s: u64) -> Result<(), Refusal> {
     ))
 }
 
-/// Volumes that somebody wants something of.
+/// Returns the volumes that a command uses, and that therefore must not be deleted.
 fn used_by(command: &Command) -> Vec<VolumeId> {
     if let Command::SetDesiredAttachment { volume, .. }
     | Command::GrowVolume { volume, .. }
@@ -291,7 +291,7 @@ fn used_by(command: &Command) -> Vec<VolumeId> {
     }
 }
 
-/// Refuses to use a volume that was deleted; the snapshots of one that is kept for them are used as ever.
+/// Refuses to use a deleted volume. The snapshots of a retired volume can still be viewed and cloned.
 pub(super) fn not_in_trash(state: &State, command: &Command) -> Result<(), Refusal> {
     let used = used_by(command);
     let mut used = used.iter().filter_map(|id| state.volumes.get(id));

@@ -1,11 +1,12 @@
-//! Clones: volumes that begin with what a complete snapshot of another volume shows. A clone has slices of
-//! its own, each beside the one that it begins with, and from then on it is a volume like any other. Nothing
-//! is copied: what a clone has not written is read from the other slice (ADR 0010).
+//! Clones: writable copy-on-write volumes that start with the contents of a complete snapshot of their parent.
+//!
+//! A clone has its own slices, each on the same store as the parent's slice, and otherwise behaves like any volume. No
+//! data is copied: blocks that the clone has not written are read from the parent's slice (ADR 0010).
 //!
 //! ```text
-//! CreateClone:     slices on the same stores, in sync where the other volume is ──► Creating
-//! ConfirmSlice:    … every slice that is in sync is there ──► Ready; the others are resilvered
-//! DeleteSnapshot:  of one with clones: no name any more, kept until the last of them is gone
+//! CreateClone:     slices on the parent's stores, in sync where the parent is ──► Creating
+//! ConfirmSlice:    every in-sync slice exists ──► Ready; the others are resilvered
+//! DeleteSnapshot:  a snapshot with clones loses its name, and is retained until its last clone is gone
 //! ```
 
 use super::super::command::{Change, Reply, SnapshotFate};
@@ -85,7 +86,7 @@ impl Step<'_> {
             published: None,
             leaving: BTreeSet::new(),
             coming: BTreeSet::new(),
-            left: of.left.clone(), // it has its names from there
+            left: of.left.clone(), // it inherits the parent's aliases
             arriving: None,
             backups: BTreeMap::new(),
             runs: BTreeMap::new(),
@@ -102,7 +103,8 @@ impl Step<'_> {
         Ok(Reply::Volume(id))
     }
 
-    /// Whoever is in sync has its slice, also if its storaged could not say so yet.
+    /// Marks the slices of all in-sync stores as confirmed. They must exist, even if their storageds have not reported
+    /// it yet.
     pub(super) fn in_sync_slices_are_there(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         for nsid in &volume.slices {
@@ -114,8 +116,8 @@ impl Step<'_> {
         }
     }
 
-    /// A volume is gone. If it was the last clone of a snapshot that was kept for it, that goes, too; and slices that were
-    /// to go after its own do now.
+    /// Handles the removal of a clone. Drops the parent's retained snapshot if this was its last clone, and wakes the
+    /// stores of a parent whose deletion was waiting for the clone.
     pub(super) fn release_kept(&mut self, clone_of: Option<Origin>) {
         let Some(origin) = clone_of else {
             return;
@@ -128,8 +130,8 @@ impl Step<'_> {
     }
 }
 
-/// Beside the other volume. Who is to get replicas there that were lacking may never have them: those of the clone come
-/// after those.
+/// Returns the volume map of a new clone: the parent's stores, without those that are receiving missing replicas. Such
+/// replicas may never complete, so the clone gets its own after the parent does.
 fn where_it_lies(of: &Volume) -> VolumeMap {
     let mut map = of.resting_seats();
     let coming = of.coming.iter().filter_map(|store| of.map.seat_of(*store));
@@ -152,8 +154,8 @@ fn not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
     ))
 }
 
-/// Whoever is in sync has all complete snapshots. Those that are away are not waited for, as long as each
-/// shard has somebody else.
+/// Returns the in-sync set of a new clone. Every in-sync store of the parent has all complete snapshots. Offline stores
+/// are left out if every shard has another replica.
 fn in_sync_for_clone(
     of: &Volume,
     map: &VolumeMap,
@@ -207,12 +209,12 @@ pub(super) enum Deletion {
     Final,
 }
 
-/// A volume that is kept for its snapshots is not in the trash, because its snapshots are still in use.
+/// Returns whether a volume is in the trash. A retired volume is not, because its snapshots are still in use.
 fn is_in_trash(volume: &Volume) -> bool {
     volume.trash.is_some() && !volume.retired
 }
 
-/// Refuses to restore a clone alone, because the volume that it reads from would expire under it.
+/// Refuses to restore a clone whose parent is in the trash, because the parent would expire while the clone needs it.
 pub(super) fn origin_is_not_in_trash(state: &State, clone: &Volume) -> Result<(), Refusal> {
     let origin = clone
         .clone_of
@@ -233,8 +235,8 @@ pub(super) fn origin_is_not_in_trash(state: &State, clone: &Volume) -> Result<()
     }
 }
 
-/// Refuses to delete a volume that clones show. Those that are being deleted do not come back, and their slices go first.
-/// From level 13, a volume may follow its clones into the trash.
+/// Refuses to delete a volume that has clones. Clones that are being deleted do not count, because they cannot be
+/// restored and their slices are removed first. From level 13, a volume may follow its clones into the trash.
 pub(super) fn has_no_clones(
     state: &State,
     id: VolumeId,

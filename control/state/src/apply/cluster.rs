@@ -1,4 +1,4 @@
-//! Identity, servers, stores, hosts, notes.
+//! Cluster initialisation and settings, the registration of servers, stores and hosts, admin states, and notes.
 
 use super::super::command::{Change, NewHost, NewServer, NewSpaceLimits, NewStore, Reply, Subject};
 use super::super::limits;
@@ -57,7 +57,7 @@ impl Step<'_> {
         ))
     }
 
-    /// What is promised or in use already stays.
+    /// Changes the space limits. Space that is already provisioned or used is not affected.
     pub(super) fn set_space_limits(&mut self, new: NewSpaceLimits) -> Result<Reply, Refusal> {
         check_percent(
             "overcommitment",
@@ -159,7 +159,7 @@ impl Step<'_> {
         }
     }
 
-    /// Clients of volumes with a slice on the server learn its new address.
+    /// Wakes the hosts of volumes with a slice on the server, so that they learn its new address.
     pub(super) fn wake_users_of_server(&mut self, id: ServerId) {
         let stores = self.state.stores.iter();
         let stores: Vec<StoreId> = stores
@@ -171,7 +171,7 @@ impl Step<'_> {
         }
     }
 
-    /// Clients of volumes with a slice on the store learn its new address.
+    /// Wakes the hosts of volumes with a slice on the store, so that they learn its new address.
     fn wake_users_of(&mut self, store: StoreId) {
         for volume in self.volumes_on(store) {
             self.wake_holders(volume);
@@ -252,7 +252,7 @@ impl Step<'_> {
         Ok(Reply::Host(id))
     }
 
-    /// A standard NVMe host, told by an operator. Telling it again is harmless.
+    /// Adds a standard NVMe host at the operator's request. Repeating the request has no effect.
     pub(super) fn add_host(&mut self, new: NewHost) -> Result<Reply, Refusal> {
         check_name("host", &new.name)?;
         check_nqn(&new.host_nqn)?;
@@ -282,7 +282,7 @@ impl Step<'_> {
         self.new_host(new)
     }
 
-    /// No other host has the name or the NQN.
+    /// Checks that no other host has the name or the NQN.
     fn check_host_is_free(&self, new: &NewHost, known: Option<HostId>) -> Result<(), Refusal> {
         let mut others = self
             .state
@@ -316,7 +316,7 @@ impl Step<'_> {
         Ok(Reply::Host(id))
     }
 
-    /// Storageds learn which hosts and which of each other are known together with their slices.
+    /// Wakes all storageds, because their desired state includes the NQNs of the hosts and storageds to admit.
     pub(super) fn wake_servers(&mut self) {
         let turn = self.turn();
         self.woken.admissions = true;
@@ -392,7 +392,7 @@ fn check_labels(new: &NewServer) -> Result<(), Refusal> {
     check_labels_of(&format!("server {}", new.name), &new.labels)
 }
 
-/// `who`: what is to have them.
+/// Checks the number, keys and values of labels. `who` names their owner in the refusal.
 pub fn check_labels_of(who: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     if labels.len() > limits::LABELS_MAX {
         return Err(Refusal::invalid(

@@ -1,4 +1,4 @@
-//! Completes the creation of a volume although one of its stores has failed. Known from level 13 on.
+//! Completes the creation of a volume although one of its stores has failed. Available from level 13.
 //!
 //! ```text
 //! Move:   the slice is assigned to another store. No host has had the volume, so the new slice is in sync from the start.
@@ -14,7 +14,7 @@ use shardmap::level::Level;
 use shardmap::units::{StoreId, VolumeId};
 
 impl Step<'_> {
-    /// Whether `Move` and `Spare` have the meaning of this module.
+    /// Returns whether `Move` and `Spare` have the meaning that this module gives them.
     pub(super) fn is_being_created(&self, id: VolumeId) -> bool {
         let volume = self.state.volumes.get(&id);
         self.state.level() >= Level(13) && volume.is_some_and(|v| v.phase == Phase::Creating)
@@ -79,7 +79,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A new volume is ready when all its in-sync slices exist.
+    /// Makes a new volume ready once all its in-sync slices exist.
     pub(super) fn finish_creation(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         let slices = volume.slices.iter().map(|n| &self.state.slices[n]);
@@ -93,7 +93,8 @@ impl Step<'_> {
     }
 }
 
-/// The membership gets a new version, so that a metad restored from an earlier backup recognises the stamps as newer.
+/// Removes a store from the in-sync set. The membership gets a new version, so that a metad restored from an earlier
+/// backup recognises the stamps as newer.
 fn leave_in_sync_set(volume: &mut Volume, store: StoreId) {
     volume.isr.remove(&store);
     volume.set_back.remove(&store);

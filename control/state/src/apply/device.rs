@@ -36,7 +36,7 @@ impl Step<'_> {
         Ok(reply)
     }
 
-    /// The choice of front end lasts until the host has released the volume.
+    /// Resets the choice of front end once the host has released the volume.
     pub(super) fn reset_via(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get(&id);
         if volume.is_some_and(|v| v.via != Via::Auto && v.user().is_none()) {
@@ -65,7 +65,8 @@ impl Step<'_> {
     }
 }
 
-/// clientd emulates 512-byte sectors, and standard NVMe hosts connect to a store without clientd.
+/// Refuses 512-byte sectors for an open-access volume. clientd emulates them, and standard NVMe hosts connect to a
+/// store without clientd.
 pub(super) fn check_sector_size(
     name: &str,
     size: SectorSize,

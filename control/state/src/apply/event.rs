@@ -1,4 +1,4 @@
-//! Turns changes into the bounded event log, with the names of the moment.
+//! Turns changes into entries of the bounded event log. Each entry uses the names that objects have at that moment.
 
 use super::super::command::{
     Change, EventRecord, RollbackFate, ScheduleEvent, SnapshotFate, Subject, VolumeNews,
@@ -29,28 +29,29 @@ pub(super) fn record(state: &mut State, at_unix_ms: u64, changes: &[Change]) {
 }
 
 impl State {
-    /// The host's name, or its id if it is unknown.
+    /// Returns the host's name, or its ID if it is unknown.
     pub fn host_name(&self, id: HostId) -> String {
         self.hosts
             .get(&id)
             .map_or_else(|| id.to_string(), |h| h.name.clone())
     }
 
-    /// The server's name, or its id if it is unknown.
+    /// Returns the server's name, or its ID if it is unknown.
     pub fn server_name(&self, id: ServerId) -> String {
         self.servers
             .get(&id)
             .map_or_else(|| id.to_string(), |s| s.name.clone())
     }
 
-    /// The volume's name, or its id if it is unknown.
+    /// Returns the volume's name, or its ID if it is unknown.
     pub fn volume_name(&self, id: VolumeId) -> String {
         self.volumes
             .get(&id)
             .map_or_else(|| id.to_string(), |v| v.name.clone())
     }
 
-    /// `data@monday`, or what is known of it; `data@monday (deleted)` if it is kept for clones.
+    /// Returns a snapshot's full name, such as `data@monday`, or `data@monday (deleted)` if it is retained. Unknown
+    /// names are replaced by IDs.
     pub fn snapshot_name(&self, origin: Origin) -> String {
         let of = self.volumes.get(&origin.volume);
         let snapshot = of.and_then(|v| v.snapshots.get(&origin.generation));
@@ -63,7 +64,7 @@ impl State {
         format!("{}@{name}", self.volume_name(origin.volume))
     }
 
-    /// `store-3 on alpha`.
+    /// Returns a store's display name, such as `store-3 on alpha`.
     pub fn store_name(&self, id: StoreId) -> String {
         match self.store(id) {
             Some(store) => format!("{id} on {}", self.server_name(store.server)),
@@ -180,7 +181,7 @@ fn gone(id: VolumeId, was: &str) -> Told {
     (Subject::Volume(id), "VolumeGone", text)
 }
 
-/// What is wanted of a server, or of a store: the kinds of event, and the sentence.
+/// Returns the event kinds (for a server and for a store) and the text for a change of admin state.
 const fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
     match standing {
         Standing::Active => (
@@ -295,7 +296,7 @@ fn replica_lost(state: &State, id: VolumeId, on: StoreId) -> Told {
     volume(state, id, "ReplicaLost", &what)
 }
 
-/// `epoch`: under which it was taken, otherwise it was let go.
+/// Returns the event for the start of an offline resilver under `epoch`, or for its end if `epoch` is `None`.
 fn maintained(state: &State, id: VolumeId, by: ServerId, epoch: Option<Epoch>) -> Told {
     let by = state.server_name(by);
     match epoch {
@@ -361,7 +362,7 @@ fn grown(state: &State, id: VolumeId, kind: &'static str, what: &str, bytes: u64
     volume(state, id, kind, &format!("{what} {bytes} bytes"))
 }
 
-/// A view or a clone was made.
+/// Returns the event for the creation of a view or a clone.
 fn of_snapshot(state: &State, id: VolumeId) -> Told {
     let made = state.volumes.get(&id);
     let origin = made.and_then(|v| v.origin.or(v.clone_of));
@@ -410,7 +411,7 @@ fn verified(state: &State, id: VolumeId, seq: MembershipSeq, isr: &[StoreId]) ->
     volume(state, id, "MembershipVerified", &format!("{isr}({seq})"))
 }
 
-/// `was`: what it was called, with its kind.
+/// Returns the event for the removal of an object. `was` is its kind and former name.
 fn forgotten(subject: Subject, kind: &'static str, was: &str) -> Told {
     (subject, kind, format!("{was} is forgotten"))
 }

@@ -1,4 +1,4 @@
-//! Forgetting hosts, stores and servers that nothing depends on any more.
+//! Removes hosts, stores and servers that nothing depends on any more.
 
 use super::super::command::{Change, Reply};
 use super::super::marks::{SliceMark, VolumeMark};
@@ -10,7 +10,7 @@ use shardmap::units::{Nsid, ServerId, StoreId};
 use std::cmp::Reverse;
 
 impl Step<'_> {
-    /// A host without volumes. A clientd that still runs would only register itself again.
+    /// Removes a host that has no volumes. If its clientd is still running, it will register again.
     pub(super) fn remove_host(&mut self, id: HostId) -> Result<Reply, Refusal> {
         if !self.state.hosts.contains_key(&id) {
             return Err(Refusal::not_found("host", id));
@@ -33,8 +33,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A store on which nothing is wanted. Slices of volumes that are being deleted count as gone:
-    /// otherwise a volume could not be deleted after the loss of one of its stores.
+    /// Removes a store that holds no live volume. Slices of volumes that are being deleted count as removed, because a
+    /// volume could otherwise not be deleted after the loss of one of its stores.
     pub(super) fn remove_store(&mut self, id: StoreId) -> Result<Reply, Refusal> {
         if !self.state.stores.contains_key(&id) {
             return Err(Refusal::not_found("store", id));
@@ -62,12 +62,12 @@ impl Step<'_> {
         let gone = self.state.slices.with(SliceMark::Store(id));
         let mut gone: Vec<Nsid> = gone.map(|(nsid, _)| *nsid).collect();
         if self.state.level() >= Level(12) {
-            gone.sort_by_key(|nsid| Reverse(*nsid)); // those of clones before what they show
+            gone.sort_by_key(|nsid| Reverse(*nsid)); // clones before their parents
         }
         for nsid in gone {
             self.drop_slice(nsid);
         }
-        // Volumes that are still being deleted have let go of their set: see `fsck`.
+        // Volumes that are still being deleted may lose their stride set here, which `fsck` allows.
         let is_on = |set: &StrideSet| set.stores.iter().any(|store| store.disk() == id);
         self.state.sets.retain(|_, set| !is_on(set));
         self.state.stores.remove(&id);
@@ -75,7 +75,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A server that has no store any more.
+    /// Removes a server that has no stores.
     pub(super) fn remove_server(&mut self, id: ServerId) -> Result<Reply, Refusal> {
         if !self.state.servers.contains_key(&id) {
             return Err(Refusal::not_found("server", id));
@@ -91,7 +91,7 @@ impl Step<'_> {
             return Err(Refusal::new(RefusalCode::StillUsed, why, remedy));
         }
         self.state.servers.remove(&id);
-        // Its stores may have gone to another server while it was at work.
+        // It may still be assigned offline resilvers, if its stores moved to another server meanwhile.
         let left = self.state.volumes.with(VolumeMark::Maintainer(id));
         let left: Vec<_> = left.map(|(volume, _)| *volume).collect();
         left.into_iter().for_each(|volume| self.touch(volume));

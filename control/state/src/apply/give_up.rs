@@ -1,4 +1,4 @@
-//! Stores that are lost for good, as an operator says: nobody waits for them any more.
+//! Declares a store permanently lost (`ubsctl store give-up`), so that volumes no longer wait for it.
 
 use super::super::command::{Change, Reply, Subject};
 use super::super::model::{Phase, Volume};
@@ -9,8 +9,8 @@ use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
-    /// Leaves the in-sync sets of volumes that nobody has: whoever has one removes it alone. Which set is the newest one of
-    /// a restored volume, the other stores say at its next attach.
+    /// Removes a lost store from the in-sync sets of detached volumes. The host of an attached volume removes the store
+    /// itself. For an unverified volume, the other stores determine the newest in-sync set at the next attach.
     pub(super) fn give_up_store(&mut self, id: StoreId) -> Result<Reply, Refusal> {
         if !self.state.stores.contains_key(&id) {
             return Err(Refusal::not_found("store", id));
@@ -31,8 +31,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The next who attaches a restored volume does not wait for those who were at the place of a store since the backup, nor
-    /// for itself if it does not answer.
+    /// Tells the next holder of an unverified volume not to wait for stores that joined this store's shard group after
+    /// the metadata backup, nor for the store itself if it does not respond.
     pub(super) fn give_up_place(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         let name = volume.name.clone();
@@ -81,7 +81,8 @@ impl Step<'_> {
     }
 }
 
-/// The last copy is never given up. What a restored volume has, nobody knows yet.
+/// Refuses to declare the last in-sync replica lost. An unverified volume passes, because its in-sync set is not known
+/// yet.
 fn check_not_last(id: StoreId, volume: &Volume) -> Result<(), Refusal> {
     let sound = &volume.isr - &volume.set_back;
     let others: BTreeSet<StoreId> = &sound - &volume.parts_on(id).collect();
@@ -111,7 +112,7 @@ mod test {
     }
 
     #[test]
-    fn a_volume_that_nobody_has_goes_on_without_a_lost_store() {
+    fn a_detached_volume_continues_without_a_lost_store() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         let before = it.state.volumes[&VOL].seq;
@@ -128,7 +129,7 @@ mod test {
     }
 
     #[test]
-    fn who_has_the_volume_removes_the_store_alone() {
+    fn the_host_of_an_attached_volume_removes_a_lost_store_itself() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         it.attach(1);
@@ -136,9 +137,9 @@ mod test {
         assert_eq!(it.state.volumes[&VOL].isr, stores(&[1, 2, 3]));
     }
 
-    /// They work, and who was beside them is forgotten.
+    /// The stores themselves work, but the restored metad does not know the other stores of their shard groups.
     #[test]
-    fn stores_are_given_up_for_one_restored_volume_alone() {
+    fn a_store_can_be_declared_lost_for_one_unverified_volume() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         let give_up = |store| Command::ChangeVolume {
@@ -153,7 +154,7 @@ mod test {
     }
 
     #[test]
-    fn a_restored_volume_is_granted_with_what_will_never_answer() {
+    fn the_grant_of_an_unverified_volume_lists_the_lost_stores() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         it.run(Command::BeginLineage { lineage: 2 });

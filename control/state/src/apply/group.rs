@@ -1,14 +1,14 @@
-//! Snapshots of several volumes that are of one moment (ADR 0012).
+//! Group snapshots: snapshots of several volumes that are crash-consistent with each other (ADR 0012).
 //!
 //! ```text
-//! Waiting --HoldSnapshot, by who has the volume--> Held --the last one--> Cut
-//!   --CompleteSnapshot, held all the time--> Whole --the last one--> complete, all in one commit
-//! abandoned: anything else that ends a snapshot, or the holding of its volume, before it is Whole
+//! Waiting ──HoldSnapshot from the holder──► Held ──all are held──► Cut
+//! Cut ──CompleteSnapshot, writes held throughout──► Whole ──all are whole──► complete, in one commit
+//! aborted: if a snapshot ends in any other way, or its volume loses its holder, before it is Whole
 //! ```
 //!
-//! A volume that no host has and that nobody can be writing to is `Held` from the beginning, by nobody.
-//! Until the last is whole, all are pending. What an abandoned group has begun its holders bring to an
-//! end like any snapshot, and then it is deleted.
+//! A detached volume that no previous host can still be writing to starts as `Held`, without a holder. All snapshots
+//! stay pending until the last one is `Whole`. If the group is aborted, the holders still complete their snapshots,
+//! which are then deleted.
 
 use super::super::command::{Change, Reply, SnapshotFate, Subject};
 use super::super::limits;
@@ -21,14 +21,14 @@ use shardmap::units::{Epoch, Generation, VolumeId};
 use std::collections::BTreeMap;
 
 impl Step<'_> {
-    /// The pending snapshots of these volumes are to be of one moment.
+    /// Combines the pending snapshots of these volumes into a group.
     pub(super) fn begin_group(&mut self, members: BTreeMap<VolumeId, Generation>) {
         self.state.minted.group += 1;
         let group = self.state.minted.group;
         let counts_storageds = self.state.level() < Level(12);
         for (id, generation) in &members {
             let volume = self.state.volumes.get_mut(id).expect("just begun");
-            // A storaged writes nothing new, and may be on its way out.
+            // A storaged does not count as a writer: it writes no new data, and may be about to detach.
             let is_used = volume.attachment.is_some() || volume.forsaken || counts_storageds;
             let holder = volume.holder_epoch().filter(|_| is_used);
             let idle = holder.is_none() && !volume.forsaken;
@@ -54,7 +54,7 @@ impl Step<'_> {
         }
     }
 
-    /// Who has the volume says that its writes wait.
+    /// Records that the holder of a volume is holding its writes.
     pub(super) fn hold_snapshot(
         &mut self,
         id: VolumeId,
@@ -68,7 +68,7 @@ impl Step<'_> {
         }
         let snapshot = volume.snapshots.get_mut(&generation);
         let part = snapshot.and_then(|s| s.part.as_mut());
-        // Otherwise it was given up meanwhile, or the answer to this was lost.
+        // Otherwise the group was aborted meanwhile, or this is a retry after a lost answer.
         if let Some(part) = part.filter(|p| p.step == PartStep::Waiting) {
             part.step = PartStep::Held;
             let group = part.group;
@@ -77,7 +77,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Who has the volume has brought its part of a group to an end.
+    /// Records that a holder has completed its part of a group. Aborts the group if the part's writes were not held
+    /// until the cut.
     pub(super) fn complete_part(
         &mut self,
         (id, generation): (VolumeId, Generation),
@@ -90,7 +91,7 @@ impl Step<'_> {
             return;
         }
         let group = part.group;
-        // Nobody had it until the cut, so nobody has let writes go before.
+        // The volume had no holder until the cut, so no write can have been released early.
         let idle = part.holder.is_none();
         if part.step != PartStep::Cut || !idle && (!held || part.holder != Some(epoch)) {
             self.say_why(id, group);
@@ -123,7 +124,7 @@ impl Step<'_> {
         self.say(Change::Noted(Subject::Volume(id), named));
     }
 
-    /// A snapshot that nobody is shown is at an end, so that its generation can be dropped.
+    /// Deletes a snapshot that is aborted or no longer exists on the stores, so that its generation is dropped.
     pub(super) fn drop_snapshot(&mut self, id: VolumeId, generation: Generation) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         let dropped = volume.snapshots.remove(&generation).expect("just read");
@@ -132,7 +133,7 @@ impl Step<'_> {
         self.generations_moved(id);
     }
 
-    /// Gives up a group: nothing of it is to be seen any more.
+    /// Aborts a group snapshot. None of its parts will become usable.
     pub(super) fn abandon(&mut self, group: u64) {
         let members = self.state.groups.remove(&group).unwrap_or_default();
         for (id, generation) in members {
@@ -149,7 +150,7 @@ impl Step<'_> {
         }
     }
 
-    /// Somebody has the volume from now on, under this epoch.
+    /// Updates a pending group snapshot when the volume gets a new holder with this epoch.
     pub(super) fn holder_came(&mut self, id: VolumeId, epoch: Epoch) {
         match self.unfinished_part(id) {
             Some(part) if part.holder.is_some() => self.holder_went(id),
@@ -160,7 +161,8 @@ impl Step<'_> {
         }
     }
 
-    /// Who had the volume has it no more. Whoever comes next cannot know whether writes waited.
+    /// Aborts a pending group snapshot when the volume loses its holder. The next holder cannot know whether writes
+    /// were held.
     pub(super) fn holder_went(&mut self, id: VolumeId) {
         let part = self.unfinished_part(id).filter(|p| p.holder.is_some());
         if let Some(group) = part.map(|p| p.group) {
@@ -175,7 +177,7 @@ impl Step<'_> {
         part.filter(|p| p.step != PartStep::Whole)
     }
 
-    /// Whether every part is that far.
+    /// Returns whether every part of the group is at this step.
     fn all_are(&self, group: u64, step: PartStep) -> bool {
         let members = &self.state.groups[&group];
         members.iter().all(|(id, generation)| {
@@ -198,12 +200,12 @@ impl Step<'_> {
         snapshot.expect("of a group")
     }
 
-    /// From now on the snapshot never changes.
+    /// Marks a snapshot as complete, and therefore immutable.
     pub(super) fn set_complete(&mut self, id: VolumeId, generation: Generation) {
         let content = self.state.volumes[&id].content;
         let snapshot = self.snapshot_mut(id, generation);
         if snapshot.content != content {
-            // Changed between the question and the cut: which of them it shows nobody knows.
+            // The content changed between the request and the cut, so it is unknown which one the snapshot has.
             snapshot.content = Content::Unknown;
         }
         snapshot.state = SnapshotState::Complete;

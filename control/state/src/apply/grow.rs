@@ -1,9 +1,9 @@
-//! Online growth. The stores grow their slices first; when the last one has said so, the volume has its
-//! new size, and who has it hears of it.
+//! Online growth of a volume. The stores grow their slices first. When the last one has confirmed, the volume gets its
+//! new size and its host is notified.
 //!
 //! ```text
-//! GrowVolume:   size, growing to N        the storageds are asked for slices of N
-//! ConfirmSlice: … every slice is N  ──►   size N
+//! GrowVolume:    old size, growing to N; the storageds are asked for slices of size N
+//! ConfirmSlice:  every slice has size N ──► size N
 //! ```
 
 use super::super::command::{Change, Reply};
@@ -60,7 +60,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Whether a store may promise a slice so many bytes, to which it has promised some before.
+    /// Checks that a slice's provisioned size can change from `before` to `bytes` within the store's overcommit limit.
     pub(super) fn check_promise(
         &self,
         store: StoreId,
@@ -91,7 +91,7 @@ impl Step<'_> {
         ))
     }
 
-    /// A storaged has the slice, with so many blocks.
+    /// Records that a slice covers `size_blocks`, which may finish the volume's growth.
     pub(super) fn slice_has(&mut self, store: StoreId, nsid: Nsid, size_blocks: u64) {
         let slice = self
             .state
@@ -106,14 +106,14 @@ impl Step<'_> {
             return;
         };
         if size_blocks < to {
-            // Its storaged may have looked before the volume began to grow.
+            // The storaged may have read its desired state before the growth began.
             return self.wake_store(store);
         }
         self.finish_growth(id);
     }
 
-    /// The volume has its new size if all its slices have, and each of its shards, also the new ones, an
-    /// in-sync replica.
+    /// Gives the volume its new size if all slices have grown, and every shard, including the new ones, has an in-sync
+    /// replica.
     pub(super) fn finish_growth(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         let Some(to) = volume.growing_to else {

@@ -1,4 +1,4 @@
-//! Raising the cluster's level.
+//! Raises the cluster's level, which is the last step of an upgrade.
 
 use super::super::command::{Change, Reply};
 use super::super::model::Phase;
@@ -10,8 +10,8 @@ use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
-    /// From this entry on everybody writes and works at `level`. Whatever the level adds to the state has its
-    /// default so far; what is to begin otherwise is set here.
+    /// Raises the cluster to `level`, from this log entry on. Fields that the level adds have had their default values
+    /// so far, and those that need another initial value are set here.
     pub(super) fn set_level(
         &mut self,
         level: Level,
@@ -54,7 +54,7 @@ impl Step<'_> {
         if level == Level(13) {
             self.adopt_backup_snapshots();
         }
-        // From level 12 on somebody asks the stores of those that were restored from a backup.
+        // From level 12, a storaged verifies unverified volumes against their stores.
         let unsure = self.state.volumes.iter().filter(|(_, v)| !v.verified);
         let unsure: Vec<VolumeId> = unsure.map(|(id, _)| *id).collect();
         unsure.into_iter().for_each(|id| self.touch(id));
@@ -66,7 +66,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The name of a volume that has a shard in sync on none but these servers.
+    /// Returns the name of a volume with a shard whose only in-sync replicas are on these servers.
     fn depends_on(&self, servers: &BTreeSet<ServerId>) -> Option<&str> {
         let stays = |store: &&StoreId| {
             let server = self.state.store(**store).map(|s| s.server);

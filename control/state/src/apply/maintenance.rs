@@ -1,11 +1,13 @@
-//! Volumes that nobody uses and that are not whole, or whose snapshot is pending: a storaged brings
-//! them up to date (ADR 0006). So it does with a volume of which a store has lost its slice: that this store
-//! is not in sync is for whoever opens the stores to find. And with those whose record was restored from a backup:
-//! only their stores know who is in sync, and which snapshots there are.
+//! Offline resilver: a storaged attaches a detached volume to repair it (ADR 0006). The identifiers call this
+//! "maintenance", which is unrelated to the maintenance mode of a server.
 //!
-//! Whether that is wanted, and by which server, follows from the volume: [`Step::review`] derives it
-//! after every command that may have changed it. A server is tied to no epoch before it asks; a
-//! host that wants the volume ends it without being asked.
+//! A volume needs one if a replica is stale, a snapshot is pending or a rollback is in progress. It also needs one if a
+//! store has lost its slice, because only a holder that opens the stores can remove that store from the in-sync set. An
+//! unverified volume needs one because only its stores know the in-sync set and the snapshots.
+//!
+//! [`Step::review`] derives the need and the server from the volume, after every command that may have changed it. The
+//! server gets an epoch only when it asks for one. A request to attach the volume to a host ends the offline resilver
+//! at once.
 
 use super::super::command::{Change, Reply};
 use super::super::marks::{SliceMark, VolumeMark};
@@ -17,12 +19,12 @@ use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
-    /// The volume was changed: [`Self::review_touched`] looks at it.
+    /// Marks a volume as changed, so that [`Self::review_touched`] examines it.
     pub(super) fn touch(&mut self, id: VolumeId) {
         self.touched.insert(id);
     }
 
-    /// Volumes with a slice on the store, and views of them.
+    /// Returns the volumes with a slice on the store, and their views.
     pub(super) fn volumes_on(&self, store: StoreId) -> BTreeSet<VolumeId> {
         let slices = self.state.slices.with(SliceMark::Store(store));
         let mut volumes: BTreeSet<VolumeId> = slices.map(|(_, s)| s.volume).collect();
@@ -66,14 +68,14 @@ impl Step<'_> {
         }
     }
 
-    /// A store has come back: what it was missing for may succeed now.
+    /// Retries the offline resilvers of a store's volumes. They may succeed now that the store is back.
     pub(super) fn retry_maintenance(&mut self, store: StoreId) {
         for id in self.volumes_on(store) {
             self.hurry_maintenance(id);
         }
     }
 
-    /// Whoever brings the volume up to date, or should, has a reason to try at once.
+    /// Tells the assigned storaged, if there is one, to retry the volume's offline resilver at once.
     pub(super) fn hurry_maintenance(&mut self, id: VolumeId) {
         let waiting = self.state.volumes.get(&id).and_then(|v| v.maintenance);
         if let Some(waiting) = waiting {
@@ -87,8 +89,8 @@ impl Step<'_> {
         self.touch(id);
     }
 
-    /// A storaged had to make anew what its store had of a volume. A host that has the volume sees that by
-    /// itself; so does one that attaches it.
+    /// Handles a storaged's report that it had to create a slice again, by scheduling an offline resilver. A host that
+    /// has the volume, or attaches it, detects the blank slice itself.
     pub(super) fn report_blank_slice(
         &mut self,
         store: StoreId,
@@ -124,7 +126,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// If nobody uses the volume, a storaged opens its stores once more.
+    /// Makes a storaged open the volume's stores again, if the volume is detached.
     pub(super) fn look_again(&mut self, id: VolumeId) {
         let due_index = self.turn();
         let volume = &self.state.volumes[&id];
@@ -137,7 +139,7 @@ impl Step<'_> {
         }
     }
 
-    /// A storaged takes the volume to bring it up to date.
+    /// Grants the volume to the assigned storaged for an offline resilver, under a new epoch.
     pub(super) fn maintain(
         &mut self,
         id: VolumeId,
@@ -168,7 +170,8 @@ impl Step<'_> {
         self.holder_came(id, epoch);
         self.keep_needed(id);
         let mut grant = self.grant(id);
-        // After a restore of metad only the stores know who is in sync: one that is merely away may be the last that is.
+        // After a restore of metad, only the stores know the in-sync set. An offline store may be the last one that is
+        // in sync.
         if grant.verified {
             let ours = grant.isr.iter().filter(|s| without.contains(&s.disk()));
             grant.given_up.extend(ours.copied());
@@ -176,8 +179,7 @@ impl Step<'_> {
         Ok(Reply::Granted(Box::new(grant)))
     }
 
-    /// Lets another server bring the volume up to date; the one before is fenced by the epoch that
-    /// the other will ask for.
+    /// Assigns the offline resilver to another server. The epoch that the new server requests fences the previous one.
     pub(super) fn assign_maintenance(
         &mut self,
         id: VolumeId,

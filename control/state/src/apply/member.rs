@@ -1,4 +1,5 @@
-//! Members of metad, as an operator wants them. The leader sees to it that they become so.
+//! Records the metad members that the operator has added or removed. The leader then changes the Raft membership to
+//! match.
 
 use super::super::command::{Change, Reply, Subject};
 use super::super::limits;
@@ -75,7 +76,7 @@ mod test {
     }
 
     #[test]
-    fn wishes_stay_and_lives_that_are_over_stay_over() {
+    fn the_desired_state_is_recorded_and_ended_incarnations_stay_ended() {
         let mut it = Cluster0::with_servers(1);
         assert_eq!(it.run(set(4, "node4:7700", 0)), Reply::Done);
         assert_eq!(it.run(set(4, "", 3)), Reply::Done);
@@ -93,7 +94,7 @@ mod test {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_members_and_addresses_are_refused() {
         let mut it = Cluster0::with_servers(1);
         for address in ["node4", "node4:0", ":7700", "a b:7700", "node4:77000"] {
             assert_eq!(

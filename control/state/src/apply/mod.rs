@@ -1,7 +1,7 @@
-//! The one door to the state: `apply(state, index, command) -> (reply, changes)`.
+//! The only way to change the state: `apply(state, index, command) -> (reply, changes)`.
 //!
-//! Every handler first checks everything, then changes; a refusal leaves no trace but the
-//! remembered reply. A handler sees the state through `Step`, which gathers the changes.
+//! Every handler makes all of its checks before its first change, so a refusal leaves no trace except the remembered
+//! reply. Handlers access the state through `Step`, which collects the changes.
 
 mod arrival;
 mod attach;
@@ -44,14 +44,14 @@ use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// Whose lists ([`super::desire`]) commands may have changed.
+/// The daemons whose desired state ([`super::desire`]) commands may have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Woken {
-    /// Servers with other slices or volumes to bring up to date.
+    /// Servers whose slices or offline resilvers may have changed.
     pub servers: BTreeSet<ServerId>,
-    /// Hosts with other volumes.
+    /// Hosts whose attachments may have changed.
     pub hosts: BTreeSet<HostId>,
-    /// All servers: they let in others.
+    /// Whether the admitted NQNs changed, which concerns all servers.
     pub admissions: bool,
 }
 
@@ -61,18 +61,19 @@ struct Step<'a> {
     at_unix_ms: u64,
     changes: Vec<Change>,
     woken: &'a mut Woken,
-    /// Volumes to review.
+    /// Volumes that the command changed, to be reviewed when it ends.
     touched: BTreeSet<VolumeId>,
 }
 
-/// Applies one command of the log entry `index`. Those of one entry follow each other, and nobody looks
-/// at the state between them; the next entry has a larger index. A command whose `(client, sequence)` was answered before gets
-/// the same reply and changes nothing.
+/// Applies one command of the log entry `index`.
+///
+/// The commands of one entry are applied in a row, and the state is not read between them. The next entry has a larger
+/// index. A command whose `(client, sequence)` was answered before gets the same reply and changes nothing.
 pub fn apply(state: &mut State, index: u64, envelope: Envelope) -> (Reply, Vec<Change>) {
     apply_and_wake(state, index, envelope, &mut Woken::default())
 }
 
-/// The same; adds to `woken` whose lists it may have changed.
+/// Like `apply`, and adds to `woken` the daemons whose desired state may have changed.
 pub fn apply_and_wake(
     state: &mut State,
     index: u64,
@@ -170,8 +171,8 @@ fn remember(state: &mut State, client: ClientId, sequence: u64, index: u64, repl
 }
 
 impl Step<'_> {
-    /// `level`: the one that the command was proposed at. It may be lower than the cluster's, if that was
-    /// raised meanwhile.
+    /// Checks and applies a command. `level` is the level at which it was proposed, which is lower than the cluster's
+    /// if the level was raised meanwhile.
     fn carry_out(&mut self, level: Level, command: Command) -> Result<Reply, Refusal> {
         if !matches!(command, Command::InitCluster { .. }) {
             self.may_begin(level, &command)?;
@@ -312,21 +313,21 @@ impl Step<'_> {
         self.changes.push(change);
     }
 
-    /// The turn that a daemon is woken with: grows with the log, and from one lineage to the next, whose
-    /// log may be shorter than what daemons have seen of the one before.
+    /// Returns the `desired_index` for a daemon that this entry wakes. It increases with the log index and with the
+    /// lineage, because a new lineage's log may be shorter than what the daemons saw of the previous one.
     fn turn(&self) -> u64 {
         let lineage = self.state.cluster.as_ref().map_or(1, |c| c.lineage);
         (u64::from(lineage.saturating_sub(1)) << TURN_BITS) + self.index
     }
 
-    /// The storaged of this store has something new to do.
+    /// Records that the desired state of this store's storaged has changed.
     fn wake_store(&mut self, store: StoreId) {
         if let Some(server) = self.state.store(store).map(|s| s.server) {
             self.wake_server(server);
         }
     }
 
-    /// The storaged of this server has something new to do.
+    /// Records that the desired state of this server's storaged has changed.
     fn wake_server(&mut self, server: ServerId) {
         let turn = self.turn();
         self.woken.servers.insert(server);
@@ -335,7 +336,7 @@ impl Step<'_> {
         }
     }
 
-    /// The clientd of this host has something new to do.
+    /// Records that the desired state of this host's clientd has changed.
     fn wake_host(&mut self, host: HostId) {
         let turn = self.turn();
         self.woken.hosts.insert(host);
@@ -344,7 +345,7 @@ impl Step<'_> {
         }
     }
 
-    /// The storageds of the volume's stores have something new to do.
+    /// Wakes the storageds of all of the volume's stores.
     fn wake_stores(&mut self, volume: VolumeId) {
         let stores = self
             .state
@@ -356,7 +357,7 @@ impl Step<'_> {
         }
     }
 
-    /// The clientd that has, or should have, the volume must look again.
+    /// Wakes the clientd that has attached the volume, or should attach it.
     fn wake_holders(&mut self, volume: VolumeId) {
         let Some(volume) = self.state.volumes.get(&volume) else {
             return;
@@ -368,7 +369,7 @@ impl Step<'_> {
     }
 }
 
-/// A name that people type and that appears in paths and NQNs.
+/// Checks a name that users type and that appears in paths and NQNs.
 pub fn check_name(kind: &str, name: &str) -> Result<(), Refusal> {
     let mut bytes = name.bytes();
     let first = bytes.next().is_some_and(|b| b.is_ascii_alphanumeric());

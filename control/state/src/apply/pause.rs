@@ -1,5 +1,7 @@
-//! Servers that somebody works on, as for a reboot. One commit checks what is left and notes it, so that two people, or two
-//! scripts, never stop what needs each other.
+//! Maintenance mode of a server, for example for a reboot.
+//!
+//! One log entry both checks the remaining replicas and records the mode. Two operators or scripts can therefore never
+//! stop two servers that a volume cannot lose together.
 
 use super::super::command::{Change, Reply, Subject};
 use super::super::limits::PAUSE_S_MAX;
@@ -44,7 +46,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Refuses if a volume would lack replicas without this server, those that are silent, and those that others work on.
+    /// Refuses if a volume would have too few in-sync replicas without this server, the servers that are not reporting,
+    /// and those that are already in maintenance mode.
     fn may_stop(
         &self,
         id: ServerId,
@@ -95,7 +98,7 @@ fn server_of(state: &State, store: StoreId) -> Option<ServerId> {
     state.store(store).map(|s| s.server)
 }
 
-/// In-sync replicas of the shard that has fewest, without these servers and slices.
+/// Returns the lowest number of in-sync replicas of any shard, without these servers and slices.
 fn least_left(
     state: &State,
     volume: &Volume,
@@ -145,7 +148,7 @@ mod test {
     }
 
     #[test]
-    fn servers_are_paused_as_long_as_every_volume_goes_on() {
+    fn servers_enter_maintenance_mode_only_if_every_volume_stays_available() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         assert_eq!(it.refused(pause(1, 1, &[2, 3])), RefusalCode::LastReplica);
@@ -191,7 +194,7 @@ mod test {
     }
 
     #[test]
-    fn a_replica_that_is_behind_does_not_count() {
+    fn a_stale_replica_does_not_count() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         let epoch = it.attach(1).epoch;

@@ -1,8 +1,8 @@
-//! Volumes that a program deals out, as Kubernetes does to its pods: where it wants them, and whether they may
-//! be formatted.
+//! Volumes that an orchestrator such as Kubernetes attaches: the host that it requested, and whether the volume may be
+//! formatted.
 //!
-//! A volume is [`Content::Unmade`] until somebody may have written to it. That is recorded before it happens,
-//! so a file system is never made over data, however unreadable these look.
+//! A volume is [`Content::Unmade`] until a host may have written to it. That is recorded before the first write, so a
+//! file system is never created over existing data, even if that data looks unreadable.
 
 use super::super::command::{Change, Reply};
 use super::super::model::{Content, HostId, Snapshot};
@@ -17,7 +17,7 @@ impl Step<'_> {
         Ok(reply)
     }
 
-    /// A late repeat for a host that had the volume before takes it from nobody.
+    /// Withdraws a request to attach the volume. A late retry for a previous host does not affect the current one.
     pub(super) fn release(
         &mut self,
         id: VolumeId,
@@ -62,14 +62,15 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// An operator wants it on a host, and may fill it there.
+    /// Requests an attachment for the operator. The volume may then be written to, so it may no longer be formatted.
     pub(super) fn attach_by_hand(&mut self, id: VolumeId, host: HostId) -> Result<Reply, Refusal> {
         let reply = self.set_desired(id, host)?;
         no_longer_unmade(&mut self.volume(id)?.content);
         Ok(reply)
     }
 
-    /// metad was restored from a backup: what was written or wanted since is not known.
+    /// Resets the published host and the permission to format after a restore of metad, because writes and requests
+    /// since the backup are unknown.
     pub(super) fn forget_published(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         no_longer_unmade(&mut volume.content);

@@ -1,20 +1,21 @@
-//! Moving a volume from one store to another, while it is used.
+//! Moves, adds and removes the replicas of a volume while it is in use. Store replacement, draining and rebalancing all
+//! use these commands.
 //!
 //! ```text
-//! Move:    B gets a seat at A's position, empty
-//! SetIsr:  B is brought up to date as a store that was out, and joins
-//! Move:    A is leaving; for good, as whoever has the volume stops keeping marks for it
-//! SetIsr:  whoever has the volume lets A go: its seat is free, and its slice is removed
+//! Move:    B gets an empty replica slot in A's shard group
+//! SetIsr:  B is resilvered like any stale store, and joins the in-sync set
+//! Move:    A is leaving; this is final, because the holder stops keeping write-intent bits for it
+//! SetIsr:  the holder removes A from the in-sync set: its slot is freed, and its slice is deleted
 //! ```
 //!
-//! So no shard ever has fewer in-sync replicas than before: A stays a member like any other until B has joined, and
-//! leaves only while somebody at its place is in sync. Clones leave a store before what they look through to.
+//! A move therefore never reduces the number of in-sync replicas of a shard. A is an ordinary member until B has
+//! joined, and leaves only while another store of its shard group is in sync. Clones leave a store before their parent.
 //!
 //! ```text
-//! Copies:  another number of replicas, other failure domains, or more stores for each replica are wanted
-//! Fill:    B gets a seat where a replica is lacking; from there on as above
-//! Split:   the same for some of the shards of A, which is to go although nobody can have its place
-//! Spare:   A is leaving, as others have enough replicas of all that it has
+//! Copies:  requests another number of replicas, failure domain or stride
+//! Fill:    B gets a slot for a missing replica, and continues as above
+//! Split:   the same for some of A's shards, because A must go and no single store can replace it
+//! Spare:   A is leaving, because all its shards have enough other replicas
 //! ```
 
 use super::super::command::{Change, Copies, Reply, VolumeNews};
@@ -82,7 +83,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// How many replicas there are to be, and where.
+    /// Sets the requested number of replicas, failure domain and stride.
     pub(super) fn set_copies(&mut self, copies: Copies) -> Result<Reply, Refusal> {
         copies::check(self.state, &copies)?;
         let (id, replicas, domain) = (copies.volume, copies.replicas, &copies.domain);
@@ -107,7 +108,7 @@ impl Step<'_> {
         for of in copies::family(self.state, id) {
             let volume = self.volume(of)?;
             volume.spread_over(stride);
-            volume.map.wanted = volume.map.replicas(); // a clone may have to lie otherwise, too
+            volume.map.wanted = volume.map.replicas(); // a clone may have to move too
             self.lie_on_set(of, domain);
         }
         let news = VolumeNews::Copies(replicas, copies.domain);
@@ -116,7 +117,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A store gets replicas that are lacking.
+    /// Adds a missing replica on a store.
     pub(super) fn fill(
         &mut self,
         id: VolumeId,
@@ -130,7 +131,8 @@ impl Step<'_> {
         self.let_come(id, place, to)
     }
 
-    /// A store gets a piece of what another one has. When all pieces are in sync, that one can be spared.
+    /// Adds a replica of some of the shards of `from` on another store. When all such pieces are in sync, `from` can be
+    /// removed.
     pub(super) fn split(
         &mut self,
         id: VolumeId,
@@ -143,7 +145,7 @@ impl Step<'_> {
             return Ok(Reply::Done);
         }
         self.let_come(id, place, to)?;
-        // From now on replicas are counted, shard by shard.
+        // From now on, the replicas of each shard are counted separately.
         for of in copies::family(self.state, id) {
             let map = &mut self.volume(of)?.map;
             map.wanted = map.replicas();
@@ -164,7 +166,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Lets go of a store whose replicas are not needed, or that was to get some and has not.
+    /// Removes a surplus replica, or a joining replica that was never in sync.
     pub(super) fn spare(&mut self, id: VolumeId, store: StoreId) -> Result<Reply, Refusal> {
         let volume = movable(self.state, id)?;
         if volume.map.seat_of(store).is_none() || volume.leaving.contains(&store) {
@@ -208,14 +210,14 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A free seat for a store that has room.
+    /// Returns a free replica slot in the shard group, after checking that the store has the capacity.
     pub(super) fn seat_for(&self, id: VolumeId, place: Place, to: StoreId) -> Result<u16, Refusal> {
         let volume = &self.state.volumes[&id];
         self.check_promise(to, 0, part_bytes(volume, place))?;
         free_seat(self.state, id, place).ok_or_else(|| no_seat(volume))
     }
 
-    /// What the volume calls the store from now on.
+    /// Puts a store into a replica slot and creates its slice. Returns the alias that the volume uses for the store.
     pub(super) fn take_seat(
         &mut self,
         id: VolumeId,
@@ -240,8 +242,8 @@ impl Step<'_> {
         store
     }
 
-    /// Those that have left the in-sync set have no seat any more, if they were leaving, or another store has their place
-    /// that came later. Who is in sync in a restored volume its stores say first.
+    /// Frees the slots of out-of-sync stores that were leaving, or that a newer store has replaced. Skips an unverified
+    /// volume, because only its stores know the in-sync set.
     pub(super) fn end_moves(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get(&id);
         let Some(volume) = volume.filter(|v| v.phase != Phase::Deleting && v.verified) else {
@@ -258,12 +260,12 @@ impl Step<'_> {
         let any = !gone.is_empty();
         gone.into_iter().for_each(|store| self.let_go(id, store));
         if any {
-            self.look_again(id); // the marks that were kept for it
+            self.look_again(id); // clears the write-intent bits kept for it
         }
     }
 
-    /// Somebody else has the volume from now on. Who was to leave as others had enough, and is needed by now, stays after
-    /// all: the holder before, who would keep no marks for it, can remove nobody any more.
+    /// Cancels the removal of surplus replicas that are needed again. This is safe only when the volume gets a new
+    /// holder: the previous one could have removed these stores without keeping write-intent bits for them.
     pub(super) fn keep_needed(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         let is_needed = |store: &StoreId| {
@@ -286,7 +288,7 @@ impl Step<'_> {
         self.finish_growth(id); // it may have waited for this one
     }
 
-    /// Its slice goes.
+    /// Frees a store's replica slot, and marks its slice for removal.
     pub(super) fn free_seat_of(&mut self, id: VolumeId, store: StoreId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.leaving.remove(&store);
@@ -300,21 +302,21 @@ impl Step<'_> {
         let slice = self.state.slices.get_mut(&nsid);
         slice.expect("a volume's slice").dropped = true;
         if let Some(of) = self.state.volumes[&id].clone_of {
-            self.touch(of.volume); // it may have waited there for its clone only
+            self.touch(of.volume); // the parent may have waited for this clone
         }
         self.wake_store(store);
         self.settle(id);
         self.finish_arrival(id);
     }
 
-    /// A volume that has moved lies on another set. Nobody may need the one before any more.
+    /// Updates the stride set of a volume whose stores have changed, and deletes the previous set if no volume uses it.
     pub(super) fn settle(&mut self, id: VolumeId) {
         let set = self.state.volumes[&id].set;
         let domain = self.state.sets[&set].domain.clone();
         self.lie_on_set(id, &domain);
     }
 
-    /// The set of the stores that the first layer is on, made under this rule.
+    /// Assigns the volume the stride set that has the stores of its first replica set and this failure domain.
     fn lie_on_set(&mut self, id: VolumeId, domain: &Domain) {
         let volume = &self.state.volumes[&id];
         let before = volume.set;
@@ -339,7 +341,7 @@ impl Step<'_> {
         }
     }
 
-    /// Views lie where their volume does.
+    /// Copies a volume's placement to its views.
     fn views_follow(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         let (map, set) = (volume.map.clone(), volume.set);

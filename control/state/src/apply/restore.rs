@@ -1,9 +1,8 @@
-//! After a disaster restore: a new history, and memberships that the stores have to confirm.
+//! Disaster recovery of metad: begins a new lineage, and verifies each restored membership against the stores.
 //!
-//! A backup may be older than the truth: its in-sync sets may name stores that were removed later
-//! and miss what was acknowledged since. Every membership was stamped on all of its members before
-//! anything was acknowledged under it, so the stores know better (rule T2). They also know
-//! the snapshots, but not what their users called them, and the size.
+//! A metadata backup may be out of date. Its in-sync sets may name stores that were removed later and lack acknowledged
+//! writes. Every membership was stamped on all of its members before any write was acknowledged under it, so the stores
+//! are authoritative (rule T2). They also know the volume's size and its snapshots, but not the snapshots' names.
 //!
 //! Any command after the backup may have been lost, so the restored state alone is never a reason to delete data.
 
@@ -37,7 +36,7 @@ pub fn apply_restore(state: &mut State, index: u64, begin: Envelope) -> (Reply, 
     apply(state, index, begin)
 }
 
-/// An unused name for a snapshot whose original name or purpose is not known.
+/// Returns an unused name for a snapshot whose original name or purpose is not known.
 fn restored_name(volume: &Volume, generation: Generation) -> String {
     let mut names = (0..).map(|n| match n {
         0 => format!("restored-{}", generation.0),
@@ -48,8 +47,8 @@ fn restored_name(volume: &Volume, generation: Generation) -> String {
 }
 
 impl Step<'_> {
-    /// Whether the stores may know more about the volume than its record says. Always false below level 13, where the
-    /// commands that ask this keep their old behaviour.
+    /// Returns whether the stores may know more about the volume than its record says. Always false below level 13,
+    /// where the commands that ask this keep their old behaviour.
     pub(super) fn is_outdated(&self, id: VolumeId) -> bool {
         let volume = self.state.volumes.get(&id);
         self.state.level() >= Level(13) && volume.is_some_and(Volume::awaits_verification)
@@ -84,7 +83,8 @@ impl Step<'_> {
             ));
         };
         cluster.lineage = lineage;
-        // One member is left, and configurations say who joins it. Nobody comes back in a life of the lost history.
+        // One member is left, and the configuration files say which members join it. No incarnation of the lost lineage
+        // returns.
         cluster.members.clear();
         if cluster.level >= Level(13) {
             cluster.restored_unix_ms = self.at_unix_ms;
@@ -94,7 +94,7 @@ impl Step<'_> {
             volume.epoch = volume.epoch.max(floor);
             volume.attachment = None;
             volume.maintenance = None;
-            volume.forsaken = true; // by whoever had it in the lost history
+            volume.forsaken = true; // its holder in the lost lineage may still write
             // A view has no membership to verify.
             volume.verified = volume.origin.is_some();
         }
@@ -104,13 +104,14 @@ impl Step<'_> {
             self.forget_published(volume);
             self.touch(volume);
         }
-        // Stores may hold slices that were minted after the backup: their numbers stay unused.
+        // Stores may hold slices that were created after the backup, so skip their NSIDs.
         self.state.minted.nsid = self.state.minted.nsid.saturating_add(NSIDS_SKIPPED);
-        // Replies of the lost history, or to numbers that it used again after the backup.
+        // The remembered replies belong to the lost lineage, which may have reused their IDs and numbers after the
+        // backup.
         self.state.clients = Table::default();
         let hosts: Vec<_> = self.state.hosts.keys().copied().collect();
         hosts.into_iter().for_each(|host| self.wake_host(host));
-        // Their storageds register again: what they and their stores were may be older than it is.
+        // Make the storageds register again, because the restored records of servers and stores may be out of date.
         let servers: Vec<_> = self.state.servers.keys().copied().collect();
         servers
             .into_iter()
@@ -121,7 +122,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Records the newest membership that the stores know of, as a new one.
+    /// Records the newest membership that the stores know, under a new version.
     pub(super) fn verify_membership(
         &mut self,
         id: VolumeId,
@@ -136,7 +137,7 @@ impl Step<'_> {
             let epoch = volume.epoch;
             return Ok(Reply::Fenced { epoch });
         }
-        // Past every stamp of an earlier lineage, also those that no answering store holds.
+        // Exceed every stamp of an earlier lineage, including stamps on stores that did not respond.
         let new_seq = MembershipSeq(found_seq.0.saturating_add(1).max(u64::from(lineage) << 48));
         if volume.verified || volume.seq != seq {
             let answered = volume.verified && volume.seq == new_seq && volume.isr == isr;
@@ -196,8 +197,8 @@ impl Step<'_> {
 }
 
 impl Step<'_> {
-    /// The volume has these generations. Snapshots that were made since the backup get a name, those that were
-    /// deleted go. Below level 13, one that clones show stays.
+    /// Adopts the generations found on the stores. Snapshots that were created after the backup get a name, and those
+    /// that were deleted are removed. Below level 13, a snapshot with clones stays.
     fn adopt_generations(&mut self, id: VolumeId, generations: &VolumeGenerations) {
         let volume = self.state.volumes.get_mut(&id).expect("just verified");
         volume.head = generations.head;
@@ -215,7 +216,8 @@ impl Step<'_> {
                 self.drop_snapshot(id, generation);
             }
         }
-        // What was kept for a copy goes only if the stores have dropped it: who has asked them takes the others to be there.
+        // Drop a retained snapshot only if the stores have dropped it, because the holder assumes that the others still
+        // exist.
         let kept = self.state.volumes[&id].kept.keys().copied();
         let dropped = kept.filter(|kept| !generations.snapshots.contains_key(kept));
         for generation in dropped.collect::<Vec<_>>() {
@@ -231,7 +233,7 @@ impl Step<'_> {
     }
 
     fn adopt_snapshot(&mut self, id: VolumeId, generation: Generation, state: SnapshotState) {
-        let created_unix_ms = self.at_unix_ms; // when it was found: the stores have no clocks
+        let created_unix_ms = self.at_unix_ms; // the time of discovery: stores have no clocks
         let volume = self.state.volumes.get_mut(&id).expect("just verified");
         if volume.kept.contains_key(&generation) {
             return;

@@ -1,12 +1,13 @@
-//! Rolling back: a volume that nobody has shows again what one of its snapshots shows (ADR 0015). What it
-//! shows now is kept as a snapshot first, and what differs is then written by a storaged, as any client
-//! would write it. Until that is done nobody can attach the volume.
+//! Rollback: returns a detached volume to the contents of one of its snapshots (ADR 0015).
+//!
+//! The current contents are first preserved as a snapshot. A storaged then writes the blocks that differ, like any
+//! other client. No host can attach the volume until that is done.
 //!
 //! ```text
 //! RollBack:          Ready ──► RollingBack { to, before }, and `before` is pending
-//! RollBack again:    another `to`, another `before`: half of what it was, kept too
+//! RollBack again:    a new `to`, and a new `before` that preserves the partly rolled back contents
 //! CompleteRollback:  RollingBack ──► Ready
-//! BeginLineage:      RollingBack ──► Ready: whether it was done nobody knows any more
+//! BeginLineage:      RollingBack ──► Ready; it is unknown whether the rollback completed
 //! ```
 
 use super::super::command::{Change, Reply, RollbackFate};
@@ -37,7 +38,7 @@ impl Step<'_> {
         };
         let volume = complete_snapshot(self.state, origin)?;
         let holder = volume.attachment.map(|a| (a.host, "is attached"));
-        let waits = volume.phase == Phase::RollingBack; // who wants it waits
+        let waits = volume.phase == Phase::RollingBack; // a requested attach waits
         let user = volume.desired.filter(|_| !waits);
         if let Some(of) = holder.or(user.map(|host| (host, "is to be attached"))) {
             return Err(self.still_used(id, of));
@@ -71,7 +72,7 @@ impl Step<'_> {
             let epoch = volume.epoch;
             return Ok(Reply::Fenced { epoch });
         }
-        // Another one was asked for meanwhile, or the answer to this was lost.
+        // Otherwise another rollback was requested meanwhile, or this is a retry after a lost answer.
         if volume.rollback == Some(done) {
             let snapshot = &volume.snapshots[&done.to];
             (volume.content, volume.sector_size) = (snapshot.content, snapshot.sector_size);
@@ -80,8 +81,9 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// metad was restored: done again it would undo what was written since it was done, if it was. If it was
-    /// not, nobody should find half of it without looking.
+    /// Aborts a rollback after a restore of metad. If it had completed, repeating it would undo the writes since then.
+    /// If it had not, the volume is partly rolled back, so the attach request is withdrawn until the operator has
+    /// checked.
     pub(super) fn abandon_rollback(&mut self, id: VolumeId) {
         if self.state.volumes[&id].rollback.is_none() {
             return;
@@ -111,7 +113,7 @@ impl Step<'_> {
     }
 }
 
-/// Refuses to give up a snapshot that a rollback reads.
+/// Refuses to delete a snapshot that a rollback reads.
 pub(super) fn not_rolled_back_to(volume: &Volume, generation: Generation) -> Result<(), Refusal> {
     let reads = |r: Rollback| generation == r.to || generation == r.before;
     if !volume.rollback.is_some_and(reads) {

@@ -57,7 +57,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The schedule's snapshots and backups are kept.
+    /// Deletes a schedule. Its snapshots and backups are kept.
     pub(super) fn delete_schedule(&mut self, name: String) -> Result<Reply, Refusal> {
         if self.schedules().remove(&name).is_none() {
             return Err(no_such_schedule(&name));
@@ -78,7 +78,8 @@ impl Step<'_> {
         }
     }
 
-    /// Applies all schedules to a volume that is new or has new labels. `restart`: it has left the trash.
+    /// Applies all schedules to a volume that is new or has new labels. `restart` is true if it has just left the
+    /// trash.
     pub(super) fn apply_schedules(&mut self, id: VolumeId, restart: bool) {
         let names: Vec<String> = self.state.schedules().map(|s| s.name.clone()).collect();
         for name in names {
@@ -191,7 +192,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The record of a run that has not ended and that no other scheduler has taken over.
+    /// Returns the record of a run that has not ended and that no other scheduler has taken over.
     fn running(
         &mut self,
         id: VolumeId,
@@ -305,7 +306,7 @@ fn check_timing(timing: Timing) -> Result<(), Refusal> {
     }
 }
 
-/// Also enforces the limits on the number of schedules, which bound the run records of each volume.
+/// Checks a schedule's selector, and the limits on the number of schedules, which bound the run records of each volume.
 fn check_selector(state: &State, new: &Schedule) -> Result<(), Refusal> {
     let others = || state.schedules().filter(|other| other.name != new.name);
     check_room("schedule", others().count(), limits::SCHEDULES_MAX)?;

@@ -1,4 +1,5 @@
-//! Stores that were set back to an older image: who notices, and what of them is lost.
+//! Reverted stores: disks that were returned to an old image, for example by a VM snapshot. This module records the
+//! open IDs that reveal a revert, and decides which slices of such a store are discarded.
 
 use super::super::command::{Change, Reply, SnapshotFate, VolumeNews};
 use super::super::marks::SliceMark;
@@ -15,15 +16,15 @@ use shardmap::units::{Generation, Life, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
 impl Step<'_> {
-    /// What a store that comes back must have had.
+    /// Records a store's latest open ID, which must be in its history when it returns.
     pub(super) fn witness_store(&mut self, id: StoreId, life: Life) -> Result<Reply, Refusal> {
         let store = self.state.stores.get_mut(&id);
         store.ok_or_else(|| Refusal::not_found("store", id))?.life = life;
         Ok(Reply::Done)
     }
 
-    /// What the store has of most volumes is lost: others have newer data, and give it back. If all were set back, the
-    /// one that asks last has the only copy there is, which stays as it is.
+    /// Decides which slices a reverted store keeps. Most are discarded and resilvered, because other stores have newer
+    /// data. If all replicas were reverted, the store that reports last has the only copy and keeps it.
     pub(super) fn report_set_back(&mut self, id: StoreId) -> Result<Reply, Refusal> {
         if !self.state.stores.contains_key(&id) {
             return Err(Refusal::not_found("store", id));
@@ -57,8 +58,8 @@ impl Step<'_> {
         Ok(Reply::Kept(stay.map(|(nsid, _)| *nsid).collect()))
     }
 
-    /// A volume that has never had a snapshot can be attached as it is. After a restore of metad, the stores decide which
-    /// snapshots exist.
+    /// Flags a volume whose last replica was reverted. A volume that has never had a snapshot needs no flag, and can be
+    /// attached as it is. Neither does an unverified volume, whose stores decide which snapshots exist.
     fn note_reverted(&mut self, id: VolumeId) {
         let volume = &self.state.volumes[&id];
         if self.state.level() >= Level(13) && volume.verified && volume.head > FIRST_GENERATION {
@@ -110,8 +111,9 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Whether what the store has of the volume is in sync on no other store that has gone on. After a restore of metad
-    /// only the stamps of the stores say who is in sync.
+    /// Returns whether the store has the last in-sync replica of the volume that is not known to be reverted, and
+    /// refuses if that is true for only some shards. Always true for an unverified volume, because only the stamps show
+    /// its in-sync set.
     fn is_last_copy(&self, id: StoreId, volume: VolumeId) -> Result<bool, Refusal> {
         let volume = &self.state.volumes[&volume];
         if !volume.verified {
@@ -142,7 +144,7 @@ impl Step<'_> {
         ))
     }
 
-    /// A clone looks through to what it was made of, which must be whole.
+    /// Refuses to keep a clone's slice if its parent's slice is discarded, because the clone reads from it.
     fn check_clone_can_stay(
         &self,
         id: StoreId,
@@ -196,7 +198,7 @@ mod test {
     }
 
     #[test]
-    fn of_stores_that_are_all_set_back_the_last_one_keeps_what_it_has() {
+    fn if_all_stores_are_reverted_the_last_one_keeps_its_data() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         let told = [2, 1, 2, 3, 1, 3].map(|store| kept(&mut it, store));
@@ -208,7 +210,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_that_was_brought_up_to_date_is_a_copy_again() {
+    fn a_resilvered_store_counts_as_a_replica_again() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         assert_eq!(kept(&mut it, 1), 0);
@@ -236,13 +238,13 @@ mod test {
         assert_eq!(refused, RefusalCode::LastReplica);
         assert_eq!(kept(&mut it, 3), 0, "it is brought up to date anyway");
 
-        // As the refusal says.
+        // Follow the remedy in the refusal.
         it.run(Command::ForceDetach { volume: VOL });
         it.run(asks::delete(VOL, false));
         assert_eq!(kept(&mut it, 1), 0);
     }
 
-    /// It would look through to what is lost.
+    /// The clone would read from the parent's discarded slice.
     #[test]
     fn a_store_with_the_last_copy_of_a_clone_opens_when_that_is_deleted() {
         let mut it = Cluster0::with_servers(3);
@@ -259,13 +261,13 @@ mod test {
         let refused = it.refused(Command::ReportSetBack { store });
         assert_eq!(refused, RefusalCode::LastReplica);
 
-        // As the refusal says.
+        // Follow the remedy in the refusal.
         it.run(Command::ForceDetach { volume: clone });
         it.run(asks::delete(clone, false));
         assert_eq!(kept(&mut it, 1), 0);
     }
 
-    /// Snapshots 1 and 2 of a volume whose three stores were all reverted.
+    /// Builds a volume with snapshots 1 and 2, whose three stores were all reverted.
     fn reverted_with_snapshots(level: Level) -> Cluster0 {
         let mut it = Cluster0::at_level(level, 3);
         it.ready_volume();
@@ -334,7 +336,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_is_known_by_the_last_life_that_it_has_told() {
+    fn metad_records_the_last_open_id_that_a_store_reported() {
         let mut it = Cluster0::with_servers(1);
         let witness = |store, life| Command::WitnessStore {
             store: StoreId(store),

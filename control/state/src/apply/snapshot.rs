@@ -1,14 +1,14 @@
-//! Snapshots of volumes. Here a snapshot begins and ends by name; in between, whoever has the volume
-//! brings the stores from one generation to the next.
+//! Creates, completes and deletes snapshots. metad records a snapshot's name and state, and the volume's holder
+//! advances the stores from one generation to the next.
 //!
 //! ```text
 //! CreateSnapshot:    head g ──► snapshot g, pending + head g+1
 //! CompleteSnapshot:  pending ──► complete
-//! DeleteSnapshot:    complete ──► gone; the storageds drop generation g (kept while it has clones)
-//! DeleteLater:       complete ──► kept for a store that is being given it ──DropKept──► gone
+//! DeleteSnapshot:    complete ──► deleted; the storageds drop generation g (retained while it has clones)
+//! DeleteLater:       complete ──► retained for a resilver that is copying it ──DropKept──► deleted
 //! ```
 //!
-//! Those of several volumes are of one moment: see [`super::group`].
+//! For crash-consistent snapshots of several volumes, see [`super::group`].
 
 use super::super::command::{Change, Reply, SnapshotFate};
 use super::super::limits;
@@ -48,7 +48,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Whether a snapshot can have the name, and the cluster so many more.
+    /// Checks a snapshot's name and its number of volumes, and that the cluster can have that many more snapshots.
     pub(super) fn check_snapshot(&self, name: &str, volumes: usize) -> Result<(), Refusal> {
         check_name("snapshot", name)?;
         if !(1..=limits::SNAPSHOT_GROUP_MAX).contains(&volumes) {
@@ -109,7 +109,7 @@ impl Step<'_> {
             ));
         }
         volume.forsaken = false; // every store of the in-sync set is open under this epoch
-        // One that is complete, or was deleted since: the answer to that was lost.
+        // If the snapshot is already complete or has been deleted, this is a retry after a lost answer.
         let pending = volume.snapshots.get(&generation);
         let Some(snapshot) = pending.filter(|s| s.state == SnapshotState::Pending) else {
             return Ok(Reply::Done);
@@ -125,7 +125,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// `is_copied`: a store is being given it.
+    /// Deletes a snapshot. If it has clones, or `is_copied` says that a resilver is copying it, its data is retained.
     pub(super) fn delete_snapshot(
         &mut self,
         id: VolumeId,
@@ -171,12 +171,13 @@ impl Step<'_> {
         self.say(Change::Snapshot(id, name, SnapshotFate::Deleted));
         self.generations_moved(id);
         if rolls_back {
-            self.hurry_maintenance(id); // there may be room for it now
+            self.hurry_maintenance(id); // the rollback may have enough space now
         }
         Ok(Reply::Done)
     }
 
-    /// A snapshot that was kept for a copy goes. Which snapshots a restored volume has its stores say first.
+    /// Drops a snapshot that was retained for a resilver. Refuses for an unverified volume, whose stores must first
+    /// report their snapshots.
     pub(super) fn drop_kept(
         &mut self,
         id: VolumeId,
@@ -195,7 +196,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A snapshot that was deleted and kept goes, unless clones show it.
+    /// Drops a retained snapshot, unless it has clones.
     pub(super) fn release_snapshot(&mut self, kept: Origin, fate: SnapshotFate) {
         let Origin { volume, generation } = kept;
         if self
@@ -214,7 +215,7 @@ impl Step<'_> {
         }
     }
 
-    /// Who has the volume and who holds its slices must look again.
+    /// Wakes the volume's holder and its storageds after its generations have changed.
     pub(super) fn generations_moved(&mut self, id: VolumeId) {
         self.wake_holders(id);
         self.wake_stores(id);
@@ -225,7 +226,7 @@ impl Step<'_> {
     }
 }
 
-/// Whether somebody can have a snapshot of the volume, of this name.
+/// Checks that a user can create a snapshot of the volume with this name.
 fn may_snapshot(state: &State, volume: &Volume, name: &str) -> Result<(), Refusal> {
     if volume.phase != Phase::Ready {
         return Err(not_ready(volume));
@@ -233,7 +234,7 @@ fn may_snapshot(state: &State, volume: &Volume, name: &str) -> Result<(), Refusa
     may_keep_another(state, volume, name)
 }
 
-/// Whether the volume can have another snapshot, of this name, wherever it is in its life.
+/// Checks that the volume can have another snapshot with this name, regardless of its phase.
 pub(super) fn may_keep_another(state: &State, volume: &Volume, name: &str) -> Result<(), Refusal> {
     let of = &volume.name;
     not_a_view(volume, "has no snapshots of its own")?;
@@ -273,7 +274,7 @@ pub(super) fn may_keep_another(state: &State, volume: &Volume, name: &str) -> Re
     Ok(())
 }
 
-/// Which snapshots there are is not known before its stores have said it.
+/// Returns the refusal for an unverified volume, whose snapshots are unknown until its stores have reported them.
 pub(super) fn not_verified(state: &State, volume: &Volume) -> Refusal {
     Refusal::new(
         RefusalCode::NotReady,
@@ -285,7 +286,7 @@ pub(super) fn not_verified(state: &State, volume: &Volume) -> Refusal {
     )
 }
 
-/// What makes the record of a restored volume sure.
+/// Returns the remedy that tells the operator how a volume becomes verified.
 pub(super) fn until_verified(state: &State) -> &'static str {
     if state.level() >= Level(12) {
         "wait until a storaged has asked its stores; `ubsctl volume explain` says what keeps it from that"

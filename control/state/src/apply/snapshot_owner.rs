@@ -67,7 +67,8 @@ impl Step<'_> {
         }
     }
 
-    /// A view or clone of this volume is gone. It may have been the last reason to keep the volume.
+    /// Reviews a retired volume after one of its views or clones is gone, which may have been the last reason to keep
+    /// it.
     pub(super) fn review_origin(&mut self, id: VolumeId) {
         let has_owned = |v: &Volume| v.snapshots.values().any(|s| s.owner != SnapshotOwner::User);
         if self
@@ -81,7 +82,8 @@ impl Step<'_> {
     }
 }
 
-/// Whether a deleted volume must stay: it has a snapshot that the user owns, or that a view, clone or copy needs.
+/// Returns whether a deleted volume must stay: it has a snapshot that the user owns, or that a view, clone or resilver
+/// needs.
 pub(super) fn has_needed_snapshots(state: &State, id: VolumeId) -> bool {
     let volume = &state.volumes[&id];
     let is_shown = |generation: Generation| {

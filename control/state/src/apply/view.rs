@@ -1,6 +1,5 @@
-//! Views: volumes that show a complete snapshot of another one, for reading only. A view has no slices
-//! of its own; who attaches it reads those of the other volume. So it is ready at once, costs nothing, and
-//! needs nobody to bring it up to date.
+//! Views: read-only volumes that show a complete snapshot of another volume. A view has no slices of its own, and its
+//! host reads those of the other volume. It is therefore ready at once, uses no space, and never needs a resilver.
 
 use super::super::command::{Change, Reply};
 use super::super::limits;
@@ -70,7 +69,7 @@ impl Step<'_> {
     }
 }
 
-/// The volume of a snapshot that is complete.
+/// Returns the volume of a snapshot, or a refusal unless the snapshot exists and is complete.
 pub(super) fn complete_snapshot(state: &State, origin: Origin) -> Result<&Volume, Refusal> {
     let of = state.volumes.get(&origin.volume);
     let of = of.ok_or_else(|| Refusal::not_found("volume", origin.volume))?;
@@ -95,7 +94,7 @@ pub(super) fn complete_snapshot(state: &State, origin: Origin) -> Result<&Volume
     Ok(of)
 }
 
-/// Refuses to give up what a view shows: a snapshot, or with it (`None`) the volume.
+/// Refuses to delete a snapshot that has a view. If `generation` is `None`, checks all snapshots of the volume.
 pub(super) fn not_shown(
     state: &State,
     volume: VolumeId,

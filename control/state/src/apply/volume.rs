@@ -1,4 +1,4 @@
-//! Making and deleting volumes; slices.
+//! Creates and deletes volumes, and records the creation and removal of their slices.
 
 use super::super::command::{Change, NewVolume, Reply};
 use super::super::limits;
@@ -24,13 +24,13 @@ use shardmap::units::{
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Where a volume would go: the checks and the choice of `CreateVolume`, without carrying it out.
+/// Runs the checks and the placement of `CreateVolume` without changing the state.
 pub fn plan_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     check_new_name(state, new.id, &new.name)?;
     place_volume(state, new)
 }
 
-/// The same for a volume that has no name yet.
+/// Like `plan_volume`, for a volume that has no name yet.
 pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     check_numbers(new)?;
     check_room("volume", state.volumes.len(), limits::VOLUMES_MAX)?;
@@ -57,7 +57,7 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
     placement::choose(wish, &candidates, &catalogue).map_err(|no| no_place(state, new, &no))
 }
 
-/// Whether a volume of this name and identity can be made.
+/// Checks that a new volume can have this name and ID.
 pub(super) fn check_new_name(state: &State, id: VolumeId, name: &str) -> Result<(), Refusal> {
     check_free_name(state, name)?;
     if state.volumes.contains_key(&id) {
@@ -74,7 +74,7 @@ fn name_taken(name: &str) -> Refusal {
     )
 }
 
-/// Whether a volume can be called so, and no other one is.
+/// Checks that a volume name is valid, and is not the name or the ID of another volume.
 pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Refusal> {
     check_name("volume", name)?;
     let meant = Uuid::try_parse(name).map(|id| VolumeId(id.into_bytes()));
@@ -117,7 +117,7 @@ pub(super) fn check_size(name: &str, size: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether IO can be held below so many in-sync replicas.
+/// Checks that `min_in_sync` is between 1 and the number of replicas.
 pub(super) fn check_min_in_sync(name: &str, wanted: u8, replicas: u8) -> Result<(), Refusal> {
     if (1..=replicas).contains(&wanted) {
         return Ok(());
@@ -341,7 +341,7 @@ impl Step<'_> {
         id
     }
 
-    /// A slice for each seat that is taken.
+    /// Creates a slice record for each occupied replica slot.
     pub(super) fn mint_slices(&mut self, volume: VolumeId, map: &VolumeMap) -> Vec<Nsid> {
         let mint = |(seat, store)| {
             let promised_bytes = bytes_at(map, map.size_blocks, seat);
@@ -392,7 +392,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Its slices go, and with the last one the volume.
+    /// Starts removing a volume's slices. Its record is removed with the last one.
     pub(super) fn begin_deletion(&mut self, id: VolumeId) {
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         (volume.phase, volume.rollback) = (Phase::Deleting, None);
@@ -406,7 +406,7 @@ impl Step<'_> {
         }
     }
 
-    /// Refuses what cannot be done while a host has the volume, or should have it.
+    /// Returns the volume, or a refusal if a host has attached it or has been asked to.
     pub(super) fn not_attached(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         let Some(volume) = self.state.volumes.get(&id) else {
             return Err(Refusal::not_found("volume", id));
@@ -425,7 +425,7 @@ impl Step<'_> {
         Ok(volume)
     }
 
-    /// Refuses to delete what somebody has or needs.
+    /// Refuses to delete a volume that is attached, or that its snapshots, views or clones still need.
     pub(super) fn may_delete(
         &self,
         id: VolumeId,
@@ -486,7 +486,7 @@ impl Step<'_> {
         self.slice_has(store, nsid, size_blocks);
         let volume = &self.state.volumes[&id];
         if is_new && matches!(volume.phase, Phase::Ready | Phase::RollingBack) {
-            // Of a clone, on a store that was behind: now it can be brought up to date.
+            // The slice was created late, as a clone's is on a stale store. It can now be resilvered.
             self.hurry_maintenance(id);
         } else {
             self.finish_creation(id);
@@ -515,7 +515,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A slice of a volume that is being deleted is gone; with the last one the volume is.
+    /// Removes a slice's record. If it was the volume's last slice, removes the volume too.
     pub(super) fn drop_slice(&mut self, nsid: Nsid) {
         let Some(slice) = self.state.slices.remove(&nsid) else {
             return;
@@ -528,7 +528,7 @@ impl Step<'_> {
             .expect("a slice has a volume");
         volume.slices.retain(|n| *n != nsid);
         let (name, clone_of) = (volume.name.clone(), volume.clone_of);
-        // Stores that it had left may not have said so yet.
+        // Stores that the volume has left may not have confirmed the removal of their slices yet.
         let left = || self.state.slices.with(SliceMark::LeftBy(id)).next();
         if volume.slices.is_empty() && left().is_none() {
             self.state.volumes.remove(&id);

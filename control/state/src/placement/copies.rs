@@ -1,6 +1,7 @@
-//! How many replicas the shards of a volume have, and where: what is lacking, what is not needed, what is misplaced.
+//! Computes which replicas of a volume are missing, surplus or in the wrong failure domain.
 //!
-//! Only what is wanted is stored. What comes and goes follows from that and from who is in sync, each time anew.
+//! Only the requested replication is stored. The replicas to add and remove are derived each time from that request and
+//! from the in-sync set.
 
 use crate::command::Copies;
 use crate::marks::VolumeMark;
@@ -17,7 +18,7 @@ use std::collections::BTreeSet;
 mod stride;
 
 impl Volume {
-    /// Its replicas are to lie on so many stores each.
+    /// Sets the stride: the number of stores that each replica set should be spread over.
     pub(crate) fn spread_over(&mut self, stride: u16) {
         if self.map.stride() != stride {
             self.map.wanted = self.map.replicas();
@@ -26,19 +27,19 @@ impl Volume {
         }
     }
 
-    /// Shards that stand for all at a place.
+    /// Iterates over a representative sample of the shards in a shard group.
     fn shards_at(&self, place: Place) -> impl Iterator<Item = ShardIndex> + '_ {
         let round = self.map.round();
         round.filter(move |shard| self.map.holds(place, *shard))
     }
 
-    /// Whether a place is one of those that the volume is to have, as widely as it is to be spread.
+    /// Returns whether a shard group belongs to a replica set with the requested stride.
     fn is_wide_enough(&self, place: Place) -> bool {
         place.layer.widening() == self.map.widening()
     }
 
-    /// Whether its layers are whole, spread as they should be, and together have as many replicas as are wanted: then nothing
-    /// is lacking, and nothing can be spared.
+    /// Returns whether all replica sets are complete, have the requested stride, and add up to the requested number of
+    /// replicas. Then no replica is missing and none is surplus.
     pub(crate) fn is_as_wanted(&self) -> bool {
         let map = &self.map;
         let places = map.seats().map(|(seat, _)| map.place_of(seat));
@@ -52,8 +53,8 @@ impl Volume {
             && replicas.map(u16::from).sum::<u16>() == u16::from(map.replicas())
     }
 
-    /// Places where nobody is, and where shards would get the replicas that they lack. Those of a clone are where what it
-    /// looks through to has some, and does not leave just now. Stores that are `going` do not count.
+    /// Returns the unoccupied shard groups that would give shards their missing replicas. A clone can use only groups
+    /// that its parent has and is not leaving. Stores in `going` do not count as replicas.
     pub(crate) fn lacking(
         &self,
         beside: Option<(&Self, &BTreeSet<Place>)>,
@@ -80,7 +81,7 @@ impl Volume {
         let positions =
             |layer| (0..self.map.stride()).map(move |position| Place { layer, position });
         let places = || Layer::widened(self.map.widening()).flat_map(positions);
-        // A clone has no choice: if nothing fits, it takes a place of which only some shards lack one.
+        // A clone has no choice: if no group fits, it takes one in which only some shards lack a replica.
         let fitting = places().map(|place| (place, true));
         let larger = places().map(|place| (place, false));
         let mut lacking = Vec::new();
@@ -107,8 +108,8 @@ impl Volume {
         self.map.stores_at(place).next().is_none()
     }
 
-    /// Whether somebody can come to a place: nobody is there, and its shards lack a replica, or would have one more than
-    /// is wanted for a moment, as a clone has that follows what it looks through to.
+    /// Returns whether a store can be added to a shard group: the group is unoccupied, and its shards lack a replica. A
+    /// clone that follows its parent may temporarily have one replica more than requested.
     pub(crate) fn can_fill(&self, place: Place) -> bool {
         let stays = |store: &StoreId| !self.leaving.contains(store);
         let most = usize::from(self.map.replicas()) + usize::from(self.clone_of.is_some());
@@ -121,20 +122,20 @@ impl Volume {
         self.can_have(place) && self.shards_at(place).all(has_room)
     }
 
-    /// Whether the volume has such a place, and nobody is there.
+    /// Returns whether the shard group is valid for the volume's stride, and unoccupied.
     pub(crate) fn can_have(&self, place: Place) -> bool {
         Layer::widened(self.map.widening()).any(|layer| layer == place.layer)
             && place.position < self.map.stride()
             && self.is_free(place)
     }
 
-    /// Whether a store has some of the shards of a place.
+    /// Returns whether a store holds some of the shards of a shard group.
     pub(crate) fn is_piece_of(&self, store: StoreId, place: Place) -> bool {
         let whole = self.map.place_of_store(store);
         whole.is_some_and(|whole| self.map.overlap(whole, place))
     }
 
-    /// Replicas of the shard that has fewest, in sync or not, without those that are still to come.
+    /// Returns the lowest replica count of any shard. Stale replicas count, but joining and leaving ones do not.
     pub(crate) fn replicas_there(&self) -> usize {
         let stays = |s: &StoreId| !self.coming.contains(s) && !self.leaving.contains(s);
         let is_there = |place| self.map.stores_at(place).any(|store| stays(&store));
@@ -143,12 +144,13 @@ impl Volume {
         counts.min().unwrap_or_default()
     }
 
-    /// Whether all that a store has would have as many in-sync replicas without it, and without those that are leaving.
+    /// Returns whether all of a store's shards have enough in-sync replicas without it and without the leaving stores.
     pub(crate) fn can_spare(&self, store: StoreId) -> bool {
         self.spares_beside(&self.leaving, store)
     }
 
-    /// Only replicas that are spread as they should be count: others are not surely in different failure domains from them.
+    /// Like `can_spare`, for a given set of leaving stores. Only replicas with the requested stride count, because the
+    /// others may share a failure domain with them.
     fn spares_beside(&self, leaving: &BTreeSet<StoreId>, store: StoreId) -> bool {
         let Some(place) = self.map.place_of_store(store) else {
             return false;
@@ -165,8 +167,8 @@ impl Volume {
         })
     }
 
-    /// The stores that are not needed, if they leave in this order. Stores that are `going` do not count as replicas, and a
-    /// replica that can be read never leaves in favour of one on an `unreachable` store.
+    /// Returns the surplus stores, considering them in the given order. Stores in `going` do not count as replicas, and
+    /// a readable replica is never removed in favour of one on an `unreachable` store.
     pub(crate) fn spared(
         &self,
         in_order: impl Iterator<Item = StoreId>,
@@ -191,7 +193,8 @@ impl Volume {
         spared
     }
 
-    /// Stores that are in a failure domain with a replica of the same shards, or in none. Of two the one that came later.
+    /// Returns the stores that share a failure domain with another replica of the same shards, or that have no failure
+    /// domain. Of two conflicting stores, it returns the one in the later slot.
     pub(crate) fn misplaced(&self, state: &State, domain: &Domain) -> Vec<StoreId> {
         let mut right: Vec<(Place, Option<String>)> = Vec::new();
         let mut misplaced = Vec::new();
@@ -212,7 +215,7 @@ impl Volume {
 }
 
 impl Copies {
-    /// Stores that each layer of the volume is to be spread over.
+    /// Returns the requested stride, or the volume's current stride if the request keeps it.
     pub(crate) fn stride_of(&self, volume: &Volume) -> u16 {
         match self.stride {
             0 => volume.map.stride(),
@@ -220,17 +223,17 @@ impl Copies {
         }
     }
 
-    /// The volume is to have them.
+    /// Records the requested stride and number of replicas in the volume.
     pub(crate) fn put_into(&self, volume: &mut Volume) {
         volume.spread_over(self.stride_of(volume));
         volume.map.wanted = self.replicas;
     }
 }
 
-/// Whether a volume can have so many replicas, in these failure domains, on so many stores.
+/// Checks that a volume can have the requested number of replicas, failure domain and stride.
 ///
 /// # Errors
-/// What speaks against it.
+/// Returns the reason why it cannot.
 pub fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
     let Some(volume) = state.volumes.get(&copies.volume) else {
         return Err(Refusal::not_found("volume", copies.volume));
@@ -268,7 +271,7 @@ pub fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
     stride::check(state, copies)
 }
 
-/// A volume, its clones, and theirs: they lie on the same stores.
+/// Returns a volume and all of its direct and indirect clones. They are placed on the same stores.
 pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
     let (mut family, mut looked_at) = (vec![id], 0);
     while let Some(of) = family.get(looked_at).copied() {
@@ -282,7 +285,8 @@ pub(crate) fn family(state: &State, id: VolumeId) -> Vec<VolumeId> {
     family
 }
 
-/// A clone has replicas where what it looks through to has some.
+/// Checks the request against the volume's parent and clones, because a clone can have replicas only where its parent
+/// has them.
 fn check_family(state: &State, volume: &Volume, copies: &Copies) -> Result<(), Refusal> {
     let (name, replicas) = (&volume.name, copies.replicas);
     let still_used = |sentence, remedy| Err(Refusal::new(RefusalCode::StillUsed, sentence, remedy));

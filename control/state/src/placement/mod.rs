@@ -1,4 +1,4 @@
-//! Plans where replicas should be. It only reads the state, and never imports `apply`.
+//! Plans where replicas should be. This module only reads the state, and never imports `apply`.
 
 pub mod copies;
 pub mod moves;

@@ -1,8 +1,7 @@
-//! What moves next, and where to: stores that are to be empty give up their volumes, one after the other, and full ones
-//! some of theirs, if that is wanted. Volumes that are to have more replicas get them, and leave those that they do not
-//! need.
+//! Plans the moves of replicas: draining and replacing stores, rebalancing, and adding or removing replicas after the
+//! requested replication has changed.
 //!
-//! Nothing of this is stored. It follows from what is wanted and what there is, each time anew, whoever leads.
+//! The plan is not stored. The current leader derives it each time from the requested and the actual placement.
 
 mod balance;
 mod clones;
@@ -26,36 +25,37 @@ use spare::Spare;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How far a move is. Who is not needed any more makes room for [`NOBODY`].
+/// The status of a move. The target is [`NOBODY`] if a surplus replica is only removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The new store is being brought up to date.
+    /// The target store is being resilvered.
     Running(StoreId),
-    /// It can begin, and goes there.
+    /// The move can begin or take its next step, with this target.
     Next(StoreId),
-    /// The stores that it concerns are busy with others.
+    /// The move waits for other moves, for example because its stores are busy.
     Waits,
-    /// There is no place, or the volume cannot move.
+    /// No store can take the replica, or the volume cannot move.
     Stuck(Refusal),
 }
 
-/// A part of a volume that is to leave a store, or that is lacking.
+/// A replica that should leave a store, or that is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     pub volume: VolumeId,
-    /// From which store; [`NOBODY`]: it is lacking.
+    /// The source store, or [`NOBODY`] for a missing replica.
     pub from: StoreId,
-    /// Which part.
+    /// The shard group.
     pub place: Place,
-    /// That is only a piece of what the store has.
+    /// Whether the move covers only some of the source's shards.
     pub is_piece: bool,
-    /// Bytes it can grow to.
+    /// The provisioned size, in bytes.
     pub bytes: u64,
     pub step: Step,
 }
 
 impl Move {
-    /// Whether the new store is in sync, so that the one before can go. It may have had another part of the volume before.
+    /// Returns whether the replacement is in sync, so that the source can be removed. It is not enough that the target
+    /// store is in sync with another shard group of the volume.
     pub fn is_copied(&self, state: &State) -> bool {
         let Step::Next(to) = self.step else {
             return false;
@@ -65,7 +65,7 @@ impl Move {
         is_whole && volume.isr.contains(&to) && successor(volume, self.from) == Some(to)
     }
 
-    /// What begins it, or lets it go on, if it can.
+    /// Returns the change that begins or advances the move, if it can proceed now.
     pub fn change(&self) -> Option<VolumeChange> {
         let Step::Next(to) = self.step else {
             return None;
@@ -80,25 +80,25 @@ impl Move {
     }
 }
 
-/// Why something of a volume is to move.
+/// The reason why a replica is in the plan.
 #[derive(Clone, Copy)]
 enum Part {
-    /// It leaves this store for another one.
+    /// The replica moves from this store to another one.
     Leaves(StoreId),
-    /// This store is not needed.
+    /// The replica on this store is surplus.
     Spared(StoreId),
-    /// This store is to have what was lacking, or a piece of what another one has.
+    /// The store `to` is receiving a missing replica, or some of the shards of `piece_of`.
     Comes { to: StoreId, piece_of: StoreId },
-    /// Nobody has it, or only a store that goes in pieces; [`NOBODY`]: there is no such.
+    /// The shard group has no store. `piece_of` is the store being split that holds its shards, or [`NOBODY`].
     Lacks { place: Place, piece_of: StoreId },
-    /// This store has given its pieces, and is needed until other replicas are in sync.
+    /// This store has been split, and is needed until the other replicas are in sync.
     Stays(StoreId),
     /// The volume is still being created, and should not wait for this store.
     BlocksCreation(StoreId),
 }
 
 impl Part {
-    /// The store that it leaves; [`NOBODY`]: none.
+    /// Returns the store that the replica leaves, or [`NOBODY`].
     const fn from(self) -> StoreId {
         match self {
             Self::Leaves(from)
@@ -110,41 +110,43 @@ impl Part {
     }
 }
 
-/// What the leader's memory knows of stores, beside the state.
+/// The planner's inputs that are not in the replicated state: the leader's view of health and usage, and the options of
+/// a dry run.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// They are given nothing new now.
+    /// Stores that must not receive new slices now.
     pub avoid: BTreeSet<StoreId>,
-    /// Nobody waits for them any more: what was begun there begins elsewhere.
+    /// Stores that are considered lost. A move to one of them starts again with another target.
     pub lost: BTreeSet<StoreId>,
-    /// They are to be empty, beside those that are draining.
+    /// Stores to drain, in addition to those whose admin state is draining.
     pub empty: BTreeSet<StoreId>,
-    /// All are to be filled evenly, whether the cluster wants it or not.
+    /// Plan a rebalance even if the cluster has not enabled it.
     pub even: bool,
-    /// How full stores are. Of others, what they promise counts alone.
+    /// The usage of each store. For a store without an entry, only provisioned space counts.
     pub fill: BTreeMap<StoreId, Fill>,
-    /// They have no room for what is being filled: that goes elsewhere, if anybody has.
+    /// Stores that have no space for their joining replicas, which move to another store if possible.
     pub full: BTreeSet<StoreId>,
-    /// Volumes of hosts that do not answer: nobody copies anything of them.
+    /// Volumes whose host does not respond, and that therefore cannot be resilvered.
     pub stranded: BTreeSet<VolumeId>,
-    /// Volumes whose moves make no progress, or are not expected to. They occupy no slot, and begin after all others.
+    /// Volumes whose moves make no progress, or are not expected to. They do not count against the limit of concurrent
+    /// moves, and begin after all others.
     pub stalled: BTreeSet<VolumeId>,
     /// Stores that do not answer now: they are faulted, or their server is suspect or offline.
     pub unreachable: BTreeSet<StoreId>,
     /// The unreachable stores that are faulted, or whose server is offline. New volumes do not wait for them.
     pub offline: BTreeSet<StoreId>,
-    /// Volumes that have moved lately: stores may not have said yet what they hold of them.
+    /// Volumes that have moved recently, whose new stores may not have reported their usage yet.
     pub moved: BTreeSet<VolumeId>,
-    /// Stores that had no room for a volume lately: it does not go back there.
+    /// Stores that recently ran out of space for a volume. The volume does not move there again.
     pub too_small: BTreeSet<(VolumeId, StoreId)>,
-    /// A volume is to have these, whatever it should have.
+    /// For a dry run: plan as if this replication had been requested.
     pub copies: Option<Copies>,
-    /// Replicas that cannot come yet are given places, too, so that people hear what has none.
+    /// Also choose targets for moves that cannot begin yet, so that the operator learns which ones have no target.
     pub thorough: bool,
 }
 
 impl Seen {
-    /// What must differ between the stores of a volume, if people have said since it was made how it is to lie.
+    /// Returns the failure domain to enforce for a volume, if its replication was changed after its creation.
     fn domain_of(&self, state: &State, id: VolumeId, volume: &Volume) -> Option<Domain> {
         if let Some(copies) = self.copies.as_ref().filter(|c| c.volume == id) {
             return Some(copies.domain.clone());
@@ -153,13 +155,13 @@ impl Seen {
         domain.cloned()
     }
 
-    /// Whether a store that is being filled is waited for.
+    /// Returns whether a joining replica on this store is still expected to get in sync.
     fn may_come(&self, to: StoreId, drained: &BTreeSet<StoreId>) -> bool {
         let gone = [&self.lost, &self.full, drained];
         !gone.iter().any(|stores| stores.contains(&to.disk()))
     }
 
-    /// A volume as it would be if it was to have what is asked about.
+    /// Returns the volume as it would be with the replication of the dry run.
     fn asked<'v>(&self, id: VolumeId, volume: &'v Volume) -> Cow<'v, Volume> {
         let Some(copies) = self.copies.as_ref().filter(|c| c.volume == id) else {
             return Cow::Borrowed(volume);
@@ -170,17 +172,17 @@ impl Seen {
     }
 }
 
-/// How full a store is, in bytes.
+/// The usage of a store, in bytes.
 #[derive(Clone, Debug, Default)]
 pub struct Fill {
     pub used: u64,
-    /// What it may still take until it is given nothing new.
+    /// The space that is left below the high-water mark.
     pub free: u64,
-    /// What slices hold, ascending by their number. Of those that are missing the average counts.
+    /// The usage of individual slices, ordered by NSID. The average is assumed for slices that are not listed.
     pub held: Vec<(Nsid, u64)>,
 }
 
-/// All that is to move, and what of it can begin now.
+/// Returns all pending moves, each with its status.
 pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     let stores = state.stores.iter();
     let drained = stores.filter(|(_, s)| state.standing_of(s) == Standing::Draining);
@@ -227,7 +229,7 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     all.sort_by_cached_key(|(id, part)| {
         let volume = &state.volumes[id];
         let is_copied = part.from() != NOBODY && !matches!(part, Part::Spared(_));
-        // Nobody has witnessed the loss if nobody has the volume.
+        // If the volume is detached, no holder has removed the lost store from the in-sync set.
         let is_gone = !volume.isr.contains(&part.from()) || seen.lost.contains(&part.from().disk());
         let is_lost = is_copied && is_gone;
         (
@@ -246,8 +248,8 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
     moves
 }
 
-/// Whether it is plain at a glance that nothing of a volume is to move. That is so with nearly all, and the leader looks at
-/// all of them every few seconds, on the thread that answers everybody.
+/// Checks cheaply whether a volume clearly needs no move. This holds for nearly all volumes, and the leader scans all
+/// of them every few seconds on the thread that serves requests.
 fn is_at_rest(
     state: &State,
     seen: &Seen,
@@ -266,7 +268,8 @@ fn is_at_rest(
         && of.is_none_or(|of| is_at_rest(state, seen, drained, of))
 }
 
-/// What of a volume is to move. `even`: stores are to be filled evenly; `gone`: those that are lost, or full.
+/// Returns the replicas of a volume that need a move. `even` enables rebalancing, and `gone` holds the stores that are
+/// lost or full.
 fn parts_to_move(
     spare: &mut Spare<'_>,
     awaited: &mut Awaited<'_>,
@@ -283,7 +286,7 @@ fn parts_to_move(
     let is_left = |store| is_unwanted(store) || awaited.contains(&store);
     let surplus = surplus(state, (id, volume), is_left, gone);
     let stores = volume.map.seats().map(|(_, store)| store);
-    // What has begun goes on, also if nobody wants it any more.
+    // A move that has begun continues, even if it is no longer requested.
     let gets_heir = |store: &StoreId| {
         let goes_on = |heir: StoreId| even && !seen.full.contains(&heir.disk());
         let comes = |heir| goes_on(heir) || seen.may_come(heir, drained);
@@ -302,7 +305,7 @@ fn parts_to_move(
     leaving.chain(parts.iter().copied()).collect()
 }
 
-/// What is on its way to one of these stores.
+/// Returns the joining replicas on these stores.
 pub fn newcomers_on(state: &State, stores: &BTreeSet<StoreId>) -> Vec<(VolumeId, StoreId)> {
     if stores.is_empty() {
         return Vec::new();
@@ -312,7 +315,7 @@ pub fn newcomers_on(state: &State, stores: &BTreeSet<StoreId>) -> Vec<(VolumeId,
     coming.filter(|(_, store)| stores.contains(store)).collect()
 }
 
-/// Stores that are to be left for another failure domain. A clone goes where what it looks through to does.
+/// Returns the stores that a volume must leave because of their failure domain. A clone follows its parent.
 fn misplaced(state: &State, seen: &Seen, (id, volume): (VolumeId, &Volume)) -> Vec<StoreId> {
     let of = volume.clone_of.map(|of| of.volume);
     if let Some((id, of)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) {
@@ -323,7 +326,8 @@ fn misplaced(state: &State, seen: &Seen, (id, volume): (VolumeId, &Volume)) -> V
     domain.map_or_else(Vec::new, |domain| volume.misplaced(state, &domain))
 }
 
-/// Whether a volume should rather have something elsewhere than on this store.
+/// Returns whether a replica should leave this store, because the store is draining, lost or in the wrong failure
+/// domain.
 fn is_unwanted(
     seen: &Seen,
     drained: &BTreeSet<StoreId>,
@@ -334,7 +338,7 @@ fn is_unwanted(
     drained.contains(&disk) || seen.lost.contains(&disk) || misplaced.contains(&store)
 }
 
-/// What comes and goes as other replicas are wanted than there are, or a store goes in pieces.
+/// Returns the replicas to add and remove because the requested replication has changed, or a store is being split.
 fn changed(
     spare: &mut Spare<'_>,
     (id, volume): (VolumeId, &Volume),
@@ -353,7 +357,8 @@ fn changed(
         .copied()
         .collect::<Vec<_>>()
     {
-        // Who does not come makes room for others. A clone can lie nowhere else.
+        // A joining replica that cannot finish is removed, so that another store can take over. A clone stays on a full
+        // store, because it has no alternative.
         let has_filled = volume.clone_of.is_none() && spare.seen.full.contains(&store.disk());
         let into = if is_unwanted(store) || has_filled {
             &mut spared
@@ -390,8 +395,8 @@ fn changed(
     parts
 }
 
-/// A store that a volume has beside another one at the same position, and that was to be empty when the other one
-/// came, or is lost: it goes.
+/// Returns a store to remove from a shard group that has two: one that is in sync or lost, while the other is in sync
+/// and may stay.
 fn surplus(
     state: &State,
     (id, volume): (VolumeId, &Volume),
@@ -408,13 +413,13 @@ fn surplus(
     };
     let spare = volume.parts().filter(both);
     let spare = spare.filter(|(_, store, _)| !has_clones_on(state, id, *store));
-    // Who came later stays.
+    // The newer store stays.
     spare
         .min_by_key(|(.., nsid)| *nsid)
         .map(|(_, store, _)| store)
 }
 
-/// Whether a volume gets another store, or leaves one.
+/// Returns whether a volume is gaining or leaving a store.
 pub fn is_moving(volume: &Volume) -> bool {
     !volume.map.is_settled() || !volume.coming.is_empty()
 }

@@ -1,4 +1,4 @@
-//! The clones that share a store with their origin. They must leave the store before the origin does.
+//! Finds the clones that share a store with their parent. They must leave the store before the parent does.
 
 use super::successor;
 use crate::marks::VolumeMark;
@@ -6,8 +6,8 @@ use crate::model::{Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
 use shardmap::units::{StoreId, VolumeId};
 
-/// Whether clones of the volume lie beside it on the store: they leave first. Those that are being deleted are waited for
-/// by the store itself, which may be gone for good.
+/// Returns whether the volume has clones on the store, which must leave it first. Clones that are being deleted do not
+/// count: the store itself waits for those, and it may be permanently lost.
 pub(crate) fn has_clones_on(state: &State, id: VolumeId, store: StoreId) -> bool {
     clones_on(state, id, store).next().is_some()
 }
@@ -24,9 +24,9 @@ pub(crate) fn clones_on(
     })
 }
 
-/// Clones that were following their volume to a store that never had it whole: they leave it with the volume, the deepest
-/// first, with what they call it. `None`: one of them may have nothing else there, and follows when another store has the
-/// place.
+/// Returns the clones that were following the volume to a store that is not in sync, each with its alias of the store,
+/// deepest first. They leave the store together with the volume. Returns `None` if one of them may have no other
+/// replica of that shard group. That clone moves once another store holds the group.
 pub(crate) fn clones_that_came_along(
     state: &State,
     id: VolumeId,

@@ -1,4 +1,4 @@
-//! Read-only questions about the state, shared by [`placement`](crate::placement), [`apply`](mod@crate::apply) and
+//! Read-only queries on the state, shared by [`placement`](crate::placement), [`apply`](mod@crate::apply) and
 //! [`fsck`](mod@crate::fsck).
 
 mod clones;

@@ -29,14 +29,14 @@ pub(crate) fn may_move(state: &State, id: VolumeId) -> Result<(), Refusal> {
     ))
 }
 
-/// The volume, if it is there and [may move](may_move).
+/// Returns the volume if it exists and [may move](may_move).
 pub(crate) fn movable(state: &State, id: VolumeId) -> Result<&Volume, Refusal> {
     let volume = state.volumes.get(&id);
     let volume = volume.ok_or_else(|| Refusal::not_found("volume", id))?;
     may_move(state, id).map(|()| volume)
 }
 
-/// Whether a store can have a place, if these do not count any more.
+/// Checks that store `to` may hold a shard group, ignoring the replicas on the stores in `gone`.
 pub(crate) fn may_take(
     state: &State,
     volume: &Volume,
@@ -48,7 +48,7 @@ pub(crate) fn may_take(
     };
     let (name, of) = (state.store_name(to), &volume.name);
     let standing = state.standing_of(store);
-    // Clones that are split between two draining stores must gather on one of them before their origin can leave.
+    // Clones that are split between two draining stores must gather on one of them before their parent can leave.
     let gathers = standing == Standing::Draining
         && state.level() >= Level(13)
         && volume.clone_of.is_some()
@@ -97,7 +97,7 @@ pub(crate) fn may_take(
     }
 }
 
-/// What must differ between the stores of a volume, for one of them; `None`: it has no such label.
+/// Returns the name of a store's failure domain, or `None` if the store is unknown or its server lacks the label.
 pub(crate) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Option<String> {
     let server = state.store(store)?.server;
     match domain {
@@ -107,7 +107,7 @@ pub(crate) fn domain_of(state: &State, domain: &Domain, store: StoreId) -> Optio
     }
 }
 
-/// Whether what a clone looks through to is whole on a store, for the shards of a place.
+/// Returns whether the parent `of` has an in-sync replica of a shard group on a store, and is not leaving it.
 fn is_whole_on(of: &Volume, place: Place, to: StoreId) -> bool {
     let mut there = of.map.stores_at(place).filter(|s| s.disk() == to.disk());
     there.any(|store| of.isr.contains(&store) && !of.leaving.contains(&store))
@@ -137,7 +137,8 @@ pub(crate) fn no_seat(volume: &Volume) -> Refusal {
     )
 }
 
-/// Whether a slice of a new volume is known to be empty, and may be on any store.
+/// Checks that a new volume's slice is known to be empty and is not tied to a parent or clone, so that it can be
+/// assigned to another store.
 pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Result<(), Refusal> {
     let volume = &state.volumes[&id];
     let is_bound = volume.clone_of.is_some() || has_clones_on(state, id, from);
@@ -147,7 +148,7 @@ pub(crate) fn may_place_again(state: &State, id: VolumeId, from: StoreId) -> Res
     }
 }
 
-/// Whether every shard of a new volume has an in-sync replica without this store.
+/// Checks that every shard of a new volume has an in-sync replica without this store.
 pub(crate) fn may_start_without(volume: &Volume, store: StoreId) -> Result<(), Refusal> {
     let mut others = &volume.isr - &volume.set_back;
     others.remove(&store);
@@ -164,7 +165,7 @@ pub(crate) fn may_start_without(volume: &Volume, store: StoreId) -> Result<(), R
     ))
 }
 
-/// If it is a label that no server has: it may be misspelt.
+/// Returns a refusal if the failure domain is a label that no server has, which suggests a typing error.
 pub(crate) fn no_such_label(state: &State, domain: &Domain, sentence: &str) -> Option<Refusal> {
     let Domain::Label(key) = domain else {
         return None;
@@ -184,7 +185,7 @@ pub(crate) fn no_such_label(state: &State, domain: &Domain, sentence: &str) -> O
     ))
 }
 
-/// Why a volume that is not ready cannot be had.
+/// Returns the refusal for a volume that is not ready, with the reason.
 pub(crate) fn not_ready(volume: &Volume) -> Refusal {
     let of = &volume.name;
     let (why, remedy) = match volume.phase {
@@ -200,7 +201,7 @@ pub(crate) fn not_ready(volume: &Volume) -> Refusal {
     )
 }
 
-/// Refuses what makes no sense for a view.
+/// Refuses an operation that does not apply to a view.
 pub(crate) fn not_a_view(volume: &Volume, what: &str) -> Result<(), Refusal> {
     if volume.origin.is_none() {
         return Ok(());

@@ -5,7 +5,7 @@ use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// Whether a storaged may have the volume: nobody else does, or can.
+/// Returns whether a storaged may attach the volume, which requires that no host has it or is about to get it.
 fn is_eligible(state: &State, volume: &Volume) -> bool {
     let idle = match volume.phase {
         Phase::Ready => volume.desired.is_none() && volume.attachment.is_none(),
@@ -16,15 +16,14 @@ fn is_eligible(state: &State, volume: &Volume) -> bool {
     idle && is_sure && !volume.open_access
 }
 
-/// Servers with an in-sync store of the volume: one of them reads at least that part without the
-/// network.
+/// Returns the servers with an in-sync store of the volume. Such a server can read at least that replica locally.
 pub(crate) fn resilver_candidates(state: &State, volume: &Volume) -> BTreeSet<ServerId> {
     let server_of = |store: &StoreId| state.store(*store).map(|s| s.server);
     volume.isr.iter().filter_map(server_of).collect()
 }
 
-/// What is wanted of the storageds for a volume, given what was. One that is at work stays until it
-/// lets go.
+/// Returns the offline resilver that a volume needs now. A storaged that holds the volume stays assigned until it
+/// detaches.
 pub(crate) fn maintenance_of(
     state: &State,
     index: u64,
@@ -34,7 +33,7 @@ pub(crate) fn maintenance_of(
     wanted_maintenance(state, index, (id, volume), blank)
 }
 
-/// The same, if a slice is known to be `blank`, or not.
+/// Like `maintenance_of`, but the caller states whether a slice is known to be `blank`.
 pub(crate) fn wanted_maintenance(
     state: &State,
     index: u64,
@@ -57,7 +56,7 @@ pub(crate) fn wanted_maintenance(
     if let Some(before) = before.filter(|m| at_work || candidates.contains(&m.server)) {
         return Some(Maintenance { blank, ..before });
     }
-    // By volume, so that the work spreads.
+    // Choose by volume ID, to spread the work over the servers.
     let spread = u128::from_le_bytes(id.0) % u128::try_from(candidates.len().max(1)).ok()?;
     let chosen = candidates.into_iter().nth(usize::try_from(spread).ok()?)?;
     Some(Maintenance {

@@ -8,28 +8,28 @@ use shardmap::placement::slice_bytes;
 use shardmap::units::{Nsid, ShardIndex, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the store at a place may have to hold.
+/// Returns the provisioned bytes of one replica of a shard group, including a growth in progress.
 pub(crate) fn part_bytes(volume: &Volume, place: Place) -> u64 {
     let blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
     let shape = volume.map.shape.of_layer(place.layer);
     slice_bytes(shape, blocks)[usize::from(place.position)]
 }
 
-/// The same of a seat, in a volume of so many blocks.
+/// Returns the provisioned bytes of a replica slot, for a volume of `size_blocks`.
 pub(crate) fn bytes_at(map: &VolumeMap, size_blocks: u64, seat: u16) -> u64 {
     let place = map.place_of(seat);
     let shape = map.shape.of_layer(place.layer);
     slice_bytes(shape, size_blocks)[usize::from(place.position)]
 }
 
-/// Whether one is the other, begun at another position.
+/// Returns whether `stores` is a rotation of `set`.
 pub(crate) fn is_turned(set: &[StoreId], stores: &[StoreId]) -> bool {
     let begin = set.iter().position(|s| Some(s) == stores.first());
     let turned = set.iter().cycle().skip(begin.unwrap_or(0));
     set.len() == stores.len() && turned.zip(stores).all(|(a, b)| a == b)
 }
 
-/// Who has the place of a store, or is to have it: one that is in sync, if there is such, and the one that came last.
+/// Returns the store that replaces `from` in its shard group. Prefers a store that is in sync, and then the newest.
 pub(crate) fn successor(volume: &Volume, from: StoreId) -> Option<StoreId> {
     let place = volume.map.place_of_store(from)?;
     let others = volume.parts().filter(|(seat, store, _)| {
@@ -39,14 +39,13 @@ pub(crate) fn successor(volume: &Volume, from: StoreId) -> Option<StoreId> {
     last.map(|(_, store, _)| store)
 }
 
-/// Who is to have the place of a store that is in sync, and is not in sync itself.
+/// Returns the joining store that will replace `store`, if `store` is in sync and its replacement is not yet.
 pub(crate) fn coming_for(volume: &Volume, store: StoreId) -> Option<StoreId> {
     let heir = successor(volume, store).filter(|heir| !volume.isr.contains(heir));
     heir.filter(|_| volume.isr.contains(&store))
 }
 
-/// Whether a store that came later is in sync at the same place: who has the volume does not wait for the one before any
-/// more.
+/// Returns whether a newer store is in sync in the same shard group. The holder then no longer waits for `store`.
 pub(crate) fn is_replaced(volume: &Volume, store: StoreId) -> bool {
     let map = &volume.map;
     let ours = volume.parts().find(|(_, other, _)| *other == store);
@@ -58,7 +57,7 @@ pub(crate) fn is_replaced(volume: &Volume, store: StoreId) -> bool {
     })
 }
 
-/// Stores that are to take the place of others, or to be one more, and have not joined yet.
+/// Iterates over the joining replicas: stores that replace another one or add a replica, and are not in sync yet.
 pub fn newcomers(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
     let map = &volume.map;
     let seats = map.seats().filter(|(_, store)| !volume.isr.contains(store));
@@ -71,8 +70,8 @@ pub fn newcomers(volume: &Volume) -> impl Iterator<Item = StoreId> + '_ {
         .map(|(_, store)| store)
 }
 
-/// Stores that stay and have replicas of the same shards, which must be in other failure domains. One that is spared counts
-/// until it has gone: it may be needed again.
+/// Iterates over the remaining stores with replicas of the same shards as `place`, which must be in other failure
+/// domains. A surplus replica counts until it is removed, because it may be needed again.
 pub(crate) fn beside<'a>(
     volume: &'a Volume,
     place: Place,
@@ -87,8 +86,8 @@ pub(crate) fn beside<'a>(
     others.map(|(_, store)| store)
 }
 
-/// The next seat at the position that nothing is left of, on the medium of any store. Numbers go round, so that nobody
-/// meets what was on its way to the one before.
+/// Returns the next replica slot of the shard group that no slice uses, not even one that awaits removal. Slots are
+/// reused in rotation, so that a new replica does not receive messages that were meant for the previous one.
 pub(crate) fn free_seat(state: &State, id: VolumeId, place: Place) -> Option<u16> {
     let volume = &state.volumes[&id];
     let stride = volume.map.shape.of_layer(place.layer).stride;
@@ -105,7 +104,7 @@ pub(crate) fn free_seat(state: &State, id: VolumeId, place: Place) -> Option<u16
     round.find(|seat| !taken.contains(seat))
 }
 
-/// A shard of which none of these stores holds a replica.
+/// Returns a shard of which none of these stores holds a replica.
 pub(crate) fn shard_without(map: &VolumeMap, stores: &BTreeSet<StoreId>) -> Option<ShardIndex> {
     map.round_there()
         .find(|shard| !map.stores_of(*shard).any(|s| stores.contains(&s)))

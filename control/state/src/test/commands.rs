@@ -35,7 +35,7 @@ fn any_generations() -> impl Strategy<Value = VolumeGenerations> {
     })
 }
 
-/// What follows a restore of metad.
+/// Generates the commands that follow a restore of metad.
 fn any_restore() -> impl Strategy<Value = Command> {
     let vol = (0u8..4).prop_map(|i| VolumeId([i; 16]));
     let size = prop_oneof![Just(0), Just(0), 1u64..1 << 20, any::<u64>()];
@@ -128,7 +128,7 @@ fn any_snapshot() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Slices that are made, and that grow with their volume, and how much may be promised.
+/// Generates slice confirmations, volume growths and changes of the space limits.
 fn any_size() -> impl Strategy<Value = Command> {
     let confirm = (1u32..7, 1u32..30, 0u64..5).prop_map(|(s, n, size)| Command::ConfirmSlice {
         store: StoreId(s),
@@ -155,7 +155,7 @@ fn any_size() -> impl Strategy<Value = Command> {
     prop_oneof![confirm, grow, limits]
 }
 
-/// What is asked by who deals out volumes, for a host that may have the volume or not.
+/// Generates an orchestrator's requests, for a host that may or may not have the volume.
 fn any_dealing() -> impl Strategy<Value = VolumeChange> {
     let content = prop_oneof![
         Just(Content::Unmade),
@@ -178,7 +178,7 @@ fn any_dealing() -> impl Strategy<Value = VolumeChange> {
     ]
 }
 
-/// Names that are taken often, and volumes that come and go.
+/// Generates volume changes, including renames that often collide, deletions and restores.
 fn any_change() -> impl Strategy<Value = Command> {
     let name = || (0u8..6).prop_map(|name| format!("v{name}"));
     let change = prop_oneof![
@@ -344,7 +344,7 @@ fn any_new_volume() -> impl Strategy<Value = Command> {
         })
 }
 
-/// Commands over a small world, so that they collide often.
+/// Generates commands with few distinct IDs and names, so that they often collide.
 pub(crate) fn any_command() -> impl Strategy<Value = Command> {
     let vol = || (0u8..4).prop_map(|i| VolumeId([i; 16]));
     prop_oneof![

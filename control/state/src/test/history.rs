@@ -14,7 +14,7 @@ use shardmap::units::{Life, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-/// A command as it stood in the log, and a checksum of the answer and the state after it.
+/// Each command as it was encoded in the log, with a checksum of the reply and the resulting state.
 type Recorded = Vec<(Vec<u8>, u32)>;
 
 fn write(level: Level, value: &impl Serialize) -> Vec<u8> {
@@ -56,17 +56,17 @@ fn replay(level: Level, histories: &[u8]) {
 
 /// Recorded by commit 1f686ed.
 #[test]
-fn level_11_does_and_writes_what_the_first_release_did() {
+fn level_11_behaves_and_encodes_like_the_first_release() {
     replay(Level(11), include_bytes!("level-11.histories"));
 }
 
 /// Recorded by the state machine of commit 6d34ba63. Some histories begin at level 11 and are raised.
 #[test]
-fn level_12_does_and_writes_what_release_0_2_did() {
+fn level_12_behaves_and_encodes_like_release_0_2() {
     replay(Level(12), include_bytes!("level-12.histories"));
 }
 
-/// Histories over a small world, with what follows from them often enough to get anywhere.
+/// Records command histories of a small cluster. It also plays the daemons, so that operations complete.
 #[derive(Default)]
 struct Recorder {
     state: State,
@@ -97,7 +97,7 @@ impl Recorder {
         self.recorded.push((record, digest));
     }
 
-    /// What daemons do: slices are made and removed, wishes granted, snapshots completed.
+    /// Plays the daemons: creates and removes slices, attaches volumes and completes snapshots.
     fn follow(&mut self) {
         let state = self.state.clone();
         for (nsid, slice) in state.slices.iter() {
@@ -131,7 +131,7 @@ impl Recorder {
         }
     }
 
-    /// What the holder of a volume does.
+    /// Plays the holder of a volume.
     fn serve(&mut self, id: VolumeId) {
         let Some(volume) = self.state.volumes.get(&id).cloned() else {
             return;
@@ -189,7 +189,7 @@ impl Recorder {
 }
 
 impl Recorder {
-    /// What people do, in turn, with a volume and its newest snapshot.
+    /// Plays the operator: runs the next of a cycle of commands on a volume and its newest snapshot.
     fn wish(&mut self, turn: u32) {
         let ready = self
             .state
@@ -341,7 +341,7 @@ impl Recorder {
         });
     }
 
-    /// A history that begins at `level`, and is raised to the newest level part of the way through.
+    /// Records a history that begins at `level`, and is raised to the newest level part of the way through.
     fn history(level: Level, number: u32, runner: &mut TestRunner) -> Self {
         let mut it = Self::default();
         let (uuid, name) = (CLUSTER, "lab".into());

@@ -33,7 +33,7 @@ fn lab() -> Cluster0 {
 }
 
 #[test]
-fn a_volume_has_a_new_name_and_the_old_one_is_free() {
+fn renaming_a_volume_frees_its_old_name() {
     let mut it = lab();
     let was = it.state.volumes[&VOL].name.clone();
     it.attach(1);
@@ -58,7 +58,7 @@ fn a_volume_has_a_new_name_and_the_old_one_is_free() {
 }
 
 #[test]
-fn labels_are_added_changed_and_taken_away() {
+fn labels_are_added_changed_and_removed() {
     let mut it = lab();
     let label = |pairs: &[(&str, &str)]| {
         let pairs = pairs
@@ -74,7 +74,7 @@ fn labels_are_added_changed_and_taken_away() {
 }
 
 #[test]
-fn a_deleted_volume_is_kept_from_everybody_and_comes_back_as_it_was() {
+fn a_volume_in_the_trash_cannot_be_used_and_is_restored_unchanged() {
     let mut it = lab();
     let before = it.state.volumes[&VOL].clone();
     assert_eq!(it.run(trash(60)), Reply::Done);
@@ -104,7 +104,7 @@ fn a_deleted_volume_is_kept_from_everybody_and_comes_back_as_it_was() {
 }
 
 #[test]
-fn a_volume_in_the_trash_can_be_removed_for_good_and_one_in_use_does_not_get_there() {
+fn the_trash_refuses_an_attached_volume_and_allows_permanent_deletion() {
     let mut it = lab();
     it.attach(1);
     assert_eq!(it.refused(trash(60)), RefusalCode::StillAttached);
@@ -117,7 +117,7 @@ fn a_volume_in_the_trash_can_be_removed_for_good_and_one_in_use_does_not_get_the
 }
 
 #[test]
-fn the_first_level_knows_none_of_it() {
+fn the_first_level_has_no_renaming_and_no_trash() {
     let mut it = Cluster0::at_level(Level::FIRST, 3);
     it.ready_volume();
     assert!(!rename("new").is_known_at(Level::FIRST));

@@ -1,4 +1,4 @@
-//! The life of a clone.
+//! Tests of creating and deleting clones.
 
 use crate::desire::slices_of_server;
 use crate::test::{self, Cluster0, VOL, asks};
@@ -26,7 +26,7 @@ pub(in crate::apply) fn create(
     }
 }
 
-/// A volume that host 1 has, with the snapshot `mon`, complete.
+/// Builds a volume that is attached to host 1 and has the complete snapshot `mon`.
 fn with_snapshot() -> Cluster0 {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -36,7 +36,7 @@ fn with_snapshot() -> Cluster0 {
     it
 }
 
-/// Only these stores are in sync of [`VOL`] any more.
+/// Reduces the in-sync set of [`VOL`] to these stores.
 fn remain(it: &mut Cluster0, stores: &[u32]) {
     let volume = &it.state.volumes[&VOL];
     let (epoch, seq) = (volume.epoch, volume.seq);
@@ -48,7 +48,7 @@ fn desired(it: &Cluster0, volume: VolumeId) -> Vec<DesiredSlice> {
     all.filter(|s| s.volume == volume).collect()
 }
 
-/// The storageds let go of the volume's slices.
+/// Confirms the removal of the volume's slices, as the storageds would.
 fn gone(it: &mut Cluster0, volume: VolumeId) {
     for slice in desired(it, volume) {
         assert!(slice.remove);
@@ -58,7 +58,7 @@ fn gone(it: &mut Cluster0, volume: VolumeId) {
 }
 
 #[test]
-fn a_clone_has_slices_beside_those_of_the_snapshot() {
+fn a_clone_has_its_slices_on_the_stores_of_its_parent() {
     let mut it = with_snapshot();
     assert_eq!(it.run(create(CLONE, "c", VOL, 1)), Reply::Volume(CLONE));
     let (of, clone) = (&it.state.volumes[&VOL], &it.state.volumes[&CLONE]);
@@ -104,7 +104,7 @@ fn a_store_that_is_behind_is_not_waited_for_and_gets_an_incomplete_slice() {
 }
 
 #[test]
-fn whoever_joins_has_its_slice_even_if_its_storaged_did_not_say_so() {
+fn joining_the_in_sync_set_confirms_the_slice() {
     let mut it = with_snapshot();
     remain(&mut it, &[1, 2]);
     it.run(create(CLONE, "c", VOL, 1));
@@ -152,7 +152,7 @@ fn only_complete_snapshots_are_cloned_and_not_too_deep() {
 }
 
 #[test]
-fn a_volume_with_clones_stays_and_a_snapshot_is_kept_for_them() {
+fn a_parent_cannot_be_deleted_and_its_deleted_snapshot_is_retained() {
     let mut it = with_snapshot();
     let second = VolumeId([10; 16]);
     it.run(create(CLONE, "c", VOL, 1));
@@ -174,7 +174,7 @@ fn a_volume_with_clones_stays_and_a_snapshot_is_kept_for_them() {
         generations.snapshots.contains_key(&Generation(1))
     };
     assert!(keeps(&it) && it.state.volumes[&VOL].snapshots.is_empty());
-    // Its name is free.
+    // The snapshot's name is free again.
     it.run(asks::snapshot(&[VOL], "mon"));
     for clone in [CLONE, second] {
         assert_eq!(it.refused(asks::delete(VOL, true)), RefusalCode::StillUsed);
@@ -213,9 +213,9 @@ fn a_volume_and_its_clone_are_deleted_together_and_the_clone_goes_first() {
     assert!(it.state.volumes.is_empty());
 }
 
-/// Nobody is left to say that a slice is gone.
+/// No storaged is left to confirm the removal of a slice.
 #[test]
-fn when_all_stores_are_lost_volumes_with_clones_can_be_forgotten() {
+fn when_all_stores_are_lost_volumes_with_clones_can_be_removed() {
     let mut it = with_snapshot();
     it.run(create(CLONE, "c", VOL, 1));
     it.confirm_all();

@@ -23,7 +23,7 @@ fn add_server(it: &mut Cluster0, id: u32) {
     it.run(store(id, id));
 }
 
-/// The leader proposes its plan, and the stores that answer create or grow their slices. Returns what is left of the plan.
+/// Applies the leader's plan, and lets the online stores create or grow their slices. Returns what is left of the plan.
 fn follow_plan(it: &mut Cluster0, seen: &Seen) -> Vec<Move> {
     for planned in moves(&it.state, seen) {
         if let Some(change) = planned.change() {

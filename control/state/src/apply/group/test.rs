@@ -1,4 +1,4 @@
-//! Groups of snapshots: who may speak for a volume, and what gives a group up.
+//! Tests of group snapshots: which holder may complete a part, and what aborts a group.
 
 use crate::desire::attachments_of_host;
 use crate::model::PartStep;
@@ -30,7 +30,7 @@ fn complete(volume: VolumeId, epoch: Epoch, held: bool) -> Command {
     }
 }
 
-/// Two volumes that a host has, with a group of snapshots.
+/// Builds two attached volumes with a pending group snapshot.
 fn begun() -> (Cluster0, [Epoch; 2]) {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -55,7 +55,7 @@ fn is_abandoned(it: &Cluster0, volume: VolumeId) -> bool {
 }
 
 #[test]
-fn all_are_cut_when_the_last_one_holds_and_complete_when_the_last_one_is_whole() {
+fn a_group_is_cut_when_all_volumes_hold_and_complete_when_all_parts_are() {
     let (mut it, [first, second]) = begun();
     assert_eq!(holds(&it), [true, true]);
     let told = attachments_of_host(&it.state, HostId(1));
@@ -91,7 +91,7 @@ fn who_let_writes_go_too_early_gives_the_group_up() {
 }
 
 #[test]
-fn what_is_begun_of_an_abandoned_group_is_brought_to_an_end_and_then_goes() {
+fn the_snapshots_of_an_aborted_group_are_completed_and_then_deleted() {
     let (mut it, [first, second]) = begun();
     it.run(hold(VOL, first));
     it.run(complete(VOL, first, false)); // the others never held
@@ -105,7 +105,7 @@ fn what_is_begun_of_an_abandoned_group_is_brought_to_an_end_and_then_goes() {
     assert_eq!(it.run(one), Reply::Done);
 }
 
-/// Each of these means that nobody knows whether writes waited all the time.
+/// After each of these events, it is unknown whether writes were held throughout.
 #[test]
 fn a_group_ends_with_the_holding_of_a_volume_that_is_not_whole() {
     type End = fn(Epoch) -> Command;
@@ -142,7 +142,7 @@ fn a_fenced_holder_holds_nothing() {
     assert!(is_abandoned(&it, SECOND));
 }
 
-/// Two volumes, the first attached, the second taken from its host by force.
+/// Builds two volumes. The first is attached, and the second is unfenced after a forced detach.
 fn with_forsaken() -> (Cluster0, Epoch) {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -153,7 +153,7 @@ fn with_forsaken() -> (Cluster0, Epoch) {
     (it, first)
 }
 
-/// A storaged takes the volume.
+/// Starts an offline resilver of the volume, and returns its epoch.
 fn maintain(it: &mut Cluster0, volume: VolumeId) -> Epoch {
     let server = it.state.volumes[&volume].maintenance.unwrap().server;
     it.granted(asks::maintain(volume, server)).epoch
@@ -171,19 +171,19 @@ fn the_first_who_gets_a_forsaken_volume_speaks_for_it_and_nobody_after_it() {
     it.run(complete(SECOND, epoch, true));
     let part = it.state.volumes[&SECOND].pending_part().unwrap();
     assert_eq!(part.step, PartStep::Whole);
-    // It need not stay until the others are whole, and who comes next changes nothing.
+    // The holder may detach before the other parts are complete, and a later holder changes nothing.
     let volume = SECOND;
     it.run(Command::Detach { volume, epoch });
     assert_eq!(it.state.volumes[&SECOND].maintenance, None);
     it.attach_volume(SECOND, 1);
     it.run(complete(VOL, first, true));
     assert_eq!(state(&it, SECOND), Some(SnapshotState::Complete));
-    // All its stores were opened by another one: its host cannot write any more.
+    // Another holder has opened all its stores, so the previous host is fenced.
     assert!(!it.state.volumes[&SECOND].forsaken);
 }
 
 #[test]
-fn a_volume_that_nobody_can_be_writing_to_is_held_by_nobody() {
+fn a_cleanly_detached_volume_counts_as_held() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.second_volume();
@@ -195,7 +195,7 @@ fn a_volume_that_nobody_can_be_writing_to_is_held_by_nobody() {
     it.run(create());
     it.run(hold(VOL, first));
     assert_eq!(holds(&it), [false, false]);
-    // Who comes after the cut has nothing to hold, and may be replaced.
+    // A holder that attaches after the cut has no writes to hold, and may be replaced.
     maintain(&mut it, SECOND);
     let second = it.attach_volume(SECOND, 1).epoch;
     it.run(complete(SECOND, second, false));
@@ -204,7 +204,7 @@ fn a_volume_that_nobody_can_be_writing_to_is_held_by_nobody() {
 }
 
 #[test]
-fn who_attaches_a_volume_before_the_cut_has_to_hold_it() {
+fn a_host_that_attaches_before_the_cut_must_hold_its_writes() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.second_volume();
@@ -220,7 +220,7 @@ fn who_attaches_a_volume_before_the_cut_has_to_hold_it() {
 }
 
 #[test]
-fn volumes_that_nobody_has_are_cut_at_once_and_ended_one_after_the_other() {
+fn detached_volumes_are_cut_at_once_and_completed_one_by_one() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.second_volume();
@@ -234,9 +234,9 @@ fn volumes_that_nobody_has_are_cut_at_once_and_ended_one_after_the_other() {
     assert_eq!(state(&it, VOL), Some(SnapshotState::Complete));
 }
 
-/// As after a rollback, or the snapshot before.
+/// A storaged may still hold the volume after a rollback or the previous snapshot.
 #[test]
-fn a_storaged_that_is_on_its_way_out_gives_no_group_up() {
+fn a_storaged_that_is_about_to_detach_does_not_abort_the_group() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.second_volume();
@@ -256,7 +256,7 @@ fn a_storaged_that_is_on_its_way_out_gives_no_group_up() {
 }
 
 #[test]
-fn a_host_that_takes_a_volume_from_its_storaged_gives_the_group_up() {
+fn a_host_that_takes_a_volume_from_a_storaged_aborts_the_group() {
     let (mut it, _) = with_forsaken();
     it.run(create());
     maintain(&mut it, SECOND);

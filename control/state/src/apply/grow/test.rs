@@ -1,4 +1,4 @@
-//! The growth of a volume.
+//! Tests of growing a volume.
 
 use crate::desire::{attachments_of_host, slices_of_server};
 use crate::test::{Cluster0, VOL};
@@ -25,7 +25,7 @@ fn has(it: &mut Cluster0, nsid: Nsid, size_blocks: u64) {
 }
 
 #[test]
-fn it_has_the_new_size_when_every_slice_has() {
+fn a_volume_has_its_new_size_when_every_slice_has_grown() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.attach(1);
@@ -53,7 +53,7 @@ fn it_has_the_new_size_when_every_slice_has() {
 }
 
 #[test]
-fn it_does_not_shrink_nor_outgrow_its_stores() {
+fn a_volume_cannot_shrink_or_outgrow_its_stores() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let now = it.state.volumes[&VOL].map.size_bytes();

@@ -38,7 +38,7 @@ fn levels_are_raised_one_at_a_time_and_never_lowered() {
 }
 
 #[test]
-fn what_was_proposed_before_the_raise_is_carried_out_and_what_is_of_a_later_level_is_not() {
+fn commands_of_an_earlier_level_are_applied_and_those_of_a_later_level_refused() {
     let mut it = first_level();
     it.level = Level(12);
     assert_eq!(it.refused(server(4)), RefusalCode::Schema);
@@ -48,7 +48,7 @@ fn what_was_proposed_before_the_raise_is_carried_out_and_what_is_of_a_later_leve
 }
 
 #[test]
-fn clients_leave_a_server_alone_that_was_left_out_until_it_registers_again() {
+fn hosts_do_not_use_a_left_out_server_until_it_registers_again() {
     let mut it = first_level();
     it.attach(1);
     it.level = Level(12);
@@ -94,7 +94,7 @@ fn members_of_the_first_release_read_their_commands_and_no_others() {
 }
 
 #[test]
-fn a_field_of_a_later_level_is_not_there_before_and_never_lost() {
+fn a_field_of_a_later_level_is_omitted_earlier_and_never_silently_lost() {
     let write = |level, state: &State| level::at(level, || postcard::to_stdvec(state));
     let read = |level, bytes: &[u8]| level::at(level, || postcard::from_bytes::<State>(bytes));
     let mut it = first_level();
@@ -117,7 +117,7 @@ fn a_field_of_a_later_level_is_not_there_before_and_never_lost() {
 }
 
 #[test]
-fn a_volume_is_made_at_either_level() {
+fn a_volume_can_be_created_at_either_level() {
     let mut it = first_level();
     assert_eq!(it.second_volume(), VolumeId([8; 16]));
     it.level = Level(12);

@@ -1,4 +1,4 @@
-//! Who brings a volume up to date that nobody uses.
+//! Tests of assigning and running offline resilvers.
 
 use crate::desire::{known_hosts, maintenance_of_server};
 use crate::test::{Cluster0, VOL, asks, store, stores};
@@ -8,7 +8,7 @@ use shardmap::level::Level;
 use shardmap::units::{Epoch, MembershipSeq, Nsid, ServerId, StoreId};
 use std::collections::BTreeSet;
 
-/// Detached with stores 1 and 3 in sync.
+/// Builds a detached volume with stores 1 and 3 in sync.
 fn degraded() -> Cluster0 {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -32,7 +32,7 @@ fn maintenance(it: &Cluster0) -> Option<Maintenance> {
     it.state.volumes[&VOL].maintenance
 }
 
-/// The server that should do it takes it.
+/// Starts the offline resilver on the assigned server.
 fn begun(it: &mut Cluster0) -> (ServerId, Epoch) {
     let server = maintenance(it).unwrap().server;
     let grant = it.granted(asks::maintain(VOL, server));
@@ -44,9 +44,9 @@ fn woken(it: &Cluster0, server: ServerId) -> u64 {
     it.state.servers[&server].desired_index
 }
 
-/// The leader names all that the cluster has lost.
+/// The leader passes all lost stores of the cluster, including those that the volume does not use.
 #[test]
-fn who_takes_a_volume_hears_which_of_its_stores_are_lost() {
+fn the_grant_of_an_offline_resilver_lists_the_lost_stores_of_the_volume() {
     let mut it = degraded();
     let server = maintenance(&it).unwrap().server;
     let isr = it.state.volumes[&VOL].isr.clone();
@@ -61,7 +61,7 @@ fn who_takes_a_volume_hears_which_of_its_stores_are_lost() {
 }
 
 #[test]
-fn a_volume_left_with_a_stale_replica_is_brought_up_to_date_and_let_go() {
+fn a_detached_volume_with_a_stale_replica_is_resilvered_and_released() {
     let mut it = degraded();
     let server = maintenance(&it).unwrap().server;
     assert!([1, 3].contains(&server.0), "one with an in-sync store");
@@ -91,7 +91,7 @@ fn a_volume_left_with_a_stale_replica_is_brought_up_to_date_and_let_go() {
     assert_eq!(kinds[kinds.len() - 3..], tail);
 }
 
-/// Store 2 says that its slice is blank.
+/// Reports that the slice on store 2 is blank.
 fn report(it: &mut Cluster0) {
     let all = &it.state.slices;
     let of_two = all.iter().find(|(_, slice)| slice.store == StoreId(2));
@@ -101,7 +101,7 @@ fn report(it: &mut Cluster0) {
 }
 
 #[test]
-fn a_volume_of_which_a_slice_is_lost_is_looked_at_although_all_are_in_sync() {
+fn a_blank_slice_triggers_an_offline_resilver_although_all_stores_are_in_sync() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     report(&mut it);
@@ -126,7 +126,7 @@ fn a_volume_of_which_a_slice_is_lost_is_looked_at_although_all_are_in_sync() {
 }
 
 #[test]
-fn a_lost_slice_that_is_out_of_sync_or_of_an_attached_volume_is_no_news() {
+fn a_blank_slice_is_ignored_if_it_is_out_of_sync_or_the_volume_is_attached() {
     let mut it = degraded();
     let before = maintenance(&it);
     report(&mut it);
@@ -145,7 +145,7 @@ fn a_lost_slice_that_is_out_of_sync_or_of_an_attached_volume_is_no_news() {
 }
 
 #[test]
-fn a_host_takes_over_and_what_was_begun_is_fenced() {
+fn a_host_takes_over_and_fences_the_offline_resilver() {
     let mut it = degraded();
     let (server, old) = begun(&mut it);
     it.run(asks::desire(VOL, 2));
@@ -174,7 +174,7 @@ fn a_host_takes_over_and_what_was_begun_is_fenced() {
 }
 
 #[test]
-fn a_server_that_is_gone_is_replaced_and_fenced() {
+fn an_offline_server_is_replaced_and_fenced() {
     let mut it = degraded();
     let (gone, old) = begun(&mut it);
     let assign = |server| Command::AssignMaintenance {
@@ -202,7 +202,7 @@ fn a_server_that_is_gone_is_replaced_and_fenced() {
 }
 
 #[test]
-fn a_store_that_comes_back_is_a_reason_to_try_again_and_one_elsewhere_is_not() {
+fn a_returning_store_of_the_volume_triggers_a_retry_and_another_store_does_not() {
     let mut it = degraded();
     let before = maintenance(&it).unwrap();
     it.run(store(2, 2));
@@ -214,14 +214,14 @@ fn a_store_that_comes_back_is_a_reason_to_try_again_and_one_elsewhere_is_not() {
 }
 
 #[test]
-fn nothing_is_done_for_a_volume_that_is_deleted() {
+fn deleting_a_volume_ends_its_offline_resilver() {
     let mut it = degraded();
     begun(&mut it);
     it.run(asks::delete(VOL, false));
     assert_eq!(maintenance(&it), None);
 }
 
-/// A volume with a snapshot that nobody has, restored from a backup.
+/// Creates a detached volume with a snapshot, and then begins a new lineage as a restore of metad does.
 fn restored(mut it: Cluster0) -> Cluster0 {
     it.ready_volume();
     let epoch = it.attach(1).epoch;
@@ -234,7 +234,7 @@ fn restored(mut it: Cluster0) -> Cluster0 {
     it
 }
 
-/// What the stores say is what the backup has.
+/// Verifies the volume, with stores that agree with the metadata backup.
 fn verify(it: &mut Cluster0, epoch: Epoch) -> Reply {
     let volume = &it.state.volumes[&VOL];
     let seq = volume.seq;
@@ -253,7 +253,7 @@ fn verify(it: &mut Cluster0, epoch: Epoch) -> Reply {
 }
 
 #[test]
-fn after_a_restore_a_storaged_asks_the_stores_of_volumes_that_nobody_has() {
+fn after_a_restore_a_storaged_verifies_detached_volumes() {
     let mut it = restored(Cluster0::with_servers(3));
     assert_eq!(
         it.refused(asks::snapshot(&[VOL], "b")),
@@ -271,9 +271,9 @@ fn after_a_restore_a_storaged_asks_the_stores_of_volumes_that_nobody_has() {
     assert_eq!(it.run(asks::snapshot(&[VOL], "b")), Reply::Done);
 }
 
-/// A store that is away may be the only one that has the newest data, and the backup may not know that.
+/// An offline store may be the only one with the newest data, and the metadata backup may not show that.
 #[test]
-fn after_a_restore_nobody_is_left_out_for_being_away() {
+fn after_a_restore_an_offline_store_is_not_treated_as_lost() {
     let mut it = restored(Cluster0::with_servers(3));
     let server = maintenance(&it).unwrap().server;
     let grant = it.granted(Command::Maintain {
@@ -299,9 +299,9 @@ fn snapshots_of_a_deleted_volume_can_be_used_after_a_restore() {
     assert_eq!(it.run(delete), Reply::Done);
 }
 
-/// One that was at work when metad was lost is not taken for the one that is wanted now.
+/// An offline resilver that was running when metad was lost must not be mistaken for the current one.
 #[test]
-fn after_a_restore_a_storaged_begins_anew() {
+fn after_a_restore_the_offline_resilver_starts_again() {
     let mut it = degraded();
     let (server, old) = begun(&mut it);
     it.run(Command::BeginLineage { lineage: 2 });

@@ -1,4 +1,4 @@
-//! What is dealt out is formatted once, and never over data.
+//! Tests that a published volume is formatted once, and never over data.
 
 use crate::apply::clone::test::create;
 use crate::test::{Cluster0, VOL, asks};
@@ -36,7 +36,7 @@ fn complete(it: &mut Cluster0, epoch: Epoch) {
     it.run(asks::complete(VOL, epoch, 1));
 }
 
-/// A volume that host 1 has, since it was published there.
+/// Builds a volume that is published to host 1 and attached there.
 fn published() -> (Cluster0, Epoch) {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -51,7 +51,7 @@ fn content(it: &Cluster0) -> Content {
 }
 
 #[test]
-fn a_volume_may_be_formatted_until_its_holder_says_what_it_holds() {
+fn a_volume_may_be_formatted_until_its_holder_records_its_content() {
     let (mut it, epoch) = published();
     assert_eq!(content(&it), Content::Unmade);
     let newer = Epoch(epoch.0 + 1);
@@ -66,7 +66,7 @@ fn a_volume_may_be_formatted_until_its_holder_says_what_it_holds() {
 }
 
 #[test]
-fn who_attaches_by_hand_may_fill_it() {
+fn a_manual_attach_makes_the_content_unknown() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     assert_eq!(content(&it), Content::Unmade);
@@ -75,7 +75,7 @@ fn who_attaches_by_hand_may_fill_it() {
 }
 
 #[test]
-fn a_clone_holds_what_its_snapshot_shows() {
+fn a_clone_inherits_the_content_of_its_snapshot() {
     let (mut it, epoch) = published();
     it.run(record(epoch, Content::Ext4));
     snapshot(&mut it);
@@ -84,7 +84,7 @@ fn a_clone_holds_what_its_snapshot_shows() {
     assert_eq!(it.state.volumes[&CLONE].content, Content::Ext4);
 }
 
-/// The snapshot was asked for when nothing was on the volume, and cut when there was something.
+/// The snapshot was requested while the volume was empty, and taken after it had been written to.
 #[test]
 fn what_was_written_while_a_snapshot_was_pending_is_never_formatted() {
     let (mut it, epoch) = published();
@@ -108,7 +108,7 @@ fn a_restored_metad_does_not_know_what_was_written_since() {
 }
 
 #[test]
-fn a_late_release_takes_the_volume_from_nobody_else() {
+fn a_late_release_does_not_detach_another_host() {
     let (mut it, epoch) = published();
     it.run(release(Some(1), false));
     it.run(Command::Detach { volume: VOL, epoch });
@@ -133,7 +133,7 @@ fn a_forced_release_fences_the_host() {
 }
 
 #[test]
-fn a_retired_volume_goes_with_its_last_snapshot_and_clone() {
+fn a_retired_volume_is_deleted_with_its_last_snapshot_and_clone() {
     let (mut it, epoch) = published();
     snapshot(&mut it);
     complete(&mut it, epoch);
@@ -171,7 +171,7 @@ fn until(it: &Cluster0) -> Option<u64> {
 }
 
 #[test]
-fn a_retired_volume_can_be_had_back_as_long_as_the_cluster_keeps_what_is_deleted() {
+fn a_retired_volume_can_be_restored_during_the_trash_retention() {
     let retire = change(VolumeChange::Retire);
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -207,7 +207,7 @@ fn a_retired_volume_can_be_had_back_as_long_as_the_cluster_keeps_what_is_deleted
 }
 
 #[test]
-fn a_clone_does_not_wait_for_servers_that_are_away_if_others_have_its_data() {
+fn a_clone_does_not_wait_for_offline_servers_if_others_have_its_data() {
     let (mut it, epoch) = published();
     snapshot(&mut it);
     complete(&mut it, epoch);

@@ -1,4 +1,4 @@
-//! A volume moves from store to store without ever having fewer copies.
+//! Tests that a volume moves from store to store without ever having fewer replicas.
 
 mod runs;
 mod world;
@@ -25,13 +25,13 @@ const fn moving(from: StoreId, to: u32) -> Command {
     Command::ChangeVolume { volume, change }
 }
 
-/// What the volume calls a store.
+/// Returns the volume's alias of a store.
 fn named(it: &Cluster0, store: u32) -> StoreId {
     let mut parts = it.state.volumes[&VOL].parts_on(StoreId(store));
     parts.next().unwrap_or(StoreId(store))
 }
 
-/// Five servers, and a volume on the first three of them that host 1 has.
+/// Builds five servers, and a volume on the first three that is attached to host 1.
 fn lab() -> (Cluster0, Epoch) {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -53,7 +53,7 @@ fn set_isr(it: &mut Cluster0, epoch: Epoch, isr: &[u32]) -> Reply {
     })
 }
 
-/// From one store to another, from its beginning to its end; stores 1 and 3 stay.
+/// Performs a complete move from one store to another. Stores 1 and 3 stay.
 fn moved(it: &mut Cluster0, epoch: Epoch, from: u32, to: u32) {
     let from_store = named(it, from);
     assert_eq!(it.run(moving(from_store, to)), Reply::Done);
@@ -120,7 +120,7 @@ fn the_newcomer_joins_before_the_old_one_goes() {
     );
 }
 
-/// Its disk may be gone for good.
+/// Its disk may be permanently lost.
 #[test]
 fn a_store_that_is_out_of_sync_is_not_waited_for() {
     let (mut it, epoch) = lab();
@@ -143,9 +143,9 @@ fn a_store_that_is_out_of_sync_is_not_waited_for() {
     );
 }
 
-/// Nobody wants the store to be empty any more: otherwise the volume would wait for it, or for that, for ever.
+/// The drain is no longer requested. The volume would otherwise wait forever for the store, or for another drain.
 #[test]
-fn a_store_that_is_lost_when_another_one_has_its_place_is_not_brought_back() {
+fn a_store_that_fails_after_its_replacement_joined_is_removed() {
     let (mut it, epoch) = lab();
     it.run(move_to(2, 4));
     set_isr(&mut it, epoch, &[1, 2, 3, 4]);
@@ -154,9 +154,9 @@ fn a_store_that_is_lost_when_another_one_has_its_place_is_not_brought_back() {
     assert_eq!(seats(&it), [1, 0, 3, 0, 4]);
 }
 
-/// What clones look through to has to be there, as long as they are.
+/// The parent's slice must stay as long as a clone's slice depends on it.
 #[test]
-fn a_store_with_a_clone_is_brought_back_although_another_one_has_its_place() {
+fn a_failed_store_with_a_clone_stays_although_its_replacement_joined() {
     let (mut it, epoch) = lab();
     with_snapshot(&mut it, epoch);
     let clone = VolumeId([9; 16]);
@@ -167,7 +167,7 @@ fn a_store_with_a_clone_is_brought_back_although_another_one_has_its_place() {
     assert_eq!(seats(&it), [1, 2, 3, 0, 4]);
 }
 
-/// Its size was to change, and the store that is gone would have had to change it.
+/// The growth was waiting for the dead store to grow its slice.
 #[test]
 fn a_volume_that_waits_for_a_dead_store_to_grow_moves_away_from_it_and_grows() {
     let (mut it, epoch) = lab();
@@ -197,7 +197,7 @@ fn a_volume_that_waits_for_a_dead_store_to_grow_moves_away_from_it_and_grows() {
 }
 
 #[test]
-fn a_newcomer_that_does_not_come_is_replaced() {
+fn a_joining_replica_that_never_gets_in_sync_is_replaced() {
     let (mut it, epoch) = lab();
     it.run(move_to(2, 4));
     assert_eq!(it.run(move_to(2, 4)), Reply::Done);
@@ -208,9 +208,9 @@ fn a_newcomer_that_does_not_come_is_replaced() {
     assert_eq!(seats(&it), [1, 2, 3, 0, 0, 0, 0, 5], "it is nearly over");
 }
 
-/// Its server may be drained as well.
+/// Its server may be drained too.
 #[test]
-fn a_newcomer_can_be_sent_away() {
+fn a_joining_replica_can_be_removed() {
     let (mut it, _) = lab();
     it.run(move_to(2, 4));
     it.run(move_to(4, 5));
@@ -218,9 +218,9 @@ fn a_newcomer_can_be_sent_away() {
     assert!(it.state.volumes[&VOL].leaving.is_empty());
 }
 
-/// Sets are forgotten with a store, and each volume has one all the time.
+/// Stride sets are deleted with a store, and every volume must have one at all times.
 #[test]
-fn a_store_can_be_removed_while_others_are_still_left() {
+fn a_store_can_be_removed_while_other_moves_are_in_progress() {
     let mut it = Cluster0::with_servers(4);
     it.ready_volume();
     for i in [5, 6] {
@@ -241,7 +241,7 @@ fn a_store_can_be_removed_while_others_are_still_left() {
 }
 
 #[test]
-fn a_view_lies_where_its_volume_does() {
+fn a_view_follows_the_placement_of_its_volume() {
     let (mut it, epoch) = lab();
     with_snapshot(&mut it, epoch);
     let view = VolumeId([5; 16]);
@@ -269,7 +269,7 @@ fn a_view_lies_where_its_volume_does() {
     assert_eq!(reached, [1, 3, 4]);
 }
 
-/// A store may still have what was there, and a host may still ask for it.
+/// A store may still have the old slice, and a host may still send requests to it.
 #[test]
 fn a_seat_is_not_given_again_while_something_is_left_of_it() {
     let (mut it, epoch) = lab();
@@ -298,7 +298,7 @@ fn a_seat_is_not_given_again_while_something_is_left_of_it() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_moves_are_refused() {
     let (mut it, _) = lab();
     assert_eq!(
         it.refused(move_to(4, 5)),
@@ -333,7 +333,7 @@ fn what_makes_no_sense_is_refused() {
     assert_eq!(it.refused(move_to(1, 5)), RefusalCode::Invalid);
 }
 
-/// What was deleted is gone when the last store has said so, also one that it had left.
+/// A deleted volume is removed only when all stores have confirmed, including those that it had left.
 #[test]
 fn a_deleted_volume_waits_for_stores_that_it_had_left() {
     let (mut it, epoch) = lab();
@@ -353,7 +353,7 @@ fn a_deleted_volume_waits_for_stores_that_it_had_left() {
 }
 
 #[test]
-fn a_volume_that_has_moved_can_be_cloned_grown_and_asked_for() {
+fn a_volume_that_has_moved_can_be_grown() {
     let (mut it, epoch) = lab();
     moved(&mut it, epoch, 2, 4);
     it.run(Command::GrowVolume {
@@ -383,7 +383,7 @@ fn with_snapshot(it: &mut Cluster0, epoch: Epoch) {
     });
 }
 
-/// A clone lies beside what it was made of, which gets its new place first and leaves the old one last.
+/// A clone stays with its parent, which reaches the new store first and leaves the old one last.
 #[test]
 fn a_volume_moves_with_its_clone() {
     let (mut it, epoch) = lab();
@@ -451,9 +451,9 @@ fn a_volume_moves_with_its_clone() {
     assert_eq!(steps(&it), BTreeMap::new());
 }
 
-/// What it looks through to has gone there before.
+/// Its parent has already moved there.
 #[test]
-fn a_clone_does_not_follow_to_a_store_that_takes_nothing_or_is_to_be_left() {
+fn a_clone_does_not_follow_to_a_cordoned_or_draining_store() {
     let (mut it, epoch) = lab();
     with_snapshot(&mut it, epoch);
     let clone = VolumeId([9; 16]);
@@ -487,9 +487,9 @@ fn a_clone_does_not_follow_to_a_store_that_takes_nothing_or_is_to_be_left() {
     assert_eq!(step(&it, &[2, 4]), Step::Running(StoreId(4)));
 }
 
-/// The first store is lost, then the one that was taking its place, while the clone was still on its way there.
+/// The first store is lost, and then its replacement, while the clone is still moving there.
 #[test]
-fn a_clone_is_not_in_the_way_when_a_newcomer_is_lost() {
+fn a_clone_does_not_block_the_replacement_of_a_lost_target() {
     let (mut it, epoch) = lab();
     with_snapshot(&mut it, epoch);
     let clone = VolumeId([9; 16]);
@@ -513,9 +513,9 @@ fn a_clone_is_not_in_the_way_when_a_newcomer_is_lost() {
     assert!(lies_on(&it, VOL, 5));
 }
 
-/// Some stores have removed what they had of it, and the one that is lost never will.
+/// Some stores have removed the clone's slices, and the lost store never will.
 #[test]
-fn a_clone_that_is_being_deleted_is_not_in_the_way_when_a_newcomer_is_lost() {
+fn a_clone_being_deleted_does_not_block_the_replacement_of_a_lost_target() {
     let (mut it, epoch) = lab();
     with_snapshot(&mut it, epoch);
     let clone = VolumeId([9; 16]);
@@ -533,7 +533,7 @@ fn a_clone_that_is_being_deleted_is_not_in_the_way_when_a_newcomer_is_lost() {
     assert_eq!(seats(&it), [1, 2, 3, 0, 0, 0, 0, 5]);
 }
 
-/// The clone is deleted, and one store says that its slice is gone.
+/// Deletes the clone, and confirms the removal of its slice on one store.
 fn delete_clone(it: &mut Cluster0, clone: VolumeId, gone_from: u32) {
     it.run(Command::DeleteVolume {
         volume: clone,
@@ -565,7 +565,7 @@ fn a_dead_store_is_left_although_a_clone_was_deleted_after_it_died() {
     );
 }
 
-/// Its volume was on its way there, and both stores are lost. Otherwise neither could ever be replaced.
+/// The parent was moving to that store, and both stores are lost. Otherwise neither could ever be replaced.
 #[test]
 fn a_newcomer_that_a_clone_lies_on_is_left_when_the_clone_has_followed_to_another_one() {
     let (mut it, epoch) = lab();
@@ -590,9 +590,9 @@ fn a_newcomer_that_a_clone_lies_on_is_left_when_the_clone_has_followed_to_anothe
     assert_eq!(ours.map(|m| &m.step), Some(&Step::Next(StoreId(5))));
 }
 
-/// It had left the store before, and calls it something else now.
+/// The parent had left the store before, and now uses an alias for it.
 #[test]
-fn a_clone_does_not_wait_for_a_silent_server_that_its_volume_came_back_to() {
+fn a_clone_does_not_wait_for_an_offline_store_that_its_parent_returned_to() {
     let (mut it, epoch) = lab();
     with_snapshot(&mut it, epoch);
     moved(&mut it, epoch, 2, 4);
@@ -607,7 +607,7 @@ fn a_clone_does_not_wait_for_a_silent_server_that_its_volume_came_back_to() {
     assert_eq!(it.state.volumes[&clone].isr, stores(&[1, 3]));
 }
 
-/// It lies on stores that stay.
+/// The clone is placed on stores that are not leaving.
 #[test]
 fn a_clone_can_be_made_while_its_volume_moves() {
     let (mut it, epoch) = lab();
@@ -633,7 +633,7 @@ fn a_clone_can_be_made_while_its_volume_moves() {
     );
 }
 
-/// The volume moves on, and each store that it has left says that nothing of it is there.
+/// Performs the next move of a cycle, and confirms the removal of the old slice. Returns the new store.
 fn moves_on(it: &mut Cluster0, epoch: Epoch, turn: usize) -> u32 {
     let (from, to) = [(2, 4), (4, 5), (5, 2)][turn % 3];
     moved(it, epoch, from, to);
@@ -646,7 +646,7 @@ fn moves_on(it: &mut Cluster0, epoch: Epoch, turn: usize) -> u32 {
 }
 
 #[test]
-fn who_is_left_goes_when_anybody_at_its_position_is_in_sync() {
+fn a_leaving_store_is_removed_when_any_store_of_its_shard_group_is_in_sync() {
     let (mut it, epoch) = lab();
     let last = (0..19).map(|turn| moves_on(&mut it, epoch, turn)).last();
     assert_eq!(last, Some(4));
@@ -662,9 +662,9 @@ fn who_is_left_goes_when_anybody_at_its_position_is_in_sync() {
     assert_eq!(seat(&it, 4), None);
 }
 
-/// What a volume has left may be on disks that are gone.
+/// Old slices keep their slots, and may be on disks that are permanently lost.
 #[test]
-fn a_volume_without_a_seat_for_another_store_says_so() {
+fn a_volume_without_a_free_slot_reports_the_limit() {
     let (mut it, epoch) = lab();
     for turn in 0..20 {
         let (from, to) = [(2, 4), (4, 5), (5, 2)][turn % 3];
@@ -685,7 +685,7 @@ fn a_volume_without_a_seat_for_another_store_says_so() {
     );
 }
 
-/// The stores of a restored volume say that these are in sync.
+/// Verifies a restored volume, with stores that report this in-sync set.
 fn verify(it: &mut Cluster0, isr: &[u32]) {
     let epoch = it.attach(1).epoch;
     let (seq, head) = (
@@ -708,10 +708,10 @@ fn verify(it: &mut Cluster0, isr: &[u32]) {
     assert!(matches!(reply, Reply::IsrSet(_)), "{reply:?}");
 }
 
-/// In the backup another one has its place, and only a clone keeps it. It may have joined again since, and the other one be
-/// lost.
+/// In the metadata backup, the store has been replaced and only a clone keeps it. Since then it may have rejoined, and
+/// its replacement may have been lost.
 #[test]
-fn nothing_of_a_restored_volume_is_removed_before_its_stores_were_asked() {
+fn no_replica_of_a_restored_volume_is_removed_before_it_is_verified() {
     for (isr, after) in [([1, 2, 3], [1, 2, 3, 0, 4]), ([1, 3, 4], [1, 0, 3, 0, 4])] {
         let (mut it, epoch) = lab();
         with_snapshot(&mut it, epoch);
@@ -730,9 +730,9 @@ fn nothing_of_a_restored_volume_is_removed_before_its_stores_were_asked() {
     }
 }
 
-/// It was on its way to a store that its volume gives up, and may have arrived there since the backup.
+/// The clone was moving to a store that its parent now leaves, and may have got in sync there after the backup.
 #[test]
-fn nothing_of_a_restored_clone_is_removed_with_its_volume() {
+fn no_replica_of_an_unverified_clone_is_removed_with_that_of_its_parent() {
     let (mut it, epoch) = lab();
     with_snapshot(&mut it, epoch);
     let clone = VolumeId([9; 16]);

@@ -11,7 +11,7 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Generation, VolumeId};
 
 impl Step<'_> {
-    /// Drops the snapshots of the volume that are not among those `found`, and everything that shows them.
+    /// Drops the snapshots of the volume that are not among those `found`, and their views and clones.
     pub(super) fn drop_deleted_snapshots(&mut self, id: VolumeId, found: &VolumeGenerations) {
         let mut deleted = self.state.volumes[&id].generations().snapshots;
         deleted.retain(|generation, _| !found.snapshots.contains_key(generation));

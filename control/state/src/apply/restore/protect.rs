@@ -19,8 +19,8 @@ pub(super) fn from_deletion(state: &mut State, now_unix_ms: u64) {
     }
 }
 
-/// The volume may have left the trash and be in use (rule T13). A retired volume gets a retention even if it had
-/// none, because it would otherwise be deleted with its last snapshot.
+/// Restarts the trash retention, because the volume may have left the trash and be in use (rule T13). A retired volume
+/// gets a retention even if it had none, because it would otherwise be deleted with its last snapshot.
 fn restart_retention(volume: &mut Volume, now_unix_ms: u64) {
     let trash = volume.trash.get_or_insert(Trash {
         since_unix_ms: now_unix_ms,
@@ -32,8 +32,8 @@ fn restart_retention(volume: &mut Volume, now_unix_ms: u64) {
     trash.until_unix_ms = trash.until_unix_ms.max(restarted);
 }
 
-/// A group snapshot that is pending in the backup may have completed since, so its parts are kept. They lose their
-/// name, because it is not known whether they show the same moment (rule T14).
+/// Turns the parts of pending group snapshots into ordinary snapshots, because the group may have completed after the
+/// backup. They lose their name, because it is not known whether they show the same moment (rule T14).
 fn dissolve_groups(state: &mut State) {
     let groups = std::mem::take(&mut state.groups);
     for (id, generation) in groups.into_values().flatten() {

@@ -16,7 +16,7 @@ pub(super) fn check(name: &str, size_blocks: u64) -> Result<(), Refusal> {
     check_size(name, size_blocks.min(too_large) * u64::from(BLOCK_BYTES))
 }
 
-/// The largest size up to `size_blocks` at which every shard has an in-sync replica. If that is less than
+/// Returns the largest size up to `size_blocks` at which every shard has an in-sync replica. If that is less than
 /// `size_blocks`, the growth never finished, and no host has written beyond it.
 fn covered_size(volume: &Volume, size_blocks: u64) -> u64 {
     let grown = VolumeMap {
@@ -30,8 +30,8 @@ fn covered_size(volume: &Volume, size_blocks: u64) -> u64 {
 }
 
 impl Step<'_> {
-    /// All in-sync slices have at least `found_blocks`. The volume gets that size without waiting for the other slices,
-    /// and whatever the space limits are, because it may already have data there.
+    /// Grows the volume to `found_blocks`, which all in-sync slices cover. This does not wait for the other slices and
+    /// ignores the space limits, because the volume may already have data there.
     pub(super) fn adopt_size(&mut self, id: VolumeId, found_blocks: u64) {
         if found_blocks <= self.state.volumes[&id].map.size_blocks {
             return;

@@ -1,4 +1,4 @@
-//! What holds after a restore from a backup.
+//! Tests of the state after metad was restored from a backup.
 
 mod lost_commands;
 
@@ -10,7 +10,7 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::grant::Found;
 use shardmap::units::{Epoch, Generation, MembershipSeq, ServerId};
 
-/// A state restored from a backup with the three stores in sync at seq 1, as its lineage begins.
+/// Builds a state at the start of a new lineage, restored from a backup with three in-sync stores at seq 1.
 fn restored() -> Cluster0 {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -38,7 +38,7 @@ fn verify_with(found: &VolumeGenerations, epoch: Epoch, found_seq: u64, isr: &[u
 }
 
 #[test]
-fn after_a_restore_epochs_are_past_all_that_was_seen_and_nobody_holds_a_volume() {
+fn after_a_restore_epochs_exceed_all_earlier_ones_and_no_volume_is_attached() {
     let mut it = restored();
     let old = Epoch::new(1, 1 << 40).unwrap();
     assert!(it.state.volumes[&VOL].epoch > old);
@@ -55,7 +55,7 @@ fn after_a_restore_epochs_are_past_all_that_was_seen_and_nobody_holds_a_volume()
 }
 
 #[test]
-fn what_was_wanted_of_members_ends_with_their_history() {
+fn desired_members_are_cleared_with_the_lost_history() {
     let mut it = Cluster0::with_servers(1);
     let (member, address) = (2, String::new());
     let leaves = Command::SetMember {
@@ -86,7 +86,7 @@ fn daemons_that_have_seen_more_of_the_lost_history_are_woken() {
 }
 
 #[test]
-fn every_server_hears_that_metad_was_restored_and_hears_it_once() {
+fn every_server_learns_of_a_restore_exactly_once() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.run(server(4)); // without a store
@@ -109,7 +109,7 @@ fn every_server_hears_that_metad_was_restored_and_hears_it_once() {
 }
 
 #[test]
-fn an_unverified_membership_changes_only_by_what_the_stores_say() {
+fn an_unverified_membership_changes_only_by_verification() {
     let mut it = restored();
     let epoch = it.attach(1).epoch;
     let is_told_unverified =
@@ -136,7 +136,7 @@ fn an_unverified_membership_changes_only_by_what_the_stores_say() {
     );
 }
 
-/// The backup has 1, and 2 was pending. Since then 1 was deleted and 3 was made, and 4 is being made.
+/// The backup has snapshot 1, and 2 is pending. Since then, 1 was deleted, 3 was created, and 4 is pending.
 #[test]
 fn snapshots_that_were_made_since_the_backup_are_found_and_those_that_were_deleted_go() {
     let mut it = Cluster0::with_servers(3);
@@ -167,9 +167,9 @@ fn snapshots_that_were_made_since_the_backup_are_found_and_those_that_were_delet
     assert_eq!(it.refused(delete), RefusalCode::NotFound);
 }
 
-/// The backup keeps two deleted snapshots for a copy, and the stores have dropped the first since.
+/// The backup retains two deleted snapshots for a resilver, and the stores have since dropped the first.
 #[test]
-fn what_was_kept_for_a_copy_is_there_as_far_as_the_stores_have_it() {
+fn a_retained_snapshot_stays_only_if_the_stores_still_have_it() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     let epoch = it.attach(1).epoch;

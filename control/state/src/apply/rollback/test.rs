@@ -1,4 +1,4 @@
-//! The life of a rollback.
+//! Tests of rolling a volume back.
 
 use crate::desire::{attachments_of_host, maintenance_of_server};
 use crate::test::{Cluster0, VOL, asks};
@@ -8,7 +8,7 @@ use shardmap::units::{Epoch, Generation};
 
 const GOOD: Generation = Generation(1);
 
-/// A detached volume with the complete snapshot [`GOOD`].
+/// Builds a detached volume with the complete snapshot [`GOOD`].
 fn with_snapshot() -> Cluster0 {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
@@ -36,13 +36,13 @@ fn delete(generation: Generation) -> Command {
     asks::delete_snapshot(VOL, generation.0)
 }
 
-/// What the storaged that is to do it is told.
+/// Returns the volume's entry in the desired state of the assigned storaged.
 fn told(it: &Cluster0) -> Option<DesiredMaintenance> {
     let server = it.state.volumes[&VOL].maintenance?.server;
     maintenance_of_server(&it.state, server).pop()
 }
 
-/// It takes the volume.
+/// Grants the volume to the assigned storaged, and returns the epoch.
 fn taken(it: &mut Cluster0) -> Epoch {
     let maintenance = it.state.volumes[&VOL].maintenance.unwrap();
     let server = maintenance.server;
@@ -59,7 +59,7 @@ fn done(epoch: Epoch, rollback: Rollback) -> Command {
 }
 
 #[test]
-fn a_storaged_rolls_back_what_nobody_has_and_nobody_gets_it_meanwhile() {
+fn a_storaged_rolls_back_a_detached_volume_and_no_host_can_attach_it_meanwhile() {
     let mut it = with_snapshot();
     assert_eq!(it.run(roll_back(GOOD, "bad")), Reply::Done);
     let rollback = Rollback {
@@ -102,7 +102,7 @@ fn a_storaged_rolls_back_what_nobody_has_and_nobody_gets_it_meanwhile() {
 }
 
 #[test]
-fn another_rollback_takes_the_place_of_one_that_does_not_end() {
+fn a_new_rollback_replaces_an_unfinished_one() {
     let mut it = with_snapshot();
     it.run(roll_back(GOOD, "bad"));
     assert_eq!(it.refused(roll_back(GOOD, "half")), RefusalCode::NotReady);
@@ -120,7 +120,7 @@ fn another_rollback_takes_the_place_of_one_that_does_not_end() {
     assert_eq!(it.run(done(epoch, first)), Reply::Done);
     assert_eq!(it.state.volumes[&VOL].phase, Phase::RollingBack);
     it.run(complete(epoch, second.before));
-    // The answer to the first question was lost.
+    // The second request is a retry after a lost answer.
     for _ in 0..2 {
         assert_eq!(it.run(done(epoch, second)), Reply::Done);
         assert_eq!(it.state.volumes[&VOL].phase, Phase::Ready);
@@ -128,7 +128,7 @@ fn another_rollback_takes_the_place_of_one_that_does_not_end() {
 }
 
 #[test]
-fn what_is_in_use_or_no_snapshot_is_not_rolled_back() {
+fn a_rollback_needs_a_detached_volume_and_an_existing_snapshot() {
     let mut it = with_snapshot();
     assert_eq!(
         it.refused(roll_back(Generation(2), "bad")),
@@ -153,7 +153,7 @@ fn what_is_in_use_or_no_snapshot_is_not_rolled_back() {
     assert_eq!(it.state.volumes[&VOL].rollback, None);
 }
 
-/// The backup may be older than what was written since the rollback ended.
+/// The rollback may have completed after the backup, and the volume may have been written to since.
 #[test]
 fn a_restored_metad_does_not_roll_back_again() {
     let mut it = with_snapshot();

@@ -1,4 +1,4 @@
-//! The life of a snapshot.
+//! Tests of creating, completing and deleting snapshots.
 
 use crate::desire::{attachments_of_host, maintenance_of_server, slices_of_server};
 use crate::test::{Cluster0, VOL, asks, stores};
@@ -37,7 +37,7 @@ fn ready() -> Cluster0 {
 use SnapshotState::{Complete, Pending};
 
 #[test]
-fn its_holder_completes_a_snapshot_and_everybody_concerned_hears_of_it() {
+fn the_holder_completes_a_snapshot_and_the_affected_daemons_are_woken() {
     let mut it = ready();
     let grant = it.attach(1);
     assert_eq!(grant.generations, VolumeGenerations::default());
@@ -51,7 +51,7 @@ fn its_holder_completes_a_snapshot_and_everybody_concerned_hears_of_it() {
             generations(3, &[(1, Complete), (2, Complete)]),
         ),
         (delete(1), generations(3, &[(2, Complete)])),
-        // The answer to the first question was lost for long.
+        // A very late retry, after the first answer was lost.
         (complete(grant.epoch, 1), generations(3, &[(2, Complete)])),
     ];
     for (command, then) in steps {
@@ -76,7 +76,7 @@ fn its_holder_completes_a_snapshot_and_everybody_concerned_hears_of_it() {
 }
 
 #[test]
-fn only_who_has_the_volume_completes_what_is_pending() {
+fn only_the_holder_can_complete_a_pending_snapshot() {
     let mut it = ready();
     let old = it.attach(1).epoch;
     it.run(create("a"));
@@ -90,7 +90,7 @@ fn only_who_has_the_volume_completes_what_is_pending() {
 }
 
 #[test]
-fn refusals_name_what_is_in_the_way() {
+fn invalid_snapshot_commands_are_refused_with_the_right_code() {
     let mut it = Cluster0::with_servers(3);
     assert_eq!(it.refused(create("a")), RefusalCode::NotFound);
     it.ready_volume();
@@ -135,7 +135,7 @@ fn a_volume_with_snapshots_is_deleted_only_with_them() {
 }
 
 #[test]
-fn a_storaged_completes_the_snapshot_of_a_volume_that_nobody_has() {
+fn a_storaged_completes_the_snapshot_of_a_detached_volume() {
     let mut it = ready();
     assert_eq!(it.run(create("a")), Reply::Done);
     let maintenance = it.state.volumes[&VOL].maintenance.unwrap();
@@ -149,7 +149,7 @@ fn a_storaged_completes_the_snapshot_of_a_volume_that_nobody_has() {
     assert_eq!(it.run(complete(epoch, 1)), Reply::Done);
     let woken = it.state.servers[&server].desired_index;
     assert_eq!(woken, it.state.applied_index);
-    // It is still at work: another one is its own, too.
+    // The storaged still holds the volume, so it also completes the next snapshot.
     it.run(create("b"));
     let again = it.state.volumes[&VOL].maintenance.unwrap();
     assert!(again.epoch == Some(epoch) && again.due_index > maintenance.due_index);
@@ -158,9 +158,9 @@ fn a_storaged_completes_the_snapshot_of_a_volume_that_nobody_has() {
     assert_eq!(it.state.volumes[&VOL].maintenance, None);
 }
 
-/// Otherwise a volume that is out of sync for long would have its snapshots wait for a pause to end.
+/// Otherwise the snapshots of a volume that has long been degraded would wait for the retry delay to end.
 #[test]
-fn a_snapshot_is_a_reason_to_try_again_at_once() {
+fn a_snapshot_triggers_an_immediate_retry_of_the_offline_resilver() {
     let mut it = ready();
     let epoch = it.attach(1).epoch;
     it.run(asks::set_isr(VOL, epoch, 1, stores(&[1, 3])));
@@ -173,7 +173,7 @@ fn a_snapshot_is_a_reason_to_try_again_at_once() {
 }
 
 #[test]
-fn a_restored_state_drops_nothing_and_makes_nothing_before_it_is_verified() {
+fn a_restored_state_drops_and_creates_no_snapshot_before_it_is_verified() {
     let mut it = ready();
     let epoch = it.attach(1).epoch;
     it.run(create("a"));
@@ -209,7 +209,7 @@ fn a_restored_state_drops_nothing_and_makes_nothing_before_it_is_verified() {
 }
 
 #[test]
-fn several_volumes_get_a_snapshot_of_one_command() {
+fn one_command_snapshots_several_volumes() {
     let mut it = ready();
     let second = it.second_volume();
     let volumes: BTreeSet<_> = [VOL, second].into();

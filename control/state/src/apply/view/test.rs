@@ -1,4 +1,4 @@
-//! The life of a view.
+//! Tests of creating and deleting views.
 
 use crate::desire::{attachments_of_host, slices_of_server};
 use crate::test::{Cluster0, VOL, asks};
@@ -49,7 +49,7 @@ fn a_view_is_ready_at_once_and_reads_the_slices_of_the_volume() {
 }
 
 #[test]
-fn only_a_complete_snapshot_can_be_shown_and_a_view_has_none() {
+fn a_view_needs_a_complete_snapshot_and_cannot_have_snapshots() {
     let mut it = with_snapshot(false);
     assert_eq!(it.refused(create("old", VOL, 1)), RefusalCode::NotReady);
     let mut it = with_snapshot(true);
@@ -71,7 +71,7 @@ fn only_a_complete_snapshot_can_be_shown_and_a_view_has_none() {
 }
 
 #[test]
-fn what_a_view_shows_stays_until_the_view_is_gone() {
+fn a_snapshot_cannot_be_deleted_while_it_has_a_view() {
     let mut it = with_snapshot(true);
     it.run(create("old", VOL, 1));
     let give_up = asks::delete_snapshot(VOL, 1);
@@ -84,7 +84,7 @@ fn what_a_view_shows_stays_until_the_view_is_gone() {
 }
 
 #[test]
-fn a_restored_state_does_not_ask_a_view_for_its_membership() {
+fn a_view_needs_no_verification_after_a_restore() {
     let mut it = with_snapshot(true);
     it.run(create("old", VOL, 1));
     it.run(Command::BeginLineage { lineage: 9 });

@@ -1,4 +1,4 @@
-//! Over how many stores a volume can be spread.
+//! Checks a requested stride: the number of stores that each replica set of a volume is spread over.
 
 use super::family;
 use crate::command::Copies;
@@ -9,11 +9,11 @@ use shardmap::map::SEATS_MAX;
 use shardmap::placement::STRIDE_MAX;
 use std::collections::BTreeSet;
 
-/// Strides that the layers of a volume can have at a time: that which it has, and that which it gets.
+/// The number of strides that a volume can have at once: the old one and the new one.
 const AT_A_TIME: usize = 2;
 
 impl Volume {
-    /// Over how many stores its layers are spread: two numbers while it changes.
+    /// Returns the strides of the volume's replica sets. There are two while the stride is changing.
     pub(crate) fn strides(&self) -> BTreeSet<u16> {
         let layers = self
             .map
@@ -25,7 +25,7 @@ impl Volume {
     }
 }
 
-/// Refuses what cannot be, with what can.
+/// Refuses an impossible stride, and suggests one that works.
 pub(super) fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
     let volume = &state.volumes[&copies.volume];
     let (name, first) = (&volume.name, volume.map.shape.stride);
@@ -82,7 +82,7 @@ pub(super) fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
     Err(Refusal::new(code, sentence, remedy))
 }
 
-/// `more`: what would work with more stores.
+/// Builds the remedy of a refusal. `more` is a stride that would work with more stores.
 fn what_works(first: u16, largest: u16, more: Option<u16>) -> String {
     let smaller = match largest > first {
         true => format!(", or a smaller multiple of {first}"),
@@ -94,14 +94,14 @@ fn what_works(first: u16, largest: u16, more: Option<u16>) -> String {
     format!("use --stride {largest}{smaller}{add}")
 }
 
-/// What a volume is leaving and getting, if this would be a third stride.
+/// Returns the old and the new stride of a change in progress, if `stride` would be a third one.
 fn changes_already(volume: &Volume, stride: u16) -> Option<(u16, u16)> {
     let (all, now) = (volume.strides(), volume.map.stride());
     let other = all.iter().find(|other| **other != now)?;
     (all.len() >= AT_A_TIME && !all.contains(&stride)).then_some((*other, now))
 }
 
-/// The volume, or a clone of it, that has not seats enough to be spread like that with its replicas.
+/// Returns the volume or one of its clones, with its replica count, if it has too few replica slots for this stride.
 fn without_seats<'s>(state: &'s State, copies: &Copies, stride: u16) -> Option<(&'s Volume, u8)> {
     let family = family(state, copies.volume).into_iter();
     let mut family = family.map(|id| {
@@ -115,8 +115,8 @@ fn without_seats<'s>(state: &'s State, copies: &Copies, stride: u16) -> Option<(
     family.find(|(volume, replicas)| !has_seats(volume, *replicas, stride))
 }
 
-/// Each layer has a seat at each position. Those of another stride are left last, and one more is needed for a store that
-/// takes the place of another.
+/// Returns whether the volume has enough replica slots. Each replica set needs a slot at every position, replicas of
+/// another stride keep their slots until the end, and one slot must stay free for a replacement.
 fn has_seats(volume: &Volume, replicas: u8, stride: u16) -> bool {
     let map = &volume.map;
     let layers = match stride == map.shape.stride {

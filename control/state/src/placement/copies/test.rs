@@ -1,4 +1,4 @@
-//! Volumes get other numbers of replicas, and other failure domains, without ever having fewer copies.
+//! Tests that changing the number of replicas or the failure domain never reduces redundancy below the request.
 
 use crate::placement::moves::{Move, Seen, Step, moves};
 use crate::query::domain_of;
@@ -42,7 +42,7 @@ fn lab_of(servers: u32, volume: NewVolume) -> Cluster0 {
     it
 }
 
-/// In-sync replicas of each shard, and the failure domains that they are in.
+/// Returns, for each shard, the number of in-sync replicas and the number of their failure domains.
 fn in_sync(state: &State) -> Vec<(usize, usize)> {
     let volume = &state.volumes[&VOL];
     let domain = state.domain_of(volume).unwrap();
@@ -55,7 +55,7 @@ fn in_sync(state: &State) -> Vec<(usize, usize)> {
     volume.map.round().map(of_shard).collect()
 }
 
-/// Stores get a further part of a volume, which they have in sync otherwise.
+/// The target store already has another shard group of the volume in sync.
 #[test]
 fn a_part_is_copied_only_when_its_own_successor_is_in_sync() {
     let mut it = lab(6, 3);
@@ -88,13 +88,13 @@ fn a_part_is_copied_only_when_its_own_successor_is_in_sync() {
     assert!(after.is_copied(&it.state), "{after:?}");
 }
 
-/// The leader lets begin what can, and a storaged brings stores up to date and lets them go. How many parts were copied.
+/// Plays the leader and the storageds until all moves have finished. Returns the number of slices that were copied.
 fn settle(it: &mut Cluster0) -> usize {
     let copied = settle_for(it, 2000);
     copied.unwrap_or_else(|| panic!("it never ends: {:?}", moves(&it.state, &Seen::default())))
 }
 
-/// The same, for so many steps at most; `None`: there is more to do.
+/// Like `settle`, for at most `steps` steps. Returns `None` if work remains.
 fn settle_for(it: &mut Cluster0, steps: usize) -> Option<usize> {
     let mut copied = 0;
     for _ in 0..steps {
@@ -132,7 +132,7 @@ fn settle_for(it: &mut Cluster0, steps: usize) -> Option<usize> {
     None
 }
 
-/// Storageds remove what volumes have left.
+/// Confirms the removal of all dropped slices, as the storageds would.
 fn clear_away(it: &mut Cluster0) {
     let slices = it.state.slices.iter().filter(|(_, s)| s.dropped);
     let slices: Vec<_> = slices.map(|(nsid, s)| (s.store.disk(), *nsid)).collect();
@@ -167,7 +167,7 @@ fn two_replicas_on_three_servers_become_three_and_two_again() {
     assert_eq!(it.state.volumes[&VOL].map.stores, before.stores);
 }
 
-/// A store is left, and comes back to its place.
+/// The volume leaves a store, which later returns to the same shard group.
 #[test]
 fn a_volume_can_have_fewer_replicas_than_it_began_with() {
     let mut it = lab(3, 3);
@@ -223,7 +223,7 @@ fn any_number_of_replicas_can_follow_any_other() {
 }
 
 #[test]
-fn a_change_of_mind_half_way_keeps_what_is_there() {
+fn a_cancelled_increase_keeps_the_existing_replicas() {
     let mut it = lab(3, 2);
     it.run(copies(3, Domain::Server));
     let planned = moves(&it.state, &Seen::default());
@@ -244,9 +244,9 @@ fn a_change_of_mind_half_way_keeps_what_is_there() {
     assert_eq!(promised(&it), 2 << 30);
 }
 
-/// It would have to come back otherwise, or another one to take its place.
+/// Otherwise that store would have to return, or be replaced.
 #[test]
-fn a_store_that_is_out_of_sync_goes_first() {
+fn an_out_of_sync_replica_is_removed_first() {
     let mut it = lab(3, 3);
     let epoch = it.attach(1).epoch;
     let seq = it.state.volumes[&VOL].seq;
@@ -272,7 +272,7 @@ fn settle_spared(it: &mut Cluster0) -> Vec<StoreId> {
 }
 
 #[test]
-fn a_server_is_drained_of_what_came_later_too() {
+fn a_drain_also_moves_replicas_that_were_added_later() {
     let mut it = lab(3, 2);
     it.run(copies(3, Domain::Server));
     settle(&mut it);
@@ -319,7 +319,7 @@ mod stride;
 mod years;
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_replica_counts_are_refused() {
     let mut it = lab(3, 3);
     assert_eq!(
         it.refused(copies(4, Domain::Server)),
@@ -355,9 +355,9 @@ fn what_cannot_be_is_refused() {
     assert_eq!(old.refused(copies(2, Domain::Server)), RefusalCode::Schema);
 }
 
-/// What stores lack is said beforehand.
+/// The plan reports a lack of capacity before the change is made.
 #[test]
-fn without_room_nothing_begins() {
+fn a_dry_run_reports_missing_capacity_and_starts_no_move() {
     let mut it = lab(3, 2);
     let seen = Seen {
         copies: Some(Copies {
@@ -379,7 +379,7 @@ fn without_room_nothing_begins() {
     settle(&mut it);
 }
 
-/// A clone of the volume, which nobody has.
+/// Creates a detached clone of the volume.
 fn cloned(it: &mut Cluster0) -> VolumeId {
     let clone = VolumeId([9; 16]);
     cloned_as(it, &[clone]);
@@ -414,7 +414,7 @@ fn cloned_as(it: &mut Cluster0, clones: &[VolumeId]) {
     it.confirm_all();
 }
 
-/// The others are out of sync, and would be all that the clone lies on.
+/// The clone would be placed only on the other stores, which are out of sync.
 #[test]
 fn no_clone_is_made_while_the_last_store_in_sync_is_leaving() {
     let mut it = lab(3, 3);
@@ -439,9 +439,9 @@ fn no_clone_is_made_while_the_last_store_in_sync_is_leaving() {
     assert_eq!(it.refused(clone), RefusalCode::NotReady);
 }
 
-/// Who is to have one more replica of the volume dies before it has it.
+/// The store of an additional replica dies before the replica is in sync.
 #[test]
-fn a_clone_that_is_made_meanwhile_keeps_no_dead_store() {
+fn a_clone_created_during_a_resilver_does_not_pin_a_dead_store() {
     let mut it = lab(3, 2);
     it.run(copies(3, Domain::Server));
     while let Some((volume, change)) = {
@@ -461,15 +461,15 @@ fn a_clone_that_is_made_meanwhile_keeps_no_dead_store() {
     let goes = planned.iter().find(|m| (m.volume, m.from) == (VOL, dead));
     assert_eq!(goes.map(|m| &m.step), Some(&Step::Next(NOBODY)));
 
-    // It is back after all, and the clone gets its replicas, too.
+    // The store returns, and the clone gets its additional replicas too.
     settle(&mut it);
     let seats = |id| it.state.volumes[&id].map.seats().collect::<Vec<_>>().len();
     assert_eq!((seats(VOL), seats(clone)), (6, 6));
 }
 
-/// A clone lies where what it looks through to does.
+/// A clone can have replicas only where its parent has them.
 #[test]
-fn clones_get_more_replicas_after_and_fewer_before_their_volume() {
+fn clones_gain_replicas_after_their_parent_and_lose_them_before_it() {
     let mut it = lab(3, 2);
     let clone = cloned(&mut it);
     let to = |volume, replicas| change(volume, replicas, Domain::Server);
@@ -496,9 +496,9 @@ fn clones_get_more_replicas_after_and_fewer_before_their_volume() {
     );
 }
 
-/// A disk was moved to a server that has another replica. Nothing moves before somebody wants it.
+/// A disk was moved to a server that has another replica. Nothing moves until the operator requests it.
 #[test]
-fn what_lies_on_one_server_by_chance_is_moved_apart_by_saying_once_more_what_is_wanted() {
+fn repeating_the_request_separates_replicas_that_ended_up_on_one_server() {
     let new = NewVolume {
         replicas: 3,
         stride: Some(3),
@@ -515,9 +515,9 @@ fn what_lies_on_one_server_by_chance_is_moved_apart_by_saying_once_more_what_is_
     assert_eq!(in_sync(&it.state)[0], (3, 3));
 }
 
-/// Until then its holder may remove the store, and keeps no marks for it.
+/// The current holder may still remove the store, and keeps no write-intent bits for it.
 #[test]
-fn a_store_that_is_needed_again_before_it_has_gone_stays_from_the_next_holder_on() {
+fn a_leaving_store_that_is_needed_again_stays_from_the_next_attach() {
     let mut it = lab(3, 3);
     it.attach(1);
     it.run(copies(2, Domain::Server));
@@ -536,9 +536,9 @@ fn a_store_that_is_needed_again_before_it_has_gone_stays_from_the_next_holder_on
     assert_eq!(it.state.volumes[&VOL].map.seats().count(), 3);
 }
 
-/// Both are to have two of three replicas, and one clone has left another store than the other one.
+/// All go from three replicas to two, and one clone has left a different store than the other.
 #[test]
-fn clones_leave_the_same_stores_as_their_volume_in_the_end() {
+fn clones_eventually_leave_the_same_stores_as_their_parent() {
     for out in 1..=3 {
         let mut it = lab(3, 3);
         let clones = [[8; 16], [9; 16]].map(VolumeId);
@@ -565,13 +565,13 @@ fn clones_leave_the_same_stores_as_their_volume_in_the_end() {
     }
 }
 
-/// What the volume calls store 2.
+/// Returns the volume's aliases of store 2.
 fn names(it: &Cluster0, volume: VolumeId) -> BTreeSet<StoreId> {
     let parts = it.state.volumes[&volume].parts_on(StoreId(2));
     parts.collect()
 }
 
-/// All that is on one of the stores 2 and 4 moves to the other one.
+/// Drains one of the stores 2 and 4 to the other.
 fn drain(it: &mut Cluster0, from: u32, to: u32) {
     for (store, standing) in [(to, Standing::Active), (from, Standing::Draining)] {
         let store = StoreId(store);
@@ -580,9 +580,9 @@ fn drain(it: &mut Cluster0, from: u32, to: u32) {
     settle(it);
 }
 
-/// Whoever has the volume may still speak of what was there before.
+/// The holder may still use an old alias to refer to the previous replica.
 #[test]
-fn no_name_of_a_store_is_given_twice() {
+fn a_store_alias_is_never_reused() {
     let mut it = lab(3, 2);
     it.run(copies(3, Domain::Server));
     settle(&mut it);
@@ -603,7 +603,7 @@ fn no_name_of_a_store_is_given_twice() {
 }
 
 #[test]
-fn a_clone_gives_none_of_the_names_that_it_began_with() {
+fn a_clone_does_not_reuse_the_aliases_that_it_inherited() {
     let mut it = lab(3, 2);
     it.run(copies(3, Domain::Server));
     settle(&mut it);
@@ -620,7 +620,7 @@ fn a_clone_gives_none_of_the_names_that_it_began_with() {
 
 /// Otherwise none of its stores could ever be replaced.
 #[test]
-fn a_wide_volume_keeps_a_seat_for_a_newcomer() {
+fn a_wide_volume_keeps_a_slot_free_for_a_replacement() {
     for (stride, refused) in [(24, 3), (21, 4)] {
         let mut it = lab_of(
             u32::from(stride),
@@ -639,9 +639,9 @@ fn a_wide_volume_keeps_a_seat_for_a_newcomer() {
     }
 }
 
-/// Its volume found room there, and the clone does not.
+/// The new store has enough capacity for the parent, but not for the clone.
 #[test]
-fn a_clone_that_cannot_follow_for_want_of_room_says_so() {
+fn a_clone_that_cannot_follow_its_parent_reports_the_missing_capacity() {
     let mut it = lab_of(
         3,
         NewVolume {
@@ -686,9 +686,9 @@ fn a_clone_that_cannot_follow_for_want_of_room_says_so() {
     assert!(why.sentence.contains("s4"), "{why:?}");
 }
 
-/// Stores are busy with other volumes, and would have no room for this one afterwards.
+/// The stores are busy with other volumes, and would have no capacity left for this one.
 #[test]
-fn what_will_have_no_room_is_said_before_its_turn_comes() {
+fn a_thorough_plan_reports_missing_capacity_for_queued_moves() {
     let mut it = lab(3, 2);
     let [second, large] = [8, 9].map(|n| VolumeId([n; 16]));
     for (id, size_bytes) in [(second, 1 << 30), (large, 8 << 30)] {
@@ -731,7 +731,7 @@ fn what_will_have_no_room_is_said_before_its_turn_comes() {
 }
 
 #[test]
-fn a_label_that_no_server_has_may_be_misspelt_and_those_there_are_are_named() {
+fn the_refusal_of_an_unknown_label_lists_the_existing_labels() {
     let mut it = lab(3, 2);
     let misspelt = || Domain::Label("rakc".into());
     let created = NewVolume {

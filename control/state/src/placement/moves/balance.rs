@@ -16,13 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 const UNEVEN: u64 = 10 * 100;
 /// A move for used space must reduce the higher of the two shares by more than this, because the figures are estimates.
 const GAIN_MIN: u64 = 10;
-/// Fullest and emptiest stores that are looked at together.
+/// The number of fullest stores, and of emptiest stores, that are compared with each other.
 const ENDS: usize = 8;
-/// Most that is planned ahead, and most parts that are looked at for it: the leader has one thread for everybody.
+/// Limits on the moves that are planned ahead, and on the slices examined for them. The leader plans on the thread that
+/// serves requests.
 const PLANNED_MAX: usize = 256;
 const LOOKED_AT_MAX: usize = 20_000;
 
-/// A part of a volume that is to lie on another store.
+/// A rebalancing move of one slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shift {
     pub(super) volume: VolumeId,
@@ -39,7 +40,7 @@ enum Measure {
     Provisioned,
 }
 
-/// A part of a volume that may move.
+/// A slice that may move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     bytes: u64,
@@ -53,7 +54,7 @@ struct Load {
     promised_bytes: u64,
     /// The sum over its slices. Unlike the store's own figure, it does not lag behind moves.
     used_bytes: u64,
-    /// What it may still promise, and hold.
+    /// The limit on its provisioned space, and the space that is left below the high-water mark.
     room_bytes: u64,
     free_bytes: u64,
     /// Largest first, by the measure that is being evened out.
@@ -79,20 +80,20 @@ impl Load {
     }
 }
 
-/// Those of all stores that give and take.
+/// The loads of all stores that take part in rebalancing.
 struct Loads<'a> {
     state: &'a State,
     seen: &'a Seen,
     held: Held<'a>,
     stores: BTreeMap<StoreId, Load>,
-    /// What else of these could move is seen when this part has.
+    /// Volumes with a planned move. Their other slices are considered after that move has finished.
     moving: BTreeSet<VolumeId>,
     looked_at: usize,
     /// False if all stores are so empty that their used space cannot be uneven.
     usage_matters: bool,
 }
 
-/// The moves that even out the stores, with at most one part of each volume.
+/// Returns the moves that even out the stores, with at most one slice of each volume.
 pub(super) fn shifts(state: &State, seen: &Seen) -> Vec<Shift> {
     let mut loads = Loads::new(state, seen);
     let mut planned = Vec::new();
@@ -146,7 +147,7 @@ impl<'a> Loads<'a> {
         let volumes = state.volumes.values();
         let cloned: BTreeSet<VolumeId> = volumes.filter_map(|v| Some(v.clone_of?.volume)).collect();
         for (id, volume) in state.volumes.iter().filter(|(_, v)| v.origin.is_none()) {
-            // Clones and what they look through to would have to move together.
+            // Clones and their parents are not rebalanced, because they would have to move together.
             let alone = volume.clone_of.is_none() && !cloned.contains(id);
             let is_whole = volume.map.is_settled()
                 && volume.leaving.is_empty()
@@ -157,7 +158,8 @@ impl<'a> Loads<'a> {
         loads
     }
 
-    /// Of two stores at one place the one that came later stays.
+    /// Adds a volume's slices to the loads. Of two stores in one shard group, only the newer one counts, because it
+    /// stays.
     fn add(&mut self, id: VolumeId, volume: &Volume, can_go: bool) {
         let mut parts: Vec<_> = volume.parts().collect();
         parts.sort_unstable_by_key(|(.., nsid)| *nsid);
@@ -197,7 +199,7 @@ impl<'a> Loads<'a> {
         }
     }
 
-    /// The next move, and the used bytes that it moves.
+    /// Returns the next move, and the used bytes that it moves.
     fn next(&mut self, measure: Measure) -> Option<(Shift, u64)> {
         let mut by_load: Vec<StoreId> = self.stores.keys().copied().collect();
         by_load.sort_by_cached_key(|store| (self.stores[store].share(measure), *store));
@@ -216,7 +218,7 @@ impl<'a> Loads<'a> {
         None
     }
 
-    /// The largest part whose move makes two stores more even.
+    /// Finds the largest slice whose move makes two stores more even.
     fn part(&mut self, from: StoreId, to: StoreId, measure: Measure) -> Option<(Shift, u64)> {
         let (gives, takes) = (&self.stores[&from], &self.stores[&to]);
         let used_range = self.used_range();
@@ -253,7 +255,7 @@ impl<'a> Loads<'a> {
         None
     }
 
-    /// The lowest and the highest share of used space.
+    /// Returns the lowest and the highest share of used space.
     fn used_range(&self) -> (u64, u64) {
         let shares = || self.stores.values().map(|load| load.share(Measure::Used));
         (shares().min().unwrap_or(0), shares().max().unwrap_or(0))
@@ -279,7 +281,7 @@ impl<'a> Loads<'a> {
     }
 }
 
-/// Whether moving a part makes two stores more even. `least` and `most` are the extreme shares of used space.
+/// Returns whether moving a slice makes two stores more even. `least` and `most` are the extreme shares of used space.
 fn is_improvement(
     measure: Measure,
     (gives, takes): (&Load, &Load),

@@ -1,4 +1,4 @@
-//! Clones follow what they look through to: which ones, and where.
+//! Decides which clones must follow their parent to another store, and to which one.
 
 use super::{Seen, is_unwanted, misplaced};
 use crate::model::{State, Volume};
@@ -10,8 +10,8 @@ use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The stores that volumes leave when their clones have followed them elsewhere. They are found once for each volume: it
-/// may have thousands.
+/// Finds the stores that a parent can leave only after its clones have moved. The result is cached for each parent,
+/// which may have thousands of clones.
 pub(super) struct Awaited<'a> {
     pub(super) state: &'a State,
     pub(super) seen: &'a Seen,
@@ -20,7 +20,7 @@ pub(super) struct Awaited<'a> {
 }
 
 impl Awaited<'_> {
-    /// Such stores of a clone.
+    /// Returns the stores that a clone must leave to follow its parent.
     pub(super) fn stores_of(&mut self, clone: &Volume) -> Vec<StoreId> {
         let (state, seen, drained) = (self.state, self.seen, self.drained);
         let of = clone.clone_of.map(|of| of.volume);
@@ -49,8 +49,9 @@ impl Awaited<'_> {
     }
 }
 
-/// Where the clones go that a volume has on a store: to the one that takes its place, or, if some of them are there
-/// already and nobody wants either of the two to be empty, to the one that came later.
+/// Returns the store to which a volume's clones on `from` should move. That is the volume's replacement for `from`, if
+/// the volume should leave `from`. If it could stay on either store and some clones have already moved, it is the newer
+/// store.
 pub(super) fn heir_of_clones(
     state: &State,
     (id, volume): (VolumeId, &Volume),
@@ -70,11 +71,11 @@ pub(super) fn heir_of_clones(
     (is_unwanted(from) || are_split()).then_some(to)
 }
 
-/// The draining disk to which a clone moves from `from`, which is draining too.
+/// Returns the draining disk to which a clone moves from `from`, which is draining too.
 ///
-/// A volume cannot leave a store before its clones. If its move between two stores has left clones on both, and both are
-/// draining, all clones therefore gather on the later store, and the whole family then moves on from there. The family's
-/// first volume decides the direction, so that clones of clones agree with it.
+/// A volume cannot leave a store before its clones. If its move between two stores has left clones on both, and both
+/// are draining, all clones therefore gather on the later store, and the whole family then moves on from there. The
+/// family's first volume decides the direction, so that clones of clones agree with it.
 pub(super) fn gathering_disk(
     state: &State,
     seen: &Seen,
@@ -94,7 +95,8 @@ pub(super) fn gathering_disk(
     (can_take && volume.isr.contains(&from) && drained.contains(&to.disk())).then_some(to.disk())
 }
 
-/// The error for a volume whose clones are split between two draining stores and cannot [gather](gathering_disk) on one.
+/// Returns the error for a volume whose clones are split between two draining stores and cannot
+/// [gather](gathering_disk) on one.
 pub(super) fn split_clones(
     state: &State,
     id: VolumeId,
@@ -116,7 +118,7 @@ pub(super) fn split_clones(
     })
 }
 
-/// Clones that lie beside a part of a volume, and theirs: they follow it.
+/// Returns the direct and indirect clones that share a replica's disk and shard group, and must follow it.
 pub(super) fn clones_at(
     state: &State,
     id: VolumeId,
@@ -130,7 +132,8 @@ pub(super) fn clones_at(
     clones
 }
 
-/// Stores that a clone is leaving for one that it has lost since. It cannot stay, so all go to a third one.
+/// Returns the volume's stores that a clone is leaving for a replacement that has since been lost. The clone cannot
+/// stay, so the whole family moves to a third store.
 pub(super) fn deserted(
     state: &State,
     (id, volume): (VolumeId, &Volume),

@@ -1,7 +1,7 @@
-//! Volumes whose creation waits for a store that has failed.
+//! Finds volumes whose creation waits for a store that has failed.
 //!
-//! Such a volume has no data yet, so its slice is assigned to another store without a copy. If no store can take the slice,
-//! the volume becomes ready without that replica, and is repaired like any other volume.
+//! Such a volume has no data yet, so its slice is assigned to another store without a copy. If no store can take the
+//! slice, the volume becomes ready without that replica, and is repaired like any other volume.
 
 use super::Seen;
 use crate::model::{Phase, State, Volume};
@@ -10,12 +10,12 @@ use shardmap::level::Level;
 use shardmap::units::StoreId;
 use std::collections::BTreeSet;
 
-/// Whether a new volume may become ready without a store.
+/// Returns whether a new volume may become ready without a store.
 pub(super) fn has_failed(seen: &Seen, store: StoreId) -> bool {
     seen.offline.contains(&store.disk()) || seen.lost.contains(&store.disk())
 }
 
-/// The stores that a new volume should leave before it becomes ready.
+/// Returns the stores that a new volume should leave before it becomes ready.
 pub(super) fn blocking_stores(
     state: &State,
     seen: &Seen,

@@ -1,4 +1,4 @@
-//! How much of a volume a store holds.
+//! Estimates how much space a replica uses on its store.
 
 use super::Seen;
 use crate::model::{State, Volume};
@@ -8,16 +8,17 @@ use shardmap::units::{Nsid, StoreId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// What storageds have counted, and of what they do not name its part of the rest.
+/// Estimates the usage of slices. It uses the figure that a storaged reported for the slice, or else a proportional
+/// share of the store's remaining usage.
 pub(super) struct Held<'a> {
     state: &'a State,
     seen: &'a Seen,
     promised: BTreeMap<StoreId, u64>,
-    /// Of stores that were asked about.
+    /// Caches, for each store, the usage of the slices that were not reported individually.
     rest: RefCell<BTreeMap<StoreId, Part>>,
 }
 
-/// What is used, of what was promised, in bytes.
+/// Used bytes and the corresponding provisioned bytes.
 #[derive(Clone, Copy)]
 struct Part {
     used: u64,
@@ -25,7 +26,7 @@ struct Part {
 }
 
 impl Part {
-    /// What is used of so many bytes.
+    /// Returns the usage of `bytes` provisioned bytes at this ratio.
     fn of(self, bytes: u64) -> u64 {
         let promised = u128::from(self.promised.max(1));
         let used = u128::from(bytes) * u128::from(self.used) / promised;
@@ -47,7 +48,8 @@ impl<'a> Held<'a> {
         }
     }
 
-    /// Of a part of a volume that can grow to so many bytes, those that whoever gets it will hold: as many as others do.
+    /// Estimates the usage of a new replica of a shard group, with `bytes` provisioned, from that of the existing
+    /// replicas.
     pub(super) fn of(&self, volume: &Volume, place: Place, bytes: u64) -> u64 {
         let map = &volume.map;
         let same = |seat| map.overlap(place, map.place_of(seat));
@@ -60,7 +62,7 @@ impl<'a> Held<'a> {
         most.unwrap_or(0)
     }
 
-    /// What a store of the volume will still get, or has got since it has said how full it is.
+    /// Estimates the bytes that a slice will still receive, or has received since its store last reported.
     pub(super) fn lacking(
         &self,
         volume: &Volume,
@@ -83,7 +85,7 @@ impl<'a> Held<'a> {
         })
     }
 
-    /// What a store has beside the slices that were counted.
+    /// Returns a store's usage without the slices that were reported individually.
     fn rest(&self, store: StoreId) -> Option<Part> {
         let store = store.disk();
         let fill = self.seen.fill.get(&store)?;

@@ -1,7 +1,7 @@
-//! What no store can take whole goes in pieces (rule V12).
+//! Splits a replica among several stores when no single store can take all of its shards (rule V12).
 //!
-//! Five servers have three replicas of a volume that lies on all of them: each has some of the shards of each other one, and
-//! yet every shard has two servers without it.
+//! Consider a volume with three replicas that is spread over all five servers. Every server shares some shards with
+//! every other, so none can replace another. Yet each single shard has two servers without a replica of it.
 
 use crate::model::{Domain, Standing, State, Volume};
 use crate::query::{beside, domain_of, successor};
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Pieces<'a> {
     state: &'a State,
     drained: &'a BTreeSet<StoreId>,
-    /// The failure domains that take something new, under each rule that was asked about.
+    /// Caches the failure domains that accept new slices, for each kind of failure domain.
     domains: BTreeMap<&'a Domain, BTreeSet<String>>,
 }
 
@@ -26,8 +26,8 @@ impl<'a> Pieces<'a> {
         }
     }
 
-    /// Stores of a volume that are to be empty, and whose shards go to several others. Those of a clone that are in sync wait
-    /// until what it looks through to is about to leave them.
+    /// Returns the draining stores of a volume whose shards must be split among several others. An in-sync store of a
+    /// clone waits until the parent is about to leave it.
     pub(super) fn going(&mut self, volume: &Volume) -> Vec<StoreId> {
         let drained = self.drained;
         let is_drained = |store: &StoreId| drained.contains(&store.disk());
@@ -43,8 +43,8 @@ impl<'a> Pieces<'a> {
         going.map(|(_, store)| store).collect()
     }
 
-    /// Whether one store may have a place. A clone can have it only beside what it looks through to, and does not wait for
-    /// that if this has its shards at other places as well.
+    /// Returns whether a single store may hold a shard group. A clone can have the group only where its parent has it,
+    /// and does not wait for that if the parent also has these shards in other groups.
     pub(super) fn can_be_taken(&mut self, volume: &Volume, place: Place) -> bool {
         let Some(origin) = volume.clone_of else {
             return !self.nobody_takes_whole(volume, place);
@@ -56,7 +56,8 @@ impl<'a> Pieces<'a> {
         })
     }
 
-    /// Whether every failure domain has some of the shards of a place already, and there are enough of them for each shard.
+    /// Returns whether every failure domain already has some shards of the group, although there are enough domains for
+    /// the replicas of each shard.
     fn nobody_takes_whole(&mut self, volume: &Volume, place: Place) -> bool {
         let (state, drained) = (self.state, self.drained);
         let has_pieces = place.layer == Layer::FIRST && volume.map.widening() == 1;

@@ -1,4 +1,4 @@
-//! Where each part goes that is to move, and whether it can begin now.
+//! Chooses the target store of each move, and decides whether the move can begin now.
 
 use super::balance::Shift;
 use super::clones::{clones_at, gathering_disk, heir_of_clones, split_clones};
@@ -19,23 +19,23 @@ use shardmap::units::{StoreId, VolumeId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Volumes that a store receives at a time, and that it gives.
+/// The number of moves that a store may receive at a time, and the number that it may send.
 pub(super) const AT_A_TIME: usize = 2;
 
-/// Finds a place for one part after the other, as if all before it had theirs.
+/// Chooses targets for moves one at a time, assuming that all earlier choices are carried out.
 pub(super) struct Planner<'a> {
     state: &'a State,
     seen: &'a Seen,
     drained: &'a BTreeSet<StoreId>,
     held: Held<'a>,
     places: Vec<Room>,
-    /// What of the room on these stores is for clones that follow their volume there.
+    /// The capacity that is reserved on a store for a clone that will follow its parent there.
     kept: BTreeMap<(VolumeId, Place, StoreId), Need>,
-    /// Volumes that stores give.
+    /// The number of moves that each store is sending.
     gives: BTreeMap<StoreId, usize>,
-    /// Failure domains of all stores, as numbers.
+    /// The failure domain of each store as a number, for each kind of failure domain.
     domains: BTreeMap<Domain, BTreeMap<StoreId, usize>>,
-    /// Parts of volumes that have found a store.
+    /// The targets chosen so far, by volume.
     placed: BTreeMap<VolumeId, Vec<(Place, StoreId)>>,
 }
 
@@ -66,7 +66,7 @@ impl<'a> Planner<'a> {
         planner
     }
 
-    /// Stores that are being filled have work, and less room than they say.
+    /// Accounts for moves in progress: their stores are busy, and have less free space than they report.
     fn count_what_comes(&mut self) {
         let (state, seen) = (self.state, self.seen);
         let busy = |(id, v): &(&VolumeId, &Volume)| is_moving(v) || seen.moved.contains(id);
@@ -75,14 +75,14 @@ impl<'a> Planner<'a> {
             for (seat, store, nsid) in volume.parts() {
                 let place = volume.map.place_of(seat);
                 let space = self.held.lacking(volume, (place, store, nsid));
-                let promises = 0; // they are made
+                let promises = 0; // already provisioned
                 self.take(store, Need { promises, space });
             }
             self.keep_for_clones(*id, volume);
         }
     }
 
-    /// Whether nothing of a volume is being copied, or will be soon.
+    /// Returns whether a volume's moves are blocked: no data is being copied, and none will be soon.
     fn is_stalled(&self, id: VolumeId, volume: &Volume) -> bool {
         let seen = self.seen;
         // A storaged does not open a detached volume while one of its in-sync stores is unreachable.
@@ -92,12 +92,12 @@ impl<'a> Planner<'a> {
         waits || seen.stranded.contains(&id) || seen.stalled.contains(&id)
     }
 
-    /// Only moves that make progress occupy a slot.
+    /// Counts a volume's moves against the concurrency limits of their stores, unless they make no progress.
     fn count_work(&mut self, id: VolumeId, volume: &Volume) {
         if self.is_stalled(id, volume) && stands(Mechanism::MoveSlots) {
             return;
         }
-        // Moves to a lost store occupy none either: they would keep each other from going elsewhere.
+        // Moves to a lost store do not count either: they would prevent each other from getting a new target.
         let (seen, drained) = (self.seen, self.drained);
         for store in newcomers(volume).filter(|to| seen.may_come(*to, drained)) {
             let at = volume.map.place_of_store(store).expect("it has a seat");
@@ -110,7 +110,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Clones follow their volume when it is whole on its new store.
+    /// Reserves capacity for the clones that will follow a volume once it is in sync on its new store.
     fn keep_for_clones(&mut self, id: VolumeId, volume: &Volume) {
         let (state, seen, drained) = (self.state, self.seen, self.drained);
         if volume.map.is_settled() || state.clones_of(id, None).next().is_none() {
@@ -144,7 +144,7 @@ impl<'a> Planner<'a> {
         at.ok().map(|at| &mut places[at])
     }
 
-    /// The free capacity of a draining store. It is not among the places, but clones may gather there.
+    /// Returns the free capacity of a draining store. It is not a regular target, but clones may gather there.
     fn room_on_draining(&self, store: StoreId) -> Option<Room> {
         let (state, id) = (self.state, store.disk());
         let store = state.store(id).filter(|_| self.drained.contains(&id))?;
@@ -202,7 +202,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Finds another store for a slice of a new volume. Nothing is copied, so this needs no slot.
+    /// Finds another store for a slice of a new volume. Nothing is copied, so the concurrency limits do not apply.
     fn place_again(&mut self, id: VolumeId, from: StoreId, place: Place) -> Step {
         let state = self.state;
         let volume = &state.volumes[&id];
@@ -251,7 +251,7 @@ impl<'a> Planner<'a> {
             let below = below.filter(|to| of.isr.contains(to));
             let is_there = |heir: &StoreId| below.is_some_and(|to| to.disk() == heir.disk());
             return match heir.filter(is_there) {
-                Some(heir) => Step::Running(heir), // what it looks through to moves on after it
+                Some(heir) => Step::Running(heir), // its parent moves on after it
                 None => {
                     let below = below.filter(|to| {
                         !self.drained.contains(&to.disk()) || self.gathers_on(id, from, *to)
@@ -263,7 +263,7 @@ impl<'a> Planner<'a> {
         self.settle(id, from, (place, &gone))
     }
 
-    /// The last step of a move: `to` is in sync at the place of `from`.
+    /// Plans the last step of a move, when `to` is in sync in the shard group of `from`.
     fn hand_over(&self, id: VolumeId, from: StoreId, to: StoreId) -> Step {
         let state = self.state;
         if self.drained.contains(&to.disk()) {
@@ -278,19 +278,19 @@ impl<'a> Planner<'a> {
                 return Step::Stuck(refusal);
             }
         }
-        // Its clones leave a store first.
+        // A volume's clones must leave a store before it does.
         match has_clones_on(state, id, from) {
             true => Step::Waits,
             false => Step::Next(to),
         }
     }
 
-    /// Whether the clones in the volume's family move from `from` to `to` although both are draining.
+    /// Returns whether the clones in the volume's family move from `from` to `to` although both are draining.
     fn gathers_on(&self, id: VolumeId, from: StoreId, to: StoreId) -> bool {
         gathering_disk(self.state, self.seen, self.drained, (id, from)) == Some(to.disk())
     }
 
-    /// What has filled its new store, and has no other place, gives back what it has taken there.
+    /// Returns the move that cancels a stuck move whose target is full, to free the space that it has used there.
     pub(super) fn back(&self, of: &Move) -> Option<Move> {
         let volume = &self.state.volumes[&of.volume];
         let is_stuck = matches!(of.step, Step::Stuck(_)) && volume.isr.contains(&of.from);
@@ -303,7 +303,7 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Somebody is to have a replica that is lacking.
+    /// Plans the addition of a missing replica.
     fn fill(&mut self, id: VolumeId, place: Place, piece_of: StoreId) -> Step {
         let state = self.state;
         if let Err(refusal) = may_move(state, id) {
@@ -327,13 +327,13 @@ impl<'a> Planner<'a> {
         self.follow((id, from), below, (place, &[]))
     }
 
-    /// Whether this store has time for one more, and any other one to take it.
+    /// Returns whether this store may send another move, and some store may receive one.
     fn can_give(&self, from: StoreId) -> bool {
         let gives = self.gives.get(&from.disk()).copied().unwrap_or_default();
         gives < AT_A_TIME && self.places.iter().any(|place| place.takes < AT_A_TIME)
     }
 
-    /// Moves a clone to `below`, a store that has its origin.
+    /// Moves a clone to `below`, a store that has its parent.
     fn follow(
         &mut self,
         (id, from): (VolumeId, StoreId),
@@ -361,7 +361,8 @@ impl<'a> Planner<'a> {
         self.begin(from, to, clone)
     }
 
-    /// Finds a store for a part, as if those that are `gone` had nothing of the volume. Its clones follow it there.
+    /// Chooses a target for a replica, ignoring the volume's replicas on the stores in `gone`. The target must also
+    /// have capacity for the clones that follow.
     fn settle(&mut self, id: VolumeId, from: StoreId, (place, gone): (Place, &[StoreId])) -> Step {
         let state = self.state;
         let volume = &state.volumes[&id];
@@ -378,8 +379,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Reserves capacity on the best store for a part, which needs `own` alone and `all` with its clones. Returns the store,
-    /// and whether it has a free slot.
+    /// Reserves capacity on the best store for a replica, which needs `own` alone and `all` with its clones. Returns
+    /// the store, and whether it is below its limit of concurrent moves.
     fn choose_target(
         &mut self,
         id: VolumeId,
@@ -403,7 +404,8 @@ impl<'a> Planner<'a> {
         let fits = |place: &Room, need| {
             place.has(need) && !self.seen.too_small.contains(&(id, place.store))
         };
-        // One with fewest parts of the volume, and none nearby, before others; an idle one; then the one with most room.
+        // Prefer the store with the fewest slices of the volume, then one in a failure domain without any, then an idle
+        // one, then the one with the most free capacity.
         let best_for = |places: &[&mut Room], need| {
             let fitting = places.iter().enumerate().filter(|(_, p)| fits(p, need));
             let best = fitting.max_by_key(|(_, place)| {
@@ -414,7 +416,7 @@ impl<'a> Planner<'a> {
             });
             best.map(|(at, _)| (at, need))
         };
-        // A replica that is lost is made anew also where its clones have no room.
+        // A lost replica is replaced even if its clones do not fit on the target.
         let is_lost = !volume.isr.contains(&from);
         let alone = || is_lost.then(|| best_for(&places, own)).flatten();
         let Some((at, need)) = best_for(&places, all).or_else(alone) else {
@@ -428,7 +430,8 @@ impl<'a> Planner<'a> {
         Ok((to, is_idle))
     }
 
-    /// The rule of a volume, and where others have, or get, replicas of the same shards.
+    /// Returns the volume's kind of failure domain, and the domains that have or will get other replicas of the same
+    /// shards.
     fn domains_beside(
         &mut self,
         id: VolumeId,
@@ -452,7 +455,8 @@ impl<'a> Planner<'a> {
         (domain, taken)
     }
 
-    /// How many other parts of a volume stores have, or get. Those of another stride do not stay.
+    /// Counts the other slices of a volume that each store has or will get. Slices of another stride do not count,
+    /// because they will be removed.
     fn parts_beside(
         &self,
         id: VolumeId,
@@ -504,7 +508,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// A store that is out of sync is not read: only who receives has work with it.
+    /// Begins a move if the source is not too busy. An out-of-sync source is not read, so only the target's load counts
+    /// then.
     fn begin(&mut self, from: StoreId, to: StoreId, volume: &Volume) -> Step {
         let gives = self.gives.entry(from.disk()).or_default();
         if volume.isr.contains(&from) {
@@ -520,7 +525,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// An in-sync store from which a replica at a place can be copied, or a part of it.
+/// Returns an in-sync store from which some or all shards of a shard group can be copied.
 fn source(volume: &Volume, place: Place) -> Option<StoreId> {
     let stays = |store: &StoreId| volume.isr.contains(store) && !volume.leaving.contains(store);
     let mut seats = volume.map.seats().filter(|(_, store)| stays(store));
@@ -528,7 +533,7 @@ fn source(volume: &Volume, place: Place) -> Option<StoreId> {
     found.map(|(_, store)| store)
 }
 
-/// The failure domain of each store that has one; equal ones have the same number.
+/// Numbers the failure domains, and returns the number for each store that has one.
 fn numbered(state: &State, domain: &Domain) -> BTreeMap<StoreId, usize> {
     let mut numbers = BTreeMap::new();
     let mut number = |store: &StoreId| {

@@ -1,4 +1,4 @@
-//! Stores that take something new, and what they lack for it.
+//! Tracks the free capacity of target stores during planning, and explains why a replica does not fit.
 
 use super::Seen;
 use crate::model::{State, Store, Volume};
@@ -9,11 +9,11 @@ use std::ops::Add;
 
 const REMEDY: &str = "add a server or a store, uncordon one, or allow more promises (`ubsctl cluster limits`) if it is not \
                       space that lacks";
-/// No store could take it, however much room it had.
+/// The remedy when no store is in a suitable failure domain, so that more capacity would not help.
 const NO_DOMAIN: &str = "add a server or a store in another failure domain, bring back or uncordon one, or ask for \
                          fewer replicas (`ubsctl volume set --replicas`)";
 
-/// What something takes of a store, in bytes: as much as it may grow to, and what it holds.
+/// The capacity that a replica needs, in bytes: provisioned space (`promises`) and used space (`space`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Need {
     pub(super) promises: u64,
@@ -37,18 +37,18 @@ impl Sum for Need {
     }
 }
 
-/// A store that takes something new.
+/// The free capacity of a store that can be the target of a move.
 #[derive(Debug)]
 pub(super) struct Room {
     pub(super) store: StoreId,
     size_bytes: u64,
-    /// What it may still promise, and hold.
+    /// The provisioned and the used space that the store can still accept.
     left: Need,
-    /// What of that is for others, who are on their way.
+    /// The part of `left` that running and planned moves need.
     taken: Need,
-    /// What is for clones that are to follow their volume; it may be more than there is.
+    /// The capacity reserved for clones that will follow their parent. It may exceed what is left.
     kept: Need,
-    /// Volumes that it receives.
+    /// The number of moves that the store is receiving.
     pub(super) takes: usize,
 }
 
@@ -81,7 +81,8 @@ impl Room {
         self.kept = self.kept + need;
     }
 
-    /// A clone comes, for which so much was kept. Those that fit do, whether all do or not.
+    /// Takes capacity for a clone and releases its reservation `kept`. A clone that fits may move even if not all
+    /// clones do.
     pub(super) fn take_for_clone(&mut self, need: Need, kept: Need) -> Result<(), Lacks> {
         let lacks = self.lacks_beside(self.taken, need);
         if !lacks.is_nothing() {
@@ -111,7 +112,7 @@ impl Room {
         self.lacks(need).is_nothing()
     }
 
-    /// What it may still promise, in hundredths of a percent of its size.
+    /// Returns the space that can still be provisioned, in hundredths of a percent of the store's size.
     pub(super) fn share_left(&self) -> u64 {
         let others = self.taken + self.kept;
         let left = self.left.promises.saturating_sub(others.promises);
@@ -120,7 +121,7 @@ impl Room {
     }
 }
 
-/// What a store would need more to take something, in bytes.
+/// The additional capacity that a store would need to take a replica, in bytes.
 #[derive(Debug)]
 pub(super) struct Lacks {
     store: StoreId,
@@ -143,7 +144,7 @@ impl Lacks {
     }
 }
 
-/// A clone can lie nowhere else.
+/// Returns the refusal for a clone that does not fit on its parent's store, which is its only possible target.
 pub(super) fn no_room_beside(state: &State, clone: &Volume, lacks: &Lacks) -> Refusal {
     Refusal::new(
         RefusalCode::NoRoom,
@@ -156,7 +157,8 @@ pub(super) fn no_room_beside(state: &State, clone: &Volume, lacks: &Lacks) -> Re
     )
 }
 
-/// No store can take the place of another one, or be one more. `full` are those that lack nothing but room.
+/// Returns the refusal for a replacement or additional replica that no store can take. `full` lists the stores that
+/// lack only capacity.
 pub(super) fn no_place(
     state: &State,
     (id, leaves): (VolumeId, Option<StoreId>),

@@ -1,7 +1,7 @@
-//! Which stores go when some are not needed.
+//! Chooses which surplus replicas to remove.
 //!
-//! A clone lies where what it looks through to does, so both must leave the same ones in the end: stores with clones go
-//! last, and a clone leaves what its volume is about to leave.
+//! A clone is placed on its parent's stores, so both must eventually leave the same ones. Stores with clones are
+//! therefore removed last, and a clone leaves the stores that its parent is about to leave.
 
 use super::pieces::Pieces;
 use super::{Seen, is_unwanted, misplaced};
@@ -16,13 +16,13 @@ pub(super) struct Spare<'a> {
     pub(super) seen: &'a Seen,
     pub(super) drained: &'a BTreeSet<StoreId>,
     pub(super) pieces: Pieces<'a>,
-    /// What volumes with clones are about to leave, of those that somebody has asked about.
+    /// Caches the shard groups that each parent is about to leave.
     pub(super) left: BTreeMap<VolumeId, BTreeSet<Place>>,
 }
 
 impl Spare<'_> {
-    /// Stores that are not needed. Unreachable stores go first, then unwanted ones. A store that comes for another one
-    /// has the turn of that: it would be spared, and asked to come again, for ever.
+    /// Returns the surplus stores. Unreachable stores go first, then unwanted ones. A replacement has the same rank as
+    /// the store that it replaces, because it would otherwise be removed and added again forever.
     pub(super) fn stores(&mut self, id: VolumeId, volume: &Volume) -> Vec<StoreId> {
         if volume.map.wanted == 0 || volume.is_as_wanted() {
             return Vec::new();
@@ -62,7 +62,7 @@ impl Spare<'_> {
         )
     }
 
-    /// Places that what a clone looks through to is about to leave.
+    /// Returns the shard groups that a clone's parent is about to leave.
     pub(super) fn left_below(&mut self, clone: &Volume) -> BTreeSet<Place> {
         let (state, of) = (self.state, clone.clone_of.map(|of| of.volume));
         let Some((id, volume)) = of.and_then(|id| Some((id, state.volumes.get(&id)?))) else {

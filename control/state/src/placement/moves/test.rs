@@ -1,4 +1,4 @@
-//! What moves next: few at a time, where there is room, and not in circles.
+//! Tests that the planner runs few moves at a time, respects capacity, and terminates.
 
 use super::planner::AT_A_TIME;
 use super::*;
@@ -25,7 +25,7 @@ fn seen(lost: &BTreeSet<StoreId>) -> Seen {
     }
 }
 
-/// Eight volumes on three servers; a fourth one is empty.
+/// Builds a cluster with eight volumes on three servers, and an empty fourth server.
 fn lab() -> Cluster0 {
     lab_of(1 << 30)
 }
@@ -45,7 +45,7 @@ fn lab_of(size_bytes: u64) -> Cluster0 {
     it
 }
 
-/// Lets the first part move that can, until none is left; how many did.
+/// Runs rebalancing moves one at a time until none is left, and returns their number.
 fn even_out(it: &mut Cluster0) -> usize {
     let seen = Seen {
         even: true,
@@ -77,7 +77,7 @@ fn even_out(it: &mut Cluster0) -> usize {
 }
 
 #[test]
-fn a_new_server_gets_its_part_and_then_nothing_moves_any_more() {
+fn a_new_server_gets_its_share_and_then_rebalancing_stops() {
     let mut it = lab_of(4 << 30);
     assert_eq!(all(&it), [], "nobody has asked for it");
     assert!(even_out(&mut it) < 9, "each part moves once at most");
@@ -92,7 +92,7 @@ fn a_new_server_gets_its_part_and_then_nothing_moves_any_more() {
     assert_eq!(even_out(&mut it), 0);
 }
 
-/// It has promised nothing and is full of snapshots.
+/// The store has no provisioned space in use, but is full of snapshot data.
 #[test]
 fn a_store_without_space_gets_nothing() {
     let it = lab_of(4 << 30);
@@ -115,7 +115,7 @@ fn count(moves: &[Move], is: impl Fn(&Step) -> bool) -> usize {
 }
 
 #[test]
-fn a_server_is_emptied_a_few_volumes_at_a_time() {
+fn a_server_is_drained_a_few_volumes_at_a_time() {
     let mut it = lab();
     assert_eq!(all(&it), []);
     drain(&mut it, 2);
@@ -142,9 +142,9 @@ fn a_server_is_emptied_a_few_volumes_at_a_time() {
     assert_eq!(count(&planned, |s| *s == Step::Waits), 8 - AT_A_TIME);
 }
 
-/// Nobody copies two of them: the others do not wait for that.
+/// Two of their moves have begun and cannot progress. The other volumes must not wait for them.
 #[test]
-fn volumes_of_a_host_that_is_silent_keep_no_others_waiting() {
+fn volumes_of_an_unresponsive_host_do_not_block_other_moves() {
     let mut it = lab();
     drain(&mut it, 2);
     let stranded = [1, 2, 3].map(|n| VolumeId([n; 16]));
@@ -198,7 +198,7 @@ fn stalled_moves_occupy_no_slot_and_stalled_volumes_begin_last() {
 }
 
 #[test]
-fn fewer_replicas_keep_the_stores_that_answer() {
+fn reducing_replicas_keeps_the_reachable_stores() {
     for (replicas, stride, dead) in [
         (1, 3, &[1][..]),
         (1, 3, &[2]),
@@ -348,7 +348,7 @@ fn rebalancing_waits_until_a_store_has_reported_what_it_received() {
 }
 
 #[test]
-fn a_newcomer_that_is_lost_is_replaced_and_what_has_no_place_is_said() {
+fn a_lost_target_is_replaced_or_the_move_is_reported_as_stuck() {
     let mut it = lab();
     it.run(server(5));
     it.run(store(5, 5));
@@ -372,9 +372,9 @@ fn a_newcomer_that_is_lost_is_replaced_and_what_has_no_place_is_said() {
     assert_eq!(why.code, RefusalCode::NoRoom);
 }
 
-/// All that a store gives at a time were on their way there.
+/// All of the source's concurrent moves had the lost store as their target.
 #[test]
-fn moves_to_a_newcomer_that_is_lost_do_not_keep_each_other_from_going_elsewhere() {
+fn moves_to_a_lost_target_do_not_block_each_other_from_getting_a_new_one() {
     let mut it = lab();
     drain(&mut it, 2);
     for planned in all(&it) {
@@ -390,9 +390,9 @@ fn moves_to_a_newcomer_that_is_lost_do_not_keep_each_other_from_going_elsewhere(
     assert_eq!(elsewhere, AT_A_TIME, "{planned:?}");
 }
 
-/// Stores are chosen by the average of what volumes hold, and this one holds more.
+/// Targets are chosen by the average usage of volumes, and this volume uses more.
 #[test]
-fn what_fills_its_new_store_goes_to_another_one_and_not_back() {
+fn a_volume_that_fills_its_target_moves_to_another_store_and_not_back() {
     let mut it = lab();
     it.run(server(5));
     it.run(store(5, 5));
@@ -427,7 +427,7 @@ fn what_fills_its_new_store_goes_to_another_one_and_not_back() {
     };
     assert_eq!(*goes_back, back);
 
-    // Nobody wants it to move any more.
+    // The drain is cancelled.
     it.run(Command::SetServerStanding {
         server: ServerId(2),
         standing: Standing::Active,
@@ -436,7 +436,7 @@ fn what_fills_its_new_store_goes_to_another_one_and_not_back() {
 }
 
 #[test]
-fn what_has_begun_is_told_when_the_server_is_taken_back() {
+fn a_running_move_stays_in_the_plan_after_the_drain_is_cancelled() {
     let mut it = lab();
     drain(&mut it, 2);
     let (from, to) = (StoreId(2), StoreId(4));
@@ -451,9 +451,9 @@ fn what_has_begun_is_told_when_the_server_is_taken_back() {
     assert_eq!(told, [(volume, Step::Running(to))]);
 }
 
-/// All eight would fit by what stores may promise.
+/// All eight volumes would fit by provisioned space alone.
 #[test]
-fn no_store_is_filled_by_what_others_hold() {
+fn the_estimated_usage_of_moves_does_not_overfill_a_store() {
     let mut it = lab();
     drain(&mut it, 2);
     let fill = |used, free| Fill {
@@ -475,7 +475,7 @@ fn no_store_is_filled_by_what_others_hold() {
 
 /// Seven are almost empty, and one has grown by its snapshots.
 #[test]
-fn what_a_volume_holds_decides_where_it_fits() {
+fn the_usage_of_a_volume_decides_where_it_fits() {
     let mut it = lab();
     drain(&mut it, 2);
     let large = VolumeId([3; 16]);
@@ -519,9 +519,9 @@ fn what_a_volume_holds_decides_where_it_fits() {
     assert!(why.contains("lacks 1.0 GiB of space"), "{why}");
 }
 
-/// It is emptied as well, and the first one is not.
+/// The target is drained too, before the source has become empty.
 #[test]
-fn what_is_on_its_way_to_a_store_that_is_to_be_empty_needs_another_place() {
+fn a_move_to_a_draining_store_needs_another_target() {
     let mut it = lab();
     drain(&mut it, 2);
     let (from, to) = (StoreId(2), StoreId(4));
@@ -543,7 +543,7 @@ fn what_is_on_its_way_to_a_store_that_is_to_be_empty_needs_another_place() {
 }
 
 #[test]
-fn what_would_move_can_be_asked_before_it_is_wanted() {
+fn a_dry_run_of_a_drain_changes_nothing() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     it.run(server(4));

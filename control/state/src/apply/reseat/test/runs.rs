@@ -1,28 +1,28 @@
-//! Random histories: wishes change while volumes move, disks are lost, and requests arrive late.
+//! Random histories in which drains start and stop while volumes move, disks are lost, and requests arrive late.
 
 use super::world::{STORES, World};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 
-/// Histories that are recorded, and what happens in each.
+/// The number of recorded histories, and the number of steps in each.
 const RECORDED: usize = 12;
 const RECORDED_HAPPENINGS: usize = 300;
 
 #[derive(Clone, Copy, Debug)]
 enum Happening {
-    /// The leader looks, and begins one thing.
+    /// The leader plans, and begins one move.
     Look(usize),
-    /// A store makes or removes a slice.
+    /// A store creates or removes a slice.
     Serve(u32, usize),
-    /// A slice is brought up to date.
+    /// A slice is resilvered.
     Fill(usize),
-    /// Who has the volume wants another in-sync set, and metad answers.
+    /// The holder requests another in-sync set. metad replies in a separate `Answer` step.
     Ask(usize),
     Answer(usize),
-    /// Somebody else has it.
+    /// Another host takes the volume.
     Take(usize),
-    /// A store is to be empty, or not any more.
+    /// A drain of a store begins or is cancelled.
     Want(u32, bool),
     /// A disk is lost.
     Lose(u32),
@@ -63,7 +63,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_is_wanted_meanwhile_volumes_come_to_rest_where_they_may_be(
+    fn volumes_reach_a_valid_placement_whatever_is_drained(
         replicas in 2..=3u8,
         with_clone: bool,
         history in proptest::collection::vec(any_happening(), 1..120),
@@ -91,13 +91,13 @@ fn record(replicas: u8, with_clone: bool) {
     }
 }
 
-/// `cargo xtask trace` follows them in `tla/TraceDispatcher.tla`.
+/// `cargo xtask trace` checks the recorded histories against `tla/TraceDispatcher.tla`.
 #[test]
 fn runs_of_a_volume_that_moves_are_recorded() {
     record(3, false);
 }
 
-/// The same.
+/// These histories are checked in the same way.
 #[test]
 fn runs_of_a_volume_that_moves_with_its_clone_are_recorded() {
     record(2, true);

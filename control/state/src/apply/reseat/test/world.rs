@@ -1,5 +1,5 @@
-//! What metad records and what its leader decides are the real ones. The stores, and who has the volumes, are played by the
-//! rules that theirs follow.
+//! A model cluster for testing moves. The state machine and the planner are the real ones. The stores and the holders
+//! are simulated, with the same rules as the real ones.
 
 use super::super::super::clone::test::create;
 use crate::desire::{DesiredSlice, slice_addresses, slices_of_server};
@@ -9,24 +9,24 @@ use crate::*;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Stores that there are, each on its own server; volumes begin on the first ones.
+/// The number of stores, each on its own server. Volumes start on the first ones.
 pub(super) const STORES: u32 = 6;
-/// Stores that are to be empty at a time: the others have room for everything.
+/// The maximum number of stores that drain at once. The others have enough capacity for everything.
 const EMPTY_MAX: usize = 3;
 /// The clone, if there is one.
 const CLONE: VolumeId = VolumeId([9; 16]);
-/// Rounds in which everything must have come to its end when nothing happens any more.
+/// The number of rounds within which all moves must finish once the history has ended.
 const ROUNDS_MAX: usize = 200;
 
-/// What a store has of a slice that it has made.
+/// The state of a slice's data on its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Medium {
-    /// It lacks something, and says so.
+    /// The slice is incomplete, and is marked as such.
     Part,
     /// It has missed writes.
     Stale,
     Whole,
-    /// It lacks something, and passes for whole.
+    /// The slice lacks data, but looks complete.
     Blank,
 }
 
@@ -36,17 +36,17 @@ pub(super) struct World {
     volumes: Vec<VolumeId>,
     /// What is on the disks.
     media: BTreeMap<Nsid, Medium>,
-    /// What slices of the clone begin with, as they were made.
+    /// The parent slice with which each of the clone's slices was created.
     parents: BTreeMap<Nsid, Nsid>,
-    /// What who has a volume has asked metad for, until the answer is there.
+    /// Each holder's request to metad that has not been answered yet.
     asked: BTreeMap<VolumeId, Command>,
-    /// Stores that metad has not heard of for so long that they are replaced.
+    /// Stores that have been offline for so long that they are being replaced.
     silent: BTreeSet<StoreId>,
-    /// What has happened, for `tla/TraceDispatcher.tla`.
+    /// The recorded events, for `tla/TraceDispatcher.tla`.
     pub(super) recorded: Vec<String>,
 }
 
-/// As the model calls a volume.
+/// Returns the name of a volume in the TLA+ model.
 fn name_of(volume: VolumeId) -> &'static str {
     if volume == VOL { "v" } else { "c" }
 }
@@ -62,7 +62,7 @@ fn pick<T>(mut options: Vec<T>, which: usize) -> Option<T> {
 }
 
 impl World {
-    /// A volume that a host has, with a clone if that is wanted.
+    /// Builds an attached volume, optionally with a clone.
     pub(super) fn begin(replicas: u8, with_clone: bool) -> Self {
         let mut it = Cluster0::with_servers(replicas.into());
         it.run(Command::CreateVolume(NewVolume {
@@ -138,7 +138,7 @@ impl World {
         &self.it.state.volumes[&volume]
     }
 
-    /// What has a seat in the volume.
+    /// Returns the store and slice of each occupied replica slot.
     fn slices(&self, volume: VolumeId) -> Vec<(StoreId, Nsid)> {
         let parts = self.of(volume).parts();
         parts.map(|(_, store, nsid)| (store, nsid)).collect()
@@ -148,7 +148,7 @@ impl World {
         self.media.get(&nsid) == Some(&Medium::Whole)
     }
 
-    /// The leader begins one thing of what can begin.
+    /// Plays the leader: begins or advances one of the moves that can proceed.
     pub(super) fn look(&mut self, which: usize) -> bool {
         let seen = Seen {
             avoid: self.silent.clone(),
@@ -184,12 +184,12 @@ impl World {
         true
     }
 
-    /// What a store can do next of what it is to do.
+    /// Returns the slices that a store should create or remove, and can now.
     fn wanted(&self, store: u32) -> Vec<DesiredSlice> {
         let can = |slice: &DesiredSlice| match self.media.get(&slice.nsid) {
             Some(_) | None if slice.remove => !self.has_clone(slice.nsid),
             Some(_) => false,
-            // Only beside what it begins with, and if that can be read.
+            // A clone's slice can be created only if the parent's slice exists and is readable.
             None => slice.parent.is_none_or(|parent| {
                 let parent = self.media.get(&parent.nsid);
                 matches!(parent, Some(Medium::Whole | Medium::Stale))
@@ -200,13 +200,13 @@ impl World {
         wanted
     }
 
-    /// Whether the store has a slice that begins with this one.
+    /// Returns whether the store has a clone of this slice.
     fn has_clone(&self, nsid: Nsid) -> bool {
         let mut parents = self.parents.iter();
         parents.any(|(clone, parent)| *parent == nsid && self.media.contains_key(clone))
     }
 
-    /// A storaged makes or removes a slice.
+    /// Plays a storaged: creates or removes a slice.
     pub(super) fn serve(&mut self, store: u32, which: usize) -> bool {
         let Some(slice) = pick(self.wanted(store), which) else {
             return false;
@@ -231,7 +231,7 @@ impl World {
         true
     }
 
-    /// Who has the volume brings a store up to date.
+    /// Plays a holder: resilvers a store.
     pub(super) fn fill(&mut self, which: usize) -> bool {
         let mut lacking = Vec::new();
         for id in &self.volumes {
@@ -257,8 +257,8 @@ impl World {
         true
     }
 
-    /// In-sync sets that who has the volume may want: one more that has everything, or one less that has not, or that is
-    /// leaving and not missed.
+    /// Returns the in-sync sets that the holder may request. Each adds a store that looks complete, or removes one that
+    /// lacks data or that is leaving and no longer needed.
     fn sets(&self, id: VolumeId) -> Vec<BTreeSet<StoreId>> {
         let volume = self.of(id);
         let addresses = slice_addresses(&self.it.state, volume);
@@ -292,7 +292,7 @@ impl World {
         sets
     }
 
-    /// Who has the volume asks for another in-sync set.
+    /// Plays a holder: requests another in-sync set.
     pub(super) fn ask(&mut self, which: usize) -> bool {
         let free = self
             .volumes
@@ -313,7 +313,7 @@ impl World {
         true
     }
 
-    /// metad answers.
+    /// Delivers a pending request to metad.
     pub(super) fn answer(&mut self, which: usize) -> bool {
         let asked = self.asked.keys().copied().collect();
         let Some(id) = pick(asked, which) else {
@@ -340,7 +340,7 @@ impl World {
         true
     }
 
-    /// Somebody else has the volume; what was asked for comes too late.
+    /// Moves the volume to the other host. A pending request of the old holder arrives too late.
     pub(super) fn take(&mut self, which: usize) {
         let id = self.volumes[which % self.volumes.len()];
         let host = self.of(id).attachment.expect("a host has it").host.0;
@@ -361,7 +361,8 @@ impl World {
         self.silent.contains(&store) || self.is_drained(store)
     }
 
-    /// A store is to be empty, as people want it or since metad does not hear of it; or it is not any more.
+    /// Starts draining a store, at the operator's request or because it is offline. Cancels the drain if one is in
+    /// progress.
     pub(super) fn want(&mut self, store: u32, by_people: bool) {
         let id = StoreId(store);
         let all = || (1..=STORES).map(StoreId);
@@ -386,7 +387,7 @@ impl World {
         self.note(what, &format!("s |-> {store}, "));
     }
 
-    /// A disk is lost, and its store begins with a blank one.
+    /// Replaces a store's disk with a blank one.
     pub(super) fn lose(&mut self, store: u32) {
         let there = |store: StoreId, nsid: &Nsid| {
             self.it.state.slices[nsid].store.disk() == store && self.media.contains_key(nsid)
@@ -410,7 +411,7 @@ impl World {
         self.note("lose", &format!("s |-> {store}, "));
     }
 
-    /// Nothing happens any more but what has to: each volume is whole on stores that may have it, and nowhere else.
+    /// Runs all remaining work, and asserts that each volume is fully replicated on permitted stores and on no others.
     pub(super) fn settle(mut self) {
         for _ in 0..ROUNDS_MAX {
             let mut goes_on = self.look(0) | self.fill(0) | self.ask(0) | self.answer(0);

@@ -52,7 +52,7 @@ fn trash(keep_s: u64) -> Command {
     })
 }
 
-/// A storaged takes the volume. Returns its report of what the stores have.
+/// Starts an offline resilver, and returns the command with which it reports what the stores have.
 fn found(it: &mut Cluster0, generations: VolumeGenerations, size: u64, isr: &[u32]) -> Command {
     let grant = it.granted(Command::Maintain {
         volume: VOL,
@@ -162,7 +162,7 @@ fn the_time_of_a_restore_outlives_its_event_after_the_upgrade() {
     assert_eq!(it.state.restored_unix_ms(), NOW_MS);
 }
 
-/// After the backup the volume was taken back, and its snapshot was deleted.
+/// After the backup, the volume was restored from the trash and its snapshot was deleted.
 #[test]
 fn a_retired_volume_is_not_deleted_when_its_last_snapshot_turns_out_to_be_gone() {
     for level in LEVELS {

@@ -1,4 +1,4 @@
-//! In a small cluster, whose volumes lie on all servers, a server is left in pieces.
+//! Tests draining a server of a small cluster whose volumes use all servers. Its shards are split among the others.
 
 use super::{cloned, copies, in_sync, lab, settle, settle_for};
 use crate::placement::moves::{Fill, Move, Seen, Step, moves};
@@ -11,7 +11,7 @@ fn stand(it: &mut Cluster0, server: u32, standing: Standing) {
     it.run(Command::SetServerStanding { server, standing });
 }
 
-/// Every shard of every volume has so many replicas, and nothing is on these stores.
+/// Asserts that every shard has `replicas` replicas, and that the stores in `empty` hold none.
 fn check(it: &Cluster0, replicas: usize, empty: &[u32]) {
     let of_shards = in_sync(&it.state);
     assert!(
@@ -67,7 +67,7 @@ fn no_more_is_copied_than_the_server_had() {
 }
 
 #[test]
-fn two_servers_of_five_go_at_once_whether_they_are_in_sync_or_lost() {
+fn two_of_five_servers_drain_at_once_whether_in_sync_or_lost() {
     for (other, are_lost) in [(2, false), (3, false), (2, true), (3, true)] {
         let mut it = lab(5, 3);
         cloned(&mut it);
@@ -84,9 +84,9 @@ fn two_servers_of_five_go_at_once_whether_they_are_in_sync_or_lost() {
     }
 }
 
-/// The server is taken back, or another one comes that can have its place.
+/// The drain is cancelled, or a server is added that can take the whole replica.
 #[test]
-fn whatever_changes_half_way_no_replica_is_left_over() {
+fn an_interrupted_split_leaves_no_surplus_replica() {
     for (steps, is_taken_back) in (0..16).flat_map(|steps| [(steps, false), (steps, true)]) {
         let mut it = lab(4, 3);
         cloned(&mut it);
@@ -104,7 +104,7 @@ fn whatever_changes_half_way_no_replica_is_left_over() {
 }
 
 #[test]
-fn a_piece_without_room_is_said_to_have_no_place() {
+fn a_piece_without_capacity_is_reported_as_stuck() {
     let mut it = lab(4, 3);
     let fill = Fill {
         used: 1 << 30,
@@ -124,7 +124,7 @@ fn a_piece_without_room_is_said_to_have_no_place() {
 }
 
 #[test]
-fn replicas_that_are_wanted_later_come_in_pieces_too() {
+fn replicas_that_are_added_later_are_split_too() {
     let mut it = lab(5, 3);
     stand(&mut it, 2, Standing::Draining);
     for replicas in [3, 4, 3] {
@@ -134,9 +134,9 @@ fn replicas_that_are_wanted_later_come_in_pieces_too() {
     }
 }
 
-/// Of six servers only the one across the ring could have the place.
+/// Of six servers, only the one opposite in the ring could take the whole shard group.
 #[test]
-fn a_server_that_takes_nothing_new_keeps_no_pieces_from_going() {
+fn a_cordoned_server_does_not_prevent_a_split() {
     let mut it = lab(6, 3);
     stand(&mut it, 4, Standing::Cordoned);
     stand(&mut it, 1, Standing::Draining);

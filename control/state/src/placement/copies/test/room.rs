@@ -1,4 +1,4 @@
-//! Stores have room for what moves there, and for the clones that follow it.
+//! Tests that a move's target has capacity for the volume and for the clones that follow it.
 
 use super::{cloned, cloned_as, copies, lab_of, settle, settle_for};
 use crate::placement::moves::{Fill, Seen, Step, moves};
@@ -7,7 +7,7 @@ use crate::{Command, Domain, NewSpaceLimits, NewVolume, Reply, Standing, VolumeC
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// Store 4 has room for the volume alone, and store 5 is busy with others just now.
+/// Store 4 has capacity only for the parent, and store 5 is busy with other moves.
 #[test]
 fn a_volume_goes_where_its_clones_can_follow() {
     let mut it = lab_of(
@@ -56,9 +56,9 @@ fn a_volume_goes_where_its_clones_can_follow() {
     assert_eq!(step(&it), Step::Next(StoreId(4)));
 }
 
-/// Another volume leaves the same server, and would fit into what the clone needs.
+/// Another volume leaves the same server, and would fit into the capacity that the clone needs.
 #[test]
-fn nobody_takes_the_room_that_a_clone_needs_beside_its_volume() {
+fn capacity_next_to_the_parent_is_reserved_for_its_clone() {
     let mut it = lab_of(
         3,
         NewVolume {
@@ -111,9 +111,9 @@ fn nobody_takes_the_room_that_a_clone_needs_beside_its_volume() {
     assert_eq!(steps(&it)[1], Step::Next(to));
 }
 
-/// A server is taken back when the volume and some of its clones have moved.
+/// The drain is cancelled after the volume and some of its clones have moved.
 #[test]
-fn clones_do_not_stay_apart_when_nobody_wants_them_to_move_any_more() {
+fn clones_end_up_together_after_a_move_is_cancelled() {
     let clones = [1, 9].map(|n| VolumeId([n; 16]));
     for moved in 0..=2 {
         let mut it = lab_of(3, volume("v"));
@@ -143,9 +143,9 @@ fn clones_do_not_stay_apart_when_nobody_wants_them_to_move_any_more() {
     }
 }
 
-/// First one server is emptied and taken back, and then the other one, whenever that is.
+/// One server and then the other is drained and uncordoned, after any number of steps.
 #[test]
-fn a_clone_does_not_go_to_and_fro() {
+fn a_clone_does_not_move_back_and_forth() {
     let standing = |server, standing| Command::SetServerStanding {
         server: ServerId(server),
         standing,
@@ -165,7 +165,7 @@ fn a_clone_does_not_go_to_and_fro() {
     }
 }
 
-/// Its clone comes before it in one case, and after it in the other.
+/// The clone's ID sorts before the parent's in one case, and after it in the other.
 #[test]
 fn a_volume_with_a_clone_moves_to_other_failure_domains_and_stays_there() {
     for clone in [1, 9].map(|n| VolumeId([n; 16])) {
@@ -192,9 +192,9 @@ fn a_volume_with_a_clone_moves_to_other_failure_domains_and_stays_there() {
     }
 }
 
-/// A store has been given a volume, and has not said since how full it is.
+/// A store has received a volume, and has not reported its usage since.
 #[test]
-fn room_that_was_taken_lately_is_not_given_again() {
+fn recently_used_capacity_is_not_assigned_again() {
     let mut it = lab_of(3, volume("v"));
     let other = it.second_volume();
     it.confirm_all();
@@ -236,7 +236,7 @@ fn room_that_was_taken_lately_is_not_given_again() {
     assert!(matches!(step(seen(&[VOL])), Step::Stuck(_)));
 }
 
-/// The new store has got less room since the volume began to move there.
+/// The target's capacity has shrunk since the volume began to move there.
 #[test]
 fn clones_that_fit_follow_their_volume_although_not_all_do() {
     let new = NewVolume {

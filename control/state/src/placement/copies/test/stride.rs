@@ -1,4 +1,4 @@
-//! Volumes are spread over more stores than they were made on, and fewer again.
+//! Tests changing the stride: a volume is spread over more stores than it was created on, and then over fewer.
 
 use super::*;
 use crate::Refusal;
@@ -16,7 +16,7 @@ const fn over(volume: VolumeId, replicas: u8, stride: u16) -> Command {
     Command::ChangeVolume { volume, change }
 }
 
-/// A volume of three replicas on three servers, of which there are more since.
+/// Creates a volume with three replicas on three servers, and then adds servers up to `servers`.
 fn grown(servers: u32) -> Cluster0 {
     let mut it = lab(3, 3);
     for id in 4..=servers {
@@ -26,7 +26,7 @@ fn grown(servers: u32) -> Cluster0 {
     it
 }
 
-/// Parts of the volume by store.
+/// Counts the volume's slices on each store.
 fn parts(it: &Cluster0, volume: VolumeId) -> BTreeMap<StoreId, usize> {
     let mut parts = BTreeMap::new();
     for (_, store) in it.state.volumes[&volume].map.seats() {
@@ -36,7 +36,7 @@ fn parts(it: &Cluster0, volume: VolumeId) -> BTreeMap<StoreId, usize> {
 }
 
 #[test]
-fn a_volume_spreads_over_the_servers_that_came_later() {
+fn a_volume_spreads_over_servers_that_were_added_later() {
     let mut it = grown(12);
     assert_eq!(it.run(spread(VOL, 12)), Reply::Done);
     assert_eq!(settle(&mut it), 36, "three replicas in twelve parts");
@@ -45,7 +45,7 @@ fn a_volume_spreads_over_the_servers_that_came_later() {
     let parts = parts(&it, VOL);
     assert_eq!(parts.len(), 12);
     assert!(parts.values().all(|n| (2..=4).contains(n)), "{parts:?}");
-    // It is a volume like any other.
+    // The spread volume can be drained like any other.
     it.run(Command::SetServerStanding {
         server: ServerId(2),
         standing: Standing::Draining,
@@ -55,7 +55,7 @@ fn a_volume_spreads_over_the_servers_that_came_later() {
     it.run(Command::RemoveStore { store: StoreId(2) });
 }
 
-/// There are as many failure domains as replicas: the new ones lie beside the old ones for a while.
+/// There are only as many failure domains as replicas, so old and new replicas share a domain for a while.
 #[test]
 fn three_servers_with_more_disks_are_enough() {
     let mut it = grown(3);
@@ -69,7 +69,7 @@ fn three_servers_with_more_disks_are_enough() {
 }
 
 #[test]
-fn a_change_of_mind_takes_it_back() {
+fn a_stride_change_can_be_reversed_half_way() {
     let mut it = grown(6);
     let before = it.state.volumes[&VOL].map.stores.clone();
     it.run(spread(VOL, 6));
@@ -126,7 +126,7 @@ fn why(it: &mut Cluster0, command: Command) -> Refusal {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_what_can() {
+fn an_invalid_stride_is_refused_with_one_that_works() {
     let mut it = grown(18);
     let refused = [
         (10, RefusalCode::Invalid),
@@ -146,7 +146,7 @@ fn what_cannot_be_is_refused_with_what_can() {
 }
 
 #[test]
-fn with_too_few_stores_for_another_stride_it_says_to_add_some() {
+fn the_refusal_of_a_stride_says_how_many_stores_are_needed() {
     let mut it = grown(5);
     for stride in [5, 6] {
         let remedy = why(&mut it, spread(VOL, stride)).remedy;
@@ -156,7 +156,7 @@ fn with_too_few_stores_for_another_stride_it_says_to_add_some() {
 }
 
 #[test]
-fn a_third_stride_waits_until_the_second_one_is_there() {
+fn a_third_stride_waits_until_the_second_is_complete() {
     let mut it = grown(12);
     it.run(spread(VOL, 6));
     let first = moves(&it.state, &Seen::default())[0].change().unwrap();
@@ -184,9 +184,9 @@ fn clones_are_spread_with_their_volume() {
     assert_eq!((map(clone).stride(), map(clone).round().count()), (6, 6));
 }
 
-/// What would be copied is said beforehand.
+/// The plan reports what would be copied before the change is made.
 #[test]
-fn a_full_copy_needs_room() {
+fn a_dry_run_of_a_stride_change_plans_a_full_copy() {
     let it = grown(6);
     let seen = Seen {
         copies: Some(Copies {
@@ -203,7 +203,7 @@ fn a_full_copy_needs_room() {
     assert_eq!(moves(&it.state, &Seen::default()), []);
 }
 
-/// Who is to have a part next, if these are lost.
+/// Starts the next planned addition of a replica while the stores in `lost` are lost. Returns the joining store.
 fn next_newcomer(it: &mut Cluster0, lost: &BTreeSet<StoreId>) -> Result<Option<StoreId>, Refusal> {
     let seen = Seen {
         lost: lost.clone(),
@@ -227,7 +227,7 @@ fn next_newcomer(it: &mut Cluster0, lost: &BTreeSet<StoreId>) -> Result<Option<S
     Ok(it.state.volumes[&VOL].coming.first().copied())
 }
 
-/// What it had stays on its disk, and its seat with it.
+/// Removes a joining replica whose store is lost. Its slice stays on the disk, and so its slot stays occupied.
 fn lose(it: &mut Cluster0, newcomer: StoreId) -> BTreeSet<StoreId> {
     let (volume, change) = (VOL, VolumeChange::Spare(newcomer));
     assert_eq!(
@@ -263,7 +263,7 @@ fn every_store_that_a_volume_spreads_to_can_be_replaced_at_the_widest_stride() {
 }
 
 #[test]
-fn a_volume_without_a_seat_to_spread_further_names_the_way_back() {
+fn a_volume_that_runs_out_of_slots_suggests_its_previous_stride() {
     let mut it = grown(15);
     it.run(spread(VOL, 15));
     let mut lost = BTreeSet::new();
@@ -280,9 +280,9 @@ fn a_volume_without_a_seat_to_spread_further_names_the_way_back() {
     assert_eq!(it.run(spread(VOL, 3)), Reply::Done);
 }
 
-/// Another stride was wanted, and a server is to be empty since.
+/// A narrower stride was requested, and a server has begun to drain since.
 #[test]
-fn a_change_of_mind_takes_back_fewer_stores_although_one_takes_nothing_new() {
+fn a_stride_reduction_can_be_cancelled_while_a_server_drains() {
     let mut it = grown(6);
     it.run(spread(VOL, 6));
     settle(&mut it);

@@ -1,5 +1,6 @@
-//! Random histories of a small cluster: servers come, are emptied, taken back and lost, and other replicas are wanted, all
-//! while things move. Whenever nothing goes on, somebody is told why, and with enough servers everything is as it should be.
+//! Random histories of a small cluster. Servers are added, drained, uncordoned and lost, and replica counts change, all
+//! during moves. Whenever no move can proceed the plan must give a reason, and with enough servers every volume must
+//! reach its requested placement.
 
 use super::{change, clear_away, cloned_as, lab};
 use crate::placement::moves::{Move, Seen, Step, moves};
@@ -14,7 +15,7 @@ use shardmap::units::{Generation, ServerId, ShardIndex, StoreId, VolumeId};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Always the same ones, and a tenth of a second each.
+/// The histories are the same in every run, and take about a tenth of a second each.
 const HISTORIES: u32 = 200;
 const CLONES_MAX: usize = 2;
 const REPLICAS_MAX: u8 = 3;
@@ -22,10 +23,10 @@ const SERVERS_ADDED_MAX: u8 = 2 * REPLICAS_MAX;
 /// More steps than it takes to move everything.
 const STEPS_MAX: usize = 400;
 
-/// Numbers choose among what there is.
+/// One step of a history. Each index selects one of the existing objects, modulo their number.
 #[derive(Clone, Debug)]
 enum Happening {
-    /// These of the things that can go on do, one after the other.
+    /// Perform these of the possible work items, in order.
     Work(Vec<usize>),
     Rest,
     Stand(usize, Standing),
@@ -51,16 +52,16 @@ fn any_happening() -> impl Strategy<Value = Happening> {
     ]
 }
 
-/// What the leader, or who has a volume, can do next.
+/// An action that the leader or a holder can take next.
 enum Work {
     Begin(Move),
     Join(VolumeId, StoreId),
     Leave(VolumeId, StoreId),
-    /// The next holder keeps a store that was leaving, and is needed by now.
+    /// The next holder keeps a leaving store that is needed again.
     Take(VolumeId),
 }
 
-/// Each server has one store, of its own number.
+/// The cluster under test. Each server has one store, with the same number as the server.
 struct Years {
     it: Cluster0,
     lost: BTreeSet<StoreId>,
@@ -109,7 +110,7 @@ impl Years {
         self.it.run(Command::SetServerStanding { server, standing });
     }
 
-    /// Unless it has a last copy, or one that all others are about to leave to it.
+    /// Loses a store, unless it has the last in-sync replica of a shard or the only one that is not leaving.
     fn lose(&mut self, store: StoreId) {
         let is_spared = |volume: &Volume| {
             let stays = |s: StoreId| s.disk() != store && !volume.leaving.contains(&s);
@@ -129,7 +130,7 @@ impl Years {
         self.it.run(store(number, number));
     }
 
-    /// With a snapshot of its own, for further ones.
+    /// Creates a clone and snapshots it, so that it can be cloned in turn.
     fn make_clone(&mut self, of: VolumeId) {
         let count = self.it.state.volumes.len();
         let id = VolumeId([u8::try_from(count).unwrap(); 16]);
@@ -153,7 +154,7 @@ impl Years {
         self.it.run(Command::ForceDetach { volume: id });
     }
 
-    /// What people are told.
+    /// Returns the thorough plan, which the operator sees.
     fn plan(&self) -> Vec<Move> {
         self.moves(true)
     }
@@ -200,7 +201,7 @@ impl Years {
         work
     }
 
-    /// False if nothing can go on. No work costs a shard a copy that is wanted.
+    /// Performs one work item, or returns false if there is none. Asserts that no shard loses a required replica.
     fn work(&mut self, which: usize) -> bool {
         clear_away(&mut self.it);
         let mut work = self.can_go_on();
@@ -225,7 +226,7 @@ impl Years {
         true
     }
 
-    /// In-sync replicas on different servers of each shard of each volume, as far as they are wanted.
+    /// Counts the in-sync replicas on different servers for each shard of each volume, up to the requested number.
     fn copies(&self) -> Vec<usize> {
         let of_volume = |volume: &Volume| -> Vec<usize> {
             let of_shard = |shard| {
@@ -242,7 +243,8 @@ impl Years {
         self.it.state.volumes.values().flat_map(of_volume).collect()
     }
 
-    /// Everything goes on that can. What stays has a reason, and no clone has fewer copies than it could.
+    /// Performs all possible work. Asserts that remaining moves have a reason, and that no clone has fewer replicas
+    /// than it could.
     fn rest(&mut self) {
         let ends = (0..STEPS_MAX).any(|_| !self.work(0));
         let (plan, volumes) = (self.plan(), &self.it.state.volumes);
@@ -269,7 +271,8 @@ impl Years {
         state.standing_of(&state.stores[&store.disk()]) == Standing::Active
     }
 
-    /// When servers are added as long as that is asked for, all are empty that are to be, and all volumes whole.
+    /// Adds servers until the plan is empty. Asserts that all drains have then finished and all volumes are fully
+    /// replicated.
     fn end(&mut self) {
         self.rest();
         for store in self.there() {
@@ -333,13 +336,14 @@ impl fmt::Display for Years {
     }
 }
 
-/// How many places of a shard have such a store.
+/// Counts the shard groups of a shard that have a store for which `is` holds.
 fn places(volume: &Volume, shard: ShardIndex, is: impl Fn(StoreId) -> bool) -> usize {
     let has = |place| volume.map.stores_at(place).any(&is);
     volume.map.replicas_apart(shard, has)
 }
 
-/// Who has a volume lets a store go when others have enough of all that it has, or its place, and none of them is out.
+/// Returns whether a holder would remove a leaving store: each of its shards has enough other in-sync replicas, or the
+/// store has a replacement and all remaining replicas are in sync.
 fn may_leave(volume: &Volume, store: StoreId) -> bool {
     let place = volume.map.place_of_store(store).unwrap();
     let stays = |s: StoreId| !volume.leaving.contains(&s);
