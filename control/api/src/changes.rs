@@ -1,9 +1,9 @@
-//! Lists of which only the changes came.
+//! Applies incremental updates to a daemon's desired state, for watches that return only the changes.
 
 use super::{AttachmentDesire, SliceDesire};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What was there before, with the news and without what is gone; by key.
+/// Returns `before` with the entries in `news` added or replaced and those in `gone` removed, ordered by key.
 fn merged<K: Ord, T: Clone>(
     before: &[T],
     news: Vec<T>,
@@ -15,15 +15,16 @@ fn merged<K: Ord, T: Clone>(
     all.collect::<BTreeMap<K, T>>().into_values().collect()
 }
 
-/// A list that comes whole or as changes.
+/// A desired state that metad sends either in full or as the changes to an earlier one.
 pub trait Changing: Clone {
-    /// For the next watch.
+    /// Returns the index from which the next watch continues.
     fn index(&self) -> u64;
 
-    /// Names the whole list.
+    /// Returns the token that identifies the full list.
     fn token(&self) -> u64;
 
-    /// The whole list, if the asker had `before`. `None`: these are changes of another one.
+    /// Returns the full list, given the one that the client had `before`. Returns `None` if this is an update and there
+    /// is no list to apply it to.
     fn over(self, before: Option<&Self>) -> Option<Self>;
 }
 

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use ubs_capnp::Wire;
 
-/// The most volumes that a [`HealthSummary`] lists.
+/// The maximum number of volumes that a [`HealthSummary`] lists.
 pub const SUMMARY_VOLUMES_MAX: usize = 10;
 
-/// Ordered from best to worst.
+/// The health of a volume, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// All data has all its replicas, in sync and on stores that answer.
@@ -37,7 +37,7 @@ impl Health {
     }
 }
 
-/// The worst thing that is wrong with a volume.
+/// The most severe problem of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     NoReplica,
@@ -167,7 +167,7 @@ fn why_unavailable(volume: &VolumeView, replicas: u8) -> Option<Cause> {
     }
 }
 
-/// Whether the volume's last in-sync replica was reverted, and no host shows that it can be used nevertheless.
+/// Returns whether the volume's last in-sync replica was reverted, and no host shows that it can be used nevertheless.
 pub fn awaits_acceptance(volume: &VolumeView) -> bool {
     let serves =
         |r: &VolumeReport| matches!(r.health, VolumeHealth::Online | VolumeHealth::Degraded);
@@ -208,7 +208,7 @@ fn why_degraded(volume: &VolumeView, available: u8, possible: u8) -> Option<Caus
     }
 }
 
-/// For each distinct shard layout of the volume, the number of in-sync replicas on slices that `counts` accepts.
+/// Counts, for each distinct shard layout of the volume, the in-sync replicas on slices that `counts` accepts.
 pub fn in_sync_replicas(
     volume: &VolumeView,
     counts: impl Fn(&SliceView) -> bool,
@@ -221,7 +221,7 @@ pub fn in_sync_replicas(
     shards.map(move |shard| volume.map.replicas_apart(shard, &is_counted))
 }
 
-/// Whether a named schedule has not succeeded for two periods, as in the alert `UblkstorScheduleLate`.
+/// Returns whether a named schedule has not succeeded for two periods, as in the alert `UblkstorScheduleLate`.
 pub fn run_is_late(run: &RunRecord, schedules: &[Schedule], now_unix_ms: u64) -> bool {
     let mut active = schedules
         .iter()
@@ -229,7 +229,7 @@ pub fn run_is_late(run: &RunRecord, schedules: &[Schedule], now_unix_ms: u64) ->
     active.any(|s| run.age_ms(now_unix_ms, s.timing) > 2 * 1000 * s.timing.period_s())
 }
 
-/// The same for a schedule of `ubsctl backup schedule`, as in the alert `UblkstorBackupLate`.
+/// Like `run_is_late`, for a schedule of `ubsctl backup schedule`, as in the alert `UblkstorBackupLate`.
 pub fn backup_is_late(backups: &BackupView, now_unix_ms: u64) -> bool {
     backups.every_s > 0 && backups.age_ms(now_unix_ms) > 2 * 1000 * backups.every_s
 }

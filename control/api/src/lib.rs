@@ -37,82 +37,82 @@ use uuid::Uuid;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct MemberAddress {
-    /// Its id, from 1.
+    /// The member's ID, starting at 1.
     pub id: u64,
     /// `host:port` of its RPC listener.
     pub address: String,
 }
 
-/// How far a member is in joining a cluster.
+/// How far a member has got in joining a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = member_facts::Stage)]
 pub enum Stage {
     /// Its data directory is empty.
     #[default]
     Blank,
-    /// It belongs to a cluster and has neither voted nor logged.
+    /// It belongs to a cluster, but has neither voted nor written a log entry.
     Fresh,
-    /// It takes part.
+    /// It takes part in Raft.
     Running,
 }
 
-/// What may be wrong with what a member has on its disk.
+/// A reason to distrust the data on a member's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = member_facts::Doubt)]
 pub enum Doubt {
     #[default]
     None,
-    /// Its data directory was an older copy, and was put aside.
+    /// Its data directory was reverted to an old image, and was moved aside.
     SetBack,
-    /// It has committed entries that the leader does not have.
+    /// Its log has diverged: it has committed entries that the leader does not have.
     Parted,
 }
 
-/// What a member says of itself to other members.
+/// The status that a member reports to other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct MemberFacts {
     pub id: u64,
     pub stage: Stage,
-    /// The cluster it belongs to; nil if blank.
+    /// The cluster that it belongs to, or nil if it is blank.
     pub cluster: Uuid,
-    /// How often it has begun anew with an empty directory.
+    /// Its incarnation, which increases each time it starts again with an empty directory.
     pub life: u16,
-    /// Which history of the cluster it has; 0: its release knows nothing of lives.
+    /// Its lineage. 0 means that its release does not support incarnations.
     pub lineage: u16,
-    /// Another number whenever its program starts: who answers with the same one at two addresses is one.
+    /// A number that changes each time the process starts. The same number at two addresses means one process.
     #[serde(skip)]
     pub start: u64,
-    /// Of the last entry of its log.
+    /// The index of its last log entry.
     #[serde(skip)]
     pub last_index: u64,
     #[serde(skip)]
     pub doubt: Doubt,
 }
 
-/// What a member knows of the cluster, without asking anybody.
+/// A member's local view of the cluster, which it gives without contacting other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct MemberStatus {
-    /// Id, stage, cluster.
+    /// The member's identity and stage.
     #[wire(flat(id, stage, cluster, life, lineage, start, last_index, doubt))]
     pub facts: MemberFacts,
     /// "leader", "follower", "candidate", "learner", or "waiting".
     pub role: String,
     pub term: u64,
-    /// The leader it knows, 0: none.
+    /// The ID of the leader, or 0 if the member knows none.
     pub leader: u64,
     /// Log index of the last applied entry.
     pub applied_index: u64,
     /// Log index of the last entry known to be committed.
     pub committed_index: u64,
     pub members: Vec<MemberAddress>,
-    /// Those that vote.
+    /// The IDs of the voters.
     pub voters: Vec<u64>,
     pub version: String,
-    /// What it waits for; empty: nothing.
+    /// What the member is waiting for, or empty.
     pub note: String,
-    /// How full the map of its log is.
+    /// How full the LMDB map of its log is, in percent.
     pub log_fill_percent: u8,
-    /// The newest level that its program knows.
+    /// The newest level that its program supports.
     #[wire(by = wire::knows)]
     pub knows: Level,
 }
@@ -121,26 +121,26 @@ pub struct MemberStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct MemberView {
     pub id: u64,
-    /// Where it is, or should be.
+    /// Its actual or requested address.
     pub address: String,
-    /// How often it has begun anew with an empty directory.
+    /// Its incarnation, which increases each time it starts again with an empty directory.
     pub life: u16,
     /// "leader", "follower", "learner", or "waiting".
     pub role: String,
-    /// What is wrong with it, or is to come; empty: nothing.
+    /// A problem or a pending change, or empty.
     pub note: String,
 }
 
-/// Whether a daemon was heard of lately. Unknown to a new leader until the daemon reports.
+/// Whether a daemon has reported recently. A new leader does not know this until the daemon reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Wire)]
 pub enum Liveness {
-    /// This leader has not heard of it.
+    /// The daemon has not reported to this leader yet.
     #[default]
     Unknown,
     Online,
     /// A report is overdue, or its connection broke.
     Suspect,
-    /// Nothing for long.
+    /// The daemon has not reported within the offline timeout.
     Offline,
 }
 
@@ -158,11 +158,11 @@ pub enum StoreHealth {
     Online,
     /// Recovering after a start.
     Opening,
-    /// Its medium failed.
+    /// The store's device has failed.
     Faulted,
 }
 
-/// How a volume is, as seen by the clientd that has it.
+/// The state of a volume, as its holder sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub enum VolumeHealth {
     #[default]
@@ -176,7 +176,7 @@ pub enum VolumeHealth {
 }
 
 impl VolumeHealth {
-    /// Whether somebody should look at it.
+    /// Returns whether the state needs the operator's attention.
     pub const fn is_abnormal(self) -> bool {
         matches!(self, Self::Degraded | Self::Stalled | Self::Failed)
     }
@@ -189,14 +189,14 @@ pub struct StoreReport {
     pub health: StoreHealth,
     pub used_bytes: u64,
     pub size_bytes: u64,
-    /// A sentence for people; may be empty.
+    /// A message for the operator. It may be empty.
     pub note: String,
     pub scrub: ScrubReport,
-    /// Of its metadata pages that are in use: each slice takes some, however little is written to it.
+    /// The percentage of metadata pages in use. Each slice uses some, however little is written to it.
     pub metadata_percent: u8,
-    /// Volumes that are restored at once, and whose backup does not come.
+    /// Instant restores whose backup the storaged cannot fetch.
     pub not_restored: Vec<NotRestored>,
-    /// The slices that hold most, as they were counted last.
+    /// The largest slices by usage, as last counted.
     pub held: Vec<HeldSlice>,
     /// The path of its device or file. Empty if its storaged is of release 0.2 or earlier.
     pub path: String,
@@ -208,99 +208,101 @@ pub struct StoreReport {
     pub unknown_volumes: BTreeSet<VolumeId>,
 }
 
-/// How much of a store's data is a slice's.
+/// The space that one slice uses on its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct HeldSlice {
     pub nsid: Nsid,
     pub bytes: u64,
 }
 
-/// What keeps a store from being brought a volume's backup.
+/// The reason why a store cannot fetch the backup of an instant restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct NotRestored {
     pub volume: VolumeId,
     pub since_unix_ms: u64,
-    /// For people: what, and after a semicolon what helps.
+    /// A message for the operator: the problem, a semicolon, and the remedy.
     pub why: String,
 }
 
-/// What the scrub of a store has done since its storaged opened it.
+/// The progress of a store's scrub since its storaged opened the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct ScrubReport {
-    /// Bytes read in the pass that is under way.
+    /// The bytes read in the current pass.
     pub pass_bytes: u64,
-    /// When the last pass ended; 0: none has.
+    /// When the last pass ended, or 0 if none has.
     pub passed_unix_ms: u64,
-    /// Blocks that could not be read or were not what was written, healed or not.
+    /// The number of unreadable or corrupt blocks that were found, whether healed or not.
     pub bad_blocks: u64,
 }
 
 impl StoreReport {
-    /// Whether writes that need space fail, or are about to. A store refuses a write shortly before its last byte is used.
+    /// Returns whether writes that need space fail, or are about to. A store refuses a write shortly before its last
+    /// byte is used.
     pub fn is_full(&self) -> bool {
         const LARGEST_WRITE_BYTES: u64 = 1 << 20;
         let free_bytes = self.size_bytes.saturating_sub(self.used_bytes);
         self.size_bytes > 0 && (free_bytes <= LARGEST_WRITE_BYTES || self.used_percent() >= 99)
     }
 
-    /// How much of its room for data is in use, rounded down.
+    /// Returns the percentage of data space in use, rounded down.
     pub fn data_percent(&self) -> u64 {
         self.used_bytes.saturating_mul(100) / self.size_bytes.max(1)
     }
 
-    /// How full it is: what is used up first counts.
+    /// Returns the usage of data space or of metadata space in percent, whichever is higher.
     pub fn used_percent(&self) -> u64 {
         self.data_percent().max(self.metadata_percent.into())
     }
 }
 
-/// A volume as who has it sees it: a clientd, or a storaged that brings it up to date.
+/// The state of a volume as its holder reports it. The holder is a clientd, or a storaged that runs an offline
+/// resilver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct VolumeReport {
     pub volume: VolumeId,
     pub health: VolumeHealth,
-    /// Path of its device; empty while there is none.
+    /// The path of its device, or empty while there is none.
     pub device: String,
-    /// A sentence for people; may be empty.
+    /// A message for the operator. It may be empty.
     pub note: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub enum ResilverOutcome {
-    /// Not yet.
+    /// The resilver has not ended yet.
     #[default]
     Running,
     Complete,
-    /// Given up; it will start again.
+    /// The resilver was aborted, and will start again.
     Failed,
 }
 
-/// A resilver as who does it sees it.
+/// The progress of a resilver, as the daemon that runs it reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct ResilverReport {
     pub volume: VolumeId,
-    /// Towards which store.
+    /// The target store.
     pub store: StoreId,
-    /// Wall clock at its start, milliseconds since 1970; with volume and store its identity.
+    /// The start time, in milliseconds since 1970. Together with the volume and the store, it identifies the resilver.
     pub started_unix_ms: u64,
     pub done_bytes: u64,
-    /// Bytes it had to look at.
+    /// The number of bytes to examine.
     pub total_bytes: u64,
     pub bytes_per_s: u64,
     pub outcome: ResilverOutcome,
-    /// Wall clock at its end, 0 while running.
+    /// The end time, or 0 while the resilver is running.
     pub ended_unix_ms: u64,
-    /// What the store is being given, a snapshot or the head; 0: it is not said.
+    /// The generation that is being copied, which is a snapshot or the head. 0 means that it was not reported.
     pub generation: Generation,
 }
 
-/// What a daemon reports: everything it knows, replacing what it reported before.
+/// The contents of a daemon's report. They are complete, and replace the previous report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReportContents {
     pub stores: Vec<StoreReport>,
-    /// Its volumes (clientd), or those it brings up to date (storaged).
+    /// The volumes that a clientd has attached, or that a storaged is resilvering.
     pub volumes: Vec<VolumeReport>,
-    /// Running and lately ended resilvers.
+    /// Running and recently ended resilvers.
     pub resilvers: Vec<ResilverReport>,
 }
 
@@ -309,11 +311,11 @@ pub struct ReportContents {
 pub struct Report {
     pub from: Reporter,
     pub run: Uuid,
-    /// As which the daemon sends commands; `None`: an older one does not say.
+    /// The client ID with which the daemon sends commands. Older releases do not report it.
     pub client: Option<ClientId>,
     /// Version of the contents within the run.
     pub turn: u64,
-    /// `None`: a heartbeat, the contents of `turn` stand.
+    /// `None` for a heartbeat, which confirms that the contents of version `turn` are still current.
     #[wire(flag = contents, flat(stores, volumes, resilvers))]
     pub contents: Option<ReportContents>,
 }
@@ -321,11 +323,11 @@ pub struct Report {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct ClusterView {
     pub uuid: Uuid,
-    /// For people.
+    /// The cluster's display name.
     pub name: String,
-    /// Which history.
+    /// Increases with each restore or recovery of metad.
     pub lineage: u16,
-    /// How everything is written, and what commands do.
+    /// Determines how records are encoded and how commands behave.
     #[wire(name = schema)]
     pub level: Level,
     /// The answering leader.
@@ -333,7 +335,7 @@ pub struct ClusterView {
     /// Log index of its last applied entry.
     pub applied_index: u64,
     pub members: Vec<MemberAddress>,
-    /// How far stores may be filled.
+    /// The cluster's space limits.
     #[wire(flat(
         overcommit_percent,
         high_water_percent,
@@ -349,17 +351,17 @@ pub struct ClusterView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct ServerView {
     pub id: ServerId,
-    /// Its own identity.
+    /// The server's own identity.
     pub uuid: Uuid,
     pub name: String,
     pub address: SocketAddr,
     pub subsystem_nqn: String,
     pub labels: BTreeMap<String, String>,
-    /// What the operator wants of it.
+    /// Its admin state.
     pub standing: Standing,
     pub liveness: Liveness,
     pub stores: u32,
-    /// Until when somebody works on it, milliseconds since 1970; 0: nobody does.
+    /// When its maintenance mode expires, in milliseconds since 1970. 0 means that it is not in maintenance mode.
     pub paused_until_unix_ms: u64,
 }
 
@@ -373,21 +375,21 @@ pub struct StoreView {
     pub size_bytes: u64,
     pub promised_bytes: u64,
     pub slices: u32,
-    /// Of its server.
+    /// The liveness of its server.
     pub liveness: Liveness,
-    /// What its storaged said last, to this leader.
+    /// Its storaged's last report to this leader.
     #[wire(flag = reported)]
     pub report: Option<StoreReport>,
-    /// The last life that it has told, for its storaged; zero: none yet; `None`: metad keeps none, as the cluster's
-    /// upgrade is not finished.
+    /// The last open ID that the store reported, for its storaged to check. Zero means none yet. `None` means that
+    /// metad does not record open IDs, because the cluster's upgrade is not finished.
     #[serde(skip)]
     #[wire(flag = keeps_lives)]
     pub life: Option<Life>,
-    /// What the operator wants of it, beside what he wants of its server.
+    /// The store's own admin state. That of its server also applies.
     pub standing: Standing,
-    /// Where it is reached; `None`: at its server's address, as metads say that know no other.
+    /// The store's address. An older metad sends `None`, which means the server's address.
     pub address: Option<SocketAddr>,
-    /// It is away: in so many seconds other stores take its place; 0: they do.
+    /// For an offline store, the seconds until its replicas are replaced. 0 means that the replacement has begun.
     #[wire(flag = is_replaced)]
     pub replaced_in_s: Option<u64>,
 }
@@ -395,7 +397,7 @@ pub struct StoreView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct HostView {
     pub id: HostId,
-    /// Its own identity.
+    /// The host's own identity.
     pub uuid: Uuid,
     pub name: String,
     pub host_nqn: String,
@@ -408,25 +410,26 @@ pub struct HostView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct SliceView {
     pub nsid: Nsid,
-    /// Its store, as the volume calls it.
+    /// The store, by the alias that the volume uses for it.
     pub store: StoreId,
     pub server: ServerId,
     pub server_name: String,
     pub address: SocketAddr,
-    /// Its seat: the position in the stride set, or a multiple of the stride more.
+    /// The replica slot: the position in the stride set, plus a multiple of the stride.
     pub position: u16,
-    /// Its storaged said that it is there.
+    /// Its storaged has confirmed that the slice exists.
     pub confirmed: bool,
-    /// Blocks of the volume that it reaches to.
+    /// The volume size that the slice covers, in blocks.
     pub size_blocks: u64,
     /// Its store is in the in-sync set.
     pub in_sync: bool,
     pub leaving: bool,
-    /// It is to take the place of another one, or to be one more, and is not in sync yet: no copy is missing.
+    /// It is a replacement or an additional replica that is not in sync yet. This does not mean that a replica was
+    /// lost.
     pub joining: bool,
-    /// Of its seat.
+    /// The replica set of its slot.
     pub layer: Layer,
-    /// Of the server.
+    /// The liveness of its server. A faulted store is offline.
     pub liveness: Liveness,
     /// See [`StoreReport::is_full`].
     pub full: bool,
@@ -439,62 +442,61 @@ pub struct VolumeView {
     pub id: VolumeId,
     pub name: String,
     pub map: VolumeMap,
-    /// Stride set.
+    /// The ID of its stride set.
     pub set: u32,
-    /// Replicas below which IO is held.
+    /// IO is held while a shard has fewer in-sync replicas than this.
     pub min_in_sync: u8,
     /// Open to standard NVMe hosts.
     pub open_access: bool,
-    /// Blocks that it will have when every slice has them; 0: it does not grow.
+    /// During a growth, the size in blocks that the volume gets when every slice has grown. Otherwise 0.
     pub growing_to: u64,
     pub phase: Phase,
-    /// Host that should have it; empty: nobody.
+    /// The name of the host that should attach it, or empty.
     pub desired_on: String,
-    /// Host that has it; empty: nobody.
+    /// The name of the host that has attached it, or empty.
     pub held_by: String,
     pub epoch: Epoch,
     /// Version of the membership.
     pub seq: MembershipSeq,
     pub slices: Vec<SliceView>,
-    /// What the clientd that has it, or the storaged that brings it up to date, said last, to this
-    /// leader.
+    /// The last report to this leader from the volume's clientd, or from the storaged that resilvers it.
     #[wire(flag = reported)]
     pub report: Option<VolumeReport>,
-    /// Liveness of who would report.
+    /// The liveness of the daemon that should send that report.
     pub holder_liveness: Liveness,
-    /// Server whose storaged should bring it up to date while nobody has it; empty: none.
+    /// The name of the server that is assigned its offline resilver, or empty.
     pub maintained_by: String,
     pub head: Generation,
     pub snapshots: u32,
-    /// The snapshot that is not complete yet; empty: none.
+    /// The name of the pending snapshot, or empty.
     pub pending_snapshot: String,
-    /// Other volumes that it is to be of one moment with and that are not as far, comma-separated.
+    /// The other volumes of a group snapshot that the pending snapshot waits for, separated by commas.
     pub pending_for: String,
-    /// Name of the snapshot that it is being rolled back to; empty: it is not.
+    /// The name of the snapshot that it is being rolled back to, or empty.
     pub rolls_back_to: String,
-    /// It is a view of this snapshot (`VOLUME@NAME`), whose slices these are; empty: it is none.
+    /// For a view, the snapshot (`VOLUME@NAME`) that it shows and whose slices are listed. Otherwise empty.
     pub shows: String,
-    /// It is a clone of this snapshot (`VOLUME@NAME`); empty: it is none.
+    /// For a clone, the snapshot (`VOLUME@NAME`) that it started from. Otherwise empty.
     pub clone_of: String,
     pub labels: BTreeMap<String, String>,
-    /// It was deleted, and can still be had back.
+    /// Set while the volume is in the trash.
     #[wire(flat(since_unix_ms = deleted_unix_ms, until_unix_ms = kept_until_unix_ms))]
     pub trash: Option<Trash>,
     /// It was deleted, and is kept for its snapshots.
     pub retired: bool,
     pub content: Content,
-    /// Host where whoever deals out volumes wants it; empty: nowhere.
+    /// The name of the host on which an orchestrator such as the CSI driver wants it, or empty.
     pub published_on: String,
-    /// The snapshot that it is a clone of.
+    /// For a clone, the parent's volume and generation.
     #[wire(flat(generation = begins_with_generation, volume = begins_with))]
     pub begins_with: Option<Origin>,
-    /// What differs between its stores: `store`, `server` or `label:KEY`.
+    /// Its failure domain: `store`, `server` or `label:KEY`.
     pub domain: String,
-    /// The backup that it is restored from, while that is needed; empty: it is not.
+    /// During an instant restore, the backup that is still needed. Otherwise empty.
     pub restores_from: String,
-    /// Its backups.
+    /// Its schedule and latest backup in each bucket.
     pub backups: Vec<BackupView>,
-    /// Nobody has verified its replicas since metad was restored or recovered.
+    /// Set while the volume is unverified after a restore or recovery of metad.
     #[wire(flag = is_doubtful)]
     pub doubt: Option<VolumeDoubt>,
     /// The front end requested for the current attachment.
@@ -518,34 +520,34 @@ pub struct SchedulesView {
     pub restored_unix_ms: u64,
 }
 
-/// What keeps the replicas of a volume from being verified; nothing: it is about to be done.
+/// What prevents the verification of a volume. If both lists are empty, it is about to be verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct VolumeDoubt {
-    /// Stores that should know and do not answer.
+    /// Stores whose stamps are needed, and that do not answer.
     pub awaited: Vec<StoreId>,
-    /// Hosts that may have it in use since before.
+    /// Hosts that may still be using the volume from before the restore.
     pub users: Vec<String>,
 }
 
-/// Backups of a volume to one bucket.
+/// The schedule and the latest backup of a volume in one bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct BackupView {
-    /// Name of the bucket's file.
+    /// The name of the bucket's configuration file.
     pub bucket: String,
-    /// Seconds from one to the next; 0: none are made by themselves.
+    /// The interval between automatic backups, in seconds. 0 means that there is no schedule.
     pub every_s: u64,
-    /// Points that stay; 0: all.
+    /// The number of backups to retain. 0 retains all.
     pub keep: u32,
-    /// When they were scheduled, milliseconds since 1970.
+    /// When the schedule was created, in milliseconds since 1970.
     pub since_unix_ms: u64,
-    /// Number of the last point; 0: there is none.
+    /// The number of the latest backup, or 0 if there is none.
     pub last_point: u32,
-    /// When what it shows was.
+    /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,
 }
 
 impl BackupView {
-    /// When the next one is due, if they are made by themselves.
+    /// Returns when the next backup is due, if there is a schedule.
     pub fn next_unix_ms(&self) -> Option<u64> {
         (self.every_s > 0).then(|| match self.last_unix_ms {
             0 => self.since_unix_ms,
@@ -553,26 +555,27 @@ impl BackupView {
         })
     }
 
-    /// Since the last one, or since they were scheduled.
+    /// Returns the time since the latest backup, or since the schedule was created if that is later.
     pub fn age_ms(&self, now_unix_ms: u64) -> u64 {
         let known = [self.last_unix_ms, self.since_unix_ms].into_iter();
         let last = known.filter(|at| !self.is_ahead(*at, now_unix_ms)).max();
         now_unix_ms.saturating_sub(last.unwrap_or_default())
     }
 
-    /// Whether that was noted while the clock of metad was ahead: it says nothing.
+    /// Returns whether a time is more than one interval in the future. It was then recorded by a wrong clock, and is
+    /// ignored.
     const fn is_ahead(&self, at_unix_ms: u64, now_unix_ms: u64) -> bool {
         at_unix_ms > now_unix_ms.saturating_add(self.every_s * 1000)
     }
 }
 
 impl VolumeView {
-    /// Deleted, whether it can still be had back or not: others may have its name.
+    /// Returns whether the volume is deleted, even if it can still be restored. Another volume may then use its name.
     pub fn is_deleted(&self) -> bool {
         self.phase == Phase::Deleting || self.is_put_away()
     }
 
-    /// Deleted, and can be had back.
+    /// Returns whether the volume is in the trash or retired, so that it can be restored.
     pub const fn is_put_away(&self) -> bool {
         self.trash.is_some() || self.retired
     }
@@ -584,9 +587,9 @@ pub struct SnapshotView {
     pub volume_name: String,
     pub name: String,
     pub generation: Generation,
-    /// The leader's wall clock when it was asked for, milliseconds since 1970.
+    /// The leader's wall clock when the snapshot was requested, in milliseconds since 1970.
     pub created_unix_ms: u64,
-    /// Writes from before it may still be under way.
+    /// The snapshot is not complete yet, so writes that began before it may still be in flight.
     pub pending: bool,
     pub content: Content,
     /// The volume's sector size when the snapshot was taken.
@@ -600,62 +603,62 @@ pub struct ResilverView {
     pub volume_name: String,
     /// The store and its server.
     pub store_name: String,
-    /// What its clientd said.
+    /// The last report of the daemon that runs it.
     pub report: ResilverReport,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Wire)]
 #[wire(name = plan)]
 pub struct PlanView {
-    /// The set of the catalogue it would share, 0: a new one.
+    /// The existing stride set that the volume would share, or 0 if it would get a new one.
     pub reused_set: u32,
     pub shape: Shape,
     /// Stores by position.
     pub stores: Vec<StoreId>,
     pub server_names: Vec<String>,
-    /// Bytes each slice can grow to.
+    /// The provisioned size of each slice, in bytes.
     pub slice_bytes: Vec<u64>,
-    /// Groups of stores that hold all replicas of some shard.
+    /// The number of distinct copysets: sets of stores that hold all replicas of some shard.
     pub copysets: u32,
     /// Probability of losing data with 1, 2, 3 lost servers.
     pub loss_probability: Vec<f64>,
-    /// Seconds to refill the largest slice.
+    /// The estimated time to resilver the largest slice, in seconds.
     pub resilver_seconds: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = move_::Stage)]
 pub enum MoveStage {
-    /// The new store is being brought up to date.
+    /// The target store is being resilvered.
     Running,
-    /// It begins within seconds.
+    /// The move begins within seconds.
     Next,
-    /// The stores that it concerns are busy with others.
+    /// The move waits for other moves, for example because its stores are busy.
     Waits,
-    /// There is no place for it.
+    /// No store can take the replica, or the volume cannot move.
     Stuck,
 }
 
-/// A part of a volume that moves, or is to move, to another store.
+/// A replica that is moving, or should move, to another store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = move_)]
 pub struct MoveView {
     pub volume: VolumeId,
     pub volume_name: String,
     pub from: StoreId,
-    /// With its server.
+    /// The source store and its server.
     pub from_name: String,
-    /// The store that it goes to, if there is one yet.
+    /// The target store, if one has been chosen.
     pub to: Option<StoreId>,
-    /// With its server; empty: none.
+    /// The target store and its server, or empty.
     pub to_name: String,
-    /// That the part can grow to.
+    /// The provisioned size of the replica, in bytes.
     pub bytes: u64,
     pub stage: MoveStage,
-    /// What keeps it, and what helps; empty: nothing.
+    /// What the move is waiting for and the remedy, or empty.
     pub note: String,
     pub copied_bytes: u64,
-    /// To be copied, as far as that is known; 0: it is not.
+    /// The number of bytes to copy, or 0 if that is not known.
     pub total_bytes: u64,
     pub bytes_per_s: u64,
 }

@@ -1,4 +1,4 @@
-//! One Cap'n Proto connection: limits, socket options, and an end that closes it for sure.
+//! One Cap'n Proto connection to a metad member: message limits and socket options. Dropping a link closes it.
 
 use capnp::message::ReaderOptions;
 use capnp_rpc::rpc_twoparty_capnp::Side;
@@ -14,15 +14,15 @@ use tokio::task::JoinHandle;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use ubs_capnp::control_capnp::entrance;
 
-/// Most words of an answer that a client reads: a listing of all volumes.
+/// The maximum size of an answer that a client reads, in words. It must fit a listing of all volumes.
 const ANSWER_WORDS_MAX: usize = 8 * 1024 * 1024;
-/// Most words of a message that a member reads: a batch of log entries, a chunk of a snapshot.
+/// The maximum size of a message that a member reads, in words. It must fit a batch of log entries or a snapshot chunk.
 const MESSAGE_WORDS_MAX: usize = 1024 * 1024;
-/// Deepest nesting of a received message.
+/// The maximum nesting depth of a received message.
 const MESSAGE_NESTING_MAX: i32 = 24;
-/// A silent peer is probed after this long.
+/// The idle time after which TCP keepalive probes begin.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
-/// And then this often; three unanswered probes end the connection.
+/// The interval between keepalive probes. Three unanswered probes end the connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 fn reader_options(words_max: usize) -> ReaderOptions {
@@ -33,12 +33,12 @@ fn reader_options(words_max: usize) -> ReaderOptions {
     options
 }
 
-/// For the member's end.
+/// Returns the message limits for the member's end of a connection.
 pub fn server_reader_options() -> ReaderOptions {
     reader_options(MESSAGE_WORDS_MAX)
 }
 
-/// No delay, and a dead peer is noticed also by a connection that only waits.
+/// Sets `TCP_NODELAY`, and enables keepalives so that an idle connection also detects a dead peer.
 pub fn tune(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt;
     stream.set_nodelay(true)?;
@@ -49,18 +49,18 @@ pub fn tune(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Both directions of a connection, buffered: a message consists of several pieces, and it should
-/// cost one system call. The queue of capnp-rpc flushes after each message.
+/// Splits a connection into buffered halves, so that a message of several segments costs one system call. The queue of
+/// capnp-rpc flushes after each message.
 pub fn halves(stream: TcpStream) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
     let (reader, writer) = stream.compat().split();
     (BufReader::new(reader), BufWriter::new(writer))
 }
 
-/// Our end of a connection to a member. Dropping it closes the connection; whatever was asked over
-/// it then fails as disconnected.
+/// The client's end of a connection to a member. Dropping it closes the connection, and its pending requests then fail
+/// as disconnected.
 #[derive(Debug)]
 pub struct Link {
-    /// Where it goes, as it was asked for.
+    /// The member's address, as it was passed to `connect`.
     pub address: String,
     /// What the address resolved to.
     pub socket: SocketAddr,
@@ -78,7 +78,7 @@ impl std::fmt::Debug for Entrance {
 }
 
 impl Link {
-    /// Connects within the time given. Needs a `LocalSet`.
+    /// Connects to a member, with a timeout. Needs a `LocalSet`.
     pub async fn connect(address: &str, within: Duration) -> io::Result<Self> {
         let late = || io::Error::new(io::ErrorKind::TimedOut, "no connection in time");
         let stream = tokio::time::timeout(within, TcpStream::connect(address))
@@ -115,12 +115,12 @@ impl Link {
         })
     }
 
-    /// False once the other end has gone.
+    /// Returns false once the connection has ended.
     pub fn is_open(&self) -> bool {
         !self.closed.get()
     }
 
-    /// The object every connection begins with.
+    /// Returns the connection's bootstrap capability.
     pub fn entrance(&self) -> &entrance::Client {
         &self.entrance.0
     }

@@ -1,4 +1,4 @@
-//! What may be asked of a member of metad, and what it answers.
+//! The requests (`Question`) that a metad member accepts, and its responses (`Answer`).
 
 use super::{
     ClusterView, HostView, MemberAddress, MemberStatus, MemberView, MoveView, PlanView, Report,
@@ -16,27 +16,27 @@ use ubs_capnp::Wire;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
 pub struct Filter {
-    /// Only this one; empty: all.
+    /// The name of the object to list, or empty for all.
     pub name: String,
-    /// Answer as soon as the version is another one; 0: at once.
+    /// Wait until the listing's version differs from this one. 0 means answer at once.
     pub version: u64,
 }
 
-/// The same, and how much at a time.
+/// A request for one page of a listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
 #[wire(name = filter)]
 pub struct Listing {
-    /// Which things, and when.
+    /// Which objects to list, and when to answer.
     #[wire(flat(name, version))]
     pub filter: Filter,
-    /// What was said to come [`Versioned::next`]; empty: the first ones.
+    /// The cursor from the previous page's [`Versioned::next`], or empty for the first page.
     pub after: String,
-    /// About so many; 0: all.
+    /// The approximate page size. 0 means no limit.
     pub most: u32,
 }
 
 impl From<Filter> for Listing {
-    /// All at once.
+    /// Requests the whole listing in one page.
     fn from(filter: Filter) -> Self {
         Self {
             filter,
@@ -45,49 +45,49 @@ impl From<Filter> for Listing {
     }
 }
 
-/// A list with the version it was taken at, or a page of it.
+/// A listing or one page of it, with the version at which it was taken.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Versioned<T> {
     /// For [`Filter::version`]; comparable only with versions of the same list.
     pub version: u64,
     pub list: Vec<T>,
-    /// Names the next page for [`Listing::after`]; empty: that is all.
+    /// The cursor of the next page, for [`Listing::after`]. Empty on the last page.
     pub next: String,
 }
 
-/// What the storaged of a server should hold or remove.
+/// The desired state of a storaged: the slices that it should hold or remove, and its other work.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SliceDesire {
-    /// For the next watch.
+    /// The index from which the next watch continues.
     pub index: u64,
     pub slices: Vec<DesiredSlice>,
-    /// Hosts it should admit.
+    /// The NQNs of the hosts that it should admit.
     pub host_nqns: Vec<String>,
-    /// Volumes it should bring up to date.
+    /// The offline resilvers that it should run.
     pub maintenance: Vec<DesiredMaintenance>,
-    /// Names the whole list, whoever answers; 0: nobody does.
+    /// Identifies the contents of the full list, on any member. 0 means that metad is too old to send it.
     pub token: u64,
-    /// What is not said here is as in the list that the asker has, but for what is gone.
+    /// This is an incremental update. Entries that are neither listed nor gone are as in the client's previous list.
     pub changes: bool,
-    /// Slices that are gone from that.
+    /// The slices that were removed from the previous list.
     pub gone_slices: BTreeSet<Nsid>,
-    /// Hosts that are gone from it.
+    /// The hosts that were removed from the previous list.
     pub gone_nqns: Vec<String>,
-    /// Volumes that are gone from it.
+    /// The offline resilvers that were removed from the previous list.
     pub gone_maintenance: BTreeSet<VolumeId>,
 }
 
-/// What the clientd of a host should attach or detach.
+/// The desired state of a clientd: the volumes that it should attach or detach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachmentDesire {
-    /// For the next watch.
+    /// The index from which the next watch continues.
     pub index: u64,
     pub volumes: Vec<DesiredAttachment>,
-    /// Names the whole list, whoever answers; 0: nobody does.
+    /// Identifies the contents of the full list, on any member. 0 means that metad is too old to send it.
     pub token: u64,
-    /// What is not said here is as in the list that the asker has, but for what is gone.
+    /// This is an incremental update. Entries that are neither listed nor gone are as in the client's previous list.
     pub changes: bool,
-    /// Volumes that are gone from that.
+    /// The volumes that were removed from the previous list.
     pub gone: BTreeSet<VolumeId>,
 }
 
@@ -97,7 +97,7 @@ pub struct Resilvers {
     /// For [`Filter::version`].
     pub version: u64,
     pub running: Vec<ResilverView>,
-    /// Ended ones this leader has heard of, newest last.
+    /// The ended resilvers that were reported to this leader, newest last.
     pub history: Vec<ResilverView>,
 }
 
@@ -110,13 +110,13 @@ pub struct PlannedCommand {
     pub command: Command,
 }
 
-/// What may be asked of a member, and what it answers: one line for both.
+/// Defines the `Question` and `Answer` enums, with one line for each request and its response.
 macro_rules! questions {
     ($(
         $(#[$doc:meta])*
         $question:ident $(($($value:tt)*))? $({$($fields:tt)*})? -> $answer:ident($(#[$form:meta])* $of:ty);
     )*) => {
-        /// What may be asked of a member.
+        /// A request to a metad member.
         #[derive(Clone, Debug, PartialEq, Wire)]
         pub enum Question {
             /// Change the state.
@@ -131,18 +131,18 @@ macro_rules! questions {
 
         #[derive(Clone, Debug, PartialEq, Wire)]
         pub enum Answer {
-            /// Ask that one.
+            /// This member is not the leader. The client should retry at the leader, if one is named.
             NotLeader {
                 #[wire(flag = known)]
                 leader: Option<MemberAddress>,
-                /// Who goes on without whoever was asked; empty: it takes part.
+                /// If this member was removed from the cluster, the current members. Otherwise empty.
                 heirs: Vec<MemberAddress>,
             },
-            /// Nobody can answer now.
+            /// The member cannot answer now, for this reason.
             Unavailable(String),
             Refused(Refusal),
             Command {
-                /// Its index in the log.
+                /// The command's index in the log.
                 index: u64,
                 reply: Reply,
             },
@@ -160,7 +160,7 @@ macro_rules! questions {
             }
 
             impl TryFrom<Answer> for $of {
-                /// What was answered instead.
+                /// A description of the answer that was received instead.
                 type Error = String;
 
                 fn try_from(answer: Answer) -> Result<Self, String> {
@@ -176,30 +176,31 @@ macro_rules! questions {
 }
 
 questions! {
-    /// Answered by every member about itself.
+    /// The member's own status. Every member answers this, not only the leader.
     MemberStatus -> MemberStatus(MemberStatus);
     Cluster -> Cluster(ClusterView);
     Servers(Listing) -> Servers(#[wire(flat(version, list, next))] Versioned<ServerView>);
     Stores(Listing) -> Stores(#[wire(flat(version, list, next))] Versioned<StoreView>);
     Hosts(Listing) -> Hosts(#[wire(flat(version, list, next))] Versioned<HostView>);
     Volumes(Listing) -> Volumes(#[wire(flat(version, list, next))] Versioned<VolumeView>);
-    /// Snapshots, of a volume or one of them (`VOLUME@NAME`); by volume, oldest first.
+    /// All snapshots, those of one volume, or a single one (`VOLUME@NAME`). Ordered by volume, oldest first.
     Snapshots(Listing) -> Snapshots(#[wire(flat(version, list, next))] Versioned<SnapshotView>);
     Resilvers(Listing) -> Resilvers(#[wire(flat(version, running, history))] Resilvers);
     Plan(NewVolume) -> Plan(PlanView);
-    /// How large a volume could be, in bytes; 0: there is no place for any. Its name, identity and size do not count.
+    /// The largest possible size of a volume with these settings, in bytes, or 0 if none can be placed. The name, ID
+    /// and size are ignored.
     Room(NewVolume) -> Room(u64);
-    /// What moves; what is next first.
+    /// The pending moves, in order of priority.
     Moves {
-        /// And what would if these stores were to be empty.
+        /// Also plan the moves that draining these stores would cause.
         empty: BTreeSet<StoreId>,
-        /// And what would if all were to be filled evenly.
+        /// Also plan the moves that a rebalance would cause.
         even: bool,
-        /// And what would if a volume was to have these replicas.
+        /// Also plan the moves that this change of a volume's replicas would cause.
         #[wire(flat(replicas, volume, domain, stride))]
         copies: Option<Copies>,
     } -> Moves(Vec<MoveView>);
-    /// What is wrong with the state.
+    /// The inconsistencies of the replicated state.
     Fsck -> Fsck(Vec<String>);
     /// Events after an index, oldest first.
     Events {
@@ -208,12 +209,12 @@ questions! {
         /// Wait until there is one.
         wait: bool,
     } -> Events(Vec<EventRecord>);
-    /// What the storaged of a server should hold, once it is newer than `after`.
+    /// The desired state of a server's storaged, once it is newer than `after`.
     WatchSlices {
         server: ServerId,
-        /// The index of the last answer; 0: at once.
+        /// The index of the last answer. 0 means answer at once.
         after: u64,
-        /// [`SliceDesire::token`] of the list that the asker has; 0: none.
+        /// The [`SliceDesire::token`] of the list that the client has, or 0 if it has none.
         known: u64,
     } -> Slices(
         #[wire(flat(
@@ -221,25 +222,25 @@ questions! {
         ))]
         SliceDesire
     );
-    /// What the clientd of a host should attach, once it is newer than `after`.
+    /// The desired state of a host's clientd, once it is newer than `after`.
     WatchAttachments {
         host: HostId,
-        /// The index of the last answer; 0: at once.
+        /// The index of the last answer. 0 means answer at once.
         after: u64,
-        /// [`AttachmentDesire::token`] of the list that the asker has; 0: none.
+        /// The [`AttachmentDesire::token`] of the list that the client has, or 0 if it has none.
         known: u64,
     } -> Attachments(#[wire(flat(index, volumes = list, token, changes, gone))] AttachmentDesire);
-    /// A report or a heartbeat. Whether its contents are here; otherwise this leader has not seen them: send them.
+    /// A report or a heartbeat. The answer is false if this leader lacks the contents, and the daemon must send them.
     Report(Report) -> Reported(bool);
-    /// Who knows which level.
+    /// The level that each daemon supports.
     Upgrade -> Upgrade(UpgradeView);
     /// The members of metad, as the leader sees them.
     Members -> Members(Vec<MemberView>);
-    /// Let another member lead; it is answered with who does.
+    /// Transfer leadership to another member. The answer is the new leader.
     HandOver {
-        /// The member that leads; if it does not any more, nothing is done.
+        /// The current leader. If it is no longer the leader, nothing is done.
         from: u64,
-        /// The one that is to; 0: whoever is fit.
+        /// The new leader, or 0 for any suitable member.
         to: u64,
     } -> HandedOver(MemberAddress);
     /// The named schedules. Releases below level 13 do not understand the question.
@@ -252,7 +253,7 @@ questions! {
 }
 
 impl Question {
-    /// Whether it is answered when something has changed, however long that takes.
+    /// Returns whether the answer waits for a change, however long that takes.
     pub fn waits(&self) -> bool {
         let newer = if let Self::Servers(of)
         | Self::Stores(of)

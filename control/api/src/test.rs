@@ -1,4 +1,4 @@
-//! What goes over the wire comes back the same, and means what it meant to earlier releases.
+//! Tests that every message survives a round trip, and still means what it meant to earlier releases.
 
 mod filled;
 
@@ -15,25 +15,26 @@ use proptest::prelude::*;
 use ubs_capnp::wire::{Decoded, Message, Wire};
 use ubs_capnp::{control_capnp, host_capnp};
 
-/// One line for each message: which, its bytes, and what they meant. Written by the release that came before the
-/// translation was derived from the types. New fields leave it as it is; only what Rust calls a thing may change in it.
+/// Recorded messages, one per line: the message type, its bytes and its decoded value. They were written by the release
+/// before the conversions were derived from the types. New fields do not change this file. Only the Rust names in it
+/// may change.
 const RECORDED: &str = include_str!("test/recorded.txt");
 
-/// A value as Rust shows it, and the message that it makes.
+/// A decoded value in `Debug` format, and its encoding.
 type Understood = (String, Vec<u8>);
 
-/// Above every level that may not be written.
+/// The first field value. It is above all levels, because a level below the first one would not survive a round trip.
 const FIRST_NUMBER: u32 = 20;
 
-/// The outermost messages; all others are part of one.
+/// A top-level message type. All other messages are nested in one of these.
 struct Root {
     name: &'static str,
     schema: fn() -> StructSchema,
-    /// A message in one of its ways.
+    /// Builds the message's nth variation.
     filled: fn(usize) -> Vec<u8>,
-    /// What it means, and the same written again.
+    /// Decodes the message and encodes it again.
     again: fn(&[u8]) -> Decoded<Understood>,
-    /// As text, with the names of its fields.
+    /// Formats the message as text, with the names of its fields.
     text: fn(&[u8]) -> String,
 }
 
@@ -83,7 +84,7 @@ fn reader<'a>(segments: &'a [&'a [u8]]) -> Reader<SegmentArray<'a>> {
     Reader::new(SegmentArray::new(segments), ReaderOptions::new())
 }
 
-/// The order in which a message was written is not seen in it.
+/// Returns a message's canonical encoding, which does not depend on the order in which its fields were written.
 fn canonical(message: &Builder<HeapAllocator>) -> Vec<u8> {
     let words = reader(&message.get_segments_for_output()).canonicalize();
     Word::words_to_bytes(&words.unwrap()).to_vec()
@@ -102,7 +103,7 @@ fn every_field_of_every_message_survives() {
     }
 }
 
-/// Whether a text has all words of another one, in that order.
+/// Returns whether `text` contains all words of `of`, in the same order.
 fn has_all(text: &str, of: &str) -> bool {
     let between = [' ', ',', '(', ')', '[', ']'];
     let mut words = text.split(between);
@@ -144,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_that_are_no_message_are_an_error_not_a_panic(
+    fn random_bytes_never_cause_a_panic(
         words in proptest::collection::vec(any::<u64>(), 1..40),
     ) {
         let bytes: Vec<u8> = words.iter().flat_map(|w| w.to_le_bytes()).collect();

@@ -1,4 +1,4 @@
-//! Who knows which level.
+//! The upgrade status of a cluster: which level each daemon supports.
 
 use control_state::{Refusal, RefusalCode};
 use serde::Serialize;
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use ubs_capnp::Wire;
 
-/// What a program is in the cluster.
+/// The role of a daemon in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Wire)]
 #[wire(name = program::Kind)]
 pub enum ProgramKind {
@@ -17,7 +17,7 @@ pub enum ProgramKind {
     Host,
 }
 
-/// A program that takes part in the cluster.
+/// A daemon of the cluster, with its version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 #[wire(name = program)]
 pub struct ProgramView {
@@ -26,9 +26,9 @@ pub struct ProgramView {
     pub id: u64,
     /// Name of the server or host, address of the member.
     pub name: String,
-    /// Version of the program as it says it; empty: it has said nothing to this leader.
+    /// The version that the daemon reported. Empty if it has not reported to this leader.
     pub version: String,
-    /// The newest level it knows. `None`: it has said nothing to this leader.
+    /// The newest level that it supports. `None` if it has not reported to this leader.
     pub knows: Option<Level>,
 }
 
@@ -48,25 +48,25 @@ impl fmt::Display for ProgramView {
     }
 }
 
-/// The cluster's level, and who knows the next one.
+/// The cluster's level, and the levels that its daemons support.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Wire)]
 pub struct UpgradeView {
-    /// The cluster's.
+    /// The cluster's current level.
     pub level: Level,
-    /// The newest that the answering leader knows.
+    /// The newest level that the leader supports.
     pub knows: Level,
-    /// Everybody who takes part.
+    /// All daemons of the cluster.
     pub programs: Vec<ProgramView>,
 }
 
 impl UpgradeView {
-    /// Those that are not known to know a level.
+    /// Iterates over the daemons that are not known to support a level.
     pub fn behind(&self, level: Level) -> impl Iterator<Item = &ProgramView> {
         let programs = self.programs.iter();
         programs.filter(move |p| p.knows.is_none_or(|known| known < level))
     }
 
-    /// Refuses a level unless every program knows it, except for the servers and members that are left out.
+    /// Refuses a level unless every daemon supports it, except for the servers and members that are left out.
     pub fn check_known(
         &self,
         level: Level,

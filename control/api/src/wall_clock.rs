@@ -1,8 +1,8 @@
-//! The wall clock: for event lists and reports, never for decisions.
+//! The wall clock, for timestamps that are stored or reported. Timeouts in memory use the monotonic clock instead.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since 1970.
+/// Returns the current time, in milliseconds since 1970.
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)

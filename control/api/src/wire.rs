@@ -1,4 +1,5 @@
-//! What messages have of questions and views in another form, so that no line beside a field can say it.
+//! Hand-written Cap'n Proto conversions for the requests and views whose schema form cannot be described with a
+//! `#[wire]` attribute.
 
 use super::{MemberStatus, PlannedCommand, Question, VolumeView};
 use control_state::{ClientId, Command};
@@ -7,7 +8,7 @@ use ubs_capnp::control_capnp as wire;
 use ubs_capnp::wire::{Decoded, Message, Wire as _, Written as _, malformed};
 use uuid::Uuid;
 
-/// What a message means that says nothing.
+/// The default is the value that an empty message decodes to.
 impl Default for VolumeView {
     fn default() -> Self {
         let mut message = capnp::message::Builder::new_default();
@@ -36,7 +37,7 @@ impl Message for PlannedCommand {
     }
 }
 
-/// Programs that say nothing know the first level.
+/// A program that sends no level supports only the first one.
 pub(super) mod knows {
     use super::*;
 
@@ -49,7 +50,7 @@ pub(super) mod knows {
     }
 }
 
-/// One message has the command, who asks and the number.
+/// The schema has the command, the client ID and the sequence number in one struct.
 pub(super) mod command {
     use super::*;
 

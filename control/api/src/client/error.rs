@@ -1,14 +1,14 @@
-//! Why an answer did not come.
+//! The errors of requests to metad.
 
 use control_state::{Refusal, RefusalCode};
 use std::fmt;
 
-/// What went wrong, in a sentence, and what to do about it.
+/// A failed request to metad, with a description and a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetadError {
     #[error("{0}")]
     Refused(Refusal),
-    /// No member that could answer was reached in time.
+    /// No member that could answer was reached before the timeout.
     #[error("no answer from metad ({members}) in {waited_ms} ms: {last}; {}", self.remedy())]
     Unreachable {
         members: String,
@@ -28,7 +28,7 @@ impl MetadError {
         }
     }
 
-    /// What the last attempt ended with, without who was asked and what helps.
+    /// Returns the error of the last attempt, without the list of members and the remedy.
     pub fn last(&self) -> String {
         match self {
             Self::Unreachable { last, .. } => last.clone(),
@@ -36,7 +36,7 @@ impl MetadError {
         }
     }
 
-    /// A stable name of the kind.
+    /// Returns the stable name of the error's kind.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Refused(refusal) => refusal.code.name(),
@@ -52,7 +52,7 @@ impl MetadError {
         }
     }
 
-    /// What the operator can do; may be empty.
+    /// Returns what the operator can do about the error. The text may be empty.
     pub fn remedy(&self) -> &str {
         match self {
             Self::Refused(refusal) => &refusal.remedy,

@@ -1,8 +1,8 @@
-//! What daemons and `ubsctl` use to talk to metad.
+//! The metad client that the daemons and `ubsctl` use.
 //!
-//! A [`MetadClient`] keeps one connection, to the leader once it knows it; it follows
-//! redirections, tries the other members when one is gone, and repeats a command under its number
-//! so that it is carried out once. Everything is `Rc` and runs on a tokio `LocalSet`.
+//! A [`MetadClient`] keeps one connection, to the leader once it knows it. It follows redirects, fails over to the
+//! other members, and retries a command with the same sequence number so that it is applied only once. It uses `Rc`
+//! throughout and runs on a tokio `LocalSet`.
 
 mod error;
 mod report;
@@ -32,22 +32,21 @@ use uuid::Uuid;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// `host:port` of the members, in any order; one that is up is enough.
+    /// The `host:port` of each member, in any order. One running member is enough.
     pub members: Vec<String>,
     /// Name and version of the program, for metad's log.
     pub program: String,
     pub connect_timeout_ms: u64,
-    /// Longest wait for one answer of a connected member (watches have none).
+    /// The timeout for one answer from a connected member. Watches have no timeout.
     pub answer_timeout_ms: u64,
-    /// Longest wait for an answer over all attempts; after it the error is
-    /// [`MetadError::Unreachable`].
+    /// The timeout for a request over all attempts. When it expires, the error is [`MetadError::Unreachable`].
     pub deadline_ms: u64,
-    /// Longest wait until some member is reached for the first time, whatever is asked; `None`: as long as for
-    /// the answer.
+    /// The timeout for reaching any member for the first time, for every kind of request. If it is `None`, only the
+    /// request's own timeout applies.
     pub reach_ms: Option<u64>,
-    /// Between two heartbeats of a reporter.
+    /// The interval between a reporter's heartbeats.
     pub heartbeat_ms: u64,
-    /// The newest level that the program knows: that of this release, unless a test plays another one.
+    /// The newest level that the program supports. Only tests set it to something other than this release's level.
     pub knows: Level,
 }
 
@@ -66,13 +65,13 @@ impl ClientConfig {
     }
 }
 
-/// First pause after a failed attempt, milliseconds; doubles.
+/// The delay after the first failed attempt, in milliseconds. It doubles with each further failure.
 const BACKOFF_MS_MIN: u64 = 50;
-/// Longest one: thousands of daemons watch, and an election needs some of the members' time.
+/// The maximum delay. It is long because thousands of daemons watch, and the members need time for an election.
 const BACKOFF_MS_MAX: u64 = 2_000;
-/// Longest one of commands: IO may wait for a membership.
+/// The maximum delay for commands. It is short because IO may be waiting for a membership change.
 const COMMAND_BACKOFF_MS_MAX: u64 = 500;
-/// Leaders that are remembered beside the members that were named: all may have been replaced since.
+/// The number of leader addresses remembered in addition to the configured members, which may all have been replaced.
 const HEARD_MAX: usize = 8;
 
 /// A client of metad. Clones share the connection.
@@ -84,44 +83,44 @@ struct Shared {
     config: ClientConfig,
     id: ClientId,
     sequence: RefCell<Sequence>,
-    /// Rung when a command has ended.
+    /// Notified when a command has ended.
     ended: Notify,
     /// Bounds commands in flight.
     slots: Semaphore,
     connecting: Mutex<()>,
     link: RefCell<Option<Rc<Link>>>,
-    /// Where the leader was said to be.
+    /// The leader's address from the last redirect.
     leader: RefCell<Option<String>>,
-    /// Leaders so far that nobody has named, the newest last.
+    /// Addresses learned from members that are not in the configuration, the newest last.
     heard: RefCell<VecDeque<String>>,
     next_member: Cell<usize>,
     /// Members that timed out. Each is skipped once in the search for the leader.
     timed_out: RefCell<BTreeSet<String>>,
     has_reached: Cell<bool>,
     left_out: RefCell<Option<LeftOut>>,
-    /// Rung when that is news.
+    /// Notified when `left_out` gets a new value.
     found_left_out: Notify,
-    /// The last attempt brought no answer.
+    /// Whether the last attempt failed.
     is_retrying: Cell<bool>,
-    /// What daemons are to do, as it came last.
+    /// The last desired state that was received for each daemon.
     lists: RefCell<watch::Lists>,
-    /// Rung after each new connection, so that reports are repeated to a new leader at once.
+    /// Notified after each new connection, so that reports are resent to a new leader at once.
     relinked: Notify,
-    /// The current connection has brought an answer.
+    /// Whether the current connection has delivered an answer.
     link_has_answered: Cell<bool>,
     /// Notified when a connection brings its first answer, so that watches leave the connections before it.
     leader_found: Notify,
 }
 
-/// Somebody who takes part no more.
+/// A member that turned out to have been removed from the cluster.
 #[derive(Debug)]
 struct LeftOut {
     address: String,
-    /// With those who do.
+    /// The message for the operator, which lists the current members.
     why: String,
 }
 
-/// That of a command under way.
+/// The sequence number of a command in flight. Dropping it ends the command.
 struct Number<'a> {
     of: &'a Shared,
     number: u64,
@@ -135,7 +134,8 @@ impl Drop for Number<'_> {
 }
 
 impl Shared {
-    /// Waits while metad might forget its reply to an older command that is under way.
+    /// Allocates a sequence number. Waits while a new one could make metad forget its reply to an older command in
+    /// flight.
     async fn number(&self) -> Number<'_> {
         loop {
             let ended = self.ended.notified();
@@ -147,16 +147,16 @@ impl Shared {
     }
 }
 
-/// How long an answer may take.
+/// The timeouts of a request: for each attempt, and in total.
 #[derive(Clone, Copy, Debug)]
 struct Patience {
     attempt: Option<Duration>,
     total: Option<Duration>,
-    /// Longest pause between two attempts.
+    /// The maximum delay between two attempts.
     pause_ms_max: u64,
 }
 
-/// Doubling, spread by a quarter so that clients of a dead leader do not come together.
+/// Returns an exponential backoff with up to 25% jitter, so that the clients of a dead leader do not retry together.
 fn backoff(failures: u32, ms_max: u64) -> Duration {
     let base = BACKOFF_MS_MIN.saturating_mul(1 << failures.min(10));
     let base = base.min(ms_max);
@@ -165,11 +165,11 @@ fn backoff(failures: u32, ms_max: u64) -> Duration {
 }
 
 enum Attempt {
-    /// Ask again; with the leader's address if it is known.
+    /// The member is not the leader. Holds the leader's address, if the member knows it.
     Redirected(Option<String>),
     /// The leader has answered on a newer connection. Ask again there.
     Replaced,
-    /// The link is of no more use.
+    /// The connection is no longer usable, for this reason.
     Broken(String),
 }
 
@@ -202,7 +202,7 @@ impl MetadClient {
         }))
     }
 
-    /// Whether the last attempt brought no answer, and the next one is to come or under way.
+    /// Returns whether the last attempt failed, and a retry is pending or in progress.
     pub fn is_retrying(&self) -> bool {
         self.0.is_retrying.get()
     }
@@ -220,8 +220,8 @@ impl MetadClient {
         Ok(())
     }
 
-    /// Carries out a command once, whatever happens to connections and leaders meanwhile.
-    /// [`MetadError::Unreachable`]: it is unknown whether it was carried out.
+    /// Applies a command exactly once, across connection failures and leader changes. After
+    /// [`MetadError::Unreachable`], it is unknown whether the command was applied.
     pub async fn command(&self, command: Command) -> Result<Reply, MetadError> {
         self.check_level(&command).await?;
         let _slot = self.0.slots.acquire().await.expect("never closed");
@@ -246,7 +246,7 @@ impl MetadClient {
         }
     }
 
-    /// Asks the leader, with the usual patience.
+    /// Sends a request to the leader, with the configured timeouts.
     pub async fn ask(&self, question: &Question) -> Result<Answer, MetadError> {
         self.ask_patiently(question, self.usual_patience()).await
     }
@@ -260,8 +260,7 @@ impl MetadClient {
         }
     }
 
-    /// Asks something that is answered when something changes: waits as long as it takes, also
-    /// while no member can be reached.
+    /// Sends a request that is answered when something changes. It has no timeout, even while no member is reachable.
     pub async fn watch(&self, question: &Question) -> Result<Answer, MetadError> {
         self.ask_patiently(
             question,
@@ -305,11 +304,11 @@ impl MetadClient {
             let total = patience.total.into_iter().chain(reach).min();
             let left = total.map(|total| total.saturating_sub(began.elapsed()));
             if let Some(left) = left {
-                // The last attempts come closer together, so that the time is used up.
+                // Shorten the last delays, so that attempts continue until the deadline.
                 pause = pause.min(left / 2);
             }
             if left.is_some_and(|left| left < Duration::from_millis(BACKOFF_MS_MIN)) {
-                // Of all that was tried, this says what to do.
+                // A removed member is the most useful error to report, because it tells the operator what to fix.
                 let left_out = self.left_out();
                 return Err(MetadError::Unreachable {
                     members: self.0.config.members.join(", "),
@@ -401,7 +400,7 @@ impl MetadClient {
         }
     }
 
-    /// The connection in use, or a new one: to the leader if it is known, else to the next member.
+    /// Returns the current connection, or opens one: to the leader if it is known, and otherwise to the next member.
     async fn link(&self) -> Result<Rc<Link>, Attempt> {
         let _one_at_a_time = self.0.connecting.lock().await;
         if let Some(link) = self.0.link.borrow().as_ref().filter(|l| l.is_open()) {
@@ -429,8 +428,9 @@ impl MetadClient {
         }
     }
 
-    /// During a search for the leader, a member must also answer within the connect timeout. The kernel accepts the
-    /// connections of a process that hangs, and each such member would otherwise cost a whole answer timeout.
+    /// Connects to a member. During a search for the leader, the member must also answer within the connect timeout.
+    /// The kernel accepts the connections of a process that hangs, and each such member would otherwise cost a whole
+    /// answer timeout.
     async fn connect(&self, address: &str, is_searching: bool) -> io::Result<Link> {
         let config = &self.0.config;
         let within = Duration::from_millis(config.connect_timeout_ms);
@@ -452,13 +452,14 @@ impl MetadClient {
         Ok(link)
     }
 
-    /// Somebody who was asked takes part in the cluster no more. Others do, where it says.
+    /// Records that a member was removed from the cluster, and remembers the current members that it named. Returns the
+    /// message for the operator.
     fn on_left_out(&self, address: &str, heirs: Vec<String>) -> String {
         let why = format!(
             "metad at {address} takes part in the cluster no more, which is at {} now",
             heirs.join(", ")
         );
-        // It does not count as one that was reached.
+        // A removed member does not count as having reached the cluster.
         self.0.has_reached.set(false);
         heirs.iter().for_each(|heir| self.remember(heir));
         if self.left_out().as_ref() != Some(&why) {
@@ -472,7 +473,7 @@ impl MetadClient {
         why
     }
 
-    /// Who was left out may have been taken in again.
+    /// Clears the record of a removed member that has been admitted again.
     fn on_taking_part(&self, address: &str) {
         let mut left_out = self.0.left_out.borrow_mut();
         left_out.take_if(|left_out| left_out.address == address);
@@ -483,7 +484,8 @@ impl MetadClient {
         left_out.as_ref().map(|left_out| left_out.why.clone())
     }
 
-    /// Waits until a member that was named turns out to take part no more, and says where the cluster is.
+    /// Waits until a configured member turns out to have been removed, and returns a message with the current
+    /// addresses.
     pub async fn outdated(&self) -> String {
         loop {
             if let Some(why) = self.left_out() {
@@ -493,7 +495,8 @@ impl MetadClient {
         }
     }
 
-    /// The member to try when the leader is unknown. The loop ends because each skip removes an entry from the set.
+    /// Returns the member to try when the leader is unknown. The loop ends because each skip removes an entry from the
+    /// set.
     fn next_member(&self) -> String {
         loop {
             let member = self.next_in_rotation();
@@ -503,7 +506,7 @@ impl MetadClient {
         }
     }
 
-    /// Goes through the configured members, and then through earlier leaders.
+    /// Cycles through the configured members, and then through earlier leaders.
     fn next_in_rotation(&self) -> String {
         let (named, heard) = (&self.0.config.members, self.0.heard.borrow());
         let next = self.0.next_member.get();
@@ -530,8 +533,7 @@ impl MetadClient {
         }
     }
 
-    /// Asks each member about itself, at the same time: those that are configured, then those that
-    /// they know besides.
+    /// Queries the status of all members concurrently: first the configured ones, and then any others that those name.
     pub async fn member_statuses(&self) -> Vec<(String, Result<MemberStatus, MetadError>)> {
         let mut asked = self.ask_members(&self.0.config.members).await;
         let known: BTreeSet<u64> = asked
@@ -585,7 +587,7 @@ impl MetadClient {
     }
 }
 
-/// Asks one member, as a program that knows levels up to `knows`.
+/// Sends a request to one member, as a program that supports levels up to `knows`.
 pub async fn ask_over(
     link: &Link,
     question: &Question,

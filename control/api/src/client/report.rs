@@ -1,4 +1,4 @@
-//! Heartbeats and reports of a daemon.
+//! Sends a daemon's health reports and heartbeats to metad's leader.
 
 use super::MetadClient;
 use crate::{Answer, Question, Report, ReportContents, Reporter};
@@ -9,10 +9,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
-/// Changes within this time travel together.
+/// Changes within this time are sent in one report.
 const COALESCE: Duration = Duration::from_millis(100);
 
-/// Keeps the leader informed of what a daemon last said, until it is dropped.
+/// Keeps sending a daemon's latest report to the leader, until it is dropped.
 #[derive(Debug)]
 pub struct ReportHandle {
     shared: Rc<Shared>,
@@ -27,7 +27,7 @@ struct Shared {
 }
 
 impl ReportHandle {
-    /// Replaces what is reported; sent soon, together with what else changes meanwhile.
+    /// Replaces the report's contents. They are sent after a short delay, together with any further changes.
     pub fn update(&self, contents: ReportContents) {
         if *self.shared.contents.borrow() == contents {
             return;
@@ -37,7 +37,7 @@ impl ReportHandle {
         self.shared.changed.notify_one();
     }
 
-    /// Changes part of what is reported.
+    /// Changes part of the report's contents.
     pub fn change(&self, edit: impl FnOnce(&mut ReportContents)) {
         let mut contents = self.shared.contents.borrow().clone();
         edit(&mut contents);
@@ -52,8 +52,8 @@ impl Drop for ReportHandle {
 }
 
 impl MetadClient {
-    /// Begins to report as a server or host: heartbeats, and contents whenever they change or the
-    /// leader does not have them.
+    /// Starts reporting as a server or host. Sends heartbeats, and the full contents whenever they change or the leader
+    /// does not have them.
     pub fn reporter(&self, from: Reporter) -> ReportHandle {
         let shared = Rc::new(Shared {
             contents: RefCell::default(),

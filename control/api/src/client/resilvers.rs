@@ -1,20 +1,21 @@
-//! The resilvers of one daemon, as it reports them.
+//! Tracks the progress of one daemon's resilvers for its reports to metad.
 
 use crate::{ResilverOutcome, ResilverReport};
 use shardmap::units::{Generation, StoreId, VolumeId};
 
-/// Running and ended resilvers that are kept for reports.
+/// The maximum number of running and ended resilvers that are kept for reports.
 const KEPT_MAX: usize = 64;
 
-/// What is reported of resilvers: a running one per volume and store, and the ended ones. Times are
-/// those of the wall clock, in milliseconds since 1970.
+/// A daemon's recent resilvers: at most one running for each volume and store, and those that have ended. Times are
+/// from the wall clock, in milliseconds since 1970.
 #[derive(Clone, Debug, Default)]
 pub struct ResilverLog {
     kept: Vec<ResilverReport>,
 }
 
 impl ResilverLog {
-    /// As [`Self::moved`], by who has the volume: that gives one store one generation at a time.
+    /// Like [`Self::moved`], for the volume's holder. A holder copies one generation to one store at a time, so a new
+    /// resilver marks the volume's other running ones as failed.
     pub fn given(
         &mut self,
         of: (VolumeId, StoreId),
@@ -29,7 +30,7 @@ impl ResilverLog {
         self.running(of, now_unix_ms).generation = generation;
     }
 
-    /// A resilver has moved so many bytes of so many, at this rate; it begins if it did not run.
+    /// Records a resilver's progress and rate. Starts a new entry if the resilver was not running.
     pub fn moved(
         &mut self,
         of: (VolumeId, StoreId),
@@ -56,7 +57,7 @@ impl ResilverLog {
         report.ended_unix_ms = now_unix_ms;
     }
 
-    /// Whatever runs for the volume is given up: somebody else goes on, or it begins again later.
+    /// Marks the volume's running resilvers as failed. Another holder continues them, or they restart later.
     pub fn give_up(&mut self, volume: VolumeId, now_unix_ms: u64) {
         let running =
             |r: &&mut ResilverReport| r.volume == volume && r.outcome == ResilverOutcome::Running;
@@ -66,7 +67,7 @@ impl ResilverLog {
         }
     }
 
-    /// All of them, oldest first.
+    /// Returns all entries, oldest first.
     pub fn reports(&self) -> Vec<ResilverReport> {
         self.kept.clone()
     }
@@ -76,7 +77,7 @@ impl ResilverLog {
         all.position(|r| (r.volume, r.store) == of && r.outcome == ResilverOutcome::Running)
     }
 
-    /// The running resilver of a store, a new one if there is none.
+    /// Returns the running resilver of a volume and store, and creates it if there is none.
     fn running(
         &mut self,
         (volume, store): (VolumeId, StoreId),
@@ -110,7 +111,7 @@ mod test {
     const OF: (VolumeId, StoreId) = (VolumeId([1; 16]), StoreId(2));
 
     #[test]
-    fn a_resilver_that_is_given_up_is_another_one_when_it_begins_again() {
+    fn a_restarted_resilver_gets_a_new_entry() {
         let mut log = ResilverLog::default();
         log.moved(OF, (5, 9), 1, 100);
         log.moved(OF, (6, 9), 1, 110);
@@ -127,7 +128,7 @@ mod test {
     }
 
     #[test]
-    fn one_store_of_a_volume_is_given_something_at_a_time() {
+    fn a_volume_resilvers_one_store_at_a_time() {
         let mut log = ResilverLog::default();
         log.given(OF, Generation(1), ((5, 9), 1), 100);
         log.given((OF.0, StoreId(3)), Generation(1), ((1, 9), 1), 110);
@@ -139,7 +140,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn the_log_is_bounded() {
         let mut log = ResilverLog::default();
         for store in 0..1_000 {
             log.complete((OF.0, StoreId(store)), (1, 1), 5);

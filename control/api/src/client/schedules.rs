@@ -60,7 +60,8 @@ impl MetadClient {
         Ok(found.iter().any(|v| !v.pending_snapshot.is_empty()))
     }
 
-    /// The named schedules and the leader's clock. Below level 13 the list is empty and the clock is this machine's.
+    /// Returns the named schedules and the leader's clock. Below level 13 the list is empty and the clock is this
+    /// machine's.
     pub async fn schedules(&self) -> Result<SchedulesView, MetadError> {
         let cluster = self.cluster().await?;
         if cluster.level >= Level(13) {

@@ -1,4 +1,4 @@
-//! The client against a member that answers every request in the same way.
+//! Tests the client against a mock member that gives the same answer to every request.
 
 use super::*;
 use crate::link::{halves, server_reader_options};
@@ -32,7 +32,7 @@ impl metad::Server for Member {
     }
 }
 
-/// Serves one connection, and returns its address.
+/// Starts a mock member that serves one connection, and returns its address.
 async fn start_member() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,7 +1,7 @@
-//! What programs ask metad for.
+//! Typed methods for metad's commands and queries.
 //!
-//! [`MetadClient::run`] carries out any command and [`MetadClient::look`] answers any question; what comes back has the
-//! type that the caller wants. What is asked for in many places has a method of its own.
+//! [`MetadClient::run`] sends any command and [`MetadClient::look`] sends any query. Both convert the answer to the
+//! type that the caller expects. Commonly used requests have their own methods.
 
 use super::{MetadClient, MetadError};
 use crate::{
@@ -19,14 +19,14 @@ use shardmap::units::{Epoch, Generation, Life, MembershipSeq, Nsid, ServerId, St
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Things that are asked for at a time.
+/// The number of items that are requested per page of a listing.
 const PAGE: u32 = 500;
-/// Pause before a process registers again whose identity another one has.
+/// The delay before a registration is retried while another process has the same identity.
 const TWIN_PAUSE: Duration = Duration::from_secs(2);
 
-/// What a command has led to.
+/// A type that the reply to a command can be converted to.
 pub trait Outcome: Sized {
-    /// `None`: that is not what such a command leads to.
+    /// Converts a reply, or returns `None` if it is of an unexpected kind.
     fn of(reply: Reply) -> Option<Self>;
 }
 
@@ -49,7 +49,7 @@ outcomes! {
     VolumeId: Reply::Volume(id) => id;
     AttachGrant: Reply::Granted(grant) => *grant;
     BTreeSet<Nsid>: Reply::Kept(slices) => slices;
-    /// Whether it is recorded, now or before; otherwise somebody newer has the volume.
+    /// True if the command was recorded, now or earlier. False if the sender was fenced by a newer holder.
     bool: Reply::Done => true, Reply::Fenced { .. } => false;
     IsrAnswer:
         Reply::IsrSet(seq) => IsrAnswer::Set(seq),
@@ -58,8 +58,8 @@ outcomes! {
 }
 
 impl MetadClient {
-    /// Carries out a command, once.
-    /// [`MetadError::Unreachable`]: it is unknown whether it was carried out.
+    /// Applies a command exactly once. After [`MetadError::Unreachable`], it is unknown whether the command was
+    /// applied.
     pub async fn run<T: Outcome>(&self, command: Command) -> Result<T, MetadError> {
         let asked = format!("{command:?}");
         let reply = self.command(command).await?;
@@ -67,7 +67,7 @@ impl MetadClient {
         T::of(reply).ok_or(MetadError::Unexpected { asked, got })
     }
 
-    /// Answers a question; one that waits for something, when that has come.
+    /// Sends a query and returns its answer. A query that waits for a change has no timeout.
     pub async fn look<T>(&self, question: Question) -> Result<T, MetadError>
     where
         T: TryFrom<Answer, Error = String>,
@@ -80,7 +80,7 @@ impl MetadClient {
         T::try_from(answer).map_err(|got| MetadError::unexpected(&question, &format_args!("{got}")))
     }
 
-    /// All of a list, page by page: metad answers others in between.
+    /// Fetches a whole listing page by page, so that metad can serve other clients in between.
     async fn pages<T>(
         &self,
         filter: Filter,
@@ -105,8 +105,8 @@ impl MetadClient {
         Ok(all)
     }
 
-    /// Registers this process; waits as long as another one with the same identity is alive: a copy of its
-    /// machine waits for ever, its successor for a moment.
+    /// Registers this process, and retries while another process with the same identity is alive. A restarted daemon
+    /// waits only briefly, whereas one on a copied machine waits forever.
     async fn run_alone<T: Outcome>(&self, command: Command) -> Result<T, MetadError> {
         loop {
             match self.run(command.clone()).await {
@@ -119,8 +119,8 @@ impl MetadClient {
         }
     }
 
-    /// The same as [`Self::set_isr`], also for a set that is not wanted but was found to be recorded.
-    /// Refused where a shard would lose its last replica.
+    /// Like [`Self::set_isr`], but can also verify a membership that was found on the stores. The request is refused if
+    /// a shard would lose its last in-sync replica.
     pub async fn change_membership(
         &self,
         wanted: &MembershipRequest,
@@ -140,8 +140,8 @@ impl MetadClient {
         .await
     }
 
-    /// Tells metad how far a snapshot is, until it has answered. False: it has recorded nothing; somebody newer has the
-    /// volume, or it is gone.
+    /// Reports a snapshot's progress to metad, and retries until metad answers. Returns false if nothing was recorded,
+    /// for example because the sender was fenced or the volume is gone.
     pub async fn record_snapshot(&self, news: SnapshotNews) -> bool {
         let SnapshotNews {
             volume,
@@ -173,7 +173,7 @@ impl MetadClient {
     }
 }
 
-/// `method(arguments) -> outcome = how(what is asked);`
+/// Defines client methods. The syntax is `method(arguments) -> outcome = how(request);`.
 macro_rules! methods {
     ($(
         $(#[$doc:meta])*
@@ -189,64 +189,63 @@ macro_rules! methods {
 }
 
 methods! {
-    /// Announces a server, or its new address.
+    /// Registers a server, or updates its address.
     register_server(new: NewServer) -> ServerId = run_alone(Command::RegisterServer(new));
     register_host(new: NewHost) -> HostId = run_alone(Command::RegisterHost(new));
     register_store(new: NewStore) -> StoreId = run(Command::RegisterStore(new));
     /// Lets a standard NVMe host use open-access volumes.
     add_host(new: NewHost) -> HostId = run(Command::AddHost(new));
-    /// Forgets a host that has no volume.
+    /// Removes a host that has no volumes.
     remove_host(host: HostId) -> () = run(Command::RemoveHost { host });
-    /// Forgets a store that no volume needs.
+    /// Removes a store that no volume needs.
     remove_store(store: StoreId) -> () = run(Command::RemoveStore { store });
     remove_server(server: ServerId) -> () = run(Command::RemoveServer { server });
-    /// A store will never answer again: nobody waits for it any more.
+    /// Declares a store permanently lost, so that volumes no longer wait for it.
     give_up_store(store: StoreId) -> () = run(Command::GiveUpStore { store });
     set_standing(server: ServerId, standing: Standing) -> () =
         run(Command::SetServerStanding { server, standing });
-    /// Somebody works on a server until then, milliseconds since 1970; 0: nobody any more.
+    /// Puts a server in maintenance mode until this time, in milliseconds since 1970. 0 ends maintenance mode.
     pause_server(server: ServerId, until_unix_ms: u64) -> () =
         run(Command::PauseServer { server, until_unix_ms, silent: BTreeSet::new(), unreadable: BTreeSet::new() }); // filled in by the leader
     set_store_standing(store: StoreId, standing: Standing) -> () =
         run(Command::SetStoreStanding { store, standing });
-    /// Says how far stores may be filled.
+    /// Changes the cluster's space limits.
     set_space_limits(new: NewSpaceLimits) -> () = run(Command::SetSpaceLimits(new));
-    /// A member of metad is to take part at this address; empty: nowhere.
+    /// Adds a metad member at this address. An empty address removes the member.
     set_member(member: u64, address: String) -> () =
         run(Command::SetMember { member, address, over: 0 }); // filled in by the leader
-    /// Raises the cluster's level, whatever these servers and members of metad know.
+    /// Raises the cluster's level, even if the listed servers and metad members do not support it.
     set_level(level: Level, without: BTreeSet<ServerId>, without_members: BTreeSet<u64>) -> () =
         run(Command::SetLevel { level, without, without_members });
 
-    /// Makes a volume; it is ready when its storageds have made the slices.
+    /// Creates a volume. It becomes ready when its storageds have created the slices.
     create_volume(new: NewVolume) -> VolumeId = run(Command::CreateVolume(new));
-    /// Makes a volume that shows a backup, which the storageds fetch while it is used.
+    /// Starts an instant restore: creates a volume whose data the storageds fetch from a backup while it is in use.
     restore_volume(new: NewVolume, backup: String) -> VolumeId =
         run(Command::RestoreVolume { new, backup });
-    /// Begins to remove a volume, its snapshots only if that is said.
+    /// Starts deleting a volume permanently. A volume with snapshots is deleted only if `with_snapshots` is set.
     delete_volume(volume: VolumeId, with_snapshots: bool) -> () =
         run(Command::DeleteVolume { volume, with_snapshots });
-    /// Changes what is noted of a volume, puts it into the trash or takes it back.
+    /// Changes a volume's record, for example to rename it, move it to the trash or restore it.
     change_volume(volume: VolumeId, change: VolumeChange) -> () =
         run(Command::ChangeVolume { volume, change });
-    /// Makes a volume larger; it has the size when its storageds have grown its slices.
+    /// Grows a volume. It gets the new size when its storageds have grown the slices.
     grow_volume(volume: VolumeId, size_bytes: u64) -> () =
         run(Command::GrowVolume { volume, size_bytes });
-    /// Begins a snapshot of each of these volumes; it is complete when who has the volume, or a storaged, has
-    /// brought it to an end.
+    /// Starts a snapshot of each of these volumes. The volume's host, or else a storaged, completes it.
     create_snapshot(volumes: BTreeSet<VolumeId>, name: String) -> () =
         run(Command::CreateSnapshot { volumes, name });
-    /// Gives up a snapshot; its space comes back in the background.
+    /// Deletes a snapshot. Its space is freed in the background.
     delete_snapshot(volume: VolumeId, generation: Generation) -> () =
         run(Command::DeleteSnapshot { volume, generation });
-    /// Makes a view of a complete snapshot.
+    /// Creates a view of a complete snapshot.
     create_view(id: VolumeId, name: String, origin: Origin) -> () =
         run(Command::CreateView { id, name, origin });
-    /// Makes a clone of a complete snapshot: a volume that begins with what it shows.
+    /// Creates a clone: a writable volume that starts with the contents of a complete snapshot.
     create_clone(id: VolumeId, name: String, origin: Origin) -> () =
         run(Command::CreateClone { id, name, origin, avoid: BTreeSet::new() }); // filled in by the leader
-    /// Lets a volume that nobody has show again what a complete snapshot of it shows; what it shows now is kept as a
-    /// snapshot of this name. Nobody can attach it until that is done.
+    /// Rolls a detached volume back to a complete snapshot, and preserves its current contents as the snapshot
+    /// `keep_as`. No host can attach the volume until the rollback is complete.
     roll_back(volume: VolumeId, to: Generation, keep_as: String) -> () =
         run(Command::RollBack { volume, to, keep_as });
 
@@ -255,74 +254,78 @@ methods! {
         run(Command::SetDesiredAttachment { volume, host });
     /// Asks the host that has the volume to detach it.
     want_detached(volume: VolumeId) -> () = run(Command::ClearDesiredAttachment { volume });
-    /// Takes a volume from a holder that does not answer.
+    /// Detaches a volume from a host that does not respond.
     force_detach(volume: VolumeId) -> () = run(Command::ForceDetach { volume });
-    /// clientd: takes a volume, fencing every earlier holder.
+    /// For clientd: attaches a volume, which fences every earlier holder.
     attach(volume: VolumeId, host: HostId) -> AttachGrant = run(Command::Attach { volume, host });
-    /// storaged: takes a volume that nobody has, to bring it up to date.
+    /// For storaged: attaches a detached volume for an offline resilver.
     maintain(volume: VolumeId, server: ServerId) -> AttachGrant =
         run(Command::Maintain { volume, server, without: BTreeSet::new() });
-    /// Who has a volume: asks for another in-sync set. After [`MetadError::Unreachable`] it is unknown whether it
-    /// changed: ask again with the same arguments.
+    /// For the holder: requests another in-sync set. After [`MetadError::Unreachable`], it is unknown whether the set
+    /// changed, so the caller must retry with the same arguments.
     set_isr(volume: VolumeId, epoch: Epoch, seq: MembershipSeq, new_isr: BTreeSet<StoreId>) -> IsrAnswer =
         run(Command::SetIsr { volume, epoch, seq, new_isr });
-    /// Who has a volume: stops using it. False: somebody newer has it.
+    /// For the holder: reports that it has stopped using the volume. Returns false if it was fenced.
     detach(volume: VolumeId, epoch: Epoch) -> bool = run(Command::Detach { volume, epoch });
-    /// Who has a volume: it holds this from now on. False: somebody newer has it.
+    /// For the holder: records what the volume will contain from now on. Returns false if it was fenced.
     record_content(volume: VolumeId, epoch: Epoch, content: Content) -> bool =
         run(Command::ChangeVolume { volume, change: VolumeChange::Content { epoch, content } });
-    /// Who has a volume: it is rolled back, durably. False: somebody newer has it.
+    /// For the holder: reports that a rollback is complete and durable. Returns false if it was fenced.
     complete_rollback(volume: VolumeId, epoch: Epoch, rollback: Rollback) -> bool =
         run(Command::CompleteRollback { volume, epoch, rollback });
-    /// Who has a volume: a snapshot of it never changes any more. `held`: writes waited for those of its group. False:
-    /// somebody newer has the volume.
+    /// For the holder: reports that a snapshot is complete. `held` says whether writes were held until the cut of its
+    /// group. Returns false if the holder was fenced.
     complete_snapshot(volume: VolumeId, epoch: Epoch, generation: Generation, held: bool) -> bool =
         run(Command::CompleteSnapshot { volume, epoch, generation, held });
-    /// Who has a volume: no write of it begins until all volumes of the snapshot's group are cut, or the group is given
-    /// up. False: somebody newer has the volume.
+    /// For the holder: reports that it starts no write until the group snapshot is cut or aborted. Returns false if it
+    /// was fenced.
     hold_snapshot(volume: VolumeId, epoch: Epoch, generation: Generation) -> bool =
         run(Command::HoldSnapshot { volume, epoch, generation });
 
-    /// storaged: a slice is there.
+    /// For storaged: reports that a slice exists.
     confirm_slice(store: StoreId, nsid: Nsid, size_blocks: u64) -> () =
         run(Command::ConfirmSlice { store, nsid, size_blocks });
-    /// storaged: a slice is gone.
+    /// For storaged: reports that a slice was removed.
     confirm_slice_gone(store: StoreId, nsid: Nsid) -> () =
         run(Command::ConfirmSliceGone { store, nsid });
-    /// storaged: a slice that was confirmed is blank, or was and is not complete yet.
+    /// For storaged: reports that a confirmed slice is blank, or was blank and is still incomplete.
     report_blank_slice(store: StoreId, nsid: Nsid) -> () =
         run(Command::ReportBlankSlice { store, nsid });
-    /// storaged: which life a store is in.
+    /// For storaged: reports a store's current open ID.
     witness_store(store: StoreId, life: Life) -> () = run(Command::WitnessStore { store, life });
-    /// storaged: a store was set back to an older state. Which slices stay as they are; all others are lost.
+    /// For storaged: reports that a store was reverted to an old image. Returns the slices to keep; all others are
+    /// lost.
     report_set_back(store: StoreId) -> BTreeSet<Nsid> = run(Command::ReportSetBack { store });
 
     cluster() -> ClusterView = look(Question::Cluster);
-    /// The members of metad, as the leader sees them. Older releases do not understand the question.
+    /// Returns the members of metad, as the leader sees them. Older releases do not support this query.
     members() -> Vec<MemberView> = look(Question::Members);
-    /// Lets another member of metad lead instead of `from`; 0: whoever is fit. Who leads then.
+    /// Transfers leadership from member `from` to member `to`, or to any suitable member if `to` is 0. Returns the new
+    /// leader.
     hand_over(from: u64, to: u64) -> MemberAddress = look(Question::HandOver { from, to });
-    /// Who knows which level. Only a leader that knows more than the first one understands the question.
+    /// Returns the level that each daemon supports. A leader that supports only the first level does not have this
+    /// query.
     upgrade() -> UpgradeView = look(Question::Upgrade);
     servers(filter: Filter) -> Versioned<ServerView> = pages(filter, Question::Servers);
     stores(filter: Filter) -> Versioned<StoreView> = pages(filter, Question::Stores);
     hosts(filter: Filter) -> Versioned<HostView> = pages(filter, Question::Hosts);
     volumes(filter: Filter) -> Versioned<VolumeView> = pages(filter, Question::Volumes);
-    /// Snapshots: all, of a volume, or one (`VOLUME@NAME`).
+    /// Lists all snapshots, those of one volume, or a single one (`VOLUME@NAME`).
     snapshots(filter: Filter) -> Versioned<SnapshotView> = pages(filter, Question::Snapshots);
     resilvers(filter: Filter) -> Resilvers = look(Question::Resilvers(filter.into()));
-    /// Where a volume would go; refused as [`Self::create_volume`] would be.
+    /// Returns where a new volume would be placed. It is refused in the same cases as [`Self::create_volume`].
     plan_volume(new: NewVolume) -> PlanView = look(Question::Plan(new));
-    /// How large a volume of this kind could be, in bytes; its name, identity and size do not count.
+    /// Returns the largest possible size of a volume with these settings, in bytes. The name, ID and size are ignored.
     room(new: NewVolume) -> u64 = look(Question::Room(new));
-    /// What moves to other stores, and what would if these were to be empty, or all filled evenly.
+    /// Lists the current moves, plus those that draining the stores in `empty` or a rebalance (`even`) would add.
     moves(empty: BTreeSet<StoreId>, even: bool) -> Vec<MoveView> =
         look(Question::Moves { empty, even, copies: None });
-    /// What would move if a volume was to have these replicas; refused as [`VolumeChange::Copies`] would be.
+    /// Lists the moves that a change of a volume's replicas would cause. It is refused in the same cases as
+    /// [`VolumeChange::Copies`].
     moves_for(copies: Copies) -> Vec<MoveView> =
         look(Question::Moves { empty: BTreeSet::new(), even: false, copies: Some(copies) });
-    /// What is wrong with the replicated state; empty: nothing.
+    /// Returns the inconsistencies of the replicated state, which are normally none.
     fsck() -> Vec<String> = look(Question::Fsck);
-    /// Events after an index, oldest first; with `wait` as soon as there is one.
+    /// Returns the events after an index, oldest first. With `wait`, waits until there is one.
     events(after: u64, wait: bool) -> Vec<EventRecord> = look(Question::Events { after, wait });
 }

@@ -1,4 +1,4 @@
-//! What a daemon is to do, as it changes. metad sends only the changes of a list that it knows the client to have.
+//! Watches a daemon's desired state. If metad knows which version the client has, it sends only the changes.
 
 use super::{MetadClient, MetadError};
 use crate::changes::Changing;
@@ -8,7 +8,7 @@ use shardmap::units::ServerId;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// The last lists that came.
+/// The last desired states that were received, to which incremental updates are applied.
 #[derive(Debug, Default)]
 pub(super) struct Lists {
     slices: BTreeMap<ServerId, Rc<SliceDesire>>,
@@ -16,10 +16,10 @@ pub(super) struct Lists {
 }
 
 impl MetadClient {
-    /// storaged: what its server should hold, once that is newer than `after` (0: at once).
+    /// For storaged: returns its server's desired state once that is newer than `after`, or at once if `after` is 0.
     ///
     /// # Errors
-    /// It is refused; see [`MetadError`].
+    /// Fails if metad refuses the request. See [`MetadError`].
     pub async fn watch_slices(
         &self,
         server: ServerId,
@@ -37,10 +37,10 @@ impl MetadClient {
         Ok((*now).clone())
     }
 
-    /// clientd: what its host should attach, once that is newer than `after` (0: at once).
+    /// For clientd: returns its host's desired state once that is newer than `after`, or at once if `after` is 0.
     ///
     /// # Errors
-    /// It is refused; see [`MetadError`].
+    /// Fails if metad refuses the request. See [`MetadError`].
     pub async fn watch_attachments(
         &self,
         host: HostId,

@@ -6,7 +6,7 @@ use shardmap::layer::Layer;
 use shardmap::map::{Layout, Shape, VolumeMap};
 use shardmap::units::{Nsid, ServerId, StoreId};
 
-/// A detached volume with three replicas, on as many stores as are given. All slices are in sync.
+/// Builds a detached volume with three replicas, on as many stores as are given. All slices are in sync.
 fn volume(stores: &[Liveness]) -> VolumeView {
     let slice = |(position, liveness): (u16, &Liveness)| SliceView {
         nsid: Nsid(u32::from(position) + 1),

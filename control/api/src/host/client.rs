@@ -1,4 +1,4 @@
-//! The other programs' end.
+//! The client of clientd's host socket, for other programs on the host such as the CSI driver.
 
 use super::HostState;
 use capnp::message::ReaderOptions;
@@ -51,7 +51,7 @@ impl HostClient {
         Ok(Self { host, task })
     }
 
-    /// The host, as soon as its turn is another one than `after`.
+    /// Returns the host's state as soon as its version (`turn`) differs from `after`.
     pub async fn state(&self, after: u64) -> io::Result<HostState> {
         let mut asked = self.host.state_request();
         asked.get().set_after(after);
@@ -60,7 +60,8 @@ impl HostClient {
         read().map_err(broken)
     }
 
-    /// Whether nobody can have written to a volume that is here under this epoch, as metad says now.
+    /// Returns whether the volume is attached under this epoch and has never been written to, according to metad's
+    /// current state.
     pub async fn may_format(&self, volume: VolumeId, epoch: Epoch) -> io::Result<bool> {
         let mut asked = self.host.may_format_request();
         asked.get().set_volume(volume.put()).done();
@@ -69,7 +70,8 @@ impl HostClient {
         Ok(answer.get().map_err(broken)?.get_may())
     }
 
-    /// What a volume holds from now on, before somebody is let write to it. False: it is not here under this epoch.
+    /// Records what a volume will contain. Call this before any application may write to it. Returns false if the
+    /// volume is not attached under this epoch.
     pub async fn record(
         &self,
         volume: VolumeId,
@@ -84,7 +86,7 @@ impl HostClient {
         Ok(answer.get().map_err(broken)?.get_ours())
     }
 
-    /// Asks for another device in place of one that has failed; it comes when nobody has that open any more.
+    /// Asks clientd to replace a failed device. The new device is created once no process has the old one open.
     pub async fn renew(&self, volume: VolumeId) -> io::Result<()> {
         let mut asked = self.host.renew_request();
         asked.get().set_volume(volume.put()).done();

@@ -1,5 +1,5 @@
-//! What clientd tells other programs of its host, over a unix socket: which volumes are here, as which devices, and
-//! whether they may be formatted.
+//! clientd's host socket: a Unix socket on which other programs of the host learn which volumes are attached, as which
+//! devices, and whether they may be formatted.
 
 mod client;
 mod server;
@@ -16,30 +16,30 @@ use uuid::Uuid;
 /// The socket's name in clientd's runtime directory.
 pub const SOCKET: &str = "host.sock";
 
-/// A host as its clientd knows it.
+/// The state of a host, as its clientd knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Wire)]
 #[wire(schema = host)]
 pub struct HostState {
-    /// Grows with every change.
+    /// The version of this state. It increases with every change.
     pub turn: u64,
-    /// Its name at metad.
+    /// The host's name in metad.
     pub name: String,
     pub cluster: Uuid,
     pub devices_max: u32,
-    /// Volumes that are here, or are to be.
+    /// The volumes that are attached, or should be.
     pub volumes: Vec<HeldVolume>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 #[wire(schema = host)]
 pub struct HeldVolume {
-    /// Which, its device, and how it is.
+    /// The volume's ID, device and health.
     pub report: VolumeReport,
-    /// Under which it is here; `Epoch(0)`: it is not.
+    /// The epoch of the attachment, or `Epoch(0)` if the volume is not attached.
     pub epoch: Epoch,
-    /// It is to be here; otherwise it is to go.
+    /// Whether the volume should be attached. Otherwise it should be detached.
     pub wanted: bool,
-    /// What it holds, as metad has said last.
+    /// What the volume contains, as last reported by metad.
     pub content: Content,
 }
 

@@ -1,4 +1,4 @@
-//! clientd's end.
+//! The server of the host socket, which runs in clientd.
 
 use super::HostState;
 use crate::Filter;
@@ -20,21 +20,22 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use ubs_capnp::host_capnp::host;
 use ubs_capnp::wire::Wire as _;
 
-/// After a failed accept (out of descriptors): let some connections end first.
+/// The delay after a failed accept. The usual cause is a lack of file descriptors, so some connections must close
+/// first.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What answers are made of.
+/// The state and channels from which clientd answers requests on the host socket.
 #[derive(Clone, Debug)]
 pub struct HostServer {
-    /// What is recorded and asked goes on to metad.
+    /// Forwards requests about a volume's content to metad.
     pub client: MetadClient,
     pub state: watch::Receiver<HostState>,
-    /// Volumes whose device is to be made anew.
+    /// Receives the volumes whose device should be created again.
     pub renewals: mpsc::Sender<VolumeId>,
 }
 
 impl HostServer {
-    /// Listens at a path, in place of an earlier process. Needs a `LocalSet`.
+    /// Listens on a path, replacing the socket of an earlier process. Needs a `LocalSet`.
     pub fn listen(&self, socket: &Path) -> io::Result<()> {
         match std::fs::remove_file(socket) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

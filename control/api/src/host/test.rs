@@ -1,4 +1,4 @@
-//! Both ends over a socket. What metad is asked for is tested with the driver that asks.
+//! Tests the client and the server over a socket. Requests that go on to metad are tested with the CSI driver.
 
 use super::*;
 use crate::VolumeHealth;
@@ -21,7 +21,7 @@ fn held(n: u8) -> HeldVolume {
 }
 
 #[test]
-fn programs_hear_of_every_change_and_ask_for_devices() {
+fn clients_see_every_change_and_can_request_a_new_device() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -46,7 +46,7 @@ fn programs_hear_of_every_change_and_ask_for_devices() {
             renewals,
         };
         server.listen(&socket).unwrap();
-        server.listen(&socket).unwrap(); // in place of the earlier one
+        server.listen(&socket).unwrap(); // replaces the earlier socket
         let program = HostClient::connect(&socket).await.unwrap();
         assert_eq!(program.state(0).await.unwrap(), first);
         let (next, ()) = tokio::join!(program.state(1), async {

@@ -1,4 +1,5 @@
-//! Messages made from the schema alone: each member of a union is in one, and each field has a value of its own.
+//! Generates messages from the schema alone. Every union member appears in some message, and each field has a distinct
+//! value.
 #![allow(
     clippy::wildcard_enum_match_arm,
     reason = "no message has values of the other kinds"
@@ -9,10 +10,10 @@ use capnp::dynamic_value::{self, Enum, Reader};
 use capnp::introspect::{Type, TypeVariant};
 use capnp::schema::{Field, StructSchema};
 
-/// Makes one message. Holds the last number it has used.
+/// Fills one message. Holds the last number that it has used.
 pub(super) struct Filler(pub(super) u32);
 
-/// In how many ways a message has to be made until every member of every union and enum was in one.
+/// Returns the number of variations of a message that are needed to cover every union member and enum value.
 pub(super) fn ways(of: StructSchema) -> usize {
     let of_field = |field: Field| ways_of(field.get_type());
     let members = of.get_union_fields().unwrap().iter().map(of_field).sum();
@@ -33,7 +34,7 @@ fn ways_of(value: Type) -> usize {
 }
 
 impl Filler {
-    /// `way`: below [`ways`].
+    /// Fills a message with the variation `way`, which must be less than [`ways`].
     pub(super) fn fill(&mut self, mut to: Builder<'_>, way: usize) {
         for field in to.get_schema().get_non_union_fields().unwrap() {
             self.field(to.reborrow(), field, way % ways_of(field.get_type()));
@@ -79,7 +80,7 @@ impl Filler {
         }
     }
 
-    /// Some numbers have to go with others.
+    /// Returns the next number. Some fields get a fixed one, because they must be consistent with other fields.
     fn number(&mut self, name: &str) -> u32 {
         self.0 += 1;
         match name {
@@ -89,7 +90,7 @@ impl Filler {
         }
     }
 
-    /// Some texts have to be of a form.
+    /// Returns a text for a field. Some fields need a particular format.
     fn text(&self, name: &str) -> String {
         match name {
             "code" => "NotFound".into(),
