@@ -64,7 +64,7 @@ impl Leader {
     }
 }
 
-/// The daemon that a command registers, if the cluster knows it already.
+/// Returns the daemon that a command registers, if the cluster knows it already.
 fn registered_by(state: &State, command: &Command) -> Option<Reporter> {
     if let Command::RegisterHost(new) = command {
         let mut hosts = state.hosts.iter();

@@ -36,7 +36,7 @@ const ROUND: &[Duty] = &[
 ];
 const MOVE_ROUND: &[Duty] = &[Duty::TrackMoves, Duty::AdvanceMoves];
 
-/// What became of the commands of one tick.
+/// The result of proposing the commands of one tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// Whether all of them were committed. A command that the state machine refused was committed too.
@@ -109,7 +109,8 @@ impl Timetable {
 }
 
 impl Leader {
-    /// When [`Self::tick`] must be called next; it may be in the past. A report can make it earlier. Takes constant time.
+    /// Returns when [`Self::tick`] must be called next, which may be in the past. A report can make it earlier. Takes
+    /// constant time.
     pub fn next_deadline(&self) -> Moment {
         self.timetable.next_deadline()
     }
@@ -129,7 +130,7 @@ impl Leader {
         }
     }
 
-    /// Records what became of the commands of the last tick.
+    /// Records the result of proposing the commands of the last tick.
     pub fn on_outcome(&mut self, now: Moment, outcome: Outcome) {
         self.expiry_guard.end_tick();
         let has_advanced = std::mem::take(&mut self.timetable.has_advanced_moves);

@@ -73,7 +73,7 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
     }
 }
 
-/// The subject and the name of a daemon in the event log.
+/// Returns the subject and the name of a daemon in the event log.
 pub(crate) fn daemon_name(state: &State, daemon: Reporter) -> (Subject, String) {
     match daemon {
         Reporter::Server(id) => (

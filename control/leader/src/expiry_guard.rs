@@ -1,7 +1,7 @@
-//! Keeps the expiry of a volume in the trash from overtaking the operator's restore of that volume.
+//! Prevents a race between the expiry of a volume in the trash and the operator's restore of that volume.
 //!
-//! The leader expires a volume with an ordinary deletion, which also deletes a volume that has left the trash. Time passes
-//! between the decision and the commit. The leader therefore lets only the first of the two decisions stand.
+//! The leader expires a volume with an ordinary deletion, which also deletes a volume that has left the trash. Time
+//! passes between the decision and the commit. The leader therefore allows only the first of the two decisions.
 
 use control_state::{Command, Refusal, RefusalCode, State, Trash, VolumeChange};
 use shardmap::canary::{Mechanism, stands};
@@ -67,7 +67,7 @@ impl ExpiryGuard {
         });
     }
 
-    /// Every deletion of the tick is in the log or was dropped, so a later restore cannot come before it.
+    /// Ends a tick. Each of its deletions is now in the log or was dropped, so a later restore cannot come before it.
     pub(crate) fn end_tick(&mut self) {
         self.expiring.clear();
     }
@@ -82,7 +82,7 @@ mod test {
     use control_state::fixtures::{Cluster0, VOL};
     use uuid::Uuid;
 
-    /// A leader, and a volume whose retention has expired.
+    /// Builds a leader, and a volume whose retention has expired.
     fn expired() -> (Leader, Cluster0) {
         let leader = Leader::new(Config::default(), Moment(0));
         (leader, with_volume_in_trash())

@@ -13,7 +13,7 @@ pub(crate) fn view<'a>(state: &'a State, health: &'a Health, now_ms: u64) -> Lea
     LeaderView { state, health, now }
 }
 
-/// The first report of a daemon.
+/// Builds the first report of a daemon.
 pub(crate) const fn first_report(from: Reporter, contents: ReportContents) -> Report {
     Report {
         from,
@@ -32,7 +32,7 @@ pub(crate) fn server_report(server: u32, stores: Vec<StoreReport>) -> Report {
     first_report(Reporter::Server(ServerId(server)), contents)
 }
 
-/// Three servers, and a volume that stays in the trash for one second.
+/// Builds three servers, and a volume that stays in the trash for one second.
 pub(crate) fn with_volume_in_trash() -> Cluster0 {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();

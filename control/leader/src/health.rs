@@ -27,7 +27,7 @@ struct LastReport {
     liveness: Liveness,
 }
 
-/// The most stores, volumes or resilvers in one report.
+/// The maximum number of stores, volumes or resilvers in one report.
 const REPORT_ITEMS_MAX: usize = 4096;
 /// The longest text of one report item, in bytes.
 const REPORT_TEXT_MAX: usize = 512;
@@ -87,13 +87,13 @@ impl Health {
         self.since = now;
     }
 
-    /// The generation that the volume's resilver is copying.
+    /// Returns the generation that the volume's resilver is copying.
     pub(crate) fn resilver_generation(&self, now: Moment, volume: VolumeId) -> Option<Generation> {
         let (generation, at) = self.resilvering.get(&volume)?;
         (now < at.plus_ms(RESILVER_TIMEOUT_MS)).then_some(*generation)
     }
 
-    /// Whether a resilver may be running that was reported only to the previous leader.
+    /// Returns whether a resilver may be running that was reported only to the previous leader.
     pub(crate) fn may_have_unreported_resilvers(&self, now: Moment) -> bool {
         now < self.since.plus_ms(RESILVER_TIMEOUT_MS)
     }
@@ -108,7 +108,7 @@ impl Health {
         self.moved.extend(moving.into_iter().map(|id| (id, now)));
     }
 
-    /// The volumes that moved so recently that the stores' usage reports may not include the move.
+    /// Returns the volumes that moved so recently that the stores' usage reports may not include the move.
     pub(crate) fn moved(&self) -> BTreeSet<VolumeId> {
         self.moved.keys().copied().collect()
     }
@@ -137,7 +137,7 @@ impl Health {
         (!known).then_some(Event::CopyRefused(store, server))
     }
 
-    /// The server that recently offered a copy of the store.
+    /// Returns the server that recently offered a copy of the store.
     pub(crate) fn copy_at(&self, now: Moment, store: StoreId) -> Option<ServerId> {
         let (server, at) = self.copies.get(&store)?;
         (now < at.plus_ms(RETRYING_MS)).then_some(*server)
@@ -148,7 +148,7 @@ impl Health {
         self.set_back.insert(store, now);
     }
 
-    /// Whether the store reported that recently enough to be still retrying.
+    /// Returns whether the store reported a revert recently enough to be still retrying.
     pub(crate) fn was_set_back(&self, now: Moment, store: StoreId) -> bool {
         let asked = self.set_back.get(&store);
         asked.is_some_and(|at| now < at.plus_ms(RETRYING_MS))
@@ -159,7 +159,7 @@ impl Health {
         self.programs.insert(of, Rc::clone(program));
     }
 
-    /// The program that reported last as this daemon.
+    /// Returns the program that last reported as this daemon.
     pub(crate) fn program(&self, of: Reporter) -> Option<&Program> {
         self.programs.get(&of).map(Rc::as_ref)
     }
@@ -321,7 +321,7 @@ impl Health {
         events
     }
 
-    /// When [`Self::on_time`] has something to do next.
+    /// Returns when [`Self::on_time`] next has something to do.
     pub(crate) fn next_deadline(&self) -> Option<Moment> {
         let due = self
             .reports
@@ -336,12 +336,13 @@ impl Health {
         due.min()
     }
 
-    /// When a daemon that reports now becomes suspect, unless it reports again.
+    /// Returns when a daemon that reports now becomes suspect, unless it reports again.
     pub(crate) const fn suspect_at(&self, now: Moment) -> Moment {
         now.plus_ms(self.suspect_after_ms)
     }
 
-    /// A daemon that has never reported to this leader is unknown until the offline timeout expires.
+    /// Returns a daemon's liveness. One that has never reported to this leader is unknown until the offline timeout
+    /// expires.
     pub(crate) fn liveness(&self, now: Moment, of: Reporter) -> Liveness {
         match self.reports.get(&of) {
             Some(last) => last.liveness,
@@ -352,31 +353,31 @@ impl Health {
         }
     }
 
-    /// Whether a daemon's reports have stopped for long enough to assume that it is dead. A broken connection alone is
-    /// no evidence of that.
+    /// Returns whether a daemon's reports have stopped for long enough to assume that it is dead. A broken connection
+    /// alone is no evidence of that.
     pub(crate) fn is_silent(&self, now: Moment, of: Reporter) -> bool {
         self.silence_ns(now, of) >= self.suspect_after_ms * 1_000_000
     }
 
-    /// The time since a daemon's last report, or since the start of the term.
+    /// Returns the time since a daemon's last report, or since the start of the term.
     pub(crate) fn silence_ns(&self, now: Moment, of: Reporter) -> u64 {
         let reported_at = self.reports.get(&of).map_or(self.since, |last| last.at);
         now.since_ns(reported_at)
     }
 
-    /// The last report of each store.
+    /// Returns the last report of each store.
     pub(crate) fn stores(&self) -> BTreeMap<StoreId, &StoreReport> {
         let all = self.reports.values().flat_map(|h| &h.contents.stores);
         all.map(|s| (s.store, s)).collect()
     }
 
-    /// The last report of a store by this server.
+    /// Returns this server's last report of a store.
     pub(crate) fn reported_store(&self, server: ServerId, store: StoreId) -> Option<&StoreReport> {
         let last = self.reports.get(&Reporter::Server(server))?;
         last.contents.stores.iter().find(|s| s.store == store)
     }
 
-    /// The condition of a store. If its server does not list it, the disk is missing or was replaced.
+    /// Returns the condition of a store. If its server does not list it, the disk is missing or was replaced.
     pub(crate) fn store(
         &self,
         now: Moment,
@@ -401,7 +402,7 @@ impl Health {
         })
     }
 
-    /// Whether a store of a server is faulted, as [`Self::store`] says.
+    /// Returns whether [`Self::store`] would report the store as faulted.
     pub(crate) fn is_faulted(&self, now: Moment, server: ServerId, store: StoreId) -> bool {
         self.reported_store(server, store).map_or_else(
             || self.has_listed_stores(now, server),
@@ -409,7 +410,8 @@ impl Health {
         )
     }
 
-    /// Whether the server's list of stores is complete. A server that has just started may not have opened any yet.
+    /// Returns whether the server's list of stores is complete. A server that has just started may not have opened any
+    /// yet.
     fn has_listed_stores(&self, now: Moment, server: ServerId) -> bool {
         let last = self.reports.get(&Reporter::Server(server));
         last.is_some_and(|h| {
@@ -418,12 +420,12 @@ impl Health {
         })
     }
 
-    /// Whether a daemon has reported to this leader.
+    /// Returns whether a daemon has reported to this leader.
     pub(crate) fn has_reported(&self, of: Reporter) -> bool {
         self.reports.contains_key(&of)
     }
 
-    /// The last report about a volume by the daemon that has it.
+    /// Returns a daemon's last report about a volume.
     pub(crate) fn volume(&self, of: Reporter, volume: VolumeId) -> Option<&VolumeReport> {
         self.reports
             .get(&of)?
@@ -442,12 +444,12 @@ impl Health {
             .filter(|r| r.outcome == ResilverOutcome::Running)
     }
 
-    /// Ended resilvers, oldest first.
+    /// Iterates over the ended resilvers, oldest first.
     pub(crate) fn history(&self) -> impl Iterator<Item = &ResilverReport> {
         self.history.iter()
     }
 
-    /// The stores whose usage is at or above this percentage.
+    /// Returns the stores whose usage is at or above this percentage.
     pub(crate) fn full_stores(&self, high_water_percent: u32) -> BTreeSet<StoreId> {
         let full = |s: &&StoreReport| s.used_percent() >= u64::from(high_water_percent);
         let all = self.stores().into_values();
@@ -522,7 +524,7 @@ mod test {
     }
 
     #[test]
-    fn silence_makes_suspect_then_offline_then_a_heartbeat_online() {
+    fn a_daemon_becomes_suspect_then_offline_and_a_heartbeat_brings_it_online() {
         let mut health = Health::new(10, 30);
         health.begin(at_ms(0));
         assert_eq!(health.liveness(at_ms(0), A), Liveness::Unknown);
@@ -547,7 +549,7 @@ mod test {
 
     /// Its only disk was replaced by an empty one.
     #[test]
-    fn a_server_without_any_store_has_lost_those_that_it_had() {
+    fn a_store_is_faulted_if_its_server_keeps_reporting_no_stores() {
         let mut health = Health::new(10, 30);
         let (server, store) = (ServerId(1), StoreId(1));
         for (ms, turn) in [(5, 1), (20, 2), (34, 3)] {
@@ -588,7 +590,7 @@ mod test {
     }
 
     #[test]
-    fn a_broken_connection_makes_suspect_at_once_unless_another_came_since() {
+    fn a_broken_connection_makes_a_daemon_suspect_unless_it_has_reconnected() {
         let mut health = Health::new(10, 30);
         health.on_report(at_ms(0), 1, report(1, Some(ReportContents::default())));
         health.on_report(at_ms(0), 2, report(1, None));
@@ -600,7 +602,7 @@ mod test {
     }
 
     #[test]
-    fn a_resilver_is_told_at_its_beginning_and_end_and_remembered_once() {
+    fn a_resilver_is_logged_when_it_starts_and_ends_and_is_remembered_once() {
         let mut health = Health::new(10, 30);
         health.on_report(at_ms(0), 1, report(1, Some(ReportContents::default())));
         let (_, told) = health.on_report(
@@ -636,7 +638,7 @@ mod test {
     }
 
     #[test]
-    fn a_daemon_that_does_not_say_as_whom_it_sends_commands_is_not_compared() {
+    fn a_daemon_that_reports_no_client_id_is_not_checked_for_copies() {
         let mut health = Health::new(10, 30);
         let mut older = report(1, Some(ReportContents::default()));
         older.client = None;
@@ -645,7 +647,7 @@ mod test {
     }
 
     #[test]
-    fn a_daemon_never_heard_of_is_offline_after_a_while() {
+    fn a_daemon_that_never_reports_is_offline_after_the_timeout() {
         let mut health = Health::new(10, 30);
         health.begin(at_ms(100));
         assert_eq!(health.liveness(at_ms(129), A), Liveness::Unknown);

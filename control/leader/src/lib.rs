@@ -158,7 +158,7 @@ impl Leader {
         }
     }
 
-    /// The part that manages metad's own members. It has its own loop, because each poll queries every member.
+    /// Returns the part that manages metad's own members. It has its own loop, because each poll queries every member.
     pub const fn members(&mut self) -> &mut Members {
         &mut self.members
     }

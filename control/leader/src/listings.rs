@@ -25,7 +25,7 @@ use uuid::Uuid;
 /// One page of a list, and the cursor of the next page. `None` if the requested cursor is invalid.
 type Listed<T> = Option<(Vec<T>, String)>;
 
-/// Backups of a volume, with the bucket that they go to.
+/// Converts a volume's backup record for one bucket to its view.
 pub fn backup_view((bucket, backups): (&String, &Backups)) -> BackupView {
     BackupView {
         bucket: bucket.clone(),
@@ -52,7 +52,7 @@ impl LeaderView<'_> {
         self.health.liveness(self.now, Reporter::Server(id))
     }
 
-    /// The liveness of the store's server, or offline if the server is online and does not serve the store.
+    /// Returns the liveness of the store's server, or offline if the server is online and does not serve the store.
     pub(crate) fn store_liveness(&self, id: StoreId, server: ServerId) -> Liveness {
         let of_server = self.server_liveness(server);
         if of_server == Liveness::Online && self.health.is_faulted(self.now, server, id) {
@@ -84,7 +84,7 @@ impl LeaderView<'_> {
         Some((views.collect(), next))
     }
 
-    /// The server's report of the store, with a note if another server has a copy of its disk.
+    /// Returns the server's report of the store, with a note if another server has a copy of its disk.
     fn store_report(&self, id: StoreId, server: ServerId) -> Option<StoreReport> {
         let mut report = self.health.store(self.now, server, id)?;
         if report.note.is_empty()
@@ -156,13 +156,14 @@ impl LeaderView<'_> {
         Some((volumes.map(|(id, v)| self.volume(id, v)).collect(), next))
     }
 
-    /// All volumes that are not deleted.
+    /// Iterates over all volumes that are not deleted.
     fn live_volumes(&self) -> impl Iterator<Item = VolumeView> {
         let live = self.state.volumes.iter().filter(|(_, v)| !v.is_deleted());
         live.map(|(id, v)| self.volume(*id, v))
     }
 
-    /// The volumes with this name or id; all volumes if it is empty. Deleted volumes of the same name come last.
+    /// Returns the volumes with this name or ID, or all volumes if it is empty. Deleted volumes of the same name come
+    /// last.
     fn volumes_named(&self, name: &str) -> Vec<(VolumeId, &Volume)> {
         let all = &self.state.volumes;
         if name.is_empty() {
@@ -261,7 +262,7 @@ impl LeaderView<'_> {
         others.map(String::as_str).collect::<Vec<_>>().join(", ")
     }
 
-    /// `name`: empty for all, a volume, or `VOLUME@NAME`.
+    /// Lists snapshots. `name` is empty for all of them, the name of a volume, or `VOLUME@NAME`.
     pub fn snapshots(&self, name: &str, page: Page<'_>) -> Listed<SnapshotView> {
         let (volume, only) = match name.split_once('@') {
             Some((volume, only)) => (volume, Some(only)),
@@ -288,7 +289,8 @@ impl LeaderView<'_> {
         Some((views.collect(), next))
     }
 
-    /// A store that was reverted to an old image is shown as out of sync, even while it is still in the in-sync set.
+    /// Lists a volume's slices. A store that was reverted to an old image is shown as out of sync, even while it is
+    /// still in the in-sync set.
     fn slices(&self, volume: &Volume) -> Vec<SliceView> {
         let in_sync = &volume.isr - &volume.set_back;
         let joining: Vec<StoreId> = newcomers(volume).collect();
@@ -323,7 +325,8 @@ impl LeaderView<'_> {
         slices.collect()
     }
 
-    /// Whether a slice still lacks data of an instant restore, and its storaged cannot fetch it from the bucket.
+    /// Returns whether a slice still lacks data of an instant restore, and its storaged cannot fetch it from the
+    /// bucket.
     pub(crate) fn is_restore_blocked(&self, slice: &Slice, server: ServerId) -> bool {
         let report = self.health.reported_store(server, slice.store.disk());
         report.is_some_and(|r| {
@@ -357,7 +360,7 @@ impl LeaderView<'_> {
         self.health.running().map(|r| self.resilver(r)).collect()
     }
 
-    /// Oldest first.
+    /// Returns the ended resilvers, oldest first.
     pub fn ended_resilvers(&self) -> Vec<ResilverView> {
         self.health.history().map(|r| self.resilver(r)).collect()
     }
@@ -370,8 +373,8 @@ impl LeaderView<'_> {
         }
     }
 
-    /// The stores that must get no new replicas: faulted, above the high-water mark, or on a server that does not
-    /// report.
+    /// Returns the stores that must get no new replicas: faulted, above the high-water mark, or on a server that does
+    /// not report.
     pub fn avoid(&self) -> BTreeSet<StoreId> {
         let high_water = self.state.space_limits().high_water_percent;
         let full = self.health.full_stores(high_water);
@@ -383,14 +386,14 @@ impl LeaderView<'_> {
             .collect()
     }
 
-    /// The stores of servers that are suspect or offline.
+    /// Iterates over the stores of servers that are suspect or offline.
     pub(crate) fn silent(&self) -> impl Iterator<Item = StoreId> {
         let stores = self.state.stores.iter();
         let silent = stores.filter(|(_, s)| self.server_liveness(s.server) >= Liveness::Suspect);
         silent.map(|(id, _)| *id)
     }
 
-    /// The size of the largest volume with these settings that can be placed.
+    /// Returns the size of the largest volume with these settings that can be placed.
     pub fn room(&self, new: &NewVolume) -> Result<u64, Refusal> {
         let fits = |size_bytes: u64| {
             let new = NewVolume {
@@ -481,7 +484,7 @@ mod test {
     use shardmap::units::Moment;
 
     #[test]
-    fn a_store_that_was_set_back_is_not_called_in_sync() {
+    fn a_reverted_store_is_not_listed_as_in_sync() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         let store = StoreId(2);
@@ -494,7 +497,7 @@ mod test {
     }
 
     #[test]
-    fn the_room_for_a_volume_is_taken_and_not_a_shard_more() {
+    fn the_largest_reported_size_fits_and_one_more_shard_does_not() {
         let mut it = Cluster0::with_servers(3);
         let kind = control_state::fixtures::volume("v");
         let health = Health::new(10, 30);
@@ -516,9 +519,9 @@ mod test {
         assert_eq!(view(&it.state, &health, 0).room(&four), Ok(0));
     }
 
-    /// Its server serves another one: the disk is missing.
+    /// The server reports only its other store, so this disk is missing.
     #[test]
-    fn a_store_that_its_server_does_not_speak_of_gets_nothing_new() {
+    fn a_store_that_its_server_does_not_report_gets_no_new_slices() {
         let mut it = Cluster0::with_servers(3);
         it.run(control_state::fixtures::store(4, 1));
         let mut health = Health::new(10, 30);
@@ -545,7 +548,7 @@ mod test {
     }
 
     #[test]
-    fn a_uuid_is_never_taken_for_a_name_and_a_name_not_for_an_id() {
+    fn a_lookup_prefers_a_uuid_to_a_name_and_a_name_to_an_id() {
         let all = BTreeMap::from([(1, "2"), (2, "other"), (3, "other"), (4, "uuid-3")]);
         let found = |wanted: &str| {
             let is_uuid = |(id, _): &(&i32, &&str)| format!("uuid-{id}") == wanted;

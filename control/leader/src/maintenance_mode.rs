@@ -7,7 +7,8 @@ use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId};
 use std::collections::BTreeSet;
 
-/// The most slices that one command lists as unreadable. Together with all servers they fit into a log entry of 64 KiB.
+/// The maximum number of slices that one command lists as unreadable. Together with all servers they fit into a log
+/// entry of 64 KiB.
 pub(crate) const UNREADABLE_MAX: usize = 4096;
 
 impl LeaderView<'_> {
@@ -23,8 +24,9 @@ impl LeaderView<'_> {
         ends.collect()
     }
 
-    /// The servers and slices that do not count when `server` enters maintenance mode. If there are more than `slices_max`
-    /// such slices, their servers are listed instead. That can refuse a safe request, but never admits an unsafe one.
+    /// Returns the servers and slices that do not count when `server` enters maintenance mode. If there are more than
+    /// `slices_max` such slices, their servers are listed instead. That can refuse a safe request, but never admits an
+    /// unsafe one.
     pub(crate) fn unavailable_beside(
         &self,
         server: ServerId,
@@ -41,8 +43,9 @@ impl LeaderView<'_> {
         (servers, BTreeSet::new())
     }
 
-    /// The slices of a server's volumes that cannot be read although their own server is online: the store is faulted, or an
-    /// instant restore cannot reach its bucket. Empty below level 13, where the command cannot carry them.
+    /// Returns the slices of a server's volumes that cannot be read although their own server is online: the store is
+    /// faulted, or an instant restore cannot reach its bucket. Empty below level 13, where the command cannot carry
+    /// them.
     fn unreadable_beside(&self, server: ServerId) -> BTreeSet<Nsid> {
         let state = self.state;
         if state.level() < Level(13) {
@@ -65,7 +68,7 @@ impl LeaderView<'_> {
         beside.copied().filter(is_unreadable).collect()
     }
 
-    /// The servers that are suspect or offline, or have not reported to this leader yet.
+    /// Returns the servers that are suspect or offline, or have not reported to this leader yet.
     fn servers_not_online(&self) -> BTreeSet<ServerId> {
         let servers = self.state.servers.keys().copied();
         servers
@@ -84,7 +87,7 @@ mod test {
     use control_state::{Reply, VolumeChange};
     use shardmap::units::{Moment, StoreId};
 
-    /// Servers 1 and 2 are healthy, and server 3 reports this of its store.
+    /// Builds the leader's memory with servers 1 and 2 healthy, and with `third` as the report of server 3's store.
     fn health_with(third: &StoreReport) -> Health {
         let mut health = Health::new(10, 30);
         for id in 1..=3 {

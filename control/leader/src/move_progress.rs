@@ -1,4 +1,5 @@
-//! Detects moves that make no progress, whatever the cause, so that they do not occupy the slots of their stores.
+//! Detects moves that make no progress, whatever the cause, so that they do not count against their stores' limits of
+//! concurrent moves.
 
 use control_api::{Reporter, ResilverReport};
 use control_state::placement::moves::is_moving;
@@ -29,7 +30,7 @@ pub(crate) struct MoveProgress {
     moving: BTreeMap<VolumeId, Moving>,
 }
 
-/// The daemon that resilvers a volume.
+/// Returns the daemon that resilvers a volume.
 fn worker(volume: &Volume) -> Option<Reporter> {
     let host = volume.user().map(Reporter::Host);
     host.or(volume.maintenance.map(|m| Reporter::Server(m.server)))
@@ -100,7 +101,7 @@ mod test {
 
     const TARGET: StoreId = StoreId(4);
 
-    /// Two volumes that move to store 4. The first is attached on host 1.
+    /// Builds two volumes that move to store 4. The first is attached on host 1.
     fn two_moves(second_host: u32) -> (Cluster0, VolumeId) {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();

@@ -13,7 +13,7 @@ use shardmap::map::NOBODY;
 use shardmap::units::{Moment, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// The most moves that one round starts or finishes.
+/// The maximum number of moves that one round starts or finishes.
 const CHANGES_PER_ROUND: usize = 64;
 /// A move whose target has been offline for this long restarts on another store. A reboot or a hung disk takes less
 /// time, and waiting preserves what was copied.
@@ -25,7 +25,7 @@ const FULL_SHARE: u64 = 39;
 /// The same limit for metadata, which scattered writes exhaust first.
 const FULL_METADATA_PERCENT: u8 = 98;
 
-/// Whether a store has no free capacity for a joining replica.
+/// Returns whether a store has no free capacity for a joining replica.
 fn is_full(report: &StoreReport) -> bool {
     let free = report.size_bytes.saturating_sub(report.used_bytes);
     free < report.size_bytes / FULL_SHARE || report.metadata_percent >= FULL_METADATA_PERCENT
@@ -68,7 +68,8 @@ impl LeaderView<'_> {
         changes.take(CHANGES_PER_ROUND).collect()
     }
 
-    /// Whether a rebalance is in progress and need not wait for any store that could still give or take a replica.
+    /// Returns whether a rebalance is in progress and need not wait for any store that could still give or take a
+    /// replica.
     fn is_even(&self) -> bool {
         if !self.state.space_limits().even_out {
             return false;
@@ -79,8 +80,8 @@ impl LeaderView<'_> {
             && !volumes.any(|volume| volume.out_of_sync().any(|store| self.is_available(store)))
     }
 
-    /// The current moves, plus those that would follow from draining `empty`, from a rebalance, or from changing a
-    /// volume's replicas.
+    /// Lists the current moves, plus those that would follow from draining `empty`, from a rebalance, or from changing
+    /// a volume's replicas.
     pub fn moves(
         &self,
         empty: &BTreeSet<StoreId>,
@@ -138,15 +139,15 @@ impl LeaderView<'_> {
         }
     }
 
-    /// The stores whose liveness is this or worse. A faulted store is offline.
+    /// Returns the stores whose liveness is this or worse. A faulted store is offline.
     pub(crate) fn stores_from(&self, least: Liveness) -> BTreeSet<StoreId> {
         let stores = self.state.stores.iter();
         let found = stores.filter(|(id, store)| self.store_liveness(**id, store.server) >= least);
         found.map(|(id, _)| *id).collect()
     }
 
-    /// Volumes whose moves make no progress, and those of offline hosts. A host that died together with the previous leader
-    /// has never reported to this one.
+    /// Returns the volumes whose moves make no progress, and those of offline hosts. A host that died together with the
+    /// previous leader has never reported to this one.
     fn stalled(&self) -> BTreeSet<VolumeId> {
         let is_offline =
             |host| self.health.liveness(self.now, Reporter::Host(host)) == Liveness::Offline;
@@ -157,14 +158,15 @@ impl LeaderView<'_> {
         stalled.map(|(id, _)| *id).collect()
     }
 
-    /// Volumes whose host has been silent for long.
+    /// Returns the volumes whose host has stopped reporting and is offline.
     fn stranded(&self) -> BTreeSet<VolumeId> {
         let volumes = self.state.volumes.iter();
         let stranded = volumes.filter(|(_, v)| self.silent_host(v).is_some());
         stranded.map(|(id, _)| *id).collect()
     }
 
-    /// A host that has never reported to this leader does not count: it may be a client that sends no reports.
+    /// Returns the volume's host if it is offline. A host that has never reported to this leader does not count: it may
+    /// be a client that sends no reports.
     fn silent_host(&self, volume: &Volume) -> Option<HostId> {
         let host = volume.attachment?.host;
         let of = Reporter::Host(host);
@@ -172,7 +174,7 @@ impl LeaderView<'_> {
         (is_silent && self.health.has_reported(of)).then_some(host)
     }
 
-    /// The stores that have no free capacity for a joining replica.
+    /// Returns the stores that have no free capacity for a joining replica.
     pub(crate) fn full(&self) -> BTreeSet<StoreId> {
         let reports = self.health.stores().into_iter();
         let full = reports.filter(|(_, report)| is_full(report));
@@ -306,7 +308,7 @@ mod test {
     use control_state::{NewVolume, Standing, VolumeChange};
     use shardmap::units::ServerId;
 
-    /// Volumes 1 to 3 are to leave server 1, and the first two have begun to move to server 4.
+    /// Builds three volumes that must leave server 1. The first two have begun to move to server 4.
     fn two_running_moves() -> Cluster0 {
         let mut it = Cluster0::with_servers(3);
         for i in 1..=3 {
@@ -332,7 +334,8 @@ mod test {
         it
     }
 
-    /// Whether a leader that has tracked the moves for this long begins another one. Only the servers report to it.
+    /// Returns whether a leader that has tracked the moves for this long begins another one. Only the servers report to
+    /// it.
     fn begins_a_move(state: &State, after_ms: u64) -> bool {
         let mut health = Health::new(10, 30);
         for id in 1..=4 {
@@ -367,7 +370,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_is_full_when_its_space_is_used_up_or_its_metadata() {
+    fn a_store_is_full_when_its_space_or_its_metadata_is_used_up() {
         let is = |used_bytes, metadata_percent| {
             is_full(&StoreReport {
                 size_bytes: 1000,

@@ -9,7 +9,7 @@ use control_state::{Command, HostId, Refusal, RefusalCode, Volume};
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// The most volumes that one round reassigns.
+/// The maximum number of volumes that one round reassigns.
 const ASSIGNED_PER_ROUND: usize = 64;
 
 impl LeaderView<'_> {
@@ -77,9 +77,9 @@ impl LeaderView<'_> {
         Err(self.no_slice(volume, *first))
     }
 
-    /// The stores that an offline resilver of this volume does not wait for: those that are being replaced, and unreachable
-    /// ones that the volume is leaving anyway. A replaced store that keeps returning for a moment is not awaited either,
-    /// because every attempt might coincide with such a moment. It stays in sync if it answers.
+    /// Returns the stores that an offline resilver of this volume does not wait for: those that are being replaced, and
+    /// unreachable ones that the volume is leaving anyway. A replaced store that keeps returning for a moment is not
+    /// awaited either, because every attempt might coincide with such a moment. It stays in sync if it answers.
     pub(crate) fn not_awaited(&self, id: VolumeId) -> BTreeSet<StoreId> {
         let leaving = self
             .state
@@ -95,8 +95,8 @@ impl LeaderView<'_> {
             .collect()
     }
 
-    /// Whether a snapshot is pending and the in-sync stores that report meet the volume's minimum in every shard. The
-    /// storaged makes the actual decision, from the stores that answer it (rule H3).
+    /// Returns whether a snapshot is pending and the in-sync stores that report meet the volume's minimum in every
+    /// shard. The storaged makes the actual decision, from the stores that answer it (rule H3).
     fn can_snapshot_degraded(&self, volume: &Volume) -> bool {
         let map = &volume.map;
         let reports = |store: StoreId| volume.isr.contains(&store) && self.is_available(store);
@@ -107,7 +107,7 @@ impl LeaderView<'_> {
         volume.verified && volume.has_unfinished_snapshot() && map.round_there().all(has_minimum)
     }
 
-    /// The refusal for a target store that has not created its slice yet.
+    /// Returns the refusal for a target store that has not created its slice yet.
     fn no_slice(&self, volume: &Volume, store: StoreId) -> Refusal {
         let (name, on) = (&volume.name, self.state.store_name(store));
         let parent = volume.clone_of.filter(|of| {
@@ -125,9 +125,9 @@ impl LeaderView<'_> {
         Refusal::new(RefusalCode::NotReady, why, remedy)
     }
 
-    /// The hosts that may be using an unverified volume. After a restore of metad, a host may still use a device whose
-    /// attachment was lost. A storaged that opened the stores would fence it, so the leader waits for each host's
-    /// report.
+    /// Iterates over the hosts that may be using an unverified volume. After a restore of metad, a host may still use a
+    /// device whose attachment was lost. A storaged that opened the stores would fence it, so the leader waits for each
+    /// host's report.
     fn possible_users(&self, id: VolumeId, volume: &Volume) -> impl Iterator<Item = HostId> {
         let hosts = self.state.hosts.iter();
         let hosts = hosts.filter(|(_, host)| !volume.verified && !host.is_standard());
@@ -138,7 +138,7 @@ impl LeaderView<'_> {
         hosts.map(|(host, _)| *host).filter(may_use)
     }
 
-    /// What an unverified volume waits for after a restore of metad.
+    /// Returns what an unverified volume waits for after a restore of metad.
     pub(crate) fn doubt(&self, id: VolumeId, volume: &Volume) -> Option<VolumeDoubt> {
         if volume.verified {
             return None;
@@ -166,7 +166,7 @@ impl LeaderView<'_> {
         })
     }
 
-    /// Whether a store is not known to be silent or faulted.
+    /// Returns whether a store may be usable: its server is not suspect or offline, and has not reported it as faulted.
     pub(crate) fn is_available(&self, store: StoreId) -> bool {
         let server = self.state.store(store).map(|s| s.server);
         server.is_some_and(|server| {
@@ -201,7 +201,7 @@ impl LeaderView<'_> {
         reassigned.take(ASSIGNED_PER_ROUND).collect()
     }
 
-    /// The first server that reports and has an in-sync store.
+    /// Returns the first server that reports and has an in-sync store of the volume.
     fn successor(&self, volume: &Volume) -> Option<ServerId> {
         let stores = volume.isr.iter();
         let mut servers = stores.filter_map(|s| Some(self.state.store(*s)?.server));
@@ -252,7 +252,7 @@ mod test {
 
     /// A storaged works on one volume at a time, so a clone that can only wait would block its parent.
     #[test]
-    fn what_a_clone_begins_with_is_brought_up_to_date_first() {
+    fn a_parent_is_resilvered_before_its_clone() {
         const CLONE: VolumeId = VolumeId([9; 16]);
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();

@@ -1,7 +1,7 @@
-//! How long each store has been offline since it was last healthy.
+//! Tracks how long each store has been offline since it was last healthy.
 //!
-//! A store that returns for a moment is not healthy. Its outages add up until it has stayed online for a while and all its
-//! replicas are in sync, so a disk that fails again and again is replaced like one that stays offline.
+//! A store that returns for a moment is not healthy. Its outages add up until it has stayed online for a while and all
+//! its replicas are in sync, so a disk that fails again and again is replaced like one that stays offline.
 
 use shardmap::units::{Moment, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,7 +62,7 @@ impl Outages {
         began
     }
 
-    /// The stores that have returned after their replacement began, and have not recovered yet.
+    /// Iterates over the stores that have returned after their replacement began, and have not recovered yet.
     pub(crate) fn unstable(&self) -> impl Iterator<Item = StoreId> + '_ {
         let returned = self
             .0
@@ -71,13 +71,13 @@ impl Outages {
         returned.map(|(store, _)| *store)
     }
 
-    /// The stores that are offline now, each with the total length of its outages in nanoseconds.
+    /// Iterates over the stores that are offline now, each with the total length of its outages in nanoseconds.
     pub(crate) fn offline(&self, now: Moment) -> impl Iterator<Item = (StoreId, u64)> + '_ {
         let offline = self.0.iter().filter(|(_, outage)| outage.is_offline);
         offline.map(move |(store, _)| (*store, self.offline_ns(now, *store)))
     }
 
-    /// Zero if the store is online.
+    /// Returns the total length of a store's outages, or zero if it is online.
     pub(crate) fn offline_ns(&self, now: Moment, store: StoreId) -> u64 {
         let outage = self.0.get(&store).filter(|outage| outage.is_offline);
         outage.map_or(0, |outage| outage.earlier_ns + now.since_ns(outage.since))

@@ -5,7 +5,7 @@ use control_state::HostId;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use uuid::Uuid;
 
-/// Which part of a list is wanted.
+/// The requested page of a list.
 #[derive(Clone, Copy, Debug)]
 pub struct Page<'a> {
     /// The page starts after this id; empty for the first page.
@@ -15,7 +15,7 @@ pub struct Page<'a> {
 
 /// An id that can mark the end of a page.
 pub(crate) trait Cursor: Copy + Ord + ToString {
-    /// `None`: no such id.
+    /// Parses a cursor, or returns `None` if the text is not such an id.
     fn of(text: &str) -> Option<Self>;
 }
 
@@ -38,7 +38,7 @@ impl Cursor for VolumeId {
 }
 
 impl<'a> Page<'a> {
-    /// Everything.
+    /// One page with the whole list.
     pub const ALL: Page<'static> = Page {
         after: "",
         most: usize::MAX,
@@ -83,7 +83,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn pages_have_everything_once() {
+    fn the_pages_contain_every_entry_once() {
         let all: Vec<(StoreId, u32)> = (1..=10).map(|n| (StoreId(n * 3), n)).collect();
         for most in [1, 3, 5, 10, 99] {
             let (mut seen, mut after, mut pages) = (Vec::new(), String::new(), 0);
@@ -111,7 +111,7 @@ mod test {
     }
 
     #[test]
-    fn ids_come_back_from_their_text() {
+    fn ids_are_parsed_from_their_text() {
         fn comes_back<K: Cursor + std::fmt::Debug>(id: K) {
             assert_eq!(K::of(&id.to_string()), Some(id));
         }

@@ -38,7 +38,7 @@ pub(crate) fn track(health: &mut Health, state: &State, now: Moment) -> Vec<Even
     began.into_iter().map(Event::Replaced).collect()
 }
 
-/// Whether the earlier outages of an online store no longer count. Those of a cordoned store were planned.
+/// Returns whether the earlier outages of an online store no longer count. Those of a cordoned store were planned.
 fn has_recovered(state: &State, id: StoreId, online_ns: u64) -> bool {
     let store = state.stores.get(&id);
     if store.is_none_or(|store| state.standing_of(store) == Standing::Cordoned) {
@@ -57,7 +57,7 @@ fn has_recovered(state: &State, id: StoreId, online_ns: u64) -> bool {
 }
 
 impl LeaderView<'_> {
-    /// Stores whose server is silent, or does not serve them.
+    /// Returns the stores whose server has stopped reporting, or does not serve them.
     fn offline(&self) -> BTreeSet<StoreId> {
         let stores = self.state.stores.iter();
         let offline = stores.filter(|(id, s)| {
@@ -67,13 +67,13 @@ impl LeaderView<'_> {
         offline.map(|(id, _)| *id).collect()
     }
 
-    /// The stores whose timeout has expired.
+    /// Returns the stores whose replacement timeout has expired.
     pub(crate) fn replaced(&self) -> BTreeSet<StoreId> {
         let due = self.replaced_in_ns().into_iter().filter(|(_, ns)| *ns == 0);
         due.map(|(id, _)| id).collect()
     }
 
-    /// The time left until each offline store is replaced. Stores that are never replaced are omitted.
+    /// Returns the time left until each offline store is replaced. Stores that are never replaced are omitted.
     pub(crate) fn replaced_in_ns(&self) -> BTreeMap<StoreId, u64> {
         let after_ns = self.state.space_limits().replace_after_s * 1_000_000_000;
         if after_ns == 0 || self.state.level() < Level(12) || !stands(Mechanism::Replacement) {
@@ -101,7 +101,7 @@ impl LeaderView<'_> {
         offline.into_iter().map(left).collect()
     }
 
-    /// For each server with an offline store that holds slices, how long that has lasted; in ascending order.
+    /// Returns how long each server has had an offline store that holds slices, in ascending order.
     fn servers_offline_ns(&self, offline: &[(StoreId, ServerId, u64)]) -> Vec<u64> {
         let is_used = |id: StoreId| {
             let mut slices = self.state.slices.with(SliceMark::Store(id));
@@ -143,7 +143,7 @@ mod test {
         it
     }
 
-    /// The stores that are replaced `s` seconds after these went offline.
+    /// Returns the stores that are replaced `s` seconds after these went offline.
     fn replaced(state: &State, offline: &[u32], s: u64) -> BTreeSet<StoreId> {
         let mut health = Health::new(10, 30);
         health.outages.observe(Moment(0), &stores(offline));
@@ -163,7 +163,7 @@ mod test {
 
     /// The leader notices servers that lose the network together a few seconds apart.
     #[test]
-    fn servers_are_offline_together_if_one_goes_while_the_other_is_waited_for() {
+    fn outages_that_begin_within_one_timeout_count_as_simultaneous() {
         let it = lab();
         let at = |s: u64| Moment(0).plus_ms(s * 1000);
         let in_s = |second_went_s, s| {
@@ -182,7 +182,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_cordoned_stays_and_so_does_everything_if_replacement_is_off() {
+    fn no_store_is_replaced_if_it_is_cordoned_or_replacement_is_disabled() {
         let mut it = lab();
         let cordon = |server| Command::SetServerStanding {
             server: ServerId(server),
@@ -212,7 +212,7 @@ mod test {
         LeaderView { state, health, now }.replaced_in_ns()[&StoreId(2)] / 1_000_000_000
     }
 
-    /// These servers report, and the leader then checks for outages.
+    /// Lets these servers report, and then lets the leader check for outages.
     fn report(health: &mut Health, state: &State, now: Moment, servers: &[u32]) -> Vec<Event> {
         for server in servers {
             let report = Report {

@@ -9,7 +9,7 @@ use shardmap::level::Level;
 use shardmap::units::{Generation, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// The most snapshots that one round drops.
+/// The maximum number of snapshots that one round drops.
 const DROPPED_PER_ROUND: usize = 64;
 
 impl LeaderView<'_> {
@@ -25,7 +25,7 @@ impl LeaderView<'_> {
         drops.collect()
     }
 
-    /// The command that the leader proposes in place of a snapshot's deletion, if any.
+    /// Returns the command that the leader proposes in place of a snapshot's deletion, if any.
     ///
     /// A daemon deletes a retained snapshot again when it finds that a store has dropped it, which can happen after a
     /// restore of metad. No resilver to that store can start until the retention ends, so it ends at once.
@@ -44,7 +44,7 @@ impl LeaderView<'_> {
         })
     }
 
-    /// The command that replaces a snapshot's deletion if a resilver needs the snapshot.
+    /// Returns the command that replaces a snapshot's deletion if a resilver needs the snapshot.
     fn deferred_deletion(&self, id: VolumeId, snapshot: Generation) -> Option<Command> {
         let volume = self.state.volumes.get(&id)?;
         let copying = self.health.resilver_generation(self.now, id)?;
@@ -74,13 +74,14 @@ impl LeaderView<'_> {
     }
 }
 
-/// A resilver reads one generation, and compares it with the preceding snapshot.
+/// Returns whether a resilver needs a snapshot. It reads one generation, and compares it with the preceding snapshot.
 fn needs(volume: &Volume, copying: Generation, snapshot: Generation) -> bool {
     let before = volume.generations().complete().rfind(|s| *s < copying);
     snapshot == copying || Some(snapshot) == before
 }
 
-/// Nothing is retained on a full store, because the operator deletes snapshots there to free space.
+/// Returns whether a volume may retain snapshots for a resilver. Nothing is retained on a full store, because the
+/// operator deletes snapshots there to free space.
 fn may_retain(volume: &Volume, full: &BTreeSet<StoreId>) -> bool {
     let is_full = |(_, store): (u16, StoreId)| full.contains(&store.disk());
     volume.out_of_sync().next().is_some() && !volume.map.seats().any(is_full)

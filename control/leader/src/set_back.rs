@@ -97,7 +97,7 @@ mod test {
     }
 
     #[test]
-    fn of_stores_that_were_all_set_back_the_last_one_that_asks_is_answered() {
+    fn if_all_stores_were_reverted_their_reports_are_accepted_once_all_have_reported() {
         let mut it = Cluster0::with_servers(3);
         it.ready_volume();
         let mut health = Health::new(10, 30);

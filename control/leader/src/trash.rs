@@ -5,7 +5,7 @@ use crate::LeaderView;
 use control_state::{Command, Phase};
 use shardmap::canary::{Mechanism, stands};
 
-/// The most volumes that one round deletes.
+/// The maximum number of volumes that one round deletes.
 const DELETED_PER_ROUND: usize = 64;
 
 impl LeaderView<'_> {

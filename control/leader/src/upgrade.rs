@@ -1,4 +1,4 @@
-//! Which programs support which level, and whether the cluster may use the next one.
+//! Tracks which programs support which level, and decides whether the cluster may be upgraded to the next one.
 //!
 //! A daemon states its level when it connects. A program that states none supports the first level only.
 
@@ -11,33 +11,33 @@ use uuid::Uuid;
 /// The program at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
-    /// Name and version, as `storaged/0.1.0`.
+    /// Its name and version, such as `storaged/0.1.0`.
     pub name: String,
-    /// The newest level it knows.
+    /// The newest level that it supports.
     pub knows: Level,
 }
 
 impl Program {
-    /// `knows`: 0 if it says nothing of levels.
+    /// Describes a connected program. `knows` is 0 if the program did not state a level.
     pub fn new(name: String, knows: u16) -> Self {
         let knows = Level(knows).max(Level::FIRST);
         Self { name, knows }
     }
 
-    /// Whether it is one of those that every server and host has.
+    /// Returns whether the program is storaged or clientd, as opposed to a tool.
     pub fn is_daemon(&self) -> bool {
         let (program, _) = self.name.split_once('/').unwrap_or((&self.name, ""));
         matches!(program, "storaged" | "clientd")
     }
 }
 
-/// The level at which a new cluster starts: the highest one that all its members support.
+/// Returns the level at which a new cluster starts: the highest one that all its members support.
 pub fn first_level(members: &[ProgramView]) -> Level {
     let known = members.iter().map(|m| m.knows.unwrap_or(Level::FIRST));
     known.min().unwrap_or(Level::FIRST)
 }
 
-/// Refuses daemons that do not know the cluster's level: they would misunderstand what they are told.
+/// Refuses a daemon that does not support the cluster's level, because it would misinterpret the answers.
 pub fn check_program(level: Level, of: &Program, question: &Question) -> Result<(), Refusal> {
     if of.knows >= level || !is_of_daemon(question) {
         return Ok(());
@@ -49,7 +49,8 @@ pub fn check_program(level: Level, of: &Program, question: &Question) -> Result<
     ))
 }
 
-/// Whether only daemons ask this. `Attach` is included because an older clientd ignores the newer fields of a grant.
+/// Returns whether only daemons send this request. `Attach` is included because an older clientd ignores the newer
+/// fields of a grant.
 const fn is_of_daemon(question: &Question) -> bool {
     matches!(
         question,
@@ -67,7 +68,7 @@ const fn is_of_daemon(question: &Question) -> bool {
 }
 
 impl LeaderView<'_> {
-    /// Whether a daemon has not said yet what it knows, and may be about to.
+    /// Returns whether some daemon has not reported its level to this leader yet, and may be about to.
     pub fn expects_reports(&self) -> bool {
         let servers = self.state.servers.keys().copied().map(Reporter::Server);
         let hosts = self.state.hosts.iter().filter(|(_, h)| !h.is_standard());

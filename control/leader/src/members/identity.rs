@@ -6,16 +6,16 @@ use uuid::Uuid;
 /// The cluster, lineage and incarnation in which a member takes part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Nil: none.
+    /// The cluster's UUID, or nil if the member has no cluster.
     pub cluster: Uuid,
-    /// Which history, from 1.
+    /// The lineage, starting at 1.
     pub lineage: u16,
     /// The incarnation: it increases when the member restarts with an empty directory.
     pub life: u16,
 }
 
 impl Place {
-    /// At the beginning of a cluster.
+    /// Returns the identity of a founding member of a cluster.
     pub const fn first(cluster: Uuid) -> Self {
         Self {
             cluster,
@@ -28,7 +28,7 @@ impl Place {
 /// Member ids fit in this many bits.
 const BITS: u32 = 48;
 
-/// The Raft id of an incarnation. That of the first one equals the member id.
+/// Returns the Raft id of an incarnation. That of the first one equals the member id.
 pub const fn id_of(member: u64, life: u16) -> u64 {
     member | (life as u64) << BITS
 }
@@ -41,7 +41,7 @@ pub const fn life_of(id: u64) -> u16 {
     (id >> BITS) as u16
 }
 
-/// Whether a message is addressed to this id. Releases before level 12 name no receiver, and know only first
+/// Returns whether a message is addressed to this id. Releases before level 12 name no receiver, and know only first
 /// incarnations.
 pub const fn is_for(receiver: u64, id: u64) -> bool {
     receiver == id || (receiver == 0 && life_of(id) == 0)
@@ -52,7 +52,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_member_is_another_one_in_each_life() {
+    fn each_incarnation_of_a_member_has_its_own_raft_id() {
         for (member, life) in [(1, 0), (3, 1), (100_000, u16::MAX)] {
             let id = id_of(member, life);
             assert_eq!((member_of(id), life_of(id)), (member, life));

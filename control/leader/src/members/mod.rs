@@ -90,13 +90,13 @@ pub struct Evaluated {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Poll {
-    /// By id.
+    /// The members, ordered by id.
     pub members: Vec<Evaluated>,
     pub step: Option<Step>,
 }
 
 impl Poll {
-    /// Whether a change is in progress, so that the next poll should come early.
+    /// Returns whether a change is in progress, so that the next poll should come early.
     pub fn is_busy(&self) -> bool {
         let learns = |m: &Evaluated| matches!(m.state, MemberState::Learns(_));
         self.step.is_some() || self.members.iter().any(learns)
@@ -136,7 +136,7 @@ impl Members {
         self.led_since = now;
     }
 
-    /// When this term began.
+    /// Returns when this term began.
     pub const fn led_since(&self) -> Moment {
         self.led_since
     }
@@ -271,7 +271,7 @@ impl Members {
         (MemberState::Empty(0), Some(Step::Adopt(at, life)))
     }
 
-    /// A learner replaces its previous incarnations, `others`, once it has caught up.
+    /// Evaluates a learner. It replaces its previous incarnations, `others`, once it has caught up.
     fn evaluate_learner(&mut self, seen: &Seen, id: u64, others: &BTreeSet<u64>) -> Evaluation {
         let goal = *self.goals.entry(id).or_insert(seen.last_index);
         let has = seen.matched.get(&id).copied().unwrap_or_default();
@@ -303,7 +303,7 @@ impl Members {
 const OLD_DIRECTORY: &str = "has an old data directory, of before it was taken in anew or removed; move the directory away \
     and start metad again";
 
-/// Why the process that answers cannot be this member, and the remedy.
+/// Returns why the process that answers cannot be this member, and the remedy.
 fn unfit(
     seen: &Seen,
     (member, address): (u64, &str),
@@ -389,7 +389,8 @@ fn drop_former(seen: &Seen, member: u64, others: BTreeSet<u64>) -> Option<Step> 
     (!others.is_empty()).then_some(Step::Forget(others))
 }
 
-/// A leader does not remove itself. It transfers leadership, and the next leader removes it.
+/// Returns the step that installs these voters. A leader does not remove itself: it transfers leadership, and the next
+/// leader removes it.
 fn vote(seen: &Seen, voters: BTreeSet<u64>, news: String) -> Step {
     if voters.contains(&seen.us) {
         Step::Vote(voters, Some(news))

@@ -11,7 +11,8 @@ pub const SEATS: usize = 8;
 /// How many lineages a restore skips. Members may have started them after the backup, without any bucket recording it.
 pub const LINEAGES_SKIPPED: u16 = 64;
 
-/// The first lineage after `after` that a member may start. Members with different seats never start the same one.
+/// Returns the first lineage after `after` that a member may start. Members with different seats, which are residues
+/// modulo `SEATS`, never start the same one.
 pub fn lineage_after(after: u16, seat: usize) -> Option<u16> {
     let mut later = after.saturating_add(1)..=u16::MAX;
     later.find(|lineage| usize::from(*lineage) % SEATS == seat % SEATS)
@@ -39,8 +40,9 @@ pub fn majority_left(
     Some((there(newest), newest.len()))
 }
 
-/// Selects the lineages that a member may start. The seat depends on the id alone, because configurations differ after
-/// membership changes. Only if the initial ids collide does it depend on the position in the list.
+/// Returns a member's seat, which selects the lineages that it may start. The seat depends on the id alone, because
+/// configurations differ after membership changes. Only if the initial ids collide does it depend on the position in
+/// the list.
 pub fn seat(us: u64, members: &[MemberAddress]) -> usize {
     let of = |id: u64| usize::try_from((id - 1) % SEATS as u64).expect("less than that");
     let seats: BTreeSet<usize> = members.iter().map(|m| of(m.id)).collect();
@@ -50,7 +52,7 @@ pub fn seat(us: u64, members: &[MemberAddress]) -> usize {
     members.iter().filter(|m| m.id < us).count()
 }
 
-/// An incarnation number above `ours` and above those of all these ids.
+/// Returns an incarnation number above `ours` and above those of all these ids.
 pub fn next_life(ids: impl IntoIterator<Item = u64>, ours: u16) -> u16 {
     let lives = ids.into_iter().map(life_of);
     lives.fold(ours, u16::max).saturating_add(1)

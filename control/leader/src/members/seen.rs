@@ -5,7 +5,7 @@ use control_api::{Doubt, MemberAddress, MemberFacts, Stage};
 use control_state::MemberWish;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All ids are Raft ids, except in `wishes` and `listed`.
+/// The input of a membership poll. All ids are Raft ids, except in `wishes` and `listed`.
 #[derive(Clone, Debug)]
 pub struct Seen {
     /// The leader's own id.
@@ -29,7 +29,7 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// The desired members and their addresses. A request overrides the current membership, which overrides the
+    /// Returns the desired members and their addresses. A request overrides the current membership, which overrides the
     /// configuration file.
     pub fn wanted(&self) -> BTreeMap<u64, String> {
         let listed = self.listed.iter().map(|m| (m.id, m.address.clone()));
@@ -49,13 +49,13 @@ impl Seen {
         wanted
     }
 
-    /// The addresses that a poll queries.
+    /// Returns the addresses that a poll queries.
     pub fn addresses(&self) -> BTreeSet<String> {
         let there = self.nodes.values().cloned();
         there.chain(self.wanted().into_values()).collect()
     }
 
-    /// The Raft ids of the member's incarnations that are still in the membership.
+    /// Iterates over the Raft ids of the member's incarnations that are still in the membership.
     pub fn ids_of(&self, member: u64) -> impl Iterator<Item = u64> {
         let ids = self.nodes.keys().copied();
         ids.filter(move |id| member_of(*id) == member)
@@ -75,14 +75,14 @@ impl Seen {
         voters.filter(|id| !ids.contains(id)).collect()
     }
 
-    /// The member's highest incarnation so far. None up to this one may be added again.
+    /// Returns the member's highest incarnation so far. None up to this one may be added again.
     pub fn last_life_of(&self, member: u64) -> u16 {
         let over = self.wishes.get(&member).map_or(0, |wish| wish.over);
         self.ids_of(member).map(life_of).fold(over, u16::max)
     }
 
-    /// The value of [`MemberWish::over`] for this request. A directory that was initialized at another address and has
-    /// not answered since must not return as the incarnation that the new one gets.
+    /// Returns the value of [`MemberWish::over`] for this request. A directory that was initialized at another address
+    /// and has not answered since must not return as the incarnation that the new one gets.
     pub fn over_with(&self, member: u64, address: &str) -> u16 {
         let now = self.wanted().remove(&member).unwrap_or_default();
         if now == address {
@@ -91,14 +91,14 @@ impl Seen {
         self.newest_life().saturating_add(1)
     }
 
-    /// The highest incarnation of all members, so the next one is unused.
+    /// Returns the highest incarnation of all members, so the next one is unused.
     pub fn newest_life(&self) -> u16 {
         let there = self.nodes.keys().map(|id| life_of(*id));
         let over = self.wishes.values().map(|wish| wish.over);
         there.chain(over).fold(self.place.life, u16::max)
     }
 
-    /// Whether this id answers and has its data.
+    /// Returns whether this id answers and has its data.
     pub fn answers(&self, id: u64) -> bool {
         let facts = self.nodes.get(&id).and_then(|at| self.answers.get(at));
         let is_it = |facts: &MemberFacts| {
@@ -109,7 +109,7 @@ impl Seen {
         id == self.us || facts.is_some_and(is_it)
     }
 
-    /// Whether a quorum of these voters answers.
+    /// Returns whether a quorum of these voters answers.
     pub fn can_go_on(&self, voters: &BTreeSet<u64>) -> bool {
         let there = voters.iter().filter(|id| self.answers(**id)).count();
         there > voters.len() / 2

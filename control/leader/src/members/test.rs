@@ -1,5 +1,5 @@
-//! Cases, and random histories: members lose their directories, leaders die between any two steps, and wishes change
-//! meanwhile.
+//! Tests of membership changes: individual cases, and random histories in which members lose their directories, leaders
+//! die between any two steps, and the operator's requests change.
 
 mod world;
 
@@ -12,7 +12,7 @@ use world::{MEMBERS, World};
 
 const CLUSTER: Uuid = Uuid::from_u128(1);
 const REJOIN_AFTER_MS: u64 = 60_000;
-/// Histories that are recorded, and what happens in each.
+/// The number of recorded histories, and the number of steps in each.
 const RECORDED: usize = 24;
 const RECORDED_HAPPENINGS: usize = 100;
 
@@ -37,7 +37,7 @@ fn facts(id: u64, stage: Stage, life: u16) -> MemberFacts {
     }
 }
 
-/// Three members that are well, seen by the first.
+/// Builds the first member's view of three healthy members.
 fn three() -> Seen {
     let all = || 1..=3;
     Seen {
@@ -83,7 +83,7 @@ fn healthy_members_need_no_step() {
 }
 
 #[test]
-fn an_emptied_member_is_taken_in_after_a_while_as_another_one() {
+fn an_emptied_member_is_admitted_as_a_new_incarnation_after_a_delay() {
     let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     seen.answers.insert(at(3), facts(3, Stage::Blank, 0));
@@ -112,7 +112,7 @@ fn an_emptied_member_is_taken_in_after_a_while_as_another_one() {
         (state(&look, 3), look.step.clone()),
         (&MemberState::Learns(60), None)
     );
-    // What has come since does not count.
+    // The learner need not have the entries that were written since it was first seen.
     (seen.last_index, _) = (130, seen.matched.insert(id, 100));
     let Some(Step::Vote(voters, Some(news))) = members.poll(later, &seen).step else {
         panic!("it has everything")
@@ -122,13 +122,13 @@ fn an_emptied_member_is_taken_in_after_a_while_as_another_one() {
 }
 
 #[test]
-fn a_directory_that_is_put_back_in_time_goes_on() {
+fn a_directory_that_is_restored_in_time_stays_a_member() {
     let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
-    seen.nodes.insert(id_of(3, 1), at(3)); // it was being taken in
+    seen.nodes.insert(id_of(3, 1), at(3)); // it was being admitted
     let step = members.poll(Moment(0), &seen).step;
     assert_eq!(step, Some(Step::Forget([id_of(3, 1)].into())));
-    // Once it was, it is too late.
+    // Once the new incarnation votes, the old directory is refused.
     seen.voters = vec![[1, 2, id_of(3, 1)].into()];
     seen.nodes.remove(&3);
     let look = members.poll(Moment(0), &seen);
@@ -168,7 +168,7 @@ fn a_member_moves_with_its_directory_or_without() {
 }
 
 #[test]
-fn a_directory_moves_and_is_not_copied() {
+fn a_directory_may_be_moved_but_not_copied() {
     let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     let there = facts(3, Stage::Running, 0);
@@ -187,7 +187,7 @@ fn a_directory_moves_and_is_not_copied() {
     let refused = may_come(&seen, (3, "new:1"), Some(&copy)).unwrap_err();
     assert!(refused.to_string().contains("also runs"), "{refused}");
 
-    // The first one is stopped; the copy is of before it was.
+    // The original is stopped, and the copy was made before that.
     seen.answers.remove(&at(3));
     assert_eq!(members.poll(Moment(0), &seen).step, redirect);
     let older = MemberFacts {
@@ -202,7 +202,7 @@ fn a_directory_moves_and_is_not_copied() {
 }
 
 #[test]
-fn a_wish_of_long_ago_does_not_say_that_a_directory_is_lost() {
+fn an_old_request_does_not_declare_a_directory_lost() {
     let mut members = Members::new(REJOIN_AFTER_MS);
     let mut seen = three();
     let well = facts(3, Stage::Running, 0);
@@ -252,7 +252,7 @@ fn a_member_is_not_removed_while_the_quorum_needs_it() {
     let look = members.poll(Moment(0), &seen);
     assert!(matches!(look.step, Some(Step::Vote(voters, _)) if voters == [1, 2].into()));
 
-    // We go last.
+    // The leader is removed last.
     wish(&mut seen, 1, "");
     assert!(matches!(
         members.poll(Moment(0), &seen).step,
@@ -271,7 +271,7 @@ fn a_member_is_not_removed_while_the_quorum_needs_it() {
 }
 
 #[test]
-fn strangers_are_named() {
+fn a_process_with_the_wrong_id_or_cluster_is_reported() {
     let mut seen = three();
     seen.answers.insert(at(2), facts(3, Stage::Running, 0));
     let other = MemberFacts {
@@ -345,17 +345,17 @@ enum Happening {
     Elect(u64),
     /// A member goes offline, or returns.
     Switch(u64),
-    /// A directory is lost, or the one of before turns up again.
+    /// A directory is lost, or the previous one is restored.
     Lose(u64),
     PutBack(u64),
-    /// Disks go to another machine of the same member.
+    /// A member's disks move to its other machine.
     Swap(u64),
-    /// What people want.
+    /// The operator adds a member at one of its addresses, or removes it.
     Want(u64, usize),
     Dismiss(u64),
-    /// One goes on alone.
+    /// One member recovers the cluster alone (`--recover`).
     Recover(u64),
-    /// An image goes to a bucket; all are lost, and one begins with it.
+    /// A metadata backup is uploaded; or all members are lost, and one is restored from the backup.
     Ship,
     LoseAll(u64),
 }
@@ -404,14 +404,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_nothing_committed_is_lost_and_wishes_come_true(
+    fn no_committed_entry_is_lost_and_all_requests_take_effect(
         history in proptest::collection::vec(any_happening(), 1..80),
     ) {
         world_after(World::begin(None), history).settle();
     }
 }
 
-/// `cargo xtask trace` follows them in `tla/TraceMembers.tla`.
+/// `cargo xtask trace` checks the recorded histories against `tla/TraceMembers.tla`.
 #[test]
 fn runs_of_members_are_recorded() {
     let mut runner = TestRunner::deterministic();
@@ -420,7 +420,7 @@ fn runs_of_members_are_recorded() {
     for member in (1..=3).cycle().take(RECORDED) {
         let mut world = World::begin(Some(Vec::new()));
         if member > 1 {
-            // Its disk goes to its other machine, and people say so.
+            // Its disk moves to its other machine, and the operator announces the new address.
             world.swap(member);
             world.want(member, 1);
         }

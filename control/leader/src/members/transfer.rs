@@ -7,7 +7,7 @@ use super::{Seen, member_of};
 use control_state::{Refusal, RefusalCode};
 use std::collections::BTreeSet;
 
-/// The most voters of which two are a quorum.
+/// The largest number of voters of which two are a quorum.
 const VOTERS_MAX: usize = 3;
 
 /// Chooses the next leader, or checks that the requested member can lead.

@@ -1,4 +1,4 @@
-//! Which deleted snapshots are kept for a copy, and for how long.
+//! Tests which deleted snapshots are retained for a resilver, and for how long.
 
 use crate::LeaderView;
 use crate::fixtures::first_report;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 const HOUR_S: u64 = 3_600;
 
-/// A volume with the snapshots 1 to 4, and a leader that has heard nothing yet.
+/// A volume with the snapshots 1 to 4, and a leader that has received no reports yet.
 struct Lab {
     it: Cluster0,
     health: Health,
@@ -71,7 +71,7 @@ impl Lab {
         self.report(Reporter::Host(HostId(1)), contents);
     }
 
-    /// As the leader does it.
+    /// Deletes snapshots, with the substitutions that the leader makes.
     fn delete(&mut self, snapshots: &[u32]) {
         for snapshot in snapshots {
             let later = self.view().instead_of_deletion(VOL, Generation(*snapshot));
@@ -80,7 +80,7 @@ impl Lab {
         }
     }
 
-    /// The snapshots that stores are to have when the leader looks so many seconds later.
+    /// Advances time by `s` seconds, drops the unneeded snapshots, and returns those that the stores should still have.
     fn after(&mut self, s: u64) -> Vec<u32> {
         self.now = self.now.plus_ms(s * 1000);
         for (volume, generation) in self.view().unneeded() {
@@ -94,7 +94,7 @@ impl Lab {
 }
 
 #[test]
-fn the_snapshot_that_a_store_is_given_and_the_one_before_stay_until_it_has_gone_on() {
+fn the_snapshot_being_copied_and_its_predecessor_stay_until_the_resilver_moves_on() {
     let mut lab = Lab::degraded();
     lab.copies(3);
     lab.delete(&[1, 2, 3, 4]);
@@ -113,7 +113,7 @@ fn the_snapshot_that_a_store_is_given_and_the_one_before_stay_until_it_has_gone_
 }
 
 #[test]
-fn a_copy_that_says_nothing_is_waited_for_a_while_and_by_a_new_leader_anew() {
+fn an_unreported_resilver_times_out_and_a_new_leader_restarts_the_timeout() {
     let mut lab = Lab::degraded();
     lab.copies(1);
     lab.delete(&[1]);
@@ -137,7 +137,7 @@ fn a_retained_snapshot_that_a_daemon_deletes_again_is_dropped_at_once() {
 }
 
 #[test]
-fn nothing_is_kept_on_a_full_store() {
+fn nothing_is_retained_on_a_full_store() {
     let mut lab = Lab::degraded();
     lab.copies(2);
     lab.delete(&[1]);
@@ -157,7 +157,7 @@ fn nothing_is_kept_on_a_full_store() {
 }
 
 #[test]
-fn nothing_is_kept_without_a_copy_nor_before_the_upgrade_is_finished() {
+fn nothing_is_retained_without_a_resilver_or_before_the_upgrade_is_finished() {
     let mut replicated = Lab::new(Level::NEWEST, &[1, 2, 3]);
     let mut old = Lab::new(Level::FIRST, &[1, 2]);
     replicated.copies(1);
@@ -168,7 +168,7 @@ fn nothing_is_kept_without_a_copy_nor_before_the_upgrade_is_finished() {
 }
 
 #[test]
-fn what_a_clone_shows_stays_whatever_copies_need() {
+fn the_snapshot_of_a_clone_is_retained_regardless_of_resilvers() {
     let mut lab = Lab::degraded();
     let generation = Generation(1);
     let made = lab.it.run(Command::CreateClone {

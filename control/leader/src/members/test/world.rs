@@ -1,5 +1,5 @@
-//! Members with directories that can be lost, and a log that is committed as Raft does it: by a majority of each set of
-//! voters. Consensus itself is assumed to work; its membership is under test.
+//! A model of metad's members, whose directories can be lost. An entry is committed as in Raft, by a majority of each
+//! set of voters. Consensus itself is assumed to work, and only the membership changes are under test.
 
 use super::{CLUSTER, REJOIN_AFTER_MS};
 use crate::members::{LINEAGES_SKIPPED, lineage_after};
@@ -13,18 +13,18 @@ use shardmap::units::Moment;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// Members that there can be; the first three begin.
+/// The maximum number of members. The cluster starts with the first three.
 pub(super) const MEMBERS: u64 = 5;
-/// Looks in which everything must have come to its end when nothing happens any more.
+/// The number of polls within which all changes must finish once the history has ended.
 const LOOKS_MAX: usize = 200;
 
-/// What a member has on its disk.
+/// A member's data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Directory {
-    /// `None`: it is empty.
+    /// The incarnation, or `None` if the directory is empty.
     life: Option<u16>,
     lineage: u16,
-    /// Up to this entry.
+    /// The index of its last log entry.
     has: u64,
 }
 
@@ -33,7 +33,7 @@ struct Machine {
     member: u64,
     is_up: bool,
     directory: Directory,
-    /// What was lost, and may turn up.
+    /// A lost directory that may be restored later.
     lost: Option<Directory>,
 }
 
@@ -42,18 +42,18 @@ impl Machine {
         self.directory.life.map(|life| id_of(self.member, life))
     }
 
-    /// Just adopted. The operator neither saves nor moves such a directory.
+    /// Returns whether the directory was just initialized. The operator neither saves nor moves such a directory.
     fn is_fresh(&self) -> bool {
         self.directory.life.is_some() && self.directory.has == 0
     }
 }
 
-/// Each member has two, and runs at both.
+/// Returns the address of one of a member's two machines. Both run metad.
 fn place_of(member: u64, place: usize) -> String {
     format!("m{member}:{place}")
 }
 
-/// What an entry says of members.
+/// The membership as of one log entry.
 #[derive(Clone, Debug)]
 struct Entry {
     voters: Vec<BTreeSet<u64>>,
@@ -79,24 +79,24 @@ pub(super) struct World {
     last: u64,
     /// The lineage that was started last. The operator ignores the others.
     history: History,
-    /// In the bucket, with the newest lineage that it knows.
+    /// The metadata backup in the bucket, and the newest lineage that the bucket records.
     image: Option<History>,
     known: u16,
-    /// Address of the leader, and what it remembers.
+    /// The leader's address, and its memory.
     leader: String,
     members: Members,
-    /// It was elected since it has last started.
+    /// Whether the leader was elected since it last started.
     leads: bool,
-    /// What has happened, for `tla/TraceMembers.tla`, if that is wanted.
+    /// The recorded events for `tla/TraceMembers.tla`, if recording is enabled.
     pub(super) recorded: Option<Vec<String>>,
 }
 
-/// As the model calls a machine.
+/// Returns the name of a machine in the TLA+ model.
 fn machine_name(at: &str) -> String {
     format!("<<{}>>", at.trim_start_matches('m').replace(':', ", "))
 }
 
-/// As the model calls members in their lives.
+/// Returns the names of incarnations in the TLA+ model.
 fn ids_named(ids: &BTreeSet<u64>) -> String {
     let name = |id: &u64| format!("<<{}, {}>>", member_of(*id), life_of(*id));
     format!(
@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    /// Records an event, with what all machines have on their disks after it.
+    /// Records an event, with the state of all directories after it.
     fn note(&mut self, what: &str, more: &str) {
         let Some(lines) = &mut self.recorded else {
             return;
@@ -169,7 +169,7 @@ impl World {
         lines.push(format!("[a |-> \"{what}\", {more}d |-> {{{disks}}}]"));
     }
 
-    /// Whether this id is where it is said to be, and runs.
+    /// Returns whether this id is running at its recorded address.
     fn is_there(&self, id: u64) -> bool {
         let machine = self.nodes.get(&id).and_then(|at| self.machines.get(at));
         machine.is_some_and(|m| m.is_up && self.is_it(m, id))
@@ -179,13 +179,13 @@ impl World {
         machine.id() == Some(id) && machine.directory.lineage == self.history.lineage
     }
 
-    /// Whether enough of each set of voters are so.
+    /// Returns whether `so` holds for a majority of each set of voters.
     fn is_majority(&self, so: impl Fn(u64) -> bool) -> bool {
         let enough = |v: &BTreeSet<u64>| v.iter().filter(|id| so(**id)).count() > v.len() / 2;
         self.voters.iter().all(enough)
     }
 
-    /// Whether there is a leader that can do anything.
+    /// Returns whether there is a leader with a quorum.
     fn is_led(&self) -> bool {
         let leader = self.machines[&self.leader].id();
         self.leads
@@ -230,13 +230,13 @@ impl World {
         self.check();
     }
 
-    /// The status of a member that is online.
+    /// Returns the directory at the recorded address of this id.
     fn directory(&mut self, id: u64) -> &mut Directory {
         let machine = self.machines.get_mut(&self.nodes[&id]);
         &mut machine.expect("it is there").directory
     }
 
-    /// Every possible quorum contains a member that has the committed entries.
+    /// Asserts that every possible quorum contains a member that has the committed entries.
     pub(super) fn check(&self) {
         let lacks = |id: &&u64| {
             let machine = self.machines.values().find(|m| self.is_it(m, **id));
@@ -286,7 +286,7 @@ impl World {
         seen
     }
 
-    /// What a machine says of itself, if it runs.
+    /// Returns a machine's status, if it is running.
     fn facts(&self, at: &str) -> Option<MemberFacts> {
         let machine = self.machines.get(at).filter(|m| m.is_up)?;
         let Directory { life, lineage, has } = machine.directory;
@@ -300,14 +300,14 @@ impl World {
             cluster: life.map_or(Uuid::nil(), |_| CLUSTER),
             life: life.unwrap_or_default(),
             lineage: lineage.max(1),
-            // Each machine runs a program of its own.
+            // Each machine runs its own process.
             start: self.machines.range(..=at.to_owned()).count() as u64,
             last_index: has,
             doubt: Doubt::None,
         })
     }
 
-    /// The leader looks, and does one step of what is next; it may die in the middle.
+    /// Lets the leader poll and take the next step. It may die in the middle of that step.
     pub(super) fn poll(&mut self, dies: bool) {
         if !self.is_led() {
             return;
@@ -365,7 +365,7 @@ impl World {
         }
     }
 
-    /// First both sets decide, then the new one alone.
+    /// Changes the voters by joint consensus: first both sets vote, and then only the new one.
     fn change_voters(&mut self, voters: BTreeSet<u64>, dies: bool) {
         if self.voters != [voters.clone()] && self.voters.len() == 1 {
             self.voters.push(voters.clone());
@@ -377,7 +377,7 @@ impl World {
         }
         let before = std::mem::replace(&mut self.voters, vec![voters]);
         if !self.voters[0].contains(&self.us()) {
-            // One that was elected between the two steps goes with the second.
+            // A leader that was elected between the two steps, and is not in the new set, steps down at the second.
             let next = self.voters[0].iter().map(|id| member_of(*id));
             next.collect::<Vec<_>>()
                 .into_iter()
@@ -400,7 +400,7 @@ impl World {
         }
     }
 
-    /// This member leads, if it can be elected.
+    /// Makes this member the leader, if it can win an election.
     pub(super) fn elect(&mut self, member: u64) {
         let ids = self
             .nodes
@@ -424,7 +424,7 @@ impl World {
             self.leader = self.nodes[&id].clone();
             self.leads = true;
             self.members.begin(self.now);
-            // The first entry of a leader takes along what they lack.
+            // Replicating the leader's first entry also brings the voters up to the end of the log.
             let voters: BTreeSet<u64> = self.voters.iter().flatten().copied().collect();
             for id in voters
                 .into_iter()
@@ -455,7 +455,7 @@ impl World {
         }
     }
 
-    /// Loses directories as long as a majority has all that there is: for more there is `--recover`.
+    /// Loses a member's directories, provided that a majority still has all entries. A greater loss needs `--recover`.
     pub(super) fn lose(&mut self, member: u64) {
         let has_all = |id: u64| {
             let machine = self.machines.values().find(|m| self.is_it(m, id));
@@ -475,7 +475,7 @@ impl World {
         self.note("lose", &format!("m |-> {member}, "));
     }
 
-    /// As it was when it last ran.
+    /// Restores a member's lost directory, as it was when the member last ran.
     pub(super) fn put_back(&mut self, member: u64) {
         for machine in self.both(member) {
             if machine.directory.life.is_none() {
@@ -485,7 +485,7 @@ impl World {
         self.note("back", &format!("m |-> {member}, "));
     }
 
-    /// The disks go from one machine of a member to the other.
+    /// Moves a member's disks from one of its machines to the other.
     pub(super) fn swap(&mut self, member: u64) {
         let leads = self.machines[&self.leader].member == member;
         let [one, other] = self.both(member);
@@ -495,10 +495,11 @@ impl World {
         }
     }
 
-    /// Without a leader, the operator cannot announce a disk's new address.
+    /// Moves disks back to their recorded addresses, because the operator cannot announce a new address without a
+    /// leader.
     fn swap_back(&mut self) {
         let lineage = self.history.lineage;
-        // Of a member that has begun anew, the one that votes counts.
+        // If a member has several incarnations, only the voting one counts.
         let votes = |id: &u64| self.voters.iter().any(|v| v.contains(id));
         let mut nodes = self.nodes.clone();
         nodes.retain(|id, _| votes(id));
@@ -514,7 +515,7 @@ impl World {
         }
     }
 
-    /// A member that has something of the newest lineage goes on alone, if it may.
+    /// Lets a member with data of the newest lineage recover the cluster alone, unless a quorum is left.
     pub(super) fn recover(&mut self, member: u64) {
         let is_left = |(_, m): &(&String, &Machine)| {
             let of_this = m.directory.lineage == self.history.lineage;
@@ -529,7 +530,7 @@ impl World {
             .log
             .truncate(usize::try_from(had.has).expect("some entries"));
         let knows = history.log.last().expect("it has something");
-        // Its configuration says where members are now.
+        // Its configuration file has the current addresses of the members.
         let asked: BTreeSet<&String> = knows.nodes.values().chain(self.nodes.values()).collect();
         let others: Vec<MemberFacts> = asked.iter().filter_map(|at| self.facts(at)).collect();
         if majority_left((member, CLUSTER), &knows.voters, &others).is_none() {
@@ -538,7 +539,7 @@ impl World {
         }
     }
 
-    /// All members are lost, and one is restored from the bucket.
+    /// Loses all members, and restores one from the bucket.
     pub(super) fn lose_all(&mut self, member: u64) {
         let Some(image) = self.image.clone() else {
             return;
@@ -588,7 +589,7 @@ impl World {
         self.elect(member);
     }
 
-    /// The leader sends an image.
+    /// Lets the leader upload a metadata backup.
     pub(super) fn ship(&mut self) {
         if self.is_led() {
             self.image = Some(self.history.clone());
@@ -616,14 +617,14 @@ impl World {
         }
     }
 
-    /// One stays at least.
+    /// Requests the removal of a member, unless it is the last one.
     pub(super) fn dismiss(&mut self, member: u64) {
         if self.is_led() && self.seen().wanted().keys().any(|other| *other != member) {
             self.wish(member, String::new());
         }
     }
 
-    /// All members are online again, and the operator follows the advice in the refusals.
+    /// Brings all members online, follows the advice in the refusals, and asserts that all requests take effect.
     pub(super) fn settle(&mut self) {
         self.machines.values_mut().for_each(|m| m.is_up = true);
         if !self.is_led() {
