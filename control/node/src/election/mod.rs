@@ -1,14 +1,14 @@
-//! When a member stands for election, and when a leader serves (ADR 0036).
+//! Decides when a member stands for election, and when a leader serves (ADR 0036).
 //!
-//! Every member probes every other member, and each answer carries the [`PeerState`] of the member that was probed.
-//! Two members are *connected* if each can open a connection to the other. The rules are:
+//! Every member probes every other member, and each answer carries the [`PeerState`] of the member that was probed. Two
+//! members are *connected* if each can open a connection to the other. The rules are:
 //!
 //! * A member stands for election only if a connected majority has no leader and would vote for it (pre-vote).
-//! * A leader serves only while a connected majority acknowledges its messages.
+//! * A leader serves only while a connected majority (a quorum) acknowledges its messages.
 //! * A leader without a connected majority sends no more messages, so that its followers can elect another one.
 //!
-//! The rules only delay or suppress what Raft allows, so safety does not depend on them or on clocks.
-//! This module does no IO; `server/election.rs` runs it. All ids are Raft ids ([`control_leader::members`]).
+//! The rules only delay or suppress what Raft allows, so safety does not depend on them or on clocks. This module does
+//! no IO; `server/election.rs` runs it. All ids are Raft ids ([`control_leader::members`]).
 
 use crate::raft::progress::Progress;
 use control_api::MemberAddress;
@@ -31,7 +31,8 @@ pub(crate) struct Timing {
 }
 
 impl Timing {
-    /// How long an acknowledgement or a successful probe counts. It covers one lost probe and a slow `fdatasync`.
+    /// Returns how long an acknowledgement or a successful probe counts. It covers one lost probe and a slow
+    /// `fdatasync`.
     pub(crate) const fn quorum_timeout_ms(self) -> u64 {
         3 * self.election_max_ms
     }
@@ -137,7 +138,8 @@ impl Peer {
         self.reached.is_some() && !self.state().is_some_and(cannot_reach_us)
     }
 
-    /// A member of an earlier release is assumed to agree: otherwise no upgraded member could be elected beside it.
+    /// Returns whether the peer would vote for this member. A member of an earlier release is assumed to agree, because
+    /// otherwise no upgraded member could be elected in a mixed cluster.
     fn would_vote_for(&self, us: u64, last_entry: Progress) -> bool {
         let agrees = |state: &PeerState| !state.has_leader && state.last_entry <= last_entry;
         self.is_connected_to(us) && self.state().is_none_or(agrees)
@@ -200,7 +202,8 @@ impl Election {
         self.sample = Some(sample);
     }
 
-    /// A member granted a vote, or accepted this member as its leader, in answer to a message sent at `sent_at`.
+    /// Records that a member granted a vote, or accepted this member as its leader, in answer to a message sent at
+    /// `sent_at`.
     pub(crate) fn on_acknowledged(&mut self, id: u64, sent_at: Moment) {
         let latest = self.acknowledged_at.entry(id).or_insert(sent_at);
         *latest = sent_at.max(*latest);
@@ -236,7 +239,7 @@ impl Election {
         peer.probe_sent_at.map_or(now, |at| at.plus_ms(interval_ms))
     }
 
-    /// When to sample the Raft task and to start probes next. This is rare while the member has a leader.
+    /// Returns when to sample the Raft task and to start probes next. This is rare while the member has a leader.
     pub(crate) fn next_poll_at(&self, now: Moment) -> Moment {
         let soon = now.plus_ms(self.timing.heartbeat_ms.div_ceil(2));
         let Some(sample) = self.sample.filter(|_| self.is_led(now)) else {
@@ -276,13 +279,14 @@ impl Election {
         }
     }
 
-    /// The probe that a candidate must pass to get this member's vote, if it failed the latest one.
+    /// Returns the probe that a candidate must pass to get this member's vote, if it failed the latest one.
     pub(crate) fn probe_before_vote(&self, candidate: u64) -> Option<Probe> {
         let peer = self.peers.get(&candidate)?;
         peer.is_unreachable.then(|| peer.probe(candidate))
     }
 
-    /// Whether to stand for election now. Call it right after [`Self::on_sample`]; `random` spreads the timeouts.
+    /// Returns whether to stand for election now. Call it right after [`Self::on_sample`]; `random` spreads the
+    /// timeouts.
     pub(crate) fn should_stand(&mut self, now: Moment, random: u8) -> bool {
         let Membership { us, is_leader, .. } = self.membership;
         let is_voter = self.membership.voters.iter().any(|set| set.contains(&us));
@@ -316,7 +320,7 @@ impl Election {
         stands
     }
 
-    /// Whether this member and the others for which `counts` holds are a majority.
+    /// Returns whether this member and the others for which `counts` holds are a majority.
     fn is_majority(&self, counts: impl Fn(u64) -> bool) -> bool {
         let counts = |id: &&u64| **id == self.membership.us || counts(**id);
         let voters = &self.membership.voters;
@@ -333,7 +337,7 @@ impl Election {
         peer.is_some_and(|peer| self.is_recent(now, peer.connected_at))
     }
 
-    /// Whether this member leads, and a connected majority has confirmed that recently.
+    /// Returns whether this member leads, and a connected majority has confirmed that recently.
     pub(crate) fn serves(&self, now: Moment) -> bool {
         let confirms = |id| {
             let acknowledged = self.acknowledged_at.get(&id);
@@ -343,12 +347,13 @@ impl Election {
         self.membership.is_leader && self.is_majority(confirms)
     }
 
-    /// Whether this leader must stop sending heartbeats and entries. Followers that hear it vote for no other member.
+    /// Returns whether this leader must stop sending heartbeats and entries. Followers that hear it vote for no other
+    /// member.
     pub(crate) fn must_be_silent(&self, now: Moment) -> bool {
         self.membership.is_leader && !self.is_majority(|id| self.was_connected_recently(now, id))
     }
 
-    /// Whether the leader that was elected with `vote` is another member, and has not timed out.
+    /// Returns whether the leader that was elected with `vote` is another member, and has not timed out.
     pub(crate) fn hears(&self, now: Moment, vote: Progress) -> bool {
         let has_timed_out = |sample: Sample| {
             sample.vote == vote && now > sample.vote_renewed_at.plus_ms(self.timing.election_max_ms)
@@ -358,7 +363,7 @@ impl Election {
             && !self.sample.is_some_and(has_timed_out)
     }
 
-    /// Whether this member serves, or hears its leader.
+    /// Returns whether this member serves, or hears its leader.
     pub(crate) fn is_led(&self, now: Moment) -> bool {
         self.serves(now)
             || self
@@ -366,7 +371,7 @@ impl Election {
                 .is_some_and(|sample| self.hears(now, sample.vote))
     }
 
-    /// Another member that said in the latest probe that it serves.
+    /// Returns another member that said in the latest probe that it serves.
     pub(crate) fn serving_peer(&self) -> Option<u64> {
         let serves = |peer: &Peer| peer.state().is_some_and(|state| state.serves);
         let mut peers = self.peers.iter();
@@ -377,14 +382,14 @@ impl Election {
         self.is_led(now) || self.serving_peer().is_some()
     }
 
-    /// Whether this member follows a leader, or is connected to a majority according to the latest probes.
+    /// Returns whether this member follows a leader, or is connected to a majority according to the latest probes.
     pub(crate) fn has_quorum(&self, now: Moment) -> bool {
         let us = self.membership.us;
         let is_connected = |peer: &Peer| peer.is_connected_to(us);
         self.is_led(now) || self.is_majority(|id| self.peers.get(&id).is_some_and(is_connected))
     }
 
-    /// The members that failed the latest probe, or reported that they cannot connect to this one.
+    /// Returns the members that failed the latest probe, or reported that they cannot connect to this one.
     pub(crate) fn disconnected(&self) -> Vec<u64> {
         let is_disconnected = |peer: &Peer| {
             peer.is_unreachable
@@ -398,14 +403,14 @@ impl Election {
         peers.map(|(id, _)| *id).collect()
     }
 
-    /// Whether the Raft task has stopped providing samples, which means that it waits for the disk.
+    /// Returns whether the Raft task has stopped providing samples, which means that it waits for the disk.
     pub(crate) fn hangs(&self, now: Moment) -> bool {
         self.sample
             .is_some_and(|sample| !self.is_recent(now, sample.taken_at))
     }
 
-    /// The answer to another member's probe. `None` while the Raft task hangs: this member can then neither vote nor
-    /// store entries, so the others must not count on it.
+    /// Returns the answer to another member's probe. It is `None` while the Raft task hangs: this member can then
+    /// neither vote nor store entries, so the others must not count on it.
     pub(crate) fn state(&self, now: Moment) -> Option<PeerState> {
         let sample = self.sample.filter(|_| !self.hangs(now))?;
         Some(PeerState {
@@ -417,7 +422,7 @@ impl Election {
         })
     }
 
-    /// The address to use for a member whose replicated address is `replicated`.
+    /// Returns the address to use for a member whose replicated address is `replicated`.
     pub(crate) fn address_of(&self, id: u64, replicated: &str) -> String {
         let peer = self.peers.get(&id).filter(|p| p.replicated == replicated);
         peer.map_or(replicated, |peer| &peer.address).to_owned()
@@ -432,8 +437,8 @@ impl Election {
         })
     }
 
-    /// The members whose replicated address should be replaced, with the new address. This member is among them only if
-    /// another one reaches it at `own_address`, the address in its own configuration.
+    /// Returns the members whose replicated address should be replaced, with the new address. This member is among them
+    /// only if another one reaches it at `own_address`, the address in its own configuration.
     pub(crate) fn renumbered(&self, own_address: &str) -> Vec<MemberAddress> {
         let states = self.peers.values().filter_map(Peer::state);
         let mut reported = states.flat_map(|state| &state.renumbered);

@@ -10,7 +10,7 @@ fn at(ms: u64) -> Moment {
     Moment(0).plus_ms(ms)
 }
 
-/// An entry, or with index 0 the vote, of member 2 in term 1.
+/// Returns the position of an entry of member 2 in term 1. With index 0, it is that member's vote.
 fn entry(index: u64) -> Progress {
     Progress {
         term: 1,
@@ -33,7 +33,7 @@ fn membership(voters: &[&[u64]], is_leader: bool) -> Membership {
     }
 }
 
-/// Member 1, with five entries, which last heard its leader at time 0.
+/// Builds member 1, with five entries, which last heard its leader at time 0.
 fn member(voters: &[&[u64]], is_leader: bool) -> Election {
     let mut election = Election::new(TIMING);
     election.on_membership(at(0), membership(voters, is_leader));
@@ -82,7 +82,7 @@ impl Election {
         self.on_probed(at(ms), &probe, None);
     }
 
-    /// The first time within ten seconds at which the member stands for election.
+    /// Returns the first time within ten seconds at which the member stands for election.
     fn stands_at(&mut self) -> Option<u64> {
         (0..10_000).find(|ms| self.should_stand(at(*ms), 0))
     }

@@ -1,4 +1,4 @@
-//! Who waits for news of his list is woken by those alone.
+//! Per-daemon watch channels (bells): a commit wakes only the daemons whose desired state it changed.
 
 use control_api::Reporter;
 use control_state::Woken;
@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::watch;
 
-/// Rings when the list of one daemon may have changed; has another number then.
+/// A watch channel that gets a new number whenever one daemon's desired state may have changed.
 pub(crate) type Bell = watch::Sender<u64>;
 
-/// Those of all daemons that somebody waits for, or has waited for. Clones share them.
+/// The channels of all daemons that are watching, or have watched. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct Bells {
     of: Rc<RefCell<BTreeMap<Reporter, Rc<Bell>>>>,
-    /// Rings for all servers: another host or server is known, or is not any more.
+    /// Signals all servers that a host or server was added or removed.
     pub(crate) admissions: Rc<Bell>,
-    /// The last number.
+    /// The last number that was sent on any channel.
     last: Rc<Cell<u64>>,
 }
 
@@ -31,7 +31,7 @@ impl Default for Bells {
 }
 
 impl Bells {
-    /// That of a daemon which exists.
+    /// Returns a daemon's channel, and creates it if needed. The caller must check that the daemon exists.
     pub(crate) fn of(&self, daemon: Reporter) -> Rc<Bell> {
         let mut all = self.of.borrow_mut();
         let new = || Rc::new(Bell::new(self.next()));
@@ -43,7 +43,7 @@ impl Bells {
         self.last.get()
     }
 
-    /// Rings for those whose list an entry of the log may have changed.
+    /// Signals the daemons whose desired state a log entry may have changed.
     pub(super) fn ring(&self, woken: &Woken) {
         let all = self.of.borrow();
         let servers = woken.servers.iter().map(|id| Reporter::Server(*id));
@@ -58,7 +58,7 @@ impl Bells {
         }
     }
 
-    /// Rings for everybody, and forgets who is gone.
+    /// Signals all daemons, and drops the channels that no watch is using.
     pub(super) fn ring_all(&self) {
         let mut all = self.of.borrow_mut();
         all.retain(|_, bell| Rc::strong_count(bell) > 1);
@@ -74,7 +74,7 @@ mod test {
     use shardmap::units::ServerId;
 
     #[test]
-    fn a_bell_rings_for_its_daemon_alone() {
+    fn a_commit_signals_only_the_affected_daemons() {
         let bells = Bells::default();
         let [first, second] = [1, 2].map(|id| bells.of(Reporter::Server(ServerId(id))));
         let mut woken = Woken {

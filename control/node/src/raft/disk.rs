@@ -1,9 +1,9 @@
-//! The log on disk: one LMDB environment and the one thread that writes it.
+//! Stores the Raft log on disk, in one LMDB environment with one writer thread.
 //!
-//! Requests are carried out in the order they were given; those that wait together share one
-//! transaction and one `fdatasync`. After a failed commit nothing is written or acknowledged any more, and the
-//! member stops. If there was no room, it goes on at its next start with what was durable. If the disk has
-//! failed, what it holds is unknown: the directory is poisoned.
+//! Requests are written in order, and those that are queued together share one transaction and one `fdatasync`. After a
+//! failed commit, nothing more is written or acknowledged, and the member stops. If the cause was a lack of space, the
+//! member continues from the durable state at its next start. If the disk failed, its contents are unknown, and the
+//! directory is poisoned.
 
 use super::TypeConfig;
 use super::env::{self, OwnedEnv, to_io};
@@ -22,17 +22,17 @@ use tokio::sync::oneshot;
 type Entries = Database<U64<heed::byteorder::BE>, Bytes>;
 type Facts = Database<Str, Bytes>;
 
-/// Keys of the facts.
+/// The keys of the `facts` table, which holds the log's metadata.
 pub(super) const VOTE: &str = "vote";
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
 
-/// Most requests of one transaction: bounds what a crash can leave unacknowledged.
+/// The maximum number of requests in one transaction. It bounds what a crash can leave unacknowledged.
 const BATCH_MAX: usize = 256;
-/// Left in the directory after a failed commit; a member does not start beside it.
+/// The file that marks a directory as poisoned after a failed commit. A member refuses to start while it exists.
 const POISON: &str = "poisoned";
 
-/// Something to make durable. Answers come when it is.
+/// A request to the writer thread. It is answered when the write is durable.
 pub(super) enum Write {
     Append {
         records: Vec<(u64, Vec<u8>)>,
@@ -43,7 +43,7 @@ pub(super) enum Write {
         record: Vec<u8>,
         done: Done,
     },
-    /// Needs no answer and no commit of its own: travels with what comes next.
+    /// A write that needs no answer and no commit of its own. It is committed with the next request.
     Hint {
         key: &'static str,
         record: Vec<u8>,
@@ -62,7 +62,7 @@ pub(super) enum Write {
 
 type Done = oneshot::Sender<io::Result<()>>;
 
-/// What an opened log holds.
+/// The contents of the log when it was opened.
 pub(super) struct Contents {
     pub(super) entries: Vec<(u64, Vec<u8>)>,
     pub(super) vote: Option<Vec<u8>>,
@@ -70,7 +70,7 @@ pub(super) struct Contents {
     pub(super) purged: Option<Vec<u8>>,
 }
 
-/// Handle to the writer thread. Dropping it lets the thread finish what it was given and end.
+/// A handle to the writer thread. Dropping it lets the thread finish its queued requests and exit.
 #[derive(Debug)]
 pub(crate) struct Disk {
     to_writer: mpsc::Sender<Write>,
@@ -130,15 +130,15 @@ impl Disk {
             .map_err(|_| io::Error::other("the log's writer has ended"))?
     }
 
-    /// How full the map is; proposals are refused well before it is full, so that votes, appends
-    /// and purges still work.
+    /// Returns the gauge of how full the LMDB map is. Proposals are refused well before it is full, so that votes,
+    /// appends and purges still work.
     pub(crate) fn fill_gauge(&self) -> Arc<AtomicU8> {
         Arc::clone(&self.fill_percent)
     }
 }
 
 impl Disk {
-    /// Lets the writer finish what it was given, and gives the directory free. Later writes fail.
+    /// Waits for the writer to finish its queued requests, and unlocks the directory. Later writes fail.
     pub(super) fn close(&self) {
         // A writer that has ended already has nothing left to finish.
         drop(self.to_writer.send(Write::Stop));
@@ -202,7 +202,7 @@ impl Writer {
                 };
             }
             if batch.iter().all(|w| matches!(w, Write::Hint { .. })) {
-                // Only the newest counts.
+                // Only the newest hint matters.
                 hints = batch.split_off(batch.len() - 1);
                 continue;
             }
@@ -220,7 +220,7 @@ impl Writer {
         {
             tracing::error!(error = %e, "the log cannot be written; this member stops");
             if !env::is_full(&self.dir, &e) {
-                // As good as can be: the same disk has just failed.
+                // This is best effort, because the same disk has just failed.
                 drop(std::fs::write(self.dir.join(POISON), e.to_string()));
             }
             self.failed = Some(e.to_string());
@@ -236,7 +236,7 @@ impl Writer {
                 Write::Fact { done, .. }
                 | Write::Truncate { done, .. }
                 | Write::Purge { done, .. } => {
-                    // Whoever asked may have gone; then nobody needs the answer.
+                    // The caller may have stopped waiting, and then needs no answer.
                     drop(done.send(result));
                 }
                 Write::Hint { .. } | Write::Stop => {}

@@ -1,5 +1,5 @@
-//! Opens LMDB environments. The only unsafe code of the crate: LMDB maps a file, and Rust cannot
-//! know that nobody else changes it.
+//! Opens LMDB environments, and tells a full file system from a failing disk. This is the crate's only unsafe code:
+//! LMDB maps a file, and Rust cannot know that no other process changes it.
 #![allow(unsafe_code, reason = "heed's open is unsafe; see SAFETY")]
 
 use heed::{Env, EnvOpenOptions, WithoutTls};
@@ -9,18 +9,18 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::Path;
 
-/// Part of the map that the file gets at once.
+/// The file is preallocated to the map size divided by this number.
 const RESERVED_PART: u64 = 64;
-/// Most of what is free that it takes: this part.
+/// The preallocation may use at most the free space divided by this number.
 const RESERVED_SHARE: u64 = 4;
-/// More than a transaction writes.
+/// A size that exceeds what any transaction writes.
 const ROOM_BYTES: u64 = 4 << 20;
 
-/// An environment of ours: the only one on its directory, on this machine.
+/// An LMDB environment with an exclusive lock on its directory.
 #[derive(Debug)]
 pub(crate) struct OwnedEnv {
     pub(crate) env: Env<WithoutTls>,
-    /// Held as long as the map: dropped after `env`, in field order.
+    /// The lock must outlive the map. Fields are dropped in order, so it is released after `env`.
     _lock: File,
 }
 
@@ -41,16 +41,16 @@ pub(crate) fn open(dir: &Path, map_bytes: usize, databases: u32) -> io::Result<O
     })?;
     let mut options = EnvOpenOptions::new().read_txn_without_tls();
     options.map_size(map_bytes).max_dbs(databases);
-    // SAFETY: the map must not be changed by others while it is open. The directory is metad's
-    // own, and the exclusive lock above keeps a second process and a second open of ours away for
-    // as long as the environment lives. No flag that weakens LMDB's own locking is set.
+    // SAFETY: no other process or mapping may change the file while it is mapped. The directory belongs to metad, and
+    // the exclusive lock above excludes a second process and a second open in this process for the lifetime of the
+    // environment. No flag that weakens LMDB's own locking is set.
     let env = unsafe { options.open(dir) }.map_err(to_io)?;
     reserve(&dir.join("data.mdb"), map_bytes as u64 / RESERVED_PART)?;
     Ok(OwnedEnv { env, _lock: lock })
 }
 
-/// Gives the file its first blocks, so that it can be written when others have filled the file system. Where
-/// little is free it takes nothing from them.
+/// Preallocates the file's first blocks, so that it stays writable when other programs fill the file system. Does
+/// nothing if little space is free.
 fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     let room = rustix::fs::fstatvfs(&file)?;
@@ -60,14 +60,14 @@ fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
         return Ok(());
     }
     match fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes) {
-        // Not every file system can do that.
+        // Not every file system supports preallocation.
         Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
         Err(e) => Err(e.into()),
     }
 }
 
-/// Whether a write to this directory failed with `e` for want of room, and not because the disk fails. LMDB
-/// says `EIO` when the file system has taken a part of a write only.
+/// Returns whether a write to this directory failed with `e` for lack of space, and not because the disk is failing.
+/// LMDB reports a short write as `EIO`.
 pub(crate) fn is_full(dir: &Path, e: &io::Error) -> bool {
     wants_room(e) || (e.raw_os_error() == Some(Errno::IO.raw_os_error()) && !has_room(dir))
 }
@@ -77,18 +77,18 @@ fn wants_room(e: &io::Error) -> bool {
     kind == io::ErrorKind::StorageFull || kind == io::ErrorKind::QuotaExceeded
 }
 
-/// Whether a file here can have as much as any transaction writes. Only a refusal for want of room says no.
+/// Returns whether the directory has space for any transaction. Only an out-of-space error makes the result false.
 fn has_room(dir: &Path) -> bool {
     let path = dir.join("room");
     let tried = File::create(&path).and_then(|file| {
         fallocate(&file, FallocateFlags::empty(), 0, ROOM_BYTES).map_err(io::Error::from)
     });
-    // Whether it is there or not: it holds nothing.
+    // The probe file holds no data, so a failure to remove it does not matter.
     drop(std::fs::remove_file(&path));
     !tried.is_err_and(|e| wants_room(&e))
 }
 
-/// LMDB's errors as IO errors, with its text.
+/// Converts an LMDB error to an IO error with the same text.
 pub(crate) fn to_io(e: heed::Error) -> io::Error {
     let full = matches!(e, heed::Error::Mdb(heed::MdbError::MapFull));
     if let heed::Error::Io(e) = e {
@@ -107,7 +107,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn want_of_room_is_told_from_a_disk_that_fails() {
+    fn a_lack_of_space_is_distinguished_from_a_failing_disk() {
         let dir = tempfile::TempDir::new().unwrap();
         let of = |errno: Errno| is_full(dir.path(), &errno.into());
         assert!(of(Errno::NOSPC) && of(Errno::DQUOT));

@@ -1,4 +1,5 @@
-//! The state with its place in the log, outside of consensus: to keep it elsewhere, or to begin anew from it.
+//! The replicated state together with its log position, outside Raft. It is used for metadata backups (images), and to
+//! start a new lineage in a recovery or restore.
 //!
 //! ```text
 //! image   length of the first record u32 | SnapshotMeta record | Snapshot record     (see `record`)
@@ -28,7 +29,7 @@ fn damaged(what: &str) -> io::Error {
 }
 
 impl History {
-    /// In one piece, at the state's own level.
+    /// Encodes the state and its position as one image, at the state's own level.
     pub(crate) fn seal(&self) -> Vec<u8> {
         let meta = SnapshotMeta {
             last_log_id: Some(self.last),
@@ -41,7 +42,7 @@ impl History {
         [&length.to_le_bytes(), &*meta, &state].concat()
     }
 
-    /// Reads what was sealed.
+    /// Decodes and checks an image.
     pub(crate) fn open(image: &[u8]) -> io::Result<Self> {
         let cut = || damaged("an image that was cut off");
         let (length, rest) = image.split_first_chunk::<4>().ok_or_else(cut)?;
@@ -61,13 +62,13 @@ impl History {
         })
     }
 
-    /// The first lineage after this one, and after another one, that a member may begin.
+    /// Returns the first lineage that a member with this seat may start, above both the state's lineage and `after`.
     pub(crate) fn next_lineage(&self, after: u16, seat: usize) -> io::Result<u16> {
         let ours = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
         lineage_after(ours.max(after), seat).ok_or_else(|| io::Error::other("no lineage is left"))
     }
 
-    /// Puts the state into a directory of its own, as the beginning of a new lineage with this member alone.
+    /// Writes the state to a new directory, as the start of a new lineage with this member as the only one.
     pub(crate) fn begin(
         mut self,
         lineage: u16,
@@ -91,7 +92,7 @@ impl History {
         self.put((dir, map_bytes), format!("{last}-lineage-{lineage}"))
     }
 
-    /// Puts the state into a directory of its own, as a snapshot.
+    /// Writes the state to a new directory, as a Raft snapshot.
     pub(crate) fn put(&self, (dir, map_bytes): (&Path, usize), id: String) -> io::Result<()> {
         let meta = SnapshotMeta {
             last_log_id: Some(self.last),
@@ -135,7 +136,7 @@ mod test {
     }
 
     #[test]
-    fn an_image_comes_back_and_damage_is_found() {
+    fn an_image_round_trips_and_corruption_is_detected() {
         let image = history().seal();
         let opened = History::open(&image).unwrap();
         assert_eq!((opened.last.index, &opened.state), (3, &history().state));

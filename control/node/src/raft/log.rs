@@ -23,7 +23,7 @@ use std::path::Path;
 use std::rc::Rc;
 use tokio::sync::watch;
 
-/// Most entries one read gives: keeps a message to a member small.
+/// The maximum number of entries that one read returns. It keeps a message to a member small.
 const READ_ENTRIES_MAX: usize = 128;
 
 /// The log and vote of a member. Clones are readers of the same log.
@@ -31,9 +31,9 @@ const READ_ENTRIES_MAX: usize = 128;
 pub(crate) struct LogStore {
     mem: Rc<RefCell<Mem>>,
     disk: Rc<Disk>,
-    /// How far the durable snapshot reaches: what is behind that is not purged. `None`: nobody says.
+    /// The last index in the durable snapshot. Later entries must not be purged. If it is `None`, purges do not wait.
     snapshot: Option<watch::Receiver<Reach>>,
-    /// Whose part in consensus it is for, by its id there.
+    /// The Raft id of the member that uses the log.
     member: Option<u64>,
     /// While this is true, appends wait as they do for a disk that hangs.
     #[cfg(test)]
@@ -52,7 +52,8 @@ struct Mem {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Purged {
     log_id: LogId,
-    /// Its checksum, if it was ever here (after a snapshot from the leader it was not).
+    /// The checksum of the last purged entry. It is 0 if the log never had that entry, as after a snapshot from the
+    /// leader.
     crc: u32,
 }
 
@@ -100,7 +101,7 @@ fn read_mem(contents: Contents) -> io::Result<Mem> {
 }
 
 impl LogStore {
-    /// Opens or creates the log in a directory and checks every entry of it.
+    /// Opens or creates the log in a directory, and verifies every entry.
     pub(crate) fn open(dir: &Path, map_bytes: usize) -> io::Result<Self> {
         let (disk, contents) = Disk::open(dir, map_bytes)?;
         let mem = read_mem(contents)
@@ -115,20 +116,20 @@ impl LogStore {
         })
     }
 
-    /// Purges only what the machine's durable snapshot has. openraft 0.9 purges the log while the snapshot
-    /// that it has received is being written: a crash in between would leave neither.
+    /// Makes purges wait until the machine's durable snapshot covers them. openraft 0.9 purges the log while a received
+    /// snapshot is still being written, so a crash in between would lose both.
     pub(crate) fn behind(self, machine: &Machine) -> Self {
         let snapshot = Some(machine.reach());
         Self { snapshot, ..self }
     }
 
-    /// For the part that this member takes in consensus: it does not lead before it is elected.
+    /// Sets the member's Raft id, so that a restarted member does not resume leading without an election.
     pub(crate) fn of(self, member: u64) -> Self {
         let member = Some(member);
         Self { member, ..self }
     }
 
-    /// Waits until the durable snapshot reaches so far; fails if it cannot be written.
+    /// Waits until the durable snapshot includes this index. Fails if the snapshot cannot be written.
     async fn until_in_snapshot(&self, index: u64) -> io::Result<()> {
         let Some(mut snapshot) = self.snapshot.clone() else {
             return Ok(());
@@ -139,13 +140,13 @@ impl LogStore {
         reach.map(drop).map_err(io::Error::other)
     }
 
-    /// True if nothing was ever voted for, logged or purged.
+    /// Returns whether the member has never voted, appended or purged.
     pub(crate) fn is_untouched(&self) -> bool {
         let mem = self.mem.borrow();
         mem.vote.is_none() && mem.entries.is_empty() && mem.purged.is_none()
     }
 
-    /// Of the last entry that was ever here, purged or not.
+    /// Returns the index of the last entry, even if it was purged.
     pub(crate) fn last_index(&self) -> u64 {
         let mem = self.mem.borrow();
         let last = mem.entries.last_key_value().map(|(index, _)| *index);
@@ -153,17 +154,17 @@ impl LogStore {
         last.max(purged).unwrap_or_default()
     }
 
-    /// Whom it follows, or has voted for.
+    /// Returns the member's vote: the leader that it follows, or the candidate that it voted for.
     pub(crate) fn vote(&self) -> Vote<u64> {
         self.mem.borrow().vote.unwrap_or_default()
     }
 
-    /// The last entry that it knows to be committed.
+    /// Returns the last entry that is known to be committed.
     pub(crate) fn committed(&self) -> Option<LogId> {
         self.mem.borrow().committed
     }
 
-    /// Whether what it has in the place of another entry has the same id; `None`: nothing is there, or not any more.
+    /// Returns whether the entry at the index of `other` has the same log id, or `None` if the log has no entry there.
     pub(crate) fn has_id(&self, other: LogId) -> Option<bool> {
         let mem = self.mem.borrow();
         let purged = mem.purged.map(|p| p.log_id);
@@ -172,7 +173,7 @@ impl LogStore {
         there.map(|ours| ours == other)
     }
 
-    /// As [`Self::has_id`], and the same content: members that were set back give ids again.
+    /// Like [`Self::has_id`], and also compares the content, because reverted members can reuse log ids.
     pub(crate) fn has(&self, other: &Entry) -> Option<bool> {
         let mem = self.mem.borrow();
         let there = mem.entries.get(&other.log_id.index);
@@ -180,7 +181,7 @@ impl LogStore {
         is_same.or_else(|| self.has_id(other.log_id))
     }
 
-    /// The members, as the newest entry says that names them.
+    /// Returns the membership in the newest entry that has one.
     pub(crate) fn membership(&self) -> Option<Membership<u64, BasicNode>> {
         let mem = self.mem.borrow();
         let named = |(_, entry): &(u32, Entry)| match &entry.payload {
@@ -190,7 +191,7 @@ impl LogStore {
         mem.entries.values().rev().find_map(named)
     }
 
-    /// The levels of the commands behind an entry, which are still to be applied.
+    /// Returns the levels of the commands after the entry `applied`, which have yet to be applied.
     pub(crate) fn levels_behind(&self, applied: u64) -> BTreeSet<Level> {
         let mem = self.mem.borrow();
         let behind = mem.entries.range(applied + 1..);
@@ -199,19 +200,19 @@ impl LogStore {
             .collect()
     }
 
-    /// The entries behind this one, committed or not.
+    /// Returns the entries after this index, committed or not.
     pub(crate) fn behind_index(&self, index: u64) -> Vec<Entry> {
         let mem = self.mem.borrow();
         let behind = mem.entries.range(index + 1..);
         behind.map(|(_, (_, entry))| entry.clone()).collect()
     }
 
-    /// Finishes what was begun and gives the directory free; later writes fail.
+    /// Finishes the queued writes and unlocks the directory. Later writes fail.
     pub(crate) fn close(&self) {
         self.disk.close();
     }
 
-    /// How full the map is, in percent.
+    /// Returns the gauge of how full the LMDB map is, in percent.
     pub(crate) fn fill_gauge(&self) -> std::sync::Arc<std::sync::atomic::AtomicU8> {
         self.disk.fill_gauge()
     }
@@ -280,8 +281,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// openraft lets whoever led when he stopped lead on, without an election. If his directory is an older copy, he
-    /// would give new entries the ids of those that he has lost, and nobody could tell them apart.
+    /// Returns the saved vote, but as uncommitted if it elected this member. Otherwise openraft would let a restarted
+    /// leader continue without an election. If its directory was reverted, it would give new entries the ids of those
+    /// that it has lost, and no member could tell them apart.
     async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, StorageError> {
         let vote = self.mem.borrow().vote;
         Ok(vote.map(|vote| Vote {

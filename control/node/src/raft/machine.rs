@@ -1,8 +1,7 @@
 //! The replicated state machine as openraft sees it: in memory, with durable snapshots.
 //!
-//! A snapshot and its position are written in one LMDB transaction. After a start the state is the
-//! last snapshot, and openraft applies the log behind it again: the log is purged only up to a
-//! durable snapshot.
+//! A snapshot and its position are written in one LMDB transaction. At startup, the state is loaded from the last
+//! snapshot, and openraft replays the later log entries. The log is purged only up to a durable snapshot.
 
 use super::bells::Bells;
 use super::env::{self, OwnedEnv, to_io};
@@ -56,7 +55,8 @@ pub(super) struct SnapshotStore {
     reach: watch::Sender<Reach>,
 }
 
-/// Index of the last entry in the durable snapshot; zero without one. Or why a newer one could not be written.
+/// The index of the last entry in the durable snapshot, or zero if there is none. An error says why a newer snapshot
+/// could not be written.
 pub(crate) type Reach = Result<u64, String>;
 
 fn last_index(meta: &Meta) -> u64 {
@@ -95,7 +95,7 @@ impl SnapshotStore {
         self.owned.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Durable when it returns. Tells how far it reaches, or that it could not be written.
+    /// Writes a snapshot durably, and publishes its last index or the error to the watchers of `reach`.
     pub(super) fn put(&self, meta: &Meta, state: &[u8]) -> io::Result<()> {
         let kept = self.keep_newest(meta, state);
         let told = kept.as_ref().map(|reach| *reach);
@@ -104,8 +104,8 @@ impl SnapshotStore {
         kept.map(drop)
     }
 
-    /// One transaction. A snapshot that took long to make does not take the place of a newer one, up to which
-    /// the log may be purged. The index of the last entry in the one that is there then.
+    /// Writes a snapshot in one transaction, unless a newer one is stored, up to which the log may already be purged.
+    /// Returns the last index of the snapshot that is stored afterwards.
     fn keep_newest(&self, meta: &Meta, state: &[u8]) -> io::Result<u64> {
         let guard = self.read();
         let owned = guard.as_ref().ok_or_else(closed)?;
@@ -147,7 +147,7 @@ impl SnapshotStore {
     }
 }
 
-/// Decodes a snapshot and refuses one that contradicts itself.
+/// Decodes a snapshot, and refuses one that fails `fsck`.
 pub(super) fn open_state(bytes: &[u8]) -> io::Result<State> {
     let mut state: State = record::open(Kind::Snapshot, bytes)?;
     match fsck(&state).into_iter().next() {
@@ -164,7 +164,7 @@ fn failed(subject: ErrorSubject<u64>, verb: ErrorVerb, e: &io::Error) -> Storage
 }
 
 impl Machine {
-    /// Opens the snapshot in a directory, or begins with an empty state.
+    /// Loads the snapshot in a directory, or starts with an empty state.
     pub(crate) fn open(dir: &Path, map_bytes: usize) -> io::Result<Self> {
         let store = SnapshotStore::open(dir, map_bytes)?;
         let mut mem = Mem::default();
@@ -187,37 +187,37 @@ impl Machine {
         })
     }
 
-    /// Waits for a snapshot that is being written and gives the directory free.
+    /// Waits for a snapshot that is being written, and unlocks the directory.
     pub(crate) fn close(&self) {
         self.store.close();
     }
 
-    /// The state as of the last applied entry. Don't hold it across an `await`.
+    /// Returns the state as of the last applied entry. Do not hold it across an `await`.
     pub(crate) fn state(&self) -> Ref<'_, State> {
         Ref::map(self.mem.borrow(), |mem| &mem.state)
     }
 
-    /// Tells how far the durable snapshot reaches, and when that changes.
+    /// Returns a watch of the last index in the durable snapshot.
     pub(crate) fn reach(&self) -> watch::Receiver<Reach> {
         self.store.reach.subscribe()
     }
 
-    /// Tells the index of the last applied entry, and when it grows.
+    /// Returns a watch of the index of the last applied entry.
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// Ring for daemons whose lists may have changed.
+    /// Returns the channels that signal changes of each daemon's desired state.
     pub(crate) const fn bells(&self) -> &Bells {
         &self.bells
     }
 
-    /// The cluster's level as of the last applied entry, and when it is raised.
+    /// Returns a watch of the cluster's level as of the last applied entry.
     pub(crate) fn level(&self) -> watch::Receiver<Level> {
         self.level.subscribe()
     }
 
-    /// The level of the durable snapshot; without one, that of the first entry that there can be.
+    /// Returns the level of the durable snapshot, or the first level if there is none.
     pub(crate) fn snapshot_level(&self) -> io::Result<Level> {
         let found = self.store.get()?;
         found.map_or(Ok(Level::FIRST), |(_, state)| {
@@ -225,7 +225,7 @@ impl Machine {
         })
     }
 
-    /// The state with its place in the log; `None`: nothing has been applied.
+    /// Returns the state with its log position, or `None` if no entry has been applied.
     pub(crate) fn history(&self) -> Option<History> {
         let mem = self.mem.borrow();
         Some(History {
@@ -235,7 +235,7 @@ impl Machine {
         })
     }
 
-    /// Tells who waits that the state has moved on.
+    /// Publishes the applied index and the level to their watchers.
     fn tell(&self) {
         let (index, level) = {
             let state = self.state();
@@ -268,7 +268,7 @@ impl Machine {
     }
 }
 
-/// One line per transition, as in the event log.
+/// Logs one line for each change, with the text of its event.
 fn log_changes(index: u64, state: &State, changes: &[Change]) {
     let newest = state.events.iter().rev().take(changes.len()).rev();
     for event in newest {
@@ -371,7 +371,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-/// Makes one snapshot of the state it was created with.
+/// Builds one snapshot of the state that it was created with.
 #[derive(Debug)]
 pub(crate) struct Builder {
     state: State,

@@ -1,14 +1,14 @@
-//! Consensus: openraft 0.9 over an LMDB log, and the state machine in memory.
+//! Raft consensus: openraft 0.9 with a log in LMDB and the state machine in memory.
 //!
-//! All openraft types of the crate are behind this module. What lies where:
+//! This module holds the crate's storage and network implementations for openraft:
 //!
-//! * the log, durable before it is acknowledged: `disk` (LMDB and its writer thread), `log`;
-//! * the applied state: in memory (`machine`), rebuilt after a start from the last durable snapshot
-//!   and the log behind it, so that a commit costs one `fdatasync` and not two;
-//! * `history`: the state outside of consensus: images, and new beginnings;
-//! * `bells`: who is woken by an entry that was applied;
-//! * `network`: Raft messages to other members over Cap'n Proto;
-//! * `progress`: what members have told one another, and must not forget.
+//! * `log` and `disk`: the log, which is durable before it is acknowledged, and its LMDB writer thread.
+//! * `machine`: the applied state, in memory. It is rebuilt at startup from the last durable snapshot and the later log
+//!   entries, so that a commit costs one `fdatasync` and not two.
+//! * `history`: the state outside Raft, for metadata backups and new lineages.
+//! * `bells`: the watch channels that wake daemons after an entry is applied.
+//! * `network`: Raft messages to other members, over Cap'n Proto.
+//! * `progress`: the votes and entries that members have acknowledged to each other.
 
 pub(crate) mod bells;
 pub(crate) mod clock;
@@ -32,12 +32,12 @@ use serde::{Deserialize, Serialize};
 use shardmap::level::Level;
 use std::io::Cursor;
 
-/// The commands of one log entry, in order. Nobody sees the state between them.
+/// The commands of one log entry, in order. The state is never read between them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Batch(pub(crate) Vec<Envelope>);
 
-/// The level of an entry's commands, which it is written at, whoever writes it. `None`: it has none, and is
-/// the same at every level.
+/// Returns the level of an entry's commands, at which every member encodes it. Returns `None` for an entry without
+/// commands, whose encoding is the same at every level.
 pub(crate) fn level_of(entry: &Entry) -> Option<Level> {
     match &entry.payload {
         EntryPayload::Normal(Batch(commands)) => commands.iter().map(|c| c.level).max(),
@@ -49,7 +49,7 @@ pub(crate) fn level_of(entry: &Entry) -> Option<Level> {
 pub(crate) struct Replies(pub(crate) Vec<Reply>);
 
 openraft::declare_raft_types!(
-    /// Our log entries are commands, the answers their replies.
+    /// The openraft types. A log entry holds a batch of commands, and its response holds their replies.
     pub(crate) TypeConfig:
         D = Batch,
         R = Replies,

@@ -1,4 +1,4 @@
-//! Raft messages to other members, over Cap'n Proto.
+//! Sends and receives Raft messages between members, over Cap'n Proto.
 
 use super::clock::Clock;
 use super::machine::Machine;
@@ -33,15 +33,16 @@ use ubs_capnp::wire::{Wire as _, Written as _};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
-    /// Members of another cluster, or of another lineage of it, refuse our messages. Settled once the cluster has begun.
+    /// This member's cluster and lineage. Members of another cluster or lineage refuse its messages. It does not change
+    /// once the member has joined.
     pub(crate) place: Rc<Cell<Place>>,
-    /// Knows the level that messages are written at.
+    /// Provides the level at which messages are encoded.
     pub(crate) machine: Machine,
-    /// The levels that we know.
+    /// The levels that this member supports.
     pub(crate) levels: RangeInclusive<Level>,
-    /// Connections in use, by id of the member.
+    /// The open connections, by Raft id.
     pub(crate) links: Links,
-    /// What members have told us.
+    /// What the other members have acknowledged to this one.
     pub(crate) promises: Promises,
     /// Records acknowledgements, chooses addresses, and silences a leader that has lost its majority.
     pub(crate) election: Rc<RefCell<Election>>,
@@ -50,10 +51,11 @@ pub(crate) struct Network {
     pub(crate) cuts: super::cuts::Cuts,
 }
 
-/// Connections to members. openraft makes a new [`Peer`] for each proof that we lead.
+/// The connections to other members. They are shared, because openraft creates a new [`Peer`] for each leadership
+/// check.
 pub(crate) type Links = Rc<RefCell<BTreeMap<u64, Rc<Link>>>>;
 
-/// The way to one member.
+/// The Raft client for one other member.
 #[derive(Debug)]
 pub(crate) struct Peer {
     network: Network,
@@ -85,7 +87,7 @@ type Failed<E> = RPCError<u64, BasicNode, RaftError<u64, E>>;
 type Answered<A> = Result<A, RPCError<u64, BasicNode, RaftError<u64>>>;
 
 impl Peer {
-    /// The level that the cluster is at, as far as we know; before there is one, the oldest that we speak.
+    /// Returns the cluster's level as this member knows it, but at least the oldest level that it supports.
     fn level(&self) -> Level {
         let level = *self.network.machine.level().borrow();
         level.max(*self.network.levels.start())
@@ -132,7 +134,7 @@ impl Peer {
         election.on_acknowledged(self.id, sent_at);
     }
 
-    /// The connection in use, or a new one.
+    /// Returns the current connection, or opens a new one.
     async fn link(&self, within: Duration) -> io::Result<Rc<Link>> {
         #[cfg(test)]
         self.network.cuts.pass(self.id).await?;
@@ -202,7 +204,7 @@ impl Peer {
     }
 }
 
-/// The member interface at the other end, pipelined, for messages of a level.
+/// Requests the other member's `Member` interface for messages of a level. The request is pipelined.
 pub(crate) fn enter(link: &Link, level: Level, knows: Level) -> member::Client {
     let mut enter = link.entrance().member_request();
     enter.get().set_protocol(protocol_of(level));
@@ -210,7 +212,7 @@ pub(crate) fn enter(link: &Link, level: Level, knows: Level) -> member::Client {
     enter.send().pipeline.get_member()
 }
 
-/// What members call the level of a message: releases that do not know it refuse it.
+/// Returns the protocol number for messages of a level. Releases that do not support the level refuse it.
 const fn protocol_of(level: Level) -> u16 {
     if level.0 == Level::FIRST.0 {
         ubs_capnp::PROTOCOL
@@ -219,7 +221,7 @@ const fn protocol_of(level: Level) -> u16 {
     }
 }
 
-/// The level of the messages of a member that entered with this protocol.
+/// Returns the level of the messages that a member sends with this protocol number.
 pub(crate) const fn level_of_protocol(protocol: u16) -> Level {
     if protocol == ubs_capnp::PROTOCOL {
         Level::FIRST
@@ -228,8 +230,8 @@ pub(crate) const fn level_of_protocol(protocol: u16) -> Level {
     }
 }
 
-/// A member that hangs up, or does not want to hear us: openraft waits before it tries again, and would not
-/// after [`network`].
+/// Returns the error for a member that closes the connection or refuses a message. openraft backs off after this error,
+/// but would retry at once after [`network`].
 fn refused<E: std::error::Error>(e: &capnp::Error) -> Failed<E> {
     RPCError::Unreachable(Unreachable::new(e))
 }
@@ -244,7 +246,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Answered<AppendEntriesResponse<u64>> {
-        // An entry may be of the next level before it is committed.
+        // An entry may have the next level before the raise is committed.
         let entries = rpc.entries.iter().filter_map(level_of);
         let level = entries.fold(self.level(), Level::max);
         let sent_at = self.network.clock.now();
@@ -256,7 +258,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         match &answer {
             AppendEntriesResponse::Success => promises.hear(self.id, up_to(last_of(&rpc))),
             AppendEntriesResponse::PartialSuccess(last) => promises.hear(self.id, up_to(*last)),
-            // openraft would not survive it. A member that knows what it has promised does not answer so.
+            // openraft panics if a follower loses entries that it has acknowledged. A member that detects its own
+            // revert does not answer with a conflict.
             AppendEntriesResponse::Conflict => {
                 let known = promises.of(self.id);
                 if known.index > 0 && up_to(rpc.prev_log_id) <= known {
@@ -310,17 +313,17 @@ impl RaftNetwork<TypeConfig> for Peer {
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
 pub(crate) type Ballot = VoteRequest<u64>;
 
-/// The last entry that its receiver has then.
+/// Returns the last entry that the receiver has after this request.
 fn last_of(rpc: &Append) -> Option<LogId> {
     rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id)
 }
 
-/// The message for [`take_append`].
+/// Decodes the request for [`take_append`].
 pub(crate) fn read_append(level: Level, message: &[u8]) -> Result<Append, postcard::Error> {
     decode(level, message)
 }
 
-/// The receiving end: carries out one Raft message of a level and encodes the outcome.
+/// Handles a received append request, and encodes the response at the request's level.
 pub(crate) async fn take_append(
     (raft, promises): (&Raft, &Promises),
     level: Level,
@@ -329,13 +332,13 @@ pub(crate) async fn take_append(
     let (vote, last) = (rpc.vote, last_of(&rpc).map_or(0, |id| id.index));
     let answer = raft.append_entries(rpc).await;
     if matches!(answer, Ok(AppendEntriesResponse::Success)) {
-        // A leader has on its disk what it sends.
+        // A leader sends only entries that are on its disk.
         promises.hear(vote.leader_id.node_id, Progress::new(&vote, last));
     }
     encode(level, &answer)
 }
 
-/// The message for [`take_vote`].
+/// Decodes the request for [`take_vote`].
 pub(crate) fn read_vote(level: Level, message: &[u8]) -> Result<Ballot, postcard::Error> {
     decode(level, message)
 }

@@ -1,7 +1,8 @@
-//! How far members are, as far as they have told us.
+//! Records the votes and log entries that other members have acknowledged to this one.
 //!
-//! Consensus relies on what a member has said: that it votes for nobody else in a term, and that it has the log up to an
-//! entry. A member whose directory was set back to an older copy has forgotten it, and whoever it was said to has not.
+//! Raft relies on two promises of a member: that it votes for only one candidate in a term, and that it keeps the
+//! entries that it has acknowledged. A member whose directory was reverted to an old image has forgotten its promises,
+//! but the members that received them have not.
 
 use super::LogId;
 use openraft::{CommittedLeaderId, Vote};
@@ -10,19 +11,19 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use ubs_capnp::Wire;
 
-/// Under a leader, or a candidate, up to an entry. What is later is greater.
+/// A vote together with a log index. A later progress compares as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Wire)]
 pub(crate) struct Progress {
     pub(crate) term: u64,
-    /// An id of consensus.
+    /// The Raft id of the leader or candidate.
     pub(crate) leader: u64,
-    /// Otherwise it was voted for, and no more than that.
+    /// Whether the vote is for an elected leader, and not just for a candidate.
     pub(crate) is_elected: bool,
     pub(crate) index: u64,
 }
 
 impl Progress {
-    /// Of somebody who has voted so, and has the log up to an entry.
+    /// Returns the progress of a member with this vote and with the log up to `index`.
     pub(crate) const fn new(vote: &Vote<u64>, index: u64) -> Self {
         Self {
             term: vote.leader_id.term,
@@ -33,7 +34,7 @@ impl Progress {
     }
 }
 
-/// Up to this entry, under the leader who wrote it.
+/// An entry's progress is its index, under the leader that wrote it.
 impl From<LogId> for Progress {
     fn from(id: LogId) -> Self {
         Self {
@@ -45,14 +46,14 @@ impl From<LogId> for Progress {
     }
 }
 
-/// Of an entry.
+/// Converts the progress of an entry back to its log id.
 impl From<Progress> for LogId {
     fn from(it: Progress) -> Self {
         Self::new(CommittedLeaderId::new(it.term, it.leader), it.index)
     }
 }
 
-/// The latest that each member has told this one, by its id for consensus. Forgotten when this one stops.
+/// The latest progress that each member has acknowledged to this one, by Raft id. It is kept in memory only.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Promises(Rc<RefCell<BTreeMap<u64, Progress>>>);
 
@@ -73,7 +74,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_is_later_is_greater() {
+    fn later_progress_compares_as_greater() {
         let at = |vote, index| Progress::new(&vote, index);
         let in_order = [
             Progress::default(),

@@ -1,15 +1,16 @@
-//! Frames of what lies in LMDB and in snapshots, which has no checksums of its own.
+//! Checksummed records for the log and for snapshots, because LMDB has no checksums of its own.
 //!
 //! ```text
 //! record   crc32c u32 of all that follows | level u16 | kind u16 | body
-//! entry    body = crc of the entry before u32 | term u64 | index u64 | postcard(Entry)
+//! entry    body = crc of the previous entry u32 | term u64 | index u64 | postcard(Entry)
 //! others   body = postcard
 //! ```
-//! All numbers are little-endian. A log entry carries the checksum of the one before, so that an
-//! entry that was lost or put back from an older time is found, not only one that is damaged.
 //!
-//! Entries have the level of their commands, snapshots that of the state. What is openraft's alone has not
-//! changed since the first level and stays there.
+//! All numbers are little-endian. A log entry includes the checksum of the previous one, so a missing or stale entry is
+//! detected as well as a corrupt one.
+//!
+//! An entry is encoded at the level of its commands, and a snapshot at that of the state. Records that hold only
+//! openraft's types have not changed since the first level, and are always encoded at that level.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -102,12 +103,12 @@ pub(crate) fn open<T: DeserializeOwned>(kind: Kind, record: &[u8]) -> io::Result
     decode(level, body).map_err(|e| damaged(format!("a {kind:?} record: {e}")))
 }
 
-/// The level of a sound record.
+/// Verifies a record and returns its level.
 pub(crate) fn level_of(kind: Kind, record: &[u8]) -> io::Result<Level> {
     unframe(kind, record).map(|framed| framed.level)
 }
 
-/// Encodes a log entry of a level; gives its checksum for the next one.
+/// Encodes a log entry at a level. Returns its checksum, which the next entry includes, and the record.
 pub(crate) fn seal_entry<T: Serialize>(
     level: Level,
     before: u32,
@@ -133,7 +134,7 @@ pub(crate) struct OpenedEntry<T> {
     pub(crate) entry: T,
 }
 
-/// Decodes and checks a log entry (not its place in the chain).
+/// Decodes a log entry and verifies its checksum. The caller checks its link to the previous entry.
 pub(crate) fn open_entry<T: DeserializeOwned>(record: &[u8]) -> io::Result<OpenedEntry<T>> {
     let Framed { crc, level, body } = unframe(Kind::Entry, record)?;
     let Some((header, rest)) = body.split_first_chunk::<ENTRY_HEADER_BYTES>() else {
@@ -174,7 +175,7 @@ mod test {
     }
 
     #[test]
-    fn a_record_of_an_unknown_level_is_refused_with_what_helps() {
+    fn a_record_of_an_unknown_level_is_refused_with_a_remedy() {
         let of = |level| open::<u32>(Kind::Vote, &seal_at(level, Kind::Vote, &5u32));
         let refusal = |level| of(level).unwrap_err().to_string();
         assert!(refusal(Level(10)).contains("begin with an empty directory"));

@@ -1,4 +1,4 @@
-//! The stores keep openraft's contract, also over a reopen.
+//! Tests that the log and snapshot stores meet openraft's contract, also after they are reopened.
 
 use super::log::LogStore;
 use super::machine::Machine;
@@ -80,7 +80,7 @@ fn openraft_accepts_the_stores() {
 }
 
 #[test]
-fn what_was_flushed_is_there_after_a_reopen() {
+fn flushed_data_is_present_after_a_reopen() {
     let dir = TempDir::new().unwrap();
     run(async {
         let (mut log, _) = open(dir.path());
@@ -110,7 +110,7 @@ fn what_was_flushed_is_there_after_a_reopen() {
         assert_eq!(state.last_log_id, Some(log_id(8)));
         let entries = log.try_get_log_entries(..).await.unwrap();
         assert_eq!(entries, (4..=8).map(note).collect::<Vec<_>>());
-        // The chain goes on behind what was purged and truncated.
+        // The checksum chain continues after a purge and a truncation.
         log.blocking_append([note(9)]).await.unwrap();
     });
     open(dir.path());
@@ -149,10 +149,10 @@ fn a_log_with_a_hole_is_not_opened() {
     assert!(refused.to_string().contains("lost entries"), "{refused}");
 }
 
-/// openraft's own types travel and lie on disk as postcard has them. A release of it that changes one must
-/// not be taken without types of our own in between.
+/// openraft's own types are sent and stored in their postcard encoding. An openraft release that changes one of them
+/// must not be adopted without converting through types of this crate.
 #[test]
-fn what_is_openrafts_alone_is_written_as_the_first_release_did() {
+fn the_types_of_openraft_are_encoded_as_in_the_first_release() {
     fn bytes<T: serde::Serialize>(value: &T) -> Vec<u8> {
         encode(Level::FIRST, value).unwrap()
     }
@@ -212,7 +212,7 @@ fn a_directory_is_opened_once() {
 }
 
 #[test]
-fn a_snapshot_brings_the_state_back() {
+fn a_snapshot_restores_the_state() {
     let dir = TempDir::new().unwrap();
     let before = run(async {
         let (_, mut machine) = open(dir.path());
@@ -236,7 +236,7 @@ fn a_snapshot_brings_the_state_back() {
     });
 }
 
-/// As a member that is far behind receives it from its leader: up to entry 6.
+/// Builds a snapshot up to entry 6, as a member that is far behind receives it from its leader.
 async fn received() -> Snapshot<TypeConfig> {
     let dir = TempDir::new().unwrap();
     let (_, mut leader) = open(dir.path());
@@ -254,7 +254,7 @@ fn a_log_is_purged_when_the_snapshot_that_was_received_is_durable() {
         log.blocking_append((1..=3).map(note)).await.unwrap();
         let mut purging = log.clone();
         let mut purge = std::pin::pin!(purging.purge(log_id(6)));
-        // openraft gives both orders at once.
+        // openraft issues the purge and the snapshot installation at the same time.
         assert!(futures::poll!(purge.as_mut()).is_pending());
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         assert!(futures::poll!(purge.as_mut()).is_pending());

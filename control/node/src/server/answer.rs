@@ -1,4 +1,5 @@
-//! Answers questions: commands through the log, listings from the state, watches when it changes.
+//! Serves client requests. Commands go through the Raft log, listings are read from the state, and watches are answered
+//! when the state changes.
 
 use super::lists::Rung;
 use super::node::Node;
@@ -19,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Changes within this time travel together to who follows everything.
+/// A watch of a whole listing waits this long, so that several changes are sent together.
 const GATHER: Duration = Duration::from_millis(100);
 
 fn resilvers(view: &LeaderView<'_>, version: u64) -> Answer {
@@ -40,7 +41,7 @@ fn schedules(view: &LeaderView<'_>) -> Answer {
 }
 
 impl Node {
-    /// Answers one question that a program asked over a connection.
+    /// Answers one request that a program sent over a connection.
     pub(super) async fn answer(
         self: &Rc<Self>,
         (connection, program): (u64, &Rc<Program>),
@@ -128,7 +129,8 @@ impl Node {
         }
     }
 
-    /// Waits until `look` has an answer, for as long as this member leads; looks again after each of the `news`.
+    /// Waits until `look` returns an answer, and calls it again whenever a channel in `news` changes. Stops waiting if
+    /// this member loses leadership. With `fresh`, it first makes the read linearizable.
     pub(super) async fn when(
         self: &Rc<Self>,
         fresh: bool,
@@ -162,32 +164,33 @@ impl Node {
         }
     }
 
-    /// Changes with whatever a listing may show. Terms keep versions of two leaders apart.
+    /// Returns a version that changes whenever a listing may have changed. It includes the term, so that the versions
+    /// of two leaders differ.
     fn version(&self) -> u64 {
         let term = self.raft().map_or(0, |r| r.metrics().borrow().current_term);
         let applied = self.machine.state().applied_index;
         (term << 40) + applied + *self.reported.borrow() + 1
     }
 
-    /// What the state and the reports show now.
+    /// Answers from the current state and reports.
     async fn show(self: &Rc<Self>, look: impl Fn(&LeaderView<'_>) -> Answer) -> Answer {
         self.when(true, self.anything(), |node| Some(node.with_view(&look)))
             .await
     }
 
-    /// Whatever a listing may show.
+    /// Returns the channels that signal any change that a listing may show.
     fn anything(&self) -> Vec<watch::Receiver<u64>> {
         vec![self.machine.applied(), self.reported.subscribe()]
     }
 
-    /// The same, as soon as it is of another version than the asker has.
+    /// Like `show`, but waits until the version differs from the one that the client has.
     async fn newer(
         self: &Rc<Self>,
         filter: &Filter,
         look: impl Fn(&LeaderView<'_>, u64) -> Answer,
     ) -> Answer {
         if filter.version != 0 && filter.name.is_empty() {
-            // Who follows everything gets several changes at a time.
+            // A client that watches a whole listing gets several changes at once.
             tokio::time::sleep(GATHER).await;
         }
         self.when(true, self.anything(), |node| {
@@ -221,7 +224,7 @@ impl Node {
         self.newer(&of.filter, listed).await
     }
 
-    /// On another thread: it looks at everything.
+    /// Runs `fsck` on another thread, because it scans the whole state.
     async fn answer_fsck(self: &Rc<Self>) -> Answer {
         if let Some(refused) = self.linearizable().await {
             return refused;
@@ -234,7 +237,7 @@ impl Node {
         }
     }
 
-    /// What there is a place for, as stores are now.
+    /// Answers a placement query, avoiding the stores that cannot take new slices now.
     async fn placed<T>(
         self: &Rc<Self>,
         new: NewVolume,
@@ -382,7 +385,7 @@ impl Node {
             ));
         }
         if self.machine.state().cluster.is_none() {
-            // The leader is about to see to it: the client tries again instead of giving up.
+            // The leader is about to initialize the cluster. This answer makes the client retry instead of failing.
             return Answer::Unavailable("the cluster has no identity yet".into());
         }
         let Ok(_permit) = self.proposals.try_acquire() else {
@@ -434,7 +437,7 @@ impl Node {
         }
     }
 
-    /// The level that a command is written at, if members at the cluster's level can read it.
+    /// Returns the level at which to encode a command. Refuses a command that the cluster's level does not support.
     async fn level_for(self: &Rc<Self>, command: &Command) -> Result<Level, Answer> {
         if let Command::SetLevel { level, .. } = command
             && *level > self.level()

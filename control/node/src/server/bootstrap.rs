@@ -1,11 +1,12 @@
-//! Beginning a cluster.
+//! Bootstraps a new cluster.
 //!
-//! The member with the lowest id begins it, once, and only when *every* configured member answers
-//! and none of them takes part in a cluster. A member whose directory was lost later finds the
-//! others running: it waits, and neither votes nor begins anything. So does one that finds images of the
-//! cluster in a bucket ([`super::NodeConfig::asks_before_it_begins`]). Each step can be repeated after
-//! a crash: the marker is written first, members that have neither voted nor logged can be adopted
-//! again, and openraft initialises an empty log only.
+//! The member with the lowest id does this, once, and only when *every* configured member answers and none of them is
+//! running in a cluster. A member that later loses its directory finds the others running, so it waits without voting
+//! or bootstrapping. So does a member that finds metadata backups of the cluster in a bucket
+//! ([`super::NodeConfig::asks_before_it_begins`]).
+//!
+//! Each step can be repeated after a crash: the marker is written first, members that have neither voted nor logged can
+//! be adopted again, and openraft initialises only an empty log.
 
 use super::node::{Node, NodeConfig};
 use crate::raft::network::enter;
@@ -21,12 +22,12 @@ use ubs_capnp::control_capnp::member;
 use ubs_capnp::wire::{Wire as _, Written as _};
 use uuid::Uuid;
 
-/// Between two looks at the other members while a cluster is being begun, and only then.
+/// The interval between attempts to bootstrap. No polling happens once the cluster is running.
 const RETRY: Duration = Duration::from_millis(500);
-/// For one exchange with another member.
+/// The timeout for one request to another member.
 const EXCHANGE: Duration = Duration::from_secs(3);
 
-/// Runs until the member takes part in a cluster.
+/// Runs until the member is running in a cluster.
 pub(super) async fn run(node: Rc<Node>) {
     let lowest = node.config.members.iter().map(|m| m.id).min();
     loop {
@@ -43,7 +44,7 @@ pub(super) async fn run(node: Rc<Node>) {
                     lowest.unwrap_or(0)
                 ),
             );
-            // Adopted or not, there is nothing to do here; the note goes with the first entry.
+            // This member has nothing to do, whether it is adopted or not. The first applied entry clears the note.
             let mut applied = node.machine.applied();
             drop(applied.changed().await);
             continue;
@@ -56,7 +57,7 @@ pub(super) async fn run(node: Rc<Node>) {
     }
 }
 
-/// What the member waits for: in its status, and once in its log.
+/// Sets the note that says what the member is waiting for. It appears in the status, and is logged once.
 fn say(node: &Node, what: String) {
     if *node.note.borrow() == what {
         return;
@@ -124,7 +125,7 @@ pub(super) async fn connect(peer: &MemberAddress) -> Result<Link, String> {
         .map_err(|e| format!("waits for member {} at {}: {e}", peer.id, peer.address))
 }
 
-/// In the oldest level that we speak: what is asked here is the same in all.
+/// Requests the `Member` interface at the oldest supported level. These calls are the same at every level.
 pub(super) fn greet(config: &NodeConfig, link: &Link) -> member::Client {
     let levels = &config.levels;
     enter(link, *levels.start(), *levels.end())
@@ -157,7 +158,7 @@ pub(super) async fn ask_adopt(
     within(peer, async { request.send().promise.await.map(drop) }).await
 }
 
-/// Asks a member, who it is for consensus, to stand for leader.
+/// Asks the member with the Raft id `receiver` to stand for election.
 pub(super) async fn ask_lead(
     config: &NodeConfig,
     link: &Link,
@@ -171,15 +172,15 @@ pub(super) async fn ask_lead(
     within(peer, async { request.send().promise.await.map(drop) }).await
 }
 
-/// What a member knows of another one, and of the cluster.
+/// What another member remembers about this one, and about the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Recalled {
-    /// The latest that the other one has told it.
+    /// The latest progress that this member has acknowledged to it.
     pub(super) promised: Progress,
     pub(super) committed: Progress,
 }
 
-/// Asks a member what it remembers of us.
+/// Asks another member what this one has acknowledged to it.
 pub(super) async fn ask_recall(
     config: &NodeConfig,
     peer: &MemberAddress,

@@ -1,4 +1,4 @@
-//! What a member has on its disk.
+//! Opens a member's data directory, and moves aside one that was reverted to an old image.
 
 use super::marker::{self, Marker};
 use super::node::{NodeConfig, StartError, check_levels, check_marker};
@@ -11,16 +11,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub(super) struct Directory {
-    /// `None`: it is of no member.
+    /// `None` if the directory belongs to no member yet.
     pub(super) marker: Option<Marker>,
     pub(super) log: LogStore,
     pub(super) machine: Machine,
-    /// An older copy was put aside, and nothing has taken its place yet.
+    /// A reverted directory was moved aside, and the member has not been admitted again yet.
     pub(super) was_set_back: bool,
 }
 
 impl Directory {
-    /// Opens or creates it, and refuses what is of another member, or of a release that does not fit.
+    /// Opens or creates the directory. Refuses one that belongs to another member or has an unsupported level.
     pub(super) fn open(config: &NodeConfig) -> Result<Self, StartError> {
         let dir = &config.data_dir;
         let data = |source| StartError::Data {
@@ -50,9 +50,9 @@ impl Directory {
     }
 }
 
-/// How far a member is that has this on its disk.
+/// Returns the progress of a member with this log and state.
 pub(super) fn progress(log: &LogStore, machine: &Machine) -> Progress {
-    // A snapshot may be there before the log is purged up to it.
+    // A snapshot may be installed before the log is purged up to it.
     let last = log.last_index().max(machine.state().applied_index);
     Progress::new(&log.vote(), last)
 }
@@ -63,7 +63,8 @@ fn aside(dir: &Path, which: u32) -> PathBuf {
     dir.join(format!("{ASIDE}{which}"))
 }
 
-/// The number of what was put aside last; 0: nothing is there. People delete what they need no more, in any order.
+/// Returns the number of the newest directory that was moved aside, or 0 if there is none. The operator may delete
+/// these directories in any order.
 fn newest_aside(dir: &Path) -> io::Result<u32> {
     let mut newest = 0;
     for entry in fs::read_dir(dir)? {
@@ -75,7 +76,7 @@ fn newest_aside(dir: &Path) -> io::Result<u32> {
     Ok(newest)
 }
 
-/// Makes a directory one of no member, durably. What was in it is moved when it is opened again.
+/// Durably moves the marker aside, which makes the directory blank. The log and the state are moved at the next open.
 pub(super) fn put_aside(dir: &Path) -> io::Result<PathBuf> {
     let old = aside(dir, newest_aside(dir)?.saturating_add(1));
     fs::create_dir(&old)?;
@@ -85,7 +86,8 @@ pub(super) fn put_aside(dir: &Path) -> io::Result<PathBuf> {
     Ok(old)
 }
 
-/// Moves the rest of what was put aside last, also after a crash in between. Whether there is anything.
+/// Moves the log and the state next to the newest marker that was moved aside, also after a crash in between. Returns
+/// whether there is such a marker.
 fn finish_aside(dir: &Path) -> io::Result<bool> {
     let old = aside(dir, newest_aside(dir)?);
     if !old.join(marker::FILE).exists() {
@@ -106,7 +108,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_is_put_aside_is_kept_whole_and_once() {
+    fn a_directory_is_moved_aside_completely_and_only_once() {
         let temp = tempfile::TempDir::new().unwrap();
         let dir = temp.path();
         let fill = |what: &str| {
@@ -120,7 +122,7 @@ mod test {
             fill(what);
             fs::write(dir.join(marker::FILE), what).unwrap();
             assert_eq!(put_aside(dir).unwrap(), aside(dir, which));
-            // It ends in between.
+            // The member crashes after moving only the log.
             fs::rename(dir.join("log"), aside(dir, which).join("log")).unwrap();
             assert!(finish_aside(dir).unwrap());
             fill("of the next life");

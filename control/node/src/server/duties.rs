@@ -10,10 +10,10 @@ use shardmap::units::Moment;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The pause before the leader tries again to initialize the cluster.
+/// The delay before the leader retries initializing the cluster.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Runs as long as the member.
+/// Runs for the lifetime of the member.
 pub(super) async fn run(node: Rc<Node>) {
     loop {
         node.until_serving(true).await;
@@ -62,7 +62,7 @@ async fn tick(node: &Rc<Node>) {
     node.policy.borrow_mut().on_outcome(node.now(), outcome);
 }
 
-/// Makes sure that the cluster has its identity; true when it has.
+/// Initializes the cluster if that has not been done yet. Returns true once it is initialized.
 async fn identify(node: &Rc<Node>) -> bool {
     if node.linearizable().await.is_some() {
         return false;
@@ -123,7 +123,7 @@ impl Node {
         true
     }
 
-    /// Proposes a command of the leader itself; true when it is committed.
+    /// Proposes a command of the leader itself. Returns whether it was committed.
     pub(super) async fn propose(self: &Rc<Self>, command: Command) -> bool {
         self.propose_at(self.level(), command).await
     }

@@ -22,7 +22,7 @@ use uuid::Uuid;
 pub(super) const RAFT_HANGS: &str =
     "Raft does not respond on this member: check the disk of its data directory";
 
-/// What the rest of the member waits for.
+/// The leadership status that the member's other tasks wait on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Leadership {
     /// This member leads, and a majority has confirmed that recently.
@@ -61,7 +61,7 @@ pub struct Quorum {
     pub disconnected: Vec<u64>,
 }
 
-/// Runs as long as the member.
+/// Runs for the lifetime of the member.
 pub(super) async fn run(node: Rc<Node>) {
     let raft = node.raft_when_started().await;
     let mut metrics = raft.server_metrics();
@@ -89,7 +89,8 @@ pub(super) async fn run(node: Rc<Node>) {
         .send_replace(Leadership::default());
 }
 
-/// The Raft task provides no sample while its disk hangs. Probes go on meanwhile, and a leader stops serving.
+/// Samples the Raft task, which provides no sample while its disk hangs. Probes continue meanwhile, and a leader stops
+/// serving.
 async fn sample_while_probing(node: &Rc<Node>, raft: &Raft) -> Option<Sample> {
     let interval = Duration::from_millis(node.config.heartbeat_ms.div_ceil(2));
     let mut sample = pin!(node.sample(raft));
@@ -197,7 +198,8 @@ impl Node {
         Some(&member.address)
     }
 
-    /// Uses a new connection each time: a member that keeps its old connections but accepts no new ones cannot lead.
+    /// Probes a member at one address. Uses a new connection each time, because a member that keeps its old connections
+    /// but accepts no new ones cannot lead.
     async fn probe_at(&self, id: u64, address: &str, dial: &str) -> Option<Reached> {
         let timeout = Duration::from_millis(self.config.election_max_ms);
         let probe = async {
@@ -229,7 +231,8 @@ impl Node {
         PeerState::get(response.get()?.get_state())
     }
 
-    /// A member votes only for a candidate that it can connect to, because it will send clients there.
+    /// Returns whether this member can connect to a candidate. It votes only for such a candidate, because it will send
+    /// clients there.
     pub(super) async fn can_connect_to(&self, candidate: u64) -> bool {
         let probe = self.elections.core.borrow().probe_before_vote(candidate);
         match probe {
@@ -238,13 +241,13 @@ impl Node {
         }
     }
 
-    /// Whether Raft regards this member as the leader, which it does until it hears of a later term.
+    /// Returns whether Raft regards this member as the leader, which it does until it hears of a later term.
     fn is_raft_leader(&self) -> bool {
         self.raft()
             .is_some_and(|raft| raft.server_metrics().borrow().state == ServerState::Leader)
     }
 
-    /// Whether this member leads, and a majority has confirmed that recently.
+    /// Returns whether this member leads, and a majority has confirmed that recently.
     pub(super) fn is_leader(&self) -> bool {
         self.elections.leadership.borrow().serves && self.is_raft_leader()
     }
@@ -265,14 +268,14 @@ impl Node {
         }
     }
 
-    /// The Raft id of this member if it serves, or of the leader that it hears.
+    /// Returns the Raft id of this member if it serves, or of the leader that it hears.
     pub(super) fn current_leader(&self) -> Option<u64> {
         let vote = Progress::new(&self.raft()?.server_metrics().borrow().vote, 0);
         let is_alive = self.is_leader() || self.elections.core.borrow().hears(self.now(), vote);
         is_alive.then_some(vote.leader)
     }
 
-    /// Where clients should go: to the current leader, or else to a member that says that it serves.
+    /// Returns where clients should go: to the current leader, or else to a member that says that it serves.
     pub(super) fn leader(&self) -> Option<MemberAddress> {
         let current = self.current_leader();
         let core = self.elections.core.borrow();
@@ -285,7 +288,8 @@ impl Node {
         })
     }
 
-    /// Whether this member is in contact with a majority. Answers from memory, without waiting for the network or the disk.
+    /// Returns whether this member is in contact with a majority. Answers from memory, without waiting for the network
+    /// or the disk.
     pub fn quorum(&self) -> Quorum {
         let core = self.elections.core.borrow();
         let disconnected: BTreeSet<u64> = core.disconnected().into_iter().map(member_of).collect();
@@ -295,7 +299,7 @@ impl Node {
         }
     }
 
-    /// The note for the status of a member that has lost its majority.
+    /// Returns the status note of a member that has lost its quorum, or whose disk hangs.
     pub(super) fn quorum_note(&self) -> Option<String> {
         if self.elections.core.borrow().hangs(self.now()) {
             return Some(RAFT_HANGS.into());

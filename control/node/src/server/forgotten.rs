@@ -1,9 +1,9 @@
-//! A member whose directory was set back to an older copy, say with the snapshot of a machine, has forgotten whom it has
-//! voted for, and which entries it has acknowledged.
+//! Detects a member whose data directory was reverted to an old image, for example by a VM snapshot. Such a member has
+//! forgotten its votes and the entries that it acknowledged.
 //!
-//! Those whom it has told remember it as long as they run ([`Promises`](crate::raft::progress::Promises)). It asks them
-//! before it takes part, and hears it again with each of their messages. Then it puts the directory aside, and is taken in
-//! again like a member that was emptied.
+//! The other members remember them for as long as they run ([`Promises`](crate::raft::progress::Promises)). A member
+//! asks them before it joins Raft, and each of their messages repeats the information. If it finds that it was
+//! reverted, it moves its directory aside and is admitted again like an emptied member.
 
 use super::bootstrap::{Recalled, ask_recall};
 use super::directory::{Directory, progress, put_aside};
@@ -18,10 +18,11 @@ use openraft::{BasicNode, StorageError};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// For others to say what they remember. Who is late says it with his next message.
+/// How long to wait for the other members' answers at startup. A late member sends the same information with its next
+/// message.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What is later than all that a directory has, if others know that its member has said so.
+/// Returns the progress that this member has acknowledged to others, if it is later than what the directory holds.
 pub(super) async fn forgotten(
     config: &NodeConfig,
     directory: &mut Directory,
@@ -40,7 +41,7 @@ pub(super) async fn forgotten(
         m.id == config.id && nodes.get(&us).is_some_and(|n| n.addr == m.address)
     };
     if !listed.any(is_here) {
-        // It has moved: the leader looks whether this is its directory before it goes on here.
+        // The member has moved. The leader checks that this is its current directory before it uses the new address.
         return Ok(None);
     }
     let all = recall(config, (place, us), &nodes, PATIENCE).await;
@@ -48,7 +49,7 @@ pub(super) async fn forgotten(
     Ok(latest.filter(|latest| *latest > progress(&directory.log, &directory.machine)))
 }
 
-/// What other members remember of this one, as far as they answer in time.
+/// Asks the other members what they remember of this one, and returns the answers that arrive in time.
 async fn recall(
     config: &NodeConfig,
     us: (Place, u64),
@@ -69,7 +70,7 @@ async fn recall(
 }
 
 impl Node {
-    /// Fails, and ends the member, if it has forgotten what others know it to have said.
+    /// Fails, and stops the member, if it has acknowledged a later progress (`known`) than its directory holds.
     pub(super) fn heed(&self, known: Progress) -> Result<(), capnp::Error> {
         let ends = *self.has_forgotten.borrow();
         if known <= progress(&self.log, &self.machine) && !ends {
@@ -86,8 +87,8 @@ impl Node {
         Err(capnp::Error::failed(why))
     }
 
-    /// What another member knows to be committed, if the candidate lacks it: a majority has had it, and some of them were
-    /// set back. Nobody can be elected so otherwise.
+    /// Returns a committed entry that another member knows of and that the candidate lacks. Such a candidate could win
+    /// only if some members of the majority that had the entry were reverted.
     pub(super) async fn lacked(&self, raft: &Raft, ask: &Ballot) -> Option<Progress> {
         let metrics = raft.server_metrics().borrow().clone();
         let members = metrics.membership_config.membership();
@@ -97,8 +98,8 @@ impl Node {
         });
         let candidate = ask.vote.leader_id.node_id;
         let nodes: BTreeMap<u64, BasicNode> = nodes.filter(|(id, _)| *id != candidate).collect();
-        // Who lives answers in a few milliseconds. Waiting longer for one that is dead would let the next member stand
-        // for election before this one has its votes.
+        // A live member answers within milliseconds. Waiting longer for a dead one would let the next member stand for
+        // election before this candidate has its votes.
         let within = Duration::from_millis(self.config.election_min_ms / 8);
         let us = (self.place(), self.raft_id());
         let all = recall(&self.config, us, &nodes, within).await;
@@ -113,10 +114,10 @@ impl Node {
         Some(known.committed)
     }
 
-    /// Refuses to follow a leader who lacks what is committed here: consensus takes for granted that there is none.
+    /// Refuses a leader that lacks entries that are committed here. Raft assumes that no such leader exists.
     pub(super) fn agree(&self, rpc: &Append) -> Result<(), capnp::Error> {
         if Progress::new(&rpc.vote, 0) < Progress::new(&self.log.vote(), 0) {
-            return Ok(()); // it does not lead any more, and is told so
+            return Ok(()); // a deposed leader, which Raft will reject
         }
         let committed = self.log.committed().map_or(0, |id| id.index);
         let committed = committed.max(self.applied_index());
@@ -148,7 +149,7 @@ impl Node {
     }
 }
 
-/// What people are told.
+/// Returns the message for the operator about a reverted directory.
 pub(super) fn set_back(member: u64, known: Progress) -> String {
     format!(
         "the data directory of member {member} is an older copy: it ends before entry {} of term {}, which this member has \
@@ -169,7 +170,7 @@ mod test {
         while node.committed().index < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        // Nothing is written before the next pause.
+        // No entry is written before the next `await`.
         let committed = node.committed().index.max(node.applied_index());
         let mut entries = node.log.behind_index(0);
         entries.retain(|entry| entry.log_id.index <= committed);
@@ -194,7 +195,7 @@ mod test {
     }
 
     #[test]
-    fn another_entry_with_the_same_id_is_noticed_until_a_leader_has_the_right_one() {
+    fn a_diverged_entry_is_reported_until_a_leader_has_the_right_one() {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build().unwrap();
         let test = a_leader_parts_and_another_one_agrees();

@@ -1,7 +1,8 @@
-//! Lets another member lead without an election that somebody has to wait for. Who that is, [`control_leader::members`] decides.
+//! Leadership transfer: makes another member the leader without waiting for an election timeout.
+//! [`control_leader::members`] chooses the target.
 //!
-//! openraft 0.9 has no such thing. But a leader that is asked for its vote gives it, if it has led for as long as an
-//! election takes: then its successor has two votes, its own and that one.
+//! openraft 0.9 does not support this. However, a leader grants its vote to a candidate once it has led for a whole
+//! election timeout. The target then has two votes: its own and the leader's.
 
 use super::bootstrap::{ask_lead, connect};
 use super::node::Node;
@@ -14,10 +15,11 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Less than a service manager waits for an end.
+/// The timeout of a transfer. It is shorter than a service manager's stop timeout.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Whoever lacks an entry is not elected. This one is behind all others, whereas metrics may be older than those.
+/// Waits until the target has the whole log, without which it cannot be elected. It appends an empty entry to find the
+/// end of the log, because the metrics may be out of date.
 async fn until_it_has_all(raft: &Raft, heir: u64) -> Result<(), String> {
     let last = raft.client_write(Batch(Vec::new())).await;
     let last = last.map_err(|e| e.to_string())?.log_id;
@@ -35,7 +37,7 @@ fn failed(why: impl Into<String>) -> Refusal {
 }
 
 impl Node {
-    /// For `ubsctl meta transfer`.
+    /// Serves `ubsctl meta transfer`.
     pub(super) async fn answer_hand_over(self: &Rc<Self>, from: u64, to: u64) -> Answer {
         let us = self.config.id;
         let Some(raft) = self.raft() else {
@@ -46,7 +48,7 @@ impl Node {
         }
         let (done, outcome) = oneshot::channel();
         let node = Rc::clone(self);
-        // Whoever asks may not wait so long, and asks again: that ends nothing.
+        // Run the transfer in its own task, so that it continues if the client times out and retries.
         self.spawn(async move {
             let member = Some(to).filter(|to| *to > 0);
             drop(done.send(node.hand_over(&raft, member).await));
@@ -62,13 +64,14 @@ impl Node {
         let alone = tokio::time::timeout(PATIENCE, self.changing.lock()).await;
         let _alone = alone.map_err(|_| failed("the members of metad are being changed"))?;
         if let Some(leader) = self.leader().filter(|_| !self.is_leader()) {
-            return Ok(leader); // it was asked for twice
+            return Ok(leader); // an earlier request has already done it
         }
         let seen = self.see_members(raft).await;
         self.hand_over_to(raft, &seen, member).await
     }
 
-    /// Nobody changes the members meanwhile. Tells who leads then.
+    /// Transfers leadership, and returns the new leader. The caller must hold `changing`, so that the membership stays
+    /// the same.
     pub(super) async fn hand_over_to(
         &self,
         raft: &Raft,
@@ -83,7 +86,7 @@ impl Node {
         self.until_our_vote_is_given().await;
         let link = connect(&to).await.map_err(failed)?;
 
-        // Commands wait here until another member leads; their clients send them there then.
+        // Block new commands until another member leads. Their clients then resend them there.
         let quiet = tokio::time::timeout(self.election(), self.writing.write()).await;
         let _quiet = quiet.map_err(|_| failed("commands are not committed"))?;
         let learned = tokio::time::timeout(self.election(), until_it_has_all(raft, heir));
@@ -95,26 +98,26 @@ impl Node {
         let leads = |m: &RaftMetrics<u64, BasicNode>| {
             m.state != ServerState::Leader && m.current_leader.is_some()
         };
-        // If the heir fails, the others elect somebody within this time.
+        // If the target fails, the others elect another leader within this time.
         let wait = raft.wait(Some(2 * self.election()));
         let elected = wait.metrics(leads, "somebody else leads").await;
         elected.map_err(|_| failed(format!("member {} of metad was not elected", to.id)))?;
         Ok(self.leader().unwrap_or(to))
     }
 
-    /// As long as somebody who votes remembers his leader.
+    /// Returns how long a voter refuses other candidates after hearing from its leader.
     fn election(&self) -> Duration {
         Duration::from_millis(self.config.election_max_ms + self.config.heartbeat_ms)
     }
 
-    /// Whoever leads has to have led for so long.
+    /// Waits until this member has led for long enough to grant its vote.
     async fn until_our_vote_is_given(&self) {
         let since = self.policy.borrow_mut().members().led_since();
         let at = self.instant(since) + self.election();
         tokio::time::sleep_until(at.into()).await;
     }
 
-    /// Before a member stops: lets another one lead, if it leads and there is one.
+    /// Transfers leadership before a shutdown, if this member is the leader and there is another voter.
     pub async fn step_down(&self) {
         let Some(raft) = self.raft().filter(|_| self.is_leader()) else {
             return;

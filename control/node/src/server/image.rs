@@ -1,4 +1,5 @@
-//! What the leader gives away so that the cluster survives its members.
+//! The member's interface for metadata backups (images), from which a cluster can be restored after all members are
+//! lost.
 
 use super::node::Node;
 use control_state::{Command, Subject};
@@ -6,17 +7,17 @@ use std::io;
 use std::rc::Rc;
 use uuid::Uuid;
 
-/// The whole state as of one entry.
+/// A metadata backup: the whole state as of one log entry.
 #[derive(Clone, Debug)]
 pub struct Sealed {
     pub cluster: Uuid,
-    /// Its history.
+    /// The lineage of the state.
     pub lineage: u16,
-    /// The last entry in it.
+    /// The index of the last entry that it includes.
     pub index: u64,
-    /// The level that it is written at.
+    /// The level at which it is encoded.
     pub level: u16,
-    /// For [`super::Image::open`].
+    /// The encoded image, for [`super::Image::open`].
     pub bytes: Vec<u8>,
 }
 
@@ -28,7 +29,7 @@ impl Node {
         let cluster = history.state.cluster.as_ref().expect("filtered");
         let (cluster, lineage, level) = (cluster.uuid, cluster.lineage, cluster.level.0);
         let index = history.last.index;
-        // Some megabytes: not on the thread that answers.
+        // Encode on another thread, because the state can be several megabytes.
         let sealing = tokio::task::spawn_blocking(move || history.seal());
         Ok(Sealed {
             cluster,
@@ -39,7 +40,7 @@ impl Node {
         })
     }
 
-    /// Whether it leads a cluster that has begun.
+    /// Returns whether this member is the leader of an initialized cluster.
     pub fn leads(&self) -> bool {
         self.is_leader() && self.machine.state().cluster.is_some()
     }
@@ -48,14 +49,15 @@ impl Node {
         *self.machine.applied().borrow()
     }
 
-    /// Waits until it has applied an entry after this one.
+    /// Waits until this member has applied an entry after `index`.
     pub async fn applied_after(&self, index: u64) {
         let mut applied = self.machine.applied();
         // The sender lives as long as the member.
         drop(applied.wait_for(|applied| *applied > index).await);
     }
 
-    /// Puts a sentence into the event log, if it leads.
+    /// Adds a note to the event log. If that fails, for example because this member is not the leader, it logs a
+    /// warning.
     pub async fn note(self: &Rc<Self>, text: String) {
         let subject = Subject::Cluster;
         if !self
@@ -69,7 +71,8 @@ impl Node {
         }
     }
 
-    /// Whether it may begin a cluster, and if not, why. See [`super::NodeConfig::asks_before_it_begins`].
+    /// Allows this member to bootstrap a cluster, or gives the reason why it must not. See
+    /// [`super::NodeConfig::asks_before_it_begins`].
     pub fn allow_beginning(&self, allowed: Result<(), String>) {
         *self.may_begin.borrow_mut() = allowed;
     }

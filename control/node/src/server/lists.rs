@@ -1,7 +1,8 @@
-//! What daemons are told of what they should do: all of it, or what has changed since they were told last.
+//! Builds the answers to the daemons' watches: the full desired state, or only the changes since the previous answer.
 //!
-//! The leader remembers of each list that it has sent a checksum of every item, and a daemon says which list it has by
-//! the checksum of all. So another leader can go on: it looks whether the daemon has what it would be sent.
+//! The leader remembers a checksum of every item in each list that it has sent. A daemon identifies its list by a
+//! token, which is a checksum of the whole list. A new leader can therefore continue with incremental updates, if the
+//! token matches the list that it would send.
 
 use control_api::{AttachmentDesire, SliceDesire};
 use control_state::desire::{
@@ -15,10 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use uuid::Uuid;
 
-/// So many changes are always followed one by one. More are followed only if the list is longer than they are.
+/// Up to this number of changes are always processed individually. More are processed that way only if the list is
+/// longer.
 const FEW_CHANGES: usize = 64;
 
-/// FNV-1a: the same on every member, and another one if a single byte differs.
+/// Returns the FNV-1a hash of an item. It is the same on every member, and changes if a single byte changes.
 fn checksum(item: &impl Serialize) -> u64 {
     let bytes = postcard::to_stdvec(item).expect("plain values");
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
@@ -26,8 +28,8 @@ fn checksum(item: &impl Serialize) -> u64 {
     })
 }
 
-/// The share of one item in the checksum of a list. Shares are added, so that one item can be replaced cheaply. The
-/// mixing (from SplitMix64) keeps similar changes of two items from cancelling each other.
+/// Returns one item's contribution to the checksum of a list. Contributions are added, so that one item can be replaced
+/// cheaply. The mixing (from SplitMix64) keeps similar changes of two items from cancelling each other.
 const fn share(sum: u64) -> u64 {
     let sum = (sum ^ (sum >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let sum = (sum ^ (sum >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -49,7 +51,7 @@ fn sums<K: Ord, T: Serialize>(items: &[T], key: impl Fn(&T) -> K) -> Sums<K> {
         .collect()
 }
 
-/// Leaves of a list what is new or different; gives what is gone.
+/// Reduces `items` to those that are new or changed, and returns the keys that were removed.
 fn keep_changes<K: Ord + Copy, T>(
     items: &mut Vec<T>,
     (before, now): (&Sums<K>, &Sums<K>),
@@ -60,28 +62,28 @@ fn keep_changes<K: Ord + Copy, T>(
     gone.copied().collect()
 }
 
-/// Whom storageds let in.
+/// The host NQNs that storageds admit.
 #[derive(Debug, Default)]
 struct Admitted {
     nqns: BTreeSet<String>,
     sum: u64,
 }
 
-/// Who has come, and who has gone.
+/// The NQNs that were added, and those that were removed.
 type Admissions = (Vec<String>, Vec<String>);
 
-/// What the storaged of a server was told.
+/// The checksums of the desired state that was last sent to a server's storaged.
 #[derive(Debug)]
 struct OfServer {
     slices: Sums<Nsid>,
     maintenance: Sums<VolumeId>,
-    /// The sum of the shares of all slices.
+    /// The sum of the contributions of all slices.
     sum: u64,
     /// The log index of the state that the slices were taken from, and the server's stores at that time.
     log_index: u64,
     stores: Vec<(StoreId, Uuid)>,
     admitted: Rc<Admitted>,
-    /// What its bell had rung last.
+    /// The value of the server's watch channel at that time.
     rung: u64,
 }
 
@@ -90,7 +92,8 @@ impl OfServer {
         token(&(self.sum, &self.maintenance, self.admitted.sum))
     }
 
-    /// Updates the list, and returns what has changed in it. The cost follows the changes, not the length of the list.
+    /// Updates the list, and returns what has changed in it. The cost depends on the number of changes, not on the
+    /// length of the list.
     fn update(&mut self, state: &State, server: ServerId) -> SliceDesire {
         let stores = stores_of(state, server);
         let changed =
@@ -136,24 +139,24 @@ impl OfServer {
     }
 }
 
-/// 0 names no list.
+/// Returns the token of a list. It is never 0, which means no list.
 fn token(of: &impl Serialize) -> u64 {
     checksum(of).max(1)
 }
 
-/// All that was told last, by this leader.
+/// What this leader has last sent to each daemon.
 #[derive(Debug, Default)]
 pub(super) struct Lists {
     servers: BTreeMap<ServerId, OfServer>,
     hosts: BTreeMap<HostId, Sums<VolumeId>>,
     admitted: Rc<Admitted>,
-    /// What the bell for that had rung last.
+    /// The value of the admissions channel when `admitted` was computed.
     admissions: u64,
-    /// What was different between two of them, for the next server.
+    /// The cached difference between two sets of admitted NQNs, which the next server probably needs too.
     between: Option<(u64, u64, Rc<Admissions>)>,
 }
 
-/// What the bell of a daemon has rung last, and that of all servers.
+/// The current values of a server's own watch channel, and of the admissions channel.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rung {
     pub(super) own: u64,
@@ -161,12 +164,12 @@ pub(super) struct Rung {
 }
 
 impl Lists {
-    /// Somebody else may have led.
+    /// Forgets what was sent, because another member may have been the leader meanwhile.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// A storaged says which list it has; nothing of it has to be sent now.
+    /// Records the list that a storaged already has, if its token matches the current state. It need not be sent again.
     pub(super) fn has_slices(&mut self, state: &State, server: ServerId, known: u64, rung: Rung) {
         let told = self.servers.get(&server).map(OfServer::token);
         if known != 0 && told != Some(known) {
@@ -177,7 +180,7 @@ impl Lists {
         }
     }
 
-    /// The same of a clientd.
+    /// Like `has_slices`, for a clientd.
     pub(super) fn has_attachments(&mut self, state: &State, host: HostId, known: u64) {
         let told = self.hosts.get(&host).map(token);
         if known != 0 && told != Some(known) {
@@ -188,7 +191,7 @@ impl Lists {
         }
     }
 
-    /// For a storaged that has the list `known`.
+    /// Returns the answer for a storaged that has the list with the token `known`.
     pub(super) fn slices(
         &mut self,
         state: &State,
@@ -225,7 +228,7 @@ impl Lists {
         answer
     }
 
-    /// For a clientd that has the list `known`.
+    /// Returns the answer for a clientd that has the list with the token `known`.
     pub(super) fn attachments(
         &mut self,
         state: &State,
@@ -249,7 +252,7 @@ impl Lists {
         answer
     }
 
-    /// All of it, but for whom it lets in.
+    /// Returns a server's checksums and its full desired state. The latter does not include the admitted NQNs yet.
     fn whole(&mut self, state: &State, server: ServerId, rung: Rung) -> (OfServer, SliceDesire) {
         let admitted = self.admitted(state, rung.admissions);
         let answer = SliceDesire {

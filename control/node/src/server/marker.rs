@@ -1,8 +1,7 @@
-//! The provenance marker: what a member's directory belongs to, beside its LMDB.
+//! The marker file `member.toml`, which records the cluster, lineage and incarnation that a data directory belongs to.
 //!
-//! A directory without a marker is blank: its member never votes until the cluster is begun with it
-//! or it is taken in again. That keeps a member that lost its disk from voting a committed entry
-//! away.
+//! A directory without a marker is blank. Its member never votes until it bootstraps a cluster with the others or is
+//! admitted again. This keeps a member that lost its disk from electing a leader that lacks a committed entry.
 
 use control_api::MemberAddress;
 use control_leader::members::Place;
@@ -13,7 +12,7 @@ use std::path::Path;
 use uuid::Uuid;
 
 pub(super) const FILE: &str = "member.toml";
-/// Of a first life, and of a later one, which releases before level 12 do not know.
+/// The format of a first incarnation, and that of a later one, which releases before level 12 do not support.
 const FORMATS: [u16; 2] = [1, 2];
 
 /// Contents of `member.toml`.
@@ -23,16 +22,16 @@ pub(super) struct Marker {
     /// Version of this file.
     pub(super) format: u16,
     pub(super) cluster: Uuid,
-    /// Which history of the cluster.
+    /// The lineage of the cluster.
     pub(super) lineage: u16,
-    /// Who this member is.
+    /// The member's id.
     pub(super) node_id: u64,
-    /// How often it has begun anew with an empty directory.
+    /// The incarnation, which increases each time the member starts again with an empty directory.
     #[serde(default, skip_serializing_if = "is_first")]
     pub(super) life: u16,
     /// `voter` or `learner`.
     pub(super) role: String,
-    /// The membership it was stamped in.
+    /// The members at the time when the marker was written.
     pub(super) members: Vec<Peer>,
 }
 
@@ -81,7 +80,7 @@ impl Marker {
         }
     }
 
-    /// Reads the marker of a directory; `None`: blank.
+    /// Reads the marker of a directory. Returns `None` if the directory is blank.
     pub(super) fn read(dir: &Path) -> io::Result<Option<Self>> {
         let path = dir.join(FILE);
         let text = match fs::read_to_string(&path) {
@@ -105,8 +104,7 @@ impl Marker {
         Ok(Some(marker))
     }
 
-    /// Writes it so that a crash leaves the old one or the new one, and returns when the new one
-    /// is durable.
+    /// Writes the marker atomically, and returns when it is durable.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         let fresh = dir.join("member.toml.new");
@@ -123,7 +121,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_marker_comes_back_and_nonsense_is_refused() {
+    fn a_marker_round_trips_and_an_invalid_one_is_refused() {
         let dir = tempfile::TempDir::new().unwrap();
         assert_eq!(Marker::read(dir.path()).unwrap(), None);
         let members = [MemberAddress {

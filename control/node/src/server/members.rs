@@ -1,4 +1,5 @@
-//! Keeps the members of metad as they are wanted. What is to be done about them, [`control_leader::members`] decides.
+//! Performs the changes of metad's membership that [`control_leader::members`] decides, and detects when this member
+//! has been removed.
 
 use super::bootstrap::{ask_adopt, ask_facts, connect};
 use super::node::Node;
@@ -15,28 +16,28 @@ use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Members of releases before do not say whom a message is for.
+/// The level from which the leader changes the membership. Earlier releases do not name the receiver of a message.
 const SINCE: Level = Level(12);
-/// Looks at every member in the time that one must have been empty.
+/// The number of polls within the delay before an emptied member is admitted.
 const LOOKS: u32 = 6;
-/// To the next look while somebody is being taken in.
+/// The poll interval while a membership change is in progress.
 const SOON: Duration = Duration::from_millis(200);
-/// To the next look while no leader is heard of.
+/// The poll interval while this member has no leader.
 const LEADERLESS: Duration = Duration::from_secs(1);
-/// For one change to be committed; then the next look goes on with it.
+/// The timeout for committing one change. After it, the next poll continues the change.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// That the others go on without this member.
+/// Why and where the cluster continues without this member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LeftOut {
-    /// With what helps.
+    /// The message for the operator, with the remedy.
     why: String,
-    /// If somebody knows.
+    /// The cluster's current leader, if it is known.
     pub(super) leader: Option<MemberAddress>,
     pub(super) heirs: Vec<MemberAddress>,
 }
 
-/// Runs as long as the member.
+/// Runs for the lifetime of the member.
 pub(super) async fn run(node: Rc<Node>) {
     let raft = node.raft_when_started().await;
     let seldom = Duration::from_millis(node.config.rejoin_after_ms) / LOOKS;
@@ -52,7 +53,7 @@ pub(super) async fn run(node: Rc<Node>) {
         let is_led = node.is_led(&raft);
         let pause = match (is_busy, is_led) {
             (true, _) => seldom.min(SOON),
-            // Who asks this member waits for what it finds out.
+            // Poll often, because this member's clients are waiting to be redirected.
             (false, false) => seldom.min(LEADERLESS),
             (false, true) => seldom,
         };
@@ -64,7 +65,7 @@ pub(super) async fn run(node: Rc<Node>) {
     }
 }
 
-/// One look, and one step if there is something to do. Whether there is more to come soon.
+/// Polls the members, and takes one step if there is one. Returns whether the next poll should come soon.
 async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
     let Ok(_alone) = node.changing.try_lock() else {
         return true;
@@ -107,7 +108,7 @@ async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(
             let learner = raft.add_learner(id, BasicNode::new(address), false);
             in_time(learner).await
         }
-        // A message says whom it is for: nobody else takes it who may be at that address.
+        // This is safe because each message names its receiver, so another process at that address refuses it.
         Step::Redirect(id, address) => {
             let nodes = BTreeMap::from([(id, BasicNode::new(address))]);
             in_time(raft.change_membership(ChangeMembers::SetNodes(nodes), true)).await
@@ -117,7 +118,7 @@ async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(
             if let Some(text) = news {
                 tracing::info!("{text}");
                 let subject = Subject::Cluster;
-                // The note is for people; it is in the log in any case.
+                // The note is only for the operator, and was logged above, so a failure is ignored.
                 node.propose(Command::Note { subject, text }).await;
             }
             Ok(())
@@ -132,14 +133,15 @@ async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(
     }
 }
 
-/// A change that is not committed now may be later: the next look finds out.
+/// Waits for a membership change, with a timeout. The change may still be committed later, which the next poll detects.
 async fn in_time<T, E: Display>(change: impl Future<Output = Result<T, E>>) -> Result<(), String> {
     let changed = tokio::time::timeout(PATIENCE, change).await;
     let changed = changed.map_err(|_| "the members do not agree to it in time")?;
     changed.map(drop).map_err(|e| e.to_string())
 }
 
-/// What somebody who hears of no leader is told by one who does: that he is not counted on any more, if it is so.
+/// Returns a message for the operator if the status of another member, which has a leader, shows that this member was
+/// removed or has moved.
 pub(super) fn left_out(us: &MemberAddress, at: Place, other: &MemberStatus) -> Option<String> {
     let theirs = (other.facts.cluster, other.facts.lineage);
     if theirs != (at.cluster, at.lineage) || other.leader == 0 {
@@ -160,7 +162,7 @@ pub(super) fn left_out(us: &MemberAddress, at: Place, other: &MemberStatus) -> O
 }
 
 impl Node {
-    /// Whether a leader is heard of, who counts on this member.
+    /// Returns whether this member has a live leader, and is in the membership.
     fn is_led(&self, raft: &Raft) -> bool {
         let metrics = raft.server_metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
@@ -182,7 +184,8 @@ impl Node {
         }
     }
 
-    /// Finds out why there is no leader, if others have one: nobody speaks to a member that was removed.
+    /// Asks the other members whether this one was removed, if it has no leader. The leader sends nothing to a removed
+    /// member.
     async fn look_around(&self, raft: &Raft) -> Option<LeftOut> {
         let mut listed = self.config.members.iter();
         let us = listed.find(|m| m.id == self.config.id)?;
@@ -203,7 +206,7 @@ impl Node {
                 heirs: other.members.clone(),
             })
         });
-        // Others who answer may be about to elect a leader, who lets this one go.
+        // The members that answered may be about to elect a leader, which will then remove this one.
         if found.is_some() || !answers.is_empty() {
             return found;
         }
@@ -215,7 +218,7 @@ impl Node {
         before.or_else(|| self.was_to_leave(us.id, others))
     }
 
-    /// That is the last thing that it has heard of the cluster.
+    /// Reports this member as removed if its own state shows that its removal was requested.
     fn was_to_leave(&self, us: u64, others: Vec<MemberAddress>) -> Option<LeftOut> {
         let state = self.machine.state();
         let wish = state.cluster.as_ref()?.members.get(&us)?;
@@ -228,7 +231,7 @@ impl Node {
         })
     }
 
-    /// What there is to know of the members; asks all of them.
+    /// Collects the Raft membership and the status of every member, as input for a poll.
     pub(super) async fn see_members(&self, raft: &Raft) -> Seen {
         let metrics = raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
@@ -264,14 +267,14 @@ impl Node {
         seen
     }
 
-    /// What whoever is there says of himself; `None`: nobody answers.
+    /// Returns the status of the process at an address, or `None` if it does not answer.
     pub(super) async fn facts_at(&self, address: String) -> Option<MemberFacts> {
         let peer = MemberAddress { id: 0, address };
         let link = connect(&peer).await.ok()?;
         ask_facts(&self.config, &link, &peer).await.ok()
     }
 
-    /// For `ubsctl meta members`.
+    /// Serves `ubsctl meta members`.
     pub(super) async fn answer_members(self: &Rc<Self>) -> Answer {
         if let Some(refused) = self.linearizable().await {
             return refused;
@@ -314,7 +317,7 @@ impl Node {
         }
     }
 
-    /// Refuses a wish for a member that cannot come true, and notes which of its lives are over.
+    /// Refuses an impossible `SetMember` command, and fills in which incarnations of the member have ended.
     pub(super) async fn may_set_member(&self, command: &mut Command) -> Result<(), Refusal> {
         let Command::SetMember {
             member,
@@ -325,7 +328,7 @@ impl Node {
             return Ok(());
         };
         let Some(raft) = self.raft() else {
-            return Ok(()); // nobody leads, as the next step finds
+            return Ok(()); // not the leader, which the next step reports
         };
         let seen = self.see_members(&raft).await;
         *over = seen.over_with(*member, address);
@@ -348,7 +351,7 @@ mod test {
     use uuid::Uuid;
 
     #[test]
-    fn who_is_left_out_is_told_by_those_who_have_a_leader() {
+    fn a_removed_member_learns_of_it_from_members_that_have_a_leader() {
         let at = Place::first(Uuid::from_u128(1));
         let member = |id, address: &str| MemberAddress {
             id,

@@ -31,15 +31,17 @@ pub use recover::{RecoverError, recover};
 pub use restore::{Image, ImageFacts, Restore, RestoreError};
 pub use rpc::listen;
 
-/// Most connections a member serves; more are closed at once. Every server and host has one, and members and tools some.
+/// The maximum number of connections that a member serves. Further ones are closed at once. Every server and host has
+/// one, and members and tools have a few.
 const CONNECTIONS_MAX: usize = 8192;
-/// Most of them that are not of storageds and clientds, so that these always find a place.
+/// The maximum number of connections from programs other than storaged and clientd, so that the daemons can always
+/// connect.
 const TOOLS_MAX: usize = 1024;
-/// Most questions one connection may have open, long watches included.
+/// The maximum number of open requests on one connection, including watches.
 const QUESTIONS_PER_CONNECTION_MAX: usize = 256;
-/// Most commands on their way through the log.
+/// The maximum number of commands that are waiting to be committed.
 const PROPOSALS_MAX: usize = 1024;
-/// Largest encoded command, bytes. The largest sound one is a few kilobytes.
+/// The maximum size of an encoded command, in bytes.
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
-/// Commands are refused when the log's map is this full; votes, appends and purges go on.
+/// Commands are refused when the log's LMDB map is this full, in percent. Votes, appends and purges continue.
 const LOG_FILL_PERCENT_MAX: u8 = 75;

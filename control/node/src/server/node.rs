@@ -1,4 +1,4 @@
-//! One member: its stores, its part in consensus, its listener.
+//! One metad member: its configuration, startup and shutdown, its storage, its Raft instance and its status.
 
 use super::directory::{Directory, progress, put_aside};
 use super::election::{self, Elections};
@@ -36,46 +36,47 @@ use tokio::sync::{Mutex, Notify, RwLock, Semaphore, watch};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-/// For a member to take a part of a snapshot, and with the last one all of it; or more with rare elections.
+/// The timeout for a member to receive one chunk of a snapshot, and to install the snapshot after the last chunk. It is
+/// raised if the election timeout is long.
 const SNAPSHOT_PART_MS: u64 = 6_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// Its id, from 1, one of `members`.
+    /// The member's id, starting at 1. It must be in `members`.
     pub id: u64,
-    /// Where its log and snapshots live; its own.
+    /// The directory for its log and snapshots. It must not be shared.
     pub data_dir: PathBuf,
-    /// Name of a cluster that is begun by it.
+    /// The name of the cluster, if this member bootstraps it.
     pub cluster_name: String,
-    /// All members of a cluster that is begun by it, in any order.
+    /// All members of the cluster, in any order, for bootstrapping it.
     pub members: Vec<MemberAddress>,
-    /// Between two heartbeats of the leader.
+    /// The interval between the leader's heartbeats.
     pub heartbeat_ms: u64,
-    /// A follower that hears nothing for a random time from this …
+    /// The lower bound of the random election timeout, after which a follower without a leader stands for election.
     pub election_min_ms: u64,
-    /// … up to this stands for election.
+    /// The upper bound of the election timeout.
     pub election_max_ms: u64,
-    /// Entries between two snapshots; bounds what is applied again after a start.
+    /// The number of log entries between snapshots. It bounds the replay at startup.
     pub snapshot_entries: u64,
-    /// Map of the log, bytes; sparse.
+    /// The size of the log's LMDB map, in bytes. The file is sparse.
     pub log_map_bytes: usize,
-    /// Map of the snapshots, bytes; sparse.
+    /// The size of the snapshots' LMDB map, in bytes. The file is sparse.
     pub state_map_bytes: usize,
-    /// A daemon that is silent this long is suspect.
+    /// A daemon that has not reported for this long is suspect.
     pub suspect_after_ms: u64,
-    /// A daemon that is silent this long is offline.
+    /// A daemon that has not reported for this long is offline.
     pub offline_after_ms: u64,
-    /// A member whose directory is empty this long is taken in again.
+    /// A member whose directory has been empty for this long is admitted again.
     pub rejoin_after_ms: u64,
-    /// A cluster is not begun before [`Node::allow_beginning`] says so: somebody has to look first whether it is there
-    /// already, lost by all members.
+    /// Do not bootstrap a cluster until [`Node::allow_beginning`] permits it. The caller first checks whether the
+    /// cluster existed before and all its members were lost.
     pub asks_before_it_begins: bool,
-    /// Levels that it works at: those of this release, unless a test plays another one.
+    /// The levels that the member supports. Only tests set it to something other than this release's levels.
     pub levels: RangeInclusive<Level>,
 }
 
 impl NodeConfig {
-    /// The usual times and sizes.
+    /// Returns a configuration with the default timers and sizes.
     pub fn new(id: u64, data_dir: impl Into<PathBuf>, members: Vec<MemberAddress>) -> Self {
         let leader = control_leader::Config::default();
         Self {
@@ -115,17 +116,17 @@ pub enum StartError {
          give each member its own directory"
     )]
     OtherMember { dir: String, theirs: u64, ours: u64 },
-    /// There is a log and nothing says which cluster it belongs to.
+    /// The directory has a log, but no marker that says which cluster it belongs to.
     #[error(
         "data directory {dir} has a log and no member.toml: it was damaged or copied in part; \
          restore member.toml, or empty the directory and let the member join again"
     )]
     NoMarker { dir: String },
-    /// What the directory holds is of a release that does not work beside this one.
+    /// The directory has a level that this release does not support.
     #[error("data directory {dir} is at {found}, this program knows {} to {}; {}", known.start(), known.end(), remedy(*found, known))]
     Level {
         dir: String,
-        /// Its level, or that of a command that it has still to apply.
+        /// The directory's level, or that of a command that has yet to be applied.
         found: Level,
         known: RangeInclusive<Level>,
     },
@@ -133,7 +134,7 @@ pub enum StartError {
     Raft(String),
 }
 
-/// What helps a directory of a level that is not known.
+/// Returns the remedy for a directory with an unsupported level.
 fn remedy(found: Level, known: &RangeInclusive<Level>) -> String {
     if found > *known.end() {
         return "install the release that the other members have".into();
@@ -155,37 +156,37 @@ pub struct Node {
     pub(super) history_check: RefCell<HistoryCheck>,
     /// Places for connections that are not of daemons.
     pub(super) tools: Arc<Semaphore>,
-    /// What the leader has told daemons.
+    /// The desired states that the leader has sent to the daemons.
     pub(super) lists: RefCell<Lists>,
-    /// Grows whenever the leader's memory changes.
+    /// Increases whenever the leader's memory changes.
     pub(super) reported: watch::Sender<u64>,
     /// Wakes the task that runs the leader's duties.
     pub(super) deadline_moved: Notify,
     pub(super) proposals: Semaphore,
     pub(super) waiting: Proposals,
     pub(super) proofs: Proofs,
-    /// Whose commands those of the leader itself are.
+    /// The client ID of the leader's own commands.
     pub(super) own_client: ClientId,
     pub(super) own_sequence: Cell<u64>,
-    /// What it waits for, for people.
+    /// A message for the operator: what the member is waiting for, or what is wrong.
     pub(super) note: RefCell<String>,
-    /// Who goes on without it, if it was removed.
+    /// Set if this member was removed from the cluster.
     pub(super) left_out: RefCell<Option<LeftOut>>,
-    /// Or why it must not begin a cluster.
+    /// Whether the member may bootstrap a cluster, or the reason why not.
     pub(super) may_begin: RefCell<Result<(), String>>,
-    /// Rung when somebody wants something else of them.
+    /// Notified when the operator has requested a membership change.
     pub(super) member_wanted: Notify,
-    /// Whoever changes them, or lets another one lead, does it alone.
+    /// Serializes membership changes and leadership transfers.
     pub(super) changing: Mutex<()>,
-    /// Shared by those who write entries; whoever has it alone lets commands wait.
+    /// Writers of log entries hold this lock shared. A leadership transfer holds it exclusively to block commands.
     pub(super) writing: RwLock<()>,
     pub(super) elections: Elections,
     #[cfg(test)]
     pub(super) cuts: crate::raft::cuts::Cuts,
-    /// What other members have told this one.
+    /// What the other members have acknowledged to this one.
     pub(super) promises: Promises,
     pub(super) doubt: Cell<Doubt>,
-    /// It cannot go on with its directory.
+    /// Set when the directory turns out to be reverted, which stops the member.
     pub(super) has_forgotten: watch::Sender<bool>,
     pub(super) log: LogStore,
     place: Rc<Cell<Place>>,
@@ -204,8 +205,7 @@ impl std::fmt::Debug for RaftHandle {
 }
 
 impl Node {
-    /// Opens the data directory, begins to serve, and takes part in consensus as soon as the
-    /// directory belongs to a cluster.
+    /// Opens the data directory and starts serving. Raft starts as soon as the directory belongs to a cluster.
     pub async fn start(config: NodeConfig, listener: TcpListener) -> Result<Rc<Self>, StartError> {
         let Directory {
             marker,
@@ -268,7 +268,7 @@ impl Node {
         Ok(node)
     }
 
-    /// The only member of its cluster.
+    /// Starts a cluster with a single member.
     #[cfg(test)]
     pub(crate) async fn alone(dir: &Path) -> Rc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -327,19 +327,19 @@ impl Node {
         tasks.spawn_local(task);
     }
 
-    /// Consensus, once the member belongs to a cluster.
+    /// Returns the Raft instance, which exists once the member belongs to a cluster.
     pub(super) fn raft(&self) -> Option<Raft> {
         self.raft.borrow().as_ref().map(|r| r.0.clone())
     }
 
-    /// As [`Self::raft`], waiting for it.
+    /// Like [`Self::raft`], but waits until Raft has started.
     pub(super) async fn raft_when_started(&self) -> Raft {
         let mut started = self.raft_started.subscribe();
         loop {
             if let Some(raft) = self.raft() {
                 return raft;
             }
-            // The sender is ours, so it is there as long as we are.
+            // The node owns the sender, so the channel cannot close.
             drop(started.changed().await);
         }
     }
@@ -348,12 +348,12 @@ impl Node {
         self.clock.now()
     }
 
-    /// The instant of a moment on the member's own clock.
+    /// Converts a moment on the member's clock to an `Instant`.
     pub(super) fn instant(&self, at: Moment) -> Instant {
         self.clock.instant(at)
     }
 
-    /// Who it is for consensus.
+    /// Returns this member's Raft id.
     pub(super) fn raft_id(&self) -> u64 {
         id_of(self.config.id, self.place().life)
     }
@@ -362,17 +362,17 @@ impl Node {
         self.place.get()
     }
 
-    /// The last entry that it knows to be committed.
+    /// Returns the last entry that this member knows to be committed.
     pub(super) fn committed(&self) -> Progress {
         self.log.committed().map(Progress::from).unwrap_or_default()
     }
 
-    /// The cluster it belongs to; nil: none.
+    /// Returns the cluster that this member belongs to, or nil if there is none.
     pub(super) fn cluster(&self) -> Uuid {
         self.place().cluster
     }
 
-    /// Makes the directory one of the cluster's, durably, and takes part from now on.
+    /// Durably assigns the data directory to a cluster, and starts Raft.
     pub(super) async fn adopt(
         &self,
         at: Place,
@@ -426,7 +426,7 @@ impl Node {
         }
     }
 
-    /// What it knows, without asking anybody.
+    /// Returns the member's local status, without contacting other members.
     pub fn status(&self) -> MemberStatus {
         let mut status = MemberStatus {
             facts: self.facts(),
@@ -454,7 +454,7 @@ impl Node {
         status.committed_index = metrics.last_applied.map_or(0, |id| id.index);
         let membership = metrics.membership_config.membership();
         if membership.nodes().next().is_some() {
-            // While one is taken in again, it is there in two lives.
+            // While a member is being admitted again, the membership has two of its incarnations.
             let nodes = membership.nodes();
             let nodes: BTreeMap<u64, &str> = nodes
                 .map(|(id, node)| (member_of(*id), node.addr.as_str()))
@@ -466,7 +466,7 @@ impl Node {
                     address: address.to_owned(),
                 })
                 .collect();
-            // One that takes the place of what it was does not count before that is over.
+            // An incarnation that replaces an earlier one counts as a voter only when the change is complete.
             let configs = membership.get_joint_config();
             let voters = membership.voter_ids();
             let voters = voters.filter(|id| configs.iter().all(|config| config.contains(id)));
@@ -476,7 +476,7 @@ impl Node {
         status
     }
 
-    /// Names of volumes with their backups, those that are made by themselves.
+    /// Returns the backup records that have a schedule, each with the name of its volume.
     pub fn scheduled_backups(&self) -> Vec<(String, BackupView)> {
         let state = self.machine.state();
         let volumes = state.volumes.values().filter(|volume| !volume.is_deleted());
@@ -487,7 +487,7 @@ impl Node {
         all.filter(|(_, view)| view.every_s > 0).collect()
     }
 
-    /// The progress of each named schedule that is not paused, with the name of the volume.
+    /// Returns the progress of each named schedule that is not paused, with the name of the volume.
     pub fn scheduled_runs(&self) -> Vec<(String, control_state::Timing, control_state::RunRecord)> {
         let state = self.machine.state();
         let volumes = state.volumes.values().filter(|volume| !volume.is_deleted());
@@ -499,12 +499,12 @@ impl Node {
         active.collect()
     }
 
-    /// How full the log's map is, in percent.
+    /// Returns how full the log's LMDB map is, in percent.
     pub fn log_fill_percent(&self) -> u8 {
         self.log.fill_gauge().load(Ordering::Relaxed)
     }
 
-    /// Puts what is wrong into the status, and once into the log.
+    /// Sets the status note to a problem, and logs it once.
     pub(super) fn warn_once(&self, what: &str) {
         if *self.note.borrow() != what {
             if !what.is_empty() {
@@ -514,8 +514,8 @@ impl Node {
         }
     }
 
-    /// Waits until consensus has stopped for good, and says why. The process should then end:
-    /// what the disk holds is not certain any more.
+    /// Waits until Raft has stopped permanently, and returns the reason. The process should then exit, because the
+    /// contents of the disk are uncertain.
     pub async fn failed(&self) -> String {
         let raft = self.raft_when_started().await;
         let mut metrics = raft.metrics();
@@ -534,20 +534,21 @@ impl Node {
         }
     }
 
-    /// Waits for a change of the member's own status worth telling (`sd_notify`, log).
+    /// Waits for a change of the member's status that should be reported to `sd_notify` or logged.
     pub async fn status_changed(&self) {
         let raft = self.raft_when_started().await;
         let mut metrics = raft.server_metrics();
         metrics.mark_unchanged();
         let mut leadership = self.elections.leadership.subscribe();
-        // Ends also when consensus has ended: then there is something to tell, too.
+        // This also returns when Raft has stopped, which should be reported too.
         tokio::select! {
             _ = metrics.changed() => {}
             _ = leadership.changed() => {}
         }
     }
 
-    /// Ends connections and consensus, and gives the data directory free. What was acknowledged is durable with or without it.
+    /// Closes the connections, stops Raft and unlocks the data directory. Acknowledged entries are durable even without
+    /// this call.
     pub async fn stop(&self) {
         let mut tasks = std::mem::take(&mut *self.tasks.borrow_mut());
         tasks.shutdown().await;
@@ -562,7 +563,7 @@ impl Node {
     }
 }
 
-/// Opens the data directory, or an empty one in the place of an older copy of it.
+/// Opens the data directory. If the other members show that it was reverted, moves it aside and opens an empty one.
 async fn open_remembered(config: &NodeConfig) -> Result<Directory, StartError> {
     let mut directory = Directory::open(config)?;
     let known = forgotten(config, &mut directory).await;
@@ -580,7 +581,7 @@ async fn open_remembered(config: &NodeConfig) -> Result<Directory, StartError> {
     Directory::open(config)
 }
 
-/// A leader that no majority confirms is reported as a candidate.
+/// Returns the name of a member's role. A leader that no majority confirms is reported as a candidate.
 const fn role(state: ServerState, serves: bool) -> &'static str {
     match state {
         ServerState::Learner => "learner",
@@ -591,8 +592,7 @@ const fn role(state: ServerState, serves: bool) -> &'static str {
     }
 }
 
-/// Refuses, and leaves as it is, what was written at a level that is not known, or has still to be applied
-/// at one.
+/// Refuses, without changing it, a directory whose state or unapplied commands have an unsupported level.
 pub(super) fn check_levels(
     config: &NodeConfig,
     log: &LogStore,
@@ -612,8 +612,8 @@ pub(super) fn check_levels(
     }
 }
 
-/// The level that is not known, of a state and of the commands behind it. Those of lower levels than the
-/// state's were on their way when it was raised, and are carried out at the state's.
+/// Returns an unsupported level of the state or of the unapplied commands. Commands below the state's level do not
+/// count: they were in flight when the level was raised, and are applied at the state's level.
 fn unknown_level(
     state: Option<Level>,
     behind: &BTreeSet<Level>,
@@ -647,7 +647,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn commands_that_were_on_their_way_when_the_level_was_raised_keep_nobody_out() {
+    fn commands_in_flight_during_a_level_raise_do_not_prevent_a_start() {
         let (of_11, of_12, of_13) = (Level(11), Level(12), Level(13));
         let next_release = |state, behind: &[Level]| {
             unknown_level(state, &behind.iter().copied().collect(), &(of_12..=of_13))

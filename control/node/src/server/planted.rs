@@ -1,5 +1,4 @@
-//! A cluster that begins with a state which somebody has made: to measure members at a size that commands would need
-//! hours for.
+//! Starts a cluster from a prepared state, to benchmark members at a size that commands would take hours to reach.
 
 use super::marker::Marker;
 use super::node::NodeConfig;
@@ -14,11 +13,11 @@ use openraft::{BasicNode, CommittedLeaderId, Membership, StoredMembership, Vote}
 use std::collections::BTreeMap;
 use std::io;
 
-/// Fills the empty directory of a member, as if its cluster had come to this state in its first term. All members are to
-/// be given the same one before any of them starts.
+/// Fills a member's empty directory as if its cluster had reached this state in the first term. Every member must get
+/// the same state before any of them starts.
 ///
 /// # Errors
-/// The state is not sound, or the directory cannot be written.
+/// Fails if the state is inconsistent, or the directory cannot be written.
 pub async fn plant(config: &NodeConfig, state: State) -> Result<(), RecoverError> {
     let cluster = state.cluster.as_ref().map(|c| c.uuid);
     let cluster = cluster.ok_or_else(|| io::Error::other("a state without a cluster"))?;

@@ -1,4 +1,5 @@
-//! A majority says that this member still leads: asked once for all questions that wait for it.
+//! Linearizable reads (Raft's read index): a quorum confirms that this member is still the leader. One check serves all
+//! requests that are waiting for it.
 
 use super::node::Node;
 use super::proposals::Unproposed;
@@ -9,12 +10,12 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Longest wait for a majority before a question is refused.
+/// How long to wait for a quorum before a request fails.
 const QUORUM: Duration = Duration::from_secs(3);
-/// Before the members are asked again.
+/// The delay before the check is retried.
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// Who waits for the next proof: one that has begun says nothing of what was committed since.
+/// The requests that wait for the next check. They cannot use one in progress, which may miss later commits.
 #[derive(Debug, Default)]
 pub(super) struct Proofs {
     waiting: RefCell<Vec<oneshot::Sender<Option<Answer>>>>,
@@ -22,8 +23,8 @@ pub(super) struct Proofs {
 }
 
 impl Node {
-    /// Makes sure that this member still leads and has applied everything that was committed before; otherwise the
-    /// answer to give.
+    /// Checks that this member is still the leader and has applied all earlier commits. Returns `None` on success, and
+    /// otherwise the answer for the client.
     pub(super) async fn linearizable(self: &Rc<Self>) -> Option<Answer> {
         let (done, proved) = oneshot::channel();
         self.proofs.waiting.borrow_mut().push(done);
@@ -43,15 +44,15 @@ impl Node {
             }
             let outcome = self.prove().await;
             for waits in waiting {
-                // Who has gone needs no answer.
+                // A caller that has stopped waiting needs no answer.
                 drop(waits.send(outcome.clone()));
             }
         }
         self.proofs.runs.set(false);
     }
 
-    /// Whoever leads was elected since it started, and has begun with an entry that comes after all that was committed
-    /// before: openraft waits until that one is applied, too.
+    /// Runs one leadership check. A leader was always elected after it started, and its first entry follows all earlier
+    /// commits. openraft also waits until that entry is applied.
     async fn prove(&self) -> Option<Answer> {
         let Some(raft) = self.raft() else {
             return Some(self.not_leader());
@@ -60,7 +61,7 @@ impl Node {
             loop {
                 match raft.ensure_linearizable().await {
                     Ok(_) => return Ok(()),
-                    // They are given the time between two heartbeats, and may be at their disks.
+                    // Followers get only one heartbeat interval to answer, and may be waiting for their disks.
                     Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
                         tokio::time::sleep(AGAIN).await;
                     }

@@ -1,8 +1,8 @@
-//! Group commit: commands that come while an entry of the log is being made durable share the next
-//! entry, so that many clients cost one `fdatasync` and not one each.
+//! Group commit: commands that arrive while a log entry is being made durable share the next entry, so that many
+//! clients cost one `fdatasync` and not one each.
 //!
-//! openraft 0.9 appends the next entry only when the one before is durable; without this, commands
-//! of 64 clients would be written one after the other.
+//! openraft 0.9 appends an entry only when the previous one is durable. Without batching, the commands of 64 clients
+//! would be written one after the other.
 
 use super::COMMAND_BYTES_MAX;
 use super::node::Node;
@@ -17,24 +17,24 @@ use std::rc::Rc;
 use tokio::sync::oneshot;
 
 const ENTRY_COMMANDS_MAX: usize = 64;
-/// Most bytes of the commands of one entry; the largest command fits alone.
+/// The maximum size of the commands in one entry, in bytes. The largest command fits on its own.
 const ENTRY_BYTES_MAX: usize = COMMAND_BYTES_MAX;
-/// Entries on their way: one is made durable here while the one before is replicated.
+/// The maximum number of entries in flight: one is made durable locally while the previous one is replicated.
 const ENTRIES_MAX: usize = 2;
 
-/// Why a command is not committed, or perhaps not.
+/// Why a command was not committed, or may not have been.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Unproposed {
-    /// Ask another member.
+    /// The client must retry at another member.
     NotLeader,
     /// Whether it will be committed is not known.
     Unavailable(String),
 }
 
-/// Log index of the entry that holds the command, and what came of it.
+/// The log index of the entry that holds the command, and the command's reply.
 pub(super) type Proposed = Result<(u64, Reply), Unproposed>;
 
-/// What waits for its entry. The callers' permits bound it.
+/// The commands that wait for an entry. The callers' permits bound their number.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     waiting: RefCell<VecDeque<Waiting>>,
@@ -49,7 +49,7 @@ struct Waiting {
 }
 
 impl Proposals {
-    /// The commands of the next entry; none: nothing waits.
+    /// Takes the commands for the next entry. The batch is empty if none is waiting.
     fn take_entry(&self) -> (Batch, Vec<oneshot::Sender<Proposed>>) {
         let mut waiting = self.waiting.borrow_mut();
         let (mut batch, mut callers, mut total_bytes) = (Vec::new(), Vec::new(), 0);
@@ -69,7 +69,7 @@ impl Proposals {
 }
 
 impl Node {
-    /// Commits a command of so many bytes, alone or with others.
+    /// Commits a command whose encoded size is `bytes`, alone or batched with others.
     pub(super) async fn commit(
         self: &Rc<Self>,
         raft: Raft,
@@ -103,7 +103,7 @@ impl Node {
         self.waiting.entries.set(self.waiting.entries.get() - 1);
     }
 
-    /// Commits an entry and applies it here: its index, and a reply for every command.
+    /// Commits an entry and applies it locally. Returns its index and a reply for every command.
     pub(super) async fn write_entry(
         &self,
         raft: &Raft,
@@ -128,11 +128,11 @@ impl Node {
     }
 }
 
-/// Waits until this member has led, and does so no more. openraft 0.9 never answers whoever waits for an entry that a
-/// snapshot of the next leader has taken the place of.
+/// Waits until this member has been the leader and no longer is. openraft 0.9 never answers a write whose entry was
+/// replaced by a snapshot from the next leader.
 async fn until_deposed(raft: &Raft) {
     let mut metrics = raft.server_metrics();
-    // Who does not lead is told so when it writes. An error is the end of consensus here.
+    // If the member is not the leader, the write itself fails. An error here means that Raft has stopped.
     let Ok(vote) = metrics
         .wait_for(|m| m.state == ServerState::Leader)
         .await
@@ -154,7 +154,7 @@ fn tell(callers: Vec<oneshot::Sender<Proposed>>, outcome: Result<(u64, Vec<Reply
                 "a reply for every command of entry {index}"
             );
             for (caller, reply) in callers.into_iter().zip(replies) {
-                // A caller that has gone needs no answer.
+                // A caller that has stopped waiting needs no answer.
                 drop(caller.send(Ok((index, reply))));
             }
         }
@@ -179,7 +179,7 @@ mod test {
     use tokio::net::TcpListener;
     use uuid::Uuid;
 
-    /// A cluster that keeps few entries.
+    /// Starts three members that purge their logs after a few entries.
     async fn three(dir: &Path) -> Vec<Rc<Node>> {
         let (mut listeners, mut all) = (Vec::new(), Vec::new());
         for id in 1..=3 {
@@ -213,7 +213,7 @@ mod test {
         }
     }
 
-    /// The others go on without their leader, until its next entry is in their snapshot and not in their logs.
+    /// Commits entries without the old leader, until its next index is purged from the others' logs.
     async fn go_on_without(left: &Node, others: &[Rc<Node>]) {
         let next = left.raft().unwrap().metrics().borrow().last_log_index;
         let raft = leader_of(others).await.raft().unwrap();
@@ -251,7 +251,7 @@ mod test {
     }
 
     #[test]
-    fn nobody_waits_for_an_entry_that_a_snapshot_has_taken_the_place_of() {
+    fn a_write_does_not_hang_when_a_snapshot_replaces_its_entry() {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build().unwrap();
         let test = async {
@@ -286,7 +286,7 @@ mod test {
     }
 
     #[test]
-    fn an_entry_takes_what_waits_in_order_up_to_its_limits() {
+    fn an_entry_takes_waiting_commands_in_order_up_to_its_limits() {
         let proposals = Proposals::default();
         for sequence in 0..70 {
             wait(&proposals, sequence, 10);

@@ -1,7 +1,8 @@
-//! A majority of the members is lost for good: one that is left goes on alone, and takes the others in again, empty.
+//! Recovery from a lost quorum (`metad --recover`): one surviving member continues alone, and admits the others again
+//! with empty directories.
 //!
-//! What only the lost ones had is missing. So a new lineage of the cluster begins, as after a restore from a backup: its
-//! epochs are past all that anybody has seen, and the stores say which memberships were the last ones.
+//! Entries that only the lost members had are missing. A new lineage therefore begins, as after a restore from a
+//! backup. Its epochs are higher than all earlier ones, and the stores determine each volume's latest membership.
 
 use super::marker::{self, Marker};
 use super::members::left_out;
@@ -20,12 +21,12 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The new history, until all of it is there.
+/// The subdirectory in which the new lineage is written before it replaces the old data.
 const FRESH: &str = "recovered";
-/// What a member's directory has; the marker last.
+/// The parts of a data directory. The marker must be last.
 const PARTS: [&str; 3] = ["log", "state", marker::FILE];
 
-/// Why a member does not go on alone.
+/// Why a recovery was refused or failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error(transparent)]
@@ -39,7 +40,7 @@ pub enum RecoverError {
          first, and give them empty directories afterwards; otherwise start them, and let them take the others in again"
     )]
     Majority {
-        /// So many, this one too.
+        /// The number of voters that have their data, including this one.
         answering: usize,
         voters: usize,
     },
@@ -63,10 +64,9 @@ impl From<StorageError<u64>> for RecoverError {
     }
 }
 
-/// Makes the member of this directory, which does not run, the only one of the cluster called `name`. Tells where the
-/// old data is kept.
-/// One that was removed has to be `sure` that all others are lost.
-/// If this fails, nothing was changed.
+/// Makes this stopped member the only member of the cluster called `name`, and returns where the old data is kept. A
+/// member that was removed needs `sure`, the operator's confirmation that all others are lost. After any error except
+/// `Unfinished`, nothing was changed.
 pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<PathBuf, RecoverError> {
     let dir = &config.data_dir;
     let data = |source| StartError::Data {
@@ -89,14 +89,14 @@ pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<Path
     Ok(dir.join(aside(lineage)))
 }
 
-/// Writes the new history beside the old one.
+/// Writes the new lineage next to the old data.
 async fn begin(
     config: &NodeConfig,
     (marker, name, sure): (&Marker, &str, bool),
     (log, machine): (&mut LogStore, &mut Machine),
 ) -> Result<u16, RecoverError> {
     let (applied, _) = machine.applied_state().await?;
-    // Whether what is behind was committed, nobody can say any more.
+    // Apply all remaining entries, because it is no longer known which of them were committed.
     let behind = log.behind_index(applied.map_or(0, |id| id.index));
     machine.apply(behind).await?;
     let found = machine.state().cluster.as_ref().map(|c| c.name.clone());
@@ -137,7 +137,8 @@ async fn begin(
     Ok(lineage)
 }
 
-/// Writes a new history with this member alone, whole, beside what the directory has. `term` is past.
+/// Writes a complete new lineage with this member as the only one, next to the directory's current data. Its vote is in
+/// the term after `term`.
 pub(super) async fn write_alone(
     config: &NodeConfig,
     history: History,
@@ -151,7 +152,7 @@ pub(super) async fn write_alone(
     let ours = std::slice::from_ref(ours.next().expect("a member is among the members"));
     let state = (&*fresh.join("state"), config.state_map_bytes);
     history.begin(at.lineage, state, (id, &ours[0].address))?;
-    // It has voted, so that nobody takes it for a member that has never begun.
+    // Save a vote, so that the member does not look as if it had never run.
     let mut log = LogStore::open(&fresh.join("log"), config.log_map_bytes)?;
     log.save_vote(&Vote::new(term + 1, id)).await?;
     log.close();
@@ -159,13 +160,13 @@ pub(super) async fn write_alone(
     Ok(())
 }
 
-/// What the others say, as far as they answer.
+/// Returns the status of the other members that answer.
 async fn ask_others(
     config: &NodeConfig,
     membership: &StoredMembership<u64, BasicNode>,
     wishes: &BTreeMap<u64, MemberWish>,
 ) -> Vec<MemberStatus> {
-    // Members may have moved since this one has last heard of them.
+    // Members may have moved since this one last heard from them, so try every known address.
     let then = membership.nodes();
     let then = then.map(|(id, node)| (node.addr.clone(), member_of(*id)));
     let wanted = wishes.iter().map(|(id, wish)| (wish.address.clone(), *id));
@@ -180,7 +181,7 @@ async fn ask_others(
     answers.into_iter().flatten().collect()
 }
 
-/// Refuses if the cluster goes on without this member, or if enough voters have their data to do so.
+/// Refuses if the cluster is running without this member, or if a quorum still has its data.
 fn check_others(
     config: &NodeConfig,
     marker: &Marker,
@@ -214,13 +215,13 @@ fn check_others(
     }
 }
 
-/// Where the data of before is kept.
+/// Returns the name of the subdirectory that keeps the data from before a lineage.
 fn aside(lineage: u16) -> String {
     format!("before-lineage-{lineage}")
 }
 
-/// Puts a history that was written whole in the place of the old one, also after a crash in between; drops one that
-/// was not.
+/// Replaces the old data with a completely written new lineage, also after a crash in between. Deletes an incomplete
+/// one.
 pub(super) fn put_in_place(dir: &Path) -> io::Result<()> {
     let fresh = dir.join(FRESH);
     if !fresh.exists() {
@@ -231,7 +232,7 @@ pub(super) fn put_in_place(dir: &Path) -> io::Result<()> {
     };
     let old = dir.join(aside(marker.lineage));
     fs::create_dir_all(&old)?;
-    // The marker is the last: until it has moved, all of this is done again.
+    // The marker moves last, so all of this is repeated until it has moved.
     for part in PARTS {
         let (from, to) = (fresh.join(part), dir.join(part));
         if from.exists() {

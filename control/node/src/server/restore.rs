@@ -1,6 +1,7 @@
-//! All members are lost: one that is empty begins again with an image of what the cluster was, and takes the others in.
+//! Restore from a metadata backup (`metad --restore`): after all members are lost, one empty member starts from the
+//! backup and admits the others.
 //!
-//! As with [`super::recover()`], a new lineage begins: stores know which memberships and snapshots are newer.
+//! As with [`super::recover()`], a new lineage begins, and the stores determine the latest memberships and snapshots.
 
 use super::bootstrap::{ask_facts, connect};
 use super::marker::Marker;
@@ -17,17 +18,17 @@ use std::io;
 use std::path::Path;
 use uuid::Uuid;
 
-/// The whole state of a cluster, as [`super::Node::image`] gave it.
+/// A decoded metadata backup: the whole state of a cluster, as [`super::Node::image`] produced it.
 #[derive(Clone, Debug)]
 pub struct Image(History);
 
-/// What somebody wants to know of an image before it is used.
+/// A summary of a metadata backup, for the operator to check before a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageFacts {
     pub cluster: Uuid,
-    /// What people call it.
+    /// The cluster's name.
     pub name: String,
-    /// How many volumes it knows, without views.
+    /// The number of volumes, not counting views.
     pub volumes: usize,
 }
 
@@ -68,13 +69,13 @@ impl Image {
         }
     }
 
-    /// The same under another identity, which no store accepts: to look at.
+    /// Gives the backup a new cluster identity that no store accepts, so that a restore drill cannot affect real data.
     pub fn for_drill(mut self) -> Self {
         let cluster = self.0.state.cluster.as_mut();
         let cluster = cluster.expect("checked when it was opened");
         cluster.uuid = Uuid::new_v4();
         cluster.name.push_str("-drill");
-        // They take part in another one.
+        // The backup's members belong to the real cluster.
         self.0.membership = StoredMembership::default();
         self
     }
@@ -85,7 +86,7 @@ fn real_volumes(state: &State) -> usize {
     volumes.filter(|volume| volume.origin.is_none()).count()
 }
 
-/// A restore that may be done: nobody is known who has the cluster.
+/// A restore that has passed its checks: no reachable member still has the cluster's data.
 #[derive(Debug)]
 pub struct Restore<'a> {
     config: &'a NodeConfig,
@@ -93,10 +94,10 @@ pub struct Restore<'a> {
 }
 
 impl<'a> Restore<'a> {
-    /// Makes sure that this member and all others that answer are empty. Changes nothing.
+    /// Checks that this member and all others that answer are empty. Changes nothing.
     pub async fn prepare(config: &'a NodeConfig, image: Image) -> Result<Self, RestoreError> {
         check_empty(config)?;
-        // Those of its time as well as those of today.
+        // Check the members in the backup as well as those in the configuration.
         let then = image.0.membership.nodes();
         let then = then.map(|(id, node)| (node.addr.clone(), member_of(*id)));
         let now = config.members.iter().map(|m| (m.address.clone(), m.id));
@@ -108,10 +109,10 @@ impl<'a> Restore<'a> {
                 .iter()
                 .any(|m| m.id == config.id && m.address == peer.address)
             {
-                continue; // us
+                continue; // this member
             }
             let Ok(link) = connect(&peer).await else {
-                continue; // lost, as it should be
+                continue; // unreachable, as expected
             };
             let facts = ask_facts(config, &link, &peer).await;
             if !facts.is_ok_and(|facts| facts.stage == Stage::Blank) {
@@ -122,7 +123,8 @@ impl<'a> Restore<'a> {
         Ok(Self { config, image })
     }
 
-    /// The number of the history that would begin: past all that may have been, if `last` is the last one known.
+    /// Returns the new lineage. It is above all lineages that may have existed, given that `last` is the latest known
+    /// one.
     pub fn lineage(&self, last: u16) -> Result<u16, RestoreError> {
         let ours = self.image.0.state.cluster.as_ref().map_or(0, |c| c.lineage);
         let after = last.max(ours).saturating_add(LINEAGES_SKIPPED);
@@ -132,7 +134,7 @@ impl<'a> Restore<'a> {
             .next_lineage(after, seat(self.config.id, &self.config.members))?)
     }
 
-    /// Makes this member all of the cluster, in that lineage. It takes part when it starts.
+    /// Makes this member the only member of the cluster, in this lineage. It starts serving at its next start.
     pub async fn begin(self, lineage: u16) -> Result<(), RestoreError> {
         let Self { config, image } = self;
         let at = Place {
@@ -147,7 +149,7 @@ impl<'a> Restore<'a> {
     }
 }
 
-/// What a daemon leaves that waited there, without a cluster, is nothing.
+/// Checks that the data directory is empty. The files of a metad that only waited there without a cluster do not count.
 fn check_empty(config: &NodeConfig) -> Result<(), RestoreError> {
     let dir: &Path = &config.data_dir;
     let data = |source| {

@@ -1,4 +1,4 @@
-//! The RPC listener. A connection that sends nonsense ends; the others do not notice.
+//! The RPC listener for clients and other members. A malformed message closes its own connection, and affects no other.
 
 use super::election::RAFT_HANGS;
 use super::node::Node;
@@ -29,14 +29,15 @@ use ubs_capnp::control_capnp::{entrance, member, metad};
 use ubs_capnp::wire::{Wire as _, Written as _};
 use uuid::Uuid;
 
-/// After a failed accept (out of descriptors): let some connections end first.
+/// The delay after a failed accept. The usual cause is a lack of file descriptors, so some connections must close
+/// first.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A listener for all daemons of a cluster: they come at once when another member leads, and who finds no room in the
-/// queue tries again after seconds.
+/// Creates a listener with a backlog for all daemons of a cluster. They all connect at once after a leader change, and
+/// a connection that does not fit in the backlog is retried only after seconds.
 ///
 /// # Errors
-/// The address is taken, or not ours.
+/// Fails if the address is in use, or is not a local address.
 pub fn listen(at: SocketAddr) -> io::Result<TcpListener> {
     let socket = if at.is_ipv4() {
         TcpSocket::new_v4()?
@@ -97,12 +98,12 @@ struct Connection {
     node: Rc<Node>,
     id: u64,
     questions: Semaphore,
-    /// If it is not a daemon's.
+    /// The permit of a connection from a program that is not a daemon.
     place: RefCell<Option<OwnedSemaphorePermit>>,
 }
 
 impl Connection {
-    /// Refuses one tool more than there is a place for.
+    /// Refuses a connection from a tool if `TOOLS_MAX` of them are open.
     fn admit(&self, program: &Program) -> Result<(), Error> {
         let mut place = self.place.borrow_mut();
         if place.is_none() && !program.is_daemon() {
@@ -127,7 +128,7 @@ fn check_protocol(theirs: u16) -> Result<(), Error> {
     )))
 }
 
-/// The level of another member's messages, if this one can read them.
+/// Returns the level of another member's messages, or an error if this member does not support it.
 fn check_level(node: &Node, protocol: u16) -> Result<Level, Error> {
     let (level, known) = (level_of_protocol(protocol), &node.config.levels);
     if known.contains(&level) {
@@ -214,17 +215,17 @@ impl metad::Server for Asked {
     }
 }
 
-/// Another member.
+/// The server side of another member's calls.
 struct Peer {
     node: Rc<Node>,
-    /// Of its messages.
+    /// The level of its messages.
     level: Level,
-    /// The newest level that its program knows.
+    /// The newest level that it supports.
     knows: Level,
 }
 
 impl Peer {
-    /// Consensus, for a message of the same cluster to this member as it is now.
+    /// Returns the Raft instance, after checking that a message is for this member's cluster, lineage and incarnation.
     fn raft_of(&self, cluster: Uuid, (receiver, lineage): (u64, u16)) -> Result<Raft, Error> {
         let node = &self.node;
         if self.knows < node.level() {
@@ -235,7 +236,7 @@ impl Peer {
         }
         let facts = node.facts();
         if let Some(raft) = node.raft().filter(|_| facts.cluster == cluster) {
-            let lineage = lineage.max(1); // releases before level 12 do not say it
+            let lineage = lineage.max(1); // releases before level 12 send 0
             if lineage != facts.lineage {
                 return Err(Error::failed(format!(
                     "member {} is in lineage {} of the cluster, the message is of lineage {lineage}",
@@ -261,7 +262,7 @@ impl Peer {
         )))
     }
 
-    /// The message is for the member before it lost its directory, or for the one that came after this directory.
+    /// Returns the error for a message to an earlier or a later incarnation of this member.
     fn other_life(&self, receiver: u64) -> Error {
         let node = &self.node;
         let (ours, meant) = (node.place().life, life_of(receiver));
@@ -398,7 +399,7 @@ impl member::Server for Peer {
         let params = params.get()?;
         let (node, at) = (&self.node, self.node.place());
         let theirs = (Uuid::get(params.get_cluster())?, params.get_lineage());
-        // Who is elsewhere has heard nothing from there.
+        // A member of another cluster or lineage has nothing to report.
         if theirs == (at.cluster, at.lineage) {
             let promised = node.promises.of(params.get_member());
             results.get().set_promised(promised.put()).done();
@@ -430,12 +431,12 @@ mod test {
     use super::*;
 
     #[tokio::test]
-    async fn hundreds_can_come_before_anybody_is_let_in() {
+    async fn the_backlog_holds_hundreds_of_connections() {
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
         let at = listener.local_addr().unwrap();
         let all = (0..400).map(|_| TcpStream::connect(at));
         let all = futures::future::try_join_all(all);
-        // Who finds no room in the queue waits for it, and nobody makes any.
+        // A connection that does not fit in the backlog would wait forever, because nothing accepts.
         let all = tokio::time::timeout(Duration::from_secs(20), all).await;
         assert_eq!(all.expect("there is room").unwrap().len(), 400);
     }

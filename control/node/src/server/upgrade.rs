@@ -13,12 +13,12 @@ use shardmap::level::Level;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// For one question to another member.
+/// The timeout for one request to another member.
 const EXCHANGE: Duration = Duration::from_secs(3);
-/// For the first reports to a new leader: less than a client waits for an answer.
+/// How long a new leader waits for the daemons' first reports. It is shorter than a client's answer timeout.
 const FIRST_REPORTS: Duration = Duration::from_secs(3);
 
-/// What a member says of itself and of what it knows; `None`: it does not answer.
+/// Returns a member's status, or `None` if it does not answer.
 pub(super) async fn ask_status(member: &MemberAddress, knows: Level) -> Option<MemberStatus> {
     let asked = async {
         let link = Link::connect(&member.address, EXCHANGE).await.ok()?;
@@ -33,12 +33,12 @@ pub(super) async fn ask_status(member: &MemberAddress, knows: Level) -> Option<M
 }
 
 impl Node {
-    /// The cluster's level, as far as this member has applied the log.
+    /// Returns the cluster's level, as of this member's last applied entry.
     pub(super) fn level(&self) -> Level {
         self.machine.state().level()
     }
 
-    /// For `ubsctl upgrade check`.
+    /// Serves `ubsctl upgrade check`.
     pub(super) async fn upgrade_view(&self) -> UpgradeView {
         let ((), mut programs) = futures::join!(self.until_all_have_reported(), self.ask_members());
         programs.extend(self.with_view(|view| view.daemons()));
@@ -49,7 +49,7 @@ impl Node {
         }
     }
 
-    /// Who has just begun to lead hears from everybody who is there within moments.
+    /// Waits briefly until all live daemons have reported, which takes a moment after a leader change.
     async fn until_all_have_reported(&self) {
         let mut reported = self.reported.subscribe();
         let all = async {
@@ -57,7 +57,7 @@ impl Node {
             {
             }
         };
-        // The others are told of as they are then.
+        // Daemons that miss the timeout are listed as not having reported.
         drop(tokio::time::timeout(FIRST_REPORTS, all).await);
     }
 
@@ -67,7 +67,7 @@ impl Node {
         futures::future::join_all(asked).await
     }
 
-    /// The same, also of ourselves.
+    /// Like `ask_status`, but answers locally for this member.
     pub(super) async fn status_of(&self, member: &MemberAddress) -> Option<MemberStatus> {
         if member.id == self.config.id {
             return Some(self.status());
@@ -75,7 +75,7 @@ impl Node {
         ask_status(member, self.knows()).await
     }
 
-    /// A member that does not answer has reported nothing.
+    /// Returns a member's version and level, which are empty if it does not answer.
     async fn ask_member(&self, member: &MemberAddress) -> ProgramView {
         let status = self.status_of(member).await;
         ProgramView {
@@ -104,8 +104,8 @@ impl Node {
     }
 }
 
-/// Makes a snapshot whenever the level was raised, so that the next release need not apply commands as
-/// they were before. Runs as long as the member.
+/// Takes a snapshot whenever the level was raised, so that the next release need not replay commands of the earlier
+/// level. Runs for the lifetime of the member.
 pub(super) async fn run(node: Rc<Node>) {
     let raft = node.raft_when_started().await;
     let mut level = node.machine.level();
@@ -126,7 +126,7 @@ async fn snapshot_of(node: &Node, raft: &Raft, level: Level) -> Result<(), Strin
         let before = metrics.borrow_and_update().snapshot;
         let triggered = raft.trigger().snapshot().await;
         triggered.map_err(|e| e.to_string())?;
-        // One that was under way already may be of the level before: then it takes another.
+        // A snapshot that was already in progress may have the previous level, and then another one is needed.
         let next = metrics.wait_for(|m| m.snapshot != before).await;
         next.map_err(|e| e.to_string())?;
     }

@@ -1,4 +1,4 @@
-//! Members of metad and their clients over loopback, in one process.
+//! Integration tests of metad members and their clients, over loopback in one process.
 
 #[cfg(test)]
 mod test {

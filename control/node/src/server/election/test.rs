@@ -125,7 +125,7 @@ fn a_connected_majority_serves_in_a_sample_of_cuts() {
     ]);
 }
 
-/// At most `UBS_CUTS_MAX` evenly spaced cases. `UBS_CUTS_OFFSET` shifts the selection.
+/// Selects at most `UBS_CUTS_MAX` evenly spaced cases. `UBS_CUTS_OFFSET` shifts the selection.
 fn select(all: Vec<(Pattern, Cut)>) -> Vec<(Pattern, Cut)> {
     let step = all.len().div_ceil(setting("UBS_CUTS_MAX", all.len()));
     let first = setting("UBS_CUTS_OFFSET", 0) % step;

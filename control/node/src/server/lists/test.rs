@@ -1,4 +1,4 @@
-//! What daemons make of changes is what they would be sent whole, and little is sent for a little change.
+//! Tests that applying incremental updates gives the full desired state, and that a small change makes a small update.
 
 use super::*;
 use crate::any_command::any_command;
@@ -12,7 +12,7 @@ use std::mem::take;
 use ubs_capnp::wire::Message as _;
 use uuid::Uuid;
 
-/// The leader, and daemons with what they were told.
+/// The leader, and the desired state that each daemon has received.
 #[derive(Default)]
 struct World {
     lists: Lists,
@@ -37,7 +37,7 @@ impl World {
         self.admissions += u64::from(woken.admissions);
     }
 
-    /// Another member leads, and all daemons ask it.
+    /// Simulates a new leader, to which all daemons send their tokens.
     fn elect(&mut self, state: &State) {
         self.lists.clear();
         for server in state.servers.keys() {
@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    /// What a storaged is sent now, if it waits for news; it has the whole list then.
+    /// Sends a storaged its pending update, if there is one, applies it, and returns it.
     fn tell_server(&mut self, state: &State, server: ServerId) -> Option<SliceDesire> {
         let has = self.servers.get(&server).map(|(has, _)| has.clone());
         let has = has.unwrap_or_default();
@@ -76,7 +76,7 @@ impl World {
         Some(sent)
     }
 
-    /// Lets all daemons hear what is new, and compares what they have then with the whole.
+    /// Updates all daemons, and compares their lists with the full desired state.
     fn tell_all(&mut self, state: &State) {
         for server in state.servers.keys() {
             let before = self.servers.get(server).cloned();
@@ -105,7 +105,7 @@ impl World {
 
 proptest! {
     #[test]
-    fn changes_make_the_whole_list(
+    fn incremental_updates_add_up_to_the_full_list(
         history in prop::collection::vec((any_command(), 0..8u8), 1..80),
     ) {
         let mut it = Cluster0::with_servers(3);
@@ -132,7 +132,7 @@ fn bytes_of(answer: Answer) -> usize {
 }
 
 #[test]
-fn little_is_sent_for_a_little_change() {
+fn a_small_change_makes_a_small_update() {
     let mut it = Cluster0::with_servers(3);
     for i in 1..=100 {
         let id = VolumeId([i; 16]);
@@ -170,7 +170,7 @@ fn little_is_sent_for_a_little_change() {
     let bytes = bytes_of(Answer::Slices(sent));
     assert!(bytes <= 256, "{bytes} bytes for a host");
 
-    // What is none of its business reaches nobody.
+    // A change that concerns no daemon wakes none.
     let labels = [("a".to_owned(), "b".to_owned())].into();
     let change = VolumeChange::Label(labels);
     it.run(Command::ChangeVolume { volume, change });
@@ -180,7 +180,7 @@ fn little_is_sent_for_a_little_change() {
 }
 
 #[test]
-fn a_new_volume_makes_the_leader_look_at_its_own_slices_only() {
+fn a_new_volume_makes_the_leader_examine_only_its_own_slices() {
     let mut it = Cluster0::with_servers(3);
     let mut create = |i: u8| {
         it.run(Command::CreateVolume(NewVolume {

@@ -1,4 +1,4 @@
-//! Members on ports of their own, and daemons that are played.
+//! The test cluster: real members on their own ports, and helpers that play the daemons.
 
 use control_api::MemberAddress;
 use control_api::client::{ClientConfig, MetadClient};
@@ -48,7 +48,7 @@ impl Cluster {
         it
     }
 
-    /// Members that have not started, and their listeners.
+    /// Prepares members without starting them, and returns their listeners.
     pub(super) async fn prepare(count: u64) -> (Self, Vec<TcpListener>) {
         let dir = TempDir::new().unwrap();
         let mut listeners = Vec::new();
@@ -100,7 +100,7 @@ impl Cluster {
         member.node = Some(node);
     }
 
-    /// One that runs.
+    /// Returns a running member.
     pub(super) fn node(&self, i: usize) -> &Rc<Node> {
         self.members[i].node.as_ref().expect("it runs")
     }
@@ -143,7 +143,7 @@ impl Cluster {
         MetadClient::new(config)
     }
 
-    /// Position of the member that a client finds leading.
+    /// Returns the position of the member that a client finds to be the leader.
     pub(super) async fn leader(&self, client: &MetadClient) -> usize {
         let id = client.cluster().await.unwrap().leader.id;
         usize::try_from(id).unwrap() - 1
@@ -190,7 +190,7 @@ pub(super) fn volume(replicas: u8) -> NewVolume {
     }
 }
 
-/// Plays storaged: confirms every slice it is told of.
+/// Plays storaged: confirms every slice in its desired state.
 pub(super) async fn confirm_all(client: &MetadClient, server: ServerId) {
     let desire = client.watch_slices(server, 0).await.unwrap();
     for slice in desire.slices {

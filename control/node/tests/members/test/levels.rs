@@ -1,4 +1,4 @@
-//! Members of two releases beside each other, and the way from one to the next.
+//! Tests of clusters with members of two releases, and of upgrading from one to the next.
 
 use super::lab::{Cluster, host, run, server, volume};
 use control_api::client::MetadClient;
@@ -18,7 +18,7 @@ const THIS_RELEASE: RangeInclusive<Level> = Level::FIRST..=Level::NEWEST;
 /// A future release that has dropped support for level 11.
 const NEXT_RELEASE: RangeInclusive<Level> = Level(12)..=Level::NEWEST.next();
 
-/// Members that know these levels, by position.
+/// Starts one member for each range of supported levels.
 async fn begin(levels: &[&RangeInclusive<Level>]) -> Cluster {
     let (mut it, listeners) = Cluster::prepare(levels.len() as u64).await;
     for (i, listener) in listeners.into_iter().enumerate() {
@@ -28,7 +28,7 @@ async fn begin(levels: &[&RangeInclusive<Level>]) -> Cluster {
     it
 }
 
-/// Stops a member and starts it with the program of another release.
+/// Restarts a member with the levels of another release.
 async fn install(cluster: &mut Cluster, i: usize, levels: &RangeInclusive<Level>) {
     cluster.stop(i).await;
     cluster.members[i].config.levels = levels.clone();
@@ -62,9 +62,9 @@ async fn until_caught_up(client: &MetadClient, i: usize) {
 }
 
 #[test]
-fn a_new_cluster_begins_at_the_newest_level_that_all_its_members_know() {
+fn a_new_cluster_starts_at_the_newest_level_that_all_members_support() {
     run(async {
-        // A later release does not speak the first level any more, also before there is a cluster.
+        // A later release no longer supports the first level, not even for the bootstrap.
         let later = Level::NEWEST..=Level::NEWEST;
         for (two, third, level) in [
             (&THIS_RELEASE, &THIS_RELEASE, Level::NEWEST),
@@ -80,7 +80,7 @@ fn a_new_cluster_begins_at_the_newest_level_that_all_its_members_know() {
 }
 
 #[test]
-fn members_are_upgraded_put_back_and_upgraded_again() {
+fn members_are_upgraded_downgraded_and_upgraded_again() {
     run(async {
         let mut cluster = begin(&[&FIRST_RELEASE; 3]).await;
         let client = cluster.client();
@@ -89,7 +89,8 @@ fn members_are_upgraded_put_back_and_upgraded_again() {
         for levels in [THIS_RELEASE, FIRST_RELEASE, THIS_RELEASE] {
             for i in 0..3 {
                 cluster.stop(i).await;
-                // The first time more than a log keeps: who was away gets a snapshot of whoever leads.
+                // For the first member, write more entries than the log keeps, so that it needs a snapshot from the
+                // leader.
                 for n in 0..if i == 0 { 110 } else { 5 } {
                     noted.push(format!("{} {i} {n}", levels.end()));
                     note(&client, noted.last().unwrap().clone()).await;
@@ -110,7 +111,7 @@ fn members_are_upgraded_put_back_and_upgraded_again() {
 }
 
 #[test]
-fn the_level_is_raised_when_everybody_knows_it_and_not_before() {
+fn the_level_is_raised_only_when_every_daemon_supports_it() {
     run(async {
         let mut cluster = begin(&[&THIS_RELEASE, &FIRST_RELEASE, &THIS_RELEASE]).await;
         let client = cluster.client();
@@ -143,7 +144,7 @@ fn the_level_is_raised_when_everybody_knows_it_and_not_before() {
         while raise(&client).await.unwrap_err().1.contains("host h") {
             tokio::task::yield_now().await;
         }
-        // s2 is gone; s1 is not, and cannot be left out.
+        // s2 is offline and can be left out. s1 is online and cannot.
         let without = |id| client.set_level(Level(12), [id].into(), BTreeSet::new());
         let refused = without(s1).await.unwrap_err().to_string();
         assert!(
@@ -158,7 +159,7 @@ fn the_level_is_raised_when_everybody_knows_it_and_not_before() {
     });
 }
 
-/// A daemon of the release before may neither register nor go on; tools may ask.
+/// Asserts that a daemon of the previous release can neither register nor watch, while tools can still query.
 async fn old_daemons_are_refused(cluster: &Cluster, s2: ServerId) {
     let old = cluster.client_of(Level::FIRST);
     let new = NewServer {
@@ -199,7 +200,7 @@ async fn stand_for_election(address: &str, cluster: uuid::Uuid) {
 }
 
 #[test]
-fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
+fn after_the_raise_the_previous_release_cannot_start_or_disrupt_the_cluster() {
     run(async {
         let mut cluster = begin(&[&FIRST_RELEASE; 3]).await;
         let client = cluster.client();
@@ -207,11 +208,11 @@ fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
         for i in 0..3 {
             install(&mut cluster, i, &THIS_RELEASE).await;
         }
-        // An old member could not read this command, so it must not come into the log below its level.
+        // An old member could not decode this command, so it must not enter the log below its level.
         let refused = client.set_level(Level::FIRST, BTreeSet::new(), BTreeSet::new());
         let refused = refused.await.unwrap_err();
         assert_eq!(refused.refusal(), Some(RefusalCode::Schema), "{refused}");
-        // Member 3 is away during the raise, and comes back with the old program.
+        // Member 3 is offline during the raise, and returns with the old program.
         cluster.stop(2).await;
         let refused = raise(&client).await.unwrap_err().1;
         assert!(
@@ -222,7 +223,8 @@ fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
         raised.await.unwrap();
         cluster.members[2].config.levels = FIRST_RELEASE;
         cluster.restart(2).await;
-        // It hears no leader, so a release without pre-vote stands for election again and again. The others go on.
+        // It hears no leader, so a release without pre-vote stands for election again and again. The others keep
+        // serving.
         let before = client.member_statuses().await.swap_remove(2).1.unwrap();
         let old = loop {
             stand_for_election(&cluster.addresses[2], before.facts.cluster).await;
@@ -234,7 +236,7 @@ fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
         };
         assert_eq!(old.knows, Level::FIRST);
         assert!(old.applied_index < client.cluster().await.unwrap().applied_index);
-        // Its data is as it was.
+        // Its data is intact.
         install(&mut cluster, 2, &THIS_RELEASE).await;
         until_caught_up(&client, 2).await;
         cluster.stop(2).await;
@@ -253,7 +255,7 @@ fn after_the_raise_the_release_before_neither_starts_nor_disturbs() {
 }
 
 #[test]
-fn the_release_after_the_next_names_the_one_between() {
+fn skipping_a_release_is_refused_with_the_one_to_install_first() {
     run(async {
         let mut cluster = begin(&[&FIRST_RELEASE]).await;
         let client = cluster.client();
@@ -265,7 +267,7 @@ fn the_release_after_the_next_names_the_one_between() {
         cluster.members[0].config.levels = THIS_RELEASE;
         cluster.restart(0).await;
         raise(&client).await.unwrap();
-        // As soon as there is a snapshot of the new level.
+        // The next release starts as soon as there is a snapshot at the new level.
         cluster.stop(0).await;
         for _ in 0..100 {
             cluster.members[0].config.levels = NEXT_RELEASE;
@@ -275,7 +277,7 @@ fn the_release_after_the_next_names_the_one_between() {
             cluster.members[0].config.levels = THIS_RELEASE;
             cluster.restart(0).await;
             client.cluster().await.unwrap();
-            // It is made as soon as the member leads, and an entry takes as long.
+            // The snapshot starts as soon as the member leads, and takes about as long as committing an entry.
             note(&client, "meanwhile".into()).await;
             cluster.stop(0).await;
         }
@@ -285,9 +287,9 @@ fn the_release_after_the_next_names_the_one_between() {
     });
 }
 
-/// Whoever asks then would be told to install the newer release on all of them.
+/// Otherwise the operator would be told to install the newer release on all of them.
 #[test]
-fn a_new_leader_hears_from_daemons_before_it_says_what_they_know() {
+fn a_new_leader_waits_for_reports_before_it_lists_the_levels_of_daemons() {
     run(async {
         let mut cluster = Cluster::begin(3).await;
         let client = cluster.client();

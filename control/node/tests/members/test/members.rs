@@ -1,4 +1,4 @@
-//! Members, clients and reports.
+//! Tests of elections, bootstrap, membership changes, recovery, clients and reports.
 
 use super::lab::{Cluster, VOLUME, confirm_all, host, run, server, volume};
 use control_api::client::{ClientConfig, IsrAnswer, MetadClient, MetadError};
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 #[test]
-fn a_volume_lives_its_whole_life() {
+fn a_volume_is_created_attached_detached_and_deleted() {
     run(async {
         let cluster = Cluster::begin(1).await;
         let client = cluster.client();
@@ -84,7 +84,7 @@ fn a_watch_answers_when_something_changes_and_not_before() {
         let index = first.index;
         let watch =
             tokio::task::spawn_local(async move { watcher.watch_slices(s1, index).await.unwrap() });
-        // Something that is none of its business does not answer it.
+        // An unrelated change does not answer the watch.
         client
             .command(Command::Note {
                 subject: Subject::Cluster,
@@ -150,12 +150,12 @@ fn the_leader_dies_and_nothing_committed_is_lost() {
 }
 
 #[test]
-fn commands_at_once_share_entries_and_each_has_its_own_reply() {
+fn concurrent_commands_share_entries_and_each_gets_its_own_reply() {
     const CLIENTS: u16 = 30;
     run(async {
         let cluster = Cluster::begin(3).await;
         let clients: Vec<_> = (0..CLIENTS).map(|_| cluster.client()).collect();
-        // Connected, so that they speak at the same time.
+        // Connect first, so that the commands are sent at the same time.
         for client in &clients {
             client.cluster().await.unwrap();
         }
@@ -216,7 +216,7 @@ fn everything_is_there_after_all_members_restart() {
 }
 
 #[test]
-fn a_cluster_begins_only_when_every_member_is_there() {
+fn a_cluster_bootstraps_only_when_every_member_is_running() {
     run(async {
         let (mut cluster, mut listeners) = Cluster::prepare(3).await;
         let last = listeners.pop().unwrap();
@@ -239,7 +239,7 @@ fn a_cluster_begins_only_when_every_member_is_there() {
 }
 
 #[test]
-fn a_member_that_lost_its_data_neither_votes_nor_begins_another_cluster() {
+fn a_member_that_lost_its_data_neither_votes_nor_bootstraps_a_new_cluster() {
     run(async {
         let mut cluster = Cluster::begin(3).await;
         let client = cluster.client();
@@ -263,11 +263,11 @@ fn a_member_that_lost_its_data_neither_votes_nor_begins_another_cluster() {
                 tokio::task::yield_now().await;
             }
             if victim == 0 {
-                // The two others go on.
+                // The other two keep serving.
                 assert_eq!(client.cluster().await.unwrap().uuid, uuid);
             }
         }
-        // One of three is left: no majority, and the blank ones do not make one up.
+        // One of three members is left. That is no quorum, and the blank members do not form one.
         let hasty = MetadClient::new(ClientConfig {
             answer_timeout_ms: 200,
             deadline_ms: 1_500,
@@ -279,7 +279,7 @@ fn a_member_that_lost_its_data_neither_votes_nor_begins_another_cluster() {
     });
 }
 
-/// Three members that do not wait long before they take somebody in.
+/// Starts three members with a short delay before an emptied member is admitted.
 pub(super) async fn begin_hasty() -> (Cluster, MetadClient, Uuid) {
     let (mut cluster, listeners) = Cluster::prepare(3).await;
     for (i, listener) in listeners.into_iter().enumerate() {
@@ -308,13 +308,13 @@ fn a_member_that_lost_its_data_is_taken_in_again_and_its_vote_counts() {
             until_it_votes(&client, victim, life).await;
             assert_eq!(client.cluster().await.unwrap().members.len(), 3);
         }
-        // Without the one that was never empty, the two others are a majority, and have everything.
+        // Without the member that was never emptied, the other two are a quorum and have all data.
         cluster.stop(1).await;
         assert_eq!(client.cluster().await.unwrap().uuid, uuid);
         server(&client, 9).await;
         cluster.restart(1).await;
 
-        // The directory turns up again, of a member that votes no more.
+        // The old directory of an incarnation that no longer votes is restored.
         cluster.stop(2).await;
         let dir = cluster.members[2].config.data_dir.clone();
         std::fs::remove_dir_all(&dir).unwrap();
@@ -394,7 +394,7 @@ fn one_that_is_left_goes_on_alone_and_takes_the_others_in_again() {
     });
 }
 
-/// Its log says where the others were, and its configuration where they are.
+/// Its log has the others' old addresses, and its configuration has the new ones.
 #[test]
 fn whoever_is_left_finds_the_others_where_they_have_moved() {
     run(async {
@@ -424,9 +424,9 @@ fn whoever_is_left_finds_the_others_where_they_have_moved() {
     });
 }
 
-/// Member 4 was removed; the others may be elsewhere by now.
+/// Member 4 was removed, and the others may have moved since.
 #[test]
-fn a_member_that_was_removed_begins_no_second_cluster() {
+fn a_removed_member_does_not_start_a_second_cluster() {
     run(async {
         let mut cluster = Cluster::begin(4).await;
         let client = cluster.client();
@@ -450,7 +450,7 @@ fn a_member_that_was_removed_begins_no_second_cluster() {
     });
 }
 
-/// Whoever has the address of a member that was removed is led to the others, or told where they were.
+/// A client that has the address of a removed member is redirected to the others, or told their last known addresses.
 #[test]
 fn a_member_that_was_removed_says_where_the_cluster_is() {
     run(async {
@@ -511,7 +511,7 @@ pub(super) fn copy_all(from: &Path, to: &Path) {
     }
 }
 
-/// The member with this directory, on a port of its own.
+/// Starts the member with this directory on a new port.
 async fn start_elsewhere(config: &NodeConfig, data_dir: &Path) -> (Rc<Node>, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -553,7 +553,7 @@ fn a_member_moves_with_its_directory_and_not_with_a_copy() {
         while !client.cluster().await.unwrap().members.iter().any(is_there) {
             tokio::task::yield_now().await;
         }
-        // Its vote counts there.
+        // Its vote counts at the new address.
         cluster.stop(leader).await;
         assert_eq!(client.cluster().await.unwrap().uuid, uuid);
         node.stop().await;
@@ -655,7 +655,7 @@ fn reports_are_seen_and_a_new_leader_asks_for_them_again() {
 }
 
 #[test]
-fn a_server_that_falls_silent_is_noticed_and_takes_nothing_new() {
+fn a_server_that_stops_reporting_is_detected_and_gets_no_new_slices() {
     run(async {
         let cluster = Cluster::begin(1).await;
         let client = cluster.client();
@@ -719,7 +719,7 @@ fn a_copy_of_a_machine_waits_until_the_original_is_gone() {
 }
 
 #[test]
-fn nonsense_closes_its_own_connection_only() {
+fn a_malformed_message_closes_only_its_own_connection() {
     run(async {
         let cluster = Cluster::begin(1).await;
         let client = cluster.client();
@@ -731,7 +731,7 @@ fn nonsense_closes_its_own_connection_only() {
             &[0xff; 64],
             // One segment of 2^32 - 1 words.
             &[0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff],
-            // A sound frame header, then no message of the protocol.
+            // A valid frame header, followed by an invalid message.
             &[
                 0, 0, 0, 0, 1, 0, 0, 0, 0xff, 0xff, 0xff, 0x7f, 0xff, 0xff, 0xff, 0xff,
             ],
@@ -740,7 +740,7 @@ fn nonsense_closes_its_own_connection_only() {
             let mut stream = TcpStream::connect(&cluster.addresses[0]).await.unwrap();
             stream.write_all(bytes).await.unwrap();
             let mut rest = Vec::new();
-            // Whatever it still says (an abort), it closes; a reset will do.
+            // The member may send an abort first, and then closes the connection. A reset is acceptable too.
             drop(stream.read_to_end(&mut rest).await);
         }
         // A message cut short by the end of the stream.
@@ -759,7 +759,7 @@ fn nonsense_closes_its_own_connection_only() {
 }
 
 #[test]
-fn a_member_that_hangs_up_is_tried_again_after_a_pause() {
+fn a_member_that_closes_connections_is_retried_after_a_delay() {
     run(async {
         let mut cluster = Cluster::begin(3).await;
         let client = cluster.client();
@@ -775,7 +775,7 @@ fn a_member_that_hangs_up_is_tried_again_after_a_pause() {
                 }
             }
         });
-        // A leader that has never found it unreachable, and has something that it lacks.
+        // Elect a leader that has not found the member unreachable yet, and has entries that it lacks.
         cluster.stop(0).await;
         cluster.stop(1).await;
         cluster.restart(0).await;
@@ -794,7 +794,7 @@ fn a_member_that_hangs_up_is_tried_again_after_a_pause() {
 }
 
 #[test]
-fn a_client_that_reaches_nobody_says_whom_it_tried() {
+fn a_client_that_reaches_no_member_lists_the_addresses_it_tried() {
     run(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -811,7 +811,7 @@ fn a_client_that_reaches_nobody_says_whom_it_tried() {
 }
 
 #[test]
-fn a_daemon_that_comes_before_the_cluster_begins_is_served_when_it_has() {
+fn a_daemon_that_starts_before_the_bootstrap_is_served_afterwards() {
     run(async {
         let (mut cluster, listeners) = Cluster::prepare(1).await;
         let client = cluster.client();
@@ -825,7 +825,7 @@ fn a_daemon_that_comes_before_the_cluster_begins_is_served_when_it_has() {
 }
 
 #[test]
-fn a_ready_volume_says_so() {
+fn a_watch_of_a_volume_reports_that_it_is_ready() {
     run(async {
         let cluster = Cluster::begin(1).await;
         let client = cluster.client();

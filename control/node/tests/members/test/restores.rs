@@ -1,4 +1,4 @@
-//! All members are lost, and somebody has an image.
+//! Tests of restoring from a metadata backup after all members are lost.
 
 use super::lab::{Cluster, run, server};
 use super::members::begin_hasty;
@@ -6,7 +6,7 @@ use control_api::{Filter, Stage};
 use control_node::{Image, Restore, RestoreError};
 use shardmap::level::Level;
 
-/// Loses all members, and gives the last image of their state.
+/// Destroys all members, and returns the last metadata backup of their state.
 async fn lose_all(cluster: &mut Cluster) -> Image {
     let leader = cluster.leader(&cluster.client()).await;
     let image = cluster.node(leader).image().await.unwrap();
@@ -19,14 +19,14 @@ async fn lose_all(cluster: &mut Cluster) -> Image {
 }
 
 #[test]
-fn an_empty_member_begins_again_from_an_image_and_takes_the_others_in() {
+fn an_empty_member_is_restored_from_a_backup_and_admits_the_others() {
     run(async {
         let (mut cluster, client, uuid) = begin_hasty().await;
         let (server, _) = server(&client, 1).await;
         let image = lose_all(&mut cluster).await;
         assert_eq!((image.facts().cluster, image.facts().volumes), (uuid, 0));
 
-        // One that waits, empty, is in nobody's way.
+        // An empty member that is waiting does not prevent the restore.
         cluster.members[0].config.asks_before_it_begins = true;
         cluster.restart(0).await;
         let config = cluster.members[2].config.clone();
@@ -59,7 +59,7 @@ fn an_empty_member_begins_again_from_an_image_and_takes_the_others_in() {
 }
 
 #[test]
-fn nobody_begins_a_cluster_before_somebody_has_looked() {
+fn a_cluster_is_not_bootstrapped_until_that_is_allowed() {
     run(async {
         let (mut cluster, listeners) = Cluster::prepare(1).await;
         cluster.members[0].config.asks_before_it_begins = true;

@@ -1,4 +1,4 @@
-//! A member gets an older copy of its directory, as when the snapshot of a machine is restored.
+//! Tests of a member whose directory is reverted to an old image, as when a VM snapshot is restored.
 
 use super::lab::{Cluster, run, server};
 use super::members::{begin_hasty, copy_all, until_it_votes};
@@ -9,14 +9,14 @@ use shardmap::units::ServerId;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// Three members, one of which has a copy of its directory from before.
+/// Three members, and an old copy of the directory of one of them (the victim).
 struct Copied {
     cluster: Cluster,
     client: MetadClient,
     uuid: Uuid,
     leader: usize,
     victim: usize,
-    /// Neither of them.
+    /// The member that is neither the leader nor the victim.
     third: usize,
     copy: PathBuf,
 }
@@ -42,20 +42,20 @@ impl Copied {
         }
     }
 
-    /// Something is committed that the copy lacks, and that the member has.
+    /// Commits an entry that the victim has and its old copy lacks.
     async fn commit(&self) -> ServerId {
         let (known, _) = server(&self.client, 1).await;
         until_it_has_all(&self.cluster, &self.client, self.victim).await;
         known
     }
 
-    /// The member is stopped, and has the copy then.
+    /// Stops the victim, and reverts its directory to the old copy.
     async fn set_back(&mut self) {
         self.cluster.stop(self.victim).await;
         set_back(&self.cluster, self.victim, &self.copy);
     }
 
-    /// Whoever leads still knows the server.
+    /// Asserts that the current leader still has the server, and stops the cluster.
     async fn end(self, known: ServerId) {
         let servers = self.client.servers(Filter::default()).await.unwrap().list;
         assert_eq!(servers[0].id, known);
@@ -63,14 +63,14 @@ impl Copied {
     }
 }
 
-/// Of a member that does not run.
+/// Reverts the directory of a stopped member to a copy.
 fn set_back(cluster: &Cluster, member: usize, copy: &Path) {
     let dir = &cluster.members[member].config.data_dir;
     std::fs::remove_dir_all(dir).unwrap();
     copy_all(copy, dir);
 }
 
-/// Until this member has all that was committed.
+/// Waits until this member has applied all committed entries.
 async fn until_it_has_all(cluster: &Cluster, client: &MetadClient, member: usize) {
     let last = client.cluster().await.unwrap().applied_index;
     cluster.node(member).applied_after(last - 1).await;
@@ -99,9 +99,9 @@ fn a_member_that_was_set_back_begins_anew_and_the_leader_goes_on() {
     });
 }
 
-/// What is committed was with the leader and the one that is set back; the third was away.
+/// The committed entry was only on the leader and the reverted member, because the third one was offline.
 #[test]
-fn two_that_lack_an_entry_do_not_go_on_without_the_one_that_has_it() {
+fn two_members_that_lack_an_entry_do_not_continue_without_the_one_that_has_it() {
     run(async {
         let mut it = Copied::begin().await;
         it.cluster.stop(it.third).await;
@@ -114,7 +114,7 @@ fn two_that_lack_an_entry_do_not_go_on_without_the_one_that_has_it() {
     });
 }
 
-/// The leader and the others were stopped since, so that nobody remembers what the member had.
+/// All members have restarted since, so none remembers what the reverted member had acknowledged.
 #[test]
 fn nobody_is_elected_who_lacks_what_somebody_else_knows_to_be_committed() {
     run(async {
@@ -124,7 +124,7 @@ fn nobody_is_elected_who_lacks_what_somebody_else_knows_to_be_committed() {
         it.set_back().await;
         it.cluster.stop(it.leader).await;
         for member in [it.leader, it.victim, it.third] {
-            // They wait for one another for a part of it, and other tests run beside this one.
+            // Members wait for each other for a part of the election timeout, and other tests compete for the CPU.
             let config = &mut it.cluster.members[member].config;
             (config.election_min_ms, config.election_max_ms) = (1_600, 2_000);
             it.cluster.restart(member).await;
@@ -133,9 +133,9 @@ fn nobody_is_elected_who_lacks_what_somebody_else_knows_to_be_committed() {
     });
 }
 
-/// All were stopped, and the one that led begins with an older copy than the others.
+/// All members were stopped, and the former leader restarts with an older directory than the others.
 #[test]
-fn who_led_before_it_was_set_back_does_not_lead_on_without_an_election() {
+fn a_reverted_leader_does_not_resume_leading_without_an_election() {
     run(async {
         let (mut cluster, client, _) = begin_hasty().await;
         let leader = cluster.leader(&client).await;
@@ -166,9 +166,9 @@ fn who_led_before_it_was_set_back_does_not_lead_on_without_an_election() {
     });
 }
 
-/// It is only noticed when the leader speaks, as the member could not find out at its start.
+/// The member could not check at startup, so the revert is detected only with the leader's first message.
 #[test]
-fn a_member_that_runs_already_ends_when_it_hears_what_it_has_forgotten() {
+fn a_running_member_stops_when_it_learns_that_it_was_reverted() {
     run(async {
         let mut it = Copied::begin().await;
         let known = it.commit().await;
@@ -188,7 +188,7 @@ fn a_member_that_runs_already_ends_when_it_hears_what_it_has_forgotten() {
     });
 }
 
-/// The one that knows them was away while a majority was set back: what it says, and how its entries are kept.
+/// The member with the entries was offline while a majority was reverted. It reports that, and `--recover` keeps them.
 #[test]
 fn a_member_with_entries_that_the_others_have_lost_says_so_and_can_go_on_alone() {
     run(async {

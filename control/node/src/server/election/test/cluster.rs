@@ -65,7 +65,7 @@ pub(super) struct Cluster {
     _dir: TempDir,
 }
 
-/// A client that tries the member at position `first` first.
+/// Builds a client that tries the member at position `first` first.
 fn client(members: &[MemberAddress], first: usize, program: &str) -> MetadClient {
     let mut addresses: Vec<String> = members.iter().map(|m| m.address.clone()).collect();
     addresses.rotate_left(first);
@@ -184,7 +184,7 @@ impl Cluster {
         .await;
     }
 
-    /// The position and term of the member that serves, if exactly one does.
+    /// Returns the position and term of the member that serves, if exactly one does.
     pub(super) fn sole_leader(&self) -> Option<(usize, u64)> {
         let nodes = self.nodes.iter().enumerate();
         let mut leaders = nodes.filter(|(_, node)| node.is_leader());

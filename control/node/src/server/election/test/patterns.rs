@@ -30,7 +30,7 @@ fn permutations(items: &[usize]) -> Vec<Vec<usize>> {
     orders.flat_map(insert_everywhere).collect()
 }
 
-/// For each smallest majority, the links between its members.
+/// Returns, for each smallest majority, the links between its members.
 fn majorities(members: usize) -> Vec<u32> {
     let sets = (0u32..1 << members).filter(|set| set.count_ones() as usize == members / 2 + 1);
     let links_of = |set: u32| {
@@ -40,7 +40,7 @@ fn majorities(members: usize) -> Vec<u32> {
     sets.map(links_of).collect()
 }
 
-/// For each way to renumber the followers, where each bit goes.
+/// Returns, for each way to renumber the followers, where each bit goes.
 fn renumberings(members: usize) -> Vec<Vec<(u32, u32)>> {
     let all: Vec<usize> = (0..members).collect();
     let moves = |followers: Vec<usize>| {
@@ -52,8 +52,8 @@ fn renumberings(members: usize) -> Vec<Vec<(u32, u32)>> {
 }
 
 impl Pattern {
-    /// Every pattern with at least one cut link in which the members of some majority can all connect to each other.
-    /// Of the patterns that differ only in the numbers of the followers, it returns one.
+    /// Returns every pattern with at least one cut link in which the members of some majority can all connect to each
+    /// other. Of the patterns that differ only in the numbers of the followers, it returns one.
     pub(super) fn all(members: usize) -> Vec<Self> {
         let (majorities, renumberings) = (majorities(members), renumberings(members));
         let has_majority = |links: &u32| majorities.iter().any(|all| all & !links == 0);
@@ -68,7 +68,7 @@ impl Pattern {
         patterns.map(|links| Self { members, links }).collect()
     }
 
-    /// The pattern in which the links are cut for which `is_cut(from, to)` holds.
+    /// Returns the pattern in which the links are cut for which `is_cut(from, to)` holds.
     pub(super) fn cutting(members: usize, is_cut: impl Fn(usize, usize) -> bool) -> Self {
         let all: Vec<usize> = (0..members).collect();
         let working = links_among(&all).filter(|(from, to)| !is_cut(*from, *to));
@@ -84,7 +84,7 @@ impl Pattern {
         (0..self.members).all(|from| from == member || !self.connects(from, member))
     }
 
-    /// Whether a member is connected in both directions to enough others to lead.
+    /// Returns whether a member is connected in both directions to enough others to lead.
     pub(super) fn can_lead(self, member: usize) -> bool {
         let both_ways =
             |other: &usize| self.connects(member, *other) && self.connects(*other, member);
