@@ -1,4 +1,4 @@
-//! Makes Rust types of the schemas. Needs the `capnp` compiler (Debian package `capnproto`).
+//! Generates Rust types from the schemas. Needs the `capnp` compiler (Debian package `capnproto`).
 
 use std::path::Path;
 use std::{env, fs};
@@ -24,8 +24,10 @@ fn main() {
     }
 }
 
-/// Setters of texts take whatever can be written as a text, those of structs and lists only a reader of another
-/// message. Their bodies are the same: so let them take whatever can be written as such, too (`src/wire.rs`).
+/// Widens the signature of a generated struct or list setter to accept any `SetterInput`, which `src/wire.rs` needs.
+///
+/// capnpc's text setters already accept one, but its struct and list setters accept only a reader of another message.
+/// The function bodies are the same.
 fn take_what_can_be_written(line: &str) -> String {
     let setter = line.trim_start().starts_with("pub fn set_") && line.contains("Result<()>");
     let Some((before, after)) = line.split_once("value: ").filter(|_| setter) else {

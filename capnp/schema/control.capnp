@@ -1,8 +1,8 @@
 @0xc9d5f1a37e2b8406;
-# The control plane's wire: daemons and ubsctl ask a member of metad, members talk to each other.
+# The control plane's protocol: requests from the daemons and ubsctl to metad, and messages between metad's members.
 #
-# Compatible change: new fields and union members at the end. Anything else raises `protocol`;
-# a member speaks its own protocol and the one before.
+# Appending a field or a union member is a compatible change. Any other change raises `protocol`. A member speaks its
+# own protocol and the previous one.
 
 const protocol :UInt16 = 1;
 
@@ -12,10 +12,11 @@ struct Uuid {
 }
 
 interface Entrance {
-  # The first object of every connection. `knows`: the newest level of the program; 0: the first, 11.
+  # The bootstrap capability of every connection. `knows` is the newest level that the caller supports; 0 means the
+  # first level, 11.
   metad @0 (protocol :UInt16, program :Text, knows :UInt16) -> (metad :Metad);
   member @1 (protocol :UInt16, knows :UInt16) -> (member :Member);
-  # Raft messages are written at a level: 11 in protocol 1, else the protocol is the level.
+  # Raft messages are encoded at a level. Protocol 1 uses level 11; any other protocol number is the level itself.
 }
 
 interface Metad {
@@ -23,18 +24,18 @@ interface Metad {
 }
 
 interface Member {
-  # Between members. Raft messages travel as postcard in one piece, everything else typed.
-  # `receiver` is whom a message is for: an id of consensus; 0: the first life of whoever gets it.
-  # `lineage`: which history of the cluster; 0: the first.
-  # `known`: the newest that the sender knows the receiver to have promised.
+  # Calls between members. Raft messages are opaque postcard data, and everything else is typed.
+  # `receiver` is the Raft ID of the addressee; 0 means the first incarnation of the member that receives the call.
+  # `lineage` is the cluster's lineage; 0 means the first.
+  # `known` is the latest progress that the sender knows the receiver to have acknowledged.
   facts @0 () -> (facts :MemberFacts);
   adopt @1 (cluster :Uuid, members :List(MemberAddress), life :UInt16, lineage :UInt16) -> ();
   append @2 (cluster :Uuid, message :Data, receiver :UInt64, lineage :UInt16, known :Progress) -> (message :Data);
   vote @3 (cluster :Uuid, message :Data, receiver :UInt64, lineage :UInt16, known :Progress) -> (message :Data);
   installSnapshot @4 (cluster :Uuid, message :Data, receiver :UInt64, lineage :UInt16) -> (message :Data);
-  lead @5 (cluster :Uuid, receiver :UInt64, lineage :UInt16) -> ();  # the leader goes, and asks this one to stand
+  lead @5 (cluster :Uuid, receiver :UInt64, lineage :UInt16) -> ();  # asks the receiver to stand for election
   recall @6 (cluster :Uuid, member :UInt64, lineage :UInt16) -> (promised :Progress, committed :Progress);
-  # What this one knows `member`, an id of consensus, to have promised, and what it knows to be committed.
+  # Returns the progress that the Raft ID `member` has acknowledged to the receiver, and the last committed entry.
   probe @7 (cluster :Uuid, receiver :UInt64, lineage :UInt16) -> (state :PeerState);  # since release 0.3
 }
 
@@ -47,25 +48,25 @@ struct MemberFacts {
   id @0 :UInt64;
   stage @1 :Stage;
   cluster @2 :Uuid;
-  life @3 :UInt16;   # how often it has begun anew with an empty directory
-  lineage @4 :UInt16; # 0: a release that does not know of lives
-  start @5 :UInt64;   # another number whenever its program starts
-  lastIndex @6 :UInt64; # of the last entry of its log
+  life @3 :UInt16;   # its incarnation, which increases when it starts with an empty directory
+  lineage @4 :UInt16; # 0: its release does not support incarnations
+  start @5 :UInt64;   # changes each time the process starts
+  lastIndex @6 :UInt64; # the index of its last log entry
   doubt @7 :Doubt;
   enum Stage {
     blank @0;    # the data directory is empty
-    fresh @1;    # belongs to a cluster and has neither voted nor logged
+    fresh @1;    # it belongs to a cluster, but has neither voted nor written a log entry
     running @2;
   }
   enum Doubt {
     none @0;
-    setBack @1;  # the data directory was an older copy, and was put aside
+    setBack @1;  # the data directory was reverted to an old image, and was moved aside
     parted @2;   # it has committed entries that the leader does not have
   }
 }
 
 struct PeerState {
-  # The answer to a probe, from which members decide about elections. Ids are ids of consensus.
+  # The answer to a probe, from which members decide about elections. All IDs are Raft IDs.
   lastEntry @0 :Progress;
   serves @1 :Bool;                     # it is the leader, and a majority confirms it
   hasLeader @2 :Bool;                  # it does not want an election
@@ -74,10 +75,10 @@ struct PeerState {
 }
 
 struct Progress {
-  # How far somebody is in the log, and under which leader; the greater one is the later one.
+  # A position in the Raft log, with the leader under which it was reached. The greater value is the later one.
   term @0 :UInt64;
-  leader @1 :UInt64;     # an id of consensus
-  isElected @2 :Bool;    # otherwise it was voted for, and no more than that
+  leader @1 :UInt64;     # a Raft ID
+  isElected @2 :Bool;    # false: that leader had only received a vote
   index @3 :UInt64;
 }
 
@@ -101,10 +102,10 @@ struct Shape {
 struct VolumeMap {
   sizeBlocks @0 :UInt64;
   shape @1 :Shape;
-  stores @2 :List(UInt32);   # by seat; 0: free
-  layers @3 :List(UInt8);    # by seat; past the end: 0
-  wanted @4 :UInt8;          # replicas; 0: as the shape has
-  widened @5 :UInt8;         # by what the shape's stride is to be multiplied; 0: as it is
+  stores @2 :List(UInt32);   # by replica slot; 0: the slot is free
+  layers @3 :List(UInt8);    # the replica set of each slot; 0 for slots past the end
+  wanted @4 :UInt8;          # the requested number of replicas; 0: as in the shape
+  widened @5 :UInt8;         # the requested stride, as a multiple of the shape's; 0: unchanged
 }
 
 struct Domain {
@@ -127,18 +128,18 @@ struct SliceAddress {
   server @3 :UInt32;
   address @4 :Text;
   subsystemNqn @5 :Text;
-  leaving @6 :Bool;          # the volume moves away from there
-  joining @7 :Bool;          # it has not all of it yet, and no copy is missing
+  leaving @6 :Bool;          # the replica is being removed
+  joining @7 :Bool;          # a new replica that is not in sync yet; no replica was lost
   layer @8 :UInt8;
-  replicas @9 :UInt8;        # that the volume should have; 0: as its shape has
-  minInSync @10 :UInt8;      # of the volume; 0: as it was granted
+  replicas @9 :UInt8;        # the volume's requested number of replicas; 0: as in its shape
+  minInSync @10 :UInt8;      # the volume's current setting; 0: as in the grant
 }
 
 struct VolumeGenerations {
   head @0 :UInt32;
-  snapshots @1 :List(UInt32);  # ascending; what is missing below the head is deleted
-  pending @2 :Bool;            # the last snapshot is
-  hold @3 :Bool;               # no write may carry the head yet: other volumes are to be cut with this one
+  snapshots @1 :List(UInt32);  # ascending; a generation below the head that is missing was deleted
+  pending @2 :Bool;            # the last snapshot is pending
+  hold @3 :Bool;               # no write may start in the head until the group snapshot is cut
 }
 
 struct Refusal {
@@ -162,23 +163,23 @@ struct Subject {
 struct VolumeChange {
   union {
     rename @0 :Text;
-    label @1 :List(Label);   # without a value: taken away
+    label @1 :List(Label);   # an empty value removes the label
     trash :group { withSnapshots @2 :Bool; keepS @3 :UInt64; }
-    restore @4 :Text;        # the name, empty: its own
+    restore @4 :Text;        # the new name; empty: its previous name
     retire @5 :Void;
     minInSync @6 :UInt8;
-    publish @7 :UInt32;      # on this host
-    release :group { host @8 :UInt32; force @9 :Bool; }  # host 0: whoever has it
+    publish @7 :UInt32;      # the host
+    release :group { host @8 :UInt32; force @9 :Bool; }  # host 0: any host
     content :group { epoch @10 :UInt64; content @11 :Content; }
     move :group { from @12 :UInt32; to @13 :UInt32; }    # stores
-    copies :group { replicas @14 :UInt8; domain @15 :Domain; stride @27 :UInt16; }  # stride 0: as it is
+    copies :group { replicas @14 :UInt8; domain @15 :Domain; stride @27 :UInt16; }  # stride 0: unchanged
     fill :group { layer @16 :UInt8; position @17 :UInt16; to @18 :UInt32; }
     spare @19 :UInt32;       # a store
-    schedule :group { bucket @20 :Text; everyS @21 :UInt64; keep @22 :UInt32; }  # every 0: no more
+    schedule :group { bucket @20 :Text; everyS @21 :UInt64; keep @22 :UInt32; }  # everyS 0: end the schedule
     backedUp :group { bucket @23 :Text; point @24 :UInt32; atUnixMs @25 :UInt64; }
-    giveUp @26 :UInt32;      # a store of a restored volume
-    deleteLater @28 :UInt32; # a snapshot that a copy needs: it loses its name, and is kept
-    dropKept @29 :UInt32;    # such a snapshot
+    giveUp @26 :UInt32;      # a store that an unverified volume stops waiting for
+    deleteLater @28 :UInt32; # a snapshot to delete, but retain for a resilver
+    dropKept @29 :UInt32;    # a retained snapshot to drop
     split :group { from @30 :UInt32; layer @31 :UInt8; position @32 :UInt16; to @33 :UInt32; }
     attachVia :group { host @34 :UInt32; via @35 :Via; }  # level 13
     sectorSize @36 :SectorSize;                           # level 13
@@ -249,7 +250,7 @@ struct RunOutcome {
 }
 
 struct NewServer {
-  cluster @0 :Uuid;          # nil: none yet
+  cluster @0 :Uuid;          # nil: it has not joined a cluster yet
   uuid @1 :Uuid;
   name @2 :Text;
   address @3 :Text;
@@ -262,7 +263,7 @@ struct NewStore {
   server @1 :UInt32;
   uuid @2 :Uuid;
   sizeBytes @3 :UInt64;
-  address @4 :Text;          # empty: its server's
+  address @4 :Text;          # empty: the server's address
 }
 
 struct NewHost {
@@ -313,12 +314,12 @@ struct Command {
     beginLineage @33 :UInt16;
     verifyMembership :group {
       volume @34 :Uuid; epoch @35 :UInt64; seq @36 :UInt64; foundSeq @37 :UInt64; isr @38 :List(UInt32);
-      generations @77 :VolumeGenerations;  # as the stores have them
+      generations @77 :VolumeGenerations;  # as found on the stores
       sizeBlocks @108 :UInt64;             # of the smallest in-sync slice, if the volume has grown; otherwise 0
     }
     maintain :group {
       volume @39 :Uuid; server @40 :UInt32;
-      without @92 :List(UInt32);  # stores; what the leader knows, whatever is asked
+      without @92 :List(UInt32);  # lost stores; the leader overwrites this field
     }
     assignMaintenance :group { volume @41 :Uuid; server @42 :UInt32; }
     createSnapshot :group { volumes @43 :List(Uuid); name @44 :Text; }
@@ -327,10 +328,10 @@ struct Command {
     deleteVolumeWithSnapshots @50 :Uuid;
     createView :group { id @51 :Uuid; name @52 :Text; volume @53 :Uuid; generation @54 :UInt32; }
     growVolume :group { volume @56 :Uuid; sizeBytes @57 :UInt64; }
-    setSpaceLimits :group {  # 0: as it is
+    setSpaceLimits :group {  # 0: unchanged
       overcommitPercent @58 :UInt32; highWaterPercent @59 :UInt32;
-      keepDeletedS @84 :UInt64;  # one more than the seconds
-      replaceAfterS @91 :UInt64; # the same
+      keepDeletedS @84 :UInt64;  # seconds plus one
+      replaceAfterS @91 :UInt64; # seconds plus one
       evenOut @93 :Wish;
     }
     createClone :group {
@@ -347,13 +348,13 @@ struct Command {
     giveUpStore @87 :UInt32;
     setStoreStanding :group { store @89 :UInt32; standing @90 :Standing; }
     setMember :group {
-      member @94 :UInt64; address @95 :Text;  # empty: it is to leave
-      over @96 :UInt16;                       # what the leader knows, whatever is asked
+      member @94 :UInt64; address @95 :Text;  # an empty address removes the member
+      over @96 :UInt16;                       # its latest incarnation; the leader overwrites this field
     }
     pauseServer :group {
-      server @97 :UInt32; untilUnixMs @98 :UInt64;  # 0: it is over
-      silent @99 :List(UInt32);               # what the leader knows, whatever is asked
-      unreadable @107 :List(UInt32);          # slices; likewise. Level 13
+      server @97 :UInt32; untilUnixMs @98 :UInt64;  # 0: end maintenance mode
+      silent @99 :List(UInt32);               # servers; the leader overwrites this field
+      unreadable @107 :List(UInt32);          # slices; the leader overwrites this field. Level 13
     }
     restoreVolume :group { new @100 :NewVolume; backup @101 :Text; }
     sliceArrived :group { store @102 :UInt32; nsid @103 :UInt32; }
@@ -371,14 +372,14 @@ struct AttachGrant {
   isr @5 :List(UInt32);
   minInSync @6 :UInt8;
   slices @7 :List(SliceAddress);
-  unverified @8 :Bool;       # restored: the stores' stamps decide first
+  unverified @8 :Bool;       # metad was restored, so the stamps of the stores must be read first
   heldSince @9 :UInt64;
   generations @10 :VolumeGenerations;
-  view @11 :UInt32;          # generation, 0: it is no view
-  rollbackTo @12 :UInt32;    # 0: it is not to be rolled back
+  view @11 :UInt32;          # the generation that a view shows; 0: not a view
+  rollbackTo @12 :UInt32;    # 0: no rollback is in progress
   rollbackBefore @13 :UInt32;
-  lives @14 :List(UInt64);   # of the stores of `slices`, in that order: the last that metad was told; 0: none
-  givenUp @15 :List(UInt32); # stores that will never answer
+  lives @14 :List(UInt64);   # the last reported open ID of each store in `slices`; 0: none
+  givenUp @15 :List(UInt32); # stores that were declared lost
   via @16 :Via;
   sectorSize @17 :SectorSize;
 }
@@ -414,9 +415,9 @@ struct DesiredSlice {
   remove @9 :Bool;
   generations @10 :VolumeGenerations;  # absent: drop nothing
   hasBlocks @11 :UInt64;
-  parentNsid @12 :UInt32;    # 0: it is no clone's
+  parentNsid @12 :UInt32;    # 0: not a clone
   parentGeneration @13 :UInt32;
-  backup @14 :Text;          # from which its first snapshot is to come; empty: it is there
+  backup @14 :Text;          # the backup to fetch the first snapshot from; empty: none
 }
 
 struct DesiredAttachment {
@@ -428,19 +429,19 @@ struct DesiredAttachment {
   epoch @5 :UInt64;          # 0: not attached
   slices @6 :List(SliceAddress);
   generations @7 :VolumeGenerations;
-  newest @8 :UInt64;         # the volume's newest epoch; 0: none yet, or metad is too old to say
+  newest @8 :UInt64;         # the volume's newest epoch; 0: none yet, or metad is too old to send it
   content @9 :Content;
-  unverified @10 :Bool;      # `generations` are those of a backup of metad
+  unverified @10 :Bool;      # `generations` come from a metadata backup
 }
 
 struct DesiredMaintenance {
   volume @0 :Uuid;
   name @1 :Text;
-  dueIndex @2 :UInt64;       # grows when it may succeed where it has failed
+  dueIndex @2 :UInt64;       # increases when a failed attempt may succeed
   generations @3 :VolumeGenerations;
-  rollbackTo @4 :UInt32;     # 0: it is not rolled back
+  rollbackTo @4 :UInt32;     # 0: no rollback is in progress
   rollbackBefore @5 :UInt32;
-  unverified @6 :Bool;       # `generations` are those of a backup of metad
+  unverified @6 :Bool;       # `generations` come from a metadata backup
 }
 
 # ---- reports: volatile, kept in the leader's memory --------------------------------------------
@@ -462,9 +463,9 @@ struct StoreReport {
   sizeBytes @3 :UInt64;
   note @4 :Text;
   scrub @5 :ScrubReport;
-  metadataPercent @6 :UInt8; # of its metadata pages that are in use
+  metadataPercent @6 :UInt8; # the share of metadata pages in use
   notRestored @7 :List(NotRestored);
-  held @8 :List(HeldSlice);  # those that hold most
+  held @8 :List(HeldSlice);  # the largest slices by usage
   path @9 :Text;             # as in storaged.toml
   serial @10 :Text;          # of the disk; empty if it has none
   unknownSlices @11 :UInt32; # slices on it that metad has no record of
@@ -504,20 +505,20 @@ struct ResilverReport {
   bytesPerS @5 :UInt64;
   outcome @6 :ResilverOutcome;
   endedUnixMs @7 :UInt64;
-  generation @8 :UInt32;     # what the store is being given, a snapshot or the head; 0: not said
+  generation @8 :UInt32;     # the generation being copied, a snapshot or the head; 0: not reported
 }
 
 enum ResilverOutcome { running @0; complete @1; failed @2; }
 
 struct Report {
   from @0 :Reporter;
-  run @1 :Uuid;              # of the reporting process
-  turn @2 :UInt64;           # of the content; grows when it changes
-  contents @3 :Bool;         # false: a heartbeat; the content of `turn` stands
+  run @1 :Uuid;              # identifies the reporting process
+  turn @2 :UInt64;           # the version of the contents
+  contents @3 :Bool;         # false: a heartbeat; the contents of version `turn` are still current
   stores @4 :List(StoreReport);
   volumes @5 :List(VolumeReport);
   resilvers @6 :List(ResilverReport);
-  client @7 :Uuid;           # as which the process sends commands; zero: it does not say
+  client @7 :Uuid;           # the client ID with which the process sends commands; nil: not reported
 }
 
 # ---- views -------------------------------------------------------------------------------------
@@ -536,9 +537,9 @@ struct MemberStatus {
   members @8 :List(MemberAddress);
   voters @9 :List(UInt64);
   version @10 :Text;
-  note @11 :Text;            # what it waits for, in a sentence
+  note @11 :Text;            # what it is waiting for, as a sentence
   logFillPercent @12 :UInt8;
-  knows @13 :UInt16;         # newest level of its program; 0: the first, 11
+  knows @13 :UInt16;         # the newest level that it supports; 0: the first, 11
   life @14 :UInt16;
   lineage @15 :UInt16;
   start @16 :UInt64;
@@ -548,31 +549,31 @@ struct MemberStatus {
 
 struct MemberView {
   id @0 :UInt64;
-  address @1 :Text;          # where it is, or should be
+  address @1 :Text;          # its actual or requested address
   life @2 :UInt16;
   role @3 :Text;             # leader, follower, learner, or waiting
-  note @4 :Text;             # what is wrong, or to come; empty: nothing
+  note @4 :Text;             # a problem or a pending change; empty: none
 }
 
 struct ClusterView {
   uuid @0 :Uuid;
   name @1 :Text;
   lineage @2 :UInt16;
-  schema @3 :UInt16;         # its level
+  schema @3 :UInt16;         # the cluster's level
   leader @4 :MemberAddress;
   appliedIndex @5 :UInt64;
   members @6 :List(MemberAddress);
   overcommitPercent @7 :UInt32;
   highWaterPercent @8 :UInt32;
-  keepDeletedS @9 :UInt64;   # 0: deleted volumes are not kept
-  replaceAfterS @10 :UInt64; # 0: lost stores are not replaced
-  evenOut @11 :Bool;         # volumes move until stores are filled evenly
+  keepDeletedS @9 :UInt64;   # the trash retention; 0: there is no trash
+  replaceAfterS @10 :UInt64; # 0: offline stores are not replaced
+  evenOut @11 :Bool;         # volumes are rebalanced until the stores are evenly filled
   restoredUnixMs @12 :UInt64; # when metad was last restored; 0: never, or not known
 }
 
 struct UpgradeView {
   level @0 :UInt16;
-  knows @1 :UInt16;          # newest level of the leader's program
+  knows @1 :UInt16;          # the newest level that the leader supports
   programs @2 :List(Program);
 }
 
@@ -581,7 +582,7 @@ struct Program {
   id @1 :UInt64;
   name @2 :Text;
   version @3 :Text;
-  knows @4 :UInt16;          # newest level; 0: it has said nothing to this leader
+  knows @4 :UInt16;          # the newest level that it supports; 0: it has not reported to this leader
   enum Kind { member @0; server @1; host @2; }
 }
 
@@ -595,7 +596,7 @@ struct ServerView {
   standing @6 :Standing;
   liveness @7 :Liveness;
   stores @8 :UInt32;
-  pausedUntilUnixMs @9 :UInt64;  # somebody works on it; 0: nobody does
+  pausedUntilUnixMs @9 :UInt64;  # when maintenance mode expires; 0: not in maintenance mode
 }
 
 struct StoreView {
@@ -609,12 +610,12 @@ struct StoreView {
   liveness @7 :Liveness;
   reported @8 :Bool;
   report @9 :StoreReport;
-  life @10 :UInt64;          # the last that metad was told; 0: none
-  keepsLives @11 :Bool;      # metad may be told of lives
+  life @10 :UInt64;          # the last reported open ID; 0: none
+  keepsLives @11 :Bool;      # metad records open IDs
   standing @12 :Standing;
-  address @13 :Text;         # empty: ask its server's
-  isReplaced @14 :Bool;      # it is away, and other stores take its place ...
-  replacedInS @15 :UInt64;   # ... in so many seconds; 0: they do
+  address @13 :Text;         # empty: the server's address
+  isReplaced @14 :Bool;      # it is offline, and its replicas will be replaced
+  replacedInS @15 :UInt64;   # seconds until then; 0: the replacement has begun
 }
 
 struct HostView {
@@ -624,7 +625,7 @@ struct HostView {
   hostNqn @3 :Text;
   liveness @4 :Liveness;
   volumes @5 :UInt32;
-  standard @6 :Bool;         # an NVMe host without clientd; it reports to nobody
+  standard @6 :Bool;         # an NVMe host without clientd, which sends no reports
 }
 
 struct SliceView {
@@ -638,8 +639,8 @@ struct SliceView {
   inSync @7 :Bool;
   liveness @8 :Liveness;
   sizeBlocks @9 :UInt64;
-  leaving @10 :Bool;         # the volume moves away from there
-  joining @11 :Bool;         # it has not all of it yet, and no copy is missing
+  leaving @10 :Bool;         # the replica is being removed
+  joining @11 :Bool;         # a new replica that is not in sync yet; no replica was lost
   layer @12 :UInt8;
   full @13 :Bool;            # its store cannot take writes that need space
   restoreBlocked @14 :Bool;  # it lacks data of an instant restore, and cannot fetch it
@@ -653,20 +654,20 @@ struct VolumeView {
   minInSync @4 :UInt8;
   openAccess @5 :Bool;
   phase @6 :Phase;
-  desiredOn @7 :Text;        # host name, empty: nowhere
-  heldBy @8 :Text;           # host name, empty: nobody
+  desiredOn @7 :Text;        # the host that should attach it; empty: none
+  heldBy @8 :Text;           # the host that has attached it; empty: none
   epoch @9 :UInt64;
   seq @10 :UInt64;
   slices @11 :List(SliceView);
   reported @12 :Bool;
   report @13 :VolumeReport;
   holderLiveness @14 :Liveness;
-  maintainedBy @15 :Text;    # server name, empty: nobody
+  maintainedBy @15 :Text;    # the server that is assigned its offline resilver; empty: none
   head @16 :UInt32;          # generation
-  snapshots @17 :UInt32;     # how many
-  pendingSnapshot @18 :Text; # its name, empty: none is
+  snapshots @17 :UInt32;     # the number of snapshots
+  pendingSnapshot @18 :Text; # its name; empty: none
   shows @19 :Text;           # VOLUME@NAME if it is a view, else empty
-  growingTo @20 :UInt64;     # blocks, 0: it does not grow
+  growingTo @20 :UInt64;     # the target size in blocks; 0: not growing
   cloneOf @21 :Text;         # VOLUME@NAME if it is a clone, else empty
   pendingFor @22 :Text;      # other volumes that the pending snapshot waits for, comma-separated
   rollsBackTo @23 :Text;     # name of the snapshot that it is being rolled back to, else empty
@@ -675,13 +676,13 @@ struct VolumeView {
   keptUntilUnixMs @26 :UInt64;
   retired @27 :Bool;         # deleted, and kept for its snapshots
   content @28 :Content;
-  publishedOn @29 :Text;     # host name, empty: nowhere
-  beginsWith @30 :Uuid;      # volume of the snapshot that it is a clone of, nil: it is none
+  publishedOn @29 :Text;     # the host that an orchestrator requested; empty: none
+  beginsWith @30 :Uuid;      # the parent of a clone; nil: not a clone
   beginsWithGeneration @31 :UInt32;
   domain @32 :Text;
-  restoresFrom @33 :Text;    # the backup that is still needed, else empty
+  restoresFrom @33 :Text;    # the backup of an instant restore in progress, else empty
   backups @34 :List(BackupView);
-  isDoubtful @35 :Bool; # its replicas were not verified yet since metad was restored:
+  isDoubtful @35 :Bool; # it is unverified since metad was restored, and `doubt` is set
   doubt @36 :VolumeDoubt;
   via @37 :Via;
   sectorSize @38 :SectorSize;
@@ -714,10 +715,10 @@ struct VolumeDoubt {
 
 struct BackupView {
   bucket @0 :Text;
-  everyS @1 :UInt64;         # 0: none are made by themselves
-  keep @2 :UInt32;           # 0: all points stay
+  everyS @1 :UInt64;         # 0: no schedule
+  keep @2 :UInt32;           # 0: all backups are retained
   sinceUnixMs @3 :UInt64;
-  lastPoint @4 :UInt32;      # 0: none yet
+  lastPoint @4 :UInt32;      # the number of the latest backup; 0: none yet
   lastUnixMs @5 :UInt64;
 }
 
@@ -748,7 +749,7 @@ struct Event {
 }
 
 struct Plan {
-  reusedSet @0 :UInt32;      # 0: a new one
+  reusedSet @0 :UInt32;      # 0: a new stride set
   shape @1 :Shape;
   stores @2 :List(UInt32);
   serverNames @3 :List(Text);
@@ -787,9 +788,9 @@ struct HealthSummary {       # of the volumes that are not deleted
 
 struct Filter {
   name @0 :Text;             # empty: all
-  version @1 :UInt64;        # answer as soon as the version is another one; 0: at once
-  after @2 :Text;            # only what comes behind this page, as its answer says; empty: from the beginning
-  most @3 :UInt32;           # about so many; 0: all
+  version @1 :UInt64;        # wait until the version differs from this one; 0: answer at once
+  after @2 :Text;            # the `next` cursor of the previous page; empty: the first page
+  most @3 :UInt32;           # the approximate page size; 0: no limit
 }
 
 struct Question {
@@ -807,21 +808,21 @@ struct Question {
     events :group { after @10 :UInt64; wait @11 :Bool; }
     watchSlices :group {
       server @12 :UInt32; after @13 :UInt64;
-      known @28 :UInt64;     # `token` of the list that the asker has: only its changes are wanted; 0: everything
+      known @28 :UInt64;     # the `token` of the client's list, to get only the changes; 0: the full list
     }
     watchAttachments :group { host @14 :UInt32; after @15 :UInt64; known @29 :UInt64; }
     report @16 :Report;
     snapshots @17 :Filter;   # by VOLUME or VOLUME@NAME
     upgrade @18 :Void;
-    room @19 :NewVolume;     # how large it could be; its own size does not count
-    moves :group {           # with what would move if these stores were to be empty, or all filled evenly
+    room @19 :NewVolume;     # the largest possible size of this volume; its own size is ignored
+    moves :group {           # also plans a drain of the stores in `empty`, and a rebalance if `even` is set
       empty @20 :List(UInt32); even @21 :Bool;
-      # or this volume to have so many replicas, unless that is 0
+      # unless `replicas` is 0, also plans this change of a volume's replicas
       replicas @25 :UInt8; volume @26 :Uuid; domain @27 :Domain; stride @30 :UInt16;
     }
     members @22 :Void;       # as the leader sees them
-    handOver :group {        # leadership, if `from` has it
-      from @23 :UInt64; to @24 :UInt64;  # 0: to whoever is fit
+    handOver :group {        # transfers leadership, if `from` is the leader
+      from @23 :UInt64; to @24 :UInt64;  # to 0: any suitable member
     }
     schedules @31 :Void;     # level 13
     health @32 :Void;
@@ -833,14 +834,14 @@ struct Answer {
   union {
     notLeader :group {
       known @0 :Bool; leader @1 :MemberAddress;
-      heirs @49 :List(MemberAddress); # who goes on without whoever was asked; empty: it takes part
+      heirs @49 :List(MemberAddress); # the current members, if this one was removed; otherwise empty
     }
     unavailable @2 :Text;
     refused @3 :Refusal;
     command :group { index @4 :UInt64; reply @5 :Reply; }
     memberStatus @6 :MemberStatus;
     cluster @7 :ClusterView;
-    servers :group { version @8 :UInt64; list @9 :List(ServerView); next @36 :Text; }  # empty: nothing comes behind
+    servers :group { version @8 :UInt64; list @9 :List(ServerView); next @36 :Text; }  # next empty: the last page
     stores :group { version @10 :UInt64; list @11 :List(StoreView); next @37 :Text; }
     hosts :group { version @12 :UInt64; list @13 :List(HostView); next @38 :Text; }
     volumes :group { version @14 :UInt64; list @15 :List(VolumeView); next @39 :Text; }
@@ -851,8 +852,8 @@ struct Answer {
     slices :group {
       index @22 :UInt64; slices @23 :List(DesiredSlice); hostNqns @24 :List(Text);
       maintenance @28 :List(DesiredMaintenance);
-      token @41 :UInt64;     # of the whole list; 0: metad is too old
-      changes @42 :Bool;     # only what is new or different since `known`, and what is gone:
+      token @41 :UInt64;     # identifies the full list; 0: metad is too old to send it
+      changes @42 :Bool;     # an incremental update to the list `known`, with the removals below
       goneSlices @43 :List(UInt32); goneNqns @44 :List(Text); goneMaintenance @45 :List(Uuid);
     }
     attachments :group {
@@ -865,7 +866,7 @@ struct Answer {
     room @32 :UInt64;        # bytes
     moves @33 :List(Move);
     members @34 :List(MemberView);
-    handedOver @35 :MemberAddress;  # who leads now
+    handedOver @35 :MemberAddress;  # the new leader
     schedules @50 :SchedulesView;
     health @51 :HealthSummary;
     dryRun @52 :UInt32;      # the number of commands, which would all be accepted

@@ -1,22 +1,22 @@
 @0x8d4f0a6b1c9e7352;
-# Between clientd and other programs of its host, over `host.sock` in clientd's runtime directory: root alone can open
-# it. Changes are compatible as in `control.capnp`.
+# The protocol between clientd and other programs on its host. It uses `host.sock` in clientd's runtime directory, which
+# only root can open. The compatibility rules of `control.capnp` apply.
 
 using Control = import "control.capnp";
 
 interface Host {
-  state @0 (after :UInt64) -> (state :HostState);  # answered when its turn is another one
+  state @0 (after :UInt64) -> (state :HostState);  # answers when `turn` differs from `after`
   mayFormat @1 (volume :Control.Uuid, epoch :UInt64) -> (may :Bool);
-  # Whether nobody can have written to a volume that is here under this epoch: metad is asked now.
+  # Whether the volume is attached under this epoch and has never been written to. clientd asks metad each time.
   record @2 (volume :Control.Uuid, epoch :UInt64, content :Control.Content) -> (ours :Bool);
-  # Before somebody is let write to it; false: the volume is elsewhere, or here under another epoch.
+  # Records the content before any application may write. False: the volume is not attached here under this epoch.
   renew @3 (volume :Control.Uuid) -> ();
-  # Let go of a device that has failed, when nobody has it open, and make another one.
+  # Removes a failed device once no process has it open, and creates a new one.
 }
 
 struct HostState {
-  turn @0 :UInt64;         # grows with every change
-  name @1 :Text;           # of the host, as metad has it
+  turn @0 :UInt64;         # the version of this state, which increases with every change
+  name @1 :Text;           # the host's name in metad
   cluster @2 :Control.Uuid;
   devicesMax @3 :UInt32;
   volumes @4 :List(HeldVolume);
@@ -24,7 +24,7 @@ struct HostState {
 
 struct HeldVolume {
   report @0 :Control.VolumeReport;
-  epoch @1 :UInt64;        # 0: it is not here
-  wanted @2 :Bool;         # otherwise it is to go
+  epoch @1 :UInt64;        # 0: not attached
+  wanted @2 :Bool;         # false: it should be detached
   content @3 :Control.Content;
 }

@@ -1,10 +1,11 @@
-//! Cap'n Proto schemas of the control plane (`schema/`), the types made from them, and how our own types are
-//! translated to these and back.
+//! The Cap'n Proto schemas of the control plane (`schema/`), their generated types, and the conversions between those
+//! and the project's own types.
 //!
-//! A type says `#[derive(Wire)]`, and beside its fields what is not as simple: see [`ubs_capnp_derive`]. What comes
-//! from the wire is checked for form here (unknown names, text that is no address) and for meaning by who asked for it.
+//! A type gets its conversions from `#[derive(Wire)]`, with attributes on the fields that need special handling. See
+//! [`ubs_capnp_derive`]. Decoding checks only the form of a message, such as unknown enum values or invalid addresses.
+//! The receiver checks its meaning.
 
-// What the derive makes names this crate.
+// The code that the derive generates refers to this crate by name.
 extern crate self as ubs_capnp;
 
 #[allow(

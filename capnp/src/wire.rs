@@ -1,4 +1,4 @@
-//! How a value stands in a message.
+//! The traits that encode Rust values into Cap'n Proto messages and decode them again.
 
 use capnp::private::layout::PointerBuilder;
 use capnp::traits::{FromPointerBuilder, HasStructSize, Owned, OwnedStruct, SetterInput};
@@ -9,27 +9,27 @@ use std::slice::Iter as VecIter;
 
 pub type Decoded<T> = Result<T, Error>;
 
-/// A value whose form is not what the schema's comment says.
+/// Returns the error for a received value whose form is not what the schema's comment requires.
 pub fn malformed(what: &str, value: impl std::fmt::Display) -> Error {
     Error::failed(format!("malformed message: {what} is {value}"))
 }
 
-/// What a field of a message can have: a number, a text, a message, a list.
+/// A value that can be stored in a message field: a number, a text, a message or a list.
 pub trait Wire: Sized {
-    /// What the setter of such a field takes.
+    /// The argument type of the field's setter.
     type Put<'a>
     where
         Self: 'a;
-    /// What its getter gives.
+    /// The return type of the field's getter.
     type Got<'a>;
 
-    /// For the setter.
+    /// Converts the value to the setter's argument.
     fn put(&self) -> Self::Put<'_>;
 
     fn get(from: Self::Got<'_>) -> Decoded<Self>;
 }
 
-/// What a message is made of. `#[derive(Wire)]` writes it.
+/// A type that maps to a struct of the schema. `#[derive(Wire)]` implements it.
 pub trait Message: Sized {
     type Owned: OwnedStruct;
 
@@ -38,13 +38,13 @@ pub trait Message: Sized {
     fn read(from: <Self::Owned as OwnedStruct>::Reader<'_>) -> Decoded<Self>;
 }
 
-/// What can be missing although the message has a place for it.
+/// A type with a reserved value that encodes `None`, because a message field is always present.
 pub trait Missing: Wire + PartialEq + 'static {
-    /// Stands there if nothing is meant.
+    /// The value that encodes `None`.
     const NOTHING: &'static Self;
 }
 
-/// What a list can have.
+/// A type that can be an element of a list.
 pub trait Item: Sized {
     type List: Owned;
 
@@ -53,7 +53,7 @@ pub trait Item: Sized {
     fn read_all<C: FromIterator<Self>>(list: <Self::List as Owned>::Reader<'_>) -> Decoded<C>;
 }
 
-/// A value that is to be written as a message.
+/// Adapts a value so that a generated setter writes it as a message.
 #[derive(Debug)]
 pub struct Out<'a, T>(&'a T);
 
@@ -118,7 +118,7 @@ impl<T: Message> Item for T {
     }
 }
 
-/// Values that are to be written as a list.
+/// Adapts an iterator so that a generated setter writes it as a list.
 #[derive(Debug)]
 pub struct Items<I>(I);
 
@@ -154,7 +154,7 @@ lists! {
     BTreeSet: SetIter, Ord;
 }
 
-/// What a setter returns: most of them nothing. A message that is being written grows as needed.
+/// Consumes a setter's result, which is `()` or a `Result`. Writing cannot fail, because a message grows as needed.
 pub trait Written {
     fn done(self);
 }

@@ -1,4 +1,4 @@
-//! The words that messages share: numbers, texts, identities, and the types of `shardmap`.
+//! Conversions for the basic types that messages share: numbers, texts, IDs, and the types of `shardmap`.
 
 use crate::control_capnp as wire;
 use crate::wire::{Decoded, Item, Message, Missing, Wire, malformed};
@@ -76,7 +76,7 @@ numbers! {
     f64: ;
 }
 
-/// Nothing is zero.
+/// Implements `Missing` for types whose zero value encodes `None`.
 macro_rules! missing {
     ($($of:ty = $nothing:expr;)*) => {$(
         impl Missing for $of {
@@ -137,7 +137,7 @@ impl Wire for SocketAddr {
     }
 }
 
-/// `None`: nothing is written.
+/// `None` is encoded as an empty text.
 impl Wire for Option<SocketAddr> {
     type Put<'a> = String;
     type Got<'a> = capnp::Result<text::Reader<'a>>;
@@ -153,7 +153,7 @@ impl Wire for Option<SocketAddr> {
     }
 }
 
-/// Labels that are to be written.
+/// Adapts labels so that a generated setter writes them as a list.
 #[derive(Debug)]
 pub struct Labels<'a>(&'a BTreeMap<String, String>);
 
@@ -299,7 +299,7 @@ fn is_whole(map: &VolumeMap) -> bool {
     map.stores.len() >= usize::from(map.shape.stride) && map.shape.shard_blocks != 0
 }
 
-/// Ascending; only the last one can be pending.
+/// Snapshots are encoded as an ascending list with one flag, because only the last one can be pending.
 mod snapshots {
     use super::*;
 
@@ -323,7 +323,7 @@ mod snapshots {
     }
 }
 
-/// The message says the opposite.
+/// The message stores the negation, `unverified`.
 mod verified {
     use super::*;
 
@@ -336,7 +336,7 @@ mod verified {
     }
 }
 
-/// In the order of the slices; 0: none.
+/// Open IDs are encoded in the order of the slices, with 0 for none.
 mod lives {
     use super::*;
 

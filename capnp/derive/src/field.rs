@@ -1,4 +1,4 @@
-//! A field of a Rust type, and what the message has of it.
+//! Generates the code that encodes and decodes one field of a Rust type.
 
 use crate::options::Options;
 use proc_macro2::{Span, TokenStream};
@@ -7,7 +7,7 @@ use syn::spanned::Spanned as _;
 use syn::{GenericArgument, Ident, PathArguments, Type};
 
 pub(crate) struct Field {
-    /// How the type calls it; `None`: it is the only one and has no name.
+    /// The field's name in Rust, or `None` for the only field of a tuple.
     pub(crate) rust: Option<Ident>,
     pub(crate) options: Options,
     name: Ident,
@@ -34,12 +34,12 @@ impl Field {
         })
     }
 
-    /// What the value is called while it is translated.
+    /// Returns the name of the variable that holds the value in the generated code.
     pub(crate) fn binding(&self) -> Ident {
         self.rust.clone().unwrap_or_else(|| format_ident!("value"))
     }
 
-    /// Statements that write `value`, a reference, into `message`.
+    /// Generates statements that write `value`, a reference, into `message`.
     pub(crate) fn put(&self, value: &TokenStream) -> TokenStream {
         let Options { flag, flat, by, .. } = &self.options;
         if let Some(by) = by {
@@ -62,7 +62,7 @@ impl Field {
         quote!(if let Some(value) = #value { #(#flag)* #put })
     }
 
-    /// The value, as the message `from` has it.
+    /// Generates an expression that reads the value from the message `from`.
     pub(crate) fn get(&self) -> TokenStream {
         let Options { flag, flat, by, .. } = &self.options;
         if let Some(by) = by {
@@ -95,13 +95,13 @@ impl Field {
     }
 }
 
-/// Writes a value into one slot of `message`.
+/// Generates a statement that writes a value into one field of `message`.
 pub(crate) fn set(name: &Ident, value: &TokenStream) -> TokenStream {
     let set = format_ident!("set_{name}");
     quote_spanned!(at(name)=> ubs_capnp::wire::Written::done(message.#set(ubs_capnp::wire::Wire::put(#value)));)
 }
 
-/// So that an error is shown where the name stands.
+/// Returns a span that makes the compiler report errors at `name`.
 pub(crate) fn at(name: &Ident) -> Span {
     Span::call_site().located_at(name.span())
 }
@@ -111,7 +111,7 @@ fn get(name: &Ident) -> TokenStream {
     quote_spanned!(at(name)=> ubs_capnp::wire::Wire::get(from.#get())?)
 }
 
-/// A type that went through another macro is wrapped.
+/// Removes the invisible groups that wrap a type that was passed through another macro.
 fn written(of: &Type) -> &Type {
     if let Type::Group(group) = of {
         written(&group.elem)
@@ -132,7 +132,7 @@ fn inside_option(of: &Type) -> Option<&Type> {
     }
 }
 
-/// `Versioned` of `Versioned<ServerView>`, as a value of it is written.
+/// Removes a type's generic arguments, for use in a struct literal: `Versioned<ServerView>` becomes `Versioned`.
 fn without_arguments(of: &Type) -> Type {
     let mut of = of.clone();
     if let Type::Path(path) = &mut of {

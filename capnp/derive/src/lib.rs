@@ -1,28 +1,28 @@
-//! `#[derive(Wire)]`: a Rust type and its message of the schema, translated in both directions from the same line.
+//! `#[derive(Wire)]`: generates the conversions in both directions between a Rust type and its Cap'n Proto message.
 //!
-//! For crate `control`: what is made here uses the traits of its module `wire`. A field is found in the message by its
-//! name. What is not as simple is said beside the field:
+//! The generated code uses the traits of `ubs_capnp::wire`. Each field is matched with the message's field of the same
+//! name. Attributes describe the exceptions:
 //!
 //! ```text
 //! #[derive(Wire)]
-//! #[wire(name = event)]                     // the message; without it VolumeView is volume_view
+//! #[wire(name = event)]                     // the message's name; by default, VolumeView maps to volume_view
 //! pub struct EventRecord {
 //!     pub index: u64,
-//!     #[wire(name = schema)]                // the message has it under this name
+//!     #[wire(name = schema)]                // the field's name in the message
 //!     pub level: Level,
-//!     #[wire(flat(seq = found_seq, isr))]   // the fields of its type are fields of this message
+//!     #[wire(flat(seq = found_seq, isr))]   // the fields of its type are inlined into this message
 //!     pub found: Found,
-//!     #[wire(flat(to, before))]             // `None`: the first one is zero
+//!     #[wire(flat(to, before))]             // `None` is encoded as zero in the first field
 //!     pub rollback: Option<Rollback>,
-//!     #[wire(flag = reported)]              // `None`: this one is false
+//!     #[wire(flag = reported)]              // `None` is encoded as false in this flag
 //!     pub report: Option<StoreReport>,
-//!     #[wire(by = knows)]                   // translated by `knows::put(&self, to)` and `knows::get(from)`
+//!     #[wire(by = knows)]                   // converted by `knows::put(&self, to)` and `knows::get(from)`
 //!     pub knows: Level,
 //! }
 //! ```
 //!
-//! An enum without data is an enum of the schema. Any other is a union: a variant with one field is a member with that
-//! value, one with several is a group, and so is one whose only field has an attribute.
+//! An enum without data maps to an enum of the schema, and any other enum maps to a union. A variant with one field is
+//! a union member with that value. A variant with several fields, or whose only field has an attribute, is a group.
 
 mod field;
 mod message;
@@ -36,13 +36,14 @@ fn tokens(made: syn::Result<proc_macro2::TokenStream>) -> TokenStream {
     made.unwrap_or_else(|e| e.into_compile_error()).into()
 }
 
-/// Makes a type of this crate one that messages have.
+/// Derives the conversions between a type and its message in the schema.
 #[proc_macro_derive(Wire, attributes(wire))]
 pub fn derive(input: TokenStream) -> TokenStream {
     tokens(syn::parse(input).and_then(|input| message::translate(&input)))
 }
 
-/// The same for types of other crates: they are written down once more, with `_` for the types of their fields.
+/// Derives the same conversions for types of other crates. Their definitions are repeated as the macro's input, with
+/// `_` as the type of each field.
 #[proc_macro]
 pub fn foreign(input: TokenStream) -> TokenStream {
     let all = |input: ParseStream<'_>| {

@@ -1,4 +1,4 @@
-//! A type and its message.
+//! Generates the conversions between a Rust struct or enum and its message.
 
 use crate::field::{Field, at, set};
 use crate::options::Options;
@@ -91,7 +91,7 @@ fn message(
     }
 }
 
-/// A type that only gives its content a name.
+/// Generates the conversions for a newtype, which is encoded like the value that it wraps.
 fn number(of: &Ident, inner: &Type) -> TokenStream {
     quote! {
         impl ubs_capnp::wire::Wire for #of {
@@ -113,7 +113,7 @@ fn number(of: &Ident, inner: &Type) -> TokenStream {
     }
 }
 
-/// An enum of the schema.
+/// Generates the conversions for an enum without data, which maps to an enum of the schema.
 fn word(of: &Ident, data: &DataEnum, path: &Path) -> TokenStream {
     let words: Vec<&Ident> = data.variants.iter().map(|v| &v.ident).collect();
     quote! {
@@ -135,7 +135,7 @@ fn word(of: &Ident, data: &DataEnum, path: &Path) -> TokenStream {
     }
 }
 
-/// What writes and what reads a member of a union.
+/// Generates the match arms that write and read one member of a union.
 fn variant(of: &Variant, path: &Path) -> syn::Result<(TokenStream, TokenStream)> {
     let name = &of.ident;
     let options = Options::of(&of.attrs)?;
@@ -185,7 +185,7 @@ fn variant(of: &Variant, path: &Path) -> syn::Result<(TokenStream, TokenStream)>
     ))
 }
 
-/// `volume_view` of `VolumeView`.
+/// Converts a name to snake case: `VolumeView` becomes `volume_view`.
 fn snake(name: &Ident) -> Ident {
     let mut snake = String::new();
     for c in name.to_string().chars() {

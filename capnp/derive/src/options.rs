@@ -1,25 +1,25 @@
-//! What `#[wire(…)]` says.
+//! Parses the `#[wire(…)]` attribute.
 
 use syn::ext::IdentExt as _;
 use syn::punctuated::Punctuated;
 use syn::{Attribute, Ident, Path, Token, parenthesized};
 
-/// Of a type, a variant or a field. Nobody uses all of them.
+/// The options of a type, a variant or a field. Each of these uses only some of them.
 #[derive(Default)]
 pub(crate) struct Options {
-    /// How the message calls it.
+    /// The name in the schema.
     pub(crate) name: Option<Path>,
-    /// The schema that has the message, if it is not that of metad.
+    /// The schema that defines the message, if it is not `control.capnp`.
     pub(crate) schema: Option<Ident>,
-    /// What says whether there is a value.
+    /// The boolean field that says whether an optional value is present.
     pub(crate) flag: Option<Ident>,
-    /// Fields of the value, and how the message calls them.
+    /// The value's fields that are inlined into the message, each with its name in the schema.
     pub(crate) flat: Vec<(Ident, Ident)>,
-    /// Who translates it.
+    /// The module with hand-written `put` and `get` functions.
     pub(crate) by: Option<Path>,
-    /// Who says whether what was decoded makes sense.
+    /// The function that validates a decoded value.
     pub(crate) check: Option<Path>,
-    /// Members of a union that are no variants, and who translates them.
+    /// Union members that have no variant of their own, each with the function that decodes it.
     pub(crate) also: Vec<(Ident, Path)>,
 }
 
@@ -57,13 +57,13 @@ impl Options {
         Ok(options)
     }
 
-    /// Whether a value is more than one slot of the message.
+    /// Returns whether the value maps directly to the message field of the same name.
     pub(crate) fn is_plain(&self) -> bool {
         self.name.is_none() && self.flag.is_none() && self.flat.is_empty() && self.by.is_none()
     }
 }
 
-/// `field` or `field = name`.
+/// Parses `field` or `field = name`.
 fn pair(input: syn::parse::ParseStream<'_>) -> syn::Result<(Ident, Ident)> {
     let field = Ident::parse_any(input)?;
     if input.parse::<Option<Token![=]>>()?.is_none() {
