@@ -1,4 +1,5 @@
-//! What becomes of each store, from the look at its device on.
+//! The life cycle of each configured store: probing its device, opening it, registering it with metad, and handling
+//! failures, duplicate disks and disks that were reverted to an older image.
 
 use crate::errands::Errand;
 use crate::event::{Effect, Registered, Request, StoreNews};
@@ -15,18 +16,18 @@ use uuid::Uuid;
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     path: PathBuf,
-    /// What opening it found, while it is open.
+    /// The result of opening the store, while it is open.
     pub(crate) facts: Option<OpenFacts>,
-    /// Why it is not, or does not answer.
+    /// Why the store is not open or does not respond.
     pub(crate) failure: Option<String>,
-    /// Which store is there, or was when it opened last.
+    /// The store on this device, or the one that last opened here.
     store: Option<Uuid>,
-    /// What the last look found; the outer `None`: it has not ended.
+    /// The store that the last probe found. The outer `None` means that the probe has not finished.
     pub(crate) found: Option<Option<Uuid>>,
     pub(crate) id: Option<StoreId>,
-    /// It was set back, and these slices of it stay as they are.
+    /// For a reverted store, the slices that metad allows it to keep at the next open.
     kept: Option<BTreeSet<Nsid>>,
-    /// The look at it found the store of another place, which serves it.
+    /// The index of another disk that holds the same store and serves it, if the probe found a duplicate.
     pub(crate) copies: Option<usize>,
 }
 
@@ -40,7 +41,7 @@ impl Disk {
 }
 
 impl Server {
-    /// A look has ended: opens what is there. If that cannot be told, opening says what is wrong with it.
+    /// Handles a finished probe by opening the store. If the probe identified no store, the open reports what is wrong.
     pub(crate) fn on_looked(
         &mut self,
         now: Moment,
@@ -74,7 +75,7 @@ impl Server {
         }));
     }
 
-    /// Another place with the same store that comes first: it is in use, or was the one that opened last.
+    /// Finds another disk that holds the same store and takes precedence, because it is in use or opened last.
     fn first_with(&self, store: Uuid, index: usize) -> Option<usize> {
         let was_last = |i: usize| self.stores.get(&self.disks[i].path) == Some(&store);
         let precedes = |i: usize| match self.disks[i].found {
@@ -85,10 +86,10 @@ impl Server {
         (0..self.disks.len()).find(|i| *i != index && precedes(*i))
     }
 
-    /// Of two disks with one store only one is served: the other's data gets older from then on.
+    /// Refuses to open a duplicate. Only one of two disks with the same store is served, so the other becomes stale.
     fn refuse_copy(&mut self, now: Moment, index: usize, first: usize, out: &mut Vec<Effect>) {
         if self.disks[first].found.is_none() {
-            // Somebody is looking. Perhaps the two have changed places.
+            // The other disk is still being probed, and the two may have swapped paths.
             return self.fates.failed(index, Fault::Absent, now);
         }
         self.fates.failed(index, Fault::Medium, now);
@@ -100,13 +101,13 @@ impl Server {
             path(first)
         );
         self.say_not_opened(index, &why, out);
-        // metad knows one store of this name, which is the other one.
+        // metad has one record for this store, and it belongs to the other disk.
         let disk = &mut self.disks[index];
         (disk.store, disk.id, disk.failure) = (None, None, Some(why));
         disk.copies = Some(first);
     }
 
-    /// Why the store of this place may not be the one that is meant, although it serves.
+    /// Returns a warning if another disk holds the same store, because the disk that is served may be the wrong one.
     pub fn doubt_about(&self, index: usize) -> Option<&str> {
         let copy = self.disks.iter().find(|disk| disk.copies == Some(index));
         copy.and_then(|disk| disk.failure.as_deref())
@@ -169,7 +170,7 @@ impl Server {
             StoreNews::Silent(silent) => {
                 let why = "the device does not answer; the store takes nothing until it does";
                 let disk = &mut self.disks[index];
-                // One that is out of service stays so, whatever its device does.
+                // A store that is out of service stays so, whether or not its device responds.
                 if disk.facts.is_some() {
                     disk.failure = silent.then(|| why.to_owned());
                 }
@@ -187,7 +188,7 @@ impl Server {
         let found = self.disks[index].found.flatten();
         match (fault, found) {
             (Fault::SetBack, Some(store)) => self.errands.add(Errand::SetBack(index, store)),
-            // Which one it is has to be seen first.
+            // A probe must identify the store before metad can be asked about it.
             (Fault::SetBack, None) => return self.fates.failed(index, Fault::Medium, now),
             (Fault::Absent | Fault::Medium, _) => {}
         }
@@ -198,7 +199,7 @@ impl Server {
         let store = Uuid::from_bytes(facts.store);
         let path = &self.disks[index].path;
         if self.stores.insert(path.clone(), store) != Some(store) {
-            // It was behind another path before.
+            // The store may have been at another path before.
             self.stores.retain(|p, other| p == path || *other != store);
             out.push(Effect::KeepStores(self.stores.clone()));
         }
@@ -218,7 +219,7 @@ impl Server {
         out.push(Effect::KeepLives(self.lives.clone()));
     }
 
-    /// It does not serve, for this reason.
+    /// Records that the store is out of service, and why.
     fn is_out(&mut self, index: usize, why: String) {
         let disk = &mut self.disks[index];
         (disk.facts, disk.failure) = (None, Some(why));
@@ -226,7 +227,7 @@ impl Server {
         self.register_store(index);
     }
 
-    /// A store was set back: it is stopped, and opened again with what is known of it now.
+    /// Closes a store that turned out to be reverted, so that it reopens with the open ID that it did not recognise.
     fn on_doubted(&mut self, index: usize, life: Life, out: &mut Vec<Effect>) {
         let doubt = self.disks[index].store.map(|store| (store, life));
         if doubt.is_some_and(|doubt| self.doubts.insert(doubt)) {
@@ -235,11 +236,11 @@ impl Server {
             self.is_out(index, why.to_owned());
             let request = Request::Close { store_index: index };
             out.push(Effect::Request(request));
-        } // else it is being stopped
+        } // otherwise it is already stopping
     }
 
-    /// Tells metad of a store and of its size, if it is open. One that is not is looked for there, so that it is
-    /// reported as faulted and not only missing. Before metad knows the server it hears of no store.
+    /// Registers an open store and its size with metad. For a store that failed to open, looks up its ID instead, so
+    /// that it can be reported as faulted rather than missing. Does nothing until the server itself is registered.
     pub(crate) fn register_store(&mut self, index: usize) {
         let Some(server) = self.id() else { return };
         let disk = &self.disks[index];
@@ -260,7 +261,7 @@ impl Server {
         }
     }
 
-    /// Those that are open, and metad does not know here.
+    /// Registers again the stores that are open but have no ID from metad.
     pub(crate) fn register_refused_stores(&mut self) {
         let refused = |disk: &Disk| disk.facts.is_some() && disk.id.is_none();
         let indexes = (0..self.disks.len()).filter(|index| refused(&self.disks[*index]));
@@ -270,7 +271,8 @@ impl Server {
             .for_each(|index| self.register_store(index));
     }
 
-    /// metad has a store that was open here a moment ago, under this name, and knows of this life.
+    /// Handles the registration of a store that was open when the request was sent. `life` is the open ID that metad
+    /// has recorded for it.
     pub(crate) fn on_store_registered(
         &mut self,
         index: usize,
@@ -279,9 +281,9 @@ impl Server {
         out: &mut Vec<Effect>,
     ) {
         if self.disks[index].store != Some(store) {
-            return; // another one is there by now
+            return; // the disk holds another store by now
         }
-        // It may have been looked for elsewhere before.
+        // The ID may still be assigned to the disk where the store was before.
         let others = self.disks.iter_mut().filter(|disk| disk.id == Some(id));
         others.for_each(|disk| disk.id = None);
         self.disks[index].id = Some(id);
@@ -294,16 +296,16 @@ impl Server {
         }
     }
 
-    /// metad knows a store that does not open.
+    /// Records metad's ID for a store that failed to open.
     pub(crate) fn on_named(&mut self, index: usize, store: Uuid, id: StoreId) {
-        // It may serve in another place meanwhile.
+        // The store may have opened on another disk in the meantime.
         let is_taken = self.disks.iter().any(|disk| disk.id == Some(id));
         if !is_taken && self.disks[index].store == Some(store) {
             self.disks[index].id = Some(id);
         }
     }
 
-    /// Whether metad knows a store that was set back. It has nothing on one that it does not know.
+    /// Handles metad's record of a reverted store. If metad does not know the store, it has no slices to keep.
     pub(crate) fn on_set_back_known(
         &mut self,
         now: Moment,
@@ -323,13 +325,13 @@ impl Server {
         }
     }
 
-    /// A store that was set back may open: these slices stay as they are, all others are lost.
+    /// Allows a reverted store to open. It keeps the slices in `kept`, and all others count as lost.
     pub(crate) fn open_set_back(&mut self, now: Moment, index: usize, kept: BTreeSet<Nsid>) {
         self.disks[index].kept = Some(kept);
         self.fates.closed(index, now);
     }
 
-    /// It may not, now.
+    /// Leaves a reverted store closed for now, and schedules a retry.
     pub(crate) fn leave_set_back(
         &mut self,
         now: Moment,

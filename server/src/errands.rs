@@ -1,5 +1,6 @@
-//! What metad must be told or asked, in order, however long it cannot be reached. Nobody waits for it: a server whose
-//! metad is away serves, opens stores that come late, and stops.
+//! The queue of commands and queries for metad, which are sent in order however long metad is unreachable.
+//!
+//! Nothing blocks on this queue: while metad is offline, the server still serves IO, opens stores and shuts down.
 
 use crate::event::{Effect, Question};
 use control_state::{Command, NewServer, NewStore};
@@ -7,22 +8,23 @@ use shardmap::units::StoreId;
 use std::collections::VecDeque;
 use uuid::Uuid;
 
-/// A question, and what its answer is for. Stores are named by their place, and by what was there when it was asked.
+/// A request to metad, with the context needed to handle its answer. A store is identified by its index and by the UUID
+/// or ID that it had when the request was queued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Errand {
-    /// This server, before its stores.
+    /// Registers this server. It precedes the registration of its stores.
     Server(NewServer),
-    /// A store that is open here.
+    /// Registers an open store.
     Store(usize, NewStore),
-    /// It is registered: which life of it does metad know?
+    /// Looks up the open ID that metad has recorded for a registered store.
     Life(usize, Uuid, StoreId),
-    /// A store that is not open: which one is it to metad?
+    /// Looks up the ID of a store that is not open.
     Name(usize, Uuid),
-    /// A store was set back: does metad know it?
+    /// Looks up whether metad knows a reverted store.
     SetBack(usize, Uuid),
-    /// It does: what of it does nobody else have?
+    /// Reports a reverted store that metad knows, and asks which slices it keeps because no other store has their data.
     Ruling(usize, StoreId),
-    /// Something of which the answer does not matter.
+    /// Sends any other command. No further request depends on its answer.
     Tell(Command),
 }
 
@@ -40,7 +42,7 @@ impl Errand {
     }
 }
 
-/// One after the other. There are as many as there are stores and slices at most: each is said once.
+/// Sends one request at a time. Each is queued once, so the number of stores and slices bounds the length.
 #[derive(Debug, Default)]
 pub(crate) struct Errands {
     waiting: VecDeque<Errand>,
@@ -50,7 +52,7 @@ pub(crate) struct Errands {
 }
 
 impl Errands {
-    /// After all others in its queue.
+    /// Appends a request to its queue.
     pub(crate) fn add(&mut self, errand: Errand) {
         if matches!(errand, Errand::Tell(Command::ConfirmSliceGone { .. })) {
             self.removals.push_back(errand);
@@ -59,12 +61,12 @@ impl Errands {
         }
     }
 
-    /// Before all others: it follows from an answer.
+    /// Puts a request at the front, because it follows up on an answer.
     pub(crate) fn add_next(&mut self, errand: Errand) {
         self.waiting.push_front(errand);
     }
 
-    /// Asks the next one, if nothing is asked.
+    /// Sends the next request, unless one is in flight.
     pub(crate) fn go_on(&mut self, out: &mut Vec<Effect>) {
         if self.asked.is_none() {
             self.asked = self
@@ -76,7 +78,7 @@ impl Errands {
         }
     }
 
-    /// What was asked, now that it is answered.
+    /// Takes the request in flight, whose answer has arrived.
     pub(crate) fn end(&mut self) -> Errand {
         self.asked.take().expect("metad answers what it is asked")
     }

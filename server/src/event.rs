@@ -1,4 +1,4 @@
-//! What a server hears, and what it wants done.
+//! The inputs (events) and outputs (effects) of the server's state machine.
 
 use crate::fates::Fault;
 use control_state::{Command, DesiredSlice, NewServer, Reply};
@@ -11,188 +11,188 @@ use uuid::Uuid;
 
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The moment of [`crate::Server::next_due`] has come.
+    /// The time given by [`crate::Server::next_due`] has been reached.
     Due,
-    /// Ends [`Effect::Look`].
+    /// The result of the probe that [`Effect::Look`] requested.
     Looked {
         store_index: usize,
-        /// What is there, if it is a store of this cluster.
+        /// The store on the device, if it belongs to this cluster.
         store: Option<Uuid>,
         /// New random numbers, for [`Witness::random`].
         random: [u32; 2],
     },
     Store(usize, StoreNews),
     Slice(Nsid, SliceNews),
-    /// Hosts can connect to one of the reactors: ends [`Request::Listen`] there.
+    /// A reactor accepts connections from hosts. Each reactor answers [`Request::Listen`] with this event.
     Listening {
         reactor: usize,
-        /// How metad is to know the server, with the address of this reactor.
+        /// The server's registration for metad, with the address of this reactor.
         us: NewServer,
     },
-    /// Ends [`Effect::Ask`].
+    /// metad's answer to [`Effect::Ask`].
     Answer(Answer),
-    /// metad has said what it wants of the server: all of it.
+    /// The server's complete desired state, from metad.
     Desired {
-        /// When that changed last, for the next watch.
+        /// The index of the last change to the desired state, for the next watch.
         index: u64,
-        /// Slices that its stores should hold, or let go.
+        /// The slices that the stores should hold or remove.
         slices: Vec<DesiredSlice>,
         host_nqns: Vec<String>,
     },
 }
 
-/// What happened to a store. The texts are sentences for people.
+/// An event of a store. The strings are messages for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreNews {
-    /// It serves: ends [`Request::Open`].
+    /// The store is in service. Completes [`Request::Open`].
     Opened(Box<OpenFacts>),
-    /// It does not: ends [`Request::Open`].
+    /// The store failed to open. Completes [`Request::Open`].
     Failed(Fault, String),
-    /// What it has acknowledged may be gone, so that it serves no more. Only a new incarnation says so to its clients:
-    /// it has to be opened again, after [`Self::Released`].
+    /// The store may have lost acknowledged writes and is out of service. Clients learn this only from a new
+    /// incarnation, so the store must be reopened after [`Self::Released`].
     Poisoned(String),
-    /// The device of a poisoned store has ended all that it was asked, and is closed.
+    /// The device of a poisoned store has completed all outstanding IO and is closed.
     Released,
-    /// Somebody was told of a life that it has never had: it was set back, and is to be opened again by somebody who
-    /// knows.
+    /// metad or a client knows an open ID that the store does not recognise. The store was reverted, and must be
+    /// reopened with that knowledge.
     Doubted(Life),
-    /// It can account for the life that it was asked for, and is in this one.
+    /// The store recognises the open ID in question. The value is its current open ID.
     Recalled(Life),
-    /// It was stopped in order, and this is how that is called.
+    /// The store stopped cleanly. The value is the open ID of that stop.
     Stopped(Life),
-    /// Its device has stopped answering, or answers again. Meanwhile the store takes nothing.
+    /// The device stopped responding (`true`) or responds again. In between, the store accepts no requests.
     Silent(bool),
-    /// It has taken in what its device has become larger by.
+    /// The store has grown into the space that was added to its device.
     Grown(Growth),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SliceNews {
-    /// It was made or removed, or not: ends [`Request::Create`] and [`Request::Remove`].
+    /// The outcome of [`Request::Create`] or [`Request::Remove`].
     Done(SliceEnd),
-    /// It is a clone's and cannot be made yet, because what it begins with is not whole here: ends
+    /// A clone's slice cannot be created yet, because its parent is not complete on this store. Completes
     /// [`Request::Create`].
     CloneWaits,
-    /// It is whole, or has another complete snapshot.
+    /// The slice has become complete, or has completed another snapshot.
     Changed,
-    /// It has all of the backup that its volume is restored from: ends [`Effect::Bring`].
+    /// The instant restore of the slice has finished. Completes [`Effect::Bring`].
     Arrived,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SliceEnd {
     Made {
-        /// It has to be resilvered: what is there was made anew, and that has not ended yet.
+        /// The slice was created blank, and its resilver has not finished.
         incomplete: bool,
-        /// It lacks some of the backup that its volume is restored from.
+        /// An instant restore is still filling the slice.
         arriving: bool,
         /// Its size in blocks. It exceeds the requested size if metad was restored from before a growth.
         size_blocks: u64,
     },
     Removed,
-    /// It is as it was, for this reason.
+    /// The store refused for this reason, and the slice is unchanged.
     Refused(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Reply(Reply),
-    /// To [`Question::Find`]; `None`: it knows no such store.
+    /// The answer to [`Question::Find`]. `None` means that metad does not know the store.
     Found(Option<Registered>),
-    /// To either: this is why not.
+    /// metad refused the command or query for this reason.
     Refused(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registered {
     pub id: StoreId,
-    /// The server that it was in last.
+    /// The server on which the store was last registered.
     pub server: ServerId,
-    /// The last life that it has told; zero: none yet; `None`: metad keeps none, as the cluster's upgrade is not
-    /// finished.
+    /// The last open ID that the store reported, or zero if it has reported none. `None` means that metad records no
+    /// open IDs, because the cluster's upgrade is not finished.
     pub life: Option<Life>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Find out which store is there. Ends in [`Event::Looked`].
+    /// Probe the device to identify its store. Completed by [`Event::Looked`].
     Look(usize),
-    /// Ask the reactor, which has the stores.
+    /// Send a request to the reactor that owns the store.
     Request(Request),
-    /// Ask metad, until it answers. Ends in [`Event::Answer`]; nothing else is asked before.
+    /// Ask metad, and retry until it answers. Completed by [`Event::Answer`]; only one question is in flight at a time.
     Ask(Question),
-    /// For the next process: which store was behind a path when it opened last.
+    /// Save for the next start which store last opened at each path.
     KeepStores(BTreeMap<PathBuf, Uuid>),
-    /// For the next process: the last life that each store has told.
+    /// Save for the next start the last open ID of each store.
     KeepLives(BTreeMap<Uuid, Life>),
-    /// For the next process: the hosts that may connect.
+    /// Save for the next start the hosts that may connect.
     KeepHosts(Vec<String>),
-    /// Bring a slice what its volume is restored from, from the start if that is under way. Ends in
-    /// [`SliceNews::Arrived`].
+    /// Start the instant restore of a slice, or restart it if it is running. Completed by [`SliceNews::Arrived`].
     Bring(Box<Bringing>),
-    /// Tell people why a store does not open; said once for each reason.
+    /// Log why a store failed to open. Emitted once for each reason.
     NotOpened(String),
-    /// Tell people why a slice is not made or removed; said once for each reason.
+    /// Log why a slice could not be created or removed. Emitted once for each reason.
     SliceRefused(Nsid, String),
-    /// This process cannot go on, for this reason.
+    /// Exit the process with this error.
     End(String),
 }
 
-/// A slice whose volume is restored from a backup.
+/// A slice that an instant restore fills from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bringing {
-    /// Its store, by its place.
+    /// The index of its store.
     pub store_index: usize,
-    /// The slice, as metad wants it.
+    /// The desired state of the slice.
     pub slice: DesiredSlice,
 }
 
-/// What metad is asked.
+/// A request to metad.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
-    /// To carry this out.
+    /// Executes a command.
     Command(Command),
-    /// What it knows of a store.
+    /// Looks up metad's record of a store.
     Find(Uuid),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Open a store that is not open. Ends in [`StoreNews::Opened`] or [`StoreNews::Failed`].
+    /// Open a closed store. Completed by [`StoreNews::Opened`] or [`StoreNews::Failed`].
     Open {
         store_index: usize,
-        /// The cluster that it must belong to.
+        /// The cluster that the store must belong to.
         cluster: Uuid,
-        /// What is known of the lives of stores.
+        /// The known open IDs of stores, which reveal a reverted disk.
         witness: Witness,
     },
-    /// Stop a store in order. Ends in [`StoreNews::Stopped`].
+    /// Stop a store cleanly. Completed by [`StoreNews::Stopped`].
     Close {
         store_index: usize,
     },
-    /// Somebody was told of a life of a store. Ends in [`StoreNews::Recalled`] or [`StoreNews::Doubted`], if it is
-    /// open.
+    /// Check that a store recognises an open ID that metad has recorded. If the store is open, this is completed by
+    /// [`StoreNews::Recalled`] or [`StoreNews::Doubted`].
     Recall {
         store_index: usize,
-        /// Zero: of none.
+        /// Zero if no open ID is recorded.
         life: Life,
     },
-    /// Let hosts connect. Ends in [`Event::Listening`], for each reactor.
+    /// Accept connections from hosts. Completed by one [`Event::Listening`] from each reactor.
     Listen,
-    /// Make a slice, or grow it. A larger slice keeps its size. Ends in [`SliceNews::Done`] or [`SliceNews::CloneWaits`].
+    /// Create or grow a slice. A larger slice keeps its size. Completed by [`SliceNews::Done`] or
+    /// [`SliceNews::CloneWaits`].
     Create {
         store_index: usize,
         spec: SliceSpec,
-        /// If it is not there: it was, and is lost; what is made must be resilvered.
+        /// The slice has existed before. If it is missing, it was lost, and the new slice must be resilvered.
         confirmed: bool,
     },
-    /// Remove a slice. Ends in [`SliceNews::Done`].
+    /// Remove a slice. Completed by [`SliceNews::Done`].
     Remove {
         store_index: usize,
         nsid: Nsid,
     },
-    /// Let go of the generations of a slice that are before the head and not among the snapshots, now and when one of
-    /// them is completed.
+    /// Drop the generations of a slice that precede the head and are not among the snapshots. This is done now, and
+    /// again whenever a generation is completed.
     KeepGenerations {
         store_index: usize,
         nsid: Nsid,
@@ -202,7 +202,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The store that it is about; `None`: whatever there is.
+    /// Returns the index of the store that the request addresses, or `None` if it applies to the whole server.
     pub const fn store_index(&self) -> Option<usize> {
         match self {
             Self::Open { store_index, .. }

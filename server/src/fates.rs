@@ -1,31 +1,32 @@
-//! What becomes of each store of a server: when it is tried, and when again. Decides; opens nothing by itself.
+//! Schedules the opening and reopening of stores, with exponential backoff. This module performs no IO.
 //!
 //! ```text
 //! Resting ──due──► Trying ──opened──► Serving ──poisoned──► Leaving ──released──► Resting
 //!    ▲                └──failed──────────────────────────────────────────────────────┘
 //! ```
-//! A store that is opened again is a new incarnation, which tells its clients what to distrust. So trying is
-//! always safe, and pauses only keep a disk that is broken for good from keeping everybody busy.
+//!
+//! A reopened store is a new incarnation, which tells its clients that unflushed writes may be lost. Retrying is
+//! therefore always safe, and the backoff only keeps a permanently broken disk from causing constant work.
 
 use shardmap::units::Moment;
 
-/// The first pause before a store is tried again; each next one is twice as long.
+/// The first delay before another attempt to open a store. It doubles after each failure.
 const PAUSE_MS: u64 = 1000;
-/// The longest after a fault of the medium: what is read for a try costs others something.
+/// The longest delay after a media fault. Each attempt reads from the device, which slows other stores.
 const PAUSE_MS_MAX: u64 = 60_000;
-/// The longest for a device that is not there: to look for it costs nothing.
+/// The longest delay for a missing device. Checking for it is cheap.
 const ABSENT_PAUSE_MS_MAX: u64 = 5000;
-/// Who has served for so long starts with the first pause again.
+/// The backoff is reset once a store has served for this long.
 const SOUND_MS: u64 = 600_000;
 
-/// How a try ended, or what ended a store that was open.
+/// Why a store failed to open or went out of service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// There is no such device, or somebody else has it.
+    /// The device does not exist, or another process holds it.
     Absent,
-    /// It is there and cannot be used.
+    /// The device exists but cannot be used.
     Medium,
-    /// It was set back to an older state, and metad has to be asked before it is tried again.
+    /// The store was reverted to an older image. metad must be asked before the next attempt.
     SetBack,
 }
 
@@ -40,18 +41,18 @@ enum Stage {
 #[derive(Clone, Copy, Debug)]
 struct Fate {
     stage: Stage,
-    /// In a row.
+    /// The number of consecutive failures.
     failures: u32,
-    /// It has opened or failed once.
+    /// Whether the store has opened or failed at least once.
     known: bool,
 }
 
-/// See the module. Stores are named by their place in the configuration.
+/// The reopen schedule of all stores, by their index in the configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct Fates(Vec<Fate>);
 
 impl Fates {
-    /// So many stores, all to be tried at once.
+    /// Creates a schedule in which all stores are due at once.
     pub(crate) fn new(stores: usize) -> Self {
         let until = Moment::default();
         let fate = Fate {
@@ -62,7 +63,7 @@ impl Fates {
         Self(vec![fate; stores])
     }
 
-    /// A store that is to be tried now; each is named once.
+    /// Returns a store that should be opened now, and marks it so that it is returned only once.
     pub(crate) fn next_due(&mut self, now: Moment) -> Option<usize> {
         let due = |f: &Fate| matches!(f.stage, Stage::Resting { until } if until <= now);
         let index = self.0.iter().position(due)?;
@@ -70,7 +71,7 @@ impl Fates {
         Some(index)
     }
 
-    /// When the next one is due, if one is.
+    /// Returns when the next attempt is due, if any is scheduled.
     pub(crate) fn next_at(&self) -> Option<Moment> {
         let resting = self.0.iter().filter_map(|f| match f.stage {
             Stage::Resting { until } => Some(until),
@@ -92,7 +93,7 @@ impl Fates {
         self.rest(index, fault, now);
     }
 
-    /// It serves no more; its device is not given back yet.
+    /// Records that a store is out of service but has not released its device yet.
     pub(crate) fn poisoned(&mut self, index: usize, now: Moment) {
         let fate = &mut self.0[index];
         if matches!(fate.stage, Stage::Serving { since } if now >= since.plus_ms(SOUND_MS)) {
@@ -101,29 +102,29 @@ impl Fates {
         fate.stage = Stage::Leaving;
     }
 
-    /// It is being stopped in order, to be opened again at once.
+    /// Records that a store is stopping cleanly, to be reopened at once.
     pub(crate) fn closing(&mut self, index: usize) {
         self.0[index].stage = Stage::Leaving;
     }
 
-    /// It was stopped in order, or metad has said what it needs to open.
+    /// Makes a store due at once, after it has stopped cleanly or metad has allowed it to open.
     pub(crate) fn closed(&mut self, index: usize, now: Moment) {
         if self.0[index].stage == Stage::Leaving {
             self.0[index].stage = Stage::Resting { until: now };
         }
     }
 
-    /// Its device is given back, or metad does not let it open.
+    /// Schedules a retry after a store has released its device, or metad has refused to let it open.
     pub(crate) fn released(&mut self, index: usize, now: Moment) {
         self.rest(index, Fault::Medium, now);
     }
 
-    /// Whether every store has opened or failed by now.
+    /// Returns whether every store has opened or failed at least once.
     pub(crate) fn all_known(&self) -> bool {
         self.0.iter().all(|f| f.known)
     }
 
-    /// Whether it is looked at, serves or still has its device.
+    /// Returns whether the store is being probed or opened, is serving, or still holds its device.
     pub(crate) fn is_in_use(&self, index: usize) -> bool {
         !matches!(self.0[index].stage, Stage::Resting { .. })
     }
@@ -155,7 +156,7 @@ mod test {
     }
 
     #[test]
-    fn every_store_is_tried_at_once_and_by_itself() {
+    fn all_stores_are_opened_at_once_and_independently() {
         let mut fates = Fates::new(3);
         let due: Vec<_> = std::iter::from_fn(|| fates.next_due(at(0))).collect();
         assert_eq!(due, [0, 1, 2]);
@@ -170,7 +171,7 @@ mod test {
     }
 
     #[test]
-    fn pauses_grow_and_a_device_that_comes_late_is_found_soon() {
+    fn the_backoff_doubles_and_has_a_lower_limit_for_a_missing_device() {
         let pauses = |fault: Fault| {
             let (mut fates, mut now) = (Fates::new(1), at(0));
             let mut pauses = Vec::new();
@@ -189,7 +190,7 @@ mod test {
     }
 
     #[test]
-    fn a_poisoned_store_is_not_tried_before_its_device_is_given_back() {
+    fn a_poisoned_store_is_not_reopened_before_its_device_is_released() {
         let mut fates = Fates::new(1);
         fates.next_due(at(0));
         fates.opened(0, at(0));
@@ -200,7 +201,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_that_is_stopped_to_be_opened_anew_is_tried_at_once_and_no_other() {
+    fn a_stopped_store_is_due_only_if_it_was_closed_to_be_reopened() {
         let mut fates = Fates::new(1);
         fates.next_due(at(0));
         fates.opened(0, at(0));
@@ -212,7 +213,7 @@ mod test {
     }
 
     #[test]
-    fn who_has_served_for_long_is_tried_again_soon() {
+    fn the_backoff_is_reset_after_long_service() {
         let mut fates = Fates::new(1);
         let mut poison_after = |ms: u64, from: u64| {
             fates.next_due(at(from)).unwrap();

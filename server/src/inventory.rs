@@ -1,7 +1,8 @@
 //! The slices that are on the stores of this server, whether metad knows them or not.
 //!
-//! A restored metad has no record of the slices that were created after its backup. If it is restored from the same backup
-//! twice, it even gives their namespace ids to new slices. An order for such an id must not reach the old slice.
+//! A restored metad has no record of the slices that were created after its backup. If it is restored from the same
+//! backup twice, it even gives their namespace ids to new slices. A request for such an id must not reach the old
+//! slice.
 
 use shardmap::units::{Nsid, VolumeId};
 use std::collections::BTreeMap;
@@ -29,8 +30,8 @@ impl Inventory {
         slices.map(|(nsid, volume)| (*nsid, *volume))
     }
 
-    /// The other volume that has a slice with this id, unless the slice of `volume` exists on its store. All stores count,
-    /// because hosts address a slice by its server and its id.
+    /// Returns another volume that has a slice with this id, unless the slice of `volume` already exists on its store.
+    /// All stores count, because hosts address a slice by its server and its id.
     pub(crate) fn conflict(
         &self,
         store_index: usize,

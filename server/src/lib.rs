@@ -1,13 +1,14 @@
-//! What a storage server decides about its stores: when one is looked for, opened, closed and opened anew, which
-//! slices it should have, when hosts are let in, and what metad is told. storaged and the simulator run the same
+//! The control core of a storage server. It decides when stores are probed, opened, closed and reopened, which slices
+//! they hold, when hosts may connect, and what is reported to metad. storaged and the simulator run the same
 //! [`Server`].
 //!
-//! [`Server::step`] takes an [`Event`] and says by [`Effect`]s what is to be done; it knows no clock and does no IO.
-//! Who runs it
-//! * carries out every effect in order, and answers those that promise an event by exactly one,
-//! * calls it with [`Event::Due`] when [`Server::next_due`] has come.
+//! [`Server::step`] takes an [`Event`] and returns the work to do as [`Effect`]s. It reads no clock and performs no IO.
+//! Its shell must:
 //!
-//! Stores are named by their place in the configuration. They are dealt over reactors: `reactors.rs`.
+//! * carry out all effects in order, and deliver exactly one event for each effect that requires one;
+//! * call it with [`Event::Due`] at the time given by [`Server::next_due`].
+//!
+//! Stores are identified by their index in the configuration. `reactors.rs` assigns them to reactors.
 
 mod disks;
 mod errands;

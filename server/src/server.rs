@@ -1,4 +1,4 @@
-//! The machine: hosts, metad, and what is due. Stores: `disks.rs`.
+//! The server's state machine: admission of hosts, registration with metad, and timers. `disks.rs` handles the stores.
 
 use crate::disks::Disk;
 use crate::errands::{Errand, Errands};
@@ -14,38 +14,38 @@ use std::path::PathBuf;
 use store::OpenFacts;
 use uuid::Uuid;
 
-/// How long hosts wait for stores that are slow to open. One that connects finds those that serve, and holds what is
-/// for the others.
+/// How long the server waits for slow stores before it accepts connections. A host that connects then uses the open
+/// stores, and holds its IO for the others.
 const SLOW_STORES_WAIT_MS: u64 = 10_000;
-/// The same if there are standard hosts: they let devices go that they do not find.
+/// The same wait if there are standard hosts, which remove a device whose namespace is missing.
 const SLOW_STORES_WAIT_STANDARD_MS: u64 = 60_000;
-/// Pause before slices that a store has refused are tried again.
+/// The delay before a slice request that a store refused is retried.
 const REFUSED_PAUSE_MS: u64 = 5000;
-/// The same for stores and growths that metad has refused.
+/// The delay before a store registration or volume growth that metad refused is retried.
 const UNKNOWN_PAUSE_MS: u64 = 30_000;
-/// What is written on every host of the cluster itself.
+/// The NQN prefix of the cluster's own programs. Any other NQN is a standard host's.
 const OWN_NQN_PREFIX: &str = "nqn.2026-01.io.ublkstor:";
 
 #[derive(Clone, Debug)]
 pub struct Parts {
     pub cluster: Uuid,
     pub paths: Vec<PathBuf>,
-    /// How many reactors they are dealt over.
+    /// The number of reactors over which the stores are distributed.
     pub reactors: usize,
 }
 
-/// What an earlier process has kept: see the effects of that name.
+/// The state that the previous process saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// [`Effect::KeepStores`].
+    /// Saved by [`Effect::KeepStores`].
     pub stores: BTreeMap<PathBuf, Uuid>,
-    /// [`Effect::KeepLives`].
+    /// Saved by [`Effect::KeepLives`].
     pub lives: BTreeMap<Uuid, Life>,
-    /// [`Effect::KeepHosts`].
+    /// Saved by [`Effect::KeepHosts`].
     pub hosts: Vec<String>,
 }
 
-/// A storage server, from the start of its process.
+/// The control state of one storaged process.
 #[derive(Debug)]
 pub struct Server {
     pub(crate) cluster: Uuid,
@@ -54,21 +54,21 @@ pub struct Server {
     pub(crate) fates: Fates,
     pub(crate) wanted: Wanted,
     pub(crate) errands: Errands,
-    /// Which store was behind a path when it opened last.
+    /// The store that last opened at each path.
     pub(crate) stores: BTreeMap<PathBuf, Uuid>,
-    /// The last life that each store has told. Whether a store was set back is found out by that if its device alone
-    /// was, and by metad and by clients if this was lost, too.
+    /// The last open ID of each store. It reveals a reverted store if only the device was reverted. If this record was
+    /// lost or reverted too, metad and the clients detect it.
     pub(crate) lives: BTreeMap<Uuid, Life>,
-    /// Lives that others know of and stores that were set back have not accounted for yet.
+    /// Open IDs that metad or clients know and that a reverted store did not recognise. They are kept until it reopens.
     pub(crate) doubts: BTreeSet<(Uuid, Life)>,
-    /// When hosts are let in although stores are missing; `None`: they are.
+    /// When to accept connections even if some stores are not open yet. `None` once listening has been requested.
     listen_at: Option<Moment>,
-    /// When slices and stores that were refused are tried again, if there are any.
+    /// When to retry the slices and stores that were refused, if there are any.
     retry_at: Option<Moment>,
-    /// How metad is to know this server, since its first reactor listens.
+    /// The server's registration for metad, known once the first reactor listens.
     us: Option<NewServer>,
     id: Option<ServerId>,
-    /// When what metad wants changed last.
+    /// The index of the last desired state that was received.
     seen: u64,
 }
 
@@ -105,13 +105,13 @@ impl Server {
             id: None,
             seen: 0,
         };
-        // Clients that were known before the last stop may come back before metad does.
+        // Hosts that were admitted before the restart may reconnect before metad is reachable.
         out.push(Effect::Request(Request::Hosts(memory.hosts)));
         server.go_on(now, out);
         server
     }
 
-    /// Takes in what happened, and appends what is to be done.
+    /// Handles an event and appends the resulting effects to `out`.
     pub fn step(&mut self, now: Moment, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Due => {}
@@ -133,18 +133,19 @@ impl Server {
         self.go_on(now, out);
     }
 
-    /// When [`Event::Due`] is awaited next.
+    /// Returns when the next [`Event::Due`] must be delivered.
     pub fn next_due(&self) -> Option<Moment> {
         let due = self.fates.next_at().into_iter();
         due.chain(self.listen_at).chain(self.retry_at).min()
     }
 
-    /// How metad calls this server, once it does.
+    /// Returns the ID that metad assigned to this server, once it is registered.
     pub const fn id(&self) -> Option<ServerId> {
         self.id
     }
 
-    /// Up to where it knows what metad wants: [`Event::Desired`] is awaited after that.
+    /// Returns the index of the last desired state. The next [`Event::Desired`] comes from a watch that starts after
+    /// it.
     pub const fn seen(&self) -> u64 {
         self.seen
     }
@@ -153,23 +154,23 @@ impl Server {
         self.fates.serving()
     }
 
-    /// What opening a store found, while it is open.
+    /// Returns the result of opening a store, while the store is open.
     pub fn facts(&self, index: usize) -> Option<&OpenFacts> {
         self.disks[index].facts.as_ref()
     }
 
-    /// The stores that metad knows: place, name, and why one does not serve.
+    /// Lists the stores that metad knows: the index, the ID and, for a store that is out of service, the reason.
     pub fn reports(&self) -> impl Iterator<Item = (usize, StoreId, Option<&str>)> {
         let disks = self.disks.iter().enumerate();
         disks.filter_map(|(index, disk)| Some((index, disk.id?, disk.failure.as_deref())))
     }
 
-    /// Why a slice cannot be made or removed on a store, if there is one.
+    /// Returns why a slice cannot be created or removed on a store, if any request was refused.
     pub fn refusal_on(&self, store: StoreId) -> Option<&str> {
         self.wanted.refusal_on(store)
     }
 
-    /// The volume of each slice on the store at this index that metad has no record of.
+    /// Returns the volume of each slice on the store at this index that metad has no record of.
     pub fn unknown_slices(&self, index: usize) -> Vec<VolumeId> {
         self.wanted.unknown_slices(index)
     }
@@ -195,7 +196,7 @@ impl Server {
         self.errands.go_on(out);
     }
 
-    /// metad hears of the server when hosts reach all of its stores.
+    /// Records that a reactor listens. The server registers with metad only when hosts can reach all of its stores.
     fn on_listening(&mut self, reactor: usize, us: NewServer) {
         self.reactors.listens(reactor, us.address);
         if reactor == 0 {
@@ -230,7 +231,7 @@ impl Server {
             SliceNews::CloneWaits => self.wanted.waits(nsid),
             SliceNews::Changed => self.wanted.parent_changed(nsid),
             SliceNews::Arrived => {
-                // Clones of it may have waited.
+                // Clones of the slice may have been waiting for it.
                 self.wanted.parent_changed(nsid);
                 let told = self.wanted.has_arrived(nsid);
                 told.into_iter()
@@ -256,7 +257,7 @@ impl Server {
         self.wanted.want(slices);
     }
 
-    /// Tells metad of this server, and of its stores as soon as it knows the server.
+    /// Registers the server with metad, and its stores as soon as the server has an ID.
     fn register(&mut self) {
         if let Some(us) = &self.us {
             self.errands.add(Errand::Server(us.clone()));
@@ -305,9 +306,9 @@ impl Server {
                 self.wanted.growth_refused(volume, size_bytes, &why);
                 self.retry_by(now.plus_ms(UNKNOWN_PAUSE_MS));
             }
-            // Not used, perhaps because the server that had it has not noticed yet that it is gone.
+            // The store stays unused for now. Its previous server may not have noticed yet that it is gone.
             (Errand::Store(..), _) => self.retry_by(now.plus_ms(UNKNOWN_PAUSE_MS)),
-            // Who asks metad has said why not.
+            // The shell has already logged any refusal.
             (Errand::Life(..) | Errand::Name(..) | Errand::Tell(_), _) => {}
         }
     }
@@ -323,7 +324,7 @@ impl Server {
     }
 }
 
-/// Why metad has not done what it was asked.
+/// Describes why metad did not carry out a request.
 fn why_not(answer: Answer) -> String {
     match answer {
         Answer::Refused(why) => why,

@@ -1,4 +1,4 @@
-//! A server between a metad, a reactor and disks that say what the test wants.
+//! Tests of the server's state machine. Each test supplies the answers of metad, the reactor and the disks.
 
 mod deletion;
 mod restored_metad;
@@ -59,7 +59,7 @@ fn introduction() -> NewServer {
     }
 }
 
-/// Hosts can connect to one of its reactors.
+/// Returns the event that says that a reactor accepts connections.
 fn listening(reactor: usize) -> Event {
     let mut us = introduction();
     us.address
@@ -115,7 +115,7 @@ impl Scene {
         (Self { server, now }, out)
     }
 
-    /// Its only store serves, and metad knows it and asks after this life of it.
+    /// Creates a server whose only store is open and registered. metad has recorded `life` as the store's open ID.
     fn serving(life: u64) -> Self {
         let (mut scene, _) = Self::begin(1, Memory::default());
         scene.look(0, Some(A));
@@ -158,14 +158,14 @@ impl Scene {
         self.step(Event::Answer(Answer::Reply(reply)))
     }
 
-    /// metad knows the store that it was asked for, in this server.
+    /// Answers the pending lookup: metad knows the store, on this server.
     fn find(&mut self, life: Option<Life>) -> Vec<Effect> {
         let (id, server) = (StoreId(7), US);
         let known = Registered { id, server, life };
         self.step(Event::Answer(Answer::Found(Some(known))))
     }
 
-    /// Nothing happens until a moment, which is so far away.
+    /// Advances to the next deadline, which must be exactly `ms` away.
     fn wait(&mut self, ms: u64) -> Vec<Effect> {
         let due = self.server.next_due().expect("something is due");
         assert_eq!(due, self.now.plus_ms(ms));
@@ -179,7 +179,7 @@ impl Scene {
 }
 
 #[test]
-fn metad_hears_of_a_server_then_of_its_stores_one_word_after_the_other() {
+fn the_server_registers_before_its_stores_one_request_at_a_time() {
     let (mut scene, begun) = Scene::begin(2, Memory::default());
     let hosts = Effect::Request(Request::Hosts(Vec::new()));
     assert_eq!(begun, [hosts, Effect::Look(0), Effect::Look(1)]);
@@ -189,7 +189,7 @@ fn metad_hears_of_a_server_then_of_its_stores_one_word_after_the_other() {
     assert!(scene.open(1, B, 6).iter().any(is_listen));
     let us = Question::Command(Command::RegisterServer(introduction()));
     assert_eq!(asked(&scene.step(listening(0))), [&us]);
-    // It is asked for one thing at a time.
+    // Only one request to metad is in flight at a time.
     assert_eq!(scene.store(1, StoreNews::Silent(true)), []);
 
     let of = |uuid| {
@@ -212,7 +212,7 @@ fn metad_hears_of_a_server_then_of_its_stores_one_word_after_the_other() {
     let reports = [(0, StoreId(7), None), (1, StoreId(8), Some(silent))];
     assert_eq!(scene.reports(), reports);
 
-    // The life that a store says to be in is told, and not before the answer to something else.
+    // Each store's open ID is reported, but only after the previous request was answered.
     assert_eq!(
         asked(&scene.store(0, StoreNews::Recalled(Life(5)))).len(),
         1
@@ -230,7 +230,7 @@ fn metad_hears_of_a_server_then_of_its_stores_one_word_after_the_other() {
 }
 
 #[test]
-fn hosts_do_not_wait_for_ever_for_a_slow_disk() {
+fn hosts_are_admitted_after_a_timeout_if_a_disk_is_slow() {
     for (host, wait_ms) in [
         ("nqn.2026-01.io.ublkstor:clientd:1", 10_000),
         ("nqn.2014-08.org.nvmexpress:uuid:1", 60_000),
@@ -250,7 +250,7 @@ fn hosts_do_not_wait_for_ever_for_a_slow_disk() {
 }
 
 #[test]
-fn a_store_that_was_set_back_is_opened_anew_with_what_others_know() {
+fn a_reverted_store_is_reopened_with_the_open_ids_that_others_know() {
     let mut scene = Scene::serving(5);
     let close = Effect::Request(Request::Close { store_index: 0 });
     assert_eq!(scene.store(0, StoreNews::Doubted(Life(9))), [close]);
@@ -271,7 +271,7 @@ fn a_store_that_was_set_back_is_opened_anew_with_what_others_know() {
     scene.open(0, A, 10);
     assert_eq!(scene.reports(), [(0, StoreId(7), None)]);
 
-    // It has accounted for all of that.
+    // The reopened store has accounted for the unknown open ID, so it is not presented again.
     scene.store(0, StoreNews::Poisoned("broken".into()));
     scene.store(0, StoreNews::Released);
     assert_eq!(scene.wait(1000), [Effect::Look(0)]);
@@ -281,7 +281,7 @@ fn a_store_that_was_set_back_is_opened_anew_with_what_others_know() {
 }
 
 #[test]
-fn a_store_that_was_set_back_waits_for_what_metad_says() {
+fn a_reverted_store_opens_only_if_metad_allows_it() {
     let refused = Refusal::new(RefusalCode::LastReplica, "the last copy", "");
     let refused = Answer::Refused(refused.to_string());
     let known = |life| {
@@ -319,7 +319,7 @@ fn a_store_that_was_set_back_waits_for_what_metad_says() {
 }
 
 #[test]
-fn nobody_is_asked_about_a_store_that_cannot_be_told() {
+fn metad_is_not_asked_about_an_unidentified_store() {
     let stores = BTreeMap::from([(path(0), B)]);
     let memory = Memory {
         stores,
@@ -339,7 +339,7 @@ fn of_a_disk_and_its_copy_the_one_that_served_last_is_served() {
         ..Memory::default()
     };
     let (mut scene, _) = Scene::begin(2, memory.clone());
-    // The copy is looked at first, and waits for the other look.
+    // The copy is probed first, and waits for the probe of the original.
     assert!(opening(&scene.look(0, Some(A))).is_none());
     assert!(opening(&scene.look(1, Some(A))).is_some());
     scene.open(1, A, 5);
@@ -350,14 +350,14 @@ fn of_a_disk_and_its_copy_the_one_that_served_last_is_served() {
     );
     let doubt = |scene: &Scene| scene.server.doubt_about(1).map(str::to_owned);
     assert!(doubt(&scene).is_some_and(|why| why.starts_with("/dev/0 has")));
-    // Said once.
+    // The reason is logged only once.
     scene.wait(2000);
     assert_eq!(scene.look(0, Some(A)), []);
     scene.wait(4000);
     scene.look(0, None);
     assert_eq!(doubt(&scene), None);
 
-    // Without the other one it is a disk that moved.
+    // Without the original, the copy counts as a disk that has moved.
     let (mut scene, _) = Scene::begin(2, memory);
     scene.look(1, None);
     assert!(opening(&scene.look(0, Some(A))).is_some());
@@ -367,7 +367,7 @@ fn of_a_disk_and_its_copy_the_one_that_served_last_is_served() {
 }
 
 #[test]
-fn a_restored_metad_hears_of_everything_again_and_must_know_the_server_as_before() {
+fn the_server_registers_again_with_a_restored_metad_and_must_get_the_same_id() {
     let mut scene = Scene::serving(5);
     let desired = |lineage: u64| Event::Desired {
         index: lineage << 48 | 9,
@@ -398,7 +398,7 @@ fn a_restored_metad_hears_of_everything_again_and_must_know_the_server_as_before
 }
 
 #[test]
-fn each_store_is_told_with_the_address_of_its_reactor_when_all_listen() {
+fn stores_register_with_their_reactors_address_once_all_reactors_listen() {
     let (mut scene, _) = Scene::begin_on(2, 2, Memory::default());
     for (index, store) in [(0, A), (1, B)] {
         scene.look(index, Some(store));
@@ -422,7 +422,7 @@ fn each_store_is_told_with_the_address_of_its_reactor_when_all_listen() {
 }
 
 #[test]
-fn a_server_that_metad_refuses_ends() {
+fn a_server_exits_if_metad_refuses_its_registration() {
     let (mut scene, _) = Scene::begin(1, Memory::default());
     scene.step(listening(0));
     let refused = scene.step(Event::Answer(Answer::Refused("its name is taken".into())));
@@ -431,7 +431,7 @@ fn a_server_that_metad_refuses_ends() {
 }
 
 #[test]
-fn a_store_is_out_of_service_whatever_its_device_does() {
+fn a_poisoned_store_stays_out_of_service_when_its_device_responds() {
     let mut scene = Scene::serving(5);
     scene.store(0, StoreNews::Poisoned("broken".into()));
     scene.store(0, StoreNews::Silent(false));
@@ -445,7 +445,7 @@ fn a_store_is_out_of_service_whatever_its_device_does() {
 }
 
 #[test]
-fn a_disk_that_changes_its_place_keeps_its_name() {
+fn a_disk_that_moves_to_another_path_keeps_its_store_id() {
     let (mut scene, _) = Scene::begin(2, Memory::default());
     scene.look(0, Some(A));
     scene.look(1, None);
@@ -492,7 +492,7 @@ fn a_blank_disk_is_to_be_replaced_if_a_store_was_at_its_path_and_prepared_otherw
 }
 
 #[test]
-fn a_slice_is_made_on_the_store_that_metad_named_and_confirmed() {
+fn a_slice_is_created_on_the_assigned_store_and_confirmed() {
     let mut scene = Scene::serving(5);
     let slice = DesiredSlice {
         store: StoreId(7),
@@ -532,7 +532,7 @@ fn a_slice_is_made_on_the_store_that_metad_named_and_confirmed() {
 }
 
 #[test]
-fn a_store_that_metad_refuses_is_named_to_it_again() {
+fn a_refused_store_registration_is_retried() {
     let (mut scene, _) = Scene::begin(1, Memory::default());
     scene.look(0, Some(A));
     scene.open(0, A, 5);

@@ -1,4 +1,5 @@
-//! Which slices a server should hold, and which it was told to make or remove.
+//! Reconciles the slices on a server's stores with metad's desired state: creates, grows and removes slices, and
+//! confirms the results to metad.
 
 use crate::event::{Bringing, Request, SliceEnd};
 use crate::inventory::Inventory;
@@ -9,53 +10,53 @@ use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{Parent, SliceSpec, SliceState};
 
-/// Slices that are being made or removed at once. A store takes so many commands, and its hosts have some too; the
-/// rest waits here.
+/// The maximum number of slices that are being created or removed at once. A store accepts a limited number of commands
+/// and must also serve its hosts, so further requests wait here.
 const ORDERED_MAX: usize = 64;
 
-/// Compares what metad wants with what was done.
+/// Tracks the difference between the desired slices and the requests that the stores have carried out.
 #[derive(Debug, Default)]
 pub(crate) struct Wanted {
-    /// Ids of the stores by their place; `None`: not open or not registered.
+    /// The ID of the store at each index, or `None` if it is not open or not registered.
     ids: Vec<Option<StoreId>>,
-    /// All that metad wants.
+    /// The complete desired state from metad.
     desired: BTreeMap<Nsid, DesiredSlice>,
-    /// Size of those that metad has been told of, although its last word may not know that. Should one not be there any
-    /// more, its disk was replaced by a blank one.
+    /// The size of each slice whose confirmation metad has accepted. The latest desired state may not reflect it yet.
+    /// If such a slice is missing, its disk was replaced by a blank one.
     told: BTreeMap<Nsid, u64>,
-    /// Of those, to be looked at: something may have to be ordered.
+    /// The desired slices that must be checked, because they may need a request.
     due: BTreeSet<Nsid>,
     /// Due slices that are to be removed. They come last, so that a new volume does not wait for a mass deletion.
     due_removals: BTreeSet<Nsid>,
     /// Removed slices that metad still lists because their confirmation is queued. They are not removed again.
     removed: BTreeSet<Nsid>,
-    /// Ordered with a slice, after it.
+    /// A request that follows the one just returned for the same slice.
     next: Option<Request>,
-    /// Size last ordered for a slice that is there, so that it is ordered again only to grow.
+    /// The size last requested for each existing slice, so that the request is repeated only to grow it.
     made: BTreeMap<Nsid, u64>,
-    /// Slices ordered and not yet answered, each with the index of its store.
+    /// The slices with a request in flight, each with the index of its store.
     ordered: BTreeMap<Nsid, (usize, DesiredSlice)>,
-    /// Ordered slices whose order came from before a restore of metad. They are ordered again.
+    /// The slices whose request in flight dates from before a restore of metad. The request is repeated.
     outdated: BTreeSet<Nsid>,
-    /// Slices of clones that cannot be made before what they begin with is whole here.
+    /// Slices of clones that cannot be created until their parent is complete on the store.
     waiting: BTreeMap<Nsid, DesiredSlice>,
-    /// Slices that a store has refused to make or remove, and why: they are ordered again now and then.
+    /// Slices that a store refused to create or remove, with the reason. They are retried periodically.
     refused: BTreeMap<Nsid, (StoreId, String)>,
-    /// Generations that metad had of a slice when it was looked at last.
+    /// The generations that metad listed for each slice when it was last checked.
     generations: BTreeMap<Nsid, VolumeGenerations>,
-    /// Slices that are there and lack some of the backup that their volume is restored from.
+    /// Existing slices whose instant restore must be started.
     arriving: Vec<Bringing>,
     inventory: Inventory,
     /// Whether metad has sent a list yet.
     has_list: bool,
     /// The new size in bytes of each volume that metad has refused to grow to the size of its slice, and the reason.
     refused_growths: BTreeMap<VolumeId, (u64, String)>,
-    /// Commands for metad that no answer of a store has caused: [`Self::take_commands`].
+    /// Commands for metad that do not result from a store's answer. [`Self::take_commands`] returns them.
     commands: Vec<Command>,
 }
 
 impl Wanted {
-    /// The store at this place is open, and metad knows it by this id: what is wanted on it is looked at anew.
+    /// Records that the store at this index is open and has this ID. If that is new, its slices are checked again.
     pub(crate) fn registered(&mut self, store_index: usize, id: StoreId) {
         if self.ids.len() <= store_index {
             self.ids.resize(store_index + 1, None);
@@ -72,13 +73,13 @@ impl Wanted {
         }
     }
 
-    /// The store at this place has opened with these slices.
+    /// Records the slices that the store at this index had when it opened.
     pub(crate) fn opened(&mut self, store_index: usize, slices: &[SliceState]) {
         let slices = slices.iter().map(|s| (s.spec.nsid, s.spec.volume));
         self.inventory.reset(store_index, slices.collect());
     }
 
-    /// The volume of each slice on this store that metad has no record of.
+    /// Returns the volume of each slice on this store that metad has no record of.
     pub(crate) fn unknown_slices(&self, store_index: usize) -> Vec<VolumeId> {
         let is_unknown = |(nsid, volume): &(Nsid, VolumeId)| {
             self.has_list && self.desired.get(nsid).is_none_or(|s| s.volume != *volume)
@@ -87,16 +88,16 @@ impl Wanted {
         unknown.map(|(_, volume)| volume).collect()
     }
 
-    /// The store at this place is out of service.
+    /// Records that the store at this index is out of service.
     pub(crate) fn is_gone(&mut self, store_index: usize) {
         if let Some(id) = self.ids.get_mut(store_index) {
             *id = None;
         }
     }
 
-    /// This is what metad wants now: [`Self::next_request`].
+    /// Replaces the desired state. [`Self::next_request`] returns the resulting requests.
     pub(crate) fn want(&mut self, slices: Vec<DesiredSlice>) {
-        // What is still wanted is ordered again, and perhaps refused again.
+        // Waiting clones that are still desired are requested again, and may have to wait again.
         self.waiting.clear();
         self.desired = slices.into_iter().map(|s| (s.nsid, s)).collect();
         self.told.retain(|nsid, _| self.desired.contains_key(nsid));
@@ -110,7 +111,7 @@ impl Wanted {
             .retain(|volume, (size_bytes, _)| is_smaller(&self.desired, *volume, *size_bytes));
     }
 
-    /// metad has refused to grow a volume to the size of its slice. [`Self::retry`] asks again.
+    /// Records that metad has refused to grow a volume to the size of its slice. [`Self::retry`] asks again.
     pub(crate) fn growth_refused(&mut self, volume: VolumeId, size_bytes: u64, why: &str) {
         if is_smaller(&self.desired, volume, size_bytes) {
             let why = format!(
@@ -124,17 +125,19 @@ impl Wanted {
         std::mem::take(&mut self.commands)
     }
 
-    /// metad knows that the slice is here, and how large it is.
+    /// Records that metad has accepted the confirmation of a slice with this size.
     pub(crate) fn is_known(&mut self, nsid: Nsid, size_blocks: u64) {
         self.told.insert(nsid, size_blocks);
     }
 
-    /// metad did not record the removal of this slice. It is repeated if the next list still has the slice.
+    /// Records that metad refused the confirmation of a removal. The removal is repeated if the next list still has the
+    /// slice.
     pub(crate) fn forget_removal(&mut self, nsid: Nsid) {
         self.removed.remove(&nsid);
     }
 
-    /// metad was restored from a backup and may have lost any confirmation, so every slice is checked and confirmed again.
+    /// Has every slice checked and confirmed again, because metad was restored from a backup and may have lost any
+    /// confirmation.
     pub(crate) fn begin_lineage(&mut self) {
         self.removed.clear();
         self.told.clear();
@@ -143,7 +146,7 @@ impl Wanted {
         self.outdated = self.ordered.keys().copied().collect();
     }
 
-    /// What was refused may work by now: space has come back, say.
+    /// Retries the refused requests. They may succeed now, for example because space was freed.
     pub(crate) fn retry(&mut self) {
         self.due.extend(self.refused.keys());
         let growths = std::mem::take(&mut self.refused_growths).into_iter();
@@ -152,7 +155,7 @@ impl Wanted {
         self.commands.extend(growths);
     }
 
-    /// Why a slice was not made or removed when that was tried last.
+    /// Returns why the last attempt to create or remove a slice was refused.
     pub(crate) fn refusal_of(&self, nsid: Nsid) -> Option<&str> {
         self.refused.get(&nsid).map(|(_, why)| why.as_str())
     }
@@ -161,7 +164,7 @@ impl Wanted {
         !self.refused.is_empty()
     }
 
-    /// Why a slice cannot be made or removed on a store, if there is one.
+    /// Returns why a slice cannot be created or removed on a store, if any request was refused.
     pub(crate) fn refusal_on(&self, store: StoreId) -> Option<&str> {
         let mut here = self.refused.values().filter(|(on, _)| *on == store);
         let growth = || {
@@ -172,7 +175,8 @@ impl Wanted {
         refusal.or_else(growth).map(String::as_str)
     }
 
-    /// What to order so that there is what metad wants; `None`: nothing, until something is answered.
+    /// Returns the next request that leads to the desired state, or `None` if there is nothing to send until the next
+    /// event.
     pub(crate) fn next_request(&mut self) -> Option<Request> {
         if let Some(order) = self.next.take() {
             return Some(order);
@@ -198,8 +202,8 @@ impl Wanted {
         None
     }
 
-    /// Whether a slice of another volume has the id of this slice. That one is left untouched: this slice cannot be created,
-    /// and there is nothing of it to remove.
+    /// Skips this slice and returns true if a slice of another volume has its id. The other slice is left untouched:
+    /// this slice cannot be created, and there is nothing of it to remove.
     fn skip_conflicting(&mut self, slice: &DesiredSlice) -> bool {
         let (nsid, store_index) = (slice.nsid, self.index_of(slice));
         let conflict = |index| self.inventory.conflict(index, nsid, slice.volume);
@@ -230,7 +234,7 @@ impl Wanted {
         self.due_removals.pop_first()
     }
 
-    /// Lets deleted generations go, if there may be some that the store has not been told of.
+    /// Returns a request to drop deleted generations, if the store may not know of all deletions yet.
     fn drop_order(&mut self, slice: &DesiredSlice) -> Option<Request> {
         let nsid = slice.nsid;
         if slice.remove {
@@ -290,14 +294,15 @@ impl Wanted {
         Some(order)
     }
 
-    /// The slice could not be made before what it begins with was whole here: [`Self::parent_changed`].
+    /// Holds back a clone's slice whose parent is not complete on the store, until [`Self::parent_changed`].
     pub(crate) fn waits(&mut self, nsid: Nsid) {
         if let Some(slice) = self.end_order(nsid) {
             self.waiting.insert(nsid, slice);
         }
     }
 
-    /// The slice as it was ordered. `None` if the answer does not count because metad was restored meanwhile.
+    /// Ends the request in flight and returns the slice as it was requested. Returns `None` if the answer does not
+    /// count, because metad was restored in the meantime.
     fn end_order(&mut self, nsid: Nsid) -> Option<DesiredSlice> {
         let (_, slice) = self.ordered.remove(&nsid)?;
         if self.outdated.remove(&nsid) {
@@ -307,14 +312,14 @@ impl Wanted {
         Some(slice)
     }
 
-    /// A slice is whole, or has another snapshot: those that begin with it may be made now.
+    /// Retries the clones that wait for this slice, which has become complete or has completed another snapshot.
     pub(crate) fn parent_changed(&mut self, nsid: Nsid) {
         let begins = |s: &DesiredSlice| s.parent.is_some_and(|p| p.nsid == nsid);
         let due = self.waiting.extract_if(.., |_, slice| begins(slice));
         self.due.extend(due.map(|(nsid, _)| nsid));
     }
 
-    /// An order was answered; what metad must hear of it.
+    /// Handles a store's answer to a request, and returns the commands to send to metad.
     pub(crate) fn done(&mut self, nsid: Nsid, end: &SliceEnd) -> Vec<Command> {
         if let Some((store_index, slice)) = self.ordered.get(&nsid) {
             match end {
@@ -346,11 +351,11 @@ impl Wanted {
             } => (*incomplete, *arriving, *size_blocks),
         };
         self.made.insert(nsid, slice.size_blocks);
-        // It may be wanted larger by now.
+        // The desired size may have grown in the meantime.
         self.due.insert(nsid);
         let news = !slice.confirmed || slice.has_blocks < slice.size_blocks;
         let is_made = news.then(|| made(slice.store, nsid, slice.size_blocks));
-        // A clone's slice that comes late is incomplete too, and was never here.
+        // A clone's slice that is created late is incomplete too, but it never existed, so nothing was lost.
         let lost = incomplete && slice.has_blocks > 0;
         let is_blank = lost.then(|| blank(slice.store, nsid));
         let has_arrived = !arriving && !slice.backup.is_empty();
@@ -363,25 +368,25 @@ impl Wanted {
         told.chain(is_larger).collect()
     }
 
-    /// What is to be brought to slices, from the start.
+    /// Takes the slices whose instant restore must be started or restarted.
     pub(crate) fn take_arriving(&mut self) -> Vec<Bringing> {
         std::mem::take(&mut self.arriving)
     }
 
-    /// The slice has all that was brought; what metad must hear of it.
+    /// Returns the command that reports the end of a slice's instant restore, if the slice is still desired.
     pub(crate) fn has_arrived(&self, nsid: Nsid) -> Option<Command> {
         let slice = self.desired.get(&nsid)?;
         Some(arrived(slice.store, nsid))
     }
 }
 
-/// Whether metad wants a slice of this volume here, and with less than this size.
+/// Returns whether the desired state has a slice of this volume that is smaller than `size_bytes`.
 fn is_smaller(desired: &BTreeMap<Nsid, DesiredSlice>, volume: VolumeId, size_bytes: u64) -> bool {
     let mut slices = desired.values().filter(|s| s.volume == volume && !s.remove);
     slices.any(|s| s.size_blocks * u64::from(BLOCK_BYTES) < size_bytes)
 }
 
-/// The slice is there, and reaches to so many blocks of the volume.
+/// Confirms that the slice exists, for a volume of `size_blocks` blocks.
 const fn made(store: StoreId, nsid: Nsid, size_blocks: u64) -> Command {
     Command::ConfirmSlice {
         store,
@@ -390,28 +395,28 @@ const fn made(store: StoreId, nsid: Nsid, size_blocks: u64) -> Command {
     }
 }
 
-/// The slice is larger than its volume, so metad has lost the command that grew it. The storaged repeats that command.
+/// Grows a volume to the size of its slice. The slice is larger only if metad has lost the command that grew it.
 fn grow(volume: VolumeId, size_blocks: u64) -> Command {
     let size_bytes = size_blocks * u64::from(BLOCK_BYTES);
     Command::GrowVolume { volume, size_bytes }
 }
 
-/// It was there before, and what it had is lost.
+/// Reports that a slice existed before and has lost its data.
 const fn blank(store: StoreId, nsid: Nsid) -> Command {
     Command::ReportBlankSlice { store, nsid }
 }
 
-/// It needs the backup no more that its volume is restored from.
+/// Reports that the instant restore of a slice has finished, so that the slice no longer needs the backup.
 const fn arrived(store: StoreId, nsid: Nsid) -> Command {
     Command::SliceArrived { store, nsid }
 }
 
-/// It is gone.
+/// Confirms the removal of a slice.
 const fn gone(store: StoreId, nsid: Nsid) -> Command {
     Command::ConfirmSliceGone { store, nsid }
 }
 
-/// Whether a generation is deleted in `now` that was not in `before`.
+/// Returns whether any generation is deleted in `now` that was not deleted in `before`.
 fn deletes_more(before: &VolumeGenerations, now: &VolumeGenerations) -> bool {
     let since = before.head.0.max(FIRST_GENERATION.0)..now.head.0;
     let kept = now.snapshots.range(before.head..).count();
@@ -476,7 +481,7 @@ mod test {
     }
 
     #[test]
-    fn thousands_of_slices_are_ordered_as_fast_as_they_are_answered() {
+    fn thousands_of_slices_are_requested_in_bounded_batches() {
         let mut wanted = wanted();
         wanted.want((1..=5000).map(|nsid| desired(nsid, true)).collect());
         let mut ordered = 0;
@@ -498,7 +503,7 @@ mod test {
     }
 
     #[test]
-    fn what_is_wanted_on_a_store_that_comes_back_is_looked_at_anew() {
+    fn the_slices_of_a_reopened_store_are_checked_again() {
         let mut wanted = wanted();
         assert_eq!(wanted.orders(vec![desired(5, true)]).len(), 1);
         wanted.done(Nsid(5), &WHOLE);
@@ -512,7 +517,7 @@ mod test {
     }
 
     #[test]
-    fn a_slice_that_metad_knows_to_be_here_is_not_ordered_as_a_new_one() {
+    fn a_confirmed_slice_is_not_requested_as_a_new_one() {
         let orders = wanted().orders(vec![desired(5, true), desired(6, false)]);
         let ordered: Vec<_> = orders
             .into_iter()
@@ -532,7 +537,7 @@ mod test {
     }
 
     #[test]
-    fn a_slice_is_ordered_once_and_again_to_grow() {
+    fn a_slice_is_requested_again_only_to_grow() {
         let mut wanted = wanted();
         assert_eq!(wanted.orders(vec![desired(5, false)]).len(), 1);
         assert_eq!(
@@ -594,9 +599,9 @@ mod test {
         assert_eq!(told, [made(StoreId(4), Nsid(5), 8192)]);
     }
 
-    /// metad sends the list again only when what it wants has changed.
+    /// metad sends the list again only when the desired state has changed.
     #[test]
-    fn a_slice_that_was_made_and_is_lost_is_not_taken_for_a_new_one() {
+    fn a_lost_slice_is_not_mistaken_for_a_new_one() {
         let mut wanted = wanted();
         wanted.orders(vec![desired(5, false)]);
         wanted.done(Nsid(5), &WHOLE);
@@ -619,7 +624,7 @@ mod test {
     }
 
     #[test]
-    fn a_slice_that_was_lost_is_reported_and_one_made_for_the_first_time_is_not_lost() {
+    fn a_blank_slice_is_reported_as_lost_only_if_it_existed_before() {
         let mut wanted = wanted();
         let (lost, larger) = (desired(5, true), desired(6, true));
         let larger = DesiredSlice {
@@ -654,7 +659,7 @@ mod test {
     }
 
     #[test]
-    fn a_store_is_told_of_generations_only_when_one_was_deleted() {
+    fn generations_are_sent_to_a_store_only_after_a_deletion() {
         let mut wanted = wanted();
         let steps: [(u32, &[u32], usize); 7] = [
             (1, &[], 0),
@@ -662,7 +667,7 @@ mod test {
             (4, &[1, 2, 3], 0),
             (4, &[1, 3], 1),
             (4, &[1, 3], 0),
-            // Made, completed and deleted since the last look.
+            // Generation 4 was created, completed and deleted since the last check.
             (6, &[1, 3, 5], 1),
             (7, &[1, 3, 5, 6], 0),
         ];
@@ -675,13 +680,13 @@ mod test {
             ..with_generations(7, &[])
         };
         assert_eq!(drops(wanted.orders(vec![unsure])), 0);
-        // After a restart nothing is known: what was deleted meanwhile may still be there.
+        // After a restart the history is unknown, so deleted generations may still be on the store.
         let mut again = super::test::wanted();
         assert_eq!(drops(again.orders(vec![with_generations(7, &[1])])), 1);
     }
 
     #[test]
-    fn what_a_backup_has_is_brought_and_metad_hears_when_it_is_there() {
+    fn an_instant_restore_is_started_and_its_end_is_reported_to_metad() {
         let mut wanted = wanted();
         let restored = |confirmed| DesiredSlice {
             backup: "site/12".into(),
@@ -702,7 +707,7 @@ mod test {
         assert_eq!((bring.len(), bring[0].store_index), (1, 1));
         let told = arrived(StoreId(4), Nsid(5));
         assert_eq!(wanted.has_arrived(Nsid(5)), Some(told.clone()));
-        // One that was lost is brought up to date by others, and one may have been whole before a restart.
+        // A lost slice is resilvered from other replicas instead, and a restore may have finished before a restart.
         let mut again = super::test::wanted();
         again.orders(vec![restored(true)]);
         assert_eq!(again.done(Nsid(5), &WHOLE), [told]);
@@ -710,7 +715,7 @@ mod test {
     }
 
     #[test]
-    fn a_clone_waits_for_what_it_begins_with() {
+    fn a_clone_waits_for_its_parent() {
         let mut wanted = wanted();
         let clone = DesiredSlice {
             parent: Some(SliceParent {
@@ -752,7 +757,7 @@ mod test {
     }
 
     #[test]
-    fn a_refused_order_is_given_again() {
+    fn a_refused_request_is_retried() {
         let mut wanted = wanted();
         assert_eq!(wanted.orders(vec![desired(5, false)]).len(), 1);
         assert_eq!(
