@@ -1,5 +1,5 @@
-//! The reactor thread: routes completions between the target, the stores, the volumes that are brought
-//! up to date, and control.
+//! The application on each reactor thread. It routes completions to the NVMe/TCP target, the stores, the offline
+//! resilvers and the healer, and exchanges messages with the control thread.
 
 use crate::healer::{Healer, ROOM_HEALER, ROOM_HEALER_INITIATOR};
 use crate::healing::Healing;
@@ -17,17 +17,17 @@ use store::{ScrubPace, Witness};
 use uuid::Uuid;
 
 pub const ROOM_TARGET: u8 = 1;
-/// The stores' room; the token's index is the store's place.
+/// The completion owner for stores. The token's index is the index of the store.
 pub const ROOM_STORE: u8 = 2;
-/// The doorbell of control.
+/// The completion owner for wake-ups from the control thread.
 pub const ROOM_CONTROL: u8 = 3;
 
 pub const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
 
-/// Where the daemon is in its life.
+/// The phase of the daemon, from start to shutdown.
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
-    /// Nobody can connect yet.
+    /// The target does not listen yet.
     Waiting,
     /// The target listens.
     Serving,
@@ -47,7 +47,7 @@ pub struct Storaged {
     slices: Slices,
     healer: Option<Healer>,
     stage: Stage,
-    /// Whether control listens: without it the stores are closed, as when it says so.
+    /// Whether the control thread still receives events. If it does not, the stores are closed as for a normal stop.
     is_heard: bool,
 }
 
@@ -61,8 +61,11 @@ impl fmt::Debug for Storaged {
 }
 
 impl Storaged {
-    /// Stores at these paths, served by `target` at `listen`. Nothing is open yet: control orders that. `fills` has a place for each store. The target's room is
-    /// [`ROOM_TARGET`], the token of the bell of `orders` [`CONTROL_TOKEN`].
+    /// Creates the application for the stores at `paths`, served by `target` at `listen`. Stores open only when the
+    /// control thread requests it.
+    ///
+    /// `fills` has one entry for each store. The target's completion owner must be [`ROOM_TARGET`], and the doorbell of
+    /// `orders` must have the token [`CONTROL_TOKEN`].
     pub fn new(
         (paths, fills): (Vec<PathBuf>, Arc<[Fill]>),
         (listen, target): (SocketAddr, Target),
@@ -85,36 +88,37 @@ impl Storaged {
         }
     }
 
-    /// Stores are scrubbed at that pace, from their opening on.
+    /// Sets the pace at which each store is scrubbed once it is open.
     #[must_use]
     pub fn scrubbed(mut self, pace: Option<ScrubPace>) -> Self {
         self.slices.scrub_at(pace);
         self
     }
 
-    /// Whether stores on files punch holes where space is freed. They do by default.
+    /// Sets whether stores on files punch holes where space is freed. They do by default.
     #[must_use]
     pub const fn trimming_files(mut self, trim_files: bool) -> Self {
         self.slices.trim_files = trim_files;
         self
     }
 
-    /// Blocks that are found not to be what was written are healed from other servers' replicas.
-    /// `server` is the identity under which these know this server.
+    /// Enables the healing of corrupt blocks from replicas on other servers. `server` is the identity with which this
+    /// server connects to them.
     #[must_use]
     pub fn healed(mut self, server: Uuid) -> Self {
         self.healer = Some(Healer::new(server));
         self
     }
 
-    /// Every command that a store does is told as [`News::Performed`]: for runs that are followed in the models.
+    /// Reports every command that a store executes as [`News::Performed`], for runs that are checked against the TLA+
+    /// models.
     #[must_use]
     pub fn recording_commands(mut self) -> Self {
         self.slices.record_commands();
         self
     }
 
-    /// What is known of spoiled blocks.
+    /// Returns the state of the healing of corrupt blocks, if healing is enabled.
     pub fn healing(&self) -> Option<&Healing> {
         self.healer.as_ref().map(Healer::healing)
     }
@@ -123,7 +127,7 @@ impl Storaged {
         &self.slices
     }
 
-    /// The volumes that are brought up to date.
+    /// Returns the volumes that are attached here for an offline resilver.
     pub fn hosting(&self) -> &Hosting {
         &self.hosting
     }
@@ -185,7 +189,7 @@ impl Storaged {
             }
             Request::Hosts(nqns) => {
                 if self.slices.admit_hosts(nqns) {
-                    // Their kernels look again and let their devices go.
+                    // The hosts' kernels rescan the namespaces and remove their devices.
                     self.target.namespaces_changed(io);
                 }
             }
@@ -237,7 +241,7 @@ impl Storaged {
                 log(&self.paths[store_index], &news);
                 if let StoreNews::Opened(_) = news {
                     self.slices.scrub(io, store_index);
-                    // Standard hosts may have looked before.
+                    // Standard hosts may have scanned the namespaces before the store opened.
                     self.target.namespaces_changed(io);
                 }
                 self.tell(News::Store(store_index, news));
@@ -262,13 +266,14 @@ impl Storaged {
         }
     }
 
-    /// Volumes that are brought up to date need nothing of a server that stops: whoever takes them
-    /// next opens their stores under another epoch.
+    /// Returns whether the target listens and no stop has begun. Offline resilvers need no cleanup when the server
+    /// stops, because the next holder opens their stores under a new epoch.
     fn is_serving(&self) -> bool {
         self.stage == Stage::Serving
     }
 
-    /// True if a store was asked, which may have answered at once.
+    /// Advances the healing of corrupt blocks. Returns true if store events are waiting, because a store may answer a
+    /// request at once.
     fn heal(&mut self, io: &mut dyn Driver) -> bool {
         let serving = self.is_serving();
         let Some(healer) = &mut self.healer else {
@@ -294,7 +299,7 @@ impl Storaged {
             while let Some(notable) = self.slices.next_notable() {
                 self.on_notable(io, notable);
             }
-            // What is asked here may be answered at once.
+            // A store may answer these requests at once, which produces more events.
             let mut any = self.slices.submit_queued(io);
             any |= self.slices.deallocate(io) || self.slices.tidy(io);
             any |= self.slices.submit_arrived(io) || self.slices.put_off_awaited(io);
@@ -314,7 +319,7 @@ impl Storaged {
     }
 }
 
-/// What an operator looks for when a store is not as it was.
+/// Logs the changes in a store's state that an operator needs to see.
 fn log(path: &Path, news: &StoreNews) {
     let path = path.display();
     match news {
@@ -341,7 +346,7 @@ fn log(path: &Path, news: &StoreNews) {
             tracing::info!(%path, before = growth.capacity_bytes_before, bytes = growth.capacity_bytes,
                 device = growth.device_bytes, "store grown");
         }
-        // Control says why, once for each reason.
+        // The control thread logs these, once for each reason.
         StoreNews::Failed(..)
         | StoreNews::Released
         | StoreNews::Doubted(_)

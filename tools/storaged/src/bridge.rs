@@ -1,5 +1,7 @@
-//! The way between the control thread and the reactor threads. Neither ever ends because the other is busy: control
-//! waits for room, and a reactor, which must not wait, is asked for no more than it may answer.
+//! The channels between the control thread and the reactor threads.
+//!
+//! Neither side fails because the other is busy. The control thread waits when a mailbox is full. A reactor must not
+//! block, so its channel is unbounded, and the control thread limits the requests that it has to answer.
 
 use crate::metrics::Scrape;
 use prometheus_client::registry::Registry;
@@ -12,29 +14,30 @@ use storaged::{Look, MaintenanceNews, News, Order, Tell};
 use store::{Spot, Tally};
 use tokio::sync::{mpsc, oneshot};
 
-/// Messages that may wait for a reactor.
+/// The capacity of a reactor's mailbox.
 pub(crate) const ORDERS_MAX: usize = 1024;
 
-/// Of the volume that is brought up to date: what does not fit is lost, see [`News::Maintenance`].
+/// The capacity of the channel for offline resilver events. Events that do not fit are dropped; see
+/// [`News::Maintenance`].
 const MAINTENANCE_NEWS_MAX: usize = 256;
 
-/// Control's end of the news, with the reactor that each is of. It has no limit of its own: there is one answer for each slice that the
-/// [`Server`](server::Server) has asked for and waits for, at most one word for each slice that clones begin with, and a
-/// few for each store.
+/// Receives events, each with the index of its reactor. The channel needs no limit of its own: it holds one answer for
+/// each slice request that the [`Server`](server::Server) has in flight, at most one event for each parent of a clone,
+/// and a few for each store.
 pub(crate) type NewsReceiver = mpsc::UnboundedReceiver<(usize, News)>;
-/// And of those that may be lost.
+/// Receives the offline resilver events, which may be dropped.
 pub(crate) type MaintenanceReceiver = mpsc::Receiver<MaintenanceNews>;
 
-/// Control's ends of what the reactors say.
+/// The control thread's ends of the channels from the reactors.
 #[derive(Debug)]
 pub(crate) struct Ears {
     pub(crate) news: NewsReceiver,
     pub(crate) maintenance: MaintenanceReceiver,
-    /// Ends when the last reactor has.
+    /// Closes when the last reactor has exited.
     pub(crate) gone: mpsc::Receiver<Infallible>,
 }
 
-/// A reactor's way to control.
+/// A reactor's ends of the channels to the control thread.
 #[derive(Debug)]
 pub(crate) struct Voice {
     reactor: usize,
@@ -66,7 +69,7 @@ impl Voice {
         Box::new(move |news| self.say(news))
     }
 
-    /// False if control is gone.
+    /// Sends an event. Returns false if the control thread is gone.
     fn say(&self, news: News) -> bool {
         if let News::Maintenance(one) = news {
             if let Err(error) = self.maintenance.try_send(one) {
@@ -96,14 +99,14 @@ impl Reactors {
         }
     }
 
-    /// What the slices of a store hold, from a spot on; `None`: it is not open.
+    /// Counts part of the space that a store's slices use, starting at `from`. Returns `None` if the store is not open.
     pub(crate) async fn tally(&self, store_index: usize, from: Spot) -> Option<Tally> {
         let (answer, answered) = oneshot::channel();
         let look = Look(Box::new(move |figures| {
             let mut stores = figures.slices.stores();
             let store = stores.find(|(index, _)| *index == store_index);
             let tally = store.map(|(_, store)| store.tally(from, LOOKS_AT_ONCE));
-            // Control is gone only when the program ends.
+            // The receiver is gone only when the program exits.
             drop(answer.send(tally));
         }));
         let reactor = reactor_of(store_index, self.count());
@@ -111,20 +114,20 @@ impl Reactors {
         answered.await.ok().flatten()
     }
 
-    /// The figures of all, one after the other.
+    /// Collects the metrics of all reactors, one after another.
     pub(crate) async fn scrape(&self, names: &Arc<[String]>) -> Registry {
         let mut scrape = Scrape::new(Arc::clone(names));
         for mailbox in &*self.0 {
             let (answer, answered) = oneshot::channel();
             let look = Look(Box::new(move |figures| {
                 scrape.add(figures);
-                // A scraper that has gone away needs no answer.
+                // A scraper that has disconnected needs no answer.
                 drop(answer.send(scrape));
             }));
             send(mailbox, Order::Look(look)).await;
             match answered.await {
                 Ok(so_far) => scrape = so_far,
-                // It ends, and so does the program.
+                // The reactor is exiting, and so is the program.
                 Err(_) => return Registry::default(),
             }
         }
@@ -132,10 +135,10 @@ impl Reactors {
     }
 }
 
-/// Looks at a store's map in one turn of its reactor: some microseconds.
+/// The number of lookups in a store's extent map per reactor iteration. They take a few microseconds.
 const LOOKS_AT_ONCE: usize = 512;
 
-/// Waits while the mailbox is full.
+/// Sends a message to a reactor, and waits while its mailbox is full.
 async fn send(mailbox: &Mailbox<Order>, order: Order) {
     let mut order = order;
     while let Err(back) = mailbox.send(order) {

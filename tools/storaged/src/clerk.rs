@@ -1,4 +1,4 @@
-//! Asks metad what the [`Server`](server::Server) wants to know, until it answers.
+//! Sends the commands and queries of the [`Server`](server::Server) to metad, and retries until metad answers.
 
 use control_api::Filter;
 use control_api::client::{MetadClient, MetadError};
@@ -6,10 +6,10 @@ use control_state::{Command, NewStore, Refusal, Reply};
 use server::{Answer, Question, Registered};
 use shardmap::level::Level;
 
-/// From here on metad knows where each store is reached.
+/// The first level at which metad records an address for each store.
 const ADDRESSES_SINCE: Level = Level(12);
 
-/// What metad answers in the end: asks again while it cannot be reached.
+/// Returns metad's answer to a question. Retries for as long as metad is unreachable.
 pub(crate) async fn ask(client: &MetadClient, question: &Question) -> Answer {
     loop {
         match ask_once(client, question).await {
@@ -44,7 +44,7 @@ async fn ask_once(client: &MetadClient, question: &Question) -> Result<Answer, M
     if let Command::RegisterStore(new) = command
         && new.address.is_some()
     {
-        // An older metad would read past the address, and send hosts to the first reactor.
+        // An older metad would ignore the address and send hosts to the first reactor.
         let level = client.cluster().await?.level;
         if level < ADDRESSES_SINCE {
             return Ok(refuse_reactors(new, level));
@@ -70,7 +70,7 @@ fn refuse_reactors(new: &NewStore, level: Level) -> Answer {
     Answer::Refused(why)
 }
 
-/// Says what the server does not say itself.
+/// Logs the refusals that the server's state machine does not report itself.
 fn log_refusal(question: &Question, error: &MetadError) {
     match question {
         Question::Find(store) => {

@@ -1,4 +1,4 @@
-//! `storaged.toml`.
+//! The configuration file `storaged.toml`: its keys, defaults and validation.
 
 use control_state::{check_labels_of, check_name};
 use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
@@ -14,44 +14,44 @@ use store::core::format::geometry::DEVICE_BYTES_MIN;
 pub(crate) struct StoragedConfig {
     /// Name of this server, unique in the cluster.
     pub(crate) name: String,
-    /// Where the server's identity is kept.
+    /// The directory that holds the server's identity.
     pub(crate) data_dir: PathBuf,
     pub(crate) listen: SocketAddr,
-    /// Threads that the stores are dealt over, each with a target at a port of its own: `listen`, and the ports
-    /// after it.
+    /// The number of reactor threads over which the stores are distributed. Each has a target on its own port: that of
+    /// `listen`, and the following ones.
     #[serde(default = "reactors_default")]
     pub(crate) reactors: usize,
-    /// The address others reach it at, if it differs from `listen`.
+    /// The address that clients connect to, if it differs from `listen`.
     #[serde(default)]
     pub(crate) advertise: Option<SocketAddr>,
     pub(crate) metad: Vec<Address>,
     /// Failure-domain and other labels.
     #[serde(default)]
     pub(crate) labels: BTreeMap<String, String>,
-    /// Where `/metrics` answers; absent: nowhere.
+    /// The address at which `/metrics` is served. If absent, no metrics are served.
     #[serde(default)]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// How often usage is reported and liveness shown, in milliseconds.
+    /// The interval between usage reports to metad, which also serve as heartbeats, in milliseconds.
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
-    /// Limit for bringing volumes up to date that no host uses, in bytes per second; zero is none.
+    /// The rate limit of offline resilvers, in bytes per second. Zero means no limit.
     #[serde(
         default = "resilver_bytes_per_s_max_default",
         deserialize_with = "input::size::deserialize"
     )]
     pub(crate) resilver_bytes_per_s_max: u64,
-    /// In how many days, or part of a day, each store is read once and compared with its checksums;
-    /// zero: never.
+    /// The period in which each store is read completely and verified against its checksums, in days. Fractions are
+    /// allowed, and zero disables the scrub.
     #[serde(default = "scrub_days_default")]
     pub(crate) scrub_days: f64,
-    /// Limit for that, for each store, in bytes per second.
+    /// The rate limit of the scrub for each store, in bytes per second.
     #[serde(
         default = "scrub_bytes_per_s_max_default",
         deserialize_with = "input::size::deserialize"
     )]
     pub(crate) scrub_bytes_per_s_max: u64,
-    /// How long to look for answers before sleeping while there is IO, in microseconds; zero: sleep
-    /// at once.
+    /// How long a reactor with active IO polls for completions before it sleeps, in microseconds. Zero disables
+    /// polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
     /// Whether stores on files return freed space to their file system.
@@ -75,7 +75,7 @@ const fn report_interval_ms_default() -> u64 {
     5_000
 }
 
-/// A 10 Gbit/s port keeps most of its bandwidth for hosts, and 1 TiB takes 4.7 hours.
+/// At this rate a 10 Gbit/s port keeps most of its bandwidth for hosts, and 1 TiB takes 4.7 hours.
 const fn resilver_bytes_per_s_max_default() -> u64 {
     64 << 20
 }
@@ -84,24 +84,24 @@ const fn scrub_days_default() -> f64 {
     7.0
 }
 
-/// Longer than that a scrub would hardly find anything in time.
+/// A longer period would rarely find corruption in time.
 const SCRUB_DAYS_MAX: f64 = 3_650.0;
 
-/// A small part of what any disk does; 4.6 TiB in a week.
+/// This rate is a small fraction of any disk's throughput, and covers 4.6 TiB in a week.
 const fn scrub_bytes_per_s_max_default() -> u64 {
     8 << 20
 }
 
-/// Slower than that a scrub would never see its end.
+/// A slower scrub would practically never finish.
 const SCRUB_BYTES_PER_S_MIN: u64 = 64 << 10;
 
-/// Stores of one storaged: their device operations fit into one ring of the kernel.
+/// The maximum number of stores of one storaged. Their device operations must fit into one io_uring.
 const STORES_MAX: usize = 100;
 
-/// Reactors of one storaged: each takes a core when it is busy, and memory always.
+/// The maximum number of reactors of one storaged. Each uses a core when it is busy, and memory at all times.
 const REACTORS_MAX: usize = 64;
 
-/// Slower than that a volume would look as if it did not move.
+/// A slower resilver would appear to make no progress.
 const RESILVER_BYTES_PER_S_MIN: u64 = 1 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -115,7 +115,7 @@ pub(crate) struct StoreConfig {
 }
 
 impl StoragedConfig {
-    /// metad would refuse to register the server with invalid labels.
+    /// Checks the labels, because metad would refuse to register a server with invalid ones.
     fn check_labels(&self) -> Result<(), Senseless> {
         let checked = check_labels_of("the server", &self.labels);
         checked.map_err(|refusal| {
@@ -160,10 +160,10 @@ impl StoragedConfig {
     }
 }
 
-/// The address of a reactor, if that of the first one is known: the next port for each.
+/// Returns the address of a reactor, given that of the first one. Reactors use consecutive ports.
 pub(crate) fn address_of(first: SocketAddr, reactor: usize) -> SocketAddr {
     let port = match first.port() {
-        0 => 0, // any free one
+        0 => 0, // any free port
         port => port.saturating_add(u16::try_from(reactor).unwrap_or(u16::MAX)),
     };
     SocketAddr::new(first.ip(), port)
@@ -347,7 +347,7 @@ mod test {
     }
 
     #[test]
-    fn nobody_looks_for_answers_for_ever() {
+    fn the_spin_time_is_limited() {
         let config = |us: u32| parse(&format!("spin_us = {us}\n{GOOD}"));
         config(0).check().unwrap();
         config(1000).check().unwrap();
@@ -355,7 +355,7 @@ mod test {
     }
 
     #[test]
-    fn a_resilver_that_would_hardly_move_is_refused() {
+    fn a_resilver_rate_below_the_minimum_is_refused() {
         let config = |rate: u64| parse(&format!("resilver_bytes_per_s_max = {rate}\n{GOOD}"));
         let error = config(1_000_000).check().unwrap_err();
         assert_eq!(error.key, "resilver_bytes_per_s_max");

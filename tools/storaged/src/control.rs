@@ -1,4 +1,5 @@
-//! The control thread: runs the [`Server`], which decides, between metad, the reactor and the devices.
+//! The control thread. It runs the [`Server`] state machine and connects it to metad, the reactors and the device
+//! probes.
 
 use crate::bridge::{MaintenanceReceiver, NewsReceiver, Reactors};
 use crate::config::{StoragedConfig, address_of};
@@ -31,20 +32,20 @@ struct Control {
     reactors: Reactors,
     news: NewsReceiver,
     server: Server,
-    /// The server's time begins here.
+    /// The origin of the state machine's clock.
     began: Instant,
-    /// What looks at devices and questions to metad end with: there are a few of them for each store.
+    /// Carries the results of device probes and of requests to metad. There are only a few for each store.
     ends: (UnboundedSender<Event>, UnboundedReceiver<Event>),
     reports: Reports,
     instant_restores: InstantRestores,
-    /// Where the first target listens.
+    /// The address of the first reactor's target.
     address: Option<SocketAddr>,
-    /// As the service manager knows it.
+    /// The status last sent to the service manager.
     status: String,
 }
 
-/// Runs until the reactor threads are gone; on a local set.
-/// Fails where waiting does not help: metad refuses this server, the data directory cannot be read.
+/// Runs until the reactor threads have exited. It must be called on a `LocalSet`. It fails only if retrying cannot
+/// help, for example if metad refuses this server or the data directory is unreadable.
 pub(crate) async fn run(
     (config, mut identity, buckets): (StoragedConfig, Identity, PathBuf),
     reactors: Reactors,
@@ -98,7 +99,7 @@ pub(crate) async fn run(
     }
 }
 
-/// A data directory that has joined a cluster serves it without asking metad.
+/// Returns the cluster's UUID. metad is asked only if the data directory has not joined a cluster yet.
 async fn learn_cluster(
     client: &MetadClient,
     identity: &mut Identity,
@@ -122,7 +123,7 @@ async fn learn_cluster(
 }
 
 impl Control {
-    /// What the server is to hear next; `None`: the reactors are gone.
+    /// Waits for the next event for the state machine. Returns `None` once the reactors have exited.
     async fn next(&mut self) -> Option<Event> {
         loop {
             let due = self.server.next_due();
@@ -144,7 +145,7 @@ impl Control {
         }
     }
 
-    /// Takes in what is not for the server; gives back what is.
+    /// Converts a reactor's event into one for the state machine, or handles it here and returns `None`.
     fn event_of(&mut self, reactor: usize, news: News) -> Option<Event> {
         match news {
             News::Store(index, news) => Some(Event::Store(index, news)),
@@ -168,7 +169,8 @@ impl Control {
         }
     }
 
-    /// How metad is to know this server, with the address of a reactor that listens there.
+    /// Builds the server's registration for metad, with the advertised address of the reactor that listens at
+    /// `listening`.
     fn introduction(&self, reactor: usize, listening: SocketAddr) -> NewServer {
         let address = match self.config.advertise {
             Some(advertise) if advertise.port() == 0 => {
@@ -187,7 +189,7 @@ impl Control {
         }
     }
 
-    /// Lets the server decide, and carries out what it wants.
+    /// Passes an event to the state machine and carries out its effects.
     async fn step(&mut self, event: Event) -> Result<()> {
         let elapsed_ns = self.began.elapsed().as_nanos();
         let now = Moment(u64::try_from(elapsed_ns).expect("up for less than 585 years"));
@@ -213,7 +215,7 @@ impl Control {
                     let (client, ends) = (self.client.clone(), self.ends.0.clone());
                     tokio::task::spawn_local(async move {
                         let answer = clerk::ask(&client, &question).await;
-                        // Control is gone only when the program ends.
+                        // The receiver is gone only when the program exits.
                         ends.send(Event::Answer(answer)).ok();
                     });
                 }
@@ -233,7 +235,7 @@ impl Control {
         Ok(())
     }
 
-    /// Tells the service manager how many stores serve, since hosts can connect.
+    /// Tells the service manager how many stores are in service, once hosts can connect.
     fn notify(&mut self) {
         let Some(address) = self.address else { return };
         let (serving, all) = (self.server.serving(), self.config.stores.len());
@@ -246,7 +248,7 @@ impl Control {
         self.status = status;
     }
 
-    /// Follows what metad wants and reports, until the reactor is gone.
+    /// Watches the desired state and sends reports to metad, until the reactors have exited.
     async fn follow(&mut self, server: ServerId, maintenance: MaintenanceReceiver) -> Result<()> {
         let reporter = self.client.reporter(Reporter::Server(server));
         let every = Duration::from_millis(self.config.report_interval_ms);
@@ -307,7 +309,7 @@ impl Control {
         });
     }
 
-    /// Lets people read something of a volume among the events.
+    /// Adds a message about a volume to the cluster's event log.
     fn note(&self, volume: VolumeId, text: String) {
         let client = self.client.clone();
         let subject = Subject::Volume(volume);
@@ -318,7 +320,7 @@ impl Control {
         });
     }
 
-    /// Asks metad who has slices of a volume, for healing a block of it.
+    /// Asks metad for the replicas of a volume, so that one of its blocks can be healed.
     fn find_replicas(&self, volume: VolumeId) {
         let (client, reactors) = (self.client.clone(), self.reactors.clone());
         tokio::task::spawn_local(async move {
@@ -332,7 +334,7 @@ impl Control {
     }
 }
 
-/// The slices of a volume; `None`: there is no such volume.
+/// Returns the slices of a volume, or `None` if the volume does not exist.
 async fn replicas(client: &MetadClient, volume: VolumeId) -> Result<Option<Replicas>, MetadError> {
     let named = |name: String| Filter { name, version: 0 };
     let found = client.volumes(named(volume.to_string())).await?.list;

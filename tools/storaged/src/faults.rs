@@ -1,11 +1,12 @@
-//! What a fault is called on the wire. One table; a new fault does not compile until it is here.
+//! Maps store errors to NVMe status codes. The match is exhaustive, so a new error does not compile until it is listed
+//! here.
 
 use nvmf::proto::controller::limits::DEALLOCATE_BLOCKS_MAX;
 use nvmf::proto::status::Status;
 use slice::wire::Malformed;
 use store::StoreFault;
 
-// What the target tells hosts is what a store takes.
+// The limit that the target advertises to hosts must be the one that a store accepts.
 const _: () = assert!(DEALLOCATE_BLOCKS_MAX == store::limits::ZERO_BLOCKS_MAX);
 
 pub(crate) fn status_of(fault: &StoreFault) -> Status {
@@ -30,22 +31,22 @@ pub(crate) fn status_of(fault: &StoreFault) -> Status {
         | StoreFault::TooManyLost { .. }
         | StoreFault::TooManySnapshots { .. } => Status::CAPACITY_EXCEEDED,
         StoreFault::Lost { .. } => Status::BLOCK_LOST,
-        // The client reads another replica and writes this one again: so for rotten blocks, too.
+        // After a read error the client reads another replica and rewrites this one. Corrupt blocks need the same.
         StoreFault::Medium { what: "read", .. } | StoreFault::Rotten { .. } => {
             Status::UNRECOVERED_READ
         }
         StoreFault::Awaited { .. } => Status::BLOCK_AWAITED,
         StoreFault::Medium { .. } => Status::WRITE_FAULT,
-        // Answered with what it says.
+        // The reply to a growth request carries the details of this error.
         StoreFault::Growth(_) => Status::INVALID_FIELD,
         StoreFault::Busy { .. } | StoreFault::NoBuffer => Status::COMMAND_INTERRUPTED,
         StoreFault::Open(_) => Status::STORE_FAULTED,
-        // It comes back: until then its path is down, as if its server were.
+        // The store will return. Until then its path is down, as if the server were offline.
         StoreFault::Stopping | StoreFault::Poisoned { .. } => Status::PATH_INACCESSIBLE,
     }
 }
 
-/// The NVMe status for a vendor command that cannot be read.
+/// Returns the NVMe status for a vendor command that cannot be decoded.
 pub(crate) const fn status_of_malformed(malformed: Malformed) -> Status {
     match malformed {
         Malformed::Version => Status::PROTOCOL_VERSION,
@@ -75,7 +76,7 @@ mod test {
     }
 
     #[test]
-    fn media_faults_tell_reads_from_writes() {
+    fn media_faults_distinguish_reads_from_writes() {
         let medium = |what| StoreFault::Medium {
             what,
             nsid: Nsid(1),
@@ -98,7 +99,7 @@ mod test {
     }
 
     #[test]
-    fn only_what_may_pass_is_retryable() {
+    fn only_transient_faults_are_retryable() {
         assert!(!status_of(&StoreFault::Busy { max: 1 }).dnr);
         assert!(status_of(&StoreFault::NoSpace { needed: 1, free: 0 }).dnr);
     }

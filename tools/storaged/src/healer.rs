@@ -1,6 +1,7 @@
-//! Carries out what [`Healing`] decides, on the reactor: looks at blocks of the stores here, reads them
-//! from other storageds as one of their hosts, hands what came to the stores. One association at a time,
-//! and none while there is nothing to heal.
+//! Performs the IO for the repair of corrupt blocks, as [`Healing`] directs. It runs on the reactor.
+//!
+//! It rereads the local block, fetches a copy from another storaged over NVMe/TCP, and passes the copy to the local
+//! store. It keeps at most one association open, and none while there is nothing to heal.
 
 use crate::healing::{End, Fetched, Finder, Healing, Place, Replica, Replicas, Step};
 use crate::namespaces::{Found, HealAnswer, Slices};
@@ -13,13 +14,13 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use uuid::Uuid;
 
-/// Room of the timer.
+/// The completion owner for the healer's timer.
 pub(crate) const ROOM_HEALER: u8 = 6;
-/// Room of its associations.
+/// The completion owner for the healer's associations.
 pub(crate) const ROOM_HEALER_INITIATOR: u8 = 7;
 
 const TIMER: Token = Token::of(ROOM_HEALER);
-/// An association that is not needed for so long is let go.
+/// The association is closed if no work is due within this time.
 const IDLE_MS: u64 = 2_000;
 
 #[derive(Debug)]
@@ -36,17 +37,17 @@ pub struct Healer {
     initiator: Initiator,
     events: Vec<InitiatorEvent>,
     link: Option<Link>,
-    /// To be read from the link as soon as it is ready.
+    /// The block to fetch as soon as the association is ready.
     wanted: Option<(Place, Replica)>,
-    /// What was read.
+    /// The fetched block, until it is passed to the store.
     fetched: Option<Buf>,
     timer: Option<(TimerId, u64)>,
-    /// Volumes whose slices metad is to name.
+    /// The volumes whose replicas must be looked up in metad.
     asked: VecDeque<VolumeId>,
 }
 
 impl Healer {
-    /// Nothing is found yet. `server` is the identity under which others know this server.
+    /// Creates an idle healer. `server` is the identity with which this server connects to others.
     pub fn new(server: Uuid) -> Self {
         let host_nqn = storaged_host_nqn(server);
         let config = initiator::Config::new(ROOM_HEALER_INITIATOR, host_nqn, *server.as_bytes());
@@ -62,7 +63,7 @@ impl Healer {
         }
     }
 
-    /// What is known and was done.
+    /// Returns the state machine, with its findings and counters.
     pub const fn healing(&self) -> &Healing {
         &self.machine
     }
@@ -101,7 +102,7 @@ impl Healer {
         self.initiator.on_turn_end(io);
     }
 
-    /// What the stores have found and answered. Volumes that metad is to be asked for come out.
+    /// Processes the stores' findings and answers. Returns a volume whose replicas must be looked up in metad, if any.
     pub(crate) fn settle(&mut self, io: &mut dyn Driver, slices: &mut Slices) -> Option<VolumeId> {
         for found in slices.take_found() {
             self.on_found(io, &found);
@@ -195,7 +196,7 @@ impl Healer {
         None
     }
 
-    /// Sends what is wanted, if the link is ready.
+    /// Sends the pending read, if the association is ready.
     fn send(&mut self, io: &mut dyn Driver) -> Option<Step> {
         let link = self.link.as_ref().filter(|link| link.ready)?;
         let (place, replica) = self.wanted.take()?;
@@ -231,7 +232,7 @@ impl Healer {
                     None => None,
                 }
             }
-            // Of one that was let go, or nothing that is asked for here.
+            // The event belongs to an association that was closed, or is of no interest here.
             InitiatorEvent::Ready { .. }
             | InitiatorEvent::Done { .. }
             | InitiatorEvent::Lost { .. }
@@ -262,7 +263,7 @@ impl Healer {
         self.machine.on_fetched(now(io), fetched)
     }
 
-    /// Arms the timer for what comes next; lets an association go that is not needed soon.
+    /// Arms the timer for the next deadline, and closes the association if it is not needed soon.
     fn rest(&mut self, io: &mut dyn Driver) {
         let due = self.machine.next_deadline();
         let soon = now(io).plus_ms(IDLE_MS);

@@ -1,6 +1,7 @@
-//! Which spoiled block of this server's stores is healed next, and from whom (ADR 0011). Decides; reads,
-//! asks and writes nothing by itself. One block at a time: that is the limit of reads in flight and, with
-//! a pause after each, of the rate.
+//! Decides which corrupt block of this server's stores is repaired next, and from which replica (ADR 0011). This module
+//! performs no IO; `healer.rs` does.
+//!
+//! One block is healed at a time, which limits the reads in flight. A pause after each block limits the rate.
 //!
 //! ```text
 //! idle --Look--> looking --spoiled: Ask--> asking --replicas: Fetch--> fetching --bytes: Offer--> offering
@@ -10,8 +11,8 @@
 //!                 struck                  a pause                       a pause                  struck
 //! ```
 //!
-//! A finding is struck only when the block is good, or nobody's any more. What cannot be healed stays, and
-//! is tried again after pauses that grow.
+//! A *finding* is a block that is known to be corrupt. It is removed ("struck") only when the block is intact again or
+//! no longer in use. A block that cannot be healed is retried with exponential backoff.
 
 use shardmap::map::Shape;
 use shardmap::units::{Generation, Lba, Moment, Nsid, VolumeId};
@@ -19,26 +20,26 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use store::{Healed, Rot};
 
-/// Findings that are remembered, per store. What is found beyond is found again by the next scrub.
+/// The maximum number of corrupt blocks that are remembered per store. The next scrub finds any others again.
 pub const FINDINGS_MAX: usize = 1024;
-/// How long a block that a host's read has found is left to the host, which writes it again if it can.
+/// How long healing waits after a host's read has found a corrupt block, because the host rewrites the block if it can.
 pub const LEFT_TO_HOST_MS: u64 = 10_000;
-/// First and longest pause after a block could not be healed.
+/// The first and the longest delay before a failed repair is retried.
 const PAUSE_MS: (u64, u64) = (5_000, 300_000);
-/// Pause between two blocks: two hundred in a second.
+/// The pause between two blocks, which limits healing to 200 blocks per second.
 const PACE_MS: u64 = 5;
-/// How long an answer of control is waited for.
+/// The timeout for the control thread's lookup of a volume's replicas.
 const ANSWER_MS: u64 = 60_000;
-/// How long what metad said of a volume's slices is good for.
+/// How long the list of a volume's replicas is cached.
 const REPLICAS_AGE_MS: u64 = 30_000;
 
-/// Where a block is: of which store by its place in the configuration, and what of it.
+/// The location of a block on this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Store, by its place in the configuration.
+    /// The index of the store in the configuration.
     pub store_index: usize,
     pub nsid: Nsid,
-    /// The generation that wrote it, or one that shows it.
+    /// The generation that wrote the block, or one in which it is visible.
     pub generation: Generation,
     pub lba: Lba,
 }
@@ -46,11 +47,11 @@ pub struct Place {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replica {
     pub nsid: Nsid,
-    /// Its seat.
+    /// The position of the slice, which determines the shards that it holds.
     pub position: u16,
-    /// How its shards are dealt.
+    /// The shard layout of its replica set.
     pub shape: Shape,
-    /// Where its storaged is.
+    /// The address of its storaged.
     pub address: SocketAddr,
     pub subsystem_nqn: String,
 }
@@ -58,80 +59,80 @@ pub struct Replica {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replicas {
     pub shape: Shape,
-    /// All of them, in the order in which they are asked.
+    /// All slices of the volume, in the order in which they are tried.
     pub slices: Vec<Replica>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Read the block here; [`Healing::on_looked`].
+    /// Reread the local block, then call [`Healing::on_looked`].
     Look(Place),
-    /// Ask metad for the volume's slices; [`Healing::on_replicas`].
+    /// Ask metad for the volume's slices, then call [`Healing::on_replicas`].
     Ask(VolumeId),
-    /// Read the block there; [`Healing::on_fetched`].
+    /// Read the block from this replica, then call [`Healing::on_fetched`].
     Fetch(Place, Replica),
-    /// Hand what was read there to the store here; [`Healing::on_offered`].
+    /// Pass the fetched block to the local store, then call [`Healing::on_offered`].
     Offer(Place),
 }
 
-/// What a look at a block has shown.
+/// The result of rereading the local block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Looked {
-    /// It is what was written, or nobody knows otherwise.
+    /// The block matches its checksum, or has no known checksum.
     Sound,
-    /// It is not, or cannot be read.
+    /// The block is corrupt or unreadable.
     Spoiled,
-    /// The slice or its block is not there any more.
+    /// The slice or the block no longer exists.
     Gone,
-    /// Not now: no memory, a store that stops or is busy.
+    /// The block cannot be read now, because there is no buffer or the store is stopping or busy.
     Later,
 }
 
-/// How a read of another replica ended.
+/// The result of reading the block from another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fetched {
-    /// Its bytes are here.
+    /// The data was received.
     Here,
-    /// It has none to give.
+    /// The replica cannot supply the block.
     Refused,
-    /// It does not answer.
+    /// The replica does not respond.
     Away,
 }
 
-/// What became of a finding, for the log.
+/// The outcome for a corrupt block, for the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It was written again.
+    /// The block was rewritten from another replica.
     Healed,
-    /// Somebody else has written it.
+    /// Another write has already replaced the corrupt data.
     Sound,
-    /// Nobody has it any more.
+    /// The block is no longer in use.
     Gone,
-    /// It stays, for this reason.
+    /// The block remains corrupt, for this reason.
     Stays(&'static str),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finder {
     Scrub,
-    /// Somebody's read.
+    /// A client's read.
     Read,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HealCounters {
     pub found: u64,
-    /// Blocks found that did not fit, to be found again.
+    /// Corrupt blocks that exceeded the limit and must be found again.
     pub not_remembered: u64,
     /// Blocks healed from another replica.
     pub healed: u64,
-    /// Blocks that somebody else had made good, or given up.
+    /// Corrupt blocks that needed no repair, because they had been overwritten or freed.
     pub moot: u64,
-    /// Replicas that had something else than what was written here.
+    /// Fetched copies that did not match the local checksum.
     pub other_content: u64,
-    /// Replicas that did not answer or refused.
+    /// Fetches that a replica refused or did not answer.
     pub unread: u64,
-    /// Times that a block could not be healed.
+    /// Failed attempts to heal a block.
     pub failed: u64,
 }
 
@@ -156,7 +157,7 @@ struct Work {
     place: Place,
     stage: Stage,
     since: Moment,
-    /// How many of the slices were asked, and whether any of them answered.
+    /// The number of slices that were tried or skipped. `answered` says whether any of them returned data.
     asked: usize,
     answered: bool,
 }
@@ -171,9 +172,9 @@ struct Known {
 #[derive(Debug, Default)]
 pub struct Healing {
     findings: BTreeMap<Place, Finding>,
-    /// How many of each store.
+    /// The number of findings on each store.
     counts: BTreeMap<usize, usize>,
-    /// When the first of them may be tried: looking at the clock is all that most turns cost.
+    /// When the earliest finding may be tried. It is cached so that most reactor iterations only compare the time.
     due: Option<Moment>,
     work: Option<Work>,
     known: Option<Known>,
@@ -183,7 +184,7 @@ pub struct Healing {
 }
 
 impl Healing {
-    /// A block is not what was written there. True if that is news.
+    /// Records a corrupt block. Returns true if it was added, and false if it was known or the limit is reached.
     pub fn on_found(&mut self, now: Moment, store_index: usize, rot: &Rot, by: Finder) -> bool {
         let place = Place {
             store_index,
@@ -215,7 +216,7 @@ impl Healing {
         true
     }
 
-    /// How many blocks of a store are known to be spoiled.
+    /// Returns the number of blocks of a store that are known to be corrupt.
     pub fn findings_of(&self, store_index: usize) -> usize {
         self.counts.get(&store_index).copied().unwrap_or(0)
     }
@@ -229,17 +230,17 @@ impl Healing {
         self.counters
     }
 
-    /// What became of findings since this was last asked.
+    /// Takes the outcomes since the last call.
     pub fn take_ends(&mut self) -> Vec<(Place, VolumeId, End)> {
         std::mem::take(&mut self.ends)
     }
 
-    /// Whether a block is at work.
+    /// Returns whether a repair is in progress.
     pub const fn is_working(&self) -> bool {
         self.work.is_some()
     }
 
-    /// Time has passed, or something was found.
+    /// Starts the next repair that is due, or times out the lookup of replicas. Call it after a new finding too.
     pub fn on_time(&mut self, now: Moment) -> Option<Step> {
         match &self.work {
             None => self.next(now),
@@ -250,7 +251,7 @@ impl Healing {
         }
     }
 
-    /// When [`Self::on_time`] has something to do.
+    /// Returns when [`Self::on_time`] must be called next.
     pub fn next_deadline(&self) -> Option<Moment> {
         match &self.work {
             None => self.due,
@@ -259,7 +260,7 @@ impl Healing {
         }
     }
 
-    /// The block was read here.
+    /// Handles the result of rereading the local block.
     pub fn on_looked(&mut self, now: Moment, looked: Looked) -> Option<Step> {
         let place = self.at(Stage::Looking)?;
         match looked {
@@ -280,7 +281,7 @@ impl Healing {
         }
     }
 
-    /// metad's answer; `None`: there is no such volume, or metad does not answer.
+    /// Handles metad's list of replicas. `None` means that the volume does not exist or that metad did not answer.
     pub fn on_replicas(
         &mut self,
         now: Moment,
@@ -289,7 +290,7 @@ impl Healing {
     ) -> Option<Step> {
         let place = self.at(Stage::Asking)?;
         if self.findings[&place].volume != volume {
-            return None; // an answer that was given up
+            return None; // the answer to a lookup that has timed out
         }
         let Some(replicas) = replicas else {
             return self.postpone(now, "metad does not say who has the volume");
@@ -302,7 +303,7 @@ impl Healing {
         self.fetch(now)
     }
 
-    /// The other replica was read.
+    /// Handles the result of reading another replica.
     pub fn on_fetched(&mut self, now: Moment, fetched: Fetched) -> Option<Step> {
         let place = self.at(Stage::Fetching)?;
         match fetched {
@@ -317,7 +318,7 @@ impl Healing {
         }
     }
 
-    /// The store has looked at the bytes; `None`: it could not, or its device does not take them.
+    /// Handles the store's verdict on the fetched data. `None` means that the store could not check or write it.
     pub fn on_offered(&mut self, now: Moment, healed: Option<Healed>) -> Option<Step> {
         self.at(Stage::Offering)?;
         match healed {
@@ -345,7 +346,7 @@ impl Healing {
         (work.stage, work.since) = (stage, now);
     }
 
-    /// The next replica that has the block's shard.
+    /// Fetches from the next replica that holds the block's shard, or postpones the repair if none is left.
     fn fetch(&mut self, now: Moment) -> Option<Step> {
         let (work, known) = (self.work.as_mut()?, self.known.as_ref()?);
         let place = work.place;
@@ -379,7 +380,7 @@ impl Healing {
         self.rest(now)
     }
 
-    /// The block stays, and is tried again.
+    /// Keeps the finding and schedules a retry with backoff.
     fn postpone(&mut self, now: Moment, why: &'static str) -> Option<Step> {
         let work = self.work.take().expect("a block is at work");
         let finding = self.findings.get_mut(&work.place).expect("not struck yet");
@@ -400,7 +401,7 @@ impl Healing {
         self.next(now)
     }
 
-    /// The block that has waited longest, if none is at work.
+    /// Starts the repair of the block that has waited longest, unless a repair is in progress.
     fn next(&mut self, now: Moment) -> Option<Step> {
         if self.work.is_some() || self.due.is_none_or(|due| now < due) {
             return None;

@@ -1,4 +1,4 @@
-//! What the slices of this server hold, counted now and then: metad has to know which stores have room for which.
+//! Periodically counts the space that each slice uses. metad needs it to decide which stores have capacity for a slice.
 
 use crate::bridge::Reactors;
 use control_api::HeldSlice;
@@ -13,10 +13,10 @@ use std::time::Duration;
 use storaged::Fill;
 use store::Spot;
 
-/// From one step to the next: data comes first.
+/// The pause between two counting steps, which gives priority to IO.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Of each store, the slices that hold most.
+/// The largest slices of each store.
 #[derive(Clone, Debug)]
 pub(crate) struct Holdings(Rc<RefCell<Vec<Vec<HeldSlice>>>>);
 
@@ -29,7 +29,7 @@ impl Holdings {
         self.0.borrow()[store_index].clone()
     }
 
-    /// Counts, `every` so often, what stores hold that have changed. Of one that is not open, the last count stays.
+    /// Recounts, at the interval `every`, the stores whose usage has changed. A closed store keeps its last count.
     pub(crate) async fn count(self, reactors: Reactors, fills: Arc<[Fill]>, every: Duration) {
         let mut counted = vec![None; fills.len()];
         loop {
@@ -48,7 +48,7 @@ impl Holdings {
     }
 }
 
-/// Bytes by slice; `None`: the store is not open.
+/// Returns the bytes that each slice uses, or `None` if the store is not open.
 async fn held_on(reactors: &Reactors, store_index: usize) -> Option<BTreeMap<Nsid, u64>> {
     let mut all: BTreeMap<Nsid, u64> = BTreeMap::new();
     let mut from = Spot::default();

@@ -1,5 +1,6 @@
-//! The volumes that this server brings up to date, on its reactor: the replication client of a
-//! volume that no host uses (ADR 0006). Reaches its own slices over the network like all others.
+//! Runs offline resilvers on the reactor (ADR 0006). storaged attaches a volume that no host uses and acts as its
+//! replication client, to resilver it, complete a snapshot or roll it back. It reaches its own slices over the network,
+//! like all others.
 
 use crate::maintenance::{Ending, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
 use crate::orders::MaintenanceNews;
@@ -17,11 +18,11 @@ use volume::{
     Volumes, VolumesConfig, explain_attach,
 };
 
-/// Room of the volumes' timers.
+/// The completion owner for the volumes' timers.
 pub const ROOM_VOLUMES: u8 = 4;
-/// Room of their associations.
+/// The completion owner for the volumes' associations.
 pub const ROOM_INITIATOR: u8 = 5;
-/// Large arena slots that copies of the volumes at work may hold; serving must not lack them.
+/// The large arena slots that copies for these volumes may hold. They are added to the arena so that hosts lack none.
 pub const COPY_SLOTS: usize = (1 + RETRIED_AT_A_TIME) * COPIES_MAX
     + (2 + SNAPSHOTS_AT_A_TIME) * RECONCILE_COPIES_MAX
     + roller::SLOTS;
@@ -29,8 +30,8 @@ pub const COPY_SLOTS: usize = (1 + RETRIED_AT_A_TIME) * COPIES_MAX
 /// How long a storaged waits for the members of a volume when it opens it, in milliseconds.
 const ATTACH_WAIT_MS: u64 = 10_000;
 
-/// The options of a volume that no host uses: offline members are waited for, and copies are rate-limited. A rollback
-/// continues without offline members. So does a pending snapshot, after the same wait as on a host (rule H3).
+/// Returns the options of a volume that no host uses: offline members are waited for, and copies are rate-limited. A
+/// rollback continues without offline members. So does a pending snapshot, after the same wait as on a host (rule H3).
 pub fn options(resilver_bytes_per_s_max: u64, grant: &control_state::AttachGrant) -> VolumeOptions {
     let is_for_snapshot =
         grant.verified && grant.rollback.is_none() && grant.generations.pending().is_some();
@@ -52,29 +53,29 @@ pub fn options(resilver_bytes_per_s_max: u64, grant: &control_state::AttachGrant
 pub struct MaintenanceCounters {
     pub begun: u64,
     pub let_go: u64,
-    /// Volumes that somebody else took meanwhile.
+    /// Volumes that another holder took over.
     pub fenced: u64,
     pub failed: u64,
-    /// Replicas brought up to date.
+    /// Replicas that were resilvered.
     pub resilvers: u64,
     pub resilvered_bytes: u64,
     pub rollbacks: u64,
 }
 
-/// The volumes that are here to be brought up to date.
+/// The volumes that this server has attached for an offline resilver, a snapshot or a rollback.
 #[derive(Debug)]
 pub struct Hosting {
     volumes: Volumes,
     events: Vec<VolumeEvent>,
     news: Vec<MaintenanceNews>,
     roller: Roller,
-    /// How volumes that are on their way out end, other than in order.
+    /// The failure to report for each volume that is being detached after an error.
     failed: BTreeMap<VolumeId, Ending>,
     counters: MaintenanceCounters,
 }
 
 impl Hosting {
-    /// Nothing is here yet. `server` is the identity under which others know this server.
+    /// Creates the client with no volumes. `server` is the identity with which this server connects to the stores.
     pub fn new(server: Uuid) -> Self {
         let host_nqn = storaged_host_nqn(server);
         let (seed, _) = server.as_u64_pair();
@@ -97,7 +98,7 @@ impl Hosting {
         self.counters
     }
 
-    /// Volumes that are here to be brought up to date.
+    /// Lists the attached volumes, without the snapshot views that rollbacks use.
     pub fn list(&self) -> impl Iterator<Item = VolumeId> + '_ {
         self.volumes.list().filter(|id| !self.roller.has_view(*id))
     }
@@ -121,7 +122,8 @@ impl Hosting {
         }
     }
 
-    /// What is being rolled back is let go at once: its writes may be held for as long as a store is away.
+    /// Detaches a volume. One with an unfinished rollback is abandoned at once, because its writes may be held for as
+    /// long as a store is offline.
     pub(crate) fn let_go(&mut self, io: &mut dyn Driver, volume: VolumeId) {
         if self.roller.end(io, &mut self.volumes, volume) {
             return self.abandon(io, volume, "not rolled back yet".into());
@@ -138,8 +140,8 @@ impl Hosting {
         }
     }
 
-    /// One that has been let go meanwhile needs none. One that is rolled back is not told of a snapshot that
-    /// was made for another rollback: it would complete it and write on.
+    /// Passes metad's generations to a volume, if it is still attached. A volume that is being rolled back is not told
+    /// of a snapshot that was taken for another rollback, because it would complete that snapshot and continue writing.
     pub(crate) fn set_generations(
         &mut self,
         io: &mut dyn Driver,
@@ -164,7 +166,7 @@ impl Hosting {
 
     pub(crate) fn on_turn_end(&mut self, io: &mut dyn Driver) {
         self.roller.retry(io, &mut self.volumes);
-        // What an event brings may give the volumes more to send; nothing may be left unsent.
+        // Handling an event may give the volumes more to send, and nothing may be left unsent.
         loop {
             self.volumes.on_turn_end(io, &mut self.events);
             if self.events.is_empty() {
@@ -221,7 +223,7 @@ impl Hosting {
         };
         match event {
             VolumeEvent::HostDone { .. } => unreachable!("only the roller asks for anything here"),
-            VolumeEvent::Remember { .. } => {} // no device outlives us
+            VolumeEvent::Remember { .. } => {} // there is no device to take over
             VolumeEvent::Attached { volume } => {
                 self.news
                     .push(MaintenanceNews::Changed { volume, what: None });

@@ -23,12 +23,13 @@ use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, LocalSet};
 
-/// Reads of hosts that may wait for the restore of one slice. Further ones are dropped, and the hosts repeat them.
+/// The maximum number of host reads that are queued for the restore of one slice. Further ones are dropped, and the
+/// hosts repeat them.
 const READS_MAX: usize = 1024;
-/// The pause before an operation is repeated that a busy store has refused.
+/// The delay before an operation that a busy store has refused is retried.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The directory of the bucket files, which is beside the daemon's configuration file.
+/// Returns the directory of the bucket files, which is next to the daemon's configuration file.
 pub(crate) fn buckets_beside(config: &Path) -> PathBuf {
     config.parent().unwrap_or(Path::new(".")).join("buckets")
 }
@@ -69,7 +70,7 @@ impl InstantRestores {
         Ok(())
     }
 
-    /// A host is waiting for these blocks.
+    /// Asks the restore to fetch these blocks first, because a host is waiting for them.
     pub(crate) fn prioritize(&self, nsid: Nsid, range: BlockRange) {
         self.send(Message::Read(nsid, range));
     }
@@ -101,7 +102,7 @@ impl InstantRestores {
         self.statuses.reports(unix_ms())
     }
 
-    /// The texts of the events that have not been raised yet.
+    /// Takes the texts of the events that have not been raised yet.
     pub(crate) fn take_events(&self) -> Vec<(VolumeId, String)> {
         let server = &self.server_name;
         let events = self.statuses.take_events().into_iter();
@@ -110,7 +111,7 @@ impl InstantRestores {
             .collect()
     }
 
-    /// The problems that keep volumes on a store from being restored.
+    /// Returns the problems that keep volumes on a store from being restored.
     pub(crate) fn problems(&self, store: StoreId) -> Vec<NotRestored> {
         let mut problems = self.statuses.problems(store, unix_ms());
         for problem in &mut problems {

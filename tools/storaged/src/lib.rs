@@ -1,10 +1,9 @@
-//! What storaged runs on its reactor: stores shown as NVMe namespaces, volumes that are brought up to
-//! date because no host uses them, and the app that routes completions between the target, the
-//! stores, the volumes and control.
+//! The part of storaged that runs on a reactor. It presents stores as NVMe namespaces, heals corrupt blocks, and runs
+//! offline resilvers and rollbacks of volumes that no host uses.
 //!
-//! The program around it adds a control thread (metad, metrics, signals); the simulator adds its
-//! own. Both talk to the app by [`Order`]s and [`News`], and let [`server::Server`] and [`Maintenance`] decide.
-//! Nothing here blocks, and nothing knows a runtime.
+//! The storaged program adds a control thread for metad, metrics and signals, and the simulator adds its own. Both
+//! exchange [`Order`]s and [`News`] with the reactor, and leave the decisions to [`server::Server`] and
+//! [`Maintenance`]. Nothing in this library blocks or depends on an async runtime.
 
 pub mod app;
 mod faults;
@@ -35,7 +34,7 @@ pub fn subsystem_nqn(server: Uuid) -> String {
     format!("nqn.2026-01.io.ublkstor:storaged:{server}")
 }
 
-/// What the target of a server says of itself.
+/// Returns the identity that a server's NVMe target reports to hosts.
 pub fn subsystem(server: Uuid) -> nvmf::proto::controller::Identity {
     let serial: String = server.simple().to_string().chars().take(20).collect();
     // The field has 8 bytes, so a suffix such as `-dev` is left out.

@@ -1,5 +1,5 @@
-//! storaged: serves stores over NVMe/TCP. One thread for control, and one or more reactors for data, which the stores are
-//! dealt over.
+//! storaged serves stores over NVMe/TCP. It has one control thread, and one or more reactor threads over which the
+//! stores are distributed.
 
 mod bridge;
 mod clerk;
@@ -37,7 +37,7 @@ use tokio::runtime;
 use tokio::task::LocalSet;
 use uuid::Uuid;
 
-/// Operations in flight that are not of stores: a receive and a send for each connection, and some.
+/// The operations in flight besides those of stores: a receive and a send for each connection, plus a margin.
 const SOCKET_OPS_MAX: u32 = 4096;
 
 fn main() -> ExitCode {
@@ -63,9 +63,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Starts the reactors, runs control, and waits for all.
+/// Starts the reactors, runs the control loop, and waits for all threads to exit.
 fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
-    // Before the first thread starts: others inherit it.
+    // Set this before the first thread starts, so that all threads inherit it.
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
         tracing::info!(%error, "PR_SET_IO_FLUSHER: memory for this storaged may have to wait for volumes of its own host; give it CAP_SYS_RESOURCE if the host uses volumes");
     }
@@ -87,7 +87,7 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     let reactors = Reactors::new(mailboxes);
     let control = run_control((config, identity, buckets), reactors, ears, fills);
     let ended = LocalSet::new().block_on(&runtime, control);
-    // However it has ended, they were asked to stop, and close their stores.
+    // However the control loop ended, the reactors were asked to stop and are closing their stores.
     for thread in threads {
         let joined = thread.join();
         joined.map_err(|_| anyhow::anyhow!("a reactor's thread panicked"))?;
@@ -95,7 +95,7 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     ended
 }
 
-/// Starts one of the reactors, with a target for the stores that are its own.
+/// Starts a reactor, with a target for the stores that are assigned to it.
 fn start_reactor(
     config: &StoragedConfig,
     (reactor, server): (usize, Uuid),
@@ -129,8 +129,8 @@ fn start_reactor(
     Ok(started)
 }
 
-/// The configured buffers are for hosts; what stores and copies keep comes on top, so that the number of stores does
-/// not matter.
+/// Sizes a reactor's ring and arena. The configured buffers are for hosts. Those that stores and copies hold are added,
+/// so that the configuration does not depend on the number of stores.
 fn ring_for(config: &StoragedConfig, reactor: usize) -> Result<UringConfig> {
     let stores = config.stores_of(reactor);
     let mut arena = config.arena.to_reactor();
@@ -138,7 +138,7 @@ fn ring_for(config: &StoragedConfig, reactor: usize) -> Result<UringConfig> {
         *slots += u32::try_from(stores * per_store)?;
     }
     if reactor == 0 {
-        // It brings volumes up to date.
+        // The first reactor runs the offline resilvers.
         let [_, _, large] = &mut arena.slot_counts;
         *large += u32::try_from(hosting::COPY_SLOTS)?;
     }
@@ -152,7 +152,7 @@ fn ring_for(config: &StoragedConfig, reactor: usize) -> Result<UringConfig> {
     })
 }
 
-/// Waits until the port is free, for a while.
+/// Waits for a limited time until the port is free.
 fn wait_for_port(listen: SocketAddr) -> Result<()> {
     let since = Instant::now();
     loop {
@@ -169,7 +169,7 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
     }
 }
 
-/// Control: metad, metrics, signals. Asks the reactors to stop in the end.
+/// Runs the control loop, the metrics server and the signal handler. Asks the reactors to stop when any of them ends.
 async fn run_control(
     us: (StoragedConfig, Identity, PathBuf),
     reactors: Reactors,
@@ -213,8 +213,8 @@ async fn run_control(
     if let Some(ended) = ended {
         return ended;
     }
-    // The reactors end when their stores are closed. What they said last is heard first, such as the lives that
-    // they ended with; but control may be waiting for a metad that is not there.
+    // The reactors exit when their stores are closed. Their last events, such as the final open IDs, are processed
+    // first. The control loop may be waiting for an unreachable metad, though, and must not delay the exit.
     tokio::select! {
         biased;
         ended = run => ended,

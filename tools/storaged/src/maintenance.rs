@@ -1,8 +1,11 @@
-//! Which volumes this server brings up to date next (ADR 0006): one at a time whose replicas are copied, and beside it
-//! what is quick or waited for; fairly, with pauses that grow where it does not succeed. Decides; asks and orders
-//! nothing by itself.
+//! Schedules the offline resilvers of this server (ADR 0006): decides which detached volumes it attaches next. This
+//! module performs no IO.
 //!
-//! Each volume goes this way:
+//! Only one volume is resilvered at a time. Snapshots and rollbacks have slots of their own, because they are quick or
+//! a user is waiting for them. The volume that has waited longest goes first, and failures are retried with exponential
+//! backoff.
+//!
+//! Each volume passes through these stages:
 //!
 //! ```text
 //! wanted --Ask--> asking --granted: Host--> here --LetGo--> leaving --TellGone--> telling --> wanted, or done
@@ -16,42 +19,45 @@ use shardmap::units::{Epoch, Generation, Moment, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use volume::{StoreState, VolumeStatus};
 
-/// How often a volume is looked at while it is here, in milliseconds.
+/// The interval at which the status of an attached volume is polled, in milliseconds.
 pub const LOOK_MS: u64 = 5_000;
-/// How long the word that a volume has ended may be on its way when it is not there any more.
+/// How long to wait for a volume's end event after the reactor has stopped listing the volume.
 const WORD_MS: u64 = 1_000;
-/// A volume that has not moved for so long is let go: what it waits for is away.
+/// A volume is released after this long without progress, because it is waiting for something that is offline.
 pub const STILL_MS: u64 = 60_000;
-/// The same, if it has never been able to open a store that is out of sync.
+/// The shorter timeout for a volume that has not been able to open any of its out-of-sync stores.
 const AWAY_MS: u64 = 10_000;
-/// The same, if only stores are still to go that it moves away from: they go at once, unless others would miss them. And if
-/// it has changed, and nothing is copied: there may be another store to copy to.
+/// The timeout for a volume that only waits for stores to leave after a move. They leave at once unless too few other
+/// replicas are in sync. It also applies to a volume that has changed and copies nothing, because it may have a new
+/// target.
 const LEAVE_MS: u64 = 5_000;
-/// After so many attempts in a row to bring a store up to date that came to nothing the volume makes room for another:
-/// the store does not take what it lacks, as one that is full.
+/// After this many consecutive failed attempts to resilver a store, the volume yields its slot to another volume. The
+/// store does not accept the missing data, for example because it is full.
 const VAIN_ATTEMPTS: u32 = 3;
-/// Volumes that are here for a snapshot at a time. It takes moments, and some buffers if hosts have ended without a
-/// detach. Those of a group that hold their writes for each other have to be here together.
+/// The maximum number of volumes that are attached for a snapshot at once. A snapshot is quick, but needs some buffers
+/// after an unclean detach. The volumes of a group snapshot hold their writes for each other, so they must be attached
+/// together.
 pub const SNAPSHOTS_AT_A_TIME: usize = 8;
-/// Volumes at a time that have made room and stay, with what is known of what their stores lack.
+/// The maximum number of volumes that stay attached after yielding their slot. They keep their record of the missing
+/// blocks.
 pub const RETRIED_AT_A_TIME: usize = 8;
-/// First and longest pause of a volume that could not be finished.
+/// The first and the longest delay before an unfinished volume is retried.
 const PAUSE_MS: (u64, u64) = (1_000, 300_000);
-/// Longest pause after metad has refused: asking costs it nothing.
+/// The longest delay after a refusal by metad. The request is cheap for metad.
 const REFUSED_PAUSE_MS_MAX: u64 = 30_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Ask metad for the volume; [`Maintenance::on_granted`] or [`Maintenance::on_refused`].
+    /// Ask metad for the volume, then call [`Maintenance::on_granted`] or [`Maintenance::on_refused`].
     Ask(VolumeId),
     Host(VolumeId),
-    /// Ask the reactor how it looks; [`Maintenance::on_status`].
+    /// Poll the reactor for the volume's status, then call [`Maintenance::on_status`].
     Look(VolumeId),
-    /// Tell the reactor to detach it; [`Maintenance::on_ended`].
+    /// Ask the reactor to detach the volume, then call [`Maintenance::on_ended`].
     LetGo(VolumeId),
-    /// Tell the reactor to let it go at once, as a crash would; [`Maintenance::on_ended`].
+    /// Ask the reactor to drop the volume at once, as a crash would, then call [`Maintenance::on_ended`].
     Abandon(VolumeId),
-    /// Tell metad that it is free; [`Maintenance::on_told`].
+    /// Tell metad that the volume is detached, then call [`Maintenance::on_told`].
     TellGone(VolumeId, Epoch),
 }
 
@@ -62,22 +68,22 @@ pub enum Ending {
     Failed(String),
 }
 
-/// What a volume is here for.
+/// The job for which a volume is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Errand {
-    /// Replicas are brought up to date: slow on purpose.
+    /// Resilvering replicas, at a limited rate.
     Copies,
-    /// The same, of a store that has refused: it is asked from time to time. When it takes something again, the volume
-    /// needs the place of [`Self::Copies`]: the speed limit is for one volume.
+    /// Periodically retrying the resilver of a store that has refused data. When the store accepts data again, the
+    /// volume needs the slot of [`Self::Copies`], because the rate limit applies to one volume.
     Retries,
-    /// A snapshot is completed.
+    /// Completing a snapshot.
     Snapshot,
-    /// Somebody waits to attach it.
+    /// Rolling back. A user is waiting to attach the volume.
     Rollback,
 }
 
 impl Errand {
-    /// How many volumes may be here for it.
+    /// Returns how many volumes may be attached for this job at once.
     const fn room(self) -> usize {
         match self {
             Self::Copies | Self::Rollback => 1,
@@ -91,15 +97,16 @@ impl Errand {
 struct Wanted {
     name: String,
     generations: VolumeGenerations,
-    /// These are those of a backup of metad.
+    /// The generations come from a metadata backup and have not been checked against the stores.
     unverified: bool,
     rollback: Option<Rollback>,
     due_index: u64,
     not_before: Moment,
     pause_ms: u64,
-    /// A snapshot that metad has recorded as complete here. It may still be pending: for others of its group.
+    /// A snapshot that metad has recorded as complete for this volume. It may still be pending, if it waits for other
+    /// volumes of its group.
     recorded: Option<Generation>,
-    /// Why it is not done yet, for people.
+    /// Why the work is not finished yet, for the operator.
     note: String,
     /// Why the volume could not be opened while it was unverified.
     verification_failure: Option<String>,
@@ -132,32 +139,32 @@ enum Stage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Parting {
-    /// What it was here for is done, or something else is wanted, or it is another one's turn.
+    /// The job is finished, a different job is needed, or another volume has the slot.
     Done,
-    /// A store does not take what it lacks.
+    /// A store does not accept the data that it lacks.
     InVain,
-    /// Others would miss a store that it moves away from.
+    /// A store cannot leave after a move, because too few other replicas are in sync.
     Missed,
-    /// It does not move.
+    /// The volume makes no progress.
     Still,
 }
 
 #[derive(Debug)]
 struct Work {
     errand: Errand,
-    /// [`Wanted::due_index`] when it was asked for.
+    /// The [`Wanted::due_index`] at the time when the volume was requested.
     due_index: u64,
     stage: Stage,
     epoch: Epoch,
-    /// What it is rolled back with while it is here.
+    /// The rollback that this attachment performs.
     rollback: Option<Rollback>,
     look_at: Moment,
-    /// How it looked when it last moved, and when that was.
+    /// The volume's state at its last progress. `moved_at` is the time of that progress.
     sight: Sight,
     moved_at: Moment,
-    /// Since when the reactor does not have it.
+    /// When the reactor was first found not to have the volume.
     missing_since: Option<Moment>,
-    /// Why it is let go.
+    /// Why the volume is being released.
     parting: Parting,
 }
 
@@ -166,7 +173,8 @@ impl Work {
         matches!(self.stage, Stage::Here | Stage::Leaving)
     }
 
-    /// Something has changed since it was taken: it may have another store, of which it hears nothing while it is here.
+    /// Returns whether the volume has changed in metad since it was requested. It may have a new store, which the
+    /// current attachment does not learn about.
     fn is_changed(&self, wanted: &Wanted) -> bool {
         wanted.due_index > self.due_index && !wanted.has_unfinished_snapshot()
     }
@@ -181,7 +189,7 @@ impl Work {
     }
 }
 
-/// What shows that a volume moves.
+/// The parts of a volume's status whose change counts as progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Sight {
     serving: bool,
@@ -202,7 +210,7 @@ impl Sight {
     }
 }
 
-/// Whether all in-sync stores hold the same and have all snapshots.
+/// Returns whether all in-sync stores are reconciled and have completed all snapshots.
 fn is_equal(status: &VolumeStatus) -> bool {
     let complete = status.generations.pending().is_none();
     status.serving && status.regions_to_reconcile == 0 && complete
@@ -213,13 +221,13 @@ fn is_in_sync(status: &VolumeStatus) -> bool {
     stores.all(|s| s.state == StoreState::InSync)
 }
 
-/// Whether a store is being brought up to date just now.
+/// Returns whether a store is being resilvered.
 fn copies(status: &VolumeStatus) -> bool {
     let mut stores = status.stores.values();
     stores.any(|s| s.state == StoreState::Resilvering)
 }
 
-/// Whether stores lack something, and none of them could be opened.
+/// Returns whether there are out-of-sync stores and none of them could be opened.
 fn lacks_targets(status: &VolumeStatus) -> bool {
     let stores = status.stores.iter();
     let mut behind = stores
@@ -228,12 +236,12 @@ fn lacks_targets(status: &VolumeStatus) -> bool {
     behind.peek().is_some() && behind.all(|(_, s)| s.incarnation.is_none())
 }
 
-/// Whether those that are out of sync do not take what they lack.
+/// Returns whether the out-of-sync stores keep refusing the data that they lack.
 fn is_in_vain(status: &VolumeStatus) -> bool {
     status.vain_attempts >= VAIN_ATTEMPTS && !copies(status)
 }
 
-/// Whether a store is given what it lacks, and takes it: an attempt alone copies nothing to speak of.
+/// Returns whether a store is being resilvered and accepts the data. A mere attempt copies almost nothing.
 fn is_copied(status: &VolumeStatus) -> bool {
     status.vain_attempts < VAIN_ATTEMPTS && copies(status)
 }
@@ -242,7 +250,7 @@ const IN_VAIN: &str = "a store that is out of sync does not take what it lacks";
 const MISSED: &str = "a store that it moves away from has to stay: too few others are in sync";
 const COMPARING: &str = "comparing first what was being written when its last client ended";
 
-/// What comes before stores are brought up to date, for people; nothing, if there is nothing to compare.
+/// Describes the reconciliation that precedes a resilver, for the operator. The text is empty if there is none.
 fn comparing(regions: u64) -> String {
     match regions {
         0 => String::new(),
@@ -257,7 +265,7 @@ pub struct Maintenance {
 }
 
 impl Maintenance {
-    /// What metad wants of this server now.
+    /// Replaces the list of volumes that metad has assigned to this server.
     pub fn on_desire(&mut self, now: Moment, desired: Vec<DesiredMaintenance>) -> Vec<Step> {
         let mut before = std::mem::take(&mut self.wanted);
         for d in desired {
@@ -282,7 +290,7 @@ impl Maintenance {
             });
             wanted.verification_failure = failure.filter(|_| d.unverified);
             if wanted.rollback.is_some() && d.rollback.is_none() {
-                wanted.note.clear(); // how far it was
+                wanted.note.clear(); // the rollback's progress is obsolete
             }
             (wanted.generations, wanted.unverified) = (d.generations, d.unverified);
             wanted.rollback = d.rollback;
@@ -294,8 +302,8 @@ impl Maintenance {
         steps
     }
 
-    /// One that is rolled back now, or to something else, is taken anew. So is one whose store has refused, if anything
-    /// has changed: it may have another store.
+    /// Releases the volumes that are no longer assigned. Also releases, to attach them again, those whose rollback has
+    /// changed, and those with a refusing store that have changed at all, because they may have a new store.
     fn let_go_unwanted(&mut self, now: Moment) -> Vec<Step> {
         let here = self.work.iter_mut().filter(|(_, w)| w.stage == Stage::Here);
         let gone = here.filter(|(volume, work)| {
@@ -309,8 +317,8 @@ impl Maintenance {
         gone.map(let_go).collect()
     }
 
-    /// The volumes that the reactor has, and their generations as metad had them last. The reactor is told of them when
-    /// it is given a volume, too: the grant may have been on its way while a snapshot was deleted.
+    /// Lists the attached volumes with their latest generations from metad. These are also sent to the reactor right
+    /// after a grant, because a snapshot may have been deleted while the grant was in flight.
     pub fn generations(&self) -> impl Iterator<Item = (VolumeId, &VolumeGenerations)> {
         let here = self.work.iter().filter(|(_, work)| work.is_here());
         here.filter_map(|(volume, work)| {
@@ -320,15 +328,15 @@ impl Maintenance {
         })
     }
 
-    /// metad has granted the volume, under this epoch, to be rolled back. That it was wanted for a rollback is
-    /// no reason for one: somebody may have completed it, and others have written since.
+    /// Handles metad's grant of a volume. Only the grant decides whether to roll back, not the desired state: another
+    /// server may have completed the rollback, and hosts may have written since.
     pub fn on_granted(
         &mut self,
         now: Moment,
         volume: VolumeId,
         (epoch, rollback): (Epoch, Option<Rollback>),
     ) -> Vec<Step> {
-        // metad may have begun a rollback since it was asked.
+        // A rollback may have begun since the volume was requested, and only one may run at a time.
         let rolls = |(other, w): (&VolumeId, &Work)| *other != volume && w.rollback.is_some();
         let is_free = rollback.is_none() || !self.work.iter().any(rolls);
         let is_wanted = self.wanted.contains_key(&volume) && is_free;
@@ -375,8 +383,9 @@ impl Maintenance {
         self.hurry()
     }
 
-    /// Volumes whose snapshot is complete stay until they are looked at next: before level 12 a group that is begun while one
-    /// is on its way out is given up. If others wait for a place, all are looked at now.
+    /// Polls all volumes that are attached for a snapshot, if other volumes wait for their slots. Otherwise a finished
+    /// volume stays until its next poll, because before level 12 a group snapshot is aborted if it begins while one of
+    /// its volumes is detaching.
     fn hurry(&self) -> Vec<Step> {
         let waits = |(id, wanted): (&VolumeId, &Wanted)| {
             !self.work.contains_key(id) && wanted.errand() == Errand::Snapshot
@@ -389,7 +398,7 @@ impl Maintenance {
         here.map(|(volume, _)| Step::Look(*volume)).collect()
     }
 
-    /// How a volume looks; `None`: it is not here.
+    /// Handles a polled status. `None` means that the reactor does not have the volume.
     pub fn on_status(
         &mut self,
         now: Moment,
@@ -402,7 +411,7 @@ impl Maintenance {
         let Some(status) = status else {
             let since = *work.missing_since.get_or_insert(now);
             if now < since.plus_ms(WORD_MS) {
-                return Vec::new(); // how it has ended is about to be heard
+                return Vec::new(); // the end event is probably in flight
             }
             return self.on_ended(now, volume, &Ending::Failed("its end was lost".into()));
         };
@@ -410,7 +419,7 @@ impl Maintenance {
             if now < work.moved_at.plus_ms(STILL_MS) {
                 return Vec::new();
             }
-            // What it waits for may never come: a store that is lost now is not opened again.
+            // The detach may never finish, because a store that is lost now is not reopened.
             work.moved_at = now;
             return vec![Step::Abandon(volume)];
         }
@@ -435,7 +444,8 @@ impl Maintenance {
         vec![Step::LetGo(volume)]
     }
 
-    /// Whether a volume whose store does not take what it lacks leaves its place to another one, and stays.
+    /// Moves a volume whose store refuses data to a retry slot, so that it stays attached while another volume is
+    /// resilvered. Returns whether it did.
     fn makes_room(&mut self, volume: VolumeId, status: &VolumeStatus) -> bool {
         let (work, wanted) = (&self.work[&volume], self.wanted.get(&volume));
         let stays =
@@ -450,8 +460,8 @@ impl Maintenance {
         true
     }
 
-    /// Whether a volume that is here is to be let go, and why. Earlier than metad has recorded what it was here for, that
-    /// could not be recorded under our epoch any more.
+    /// Decides whether to release an attached volume, and why. A finished volume stays until metad has recorded its
+    /// result, which could not be recorded under this epoch after the release.
     fn parting(&mut self, now: Moment, volume: VolumeId, status: &VolumeStatus) -> Option<Parting> {
         let wanted = self.wanted.get(&volume);
         let unrecorded = wanted.is_some_and(Wanted::has_unfinished_snapshot);
@@ -487,7 +497,8 @@ impl Maintenance {
         (is_equal && is_visit && !self.stays_for_copies(volume)).then_some(Parting::Done)
     }
 
-    /// One that is here for something else stays for its replicas if no other volume is here for that.
+    /// Gives the resilver slot to a volume that was attached for another job, if the slot is free. Returns whether it
+    /// did.
     fn stays_for_copies(&mut self, volume: VolumeId) -> bool {
         let has_room = self.has_room(Errand::Copies);
         if has_room {
@@ -506,7 +517,7 @@ impl Maintenance {
         }
     }
 
-    /// The reactor has let go of the volume.
+    /// Handles the end of a volume's attachment on the reactor.
     pub fn on_ended(&mut self, now: Moment, volume: VolumeId, how: &Ending) -> Vec<Step> {
         let work = self.work.get_mut(&volume).filter(|w| w.is_here());
         let Some(work) = work else {
@@ -517,7 +528,7 @@ impl Maintenance {
         let is_rolled_back = rollback.is_some() && wanted != rollback;
         work.stage = Stage::Telling;
         match how {
-            // Whoever fenced us has told metad.
+            // metad already knows the new holder.
             Ending::Fenced => {
                 self.work.remove(&volume);
                 self.pause(now, volume, PAUSE_MS.1, "another one has taken it");
@@ -540,7 +551,7 @@ impl Maintenance {
         vec![Step::TellGone(volume, epoch)]
     }
 
-    /// metad knows that the volume is free.
+    /// Handles metad's confirmation that the volume is detached.
     pub fn on_told(&mut self, now: Moment, volume: VolumeId) -> Vec<Step> {
         if self.at(volume, Stage::Telling).is_none() {
             return Vec::new();
@@ -561,7 +572,7 @@ impl Maintenance {
         steps
     }
 
-    /// When [`Self::on_time`] has something to do.
+    /// Returns when [`Self::on_time`] must be called next.
     pub fn next_deadline(&self) -> Option<Moment> {
         let here = self.work.values().filter(|work| work.is_here());
         let looks = here.map(|work| work.look_at);
@@ -569,7 +580,7 @@ impl Maintenance {
         looks.chain(takes).min()
     }
 
-    /// Volumes to bring up to date, with what keeps them from it; those at work first.
+    /// Lists the assigned volumes, each with the reason why it is not finished. Active volumes come first.
     pub fn notes(&self) -> impl Iterator<Item = (VolumeId, &str)> {
         let at_work = |id: &VolumeId| self.work.contains_key(id);
         let first = self.wanted.iter().filter(move |(id, _)| at_work(id));
@@ -598,14 +609,14 @@ impl Maintenance {
         same.count() < errand.room()
     }
 
-    /// Volumes that could be taken but for their pause.
+    /// Lists the volumes that have a free slot, whether or not their backoff has expired.
     fn waiting(&self) -> impl Iterator<Item = (&VolumeId, &Wanted)> {
         let idle = |id: &VolumeId| !self.work.contains_key(id);
         let wanted = self.wanted.iter();
         wanted.filter(move |(id, wanted)| idle(id) && self.has_room(wanted.errand()))
     }
 
-    /// Asks for those that have waited longest, as many as there is room for.
+    /// Requests the volumes that have waited longest, until the slots are full.
     fn next(&mut self, now: Moment) -> Vec<Step> {
         let mut steps = Vec::new();
         loop {

@@ -1,6 +1,7 @@
-//! What is kept for the next process, in the data directory: text, one thing a line. Whoever loses a file, or has an
-//! older one, is helped by metad and by clients, so that files are renamed into place and not synced; and a full disk
-//! of the system is no reason to serve nobody.
+//! Saves state for the next start in the data directory, as text files with one entry per line.
+//!
+//! If a file is lost or outdated, metad and the clients supply what is missing, so files are renamed into place but not
+//! synced. A failed write is only logged, because a full system disk must not stop the server.
 
 use anyhow::{Context, Result};
 use server::Memory;
@@ -10,16 +11,16 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// UUID of a store, a space, the path behind which it opened last.
+/// Each line has a store's UUID, a space, and the path at which the store last opened.
 const STORES: &str = "stores";
-/// UUID of a store, a space, the life that it has told last, in hexadecimal digits.
+/// Each line has a store's UUID, a space, and its last open ID in hexadecimal.
 const LIVES: &str = "lives";
-/// NQN of a host that may connect.
+/// Each line has the NQN of a host that may connect.
 const HOSTS: &str = "hosts";
 /// The highest index of a list that metad has sent. It reveals a metad that was reverted to an old copy.
 const LIST_INDEX: &str = "list-index";
 
-/// What there is; nothing before the first start.
+/// Loads the saved state, which is empty at the first start.
 pub(crate) fn load(data_dir: &Path) -> Result<Memory> {
     let store_of = |line: &str| {
         let (store, path) = line.split_once(' ')?;
@@ -86,7 +87,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn what_is_kept_comes_back() {
+    fn saved_state_is_loaded_again() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         assert_eq!(load(dir).unwrap(), Memory::default());

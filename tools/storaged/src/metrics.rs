@@ -1,4 +1,4 @@
-//! storaged's figures for a scrape. Each reactor adds its own, on its thread, when it is asked.
+//! storaged's Prometheus metrics. During a scrape, each reactor adds its own values on its own thread.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -25,7 +25,7 @@ fn count(events: &Kinds, kinds: impl IntoIterator<Item = (&'static str, u64)>) {
     }
 }
 
-/// What the reactors have added so far.
+/// The metrics that the reactors have added so far.
 #[derive(Debug, Default)]
 pub(crate) struct Scrape {
     names: Arc<[String]>,
@@ -51,7 +51,7 @@ impl Scrape {
         }
     }
 
-    /// Everything of one reactor, as of now.
+    /// Adds the current values of one reactor.
     pub(crate) fn add(&mut self, figures: Figures<'_>) {
         for (index, store) in figures.slices.stores() {
             self.add_store(index, store);
@@ -122,7 +122,7 @@ impl Scrape {
         }
     }
 
-    /// What became of blocks that are not what was written.
+    /// Adds the counters of the healing of corrupt blocks.
     fn add_healing(&self, healing: &Healing) {
         let c = healing.counters();
         count(
@@ -139,7 +139,7 @@ impl Scrape {
         );
     }
 
-    /// Volumes that are brought up to date because no host uses them.
+    /// Adds the metrics of offline resilvers.
     fn add_maintenance(&self, hosting: &Hosting) {
         let here = i64::try_from(hosting.list().count()).unwrap_or(i64::MAX);
         self.maintenance_volumes.inc_by(here);
@@ -165,7 +165,7 @@ impl Scrape {
         );
     }
 
-    /// All of it, named.
+    /// Registers all metrics with their names and help texts.
     pub(crate) fn registry(self) -> Registry {
         let mut registry = Registry::with_prefix("ubs");
         let labels = vec![

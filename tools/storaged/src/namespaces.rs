@@ -1,4 +1,5 @@
-//! The stores of this server, seen as namespaces: requests go to them, and what they say goes to who cares.
+//! Presents the slices on a reactor's stores as NVMe namespaces. It routes requests to the stores, and their answers
+//! and events to the target, the healer or the control thread.
 
 mod answers;
 mod arriving;
@@ -29,84 +30,85 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use store::{LocalOp, ScrubPace, SliceState, Store, StoreEvent, StoreFault, StoreOp, StoreRequest};
 
-/// Requests that control makes carry this bit, so that their answers are told from the target's.
+/// Marks the IDs of the control thread's requests, to distinguish their answers from those for the target.
 const CONTROL_BIT: u64 = 1 << 63;
-/// Farewells carry this one; nobody waits for their answers.
+/// Marks the requests that tell a store that an association has ended. Their answers are ignored.
 const FAREWELL_BIT: u64 = 1 << 62;
-/// What lets deleted generations go carries this one, the NSID shifted by one, and 1 for a drop.
+/// Marks the requests that drop deleted generations. The ID also holds the NSID shifted left by one, and 1 for a drop
+/// or 0 for a listing.
 const TIDY_BIT: u64 = 1 << 61;
 
-/// What heals blocks carries this one, and 1 for an offer.
+/// Marks the healer's requests. The lowest bit is 1 for a write of fetched data and 0 for a reread.
 const HEAL_BIT: u64 = 1 << 60;
-/// What brings slices a backup carries this one.
+/// Marks the requests of instant restores.
 const BRING_BIT: u64 = 1 << 59;
 const ANY_BIT: u64 = CONTROL_BIT | FAREWELL_BIT | TIDY_BIT | HEAL_BIT | BRING_BIT;
 
-/// The stores of this server, seen as namespaces.
+/// The stores of one reactor, with their slices as namespaces.
 #[derive(Debug, Default)]
 pub struct Slices {
-    /// By their place in the configuration; `None`: out of service.
+    /// The stores by their index in the configuration. `None` means that the store is not open on this reactor.
     stores: Vec<Option<Store>>,
     fills: Arc<[Fill]>,
-    /// Which store holds a slice, also while that is out of service.
+    /// The index of the store that holds each slice, even while that store is out of service.
     homes: BTreeMap<u32, usize>,
     /// Slices that standard hosts use.
     standard: BTreeSet<u32>,
-    /// And what they are, of stores that are out of service: a host that did not find them would let
-    /// its device go.
+    /// The last state of those slices whose stores are out of service. A standard host removes its device if the
+    /// namespace disappears.
     away: BTreeMap<u32, SliceState>,
-    /// Stores whose devices have fallen silent.
+    /// The stores whose devices have stopped responding.
     silent: BTreeSet<usize>,
-    /// Not told yet.
+    /// Events that the application has not taken yet.
     notables: VecDeque<Notable>,
     hosts: BTreeSet<String>,
     guests: BTreeMap<AssociationId, String>,
     pending: BTreeMap<u64, Pending>,
-    /// Requests of hosts that their stores have no room for yet, by store: hosts that are many are slowed down.
+    /// Host requests that wait until their store has capacity, by store. This is the backpressure on many hosts.
     queued: BTreeMap<usize, VecDeque<StoreRequest>>,
     groups: BTreeMap<u64, Group>,
-    /// Of those, such as have something to begin.
+    /// The groups that have parts left to submit.
     groups_due: BTreeSet<u64>,
     next_group: u64,
     next_id: u64,
     tidy: Tidy,
     /// Whether stores on files punch holes where space is freed.
     pub(crate) trim_files: bool,
-    /// Of those, under way.
+    /// The number of `tidy` requests in flight.
     tidying: usize,
-    /// Clients that have seen more of a slice than there is anywhere.
+    /// Clients and slices for which the client has seen data that no replica has any more, after a store was reverted.
     estranged: BTreeSet<(AssociationId, u32)>,
-    /// Slices that clones wait for, and those of them that have changed.
+    /// The slices that clones wait for. `changed` has those of them that have changed since.
     awaited: BTreeSet<Nsid>,
     changed: BTreeSet<Nsid>,
-    /// What slices lack of the backups that their volumes are restored from.
+    /// The slices that instant restores are filling, and the requests that wait for their data.
     arriving: Arriving,
-    /// How stores are scrubbed.
+    /// The pace of the scrub, or `None` if it is disabled.
     pace: Option<ScrubPace>,
-    /// Events of stores by their place, not yet handled.
+    /// Store events that are not handled yet, each with the index of its store.
     events: VecDeque<(usize, StoreEvent)>,
     scratch: Vec<StoreEvent>,
     replies: Vec<Reply>,
-    /// Blocks that are not what was written, to be told to who heals them.
+    /// Corrupt blocks that the healer has not taken yet.
     found: Vec<Found>,
     heal_answers: VecDeque<HealAnswer>,
-    /// Only if what stores do is to be told.
+    /// Present only if executed commands are recorded.
     watch: Option<Watch>,
 }
 
-/// What the app must know of a store's events, beyond answers to the target.
+/// A store event that the application must handle, other than a reply for the target.
 #[derive(Debug)]
 pub(crate) enum Notable {
-    /// To a store, by its place.
+    /// An event of the store with this index.
     Store(usize, StoreNews),
-    /// To a slice that control wants.
+    /// An event of a slice that the control thread has requested.
     Slice(Nsid, SliceNews),
-    /// A store has done a command.
+    /// A store has executed a command.
     Performed(Performed),
 }
 
 impl Slices {
-    /// No store is open yet.
+    /// Creates the table with no store open.
     pub(crate) fn new(fills: Arc<[Fill]>) -> Self {
         Self {
             stores: fills.iter().map(|_| None).collect(),
@@ -116,7 +118,7 @@ impl Slices {
         }
     }
 
-    /// Stores that are open or opening, with their places.
+    /// Lists the stores that are open or opening, with their indexes.
     pub fn stores(&self) -> impl Iterator<Item = (usize, &Store)> {
         self.stores
             .iter()
@@ -124,18 +126,18 @@ impl Slices {
             .filter_map(|(i, s)| Some((i, s.as_ref()?)))
     }
 
-    /// What stores do is told as [`Notable::Performed`].
+    /// Enables reporting each executed command as [`Notable::Performed`].
     pub(crate) fn record_commands(&mut self) {
         self.watch = Some(Watch::default());
     }
 
-    /// Hosts that may connect. True if one that is connected may not any more.
+    /// Sets the hosts that may connect. Returns true if a connected host is no longer among them.
     pub(crate) fn admit_hosts(&mut self, nqns: Vec<String>) -> bool {
         self.hosts = nqns.into_iter().collect();
         self.guests.values().any(|nqn| !self.hosts.contains(nqn))
     }
 
-    /// A completion of a store's own IO.
+    /// Passes the completion of a device operation to its store.
     pub(crate) fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
         let index = completion.token.index as usize;
         if !self.silent.is_empty() && self.silent.remove(&index) {
@@ -169,7 +171,7 @@ impl Slices {
         self.keep(index, events);
     }
 
-    /// A request of our own.
+    /// Submits a request that comes from storaged itself rather than from a host.
     fn submit_control(
         &mut self,
         io: &mut dyn Driver,
@@ -191,7 +193,7 @@ impl Slices {
         self.submit_control(io, index, of, StoreOp::Local(op));
     }
 
-    /// Hands out what is to be answered to the target.
+    /// Takes the replies for the target.
     pub(crate) fn take_replies(&mut self) -> Vec<Reply> {
         std::mem::take(&mut self.replies)
     }
@@ -200,7 +202,7 @@ impl Slices {
         !self.events.is_empty()
     }
 
-    /// Works off the stores' events; `None` when there are no more.
+    /// Handles store events until one concerns the application, and returns it. Returns `None` when none are left.
     pub(crate) fn next_notable(&mut self) -> Option<Notable> {
         loop {
             if let Some(changed) = self.changed.pop_first() {

@@ -1,4 +1,4 @@
-//! What control and the reactor thread say to each other.
+//! The messages between the control thread and a reactor thread: an `Order` goes to the reactor, and `News` comes back.
 
 use crate::healing::{Healing, Replicas};
 use crate::hosting::Hosting;
@@ -20,31 +20,32 @@ use volume::{AttachGrant, MetadAnswer, Progress, Resilvered, TraceEvent};
 
 #[derive(Debug)]
 pub enum Order {
-    /// What the server's core wants of it.
+    /// A request of the server's state machine.
     Request(Request),
-    /// Bring a volume up to date, and roll it back. Answered by [`MaintenanceNews::Ended`] when that is over.
+    /// Attach a volume for an offline resilver, and perform the rollback if there is one. [`MaintenanceNews::Ended`]
+    /// reports the end of the attachment.
     Maintain(Box<AttachGrant>, Option<Rollback>),
-    /// Detach a volume that was to be brought up to date.
+    /// Detach a volume that was attached for an offline resilver.
     LetGo(VolumeId),
-    /// Let go at once of a volume whose detach does not end.
+    /// Drop at once a volume whose detach does not finish.
     Abandon(VolumeId),
-    /// Head and snapshots of a volume that is brought up to date, as metad has them now.
+    /// metad's current head and snapshots of a volume that is attached for an offline resilver.
     Generations(VolumeId, VolumeGenerations),
-    /// metad has answered [`MaintenanceNews::AskMetad`].
+    /// metad's answer to [`MaintenanceNews::AskMetad`].
     Metad(MetadAnswer),
-    /// The slices of a volume, as metad has them; `None`: it does not answer, or has no such volume.
+    /// A volume's slices according to metad. `None` means that metad did not answer or has no such volume.
     Replicas(VolumeId, Option<Replicas>),
-    /// Something of the backup that the volume of a slice is restored from.
+    /// One step of the instant restore of a slice.
     Bring(Brought),
-    /// Let somebody look at the figures.
+    /// Run a callback that inspects the reactor's state.
     Look(Look),
-    /// Stop in order: nothing new, stores flushed and marked clean.
+    /// Stop cleanly: accept no new commands, flush the stores and mark them clean.
     Stop,
 }
 
 impl Order {
-    /// Who is to have it of a server's reactors: the one that has its store; the first one, which brings volumes up to
-    /// date; or all.
+    /// Routes the message to the reactors that need it: the one that owns its store, the first one (which runs the
+    /// offline resilvers), or all of them.
     pub fn deal(self, reactors: usize) -> Vec<(usize, Self)> {
         let all = |one: &dyn Fn() -> Self| (0..reactors).map(|reactor| (reactor, one())).collect();
         match self {
@@ -52,7 +53,7 @@ impl Order {
                 Some(store) => vec![(reactor_of(store, reactors), Self::Request(request))],
                 None => all(&|| Self::Request(request.clone())),
             },
-            // Who has not asked does not mind.
+            // A reactor that did not ask ignores the answer.
             Self::Replicas(volume, replicas) => all(&|| Self::Replicas(volume, replicas.clone())),
             Self::Bring(brought) => {
                 vec![(
@@ -71,46 +72,46 @@ impl Order {
     }
 }
 
-/// What a slice is given of the backup that its volume is restored from.
+/// One step of an instant restore, addressed to a slice.
 #[derive(Debug)]
 pub struct Brought {
-    /// Its store, by its place.
+    /// The index of the slice's store.
     pub store_index: usize,
     /// The slice.
     pub nsid: Nsid,
-    /// What it is given.
+    /// The step to perform.
     pub part: Part,
-    /// Hears what became of it.
+    /// The callback that receives the result.
     pub told: Told,
 }
 
-/// One step of what is brought.
+/// The steps of an instant restore.
 #[derive(Clone, Debug)]
 pub enum Part {
-    /// [`store::LocalOp::Expect`]: the answer lists the blocks that are still missing. The empty range at block 0
-    /// begins an attempt, and makes the slice announce the reads that are waiting again.
+    /// Declares the contents of a range with [`store::LocalOp::Expect`]. The answer lists the blocks that are still
+    /// missing. The empty range at block 0 begins an attempt, and makes the slice announce its waiting reads again.
     Expect {
-        /// The range that is known from now on.
+        /// The range that is being declared.
         range: std::ops::Range<Lba>,
-        /// What the backup has there.
+        /// The blocks that the backup has in that range.
         blocks: BlockSet,
     },
-    /// Some blocks, at most 32.
+    /// Writes up to 32 blocks from the backup.
     Blocks {
-        /// Where.
+        /// The blocks to write.
         range: BlockRange,
-        /// What they hold.
+        /// Their contents.
         data: Bytes,
     },
-    /// That was all.
+    /// Finishes the restore.
     End,
-    /// Nothing can be had for a while: a slice that is gone needs nothing more.
+    /// Checks that the slice still exists, while the backup is unavailable. A deleted slice needs no restore.
     Nothing,
 }
 
 type Hearer = dyn FnOnce(Result<BlockSet, StoreFault>) + Send;
 
-/// Hears an answer, on the reactor's thread.
+/// A callback that receives the result of a restore step, on the reactor's thread.
 pub struct Told(pub Box<Hearer>);
 
 impl fmt::Debug for Told {
@@ -119,21 +120,21 @@ impl fmt::Debug for Told {
     }
 }
 
-/// What there is to look at.
+/// The reactor's state that a callback can inspect, for metrics and status.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures<'a> {
     pub slices: &'a Slices,
     pub target: &'a Target,
-    /// Volumes that are brought up to date.
+    /// The volumes that are attached for an offline resilver.
     pub hosting: &'a Hosting,
-    /// Spoiled blocks.
+    /// The state of the healing of corrupt blocks.
     pub healing: Option<&'a Healing>,
     pub reactor: reactor::Counters,
 }
 
 type Looker = dyn FnOnce(Figures<'_>) + Send;
 
-/// Somebody who looks at the figures, once, on the reactor's thread.
+/// A callback that inspects the reactor's state once, on the reactor's thread.
 pub struct Look(pub Box<Looker>);
 
 impl fmt::Debug for Look {
@@ -144,36 +145,37 @@ impl fmt::Debug for Look {
 
 #[derive(Debug)]
 pub enum News {
-    /// Of a store, by its place in the configuration.
+    /// An event of the store with this index in the configuration.
     Store(usize, StoreNews),
     Slice(Nsid, SliceNews),
     Listening {
         address: std::net::SocketAddr,
     },
-    /// A block is to be healed: metad is to name the slices of its volume. Answered by
-    /// [`Order::Replicas`]; one at a time, and again if no answer comes.
+    /// Asks for the slices of a volume, to heal one of its blocks. Answered by [`Order::Replicas`]. Only one lookup is
+    /// pending at a time, and it is repeated if no answer arrives.
     FindReplicas(VolumeId),
-    /// Somebody waits for blocks of the backup that a slice's volume is restored from.
+    /// A request is waiting for these blocks of an instant restore.
     Awaited(Nsid, BlockRange),
-    /// Of a volume that is brought up to date. What is lost of it on the way is made good for: the
-    /// volume repeats what it asks for, and is looked at.
+    /// An event of an offline resilver. Losing one is harmless, because the volume repeats its requests and its status
+    /// is polled.
     Maintenance(MaintenanceNews),
-    /// A store has done a command; only where [`Storaged::recording_commands`](crate::Storaged::recording_commands) asks for it.
+    /// A store has executed a command. Sent only if
+    /// [`Storaged::recording_commands`](crate::Storaged::recording_commands) enabled it.
     Performed(Performed),
 }
 
-/// News of a volume that is brought up to date.
+/// An event of a volume that is attached for an offline resilver.
 #[derive(Debug)]
 pub enum MaintenanceNews {
-    /// It changed in a way that its status shows.
+    /// The volume's status has changed.
     Changed {
         volume: VolumeId,
-        /// The transition, if it was one; for logs.
+        /// The state transition, if there was one, for the log.
         what: Option<TraceEvent>,
     },
-    /// Ask metad for another in-sync set; the answer goes back as [`Order::Metad`].
+    /// Asks metad to change the in-sync set. The answer returns as [`Order::Metad`].
     AskMetad(MembershipRequest),
-    /// How far a snapshot is: metad is to record it, under this epoch.
+    /// The progress of a snapshot, which metad must record under the given epoch.
     Snapshot(SnapshotNews),
     Progress {
         volume: VolumeId,
@@ -185,10 +187,10 @@ pub enum MaintenanceNews {
     },
     Rolling {
         volume: VolumeId,
-        /// How far it is, in hundredths.
+        /// The progress of the rollback, in percent.
         percent: u64,
     },
-    /// It is rolled back, durably: metad is to record it, under this epoch.
+    /// The rollback is durable, and metad must record it under this epoch.
     RolledBack {
         volume: VolumeId,
         epoch: Epoch,
@@ -200,11 +202,11 @@ pub enum MaintenanceNews {
     },
 }
 
-/// Takes news to control; false if control is gone.
+/// Sends an event to the control thread. Returns false if that thread is gone.
 pub type Tell = Box<dyn FnMut(News) -> bool>;
 
-/// A store's fill, published by the reactor whenever it changes and read by control when it reports:
-/// reporting wakes nobody.
+/// A store's usage statistics. The reactor publishes them as they change, and the control thread reads them for its
+/// reports without waking the reactor.
 #[derive(Debug, Default)]
 pub struct Fill {
     used_bytes: AtomicU64,
@@ -214,7 +216,7 @@ pub struct Fill {
     scrub: ScrubFigures,
 }
 
-/// What a store's scrub has done, as far as it is reported.
+/// The scrub statistics that are reported to metad.
 #[derive(Debug, Default)]
 struct ScrubFigures {
     passes: AtomicU64,
@@ -223,9 +225,9 @@ struct ScrubFigures {
 }
 
 impl Fill {
-    /// The reactor's side.
+    /// Publishes the space usage. Called by the reactor.
     pub(crate) fn publish(&self, usage: StoreUsage) {
-        // Two figures for a report: each is right by itself, they need no order between them.
+        // The values are only reported, and each is valid by itself, so they need no ordering.
         self.used_bytes
             .store(usage.capacity_bytes - usage.free_bytes, Ordering::Relaxed);
         self.capacity_bytes
@@ -235,12 +237,12 @@ impl Fill {
         self.metadata_percent.store(percent, Ordering::Relaxed);
     }
 
-    /// The reactor's side: blocks of the store that are not what was written, and not healed yet.
+    /// Publishes the number of corrupt blocks that are not healed yet. Called by the reactor.
     pub(crate) fn publish_spoiled(&self, blocks: u64) {
         self.spoiled_blocks.store(blocks, Ordering::Relaxed);
     }
 
-    /// The reactor's side.
+    /// Publishes the scrub statistics. Called by the reactor.
     pub(crate) fn publish_scrub(&self, scrub: ScrubCounters) {
         let bad = scrub.unreadable + scrub.rotten;
         self.scrub.passes.store(scrub.passes, Ordering::Relaxed);
@@ -250,7 +252,7 @@ impl Fill {
         self.scrub.bad_blocks.store(bad, Ordering::Relaxed);
     }
 
-    /// Passes of the scrub that have ended, blocks read in the one that is under way, and blocks found bad.
+    /// Returns the number of completed scrub passes, of blocks read in the current pass, and of bad blocks found.
     pub fn scrub(&self) -> (u64, u64, u64) {
         let read = |figure: &AtomicU64| figure.load(Ordering::Relaxed);
         let scrub = &self.scrub;
@@ -261,12 +263,12 @@ impl Fill {
         )
     }
 
-    /// Blocks that are not what was written, and not healed yet.
+    /// Returns the number of corrupt blocks that are not healed yet.
     pub fn spoiled_blocks(&self) -> u64 {
         self.spoiled_blocks.load(Ordering::Relaxed)
     }
 
-    /// Of the store's metadata pages that are in use.
+    /// Returns the percentage of the store's metadata pages that are in use.
     pub fn metadata_percent(&self) -> u8 {
         self.metadata_percent.load(Ordering::Relaxed)
     }

@@ -1,10 +1,10 @@
-//! What stores have done for their clients, command by command: for runs that are followed in the models.
+//! Records the commands that stores execute for their clients, for runs that are checked against the TLA+ models.
 
 use shardmap::units::{BlockRange, Epoch, Nsid};
 use std::collections::BTreeMap;
 use store::{StoreOp, StoreRequest};
 
-/// A command that a store has done and whose answer is about to leave.
+/// A command that a store has executed, and whose reply is about to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Performed {
     pub nsid: Nsid,
@@ -12,22 +12,22 @@ pub struct Performed {
     pub what: Deed,
 }
 
-/// What a store does for a client, as far as the models know commands.
+/// The store actions that the models represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deed {
     Opened(Epoch),
-    /// Blocks of the head, or of a snapshot that is pending, were written or zeroed.
+    /// Blocks of the head or of a pending snapshot were written or zeroed.
     Wrote(BlockRange),
-    /// All that was answered before is durable.
+    /// All previously acknowledged writes are durable.
     Flushed,
     Stamped,
     Completed,
-    /// Marks of idle regions went.
+    /// The write-intent bits of idle regions were cleared.
     Stable,
 }
 
 impl Deed {
-    /// What a command will have done; `None`: nothing that the models know.
+    /// Returns the action that a command performs, or `None` if the models do not represent it.
     pub(crate) fn of(op: &StoreOp) -> Option<Self> {
         if let StoreOp::Write { range, .. } | StoreOp::Zero { range, .. } = op {
             Some(Self::Wrote(*range))
@@ -47,7 +47,7 @@ impl Deed {
     }
 }
 
-/// Requests under way of which somebody wants to know, by their id.
+/// The recorded requests that are in flight, by their ID.
 #[derive(Debug, Default)]
 pub(crate) struct Watch(BTreeMap<u64, Performed>);
 
@@ -63,7 +63,7 @@ impl Watch {
         }
     }
 
-    /// What was done, if it went well.
+    /// Ends a request, and returns its record if it succeeded.
     pub(crate) fn end(&mut self, id: u64, fine: bool) -> Option<Performed> {
         self.0.remove(&id).filter(|_| fine)
     }

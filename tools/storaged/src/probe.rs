@@ -1,5 +1,5 @@
-//! Finds a store before the reactor opens it. All of this may block, for ever if the device does, so each store has a
-//! thread of its own for it, which nobody waits for.
+//! Probes a store's device before the reactor opens it. A probe may block, indefinitely if the device hangs, so each
+//! one runs on its own thread, which is never joined.
 
 use crate::config::StoreConfig;
 use anyhow::{Context, Result};
@@ -10,13 +10,13 @@ use store::{PrepareError, PrepareOptions, Store};
 use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;
 
-/// How long what a predecessor has is waited for, and how often it is tried. The kernel takes the ring of a
-/// storaged that was killed apart in its own time, and until then that ring has its port and its stores.
+/// How long to wait for the previous storaged to release a port or store. The kernel tears down the io_uring of a
+/// killed process asynchronously, and until then the ring holds its port and its stores.
 pub(crate) const PREDECESSOR_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const PREDECESSOR_STEP: Duration = Duration::from_millis(20);
 
-/// Makes the store's file if that is wanted, waits while a predecessor has it, and reads which store it is. Ends in
-/// [`Event::Looked`].
+/// Starts a probe. It creates the store's file if so configured, waits while another process holds it, and reads the
+/// store's identity. The result is an [`Event::Looked`].
 pub(crate) fn look(
     store_index: usize,
     config: StoreConfig,
@@ -34,7 +34,7 @@ pub(crate) fn look(
             store: store.map(|info| info.store),
             random: [random(), random()],
         };
-        // Nobody is there to hear it only while the program ends.
+        // The receiver is gone only when the program exits.
         ends.send(looked).ok();
     };
     let name = format!("probe-{store_index}");
@@ -43,7 +43,7 @@ pub(crate) fn look(
     Ok(())
 }
 
-/// Waits until nobody else has the store, for a while. One that somebody keeps does not open, and that says why.
+/// Waits for a limited time until no other process holds the store. After that, the failed open reports the problem.
 fn wait_for_predecessor(config: &StoreConfig) {
     let since = Instant::now();
     let in_use = || {
@@ -61,8 +61,8 @@ fn wait_for_predecessor(config: &StoreConfig) {
     }
 }
 
-/// Prepares a store file that does not exist yet, if the configuration wants that. A failure is not
-/// the end: opening will say what is wrong with the path.
+/// Creates and prepares a missing store file, if `create_bytes` is set. A failure is only logged, because the open that
+/// follows reports what is wrong with the path.
 fn create_if_missing(config: &StoreConfig, cluster: Uuid) {
     let Some(size_bytes) = config.create_bytes.map(input::size::whole_blocks) else {
         return;

@@ -1,4 +1,4 @@
-//! What metad is told of the stores now and then.
+//! Builds the periodic reports to metad about each store's health, usage and scrub.
 
 use crate::config::StoreConfig;
 use crate::holdings::Holdings;
@@ -15,10 +15,10 @@ use store::OpenFacts;
 
 /// metad refuses reports with longer notes.
 const NOTE_BYTES_MAX: usize = 512;
-/// How many of the volumes that metad does not know are named in the report of a store.
+/// The maximum number of volumes unknown to metad that a store's report lists.
 const UNKNOWN_VOLUMES_MAX: usize = 8;
 
-/// Passes of a store's scrub that have ended, and when the last one was seen to have.
+/// The number of completed scrub passes of a store, and when the end of the last one was observed.
 #[derive(Clone, Copy, Debug, Default)]
 struct Passes {
     ended: u64,
@@ -29,7 +29,8 @@ struct Passes {
 #[derive(Debug)]
 struct Device {
     path: PathBuf,
-    /// Of the disk that last held the open store. It is kept after a failure, when the operator needs it most.
+    /// The serial number of the disk that last held the open store. It is kept after a failure, when the operator needs
+    /// it most.
     serial: String,
     was_open: bool,
     /// Present while the store is open, with the ID of that opening.
@@ -53,7 +54,7 @@ impl Device {
     }
 }
 
-/// Puts together what the server and the reactor know of the stores.
+/// Combines what the server's state machine and the reactors know about the stores.
 #[derive(Debug)]
 pub(crate) struct Reports {
     fills: Arc<[Fill]>,
@@ -140,7 +141,7 @@ fn see_scrub(fill: &Fill, passes: &mut Passes) -> ScrubReport {
     }
 }
 
-/// As much of a sentence as a report takes.
+/// Truncates a message to the length that a report allows.
 pub(crate) fn note(why: &str) -> String {
     why[..why.floor_char_boundary(NOTE_BYTES_MAX)].to_owned()
 }

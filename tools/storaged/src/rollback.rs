@@ -1,12 +1,14 @@
-//! What a rollback writes (ADR 0015): of two snapshots of a volume, what it is to show (`to`) and what it
-//! showed (`before`), those blocks that may differ are written as they are in `to`. Decides; reads and
-//! writes nothing by itself.
+//! Plans the writes of a rollback (ADR 0015). This module performs no IO; `roller.rs` does.
+//!
+//! A rollback compares two snapshots: the target (`to`) and the one taken just before the rollback (`before`). Every
+//! block that may differ between them is written to the volume with its contents in `to`.
 //!
 //! ```text
 //! window by window of 64 MiB:  Differing ──some──► Shown ──► Read, Write where `to` has data, Zero elsewhere
 //!                                  └──none──► next window              after the last window: Flush ──► done
 //! ```
-//! Begun anew it does all of it again, which does no harm: neither snapshot ever changes.
+//!
+//! A restarted rollback repeats all the work. That is harmless, because neither snapshot ever changes.
 
 use shardmap::canary::{Mechanism, stands};
 use shardmap::dirty::BlockSet;
@@ -14,25 +16,24 @@ use shardmap::units::{BlockRange, Lba, REGION_BLOCKS, RegionIndex};
 use std::collections::BTreeMap;
 use volume::limits::{COPY_BLOCKS_MAX, PRESENCE_REGIONS, ZERO_BLOCKS_MAX};
 
-/// Pieces under way at a time; each may hold one large arena slot.
+/// The maximum number of pieces in flight. Each may hold one large arena slot.
 pub const PIECES_MAX: usize = 4;
 const WINDOW_BLOCKS: u64 = (PRESENCE_REGIONS * REGION_BLOCKS) as u64;
 
-/// What is to be done. Each is answered once.
+/// An operation that the caller must perform and answer exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
-    /// Which blocks of the window may read otherwise in `before` than in `to`;
-    /// [`Rolling::on_blocks`].
+    /// List the blocks of the window that may differ between `before` and `to`, then call [`Rolling::on_blocks`].
     Differing(RegionIndex),
-    /// Which blocks of the window are there in `to`; [`Rolling::on_blocks`].
+    /// List the blocks of the window that have data in `to`, then call [`Rolling::on_blocks`].
     Shown(RegionIndex),
-    /// Read a piece of `to`; [`Rolling::on_read`], or [`Rolling::put_back`] if there is no room for it now.
+    /// Read a piece of `to`, then call [`Rolling::on_read`]. Call [`Rolling::put_back`] if no buffer is free.
     Read(u64, BlockRange),
-    /// Write what was read to the volume; [`Rolling::on_written`].
+    /// Write the piece that was read to the volume, then call [`Rolling::on_written`].
     Write(u64, BlockRange),
-    /// Zero a piece of the volume; [`Rolling::on_written`].
+    /// Zero a piece of the volume, then call [`Rolling::on_written`].
     Zero(u64, BlockRange),
-    /// Make all of it durable; [`Rolling::on_flushed`].
+    /// Flush the volume, then call [`Rolling::on_flushed`].
     Flush,
 }
 
@@ -53,13 +54,13 @@ struct Piece {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Stage {
-    /// The window is to be asked for.
+    /// The differing blocks of the window must be listed.
     ToLook,
     Looking,
-    /// The window differs there; what `to` has is to be asked for.
+    /// These blocks of the window differ. The blocks of `to` must be listed next.
     ToSee(BlockSet),
     Seeing(BlockSet),
-    /// Left to copy and to zero in the window.
+    /// The blocks of the window that remain to be copied, and those that remain to be zeroed.
     Copying(BlockSet, BlockSet),
     ToFlush,
     Flushing,
@@ -69,7 +70,7 @@ enum Stage {
 #[derive(Debug)]
 pub struct Rolling {
     size_blocks: u64,
-    /// First region of the window at work.
+    /// The first region of the current window.
     window: RegionIndex,
     stage: Stage,
     pieces: BTreeMap<u64, Piece>,
@@ -77,7 +78,7 @@ pub struct Rolling {
 }
 
 impl Rolling {
-    /// Nothing is asked yet.
+    /// Creates a rollback that starts at the first window.
     pub fn new(size_blocks: u64) -> Self {
         Self {
             size_blocks,
@@ -92,7 +93,7 @@ impl Rolling {
         self.stage == Stage::Done
     }
 
-    /// How far it is, in hundredths of the volume.
+    /// Returns the progress, in percent of the volume.
     pub fn percent(&self) -> u64 {
         let at = u64::from(self.window.0) * u64::from(REGION_BLOCKS);
         (at.min(self.size_blocks) * 100)
@@ -100,7 +101,7 @@ impl Rolling {
             .unwrap_or(100)
     }
 
-    /// The next thing to do, if something can be done now.
+    /// Returns the next operation, if one can start now.
     pub fn next_ask(&mut self) -> Option<Ask> {
         match &mut self.stage {
             Stage::ToLook => {
@@ -152,7 +153,7 @@ impl Rolling {
         Some(ask(self.next_piece, range))
     }
 
-    /// The answer to [`Ask::Differing`] and [`Ask::Shown`].
+    /// Handles the answer to [`Ask::Differing`] or [`Ask::Shown`].
     pub fn on_blocks(&mut self, mut blocks: BlockSet) {
         match std::mem::replace(&mut self.stage, Stage::ToLook) {
             Stage::Looking if blocks.is_empty() => self.advance(),
@@ -175,13 +176,13 @@ impl Rolling {
         }
     }
 
-    /// A piece was read. Zeroes that `to` has take no space.
+    /// Handles a completed read. A piece that is all zeroes is zeroed instead of written, so that it takes no space.
     pub fn on_read(&mut self, id: u64, is_zero: bool) {
         let next = if is_zero { Step::ToZero } else { Step::ToWrite };
         self.piece_steps(id, Step::Reading, next);
     }
 
-    /// A piece cannot be read now: it is asked for again.
+    /// Returns a piece that cannot be read now, so that it is requested again.
     pub fn put_back(&mut self, id: u64) {
         self.piece_steps(id, Step::Reading, Step::ToRead);
     }
@@ -208,7 +209,7 @@ impl Rolling {
         self.stage = Stage::Done;
     }
 
-    /// The window is done.
+    /// Moves to the next window, or to the flush after the last one.
     fn advance(&mut self) {
         let next = self.window.0 + PRESENCE_REGIONS;
         self.window = RegionIndex(next);

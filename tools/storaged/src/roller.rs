@@ -1,5 +1,5 @@
-//! Rolls back the volume that is here to be brought up to date: opens views of the two snapshots beside it
-//! and carries out what [`Rolling`] asks for, as a client of all three.
+//! Performs the IO of a rollback on the reactor. It opens views of the two snapshots next to the attached volume, and
+//! carries out the operations that [`Rolling`] requests as a client of all three.
 
 use crate::rollback::{Ask, PIECES_MAX, Rolling};
 use control_state::Rollback;
@@ -12,31 +12,31 @@ use volume::{
     Volumes,
 };
 
-/// Large arena slots that it may hold.
+/// The large arena slots that a rollback may hold.
 pub(crate) const SLOTS: usize = PIECES_MAX;
-/// Name of a request that is no piece's.
+/// The ID of requests that do not belong to a piece.
 const NO_PIECE: u64 = 0;
-/// Least time between two words of how far it is.
+/// The minimum interval between two progress reports.
 const PROGRESS_NS: u64 = 1_000_000_000;
 
 #[derive(Debug)]
 pub(crate) enum Told {
-    /// So many hundredths are done.
+    /// The progress, in percent.
     Progress(u64),
-    /// The volume shows what it is to show, durably, under this epoch.
+    /// The rollback has completed durably, under this epoch.
     Done(Epoch, Rollback),
     Failed(String),
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// For the volume to serve, and `before` to be complete.
+    /// Waiting for the volume to serve IO and for the snapshot `before` to complete.
     Waiting,
-    /// For so many views.
+    /// Waiting for this many views to open.
     Opening(u8),
     Rolling(Rolling),
     Done,
-    /// It failed, or something else is to be done.
+    /// The rollback has failed or was superseded.
     Over,
 }
 
@@ -45,13 +45,13 @@ struct Job {
     grant: AttachGrant,
     rollback: Rollback,
     stage: Stage,
-    /// Pieces that were read, until they are written.
+    /// The data of pieces that have been read and not yet written.
     read: BTreeMap<u64, Buf>,
     told_at_ns: u64,
 }
 
 impl Job {
-    /// What a view of one of its snapshots is called here.
+    /// Derives the local ID of the view of one of the two snapshots.
     fn view_id(&self, generation: Generation) -> VolumeId {
         let mark = if generation == self.rollback.to { 1 } else { 2 };
         VolumeId(self.grant.volume.0.map(|byte| byte ^ mark))
@@ -75,13 +75,13 @@ impl Job {
 #[derive(Debug, Default)]
 pub(crate) struct Roller {
     job: Option<Job>,
-    /// Open, or on their way in or out.
+    /// The views that are open, opening or closing.
     views: BTreeSet<VolumeId>,
     told: Vec<(VolumeId, Told)>,
 }
 
 impl Roller {
-    /// The volume of this grant is being attached and is to be rolled back.
+    /// Starts a rollback of the volume that is being attached with this grant.
     pub(crate) fn begin(&mut self, grant: &AttachGrant, rollback: Rollback) {
         self.job = Some(Job {
             grant: grant.clone(),
@@ -92,7 +92,7 @@ impl Roller {
         });
     }
 
-    /// Whether the volume is being rolled back, and has a snapshot since: nothing more is begun for it.
+    /// Stops an unfinished rollback of this volume if a newer snapshot has been taken since. Returns whether it did.
     pub(crate) fn stops_for(&mut self, volume: VolumeId, now: &VolumeGenerations) -> bool {
         let writes =
             |job: &&mut Job| job.grant.volume == volume && !matches!(job.stage, Stage::Done);
@@ -104,7 +104,8 @@ impl Roller {
         true
     }
 
-    /// The volume goes. True if requests of the roller may be outstanding, which may be held for long.
+    /// Ends the rollback of a volume that is being released. Returns true if requests may still be outstanding, which
+    /// may be held for a long time.
     pub(crate) fn end(
         &mut self,
         io: &mut dyn Driver,
@@ -122,12 +123,12 @@ impl Roller {
         self.views.contains(&id)
     }
 
-    /// What has come of it since, and of which volume.
+    /// Takes the events since the last call, each with its volume.
     pub(crate) fn take_told(&mut self) -> Vec<(VolumeId, Told)> {
         std::mem::take(&mut self.told)
     }
 
-    /// Takes the events that are its own; gives others back. After them [`Self::go_on`].
+    /// Handles the events that belong to the rollback and returns all others. Call [`Self::go_on`] afterwards.
     pub(crate) fn on_event(
         &mut self,
         io: &mut dyn Driver,
@@ -181,14 +182,14 @@ impl Roller {
         }
     }
 
-    /// There may be room now for what could not be read.
+    /// Retries the reads that found no free buffer.
     pub(crate) fn retry(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
         if matches!(&self.job, Some(job) if matches!(job.stage, Stage::Rolling(_))) {
             self.roll(io, volumes);
         }
     }
 
-    /// Does what can be done now that the volume has changed.
+    /// Advances the rollback after a change in the volume's state.
     pub(crate) fn go_on(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
         let Some(job) = &mut self.job else { return };
         match &mut job.stage {
@@ -200,7 +201,7 @@ impl Roller {
 
     fn open(&mut self, io: &mut dyn Driver, volumes: &mut Volumes) {
         if !self.views.is_empty() {
-            return; // those of the job before, on their way out
+            return; // the views of the previous job are still closing
         }
         let Some(job) = &mut self.job else { return };
         let Some(status) = volumes.status(job.grant.volume) else {
@@ -237,7 +238,7 @@ impl Roller {
                 }
                 Ask::Read(id, range) => {
                     let Some(into) = io.arena().take(len_bytes(range)) else {
-                        return rolling.put_back(id); // until something ends
+                        return rolling.put_back(id); // retried when a buffer is free
                     };
                     (id, HostOp::Read { range, into }, job.view_id(to))
                 }
@@ -267,10 +268,10 @@ impl Roller {
         let Some(job) = &mut self.job else { return };
         let is_ours = of == job.grant.volume || job.views().contains(&of);
         let Stage::Rolling(rolling) = &mut job.stage else {
-            return; // it failed meanwhile
+            return; // the rollback has failed in the meantime
         };
         if !is_ours {
-            return; // of the job before
+            return; // the request belongs to the previous job
         }
         if let Err(fault) = result {
             let what = if of == job.grant.volume {
@@ -315,7 +316,7 @@ impl Roller {
     }
 }
 
-/// Closes its views; one that is not open needs no more.
+/// Closes the views of a job. A view that is not open is ignored.
 fn close(io: &mut dyn Driver, volumes: &mut Volumes, job: &Job) {
     for view in job.views() {
         volumes.detach(io, view);

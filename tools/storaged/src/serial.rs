@@ -24,7 +24,7 @@ fn in_sysfs(device: &Path) -> Option<String> {
         true => device.join(".."),
         false => device.to_owned(),
     };
-    // NVMe, virtio, and the SCSI page that has the number after a header of four bytes.
+    // The sources for NVMe, virtio and SCSI. The SCSI page has a header of four bytes before the number.
     let sources = [("device/serial", 0), ("serial", 0), ("device/vpd_pg80", 4)];
     sources.into_iter().find_map(|(file, header_bytes)| {
         let bytes = fs::read(disk.join(file)).ok()?;

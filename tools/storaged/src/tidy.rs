@@ -1,26 +1,26 @@
-//! Which generations of slices are let go: those that metad has deleted. Decides; asks no store by
-//! itself.
+//! Garbage collection of snapshots: decides which generations a store drops, namely those that metad has deleted. This
+//! module performs no IO.
 //!
-//! metad is the only one who deletes, and what it has deleted it never has again, so an older answer
-//! of it can only make this do less.
+//! Only metad deletes generations, and a deleted generation never returns. An outdated list from metad can therefore
+//! only cause fewer drops.
 
 use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Generation, Nsid};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is to be asked of the store of a slice.
+/// A request to the store that holds a slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// Which generations it has; [`Tidy::found`].
+    /// List the slice's generations, then call [`Tidy::found`].
     Read(Nsid),
-    /// To drop one; [`Tidy::dropped`].
+    /// Drop a generation, then call [`Tidy::dropped`].
     Drop(Nsid, Generation),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DropCounters {
     pub dropped: u64,
-    /// Those that a store did not drop; tried again when something of the slice changes.
+    /// Drops that a store refused. They are retried when the slice changes.
     pub refused: u64,
 }
 
@@ -33,41 +33,42 @@ pub(crate) struct Tidy {
 }
 
 impl Tidy {
-    /// metad has these generations.
+    /// Sets the generations that metad lists for a slice.
     pub(crate) fn want(&mut self, nsid: Nsid, generations: VolumeGenerations) {
         self.wanted.insert(nsid, generations);
         self.due.insert(nsid);
     }
 
-    /// A generation of the slice was completed, or the slice as a whole: what could not be dropped
-    /// before may be dropped now.
+    /// Checks a slice again after it or one of its generations was completed, because a refused drop may now succeed.
     pub(crate) fn completed(&mut self, nsid: Nsid) {
         if self.wanted.contains_key(&nsid) {
             self.due.insert(nsid);
         }
     }
 
-    /// The slice is gone.
+    /// Forgets a slice that was removed.
     pub(crate) fn forget(&mut self, nsid: Nsid) {
         self.wanted.remove(&nsid);
         self.due.remove(&nsid);
     }
 
-    /// What the store has of the slice, incomplete or not: one that is brought up to date slowly would
-    /// fill its store with snapshots that come and go meanwhile. What others show does not change with
-    /// it, and who gives the store a snapshot that goes is refused, and gives it the ones that are left.
+    /// Queues drops for the deleted generations that the store has.
+    ///
+    /// This includes incomplete slices, because during a slow resilver the store would otherwise fill with short-lived
+    /// snapshots. A drop does not change the contents of other generations. A client that is copying a dropped snapshot
+    /// is refused, and continues with the remaining ones.
     pub(crate) fn found(&mut self, nsid: Nsid, has: &VolumeGenerations) {
         let Some(wanted) = self.wanted.get(&nsid) else {
             return;
         };
-        // One that is pending here was completed and deleted while the store was away; nobody will complete
-        // it here.
+        // A snapshot that is still pending here was completed and deleted while the store was offline. It will never be
+        // completed here, so it is dropped too.
         let deleted = |g: &&Generation| **g < wanted.head && !wanted.snapshots.contains_key(g);
         let deleted = has.snapshots.keys().filter(deleted);
         self.drops.extend(deleted.map(|g| (nsid, *g)));
     }
 
-    /// A store has dropped a generation, or why it has not.
+    /// Counts the result of a drop. `refused` is the reason if the store did not drop the generation.
     pub(crate) fn dropped(&mut self, nsid: Nsid, refused: Option<String>) {
         match refused {
             None => self.counters.dropped += 1,
@@ -101,7 +102,7 @@ mod test {
         )
     }
 
-    /// Snapshots (those that are pending negative) and the head.
+    /// Builds a slice's generations from a list: the snapshots, negative if pending, followed by the head.
     fn has(generations: &[i32]) -> VolumeGenerations {
         let (head, snapshots) = generations.split_last().unwrap();
         let state = |g: &i32| match g {
@@ -120,7 +121,7 @@ mod test {
     }
 
     #[test]
-    fn what_metad_has_deleted_is_dropped_and_nothing_else() {
+    fn only_generations_that_metad_has_deleted_are_dropped() {
         let mut tidy = Tidy::default();
         tidy.want(N, wanted(6, &[2, 5]));
         assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
@@ -136,7 +137,7 @@ mod test {
     }
 
     #[test]
-    fn the_stores_head_and_those_from_metads_head_on_stay() {
+    fn the_stores_head_and_generations_from_metads_head_onwards_are_kept() {
         let mut tidy = Tidy::default();
         tidy.want(N, wanted(4, &[]));
         assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
@@ -149,7 +150,7 @@ mod test {
     }
 
     #[test]
-    fn one_that_was_deleted_before_the_store_could_complete_it_goes_too() {
+    fn a_deleted_snapshot_that_is_still_pending_on_the_store_is_dropped() {
         let mut tidy = Tidy::default();
         tidy.want(N, wanted(6, &[5]));
         assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
@@ -158,7 +159,7 @@ mod test {
     }
 
     #[test]
-    fn a_slice_that_is_gone_is_forgotten() {
+    fn a_removed_slice_is_forgotten() {
         let mut tidy = Tidy::default();
         tidy.want(N, wanted(4, &[]));
         assert_eq!(asked(&mut tidy), [Ask::Read(N)]);

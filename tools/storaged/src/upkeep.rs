@@ -1,4 +1,5 @@
-//! The control side of maintenance: carries out what [`Maintenance`] decides, and reports it.
+//! The control thread's side of offline resilvers. It carries out the steps that [`Maintenance`] decides, with metad
+//! and the reactor, and reports their progress.
 
 use crate::bridge::{MaintenanceReceiver, Reactors};
 use control_api::client::{MembershipRequest, MetadClient, MetadError, ResilverLog};
@@ -13,20 +14,20 @@ use storaged::{Ending, Look, Maintenance, MaintenanceNews, Order, Step, hosting}
 use tokio::sync::{mpsc, oneshot};
 use volume::{MetadAnswer, TraceEvent, VolumeStatus};
 
-/// Outcomes of tasks that may wait: a handful of tasks run at a time.
+/// The capacity of the queue of task results. Only a few tasks run at a time.
 const OUTCOMES_MAX: usize = 64;
-/// Volumes that are reported: what keeps the first ones from being whole mostly keeps all.
+/// The maximum number of volumes in a report. What blocks the first volumes usually blocks all of them.
 const REPORTED_MAX: usize = 64;
 /// Failed verifications that are reported in addition. Each one makes its volume unavailable.
 const FAILURES_MAX: usize = 1024;
 
-/// What a task ended with, or what the reactor says.
+/// The result of a task, or an event from the reactor.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     News(MaintenanceNews),
     Granted(VolumeId, Result<Box<AttachGrant>, MetadError>),
     Status(VolumeId, Option<Box<VolumeStatus>>),
-    /// metad knows that a snapshot is complete here.
+    /// metad has recorded the snapshot as complete for this volume.
     Recorded(VolumeId, Generation),
     Told(VolumeId),
 }
@@ -37,7 +38,7 @@ pub(crate) struct Upkeep {
     client: MetadClient,
     reactors: Reactors,
     machine: Maintenance,
-    /// From metad, on its way to the reactor.
+    /// The latest grant from metad, until it is passed to the reactor.
     grant: Option<Box<AttachGrant>>,
     resilvers: ResilverLog,
     news: MaintenanceReceiver,
@@ -73,7 +74,7 @@ impl Upkeep {
         Moment(u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// What a task or the reactor brings, or `None` when it is time to look again.
+    /// Waits for a task's result or a reactor's event. Returns `None` when the next deadline is reached.
     pub(crate) async fn wait(&mut self) -> Option<Outcome> {
         let due = self.machine.next_deadline().map(|at| {
             let at = self.began + Duration::from_nanos(at.0);
@@ -208,7 +209,7 @@ impl Upkeep {
         let (client, outcomes, server) = (self.client.clone(), self.outcomes.clone(), self.server);
         tokio::task::spawn_local(async move {
             let granted = client.maintain(volume, server).await.map(Box::new);
-            // Control is gone only when the program ends.
+            // The receiver is gone only when the program exits.
             drop(outcomes.send(Outcome::Granted(volume, granted)).await);
         });
     }
@@ -242,7 +243,7 @@ impl Upkeep {
     fn tell_gone(&self, volume: VolumeId, epoch: Epoch) {
         let (client, outcomes) = (self.client.clone(), self.outcomes.clone());
         tokio::task::spawn_local(async move {
-            // metad gives it to another one, or to a host, without hearing of us: one try is enough.
+            // One attempt is enough: metad can give the volume to another server or a host without this call.
             if let Err(error) = client.detach(volume, epoch).await {
                 tracing::warn!(%volume, %error, "metad was not told that the volume is free");
             }
@@ -250,7 +251,7 @@ impl Upkeep {
         });
     }
 
-    /// What is lost of this is made good for by who takes the volume next: it rolls back once more.
+    /// Reports a finished rollback to metad. If the report is lost, the next holder repeats the rollback.
     fn tell_rolled_back(&self, volume: VolumeId, epoch: Epoch, rollback: Rollback) {
         let client = self.client.clone();
         tokio::task::spawn_local(async move {
@@ -268,7 +269,7 @@ impl Upkeep {
         });
     }
 
-    /// Passes a request for another in-sync set on to metad, and the answer back.
+    /// Forwards a change of the in-sync set to metad, and returns the answer to the reactor.
     fn ask_metad(&self, request: MembershipRequest) {
         let (client, reactors) = (self.client.clone(), self.reactors.clone());
         tokio::task::spawn_local(async move {
@@ -281,7 +282,7 @@ impl Upkeep {
         });
     }
 
-    /// For the report to metad.
+    /// Returns the volume and resilver entries for the report to metad.
     pub(crate) fn report(&self) -> (Vec<VolumeReport>, Vec<ResilverReport>) {
         let mut volumes = BTreeMap::new();
         for (volume, note) in self.machine.notes().take(REPORTED_MAX) {

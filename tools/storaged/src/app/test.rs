@@ -1,4 +1,4 @@
-//! The whole app on a simulated machine with two disks, one of which fails.
+//! Tests of the reactor application on a simulated machine with two disks, one of which fails.
 
 use super::{CONTROL_TOKEN, ROOM_TARGET, Storaged};
 use crate::{Fill, Hosting, News, Order};
@@ -116,7 +116,7 @@ impl Rig {
         });
     }
 
-    /// Lets time pass until there is such news.
+    /// Runs the simulation until a matching event arrives, and returns it.
     fn until(&mut self, what: &str, wanted: impl Fn(&News) -> bool) -> News {
         let news = Rc::clone(&self.news);
         let found = || news.borrow().iter().position(&wanted);
@@ -142,7 +142,7 @@ const WHOLE: SliceEnd = SliceEnd::Made {
 };
 
 #[test]
-fn a_store_that_fails_goes_alone_and_comes_back_as_another_incarnation() {
+fn a_failed_store_does_not_affect_others_and_reopens_as_a_new_incarnation() {
     let mut rig = Rig::new();
     let opened =
         |index| move |n: &News| matches!(n, News::Store(at, StoreNews::Opened(_)) if *at == index);
@@ -157,7 +157,7 @@ fn a_store_that_fails_goes_alone_and_comes_back_as_another_incarnation() {
     rig.make(0, 1);
     assert_eq!(rig.until_made(1), WHOLE);
 
-    // No space below the store, say: its journal cannot be written.
+    // The journal write fails, as it would if the storage under the store were full.
     rig.world.disk(rig.node, &disk(0)).inject(Fault {
         kind: FaultKind::Write,
         range_bytes: 0..DEVICE_BYTES,
@@ -193,7 +193,7 @@ fn a_store_that_fails_goes_alone_and_comes_back_as_another_incarnation() {
 }
 
 #[test]
-fn stores_are_closed_in_order_when_control_has_ended() {
+fn stores_close_cleanly_when_the_control_thread_has_ended() {
     let mut rig = Rig::new();
     rig.open(0);
     rig.open(1);
@@ -233,7 +233,7 @@ fn a_poisoned_store_whose_disk_is_stuck_does_not_keep_the_others_from_stopping()
     rig.order(Order::Stop);
     let stopped = |n: &News| matches!(n, News::Store(1, StoreNews::Stopped(_)));
     rig.until("the other one stops", stopped);
-    // The process is over when the kernel has let go of the disk.
+    // The process exits only when the outstanding IO on the disk has completed.
     rig.world.set_stuck(rig.node, &disk(0), false);
     let node = rig.node;
     assert!(rig.world.run_to(60_000_000_000, |w| !w.is_running(node)));

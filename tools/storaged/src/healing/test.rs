@@ -40,7 +40,7 @@ fn replica(position: u16) -> Replica {
     }
 }
 
-/// Five stores, three replicas of each shard; ours is the first position.
+/// Returns five slices with three replicas of each shard. The local slice has the first position.
 fn replicas() -> Replicas {
     Replicas {
         shape: SHAPE,
@@ -48,7 +48,7 @@ fn replicas() -> Replicas {
     }
 }
 
-/// A machine that fetches a block from the first of the others.
+/// Returns a state machine that is fetching a block from the first remote replica.
 fn fetching() -> Healing {
     let mut it = Healing::default();
     assert!(it.on_found(ms(0), 0, &rot(5), Finder::Scrub));
@@ -61,7 +61,7 @@ fn fetching() -> Healing {
 }
 
 #[test]
-fn a_block_is_looked_at_fetched_offered_and_struck() {
+fn a_corrupt_block_is_reread_fetched_rewritten_and_forgotten() {
     let mut it = fetching();
     assert!(it.on_found(ms(3), 0, &rot(6), Finder::Scrub));
     assert_eq!(it.on_time(ms(3)), None, "one at a time");
@@ -74,7 +74,7 @@ fn a_block_is_looked_at_fetched_offered_and_struck() {
     assert_eq!(ends, [(place(5), rot(5).volume, End::Healed)]);
     assert_eq!(it.next_deadline(), Some(ms(5 + PACE_MS)));
     assert_eq!(it.on_time(ms(5 + PACE_MS)), Some(Step::Look(place(6))));
-    // What metad said a moment ago is still good.
+    // The list of replicas is still cached.
     let step = it.on_looked(ms(11), Looked::Spoiled);
     assert_eq!(step, Some(Step::Fetch(place(6), replica(1))));
 }
@@ -91,7 +91,7 @@ fn every_replica_of_the_shard_is_tried_and_no_other_slice() {
     assert_eq!(ends, [(place(5), rot(5).volume, End::Stays(why))]);
     let c = it.counters();
     assert_eq!((c.other_content, c.unread, c.failed), (1, 1, 1));
-    // It stays, is tried again later and later, and that is told once.
+    // The finding stays and is retried with backoff. The reason is logged only once.
     assert_eq!(it.findings_of(0), 1);
     assert!(!it.on_found(ms(6), 0, &rot(5), Finder::Scrub), "no news");
     let mut at = 5;
@@ -113,7 +113,7 @@ fn every_replica_of_the_shard_is_tried_and_no_other_slice() {
 }
 
 #[test]
-fn what_is_sound_or_gone_is_no_finding_any_more() {
+fn a_finding_is_dropped_if_the_block_is_intact_or_freed() {
     for (looked, end) in [(Looked::Sound, End::Sound), (Looked::Gone, End::Gone)] {
         let mut it = Healing::default();
         it.on_found(ms(0), 0, &rot(5), Finder::Scrub);
@@ -129,13 +129,13 @@ fn what_is_sound_or_gone_is_no_finding_any_more() {
 }
 
 #[test]
-fn what_cannot_be_now_stays() {
+fn a_finding_is_kept_if_the_repair_must_be_postponed() {
     let mut it = Healing::default();
     it.on_found(ms(0), 0, &rot(5), Finder::Scrub);
     it.on_time(ms(0));
     assert_eq!(it.on_looked(ms(1), Looked::Later), None);
     assert_eq!(it.next_deadline(), Some(ms(5_001)));
-    // metad does not answer at all, or says that it does not know.
+    // metad does not answer, or does not know the volume.
     it.on_time(ms(5_001));
     let step = it.on_looked(ms(5_001), Looked::Spoiled);
     assert!(matches!(step, Some(Step::Ask(_))));
@@ -151,7 +151,7 @@ fn what_cannot_be_now_stays() {
     it.on_time(ms(90_000));
     it.on_looked(ms(90_000), Looked::Spoiled);
     assert_eq!(it.on_replicas(ms(90_001), rot(5).volume, None), None);
-    // The store cannot say, or cannot write.
+    // The store has no checksum to compare with, or cannot write the block.
     for healed in [Some(Healed::Unknown), None] {
         let mut it = fetching();
         it.on_fetched(ms(3), Fetched::Here);
@@ -161,7 +161,7 @@ fn what_cannot_be_now_stays() {
 }
 
 #[test]
-fn what_a_host_has_read_is_left_to_it_for_a_while() {
+fn a_block_found_by_a_read_is_first_left_to_the_host() {
     let mut it = Healing::default();
     assert!(it.on_found(ms(0), 0, &rot(5), Finder::Read));
     assert!(!it.on_found(ms(1), 0, &rot(5), Finder::Read));

@@ -23,7 +23,7 @@ fn desired(volumes: &[(u8, u64)]) -> Vec<DesiredMaintenance> {
     volumes.iter().map(one).collect()
 }
 
-/// Two stores, the second of which is as given.
+/// Returns the status of a volume with two stores. The first is in sync, and the second is in the given state.
 fn status(state: StoreState, moves: u64) -> VolumeStatus {
     let store = |state| StoreStatus {
         state,
@@ -48,7 +48,7 @@ fn status(state: StoreState, moves: u64) -> VolumeStatus {
     }
 }
 
-/// Volume 1 is here since 0 ms, volume 2 waits.
+/// Returns a scheduler that attached volume 1 at 0 ms, while volume 2 waits.
 fn working() -> Maintenance {
     let mut it = Maintenance::default();
     let step = it.on_desire(ms(0), desired(&[(1, 7), (2, 7)]));
@@ -60,7 +60,7 @@ fn working() -> Maintenance {
 }
 
 #[test]
-fn a_volume_is_let_go_when_it_is_whole_and_then_the_next_one_is_taken() {
+fn a_fully_replicated_volume_is_released_and_the_next_one_is_requested() {
     let mut it = working();
     let copying = status(StoreState::Resilvering, 9);
     assert_eq!(it.on_status(ms(10), id(1), Some(&copying)), []);
@@ -73,7 +73,7 @@ fn a_volume_is_let_go_when_it_is_whole_and_then_the_next_one_is_taken() {
 }
 
 #[test]
-fn a_snapshot_that_is_deleted_while_the_grant_is_on_its_way_is_deleted_for_the_reactor() {
+fn the_reactor_learns_of_a_snapshot_deleted_while_the_grant_was_in_flight() {
     let with = |snapshots: &[u32]| {
         let snapshots = snapshots.iter().map(|s| (*s, SnapshotState::Complete));
         let mut all = desired(&[(1, 7)]);
@@ -89,7 +89,7 @@ fn a_snapshot_that_is_deleted_while_the_grant_is_on_its_way_is_deleted_for_the_r
     assert_eq!(it.generations().next(), Some((id(1), known)));
 }
 
-/// metad was restored since, and may know fewer.
+/// metad was restored after it sent the list, and may know fewer snapshots.
 #[test]
 fn snapshots_of_a_lost_history_are_not_made() {
     let lineage = |n| Epoch::new(n, 1).expect("small");
@@ -102,7 +102,7 @@ fn snapshots_of_a_lost_history_are_not_made() {
 }
 
 #[test]
-fn a_volume_that_does_not_move_makes_room_and_comes_back_after_a_pause() {
+fn a_volume_without_progress_is_released_and_retried_after_a_delay() {
     let mut it = working();
     let still = status(StoreState::Out, 0);
     assert_eq!(it.on_status(ms(5_000), id(1), Some(&still)), []);
@@ -127,9 +127,9 @@ fn a_volume_that_does_not_move_makes_room_and_comes_back_after_a_pause() {
     );
 }
 
-/// Unless metad has not recorded its snapshot yet: that would have to be made again.
+/// The exception is a volume whose snapshot metad has not recorded yet, because the snapshot would have to be redone.
 #[test]
-fn a_volume_whose_store_cannot_be_opened_makes_room_soon() {
+fn a_volume_whose_store_cannot_be_opened_is_released_early() {
     let mut alone = status(StoreState::Out, 0);
     alone.stores.get_mut(&StoreId(2)).expect("two").incarnation = None;
     let pending = vec![with_snapshot((1, 7), SnapshotState::Pending)];
@@ -146,7 +146,7 @@ fn a_volume_whose_store_cannot_be_opened_makes_room_soon() {
 }
 
 #[test]
-fn whatever_moves_is_left_alone_for_as_long_as_it_takes() {
+fn a_volume_that_makes_progress_never_times_out() {
     let mut it = working();
     for moves in 1..=100 {
         let now = ms(moves * (STILL_MS - 1));
@@ -156,7 +156,7 @@ fn whatever_moves_is_left_alone_for_as_long_as_it_takes() {
 }
 
 #[test]
-fn pauses_grow_and_a_change_ends_them() {
+fn the_backoff_doubles_and_a_change_resets_it() {
     let mut it = Maintenance::default();
     it.on_desire(ms(0), desired(&[(1, 7)]));
     let mut now = 0;
@@ -173,7 +173,7 @@ fn pauses_grow_and_a_change_ends_them() {
 }
 
 #[test]
-fn a_volume_that_is_not_wanted_any_more_is_let_go_whatever_its_stage() {
+fn an_unassigned_volume_is_released_in_any_stage() {
     let mut it = working();
     let step = it.on_desire(ms(1), desired(&[(2, 7)]));
     assert_eq!(step, [Step::LetGo(id(1))]);
@@ -187,14 +187,14 @@ fn a_volume_that_is_not_wanted_any_more_is_let_go_whatever_its_stage() {
 }
 
 #[test]
-fn whoever_is_fenced_goes_without_a_word() {
+fn a_fenced_volume_is_dropped_without_a_report_to_metad() {
     let mut it = working();
     let step = it.on_ended(ms(1), id(1), &Ending::Fenced);
     assert_eq!(step, [Step::Ask(id(2))]);
 }
 
 #[test]
-fn an_end_that_was_not_heard_of_is_seen_at_the_next_look() {
+fn a_lost_end_event_is_detected_by_polling() {
     let mut it = working();
     assert_eq!(it.next_deadline(), Some(ms(LOOK_MS)));
     assert_eq!(it.on_time(ms(LOOK_MS)), [Step::Look(id(1))]);
@@ -205,9 +205,9 @@ fn an_end_that_was_not_heard_of_is_seen_at_the_next_look() {
     assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
 }
 
-/// The reactor is looked at after every change, and the last ones come with the end.
+/// The status is polled after every change, and the last changes coincide with the end of the attachment.
 #[test]
-fn a_look_that_overtakes_the_end_of_a_volume_does_not_hide_how_it_ended() {
+fn a_poll_that_overtakes_the_end_event_does_not_hide_the_outcome() {
     let mut it = working();
     let whole = status(StoreState::InSync, 0);
     it.on_status(ms(20), id(1), Some(&whole));
@@ -218,7 +218,7 @@ fn a_look_that_overtakes_the_end_of_a_volume_does_not_hide_how_it_ended() {
 }
 
 #[test]
-fn a_volume_stays_until_the_stores_that_it_moves_away_from_have_gone() {
+fn a_moving_volume_stays_attached_until_its_old_stores_have_left() {
     let mut it = working();
     let mut moving = status(StoreState::InSync, 0);
     moving.leavers = 1;
@@ -228,9 +228,9 @@ fn a_volume_stays_until_the_stores_that_it_moves_away_from_have_gone() {
     assert_eq!(step, [Step::LetGo(id(1))]);
 }
 
-/// Too few others are in sync.
+/// Too few other replicas are in sync.
 #[test]
-fn a_store_that_cannot_leave_is_not_waited_for_long() {
+fn the_wait_for_a_store_that_cannot_leave_is_short() {
     let mut it = working();
     let mut moving = status(StoreState::InSync, 0);
     moving.leavers = 1;
@@ -260,7 +260,7 @@ fn a_volume_stays_until_metad_has_recorded_its_snapshot() {
 }
 
 #[test]
-fn a_volume_that_is_to_be_rolled_back_is_taken_anew_and_stays_until_metad_has_recorded_that() {
+fn a_volume_is_reattached_for_a_rollback_and_stays_until_metad_records_it() {
     let mut it = working();
     let rolled_back = |to| {
         let mut wanted = desired(&[(1, 8)]);
@@ -293,7 +293,7 @@ fn a_volume_that_is_to_be_rolled_back_is_taken_anew_and_stays_until_metad_has_re
 }
 
 #[test]
-fn a_volume_is_rolled_back_for_what_was_granted_and_not_for_what_was_wanted() {
+fn the_grant_decides_about_a_rollback_and_not_the_desired_state() {
     let mut it = Maintenance::default();
     let mut wanted = desired(&[(1, 7)]);
     wanted[0].rollback = Some(Rollback {
@@ -309,7 +309,7 @@ fn a_volume_is_rolled_back_for_what_was_granted_and_not_for_what_was_wanted() {
 }
 
 #[test]
-fn how_far_a_rollback_was_is_not_said_of_a_volume_that_is_rolled_back() {
+fn the_progress_note_is_cleared_when_a_rollback_finishes() {
     let mut it = Maintenance::default();
     let mut wanted = desired(&[(1, 7)]);
     let rollback = Rollback {
@@ -326,7 +326,7 @@ fn how_far_a_rollback_was_is_not_said_of_a_volume_that_is_rolled_back() {
 }
 
 #[test]
-fn a_comparison_before_a_resilver_is_said() {
+fn reconciliation_before_a_resilver_is_reported() {
     let mut it = working();
     let mut comparing = status(StoreState::Out, 0);
     comparing.regions_to_reconcile = 12;
@@ -338,7 +338,7 @@ fn a_comparison_before_a_resilver_is_said() {
 }
 
 #[test]
-fn a_volume_whose_detach_does_not_end_makes_room_as_well() {
+fn a_volume_whose_detach_hangs_is_abandoned() {
     let mut it = working();
     let whole = status(StoreState::InSync, 0);
     let step = it.on_status(ms(20), id(1), Some(&whole));
@@ -352,7 +352,7 @@ fn a_volume_whose_detach_does_not_end_makes_room_as_well() {
     assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
 }
 
-/// The first generation of this volume is a snapshot, which is so far.
+/// Returns a desired volume whose first generation is a snapshot in the given state.
 fn with_snapshot((n, due_index): (u8, u64), state: SnapshotState) -> DesiredMaintenance {
     let mut wanted = desired(&[(n, due_index)]).remove(0);
     wanted.generations = VolumeGenerations::of(2, [(1, state)]);
@@ -360,7 +360,7 @@ fn with_snapshot((n, due_index): (u8, u64), state: SnapshotState) -> DesiredMain
 }
 
 #[test]
-fn the_reactor_is_not_told_of_the_snapshots_that_a_backup_of_metad_has() {
+fn unverified_snapshots_are_not_sent_to_the_reactor() {
     let mut it = working();
     for (unverified, told) in [(true, 0), (false, 1)] {
         let mut wanted = with_snapshot((1, 7), SnapshotState::Complete);
@@ -387,7 +387,7 @@ fn a_snapshot_does_not_wait_for_copies_of_another_volume() {
 }
 
 #[test]
-fn a_volume_is_let_go_when_its_snapshot_is_recorded_though_others_of_the_group_are_not() {
+fn a_volume_is_released_once_its_part_of_a_group_snapshot_is_recorded() {
     let mut it = Maintenance::default();
     let wanted = || vec![with_snapshot((1, 7), SnapshotState::Pending)];
     assert_eq!(it.on_desire(ms(0), wanted()), [Step::Ask(id(1))]);
@@ -400,18 +400,18 @@ fn a_volume_is_let_go_when_its_snapshot_is_recorded_though_others_of_the_group_a
     assert_eq!(step, [Step::LetGo(id(1))]);
     it.on_ended(ms(3), id(1), &Ending::LetGo);
     it.on_told(ms(3), id(1));
-    // Another one is copied here: a volume whose snapshot is recorded has to wait for that.
+    // Another volume has the resilver slot, so a volume whose snapshot is recorded must wait for it.
     let mut all = desired(&[(2, 7)]);
     all.extend(wanted());
     assert_eq!(it.on_desire(ms(4), all.clone()), [Step::Ask(id(2))]);
     assert_eq!(it.on_time(ms(2_000)), []);
-    // It can be another one of the same number after a restore of metad.
+    // After a restore of metad, the same generation may be a different snapshot.
     all[1].due_index = 1 << 48;
     assert_eq!(it.on_desire(ms(2_000), all), [Step::Ask(id(1))]);
 }
 
 #[test]
-fn who_came_for_a_snapshot_stays_for_its_replicas_if_no_other_volume_does() {
+fn a_volume_attached_for_a_snapshot_stays_to_resilver_if_the_slot_is_free() {
     let out = status(StoreState::Resilvering, 0);
     for other_copies in [false, true] {
         let mut it = if other_copies {
@@ -431,7 +431,7 @@ fn who_came_for_a_snapshot_stays_for_its_replicas_if_no_other_volume_does() {
 }
 
 #[test]
-fn a_volume_whose_store_does_not_take_what_it_lacks_makes_room() {
+fn a_volume_whose_store_refuses_data_yields_its_slot() {
     let mut it = working();
     let mut refused = status(StoreState::Out, 3);
     refused.vain_attempts = VAIN_ATTEMPTS - 1;
@@ -444,7 +444,7 @@ fn a_volume_whose_store_does_not_take_what_it_lacks_makes_room() {
     let steps = it.on_status(ms(3), id(1), Some(&refused));
     assert_eq!(steps, [Step::Ask(id(2))]);
     assert_eq!(it.notes().next(), Some((id(1), IN_VAIN)));
-    // It stays, and may be given another store.
+    // The volume stays attached until a change that may have given it another store.
     assert_eq!(it.on_status(ms(4), id(1), Some(&refused)), []);
     let mut pending = desired(&[(2, 7)]);
     pending.push(with_snapshot((1, 8), SnapshotState::Pending));
@@ -453,9 +453,9 @@ fn a_volume_whose_store_does_not_take_what_it_lacks_makes_room() {
     assert_eq!(steps, [Step::LetGo(id(1))]);
 }
 
-/// They share one speed limit.
+/// The volumes share one rate limit.
 #[test]
-fn when_full_stores_take_something_again_one_volume_is_copied_at_a_time() {
+fn one_volume_is_copied_at_a_time_when_full_stores_accept_data_again() {
     let mut it = working();
     let mut refused = status(StoreState::Out, 3);
     refused.vain_attempts = VAIN_ATTEMPTS;
@@ -485,7 +485,7 @@ fn when_full_stores_take_something_again_one_volume_is_copied_at_a_time() {
 }
 
 #[test]
-fn of_many_volumes_whose_stores_take_nothing_some_are_let_go() {
+fn volumes_with_refusing_stores_are_released_when_the_retry_slots_are_full() {
     let mut it = Maintenance::default();
     let all: Vec<_> = (1..=10).map(|n| (n, 7)).collect();
     let mut steps = it.on_desire(ms(0), desired(&all));
@@ -514,14 +514,14 @@ fn one_volume_is_rolled_back_at_a_time() {
     let asked = it.on_desire(ms(0), wanted);
     assert_eq!(asked, [Step::Ask(id(1)), Step::Ask(id(3))]);
     it.on_granted(ms(1), id(1), (Epoch(5), rollback));
-    // It was to be rolled back when metad heard the question.
+    // A rollback of this volume began before metad received the request.
     let steps = it.on_granted(ms(1), id(3), (Epoch(6), rollback));
     assert_eq!(steps, [Step::TellGone(id(3), Epoch(6))]);
 }
 
-/// It was on its way to a store that had no room, and has a place on another one since.
+/// The volume was moving to a full store, and has since been placed on another one.
 #[test]
-fn a_volume_that_has_another_store_now_is_taken_anew() {
+fn a_volume_with_a_new_target_store_is_reattached() {
     for (vain_attempts, after_ms) in [(1, LEAVE_MS), (VAIN_ATTEMPTS, 0)] {
         let mut it = working();
         let refused = |state| VolumeStatus {

@@ -1,4 +1,4 @@
-//! What stores answer becomes the target's replies.
+//! Converts the stores' answers into replies of the NVMe target.
 
 use super::Slices;
 use super::target::refusal;
@@ -9,19 +9,19 @@ use shardmap::units::{Generation, Nsid};
 use slice::growth;
 use store::{Answer, LocalAnswer, StoreFault, StoreReply};
 
-/// What a request to a store was made for.
+/// The host command that a store request in flight belongs to.
 #[derive(Debug)]
 pub(super) struct Pending {
     pub(super) id: CommandId,
-    /// Most data that is wanted, of a vendor command.
+    /// For a vendor command, the maximum size of the reply data.
     pub(super) vendor: Option<u32>,
-    /// Of a Deallocate: ranges still unanswered, beside this one.
+    /// For a part of a Deallocate command, the group that tracks its other parts.
     pub(super) group: Option<u64>,
-    /// The slice, if deleted generations of it may be let go after this.
+    /// The slice, if this request may allow its deleted generations to be dropped.
     pub(super) completes: Option<Nsid>,
-    /// Of a read: which store and generation.
+    /// For a read, the index of the store and the generation.
     pub(super) reads: Option<(usize, Generation)>,
-    /// The client had the slice open before it was set back, and nobody can give back what was lost.
+    /// The client had the slice open before its store was reverted, and no replica has the lost data.
     pub(super) estranged: bool,
 }
 
@@ -70,7 +70,7 @@ impl Slices {
     }
 }
 
-/// Result and data for a vendor command.
+/// Encodes the result and the data of the reply to a vendor command.
 fn encoded(reply: StoreReply) -> (u64, Vec<u8>) {
     match reply {
         StoreReply::Read(block) => (0, block.bytes().to_vec()),
@@ -81,7 +81,7 @@ fn encoded(reply: StoreReply) -> (u64, Vec<u8>) {
     }
 }
 
-/// Refused if it has more data than the host has room for.
+/// Wraps the reply data, or fails if it exceeds the host's buffer.
 fn fitting((result, data): (u64, Vec<u8>), bytes_max: u32) -> Result<(u64, ReplyData), Status> {
     if data.len() > bytes_max as usize {
         return Err(Status::SGL_LENGTH_INVALID);

@@ -1,5 +1,5 @@
-//! Slices whose volumes are restored from a backup, and used meanwhile: requests that need what has not come yet wait
-//! here, and somebody is told what they wait for.
+//! The reactor's side of an instant restore, in which a volume is used while it is restored from a backup. Requests for
+//! blocks that have not been fetched yet wait here, and the restore is asked to fetch those blocks first.
 
 use super::{BRING_BIT, Notable, Slices};
 use crate::orders::{Brought, Part, Told};
@@ -13,10 +13,10 @@ use store::{
     StoreRequest,
 };
 
-/// So long a request waits here. Clients give up a whole association whose command is not answered in time, after 5 s
-/// unless told otherwise; who is told that it has not come yet asks again.
+/// How long a request waits for its blocks. A client aborts the whole association when a command times out, after 5 s
+/// by default. It retries a command that fails because its blocks have not been fetched yet.
 const PATIENCE_NS: u64 = 2_000_000_000;
-/// Only wakes the reactor.
+/// The timer only wakes the reactor, so it shares the control token.
 const TIMER: Token = crate::app::CONTROL_TOKEN;
 
 #[derive(Debug)]
@@ -26,47 +26,47 @@ struct Waiting {
     until_ns: u64,
 }
 
-/// What was brought, until its store has answered.
+/// A step of a restore that the store has not answered yet.
 #[derive(Debug)]
 struct Given {
     nsid: Nsid,
-    /// That was all.
+    /// This is the last step of the restore.
     ends: bool,
     /// The first step of an attempt. An earlier attempt may have dropped the reads that are waiting.
     begins: bool,
     told: Told,
 }
 
-/// See the module.
+/// The slices that are being restored, and the requests that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Arriving {
     slices: BTreeSet<u32>,
-    /// Requests that wait, in the order in which they came.
+    /// The waiting requests, in order of arrival.
     waiting: VecDeque<Waiting>,
-    /// Rings when the first of them has waited for long enough; armed for that moment.
+    /// The timer for the deadline of the first waiting request, with that deadline.
     timer: Option<(TimerId, u64)>,
-    /// To be brought, because somebody waits for it.
+    /// Blocks to fetch first, because a request waits for them.
     awaited: Vec<(Nsid, BlockRange)>,
     given: BTreeMap<u64, Given>,
     next_id: u64,
-    /// Some of those that wait may not have to any more.
+    /// Some waiting requests may now be able to proceed.
     changed: bool,
 }
 
 impl Arriving {
-    /// Something has come, or a store is gone.
+    /// Has the waiting requests checked again, because data has arrived or a store has closed.
     pub(super) const fn look_again(&mut self) {
         self.changed = true;
     }
 }
 
-/// What a request still needs of the backup.
+/// Returns the blocks that a request still needs from the backup.
 fn needs(store: Option<&Store>, request: &StoreRequest) -> Option<BlockRange> {
     store?.awaited_by(request.slice, &request.op)
 }
 
 impl Slices {
-    /// A slice is here as its store has it.
+    /// Records whether a slice is being restored, according to its store.
     pub(super) fn note_arriving(&mut self, nsid: Nsid, slice: Option<&SliceState>) {
         if slice.is_some_and(|slice| slice.spec.arriving) {
             self.arriving.slices.insert(nsid.0);
@@ -75,7 +75,7 @@ impl Slices {
         }
     }
 
-    /// Gives a request back that can be carried out; otherwise it waits.
+    /// Returns the request if it can run now. Otherwise queues it until its blocks have been fetched.
     pub(super) fn unless_awaited(
         &mut self,
         now_ns: u64,
@@ -102,7 +102,7 @@ impl Slices {
         std::mem::take(&mut self.arriving.awaited)
     }
 
-    /// Hands requests to their stores that have waited for what has come. True if there were some.
+    /// Submits the waiting requests whose blocks have arrived. Returns true if there were any.
     pub(crate) fn submit_arrived(&mut self, io: &mut dyn Driver) -> bool {
         if !std::mem::take(&mut self.arriving.changed) {
             return false;
@@ -119,7 +119,8 @@ impl Slices {
         any
     }
 
-    /// Tells those who have waited for long enough that it has not come yet. True if there were some.
+    /// Fails the requests that have timed out with a status that makes the client retry, and rearms the timer. Returns
+    /// true if any request was failed or submitted.
     pub(crate) fn put_off_awaited(&mut self, io: &mut dyn Driver) -> bool {
         let mut any = false;
         let now_ns = io.now_ns();
@@ -146,7 +147,7 @@ impl Slices {
         any
     }
 
-    /// Gives a slice a part of the backup.
+    /// Submits one step of a restore to the slice's store.
     pub(crate) fn bring(&mut self, io: &mut dyn Driver, brought: Brought) {
         let Brought {
             store_index,
@@ -224,7 +225,7 @@ impl Slices {
         Some(Notable::Slice(nsid, SliceNews::Arrived))
     }
 
-    /// The store serves, and does not have the slice any more.
+    /// Returns whether the store is in service and no longer has the slice.
     fn is_gone(&self, store_index: usize, nsid: Nsid) -> bool {
         let store = self.stores[store_index].as_ref();
         store.is_some_and(|store| store.is_serving() && store.slice(nsid).is_none())

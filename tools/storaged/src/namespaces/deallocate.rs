@@ -1,4 +1,4 @@
-//! One Deallocate of a host is many requests to a store.
+//! Splits a host's NVMe Deallocate (discard) command into store requests of limited size.
 
 use super::Slices;
 use super::answers::Pending;
@@ -9,15 +9,15 @@ use reactor::Driver;
 use shardmap::units::{BlockRange, Blocks, Generation, Lba};
 use store::StoreOp;
 
-/// Requests of one Deallocate that are under way at once.
+/// The maximum number of store requests in flight for one Deallocate.
 const PARTS_MAX: usize = 4;
 
-/// A Deallocate is answered once, when the last part of its last range is done. Hosts that know the limits of a store
-/// keep to them; others name ranges of any length, which are worked off piece by piece.
+/// A Deallocate in progress. It is answered once, when all its parts have completed. The cluster's own clients respect
+/// a store's limits, but standard hosts send ranges of any length, which are processed in parts.
 #[derive(Debug)]
 pub(super) struct Group {
     head: Head,
-    /// Not begun, the next one last.
+    /// The ranges that are not submitted yet, with the next one last.
     ranges: Vec<BlockRange>,
     under_way: usize,
     worst: Status,
@@ -44,7 +44,7 @@ impl Slices {
         }
     }
 
-    /// Begins what parts of deallocations there is room for. True if there was something.
+    /// Submits further parts of deallocations, up to the limit. Returns true if any deallocation was due.
     pub(crate) fn deallocate(&mut self, io: &mut dyn Driver) -> bool {
         let due = std::mem::take(&mut self.groups_due);
         for group in &due {

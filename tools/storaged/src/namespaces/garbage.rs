@@ -1,4 +1,4 @@
-//! Generations that metad has deleted are let go.
+//! Drops the generations of deleted snapshots from the stores.
 
 use super::{Slices, TIDY_BIT};
 use crate::tidy::{Ask, DropCounters};
@@ -7,16 +7,17 @@ use shardmap::generations::VolumeGenerations;
 use shardmap::units::Nsid;
 use store::{Answer, LocalOp, StoreFault, StoreOp, StoreReply};
 
-/// Requests of [`Tidy`](crate::tidy::Tidy) under way at once: a store takes so many commands, and hosts have some too.
+/// The maximum number of [`Tidy`](crate::tidy::Tidy) requests in flight. A store accepts a limited number of commands
+/// and must also serve its hosts.
 const TIDY_MAX: usize = 64;
 
 impl Slices {
-    /// metad has these generations of a slice; others before the head are let go.
+    /// Sets the generations that metad lists for a slice. All others before the head are dropped.
     pub(crate) fn keep_generations(&mut self, nsid: Nsid, generations: VolumeGenerations) {
         self.tidy.want(nsid, generations);
     }
 
-    /// Asks stores for what lets deleted generations go. True if there was something to ask.
+    /// Submits the requests that list and drop deleted generations. Returns true if it submitted any.
     pub(crate) fn tidy(&mut self, io: &mut dyn Driver) -> bool {
         let mut any = false;
         while self.tidying < TIDY_MAX
@@ -29,7 +30,7 @@ impl Slices {
                     (nsid, StoreOp::Local(drop), 1)
                 }
             };
-            // A slice that is not made yet, or was removed, has none.
+            // A slice that is not created yet, or was removed, has no generations.
             let Some(index) = self.homes.get(&nsid.0).copied() else {
                 continue;
             };
@@ -41,7 +42,7 @@ impl Slices {
         any
     }
 
-    /// Generations of slices that were let go since the start.
+    /// Returns the counts of dropped generations and refused drops since the start.
     pub fn drop_counters(&self) -> DropCounters {
         self.tidy.counters
     }

@@ -1,4 +1,4 @@
-//! Growth of stores: a vendor command that is of a store and of no slice.
+//! Grows a store online. The vendor command for this addresses a store, not a slice.
 
 use super::answers::Pending;
 use super::target::Head;
@@ -44,7 +44,7 @@ impl Slices {
         Ok(())
     }
 
-    /// The app hears of a growth, and reports tell of the new size.
+    /// Publishes the new size for the reports to metad, and notifies the application.
     pub(super) fn on_grown(&self, store_index: usize, growth: Growth) -> Notable {
         self.publish(store_index);
         Notable::Store(store_index, StoreNews::Grown(growth))

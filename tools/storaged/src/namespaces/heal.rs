@@ -1,4 +1,5 @@
-//! Blocks that are not what was written there: found by reads and the scrub, looked at, written again.
+//! The store requests for the repair of corrupt blocks. Reads and the scrub find the blocks, and the healer rereads and
+//! rewrites them.
 
 use super::answers::Pending;
 use super::{HEAL_BIT, Slices};
@@ -7,7 +8,7 @@ use reactor::{Buf, Driver};
 use shardmap::units::Generation;
 use store::{Answer, Healed, LocalAnswer, LocalOp, Rot, StoreFault, StoreOp, StoreReply};
 
-/// A block that is not what was written there.
+/// A block that was found to be corrupt or unreadable.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) store_index: usize,
@@ -15,16 +16,16 @@ pub(crate) struct Found {
     pub(crate) by: Finder,
 }
 
-/// A store's answer to what heals a block.
+/// A store's answer to a request of the healer.
 #[derive(Debug)]
 pub(crate) enum HealAnswer {
     Looked(Looked),
-    /// Bytes were offered; `None`: the store could not write them.
+    /// The result of passing fetched data to the store. `None` means that the store could not write it.
     Offered(Option<Healed>),
 }
 
 impl Slices {
-    /// A read that failed at the medium names a block for healing.
+    /// Records a block for healing if a read of it failed with a checksum or media error.
     pub(super) fn note_spoiled(&mut self, pending: &Pending, fault: &StoreFault) {
         let Some((store_index, generation)) = pending.reads else {
             return;
@@ -64,7 +65,7 @@ impl Slices {
         std::mem::take(&mut self.found)
     }
 
-    /// Nobody heals.
+    /// Logs the corrupt blocks that were found. Used when healing is disabled.
     pub(crate) fn log_found(&mut self) {
         for Found { rot, .. } in self.found.drain(..) {
             tracing::error!(%rot, "a block on the disk is not what was written there");
@@ -75,14 +76,14 @@ impl Slices {
         self.heal_answers.pop_front()
     }
 
-    /// Reads a block of a store for healing it; [`HealAnswer::Looked`].
+    /// Rereads a local block before it is healed. The answer is a [`HealAnswer::Looked`].
     pub(crate) fn look(&mut self, io: &mut dyn Driver, place: Place) {
         let op = StoreOp::ReadReplica(place.lba, place.generation);
         let id = HEAL_BIT;
         self.submit_control(io, place.store_index, (id, place.nsid), op);
     }
 
-    /// Hands a store what another one has of a block; [`HealAnswer::Offered`].
+    /// Passes another replica's copy of a block to the local store. The answer is a [`HealAnswer::Offered`].
     pub(crate) fn offer(&mut self, io: &mut dyn Driver, place: Place, data: Buf) {
         let heal = LocalOp::Heal {
             lba: place.lba,
@@ -113,7 +114,7 @@ impl Slices {
     }
 }
 
-/// What a look that failed has shown.
+/// Classifies the error of a failed reread.
 fn looked(fault: &StoreFault) -> Looked {
     match fault {
         StoreFault::Rotten { .. } | StoreFault::Medium { .. } | StoreFault::Lost { .. } => {
@@ -122,7 +123,7 @@ fn looked(fault: &StoreFault) -> Looked {
         StoreFault::UnknownSlice { .. }
         | StoreFault::OutOfRange { .. }
         | StoreFault::ShardNotHere { .. } => Looked::Gone,
-        // An incomplete slice is resilvered, and looked at again after that.
+        // An incomplete slice is resilvered first, and the block is reread after that.
         StoreFault::Awaited { .. }
         | StoreFault::Incomplete { .. }
         | StoreFault::Busy { .. }

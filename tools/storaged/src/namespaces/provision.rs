@@ -1,4 +1,4 @@
-//! Slices that metad wants here are made, and removed when it does not want them any more.
+//! Creates, grows and removes slices at the request of the control thread, which follows metad's desired state.
 
 use super::{CONTROL_BIT, Notable, Slices};
 use reactor::Driver;
@@ -7,8 +7,8 @@ use shardmap::units::Nsid;
 use store::{LocalOp, SliceSpec};
 
 impl Slices {
-    /// Makes or grows a slice for control. A slice that metad knows to be here (`confirmed`) and
-    /// that is not was lost: what is made in its place must not pass for whole.
+    /// Creates or grows a slice. If metad expects the slice to exist (`confirmed`) and it does not, it was lost, so its
+    /// replacement is created as incomplete.
     pub(crate) fn create(
         &mut self,
         io: &mut dyn Driver,
@@ -18,7 +18,7 @@ impl Slices {
     ) {
         let id = CONTROL_BIT | u64::from(spec.nsid.0) << 1;
         if confirmed && !self.homes.contains_key(&spec.nsid.0) {
-            // Moves bring it about as often as lost disks, of which metad tells.
+            // This is not a warning: moves cause it as often as lost disks do, and metad reports lost disks.
             tracing::info!(nsid = %spec.nsid, volume = %spec.volume, "the slice is not here yet, or not any more: made, to be resilvered");
         }
         let store = self.stores[index].as_ref();

@@ -1,4 +1,5 @@
-//! Stores come into service and leave it; who knows of a life that a store has never had is not served.
+//! Opens and closes stores on the reactor, and detects devices that have stopped responding and disks that were
+//! reverted.
 
 use super::{Notable, Slices};
 use reactor::Driver;
@@ -8,12 +9,12 @@ use std::path::Path;
 use store::{Kinship, OpenFault, ScrubPace, SliceState, Store, StoreEvent, StoreFault, Witness};
 use uuid::Uuid;
 
-/// A device that has had something to do for so long and has ended nothing is not given more: what waits there
-/// keeps buffers that the other stores need. Its clients have gone on without it by then.
+/// A device that has had IO outstanding for this long without a completion gets no more requests, because they would
+/// hold buffers that the other stores need. By then its clients have continued without it.
 const SILENT_NS_MAX: u64 = 10_000_000_000;
 
 impl Slices {
-    /// Begins to open a store that is out of service; [`StoreNews::Opened`] or [`StoreNews::Failed`] follows.
+    /// Starts opening a closed store. [`StoreNews::Opened`] or [`StoreNews::Failed`] follows.
     pub(crate) fn open(
         &mut self,
         io: &mut dyn Driver,
@@ -36,7 +37,7 @@ impl Slices {
         self.keep(index, events);
     }
 
-    /// Stops a store in order, if it is open; [`StoreNews::Stopped`] follows.
+    /// Stops a store cleanly, if it is open. [`StoreNews::Stopped`] follows.
     pub(crate) fn close(&mut self, io: &mut dyn Driver, index: usize) {
         let mut events = std::mem::take(&mut self.scratch);
         if let Some(store) = &mut self.stores[index] {
@@ -45,18 +46,18 @@ impl Slices {
         self.keep(index, events);
     }
 
-    /// Stops every store in order; each answers with [`StoreNews::Stopped`].
+    /// Stops all stores cleanly. Each reports [`StoreNews::Stopped`].
     pub(crate) fn stop(&mut self, io: &mut dyn Driver) {
         (0..self.stores.len()).for_each(|index| self.close(io, index));
     }
 
-    /// Whether no store is open but such as are poisoned: their devices may never answer.
+    /// Returns whether all stores are closed. Poisoned stores are ignored, because their devices may never respond.
     pub(crate) fn is_closed(&self) -> bool {
         self.stores().all(|(_, store)| store.is_poisoned())
     }
 
-    /// The life of a store that can account for one that somebody was told of; otherwise [`StoreNews::Doubted`] follows,
-    /// if it is open.
+    /// Returns the store's current open ID, if the store recognises `life`. If it is in service and does not,
+    /// [`StoreNews::Doubted`] follows.
     pub(crate) fn recall(&mut self, index: usize, life: Life) -> Option<Life> {
         let store = self.stores[index].as_ref().filter(|s| s.is_serving())?;
         if store.kinship(life) == Kinship::Unknown {
@@ -67,7 +68,7 @@ impl Slices {
         Some(store.life())
     }
 
-    /// Whether commands may be given to a store.
+    /// Returns whether a store can accept commands. Reports a device that has stopped responding.
     pub(super) fn serves(&mut self, index: usize, now_ns: u64) -> bool {
         let Some(store) = self.stores[index].as_ref().filter(|s| s.is_serving()) else {
             return false;
@@ -80,7 +81,7 @@ impl Slices {
         !silent
     }
 
-    /// A store is out of service; its last life.
+    /// Removes a store that has closed, and returns its last open ID.
     pub(super) fn leave(&mut self, index: usize) -> Life {
         let store = self.stores[index].take().expect("it was open");
         let shown = store.slices().filter(|s| s.spec.open_access);
@@ -89,7 +90,7 @@ impl Slices {
         store.life()
     }
 
-    /// A store serves these slices, and none that another one had in its place.
+    /// Registers the slices of a store that has opened, replacing those that were known at its index before.
     pub(super) fn come_back(&mut self, index: usize, slices: &[SliceState]) {
         let gone = self.homes.extract_if(.., |_, home| *home == index);
         for (nsid, _) in gone {
@@ -101,17 +102,17 @@ impl Slices {
                 self.standard.insert(slice.spec.nsid.0);
             }
             self.note_arriving(slice.spec.nsid, Some(slice));
-            // What could not be let go while it was away.
+            // Retry the generations that could not be dropped while the store was offline.
             self.tidy.completed(slice.spec.nsid);
         }
     }
 
-    /// Stores that open are scrubbed at that pace.
+    /// Sets the scrub pace for stores that open from now on.
     pub(crate) const fn scrub_at(&mut self, pace: Option<ScrubPace>) {
         self.pace = pace;
     }
 
-    /// The store has opened.
+    /// Starts the scrub of a store that has opened.
     pub(crate) fn scrub(&mut self, io: &mut dyn Driver, index: usize) {
         if let (Some(store), Some(pace)) = (&mut self.stores[index], self.pace) {
             store.scrub(io, pace);

@@ -1,4 +1,4 @@
-//! What the target asks: commands become requests to stores.
+//! Translates the NVMe target's commands into store requests, and checks that the host may send them.
 
 use super::answers::Pending;
 use super::{ANY_BIT, FAREWELL_BIT, Notable, Slices};
@@ -16,15 +16,15 @@ use slice::wire::{KnownLives, Opener};
 use store::{Kinship, LocalOp, SliceState, Store, StoreOp, StoreRequest};
 
 impl Slices {
-    /// Whether a namespace that needs no session is closed to this association: its host was
-    /// forgotten after it had connected.
+    /// Returns whether an open-access namespace is closed to this association, because its host was removed from the
+    /// cluster after it had connected.
     fn is_closed_to(&self, association: AssociationId, nsid: u32) -> bool {
         let guest = self.guests.get(&association);
         guest.is_some_and(|nqn| !self.hosts.contains(nqn))
             && self.slice(nsid).is_some_and(|s| s.spec.open_access)
     }
 
-    /// Begins what a host asks for, or says why not.
+    /// Starts a host's command, or returns the status with which it is refused.
     fn begin_command(&mut self, io: &mut dyn Driver, command: Command) -> Result<(), Status> {
         let Command {
             id,
@@ -44,7 +44,7 @@ impl Slices {
         let home = self.homes.get(&nsid).copied();
         let home = home.filter(|_| !self.is_closed_to(association, nsid));
         let home = home.ok_or(Status::INVALID_NAMESPACE)?;
-        // To a host this is a path that is down: it holds what it has to write, or goes elsewhere.
+        // A host treats this as a path that is down: it holds its writes or uses another replica.
         if !self.serves(home, io.now_ns()) {
             return Err(Status::PATH_INACCESSIBLE);
         }
@@ -66,7 +66,7 @@ impl Slices {
         {
             self.meet(&head, data)?;
         }
-        // To a standard host that field is a hint about the data, and its volume has no snapshots.
+        // For a standard host the tag field is a hint about the data, and its volume has no snapshots.
         let kind = if self.standard.contains(&nsid) {
             untagged(kind)
         } else {
@@ -124,7 +124,7 @@ impl Slices {
         }
     }
 
-    /// Hands queued requests to stores that have room by now. True if there were some.
+    /// Submits queued requests to the stores that have capacity again. Returns true if it submitted any.
     pub(crate) fn submit_queued(&mut self, io: &mut dyn Driver) -> bool {
         let mut any = false;
         for (home, mut queue) in std::mem::take(&mut self.queued) {
@@ -141,13 +141,14 @@ impl Slices {
         any
     }
 
-    /// Whether the host behind an association has a name that begins so.
+    /// Returns whether the NQN of an association's host starts with this prefix.
     pub(super) fn is_of(&self, association: AssociationId, nqn_prefix: &str) -> bool {
         let guest = self.guests.get(&association);
         guest.is_some_and(|nqn| nqn.starts_with(nqn_prefix))
     }
 
-    /// Whether the store can account for the lives of it that a client knows: its own, and those that metad has told.
+    /// Returns whether the store recognises the open IDs that a client presents: the one that the client saw itself,
+    /// and the one that it got from metad. An unknown ID means that the store was reverted.
     fn recognises(&mut self, head: &Head, known: KnownLives) -> bool {
         let client = (head.association, head.nsid);
         self.estranged.remove(&client);
@@ -167,7 +168,8 @@ impl Slices {
         true
     }
 
-    /// Who opens a slice means this volume, and knows nothing of its store that this does not know itself.
+    /// Checks a request to open a slice: the store must recognise the client's open IDs, and the slice must belong to
+    /// the volume that the client expects.
     fn meet(&mut self, head: &Head, open: &[u8]) -> Result<(), Status> {
         let opener = Opener::read(open).map_err(status_of_malformed)?;
         if !self.recognises(head, opener.known.unwrap_or_default()) {
@@ -181,7 +183,7 @@ impl Slices {
     }
 }
 
-/// The same for the head.
+/// Clears the generation tag of a command, so that it addresses the head.
 fn untagged(mut kind: CommandKind) -> CommandKind {
     if let CommandKind::Read { tag, .. }
     | CommandKind::Write { tag, .. }
@@ -199,7 +201,7 @@ fn read_generation(op: &StoreOp) -> Option<Generation> {
     None
 }
 
-/// An answer without data: a refusal, or plain success.
+/// Builds a reply without data, for an error or for plain success.
 pub(super) fn refusal(id: CommandId, status: Status) -> Reply {
     Reply {
         id,
@@ -209,7 +211,7 @@ pub(super) fn refusal(id: CommandId, status: Status) -> Reply {
     }
 }
 
-/// A command in terms of the store, with the longest answer if it is a vendor command.
+/// Converts a command into a store operation. For a vendor command, also returns the maximum size of the reply.
 fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
     let range =
         |slba, blocks| BlockRange::new(Lba(slba), Blocks(blocks)).ok_or(Status::LBA_OUT_OF_RANGE);
@@ -263,7 +265,7 @@ fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
     Ok((op, None))
 }
 
-/// What all parts of a command share.
+/// The fields that all parts of a command share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Head {
     pub(super) id: CommandId,
@@ -277,8 +279,8 @@ impl Namespaces for Slices {
         self.hosts.contains(host_nqn)
     }
 
-    /// Only what a host can use without a session is offered: a block device that refuses every
-    /// command helps nobody. clientd knows its slices from metad.
+    /// Lists only the open-access namespaces. Any other would appear on the host as a block device that refuses every
+    /// command. clientd learns its slices from metad.
     fn list(&self, host_nqn: &str) -> Vec<u32> {
         if !self.hosts.contains(host_nqn) {
             return Vec::new();
@@ -290,8 +292,8 @@ impl Namespaces for Slices {
     fn identify(&self, nsid: u32) -> Option<NamespaceFacts> {
         let slice = self.slice(nsid)?;
         let mut nguid = slice.spec.volume.0;
-        // One volume has a namespace on each of its stores; they hold different shards and are no
-        // paths to one another, so their identities must differ.
+        // A volume has a namespace on each of its stores. They hold different shards and are not alternative paths to
+        // the same data, so their identifiers must differ.
         for (byte, salt) in nguid.iter_mut().rev().zip(nsid.to_le_bytes()) {
             *byte ^= salt;
         }

@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use shardmap::units::Blocks;
 
-/// Two windows and a part of a third.
+/// Two windows and part of a third.
 const SIZE_BLOCKS: u64 = 2 * WINDOW_BLOCKS + 5_000;
 
 fn set(runs: &[(u64, u32)]) -> BlockSet {
@@ -13,7 +13,7 @@ fn set(runs: &[(u64, u32)]) -> BlockSet {
     set
 }
 
-/// What is in a window of a set.
+/// Returns the blocks of a set that lie in one window.
 fn window(of: &BlockSet, from: RegionIndex) -> BlockSet {
     let start = u64::from(from.0) * u64::from(REGION_BLOCKS);
     let blocks = u32::try_from(WINDOW_BLOCKS).unwrap();
@@ -21,8 +21,8 @@ fn window(of: &BlockSet, from: RegionIndex) -> BlockSet {
         .take(BlockRange::new(Lba(start), Blocks(blocks)).unwrap())
 }
 
-/// Runs it to its end, with answers in the order that `draw` says; what was copied and what was zeroed. A
-/// piece is read as zeroes that has one of `zeroes`.
+/// Runs a rollback to its end, completing operations in the order that `draw` chooses. A piece reads as zeroes if it
+/// overlaps `zeroes`. Returns the blocks that were copied, zeroed, and read as zeroes.
 fn run(
     (differing, shown, zeroes): (&BlockSet, &BlockSet, &BlockSet),
     mut draw: impl FnMut(usize) -> usize,
@@ -101,7 +101,7 @@ proptest! {
 }
 
 #[test]
-fn snapshots_that_do_not_differ_cost_a_look_and_a_flush() {
+fn identical_snapshots_cost_one_listing_per_window_and_a_flush() {
     let mut it = Rolling::new(SIZE_BLOCKS);
     for from in [0, PRESENCE_REGIONS, 2 * PRESENCE_REGIONS] {
         assert_eq!(it.next_ask(), Some(Ask::Differing(RegionIndex(from))));

@@ -1,4 +1,4 @@
-//! storaged as a process, with a metad of one member.
+//! Integration tests that run storaged as a process, with a single-member metad.
 
 #[cfg(test)]
 mod test {

@@ -1,4 +1,4 @@
-//! storaged as a process, given what it cannot use: it says so, serves the rest and touches nothing.
+//! Unusable stores, PDUs and configurations: storaged reports the problem, keeps serving the rest and modifies nothing.
 
 use super::lab::{Metad, PATIENCE, Storaged, command, run};
 use control_api::{Filter, StoreHealth, StoreView};
@@ -24,7 +24,7 @@ fn report(s: &StoreView) -> Option<(StoreHealth, String)> {
 }
 
 #[test]
-fn stores_that_cannot_be_opened_are_named_and_left_alone_and_the_rest_serves() {
+fn unusable_stores_are_logged_and_left_untouched_while_the_others_serve() {
     run(async |dir| {
         let metad = Metad::begin(dir).await;
         let cluster = metad.client.cluster().await.unwrap().uuid;
@@ -51,7 +51,7 @@ fn stores_that_cannot_be_opened_are_named_and_left_alone_and_the_rest_serves() {
         };
         let stores = metad.stores_until(online).await;
         assert_eq!(stores.len(), 1, "only what is ours and opens is registered");
-        // A holder may be a predecessor that is about to go: it is waited for.
+        // storaged first waits, because the holder may be a previous storaged that is about to exit.
         storaged.log_until("another process has it open").await;
         let log = storaged.log();
         for (name, part) in [
@@ -98,7 +98,7 @@ fn a_store_that_does_not_open_after_a_restart_is_faulted_at_metad() {
         metad.stores_until(health(2, StoreHealth::Online)).await;
         storaged.kill_9();
 
-        // The first is gone, the second is not readable as a store any more.
+        // The first store's file is missing, and the second no longer contains a store.
         std::fs::rename(&first, dir.join("elsewhere")).unwrap();
         let healthy = std::fs::read(&second).unwrap();
         std::fs::write(&second, vec![0; 64 << 20]).unwrap();
@@ -124,9 +124,9 @@ fn a_store_that_does_not_open_after_a_restart_is_faulted_at_metad() {
     });
 }
 
-/// Malformed PDUs cost their own connection; whoever else is connected notices nothing.
+/// A malformed PDU ends only its own connection.
 #[test]
-fn malformed_pdus_harm_nobody_else() {
+fn malformed_pdus_do_not_affect_other_connections() {
     run(async |dir| {
         let metad = Metad::begin(dir).await;
         let cluster = metad.client.cluster().await.unwrap().uuid;
@@ -160,12 +160,12 @@ fn malformed_pdus_harm_nobody_else() {
             let mut stream = TcpStream::connect(at).unwrap();
             stream.set_read_timeout(Some(PATIENCE)).unwrap();
             stream.write_all(message).unwrap();
-            // A terminate request, or the end.
+            // The answer is a termination request, or the connection closes.
             let mut head = [0; 8];
             let count = stream.read(&mut head).unwrap_or(0);
             assert!(count == 0 || head[0] == 3, "{message:?} got {head:?}");
         }
-        // Cut off in the middle.
+        // A truncated PDU.
         let mut stream = TcpStream::connect(at).unwrap();
         stream.write_all(&icreq[..10]).unwrap();
         drop(stream);
@@ -180,7 +180,7 @@ fn malformed_pdus_harm_nobody_else() {
 }
 
 #[test]
-fn configurations_that_cannot_be_are_refused_before_anything_starts() {
+fn invalid_configurations_are_refused_before_anything_starts() {
     let dir = TempDir::new().unwrap();
     let good = "name = \"s1\"\ndata_dir = \"d\"\nlisten = \"127.0.0.1:0\"\n\
                 metad = [\"127.0.0.1:1\"]\n[[store]]\npath = \"x\"\n";

@@ -1,4 +1,4 @@
-//! A client host without a block device: the volume shell on a reactor of its own.
+//! A test client without a block device. It runs the volume shell on its own reactor.
 
 use super::lab::{Metad, PATIENCE};
 use super::maintenance::VOLUME;
@@ -46,7 +46,8 @@ enum Seen {
     Failed(String),
 }
 
-/// A write of a block; clones show such of their parent, so that all say they are of one volume.
+/// Returns the stamp for one write of a block. All stamps name the same volume, because clones show their parent's
+/// blocks.
 pub(super) fn stamp(lba: u64, version: u64) -> Stamp {
     Stamp {
         volume: VOLUME,
@@ -228,7 +229,7 @@ impl Client {
         assert!(self.orders.send(order).is_ok(), "one at a time");
     }
 
-    /// Passes questions to metad on meanwhile.
+    /// Waits for a matching event, and forwards membership changes to metad in the meantime.
     async fn until(&mut self, done: impl Fn(&Seen) -> bool) {
         loop {
             let Ok(seen) = tokio::time::timeout(PATIENCE, self.seen.recv()).await else {
@@ -255,7 +256,7 @@ impl Client {
         }
     }
 
-    /// Passes its questions to metad until something else is done.
+    /// Awaits `other`, and forwards the client's membership changes to metad in the meantime.
     pub(super) async fn meanwhile<T>(&mut self, other: impl Future<Output = T>) -> T {
         tokio::select! {
             done = other => done,
@@ -269,7 +270,7 @@ impl Client {
         self.write_range(range, version).await;
     }
 
-    /// At most a chunk.
+    /// Writes a range of at most one chunk.
     pub(super) async fn write_range(&mut self, range: BlockRange, version: u64) {
         self.order(Order::Write { range, version });
         self.until(|seen| matches!(seen, Seen::Done)).await;
@@ -280,16 +281,16 @@ impl Client {
         self.until(|seen| matches!(seen, Seen::Done)).await;
     }
 
-    /// Waits until it has brought the store up to date.
+    /// Waits until the client has resilvered the store.
     pub(super) async fn resilvered(&mut self, store: StoreId) {
-        // It may have come while something else was waited for.
+        // The event may have arrived during an earlier wait.
         while !self.resilvered.contains(&store) {
             self.until(|seen| matches!(seen, Seen::Resilvered(_))).await;
         }
     }
 
-    /// From now on it hears from metad of snapshots, and where its slices are, and tells it how far the
-    /// snapshots are, whatever else it is asked for.
+    /// Starts background tasks that pass metad's snapshots and slice addresses to the client, and report the progress
+    /// of snapshots to metad.
     pub(super) fn follow_snapshots(&mut self) {
         let (metad, host, volume) = (self.metad.clone(), self.host, self.volume);
         let orders = self.orders.clone();
@@ -314,7 +315,7 @@ impl Client {
         self.following = vec![hear.abort_handle(), tell.abort_handle()];
     }
 
-    /// The first, second … snapshot is made, as metad would say; waits until it is complete.
+    /// Takes the snapshot with this number, counted from 1, without involving metad. Waits until it is complete.
     pub(super) async fn snapshot(&mut self, number: u32) {
         let earlier = (1..number).map(|g| (g, SnapshotState::Complete));
         let mut now = VolumeGenerations::of(number, earlier);

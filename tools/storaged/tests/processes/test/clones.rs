@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 const CLONE: VolumeId = VolumeId([9; 16]);
 
-/// A volume that was written in part, its only snapshot, and a clone of that.
+/// Starts a cluster with a partly written volume, one snapshot of it, and a clone of that snapshot.
 async fn with_clone(dir: &std::path::Path) -> Cluster {
     let mut it = Cluster::begin(dir, "").await;
     let metad = it.metad.client.clone();
@@ -46,7 +46,7 @@ async fn write(
     }
 }
 
-/// What the stores have of both volumes, when all servers have stopped.
+/// Stops all servers and checks the contents of both volumes on every store.
 fn check(it: &mut Cluster, cloned: &BTreeMap<u64, u64>) {
     let written = it.written.clone();
     let mut used = Vec::new();
@@ -75,11 +75,11 @@ fn check(it: &mut Cluster, cloned: &BTreeMap<u64, u64>) {
 }
 
 #[test]
-fn a_clone_and_its_volume_go_their_ways_also_on_a_store_that_was_lost() {
+fn a_clone_and_its_parent_diverge_and_both_are_resilvered_to_a_blank_store() {
     run(async |dir| {
         let mut it = with_clone(dir).await;
         let mut cloned = it.written.clone();
-        // Its name goes, what it shows stays.
+        // The snapshot is deleted, but its data is retained for the clone.
         let metad = it.metad.client.clone();
         metad.delete_snapshot(VOLUME, Generation(1)).await.unwrap();
         let mut host = Client::attach(&it.metad, VOLUME, "h2").await;
@@ -102,7 +102,7 @@ fn a_clone_and_its_volume_go_their_ways_also_on_a_store_that_was_lost() {
 }
 
 #[test]
-fn with_the_last_clone_goes_what_was_kept_for_it() {
+fn deleting_the_last_clone_frees_the_retained_snapshot() {
     run(async |dir| {
         let mut it = with_clone(dir).await;
         let metad = it.metad.client.clone();

@@ -1,4 +1,4 @@
-//! `ubsctl snapshot compare`: replicas are compared while everything serves.
+//! `ubsctl snapshot compare` compares the replicas of a snapshot while the volume is in use.
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::healing::{flipped, healed, spoil, until};
@@ -7,7 +7,7 @@ use super::maintenance::{CHUNKS, Cluster, VOLUME};
 use control_api::VolumeView;
 use shardmap::units::StoreId;
 
-/// Exit code, answer, and the sentence of a failure.
+/// The exit code, standard output and standard error.
 type Told = (Option<i32>, String, String);
 
 /// Compares the snapshot while the first chunks of its volume are written.
@@ -24,7 +24,7 @@ async fn compare(it: &mut Cluster, client: &mut Client) -> Told {
     (told.status.code(), out, said)
 }
 
-/// What is listed, each line with single spaces.
+/// Returns the listed ranges, with the whitespace of each line collapsed.
 fn ranges((_, out, _): &Told) -> Vec<String> {
     let lines = out
         .lines()
@@ -51,7 +51,8 @@ fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_w
         assert!(same.1.contains("16.0 MiB"), "{}", same.1);
         assert_eq!(ranges(&same), [""; 0]);
 
-        // What was being written there is doubtful after a crash: that store cannot know that it is wrong.
+        // After a crash, the checksums of recently written regions are unknown, so store 3 cannot detect the corruption
+        // below.
         it.kill(3);
         it.write(&mut client, 0..4, 1).await;
         let without = compare(&mut it, &mut client).await;
@@ -67,7 +68,7 @@ fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_w
         client.resilvered(StoreId(3)).await;
         let whole = |v: &VolumeView| v.slices.iter().all(|s| s.in_sync);
         it.metad.volume_until("whole", whole).await;
-        // This one knows what it wrote.
+        // Store 2 has valid checksums, and detects its corruption.
         for lba in of(40) + 3..of(40) + 5 {
             spoil(dir, 2, (lba, 1), &flipped(lba, 1));
         }
@@ -85,7 +86,7 @@ fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_w
             "{}",
             told.2
         );
-        // Whoever meets what cannot be read has it healed.
+        // The failed reads trigger the healing of the blocks.
         until("healed", &it, |it| healed(it, 2) == 2).await;
         let told = compare(&mut it, &mut client).await;
         assert_eq!((told.0, ranges(&told)), (Some(1), vec![differs]));

@@ -1,5 +1,5 @@
-//! A volume has two replicas, then three, then two again, while it is used and while nobody has it. Another one spreads
-//! over all servers.
+//! Changing the number of replicas from two to three and back, for attached and detached volumes, and changing the
+//! stride.
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::lab::run;
@@ -21,7 +21,7 @@ async fn set_to(it: &Cluster, what: &[&str], code: i32, more: &[&str]) {
     assert_eq!(done.status.code(), Some(code), "{args:?}: {done:?}");
 }
 
-/// Each of three servers has two thirds of the volume.
+/// Starts a cluster with an attached volume of two replicas, so that each of the three servers holds two thirds of it.
 async fn begin(dir: &Path) -> (Cluster, Client) {
     begin_with(dir, 2).await
 }
@@ -35,7 +35,7 @@ async fn begin_with(dir: &Path, replicas: u8) -> (Cluster, Client) {
     (it, client)
 }
 
-/// The stores of so many servers have each chunk as it was written last.
+/// Checks that exactly `replicas` stores hold each chunk, with its latest contents.
 async fn check(mut it: Cluster, replicas: usize) {
     let is_over = |v: &VolumeView| v.slices.iter().all(|s| s.in_sync && !s.leaving);
     let volume = it.metad.one_until("w", "at rest", is_over).await;
@@ -62,7 +62,7 @@ async fn check(mut it: Cluster, replicas: usize) {
 }
 
 #[test]
-fn a_volume_that_is_used_gets_a_third_replica() {
+fn an_attached_volume_gains_a_third_replica() {
     run(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         set(&it, "4", 1, &[]).await;
@@ -77,7 +77,7 @@ fn a_volume_that_is_used_gets_a_third_replica() {
 }
 
 #[test]
-fn a_volume_that_is_used_gives_its_third_replica_up_again() {
+fn an_attached_volume_drops_its_third_replica() {
     run(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         client.meanwhile(set(&it, "3", 0, &["--wait"])).await;
@@ -92,7 +92,7 @@ fn a_volume_that_is_used_gives_its_third_replica_up_again() {
 }
 
 #[test]
-fn a_volume_that_nobody_has_gets_a_third_replica_and_gives_it_up() {
+fn a_detached_volume_gains_and_drops_a_third_replica() {
     run(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         client.flush().await;
@@ -108,9 +108,10 @@ fn a_volume_that_nobody_has_gets_a_third_replica_and_gives_it_up() {
     });
 }
 
-/// It had one replica on one server. The new one has a part on that, too, beside the old one for a while.
+/// The volume starts with one replica on one server. During the change, that server also holds a slice of the new
+/// replica.
 #[test]
-fn a_volume_that_is_used_spreads_over_all_servers_and_back() {
+fn an_attached_volume_spreads_over_all_servers_and_back() {
     run(async |dir| {
         let (mut it, mut client) = begin_with(dir, 1).await;
         set_to(&it, &["--stride", "4"], 1, &[]).await;

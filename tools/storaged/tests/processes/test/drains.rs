@@ -1,4 +1,5 @@
-//! Volumes leave a server that is to go, or that is gone, while they are used and while nobody has them.
+//! Draining, replacing and rebalancing servers: attached and detached volumes move off a server that is drained or
+//! lost.
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::lab::run;
@@ -13,7 +14,7 @@ async fn ubsctl(it: &Cluster, args: &[&str], code: i32) {
     assert_eq!(done.status.code(), Some(code), "{args:?}: {done:?}");
 }
 
-/// A volume on three servers, of which the second is to go, and a fourth that can take its place.
+/// Starts a cluster with a volume on three servers, and a fourth server that can replace the second.
 async fn begin(dir: &Path) -> (Cluster, Client) {
     let mut it = Cluster::begin(dir, "").await;
     let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -25,7 +26,7 @@ async fn begin(dir: &Path) -> (Cluster, Client) {
     (it, client)
 }
 
-/// The server is thrown away, and the volume goes on.
+/// Waits until the volume has left the second server, then stops and removes that server.
 async fn throw_away(it: &mut Cluster) {
     let has_moved = |v: &VolumeView| in_sync(v) == [1, 3, 4] && v.slices.len() == 3;
     it.metad.volume_until("elsewhere", has_moved).await;
@@ -35,7 +36,7 @@ async fn throw_away(it: &mut Cluster) {
     ubsctl(it, &["server", "rm", "s2"], 0).await;
 }
 
-/// The second server dies, and nobody says a word.
+/// Stops the second server without draining it, and waits for its automatic replacement.
 async fn lose(it: &mut Cluster) {
     ubsctl(it, &["cluster", "limits", "--replace-after", "2s"], 0).await;
     it.stop_one(2);
@@ -45,7 +46,7 @@ async fn lose(it: &mut Cluster) {
 }
 
 #[test]
-fn a_server_that_is_lost_is_replaced_by_itself() {
+fn a_lost_server_is_replaced_automatically() {
     run(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         client.meanwhile(lose(&mut it)).await;
@@ -56,7 +57,7 @@ fn a_server_that_is_lost_is_replaced_by_itself() {
 }
 
 #[test]
-fn a_server_that_is_lost_is_replaced_for_a_volume_that_nobody_has() {
+fn a_lost_server_is_replaced_for_a_detached_volume() {
     run(async |dir| {
         let (mut it, client) = begin(dir).await;
         client.detach().await;
@@ -66,7 +67,7 @@ fn a_server_that_is_lost_is_replaced_for_a_volume_that_nobody_has() {
 }
 
 #[test]
-fn a_new_server_gets_its_part_of_what_there_is() {
+fn a_rebalance_moves_slices_to_a_new_server() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         it.create_volume(VolumeId([8; 16]), "w").await;
@@ -92,7 +93,7 @@ fn check(mut it: Cluster, dir: &Path) {
 }
 
 #[test]
-fn a_volume_that_is_used_leaves_a_server_that_is_to_go() {
+fn an_attached_volume_moves_off_a_draining_server() {
     run(async |dir| {
         let (mut it, mut client) = begin(dir).await;
         ubsctl(&it, &["server", "drain", "s2"], 0).await;
@@ -107,7 +108,7 @@ fn a_volume_that_is_used_leaves_a_server_that_is_to_go() {
 }
 
 #[test]
-fn a_volume_that_nobody_has_leaves_a_server_that_is_to_go() {
+fn a_detached_volume_moves_off_a_draining_server() {
     run(async |dir| {
         let (mut it, client) = begin(dir).await;
         client.detach().await;
@@ -118,7 +119,7 @@ fn a_volume_that_nobody_has_leaves_a_server_that_is_to_go() {
 }
 
 #[test]
-fn no_disk_takes_the_place_of_the_last_copy_nor_one_that_is_too_small() {
+fn store_replace_refuses_the_last_replica_and_a_disk_that_is_too_small() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         it.create_copies(VolumeId([8; 16]), "single", 1).await;
@@ -153,7 +154,7 @@ fn no_disk_takes_the_place_of_the_last_copy_nor_one_that_is_too_small() {
     });
 }
 
-/// The volume lies on all four servers, so that none can have the place of another.
+/// Tests a volume that spans all four servers, so that no single server can take over the slice of the one that leaves.
 fn leaves_in_pieces(leave: impl AsyncFnOnce(&mut Cluster)) {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
@@ -200,12 +201,12 @@ fn leaves_in_pieces(leave: impl AsyncFnOnce(&mut Cluster)) {
 }
 
 #[test]
-fn one_server_of_four_is_emptied_although_a_volume_lies_on_all() {
+fn one_server_of_four_is_drained_although_a_volume_spans_all() {
     leaves_in_pieces(async |it| ubsctl(it, &["server", "drain", "s2", "--wait"], 0).await);
 }
 
 #[test]
-fn one_server_of_four_is_replaced_although_a_volume_lies_on_all() {
+fn one_server_of_four_is_replaced_although_a_volume_spans_all() {
     leaves_in_pieces(async |it| {
         ubsctl(it, &["cluster", "limits", "--replace-after", "2s"], 0).await;
         it.stop_one(2);

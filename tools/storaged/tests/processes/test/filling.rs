@@ -1,4 +1,4 @@
-//! An empty disk is filled while snapshots are made and deleted, as scheduled backups do.
+//! A blank disk is resilvered while snapshots are created and deleted, as scheduled backups do.
 
 use super::client::Client;
 use super::lab::{PATIENCE, run};
@@ -10,7 +10,7 @@ async fn ubsctl(it: &Cluster, args: &[&str]) {
     assert_eq!(done.status.code(), Some(0), "{args:?}: {done:?}");
 }
 
-/// Comparing all that it holds takes far longer than a snapshot lives.
+/// Comparing all of the volume's data takes far longer than any one snapshot exists.
 #[test]
 fn a_copy_ends_although_each_snapshot_is_deleted_as_soon_as_there_is_the_next() {
     run(async |dir| {

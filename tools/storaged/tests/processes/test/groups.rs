@@ -1,4 +1,4 @@
-//! Snapshots of several volumes are of one moment (ADR 0012).
+//! Group snapshots are crash-consistent across their volumes (ADR 0012).
 
 use super::client::Client;
 use super::lab::{PATIENCE, run};
@@ -14,7 +14,7 @@ use store::Examined;
 use ubs_verify::Content;
 
 const SECOND: VolumeId = VolumeId([8; 16]);
-/// Nobody has it.
+/// A volume that stays detached.
 const IDLE: VolumeId = VolumeId([9; 16]);
 const GROUPS: u32 = 8;
 
@@ -25,7 +25,7 @@ async fn with_volumes(dir: &Path) -> Cluster {
     it
 }
 
-/// Follows all snapshots until they are as wanted.
+/// Watches the list of snapshots until `done` accepts it.
 async fn snapshots_until(metad: &MetadClient, done: impl Fn(&[SnapshotView]) -> bool) {
     let follow = async {
         let mut filter = Filter::default();
@@ -41,7 +41,7 @@ async fn snapshots_until(metad: &MetadClient, done: impl Fn(&[SnapshotView]) -> 
     followed.expect("the snapshots in time");
 }
 
-/// Version of the first block in a generation of a volume; zero if it was not written before.
+/// Returns the version of the first block in a generation of a volume, or zero if it was unwritten.
 fn version_in(examined: &Examined, volume: VolumeId, generation: u32) -> u64 {
     let slice = examined.slices().find(|s| s.spec.volume == volume).unwrap();
     let mut block = [0; 4096];
@@ -56,7 +56,7 @@ fn version_in(examined: &Examined, volume: VolumeId, generation: u32) -> u64 {
     }
 }
 
-/// Every write begins when the one before, on the other volume, has been acknowledged.
+/// The writes alternate between two volumes, and each starts only after the previous one was acknowledged.
 #[test]
 fn what_was_acknowledged_before_something_in_it_began_is_in_it_whichever_volume_it_is_on() {
     run(async |dir| {
@@ -70,7 +70,7 @@ fn what_was_acknowledged_before_something_in_it_began_is_in_it_whichever_volume_
         let ends = Rc::clone(&over);
         let user = tokio::task::spawn_local(async move {
             for number in 1..=GROUPS {
-                // The last ones with a volume that a storaged has to take for it.
+                // The last groups include a detached volume, which a storaged must attach.
                 let mut volumes = vec![VOLUME, SECOND];
                 volumes.extend(Some(IDLE).filter(|_| number + 2 > GROUPS));
                 let (count, name) = (volumes.len(), format!("s{number}"));
@@ -114,7 +114,7 @@ fn what_was_acknowledged_before_something_in_it_began_is_in_it_whichever_volume_
 }
 
 #[test]
-fn a_holder_that_does_not_hear_costs_the_others_no_more_than_the_deadline() {
+fn an_unresponsive_holder_delays_the_others_only_until_the_deadline() {
     run(async |dir| {
         let mut it = with_volumes(dir).await;
         let metad = it.metad.client.clone();
@@ -153,7 +153,7 @@ fn a_holder_that_does_not_hear_costs_the_others_no_more_than_the_deadline() {
             .find(|e| e.text.contains("in vain for [\"w\"]"));
         assert!(why.is_some(), "{events:#?}");
         deaf.write(0, 2).await;
-        deaf.detach().await; // a storaged ends what it has begun
+        deaf.detach().await; // a storaged finishes the aborted snapshot
         metad
             .create_snapshot([VOLUME, IDLE].into(), "s".into())
             .await
@@ -165,9 +165,9 @@ fn a_holder_that_does_not_hear_costs_the_others_no_more_than_the_deadline() {
     });
 }
 
-/// Some of them have the same storaged.
+/// With six volumes on three servers, some volumes are assigned to the same storaged.
 #[test]
-fn volumes_that_nobody_has_do_not_wait_for_each_other() {
+fn detached_volumes_of_a_group_do_not_block_each_other() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let mut volumes = vec![VOLUME];
@@ -182,7 +182,7 @@ fn volumes_that_nobody_has_do_not_wait_for_each_other() {
         metad.create_snapshot(volumes, "s".into()).await.unwrap();
         let whole = |all: &[SnapshotView]| all.iter().filter(|s| !s.pending).count() == count;
         snapshots_until(&metad, whole).await;
-        // A storaged looks every 5 s by itself, and lets what is still go after a minute.
+        // A stalled volume would take longer: a storaged polls every 5 s, and releases it only after a minute.
         let took = began.elapsed();
         assert!(took < Duration::from_secs(20), "{took:?}");
         it.stop();

@@ -1,4 +1,4 @@
-//! A store's file becomes larger, and the store takes that in while a host uses it (ADR 0014).
+//! A store grows online after its file was enlarged (ADR 0014).
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::lab::{Metad, Storaged, run};
@@ -19,7 +19,7 @@ use uuid::Uuid;
 const MIB: u64 = 1 << 20;
 const BEFORE: u64 = 80 * MIB;
 const AFTER: u64 = 200 * MIB;
-/// More than the store has room for before.
+/// Larger than the store's capacity before the growth.
 const VOLUME_BYTES: u64 = 128 * MIB;
 const CHUNKS: u64 = VOLUME_BYTES / (CHUNK_BLOCKS as u64 * 4096);
 
@@ -31,7 +31,7 @@ fn volume(id: VolumeId, name: &str, size_bytes: u64) -> NewVolume {
     }
 }
 
-/// Asks the only server under a host's name.
+/// Sends a vendor command to the only server, connecting with this host NQN.
 async fn ask(
     metad: &Metad,
     host_nqn: String,
@@ -65,7 +65,7 @@ async fn grow(metad: &Metad, store: Uuid) -> Outcome {
     growth::read(&reply.unwrap().data).unwrap()
 }
 
-/// An opening of the first volume's slice in the name of another one.
+/// Tries to open the first volume's slice with the ID of another volume.
 async fn mistake(metad: &Metad) -> Result<Reply, ErrandFault> {
     let volumes = metad.client.volumes(Filter::default()).await.unwrap().list;
     let epoch = Epoch(u64::MAX);
@@ -80,7 +80,7 @@ async fn mistake(metad: &Metad) -> Result<Reply, ErrandFault> {
     ask_reader(metad, volumes[0].slices[0].nsid.0, open).await
 }
 
-/// It was heard of in this life, and has a whole volume in use.
+/// Returns whether the store is online and reports at least the size of the volume as used.
 fn is_full(stores: &[StoreView]) -> bool {
     let report = stores[0].report.as_ref();
     let used = report.is_some_and(|r| r.used_bytes >= VOLUME_BYTES);
@@ -88,7 +88,7 @@ fn is_full(stores: &[StoreView]) -> bool {
 }
 
 #[test]
-fn a_store_takes_in_what_its_file_became_larger_by_while_a_host_uses_it() {
+fn a_store_grows_into_its_enlarged_file_while_a_host_uses_it() {
     run(async |dir| {
         let metad = Metad::begin(dir).await;
         let server = Storaged::with_store(dir, &metad, BEFORE);
@@ -104,7 +104,8 @@ fn a_store_takes_in_what_its_file_became_larger_by_while_a_host_uses_it() {
             client.write(chunk, 1).await;
         }
         client.flush().await;
-        // As long as the file is as it was; of a store that is not there; by somebody else.
+        // Requests that must fail: growing before the file was enlarged, growing an unknown store, opening a slice as
+        // another volume, and creating a volume that does not fit.
         let refused = GrowthFault::TooLittle {
             device_bytes: BEFORE,
             used_bytes: BEFORE,
@@ -129,7 +130,7 @@ fn a_store_takes_in_what_its_file_became_larger_by_while_a_host_uses_it() {
         metad.stores_until(known).await;
         assert!(server.log().contains("store grown"), "{}", server.log());
         metad.client.create_volume(more).await.unwrap();
-        // More than there was room for, in old and new.
+        // Write more than the old capacity, so that both the old and the new segment are used.
         let mut written = BTreeMap::new();
         for chunk in 0..CHUNKS {
             client.write(chunk, 2).await;
@@ -152,7 +153,7 @@ fn a_store_takes_in_what_its_file_became_larger_by_while_a_host_uses_it() {
         check_chunks(&examined, slice.spec.nsid, (1, 0), &written);
         let verified = examined.verify(&mut |_| {});
         assert_eq!((verified.rotten, verified.unreadable), (0, 0));
-        // A file that lost what it had become larger by is refused, and says why.
+        // A file that has shrunk again is refused, with an explanation.
         file.set_len(BEFORE).unwrap();
         let refused = Store::check(&path).unwrap_err().to_string();
         assert!(refused.contains("it shrank"), "{refused}");

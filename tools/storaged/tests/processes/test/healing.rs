@@ -1,4 +1,4 @@
-//! Blocks that the disk spoils are found by the scrub and healed from other servers (ADR 0011).
+//! The scrub finds corrupt blocks, and they are healed from replicas on other servers (ADR 0011).
 
 use super::client::{CHUNK_BLOCKS, Client, content};
 use super::lab::{PATIENCE, run};
@@ -9,10 +9,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// As fast as it can.
+/// Settings that make the scrub run continuously and fast.
 const SCRUB: &str = "scrub_days = 0.00001\nscrub_bytes_per_s_max = 268435456";
 
-/// Puts other bytes over the place where a store has a block, behind its back.
+/// Corrupts a block: finds it in the store's file and overwrites it directly with `bytes`.
 pub(super) fn spoil(dir: &Path, number: usize, (lba, version): (u64, u64), bytes: &[u8; 4096]) {
     let mut how = OpenOptions::new();
     let file = how.read(true).write(true).open(store(dir, number)).unwrap();
@@ -34,7 +34,7 @@ pub(super) fn healed(it: &Cluster, number: usize) -> usize {
         .count()
 }
 
-/// An empty store is looked at once a minute; the first blocks are found after that.
+/// Waits for a condition. The timeout is long because the scrub checks an empty store only once a minute.
 pub(super) async fn until(what: &str, it: &Cluster, done: impl Fn(&Cluster) -> bool) {
     let begun = Instant::now();
     while !done(it) {
@@ -47,7 +47,7 @@ pub(super) async fn until(what: &str, it: &Cluster, done: impl Fn(&Cluster) -> b
     }
 }
 
-/// metad hears that a store found at least so many bad blocks, and that it has read everything.
+/// Waits until a store has reported a completed scrub pass and at least this many bad blocks to metad.
 async fn scrub_is_reported(it: &Cluster, bad_blocks: u64) {
     let told = |r: &StoreReport| r.scrub.bad_blocks >= bad_blocks && r.scrub.passed_unix_ms > 0;
     let reports = |stores: &[StoreView]| stores.iter().filter_map(|s| s.report.as_ref()).any(told);
@@ -61,7 +61,7 @@ pub(super) fn flipped(lba: u64, version: u64) -> [u8; 4096] {
 }
 
 #[test]
-fn what_the_scrub_finds_is_healed_from_other_servers_attached_or_not_in_snapshots_too() {
+fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, SCRUB).await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -71,8 +71,8 @@ fn what_the_scrub_finds_is_healed_from_other_servers_attached_or_not_in_snapshot
         it.write(&mut client, 0..4, 2).await;
         client.flush().await;
         let of = |chunk: u64| chunk * u64::from(CHUNK_BLOCKS);
-        // While a host has it. The head's; the snapshot's; one that got another block's content, which
-        // another store has there as well: no copy of it is good but one.
+        // While the volume is attached, corrupt a block of the head and a block of the snapshot. A third block gets
+        // another block's contents on two stores, so that only one good copy remains.
         spoil(dir, 3, (of(0) + 5, 2), &flipped(of(0) + 5, 2));
         spoil(dir, 3, (of(1), 1), &[0; 4096]);
         for number in [2, 3] {
@@ -85,7 +85,7 @@ fn what_the_scrub_finds_is_healed_from_other_servers_attached_or_not_in_snapshot
         scrub_is_reported(&it, 3).await;
         it.write(&mut client, 2..3, 3).await;
         client.detach().await;
-        // While nobody has it, and the disk was elsewhere meanwhile.
+        // While the volume is detached, corrupt blocks on a stopped store.
         it.stop_one(3);
         for lba in of(2)..of(2) + 20 {
             spoil(dir, 3, (lba, 3), &flipped(lba, 3));

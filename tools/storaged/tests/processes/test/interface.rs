@@ -1,5 +1,5 @@
-//! What programs and scripts read of a cluster is there as in earlier releases (`tests/interface`):
-//! documents of `ubsctl`, metrics, configurations.
+//! Checks that the interface for programs and scripts is compatible with earlier releases (`tests/interface`): the JSON
+//! documents of `ubsctl`, the metrics and the configuration keys.
 
 use super::client::{CHUNK_BLOCKS, Client};
 use super::healing::{flipped, spoil};
@@ -18,7 +18,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 #[test]
-fn daemons_take_configurations_with_all_keys() {
+fn daemons_accept_configurations_with_all_keys() {
     for name in ["metad", "storaged"] {
         keep_configuration(&format!("{name}.toml"), |path| {
             let mut command = Command::new(program(name));
@@ -45,14 +45,14 @@ fn a_bucket_file_with_all_keys_is_accepted() {
     });
 }
 
-/// Runs `ubsctl` for the documents that it prints.
+/// Runs `ubsctl` and collects the keys of the JSON documents that it prints.
 struct Reader {
     it: Programs,
     there: Lines,
 }
 
 impl Reader {
-    /// Notes the keys of what it prints, however it ends. The first `words` say what was asked for.
+    /// Records the keys of a command's output, whatever its exit code. The first `words` words name the command.
     async fn read(&mut self, words: usize, line: &str) {
         let verb: Vec<&str> = line.split(' ').take(words).collect();
         let output = self.it.try_ctl(&format!("{line} -o json")).await;
@@ -68,7 +68,7 @@ impl Reader {
         }
     }
 
-    /// The first event, of those that it follows for ever.
+    /// Records the keys of the first event that `events --follow` prints.
     async fn read_followed(&mut self) {
         let mut command = Command::new(program("ubsctl"));
         command.args(["events", "--follow", "-o", "json"]);
@@ -87,8 +87,8 @@ impl Reader {
     }
 }
 
-/// Says that the host has a device of the volume and resilvers a store, as its clientd would, as long as
-/// the handle is there.
+/// Reports, as the host's clientd would, that the volume has a device and a running resilver. The reports continue
+/// until the handle is dropped.
 async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
     let host = it.metad.client.hosts(Filter::default()).await.unwrap().list;
     let reports = it.metad.client.reporter(Reporter::Host(host[0].id));
@@ -116,15 +116,15 @@ async fn report(it: &Programs, volume: VolumeId) -> ReportHandle {
     reports
 }
 
-/// A cluster that has something of everything. Of its snapshot one store has other content than the
-/// others and does not know, and another knows.
+/// Starts a cluster with one of every kind of object. Its snapshot is corrupt on two stores, of which only one can
+/// detect that by its checksums.
 async fn furnished(dir: &Path) -> (Reader, Client, ReportHandle) {
     let mut it = Programs::new(dir);
     it.more = "scrub_days = 0".into();
     it.start().await;
     let there = Lines::new();
     let mut reader = Reader { it, there };
-    // It watches resilvers for a while if there are some.
+    // Run the doctor first, because it watches any running resilvers for a while.
     reader.read(1, "doctor --cluster-only").await;
     let plan = "volume create data --size 8MiB --shard 4MiB --dry-run";
     reader.read(2, plan).await;
@@ -304,7 +304,7 @@ fn documents_of_backups_have_all_keys() {
 fn metrics_have_all_names_and_labels() {
     run(async |dir| {
         let mut it = Programs::new(dir);
-        // Slow enough to be met at work.
+        // The resilver must be slow enough to be observed.
         it.more = "resilver_bytes_per_s_max = 1048576".into();
         it.start().await;
         it.ctl("volume create data --size 8MiB --shard 4MiB --wait")

@@ -1,4 +1,4 @@
-//! A metad of one member in this process, and storageds as processes.
+//! Test fixtures: a single-member metad in the test's process, and storageds as child processes.
 
 use super::programs::program;
 use control_api::client::{ClientConfig, MetadClient};
@@ -20,7 +20,7 @@ pub(super) fn command() -> Command {
     command
 }
 
-/// A metad of one member in this process.
+/// A single-member metad in the test's process.
 pub(super) struct Metad {
     pub(super) address: String,
     pub(super) client: MetadClient,
@@ -31,7 +31,7 @@ impl Metad {
         Self::with(dir, |_| {}).await
     }
 
-    /// With other knobs than usual.
+    /// Starts metad with a configuration that `change` has modified.
     pub(super) async fn with(dir: &Path, change: impl FnOnce(&mut NodeConfig)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -58,14 +58,14 @@ impl Metad {
         Self { address, client }
     }
 
-    /// Runs `ubsctl` beside whatever goes on here.
+    /// Runs `ubsctl` in the background.
     pub(super) fn ubsctl(&self, args: &[&str]) -> JoinHandle<Output> {
         let mut command = Command::new(program("ubsctl"));
         command.args(args).args(["--metad", &self.address]);
         tokio::task::spawn_blocking(move || command.output().unwrap())
     }
 
-    /// Follows the stores until they are as wanted.
+    /// Watches the list of stores until `done` accepts it.
     pub(super) async fn stores_until(&self, done: impl Fn(&[StoreView]) -> bool) -> Vec<StoreView> {
         let follow = async {
             let mut filter = Filter::default();
@@ -82,7 +82,7 @@ impl Metad {
             .expect("the stores in time")
     }
 
-    /// Follows the only volume until it is as wanted.
+    /// Watches the only volume until `done` accepts it.
     pub(super) async fn volume_until(
         &self,
         what: &str,
@@ -91,7 +91,7 @@ impl Metad {
         self.one_until("", what, done).await
     }
 
-    /// The same of the volume of this name.
+    /// Watches the volume with this name until `done` accepts it.
     pub(super) async fn one_until(
         &self,
         name: &str,
@@ -122,13 +122,13 @@ impl Metad {
 pub(super) struct Setup<'a> {
     pub(super) name: &'a str,
     pub(super) listen: &'a str,
-    /// Lines before the tables.
+    /// Additional top-level lines of the configuration.
     pub(super) more: &'a str,
-    /// Of stores.
+    /// The configuration tables of the stores.
     pub(super) tables: &'a str,
 }
 
-/// A storaged that is killed at the end.
+/// A storaged process, which is killed when this is dropped.
 pub(super) struct Storaged {
     child: Child,
     log: PathBuf,
@@ -146,7 +146,7 @@ impl Storaged {
         Self::launch(dir, metad, &setup)
     }
 
-    /// With one store, which it makes if it is not there.
+    /// Starts a storaged with one store, whose file it creates if it is missing.
     pub(super) fn with_store(dir: &Path, metad: &Metad, create_bytes: u64) -> Self {
         let path = dir.join("s1.img").display().to_string();
         let setup = Setup {
@@ -203,13 +203,13 @@ impl Storaged {
         self.child.try_wait().unwrap().is_none()
     }
 
-    /// `Child::kill` is SIGKILL.
+    /// Kills the process with SIGKILL, which is what `Child::kill` sends.
     pub(super) fn kill_9(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Asks it to stop in order, and waits until it has.
+    /// Stops the process cleanly with SIGTERM, and waits for it to exit.
     pub(super) fn stop(mut self) {
         let pid = self.child.id().to_string();
         let told = Command::new("kill").args(["-TERM", &pid]).status();
@@ -230,7 +230,7 @@ pub(super) fn run(test: impl AsyncFnOnce(&Path)) {
         .enable_all()
         .build()
         .unwrap();
-    // Direct IO: not every temporary folder can do that, the build folder can.
+    // The build directory supports direct IO, which not every temporary directory does.
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, test(dir.path()));
 }

@@ -1,4 +1,4 @@
-//! A volume that nobody uses is brought up to date by a storaged (ADR 0006).
+//! Offline resilver: a storaged resilvers a volume that no host has attached (ADR 0006).
 
 use super::client::{CHUNK_BLOCKS, Client, stamp};
 use super::lab::{Metad, PATIENCE, Setup, Storaged, run};
@@ -22,11 +22,11 @@ pub(super) const CHUNKS: u64 = SIZE_BYTES / (CHUNK_BLOCKS as u64 * 4096);
 pub(super) struct Cluster {
     dir: PathBuf,
     pub(super) metad: Metad,
-    /// By number, from 1.
+    /// The running servers by number, starting at 1.
     servers: BTreeMap<usize, Storaged>,
     listen: BTreeMap<usize, String>,
     more: String,
-    /// Version of every chunk that was written.
+    /// The latest version of every chunk that was written.
     pub(super) written: BTreeMap<u64, u64>,
 }
 
@@ -50,7 +50,7 @@ impl Cluster {
         };
         for number in 1..=3 {
             it.start(number);
-            // In order, so that ids follow names.
+            // Wait for each server, so that IDs are assigned in the order of the names.
             it.metad.stores_until(|stores| stores.len() == number).await;
         }
         for server in it
@@ -87,12 +87,12 @@ impl Cluster {
         self.start_with(number, &[number]);
     }
 
-    /// It gets another address when it starts again.
+    /// Makes the server listen at a new address after its next start.
     pub(super) fn move_away(&mut self, number: usize) {
         self.listen.remove(&number);
     }
 
-    /// With the disks of these servers.
+    /// Starts a server with the disks of the servers listed in `disks`.
     pub(super) fn start_with(&mut self, number: usize, disks: &[usize]) {
         let listen = self.listen.get(&number).map_or("127.0.0.1:0", |l| l);
         let table = |disk: &usize| {
@@ -112,7 +112,7 @@ impl Cluster {
         self.servers.insert(number, storaged);
     }
 
-    /// Waits for an event of that kind.
+    /// Waits for an event of this kind.
     pub(super) async fn heard(&self, kind: &str) {
         let heard = async {
             while !self.events().await.iter().any(|k| k == kind) {
@@ -123,7 +123,7 @@ impl Cluster {
         heard.unwrap_or_else(|_| panic!("no {kind}:\n{}", self.log(1)));
     }
 
-    /// The server, which is not running, gets an empty disk for the lost one, as an operator would do it.
+    /// Replaces the disk of a stopped server with `ubsctl store replace`, as an operator would.
     async fn replace(&self, number: usize) {
         let path = store(&self.dir, number);
         std::fs::remove_file(&path).unwrap();
@@ -137,7 +137,7 @@ impl Cluster {
         assert_eq!(done.status.code(), Some(0), "{done:?}");
     }
 
-    /// The server, which is not running, gets an empty disk that passes for the one it had.
+    /// Replaces the disk of a stopped server with a blank store that has the same identity.
     pub(super) fn blank(&self, number: usize) {
         let path = store(&self.dir, number);
         let was = Store::inspect(&path).unwrap();
@@ -149,7 +149,7 @@ impl Cluster {
         Store::prepare(&path, &options).unwrap();
     }
 
-    /// Every server stops in order; their stores by number.
+    /// Stops all servers cleanly, and returns their stores by number.
     pub(super) fn stop(&mut self) -> Vec<(usize, Examined)> {
         let servers = std::mem::take(&mut self.servers);
         servers.into_values().for_each(Storaged::stop);
@@ -181,7 +181,7 @@ impl Cluster {
         }
     }
 
-    /// Detached, and store 3 has missed so many chunks.
+    /// Starts a cluster whose volume is detached, and in which store 3 has missed `missed` chunks.
     async fn behind(dir: &Path, more: &str, missed: u64) -> Self {
         let mut it = Self::begin(dir, more).await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -196,7 +196,7 @@ impl Cluster {
         it
     }
 
-    /// Follows the resilvers until they are as wanted.
+    /// Watches the resilvers until `done` accepts them.
     async fn resilvers_until(&self, done: impl Fn(&Resilvers) -> bool) -> Resilvers {
         let follow = async {
             let mut filter = Filter::default();
@@ -212,7 +212,7 @@ impl Cluster {
         followed.expect("the resilvers in time")
     }
 
-    /// Waits until a resilver has moved something and is not through.
+    /// Waits until a running resilver has copied some data.
     pub(super) async fn resilvering(&self) {
         let moves = |told: &Resilvers| told.running.iter().any(|r| r.report.done_bytes > 0);
         self.resilvers_until(moves).await;
@@ -223,7 +223,7 @@ impl Cluster {
         told.await.history[0].report
     }
 
-    /// Kinds of the events about the volume, in order.
+    /// Returns the kinds of the events about the volume, in order.
     async fn events(&self) -> Vec<String> {
         let events = self.metad.client.events(0, false).await.unwrap();
         let kinds = events.into_iter().map(|e| e.kind);
@@ -232,13 +232,13 @@ impl Cluster {
             .collect()
     }
 
-    /// Every server stops in order; then every replica holds what was written, without a mark.
+    /// Stops all servers, and checks that every replica holds what was written and has no write-intent bits.
     fn check_replicas(&mut self) {
         let written = self.written.clone();
         self.check_generations(&[(0, written)]);
     }
 
-    /// The same for generations, each as it was; zero is the head.
+    /// Performs the same check for the expected contents of several generations. Generation zero is the head.
     pub(super) fn check_generations(&mut self, all: &[(u32, BTreeMap<u64, u64>)]) {
         for (number, examined) in self.stop() {
             let slice = examined.slices().next().unwrap();
@@ -295,14 +295,14 @@ fn is_whole(v: &VolumeView) -> bool {
     in_sync(v).len() == 3 && v.maintained_by.is_empty()
 }
 
-/// Position of the first event of a kind at or after a place.
+/// Returns the index of the first event of this kind at or after `from`.
 fn find(events: &[String], kind: &str, from: usize) -> usize {
     let at = events[from..].iter().position(|k| k == kind);
     from + at.unwrap_or_else(|| panic!("no {kind} in {:?}", &events[from..]))
 }
 
 #[test]
-fn a_store_that_missed_writes_is_made_whole_with_nobody_attached() {
+fn a_store_that_missed_writes_is_resilvered_while_the_volume_is_detached() {
     run(async |dir| {
         let missed = 24;
         let mut it = Cluster::behind(dir, "", missed).await;
@@ -312,8 +312,8 @@ fn a_store_that_missed_writes_is_made_whole_with_nobody_attached() {
         let report = it.resilvered().await;
         assert_eq!((report.volume, report.store), (VOLUME, StoreId(3)));
         assert_eq!(report.outcome, ResilverOutcome::Complete);
-        // Marks are of 4 MiB, and nobody remembers more: what the first writes marked and no pass
-        // has cleaned is looked at too.
+        // Only the write-intent bits, of 4 MiB each, record what was missed. Regions that the first writes marked and
+        // that were not cleared yet are therefore examined too.
         assert_eq!(report.done_bytes, report.total_bytes);
         let missed_bytes = missed * u64::from(CHUNK_BLOCKS) * 4096;
         assert!(
@@ -328,7 +328,7 @@ fn a_store_that_missed_writes_is_made_whole_with_nobody_attached() {
     });
 }
 
-/// A whole volume that a host has written, and let go.
+/// Starts a cluster whose volume is half written, detached and fully replicated.
 async fn half_written(dir: &Path) -> Cluster {
     let mut it = Cluster::begin(dir, "").await;
     let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -376,8 +376,8 @@ fn a_lost_disk_is_replaced_by_one_command() {
     });
 }
 
-/// Sets servers back, after orderly stops, to what their disks were before: if that is wanted, what they remember of
-/// them too. Then the volume is whole again.
+/// Stops servers cleanly and reverts their disks to an earlier image, then waits until the volume is fully replicated
+/// again. `with_directory` also reverts the open IDs saved in their data directories.
 async fn set_back(dir: &Path, servers: &[usize], with_directory: bool) -> Cluster {
     let mut it = half_written(dir).await;
     let of = |number: usize| {
@@ -411,12 +411,12 @@ fn a_disk_that_is_set_back_is_brought_up_to_date() {
 }
 
 #[test]
-fn a_server_that_is_set_back_whole_is_noticed_by_metad() {
+fn metad_detects_a_server_whose_disk_and_directory_were_reverted() {
     run(async |dir| set_back(dir, &[2], true).await.check_replicas());
 }
 
 #[test]
-fn of_replicas_that_are_all_set_back_one_is_spared() {
+fn one_replica_is_kept_if_all_were_reverted() {
     run(async |dir| {
         let mut it = set_back(dir, &[1, 2, 3], false).await;
         it.written.values_mut().for_each(|version| *version = 1);
@@ -427,7 +427,7 @@ fn of_replicas_that_are_all_set_back_one_is_spared() {
 #[test]
 fn a_host_that_attaches_takes_over_and_nothing_is_lost() {
     run(async |dir| {
-        // Slow enough to be met at work.
+        // The resilver must be slow enough to be observed.
         let slow = "resilver_bytes_per_s_max = 1048576";
         let mut it = Cluster::behind(dir, slow, CHUNKS / 2).await;
         it.start(3);
@@ -455,7 +455,7 @@ fn a_host_that_attaches_takes_over_and_nothing_is_lost() {
 }
 
 #[test]
-fn another_server_goes_on_when_the_one_at_work_dies() {
+fn another_server_takes_over_an_offline_resilver_when_its_server_dies() {
     run(async |dir| {
         let slow = "resilver_bytes_per_s_max = 2097152";
         let mut it = Cluster::behind(dir, slow, CHUNKS / 4).await;
@@ -483,7 +483,7 @@ pub(super) fn used_bytes(stores: &[StoreView]) -> u64 {
 }
 
 #[test]
-fn a_snapshot_is_completed_with_nobody_attached_and_gives_its_space_back() {
+fn a_snapshot_of_a_detached_volume_completes_and_its_deletion_frees_space() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let client = it.metad.client.clone();
@@ -502,7 +502,7 @@ fn a_snapshot_is_completed_with_nobody_attached_and_gives_its_space_back() {
         host.detach().await;
         let grown = |stores: &[StoreView]| used_bytes(stores) >= plain + 3 * SIZE_BYTES / 2;
         it.metad.stores_until(grown).await;
-        // A store that is away drops it when it is back.
+        // An offline store drops the snapshot when it returns.
         it.kill(3);
         let snapshot = client.snapshots(Filter::default()).await.unwrap();
         let generation = snapshot.list[0].generation;

@@ -13,7 +13,7 @@ use uuid::Uuid;
 /// Each slice takes a metadata page, of which larger stores have more.
 const STORE_BYTES: u64 = 64 << 30;
 
-/// On a file that takes what is written: few machines have so much room.
+/// Prepares the store on a sparse file, because few machines have that much free space.
 async fn prepare_store(dir: &Path, metad: &Metad) {
     let path = dir.join("s1.img");
     let file = File::create_new(&path).unwrap();
@@ -22,7 +22,8 @@ async fn prepare_store(dir: &Path, metad: &Metad) {
     Store::prepare(&path, &options).unwrap();
 }
 
-/// More than the 1088 messages that once were the end of a storaged; `UBS_TEST_SLICES`: so many.
+/// Returns the number of volumes, which `UBS_TEST_SLICES` overrides. The default exceeds the 1088 messages at which an
+/// earlier storaged failed.
 fn volumes() -> u32 {
     let wanted = std::env::var("UBS_TEST_SLICES");
     wanted.map_or(1500, |n| n.parse().unwrap())
@@ -73,7 +74,7 @@ fn a_server_with_more_slices_than_messages_in_a_queue_starts_again_and_serves() 
 
         let since = Instant::now();
         let mut storaged = Storaged::with_store(dir, &metad, STORE_BYTES);
-        // One more can be made only by a server that has gone through all the others, and lives.
+        // The server can create another slice only if it has processed all the others and is still running.
         while let Err(refused) = metad.client.command(volume(volumes)).await {
             let code = refused.refusal();
             assert_eq!(code, Some(RefusalCode::TooFewServers), "{refused}");

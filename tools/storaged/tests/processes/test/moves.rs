@@ -1,5 +1,4 @@
-//! Servers that come back under another address, and disks that come back in another server, while a volume is
-//! attached and while nobody has it.
+//! Servers that return at another address, and disks that return in another server, for attached and detached volumes.
 
 use super::client::Client;
 use super::lab::run;
@@ -7,7 +6,7 @@ use super::maintenance::{Cluster, VOLUME, in_sync};
 use shardmap::units::StoreId;
 
 #[test]
-fn a_server_that_comes_back_under_another_address_is_brought_up_to_date() {
+fn a_server_that_returns_at_another_address_is_resilvered() {
     for attached in [true, false] {
         run(async |dir| {
             let mut it = Cluster::begin(dir, "").await;
@@ -31,7 +30,7 @@ fn a_server_that_comes_back_under_another_address_is_brought_up_to_date() {
 }
 
 #[test]
-fn a_disk_that_comes_back_in_another_server_is_brought_up_to_date() {
+fn a_disk_that_returns_in_another_server_is_resilvered() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;

@@ -1,5 +1,5 @@
-//! A whole cluster of the real programs in a directory, which stays when they end: a metad of one member,
-//! three storageds with a store each, and `ubsctl` to operate them.
+//! A test cluster of the real programs: a single-member metad, three storageds with one store each, and `ubsctl`. Its
+//! data lives in one directory, which remains when the programs exit.
 
 use super::lab::{Metad, PATIENCE};
 use super::s3_server;
@@ -22,15 +22,15 @@ pub(super) const OBJECTS: &str = "objects";
 /// `ubsctl` looks for bucket files beside its configuration file.
 const UBSCTL_CONFIG: &str = "ubsctl.toml";
 
-/// Every build of the workspace or its tests puts the programs side by side.
+/// Returns the path of a program. Every build of the workspace or its tests puts all programs in one directory.
 pub(super) fn program(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_BIN_EXE_storaged")).with_file_name(name);
     assert!(path.exists(), "build it: cargo build --workspace --bins");
     path
 }
 
-/// Where a cluster listens: a loopback address that no other process of a test has, and ports that no
-/// other cluster of this process has. A daemon that starts again is where it was.
+/// The addresses of a cluster: a loopback address that is unique to the test process, and ports that are unique within
+/// it. A restarted daemon gets the same address again.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     ip: Ipv4Addr,
@@ -55,28 +55,28 @@ impl Place {
         format!("{}:{}", self.ip, self.port + number)
     }
 
-    /// Of a server; zero: of metad.
+    /// Returns the metrics address of a server, or of metad if `number` is zero.
     fn metrics(self, number: u16) -> String {
         format!("{}:{}", self.ip, self.port + 5 + number)
     }
 }
 
-/// See the module. What still runs is killed at the end.
+/// A cluster of processes. Those that still run are killed when it is dropped.
 pub(super) struct Programs {
     dir: PathBuf,
     place: Place,
     pub(super) metad: Metad,
     running: BTreeMap<String, Child>,
-    /// Entries between two snapshots of metad.
+    /// The number of Raft log entries between two snapshots of metad's state.
     pub(super) snapshot_entries: u64,
-    /// Lines of storaged's configuration before the tables.
+    /// Additional top-level lines of storaged's configuration.
     pub(super) more: String,
     /// The bucket file that metad uses for metadata backups.
     pub(super) metad_bucket: Option<&'static str>,
 }
 
 impl Programs {
-    /// In a directory that is empty or has been left by others.
+    /// Creates a cluster in a directory that is empty or holds the data of an earlier cluster.
     pub(super) fn new(dir: &Path) -> Self {
         let place = Place::new();
         let address = place.metad();
@@ -96,17 +96,17 @@ impl Programs {
         self.path(&format!("s{number}.img"))
     }
 
-    /// All daemons; waits until the stores serve.
+    /// Starts all daemons and waits until the stores are in service.
     pub(super) async fn start(&mut self) {
         self.start_metad();
         for number in SERVERS {
             self.start_server(number);
-            // In order, so that ids follow names.
+            // Wait for each server, so that IDs are assigned in the order of the names.
             self.serving(number).await;
         }
     }
 
-    /// Waits until the store of a server has registered in this life of metad.
+    /// Waits until the store of a server has reported to the running metad process.
     pub(super) async fn serving(&self, number: u16) {
         let id = StoreId(number.into());
         let reported = |s: &StoreView| s.id == id && s.report.is_some();
@@ -229,14 +229,14 @@ impl Programs {
         }
     }
 
-    /// What the daemons keep, by its name in the directory.
+    /// Returns the names of the daemons' persistent files and directories.
     pub(super) fn kept() -> Vec<String> {
         let of = |number| [format!("s{number}"), format!("s{number}.img")];
         let servers = SERVERS.flat_map(of);
         std::iter::once("metad".to_owned()).chain(servers).collect()
     }
 
-    /// `Child::kill` is SIGKILL. Returns when a store of it is free, which the kernel takes its time for.
+    /// Kills a daemon with SIGKILL. Waits until its store is free, because the kernel releases it asynchronously.
     pub(super) fn kill(&mut self, name: &str) {
         let mut child = self.running.remove(name).unwrap();
         child.kill().unwrap();
@@ -248,7 +248,7 @@ impl Programs {
         }
     }
 
-    /// Asks it to stop in order, and waits until it has.
+    /// Stops a daemon cleanly with SIGTERM, and waits for it to exit.
     pub(super) fn stop(&mut self, name: &str) {
         let mut child = self.running.remove(name).unwrap();
         let pid = child.id().to_string();
@@ -259,13 +259,13 @@ impl Programs {
         assert!(ended.success(), "{name}: {ended}\n{log}");
     }
 
-    /// The servers first.
+    /// Stops the servers, and then metad.
     pub(super) fn stop_all(&mut self) {
         SERVERS.for_each(|number| self.stop(&format!("s{number}")));
         self.stop("metad");
     }
 
-    /// Runs `ubsctl` with these words. Clients of this process go on meanwhile.
+    /// Runs `ubsctl` with these space-separated arguments. The test's own clients keep running in the meantime.
     pub(super) async fn try_ctl(&self, line: &str) -> Output {
         let mut command = Command::new(program("ubsctl"));
         command
@@ -291,7 +291,7 @@ impl Programs {
         serde_json::from_str(&self.ctl(&format!("{line} -o json")).await).unwrap()
     }
 
-    /// What `/metrics` of a server says; zero: of metad.
+    /// Fetches `/metrics` from a server, or from metad if `number` is zero.
     pub(super) async fn metrics(&self, number: u16) -> String {
         self.http_get(number, "/metrics").await
     }

@@ -1,4 +1,4 @@
-//! A server whose stores are dealt over two reactors.
+//! A server whose stores are distributed over two reactors.
 
 use super::client::Client;
 use super::lab::{Metad, Setup, Storaged, run};
@@ -29,7 +29,7 @@ fn addresses(stores: &[StoreView]) -> BTreeSet<SocketAddr> {
     stores.iter().filter_map(|store| store.address).collect()
 }
 
-/// Waits until both stores serve at so many addresses, one of which is the server's.
+/// Waits until both stores are served at `count` distinct addresses, one of which is the server's.
 async fn served_at(metad: &Metad, count: usize) -> Vec<StoreView> {
     let sound = |store: &StoreView| {
         let report = store.report.as_ref();
@@ -55,7 +55,7 @@ async fn write_all(metad: &Metad, host: &str, version: u64) {
 }
 
 #[test]
-fn each_store_is_reached_at_its_reactor_and_all_at_one_if_there_is_one() {
+fn each_store_is_served_at_the_address_of_its_reactor() {
     run(async |dir| {
         let metad = Metad::begin(dir).await;
         let server = start(dir, &metad, 2);
@@ -74,7 +74,7 @@ fn each_store_is_reached_at_its_reactor_and_all_at_one_if_there_is_one() {
         let reached: BTreeSet<_> = volume.slices.iter().map(|s| s.address).collect();
         assert_eq!(reached.len(), 2, "{volume:?}");
         write_all(&metad, "h1", 1).await;
-        // Both have all of it: with fewer than two in sync nothing would have been written.
+        // Both stores have all the data, because the volume accepts no writes with fewer than two in sync.
         server.stop();
 
         let server = start(dir, &metad, 1);

@@ -1,5 +1,5 @@
-//! storaged after others were restarted: it waits for what its predecessor still has, and tells a metad that was
-//! restored from a backup what that does not know any more.
+//! Restarts: storaged waits for a store that the previous process still holds, registers again with a restored metad,
+//! and prefers a disk to its copy.
 
 use super::lab::{Metad, Storaged, run};
 use control_api::{Filter, Liveness, StoreHealth, StoreView};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const STORE_BYTES: u64 = 64 << 20;
 
-/// The only store is served, as its storaged says.
+/// Returns whether the only store is online according to its storaged.
 fn is_served(stores: &[StoreView]) -> bool {
     stores.iter().any(|store| {
         let report = store.report.as_ref();
@@ -20,7 +20,7 @@ fn is_served(stores: &[StoreView]) -> bool {
 }
 
 #[test]
-fn a_store_that_a_predecessor_still_has_is_waited_for() {
+fn storaged_waits_for_a_store_that_another_process_holds() {
     run(async |dir| {
         let metad = Metad::begin(dir).await;
         let path = dir.join("s1.img");
@@ -36,7 +36,7 @@ fn a_store_that_a_predecessor_still_has_is_waited_for() {
         storaged
             .log_until("store in use by somebody else; waiting")
             .await;
-        // Time for some tries: one that did not wait would have said by now that it cannot open the store.
+        // Allow several attempts. A storaged that did not wait would have logged a failed open by now.
         tokio::time::sleep(Duration::from_millis(300)).await;
         let log = storaged.log();
         assert_eq!(log.matches("; waiting").count(), 1, "said once:\n{log}");
@@ -49,9 +49,9 @@ fn a_store_that_a_predecessor_still_has_is_waited_for() {
 }
 
 #[test]
-fn a_restored_metad_hears_again_of_servers_and_stores() {
+fn servers_and_stores_register_again_with_a_restored_metad() {
     run(async |dir| {
-        // Between its reports storaged is silent for longer: then somebody else may speak for it.
+        // With this timeout the storaged is suspect between its reports, so the test can register in its name.
         let soon_suspect = |config: &mut NodeConfig| config.suspect_after_ms = 50;
         let metad = Metad::with(dir, soon_suspect).await;
         let client = &metad.client;
@@ -61,7 +61,7 @@ fn a_restored_metad_hears_again_of_servers_and_stores() {
         let server = client.servers(Filter::default()).await.unwrap().list;
         let server = server.into_iter().next().unwrap();
 
-        // What a backup says that was made before the server moved and the store grew.
+        // Recreate the state of a backup from before the server moved and the store grew.
         let old = NewServer {
             cluster: Some(cluster),
             uuid: server.uuid,
@@ -110,7 +110,7 @@ fn of_a_disk_and_its_copy_the_one_that_served_last_is_served() {
         metad.stores_until(|stores| !is_served(stores)).await;
         std::fs::copy(&disk, &copy).unwrap();
 
-        // The copy is looked at first.
+        // The copy is probed first.
         let storaged = Storaged::start(dir, &metad.address, &[&copy, &disk]);
         let stores = metad.stores_until(is_served).await;
         assert_eq!(stores.len(), 1);
@@ -122,7 +122,7 @@ fn of_a_disk_and_its_copy_the_one_that_served_last_is_served() {
         storaged.log_until(&refused).await;
         storaged.stop();
 
-        // Without the other one it is a disk that moved.
+        // Without the original, the copy counts as a disk that has moved.
         metad.stores_until(|stores| !is_served(stores)).await;
         let _storaged = Storaged::start(dir, &metad.address, &[&copy]);
         metad.stores_until(is_served).await;

@@ -10,7 +10,7 @@ use std::path::Path;
 
 const SINGLE: VolumeId = VolumeId([8; 16]);
 
-/// The exit code, and everything that was printed.
+/// Runs `ubsctl` and returns its exit code and all its output.
 async fn ubsctl(it: &Cluster, args: &[&str]) -> (i32, String) {
     let output = it.metad.ubsctl(args).await.unwrap();
     let text = [output.stdout, output.stderr].concat();

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 const MON: Generation = Generation(1);
 
-/// A detached volume that was written, its snapshot [`MON`], and what was there when that was made; since
-/// then chunks were written anew and for the first time.
+/// Starts a cluster with a detached volume and its snapshot [`MON`], and returns the snapshot's contents too. Since the
+/// snapshot, some chunks were overwritten and others were written for the first time.
 async fn written_since(dir: &std::path::Path) -> (Cluster, BTreeMap<u64, u64>) {
     let mut it = Cluster::begin(dir, "").await;
     let mut host = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -40,7 +40,7 @@ fn is_rolled_back(v: &VolumeView) -> bool {
     v.phase == Phase::Ready && v.rolls_back_to.is_empty()
 }
 
-/// Begins it; what is there is kept.
+/// Starts the rollback, and keeps the current contents as a snapshot.
 async fn roll_back(it: &Cluster) -> VolumeView {
     let metad = it.metad.client.clone();
     metad.roll_back(VOLUME, MON, "bad".into()).await.unwrap();
@@ -49,7 +49,7 @@ async fn roll_back(it: &Cluster) -> VolumeView {
 }
 
 #[test]
-fn a_volume_shows_what_the_snapshot_shows_also_on_a_store_that_was_down() {
+fn a_rollback_also_reaches_a_store_that_was_offline() {
     run(async |dir| {
         let (mut it, monday) = written_since(dir).await;
         let bad = it.written.clone();
@@ -64,7 +64,7 @@ fn a_volume_shows_what_the_snapshot_shows_also_on_a_store_that_was_down() {
 }
 
 #[test]
-fn another_storaged_or_the_same_one_goes_on_when_the_one_at_work_has_died() {
+fn a_rollback_completes_after_its_storaged_is_killed() {
     run(async |dir| {
         let (mut it, monday) = written_since(dir).await;
         let bad = it.written.clone();

@@ -4,7 +4,7 @@ use super::lab::run;
 use super::programs::{OBJECTS, Programs};
 use std::path::Path;
 
-/// A cluster with the bucket `site` and the volume `data`, which has the label `tier=gold`.
+/// Starts a cluster with the bucket `site` and the volume `data`, which has the label `tier=gold`.
 async fn cluster(dir: &Path) -> Programs {
     let mut it = Programs::new(dir);
     it.write_bucket_file("site", it.start_s3_server(), None);

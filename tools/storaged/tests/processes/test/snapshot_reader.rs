@@ -48,7 +48,8 @@ async fn open(it: &Cluster, volume: &str, snapshot: &str) -> (Reader, VolumeView
     (reader.unwrap(), volume)
 }
 
-/// A volume with one replica and data in its first chunk. Returns the reader and the number of the volume's server.
+/// Creates a volume with one replica and data in its first chunk. Returns the reader and the number of the volume's
+/// server.
 async fn single_replica(dir: &Path) -> (Cluster, Reader, usize) {
     let mut it = Cluster::begin(dir, "").await;
     ubsctl(&it, &["volume", "delete", "v", "--yes", "--wait"]).await;

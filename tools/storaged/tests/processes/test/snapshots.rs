@@ -8,7 +8,7 @@ use control_state::Command;
 use shardmap::units::StoreId;
 
 #[test]
-fn a_snapshot_is_the_same_on_every_store_also_on_one_that_was_away() {
+fn snapshots_are_identical_on_all_stores_including_one_that_was_offline() {
     run(async |dir| {
         let mut it = Cluster::begin(dir, "").await;
         let mut client = Client::attach(&it.metad, VOLUME, "h1").await;
@@ -30,7 +30,7 @@ fn a_snapshot_is_the_same_on_every_store_also_on_one_that_was_away() {
     });
 }
 
-/// metad was restored from a backup that does not know of the first snapshot, and nobody attaches the volume.
+/// metad is restored from a backup that lacks the first snapshot, and no host attaches the volume.
 #[test]
 fn after_a_restore_a_storaged_finds_the_snapshots_and_makes_the_next_one() {
     run(async |dir| {

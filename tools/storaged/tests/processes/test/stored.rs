@@ -1,4 +1,4 @@
-//! What earlier releases stored opens, whole, and goes on (`tests/stored`).
+//! Format compatibility: the data that earlier releases stored (`tests/stored`) opens intact and remains usable.
 
 mod contents;
 mod make;
@@ -16,21 +16,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// In the directory of a release: all its files, compressed.
+/// The compressed archive with all files of a release, in that release's directory.
 const ARCHIVE: &str = "cluster.tar.xz";
-/// Clusters in it that were killed while a host wrote, and stopped in order. Beside it there is a list of
-/// contents for each.
+/// The clusters in the archive: one was killed while a host was writing, and one was stopped cleanly. Each has a list
+/// of its contents next to the archive.
 const STATES: [&str; 2] = ["killed", "stopped"];
-/// Exported snapshots in it: the whole of one, and the changes since.
+/// The snapshot streams in the archive: a full one, and an incremental one on top of it.
 const EXPORTS: [(&str, &str); 2] = [("mon.ubs", "data@mon"), ("tue.ubs", "data@tue")];
 
-/// Every replica is in sync, and nobody is at work on it.
+/// Returns whether every replica is in sync and no storaged is working on the volume.
 fn is_idle(v: &VolumeView) -> bool {
     let whole = v.slices.iter().all(|s| s.in_sync && s.confirmed);
     whole && v.phase == Phase::Ready && v.pending_snapshot.is_empty() && v.maintained_by.is_empty()
 }
 
-/// The directories of all releases that have stored something.
+/// Returns the directories of all releases that have stored data.
 fn releases() -> Vec<PathBuf> {
     let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/stored");
     let entries = std::fs::read_dir(all).unwrap();
@@ -40,7 +40,7 @@ fn releases() -> Vec<PathBuf> {
     releases
 }
 
-/// Unpacks parts of what a release has stored, into a directory of its own.
+/// Unpacks parts of a release's archive into a new directory.
 fn unpack(release: &Path, parts: &[&str], dir: &Path) -> PathBuf {
     unpack_archive(release, ARCHIVE, parts, dir)
 }
@@ -56,7 +56,7 @@ fn unpack_archive(release: &Path, archive: &str, parts: &[&str], dir: &Path) -> 
     into
 }
 
-/// `ubsctl` finds no fault with the stores, which nobody has open.
+/// Runs `ubsctl store fsck` on all stores, which must be closed.
 async fn check_stores(it: &Programs) {
     for number in SERVERS {
         let store = it.store(number).display().to_string();
@@ -64,7 +64,7 @@ async fn check_stores(it: &Programs) {
     }
 }
 
-/// What the stores serve of a snapshot, as a file.
+/// Returns the contents of a snapshot, exported through the running stores.
 async fn exported(it: &Programs, snapshot: &str) -> Vec<u8> {
     let [stream, image] = ["stream", "image"].map(|name| it.path(name));
     let (from, to) = (stream.display(), image.display());
@@ -78,8 +78,8 @@ async fn exported(it: &Programs, snapshot: &str) -> Vec<u8> {
     bytes
 }
 
-/// The volume is written, in places that were written and others, and a snapshot has that and all that was
-/// there.
+/// Checks that a volume remains usable: writes to old and new blocks, then checks that a new snapshot has both those
+/// writes and the previous contents.
 async fn goes_on(it: &Programs, volume: &Content, mut held: Vec<u8>) {
     let name = &volume.name;
     if !it
@@ -89,7 +89,7 @@ async fn goes_on(it: &Programs, volume: &Content, mut held: Vec<u8>) {
         .held_by
         .is_empty()
     {
-        // By a host that was killed.
+        // The holder is a host that was killed.
         it.ctl(&format!("volume force-detach {name} --yes")).await;
     }
     it.metad.one_until(name, "whole and idle", is_idle).await;
@@ -133,7 +133,7 @@ async fn finish_upgrade(it: &Programs) {
     it.ctl("meta fsck").await;
 }
 
-/// See [`releases`].
+/// Opens one stored cluster of one of the [`releases`], verifies its contents, writes to it and upgrades it.
 async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
     let dir = unpack(release, &[state], dir);
     let expected = recorded(&release.join(state));
@@ -159,7 +159,7 @@ async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
         );
     }
     for (head, held) in heads {
-        // Standard hosts write to the other one.
+        // The volume `plain` is for standard hosts.
         if head.name != "plain" {
             goes_on(&it, head, held).await;
         }
@@ -174,7 +174,7 @@ async fn opens_and_goes_on(release: &Path, state: &str, dir: &Path) {
 }
 
 #[test]
-fn a_cluster_that_was_killed_opens_and_goes_on() {
+fn a_killed_cluster_opens_and_remains_usable() {
     run(async |dir| {
         for release in releases() {
             opens_and_goes_on(&release, "killed", dir).await;
@@ -183,7 +183,7 @@ fn a_cluster_that_was_killed_opens_and_goes_on() {
 }
 
 #[test]
-fn a_cluster_that_was_stopped_opens_and_goes_on() {
+fn a_stopped_cluster_opens_and_remains_usable() {
     run(async |dir| {
         for release in releases() {
             opens_and_goes_on(&release, "stopped", dir).await;

@@ -1,4 +1,4 @@
-//! What volumes and snapshots hold, as digests, and the list of that which lies beside stored data.
+//! Digests of the contents of volumes and snapshots, and the file that lists them next to a release's stored data.
 
 use super::super::programs::{Programs, SERVERS};
 use control_api::Filter;
@@ -17,11 +17,11 @@ pub(super) struct Content {
     /// `VOLUME` or `VOLUME@SNAPSHOT`.
     pub(super) name: String,
     pub(super) volume: VolumeId,
-    /// Zero: what it holds now.
+    /// Zero stands for the head.
     pub(super) generation: Generation,
 }
 
-/// Digests by content; one line each.
+/// The digest of each volume and snapshot. The text form has one line for each.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Contents(pub(super) BTreeMap<Content, u128>);
 
@@ -60,7 +60,7 @@ pub(super) fn digest(bytes: &[u8]) -> u128 {
     xxh3_128(bytes)
 }
 
-/// The volumes and snapshots that metad knows, but for views, which have nothing of their own.
+/// Lists the volumes and snapshots that metad knows. Views are left out, because they have no data of their own.
 pub(super) async fn known(it: &Programs) -> Vec<Content> {
     let volumes = it.metad.client.volumes(Filter::default()).await.unwrap();
     let snapshots = it.metad.client.snapshots(Filter::default()).await.unwrap();
@@ -78,7 +78,7 @@ pub(super) async fn known(it: &Programs) -> Vec<Content> {
     heads.chain(kept).collect()
 }
 
-/// The stores of a cluster that does not run.
+/// The stores of a stopped cluster.
 pub(super) struct Stores(Vec<Examined>);
 
 impl Stores {
@@ -87,7 +87,7 @@ impl Stores {
         Self(SERVERS.map(open).collect())
     }
 
-    /// All that the volume holds there; every store that has a shard must have the same.
+    /// Reads a whole volume or snapshot, and checks that all replicas of each shard are equal.
     pub(super) fn read(&self, of: &Content) -> Vec<u8> {
         let slice = |store: &Examined| store.slices().find(|s| s.spec.volume == of.volume);
         let slices = self
@@ -127,7 +127,7 @@ impl Stores {
     }
 }
 
-/// What a file of this name has.
+/// Loads a list of digests from a file.
 pub(super) fn recorded(path: &Path) -> Contents {
     let text = std::fs::read_to_string(path);
     let text = text.unwrap_or_else(|e| panic!("{}: {e}", path.display()));

@@ -1,5 +1,5 @@
-//! Makes what `tests/stored` has of a release, with the programs of that release:
-//! `tests/stored/make.sh VERSION`.
+//! Creates a release's data for `tests/stored`, with the programs of that release. `tests/stored/make.sh VERSION` runs
+//! it.
 
 use super::super::client::Client;
 use super::super::lab::run;
@@ -11,13 +11,13 @@ use shardmap::units::{BlockRange, Blocks, Lba, VolumeId};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Where the data goes: a new directory.
+/// The environment variable that names the output directory.
 const INTO: &str = "UBS_STORED_INTO";
-/// Part of it is in what is stored, so it names nobody's machine.
+/// The path is recorded in the stored data, so it must be a generic one.
 const WORKSHOP: &str = "/var/tmp/ublkstor-stored";
 const MIB: u64 = 1 << 20;
 
-/// Writes single blocks, for little of it can be compressed.
+/// Writes single blocks, because their contents hardly compress.
 pub(super) async fn write(client: &mut Client, lbas: impl IntoIterator<Item = u64>, version: u64) {
     for lba in lbas {
         let range = BlockRange::new(Lba(lba), Blocks(1)).unwrap();
@@ -40,7 +40,7 @@ pub(super) async fn attach(it: &Programs, name: &str, host: &str) -> Client {
     client
 }
 
-/// Snapshots while a host writes, one of them deleted; exports.
+/// Takes snapshots while a host writes, deletes one of them, and exports the others.
 async fn snapshots(it: &Programs) {
     let mut host = attach(it, "data", "h1").await;
     write(&mut host, (0..8).chain([700, 1023, 1024, 2047]), 1).await;
@@ -61,7 +61,7 @@ async fn snapshots(it: &Programs) {
     .await;
 }
 
-/// A clone that was written, a view, a rollback of which something is kept.
+/// Creates a clone and writes to it, creates a view, and rolls back while keeping the previous contents.
 async fn derived(it: &Programs) {
     it.ctl("snapshot clone data@mon copy --wait").await;
     let mut host = attach(it, "copy", "h2").await;
@@ -75,7 +75,7 @@ async fn derived(it: &Programs) {
         .await;
 }
 
-/// Volumes of other kinds, a larger store, and what else metad can be told.
+/// Creates other kinds of volumes, grows a store, and exercises metad's remaining commands.
 async fn others(it: &Programs) {
     it.ctl(
         "volume create pair --size 8MiB --shard 4MiB --replicas 2 --stride 2 --layout block --wait",
@@ -104,7 +104,7 @@ async fn others(it: &Programs) {
     it.ctl("server uncordon s2").await;
 }
 
-/// All are killed while a host has the volume; what it wrote was flushed.
+/// Kills all daemons while a host has the volume attached. The host's writes are flushed.
 async fn kill_all(it: &mut Programs) {
     idle(it, "data").await;
     let mut host = attach(it, "data", "h4").await;
@@ -113,7 +113,8 @@ async fn kill_all(it: &mut Programs) {
     SERVERS.for_each(|number| it.kill(&format!("s{number}")));
 }
 
-/// Goes on from there to a stop in order, with snapshots of metad; tells what there is.
+/// Restarts the killed cluster with frequent Raft snapshots, uses it and stops it cleanly. Returns its volumes and
+/// snapshots.
 async fn go_on_and_stop(it: &mut Programs) -> Vec<Content> {
     it.snapshot_entries = 10;
     it.start().await;
@@ -141,7 +142,7 @@ async fn go_on_and_stop(it: &mut Programs) -> Vec<Content> {
     known
 }
 
-/// Lists what the stores hold, and keeps the directories.
+/// Writes the list of digests, and copies the daemons' files for the archive.
 fn keep(it: &Programs, known: Vec<Content>, state: &str, into: &Path) {
     let contents = Stores::open(it).digests(known);
     std::fs::write(into.join(state), contents.to_string()).unwrap();
@@ -154,7 +155,7 @@ fn keep(it: &Programs, known: Vec<Content>, state: &str, into: &Path) {
     }
 }
 
-/// The directory of the release in `tests/stored`.
+/// Returns the directory of the release in `tests/stored`.
 pub(super) fn output_directory() -> PathBuf {
     let into = std::env::var_os(INTO).map(PathBuf::from);
     let into = into.unwrap_or_else(|| panic!("set {INTO} to a directory for the data"));

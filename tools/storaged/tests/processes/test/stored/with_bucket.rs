@@ -48,7 +48,7 @@ impl Stored {
         }
     }
 
-    /// The names and digests of one kind.
+    /// Returns the names and digests of one kind.
     fn expected(&self, kind: &str) -> Vec<(&str, u128)> {
         let of_kind = self.digests.iter().filter(|((other, _), _)| other == kind);
         let found: Vec<_> = of_kind

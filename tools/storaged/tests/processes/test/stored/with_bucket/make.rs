@@ -61,7 +61,7 @@ impl Recorder {
         self.record("snapshot", &name, volume);
     }
 
-    /// A volume with a snapshot, of which one replica has moved to another store.
+    /// Creates a volume with a snapshot, and moves one of its replicas to another store.
     async fn moved_volume(&mut self) {
         self.create("moved", 2).await;
         self.write("moved", &[0, 1, 700, 1024, 2047]).await;
@@ -81,7 +81,7 @@ impl Recorder {
         self.it.ctl("volume label moved app=web").await;
     }
 
-    /// A volume that was created with two replicas and has three.
+    /// Creates a volume with two replicas and adds a third.
     async fn volume_with_added_replica(&mut self) {
         self.create("replicated", 2).await;
         self.write("replicated", &[3, 1030]).await;
@@ -114,7 +114,7 @@ impl Recorder {
         }
     }
 
-    /// A full and an incremental backup in each bucket.
+    /// Makes a full and an incremental backup in each bucket.
     async fn backups(&mut self) {
         for (lbas, is_incremental) in [([2, 1025], false), ([0, 1800], true)] {
             self.write("moved", &lbas).await;
@@ -135,7 +135,7 @@ impl Recorder {
     }
 }
 
-/// The environment in which a program's wall clock is 100 years ahead.
+/// Returns the environment in which a program's wall clock is 100 years ahead.
 fn clock_ahead() -> Vec<(&'static str, String)> {
     let mut faketime = Command::new("faketime");
     let printed = faketime
