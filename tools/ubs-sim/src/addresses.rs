@@ -1,17 +1,17 @@
-//! Servers that come back under another address, and disks that come back in another server. Who has a volume
-//! attached hears of it from metad, and has to reach the slices there.
+//! Simulates servers that return at another address, and disks that return in another server. A volume's holder learns
+//! the new address from metad and must reach the slices there.
 
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::Sim;
 use reactor::sim::Prng;
 
-/// Makes the chance of addresses another one than the world's.
+/// A salt that gives address changes a random stream of their own.
 const ADDRESS_SEED: u64 = 0x6164_6472_0000_0000;
-/// Seeds in which servers change their address, modulo 16; in one of them hosts have several volumes.
+/// The seeds, modulo 16, in which servers change their address. In one of the two, hosts have several volumes.
 const ADDRESS_SEEDS: [u64; 2] = [5, 11];
 
-/// Whether a server that starts gets another address.
+/// Decides whether a restarting server gets a new address.
 pub(crate) struct Addresses(Option<Prng>);
 
 impl Addresses {
@@ -22,7 +22,7 @@ impl Addresses {
 }
 
 impl Sim {
-    /// A server is about to start again.
+    /// May change the address or the disk of a server that is about to restart.
     pub(crate) fn draw_address(&mut self, server: usize) {
         let Some(prng) = self.addresses.0.as_mut().filter(|_| !self.calm) else {
             return;
@@ -37,14 +37,14 @@ impl Sim {
             ));
             self.rare.note(Rare::ServerReaddressed);
         }
-        // A disk in another rack would break the rule of its volumes without a fault of metad.
+        // Moving a disk to another rack would violate its volumes' failure domain through no fault of metad.
         if trades && self.losses.is_none() {
             self.trade_disks(server);
         }
     }
 
-    /// Two servers that are down get each other's disks. Here a server is where its disk is, so it is their
-    /// identities that change places.
+    /// Swaps the disks of two offline servers. A simulated disk is tied to its machine, so the servers' identities are
+    /// swapped instead.
     fn trade_disks(&mut self, server: usize) {
         let others = 0..self.servers.len();
         let down = others.filter(|other| *other != server && !self.servers[*other].is_up());

@@ -1,6 +1,7 @@
-//! Canaries: clusters whose cores lack one mechanism. Each must be caught, or the simulator is too
-//! kind: by a promise that is broken. What only hangs or panics does not count, because it would
-//! also be found by somebody who knows nothing of promises.
+//! Canaries: runs in which one mechanism of the cores is disabled. They show that the simulator is strict enough.
+//!
+//! A canary counts as caught only if a guarantee is violated. A hang or a panic does not count, because it would also
+//! be found without checking any guarantee.
 
 use crate::run::{Finding, run};
 use crate::runner::run_one;
@@ -12,35 +13,35 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Which canaries, and how long to look.
+/// Choose the canaries to run and the seeds to try.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Canary {
-    /// The mechanism to switch off; without a name and without --all: list them
+    /// Disable this mechanism; without a name or --all, list the mechanisms
     name: Option<String>,
-    /// All of them
+    /// Run all canaries
     #[arg(long, conflicts_with_all = ["name", "seed"])]
     all: bool,
-    /// Seeds that each may take
+    /// Try at most this many seeds for each canary
     #[arg(long, default_value_t = 200)]
     seeds: u64,
-    /// The first one
+    /// Start at this seed
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Run this one seed only
+    /// Run only this seed
     #[arg(long, requires = "name")]
     seed: Option<u64>,
-    /// Print its timeline in virtual time
+    /// Print the seed's timeline in virtual time
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Seeds of these that are known to catch one, tried first: its name and they, one canary a line
+    /// Try the seeds in this file first; each line has a canary's name and seeds that are known to catch it
     #[arg(long)]
     known: Option<std::path::PathBuf>,
-    /// Threads [default: one per core]
+    /// Use this many threads [default: one per core]
     #[arg(long)]
     jobs: Option<usize>,
 }
 
-/// Runs canaries; true if each was caught.
+/// Runs the chosen canaries. Returns true if all were caught.
 pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
     let named = |m: &&Mechanism| Some(m.name()) == canary.name.as_deref();
     let seeds = canary.first..canary.first + canary.seeds;
@@ -72,7 +73,7 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
     Ok(caught == chosen.len())
 }
 
-/// The seeds that are known to catch each canary. They count as any other, so they must be among `seeds`.
+/// Loads the seeds that are known to catch each canary. They get no special allowance, so they must lie within `seeds`.
 fn known_of(path: &std::path::Path, seeds: &Range<u64>) -> Result<BTreeMap<String, Vec<u64>>> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -104,7 +105,7 @@ fn known_of(path: &std::path::Path, seeds: &Range<u64>) -> Result<BTreeMap<Strin
         .collect()
 }
 
-/// Runs seeds in this order until one finds a broken promise.
+/// Runs the seeds in order until one finds a violated guarantee, and returns whether one did.
 fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
     let name = mechanism.name();
     let (next, others) = (AtomicUsize::new(0), AtomicUsize::new(0));

@@ -1,25 +1,26 @@
-//! Clocks that jump ahead while a process lives, as those of virtual machines that were paused or moved. Deadlines
-//! pass without anybody having been late, and leases end early: timeouts decide when something is tried, never
-//! whether it is safe.
+//! Simulates clocks that jump forward in a running process, as in a virtual machine that was paused or migrated.
+//!
+//! Deadlines then expire although no peer was late, and leases end early. This checks that timeouts decide only when
+//! something is attempted, never whether it is safe.
 
 use crate::plan::index;
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
 use reactor::sim::Prng;
 
-/// Makes the chance of jumps another one than the world's.
+/// A salt that gives clock jumps a random stream of their own.
 const JUMP_SEED: u64 = 0x6a75_6d70_0000_0000;
-/// Seeds in which clocks jump, modulo 16: when this was added, nothing was known of them.
+/// The seeds, modulo 16, in which clocks jump. This residue had no known seeds when the fault was added.
 const JUMP_SEED_RESIDUE: u64 = 14;
 const PAUSE_NS: (u64, u64) = (1_000_000_000, 40_000_000_000);
-/// By how much: less than a deadline, more than one, more than all.
+/// The sizes of jumps: shorter than any timeout, longer than some, and longer than all.
 const JUMPS_NS: [(u64, u64); 3] = [
     (1_000_000, 400_000_000),
     (400_000_000, 10_000_000_000),
     (10_000_000_000, 200_000_000_000),
 ];
 
-/// When clocks jump next.
+/// Decides when clocks jump.
 pub(crate) struct Jumps(Option<Prng>);
 
 impl Jumps {
@@ -30,7 +31,7 @@ impl Jumps {
 }
 
 impl Sim {
-    /// Decides when a clock may jump next.
+    /// Schedules the next possible clock jump.
     pub(crate) fn jump_later(&mut self) {
         if let Some(prng) = &mut self.jumps.0 {
             let pause_ns = prng.within(PAUSE_NS.0, PAUSE_NS.1);

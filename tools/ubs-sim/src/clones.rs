@@ -1,7 +1,8 @@
-//! Clones of snapshots (ADR 0010). Each shows what its snapshot showed when it was made, and what was written to
-//! it since (`visits.rs`), while stores crash, are lost and come back, and merge what is beside and below it;
-//! also when the snapshot itself was deleted. Stores that were away get their slice of a clone from their
-//! storaged, and have it brought up to date by one of the storageds.
+//! Simulates clones of snapshots (ADR 0010).
+//!
+//! A clone must show the contents of its snapshot plus its own writes (`visits.rs`). This must hold while stores crash,
+//! are lost, return and merge neighbouring generations, and after the snapshot itself is deleted. A store that was
+//! offline gets the clone's slice from its storaged, and an offline resilver fills it.
 
 mod lines;
 
@@ -19,35 +20,35 @@ use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use ubs_verify::Oracle;
 
-/// Makes the user's chance of clones another one than the world's.
+/// A salt that gives clone operations a random stream of their own.
 const CLONE_SEED: u64 = 0x636c_6f6e_6573_0000;
-/// Seeds in which clones are made, modulo 16, if there are snapshots.
+/// The seeds, modulo 16, in which clones are created, provided that there are snapshots.
 const CLONE_SEEDS: [u64; 4] = [7, 10, 13, 15];
-/// Clones at a time, at most.
+/// The maximum number of clones at a time.
 const CLONES_MAX: usize = 3;
-/// What stores may promise, in percent of their size: clones are as large as their volume.
+/// The overcommit limit, in percent of a store's size. It is high because each clone is as large as its parent.
 const OVERCOMMIT_PERCENT: u32 = 1_000;
-/// Virtual seconds in which a clone gets whole, once its volume is: its storageds pause for up to 300 s after
-/// a failure.
+/// The virtual seconds within which a clone must be fully replicated after its parent is. storaged's backoff after a
+/// failure is up to 300 s.
 const WHOLE_S: u64 = 700;
 
 struct Clone {
     of: Origin,
     oracle: Oracle,
-    /// What was written to it, in the oracle's time.
+    /// The writes to the clone, timed by its oracle's clock.
     log: Log,
-    /// If there are clones of clones.
+    /// The clone's own snapshots, in runs with clones of clones.
     snapshots: BTreeMap<Generation, Snapshot>,
 }
 
-/// The user of clones, and the clones that there are.
+/// The simulated user who manages clones, and the existing clones.
 pub(crate) struct Clones {
     user: Prng,
     made: u32,
     all: BTreeMap<VolumeId, Clone>,
-    /// If clones are made: who attaches them.
+    /// The host that attaches clones, in runs that create them.
     pub(crate) visits: Option<Visits>,
-    /// If there are clones of clones.
+    /// Present in runs with clones of clones.
     lines: Option<Lines>,
 }
 
@@ -63,12 +64,12 @@ impl Clones {
         }
     }
 
-    /// Of a clone that there is.
+    /// Returns the oracle of an existing clone.
     pub(crate) fn oracle_of(&mut self, id: VolumeId) -> &mut Oracle {
         &mut self.all.get_mut(&id).expect("it is attached").oracle
     }
 
-    /// The same, with what was written to it.
+    /// Returns the write log of an existing clone.
     pub(crate) fn log_of(&mut self, id: VolumeId) -> &mut Log {
         &mut self.all.get_mut(&id).expect("it is attached").log
     }
@@ -91,10 +92,11 @@ impl Sim {
         self.clones.visits.is_some() && self.recorder.is_none()
     }
 
-    /// Before there are volumes.
+    /// Prepares the cluster for clones. Must be called before any volume is created.
     pub(crate) fn allow_clones(&mut self) {
         if self.backups.is_some() {
-            // Their oracle does not follow the snapshots that a restore renames or brings back.
+            // The oracle for clones of clones does not follow the snapshots that a restore of metad renames or brings
+            // back.
             self.clones.lines = None;
         }
         if self.has_clones() || self.has_neighbours() {
@@ -112,7 +114,7 @@ impl Sim {
         }
     }
 
-    /// The user of snapshots has come by: clones are looked at; perhaps one is made, used or deleted.
+    /// Runs the clone part of the snapshot user's step: checks all clones, and may create, attach or delete one.
     pub(crate) fn use_clones(&mut self) {
         if !self.has_clones() || !self.metad.up || self.calm {
             return;
@@ -141,7 +143,8 @@ impl Sim {
         }
     }
 
-    /// What a snapshot shows; `None`: its stores may be down, so that nobody can look.
+    /// Returns the contents of a snapshot, or `None` if they cannot all be read, for example because stores are
+    /// offline.
     fn image_to_clone(&mut self, of: Origin) -> Option<BTreeMap<u64, u64>> {
         let when = "when it is cloned";
         let (image, log) = if of.volume == VOLUME {
@@ -156,7 +159,7 @@ impl Sim {
 
     fn make_clone(&mut self, origin: Origin) {
         let Some(image) = self.image_to_clone(origin) else {
-            return; // the user comes by again
+            return; // a later step tries again
         };
         self.clones.made += 1;
         let name = format!("clone{}", self.clones.made);
@@ -175,7 +178,7 @@ impl Sim {
             self.clones.all.insert(id, Clone::new(origin, &image));
             return;
         }
-        // Clones that a store does not let go of count, too, until stores may promise no more.
+        // Deleted clones that a store has not removed yet count as provisioned too, and may reach the limit.
         let full = |r: &Refusal| r.code == RefusalCode::NoRoom;
         let moves = |r: &Refusal| self.has_moves() && r.code == RefusalCode::NotReady;
         let deep = |r: &Refusal| r.code == RefusalCode::Limit && self.is_deepest(origin.volume);
@@ -185,7 +188,7 @@ impl Sim {
         self.find(format!("no clone of {origin:?}: {reply:?}"));
     }
 
-    /// Nobody looks at it any more, whether it goes at once or not.
+    /// Deletes a clone. It is no longer checked, even if its slices are removed only later.
     fn delete_clone(&mut self, id: VolumeId) {
         if self.clones.attached() == Some(id) {
             self.end_visit();
@@ -200,7 +203,7 @@ impl Sim {
         self.clones.all.remove(&id);
     }
 
-    /// Also deletes those that the user still has of a snapshot.
+    /// Deletes the remaining clones of a snapshot, and their descendants.
     pub(crate) fn delete_clones_of(&mut self, of: Generation) {
         let of = Origin {
             volume: VOLUME,
@@ -211,8 +214,8 @@ impl Sim {
         ids.into_iter().for_each(|id| self.delete_line(id));
     }
 
-    /// What each clone that nobody has attached shows, on every in-sync store that can be asked, is what its
-    /// snapshot showed, or was written since.
+    /// Checks every detached clone on every reachable in-sync store. Each block must hold the snapshot's data or a
+    /// later write.
     pub(crate) fn check_clones(&mut self, when: &str) {
         let attached = self.clones.attached();
         let all = self
@@ -226,7 +229,7 @@ impl Sim {
         }
     }
 
-    /// Whether a write has failed at a store of what a volume shows of a block, in whatever it looks through to.
+    /// Returns whether a block is a failed block on this store, in the volume itself or in any of its ancestors.
     pub(crate) fn has_failed_under(
         &self,
         volume: &Volume,
@@ -238,7 +241,7 @@ impl Sim {
         let (mut above, mut ours) = (volume, store);
         while let Some(origin) = above.clone_of {
             let of = &self.metad.state.volumes[&origin.volume];
-            // Each volume has names of its own for its stores.
+            // Each volume has its own member IDs for its stores.
             let theirs = above.beside(ours, of);
             let mut parts = of.parts().map(|(_, store, nsid)| (store, nsid));
             let beside = parts.find(|(store, _)| Some(*store) == theirs);
@@ -271,7 +274,7 @@ impl Sim {
         Ok(())
     }
 
-    /// Whether every clone has all its slices, and they are in sync: a store may be lost now.
+    /// Returns whether all slices of all clones exist and are in sync, so that a store may be lost safely.
     pub(crate) fn clones_are_whole(&self) -> bool {
         let volumes = self.metad.state.volumes.iter();
         let mut clones = volumes.filter(|(id, _)| **id != VOLUME);
@@ -286,7 +289,8 @@ impl Sim {
             && parts.all(|(_, store, nsid)| self.slice_facts(store, nsid) == Some(false))
     }
 
-    /// In the end all are whole and show what they must; then they go.
+    /// Runs the final check of the clones: all must become fully replicated and have the right contents. Then deletes
+    /// them.
     pub(crate) fn prove_clones(&mut self) {
         let others = self.metad.state.volumes.len() > 1;
         if !others || self.found.is_some() {
@@ -314,7 +318,7 @@ impl Sim {
         self.must_soon("clones are gone", |sim| sim.metad.state.volumes.len() == 1);
     }
 
-    /// Somebody reads all of it. Then it is the same on all stores.
+    /// Attaches a clone and reads all of it, then checks that its replicas are equal.
     fn prove_clone(&mut self, id: VolumeId) {
         self.must_soon("nobody has a clone", |sim| sim.clones.attached().is_none());
         if self.found.is_some() {
@@ -333,7 +337,7 @@ impl Sim {
 }
 
 impl Clone {
-    /// One that shows what the snapshot does.
+    /// Creates the model of a clone that starts with the snapshot's contents.
     fn new(of: Origin, image: &BTreeMap<u64, u64>) -> Self {
         let mut log = Log::default();
         for (block, value) in image.iter().filter(|(_, value)| **value != 0) {
@@ -348,7 +352,7 @@ impl Clone {
     }
 }
 
-/// An oracle that knows what a snapshot shows.
+/// Returns an oracle that starts with the contents of a snapshot.
 pub(crate) fn shows(image: &BTreeMap<u64, u64>) -> Oracle {
     let mut oracle = Oracle::default();
     for (block, value) in image.iter().filter(|(_, value)| **value != 0) {

@@ -1,8 +1,9 @@
-//! Disks that die while their server and the other disks of it go on: whatever is asked of one fails. Once its store is
-//! out of service, it comes back as it was, a blank one takes its place, or it changes places with a disk of another
-//! server, which is switched off for that.
+//! Simulates the failure of a single disk while its server and the server's other disks keep running.
 //!
-//! What a blank one replaces counts as lost from the death on: see [`Sim::may_lose_a_medium`].
+//! Every operation on the failed disk returns an error. Once its store is out of service, the disk recovers, is
+//! replaced by a blank one, or is swapped with a disk of another server, which is powered off for the swap.
+//!
+//! A disk that will be replaced counts as lost from the moment it fails; see [`Sim::may_lose_a_medium`].
 
 use crate::disks::Bay;
 use crate::faults::Ease;
@@ -15,11 +16,11 @@ use server::Server;
 use shardmap::units::{ShardIndex, StoreId};
 use uuid::Uuid;
 
-/// Pause between two deaths, and how long a disk stays dead, at least.
+/// The pause between two disk failures. `DEAD_NS` is the minimum duration of a failure.
 const PAUSE_NS: (u64, u64) = (5_000_000_000, 60_000_000_000);
 const DEAD_NS: (u64, u64) = (10_000_000, 15_000_000_000);
 
-/// How long a server is off while it gets another disk.
+/// How long a server is powered off for a disk swap.
 const OFF_NS: (u64, u64) = (10_000_000, 5_000_000_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub(crate) struct Death {
 }
 
 impl Sim {
-    /// Decides when a disk may die next, if servers have others.
+    /// Schedules the next possible disk failure, if any server has several disks.
     pub(crate) fn die_later(&mut self) {
         if self.racks.has_several() && !self.calm {
             let pause = self.bay_chance.within(PAUSE_NS.0, PAUSE_NS.1);
@@ -82,27 +83,27 @@ impl Sim {
         self.schedule(dead_ns, Task::Ease(Ease::Death(bay)));
     }
 
-    /// A disk whose death nobody has noticed works again.
+    /// Ends the failure of a disk whose store has not noticed it.
     pub(crate) fn forget_death(&mut self, bay: Bay) {
         if self.serves(bay) {
             self.revive(bay);
         }
     }
 
-    /// It works as if nothing had been.
+    /// Makes a failed disk work again, with its data intact.
     pub(crate) fn revive(&mut self, bay: Bay) {
         if self.disk_mut(bay).death.take().is_some() {
             self.medium_mut(bay).forgive();
         }
     }
 
-    /// Whether some disk is dead: what it has may be lost.
+    /// Returns whether any disk has failed, so that its data may be lost.
     pub(crate) fn has_dead_disks(&self) -> bool {
         let mut disks = self.servers.iter().flat_map(|server| &server.disks);
         disks.any(|disk| disk.death.is_some())
     }
 
-    /// A server looks which store is in a bay, and uses none that is there. `None`: it cannot tell.
+    /// Simulates the probe of a bay whose store is closed. Returns `None` if the disk cannot be read.
     pub(crate) fn look_into(&mut self, bay: Bay) -> Option<Uuid> {
         let now_ns = self.world.now_ns();
         if let Some(death) = self.disk(bay).death.filter(|d| d.until_ns <= now_ns) {
@@ -116,7 +117,7 @@ impl Sim {
         let others_serve = u64::from(self.serving(bay.server) > 0);
         match then {
             Then::Replaced if !self.all_are_verified() || self.membership_is_asked_for() => {
-                return; // nobody knows who else has what it had; it stays dead until the next look
+                return; // the in-sync set is uncertain; try again at the next probe
             }
             Then::Replaced if self.is_spare(bay) => {
                 self.say(format_args!(
@@ -132,7 +133,7 @@ impl Sim {
         self.revive(bay);
     }
 
-    /// Whether all that a store has is in sync on another one, too.
+    /// Returns whether every shard of the store has another in-sync replica.
     fn is_spare(&self, bay: Bay) -> bool {
         let Some(store) = self.disk(bay).store else {
             return true;
@@ -150,8 +151,8 @@ impl Sim {
         })
     }
 
-    /// It changes places with one of another server, if there is any. What is kept of the lives of a store that was
-    /// set back is where that was: such a disk stays until its store has opened.
+    /// Swaps a disk with one of another server, if there is one. A reverted disk is not moved until its store has
+    /// opened, because the record of its open IDs stays on the old server.
     fn move_disk(&mut self, bay: Bay, others_serve: u64) {
         let mut others = self.bays();
         others.retain(|other| {
@@ -181,7 +182,7 @@ impl Sim {
         control.is_some_and(|control| control.facts(bay.disk).is_some())
     }
 
-    /// How many stores of a server do.
+    /// Returns the number of a server's stores that are in service.
     fn serving(&self, server: usize) -> usize {
         let control = self.servers[server].control.as_ref();
         control.map_or(0, Server::serving)

@@ -1,6 +1,7 @@
-//! Block devices that outlive the clientd that served them. The kernel keeps what was not answered and
-//! issues it again to the next clientd, and who uses the device has not noticed anything: what was
-//! acknowledged to it must still be there, flushed or not.
+//! Simulates block devices that outlive their clientd, as with ublk user recovery.
+//!
+//! The kernel keeps the unanswered requests and reissues them to the next clientd. The application notices nothing, so
+//! every write that was acknowledged to it must still be present, whether it was flushed or not.
 
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
@@ -11,24 +12,24 @@ use shardmap::units::{Epoch, Incarnation, StoreId, VolumeId};
 use std::collections::BTreeMap;
 use volume::VolumeEvent;
 
-/// How long until a request is tried again that was not taken.
+/// The delay before a request that clientd did not accept is submitted again.
 const AGAIN_NS: u64 = 10_000_000;
 
-/// A device in the kernel of a host.
+/// A block device in a host's kernel.
 #[derive(Debug)]
 pub(crate) struct Device {
-    /// In which era of the oracle it was made.
+    /// The oracle's era in which the device was created.
     era: u32,
-    /// A clientd was told to trust it.
+    /// The current clientd may trust the stores' recorded incarnations for this device.
     trusted: bool,
-    /// Requests that the new clientd has not been given.
+    /// The requests that have not been reissued to the new clientd yet.
     to_reissue: Vec<u64>,
 }
 
-/// The front end of a simulated host. There is nothing to be made: the device is in the kernel, which is the simulator.
+/// The front end of a simulated host. It creates nothing, because the simulator plays the kernel and owns the device.
 #[derive(Debug, Default)]
 pub(crate) struct Front {
-    /// What may be trusted of the volume that is attached next, if it has a device.
+    /// If the next volume to attach has a surviving device, the store incarnations that may be trusted.
     pub(crate) survived: Option<BTreeMap<StoreId, Incarnation>>,
     news: Vec<DeviceNews>,
 }
@@ -52,7 +53,7 @@ impl FrontEnd for Front {
         Ok(())
     }
 
-    /// It goes when its volume is detached: until then users may wait for answers.
+    /// Leaves the device in place until its volume is detached, because the application may still wait for answers.
     fn stop(&mut self, _: &mut dyn Driver, _: &mut Gate, _: VolumeId) -> bool {
         false
     }
@@ -77,7 +78,8 @@ impl FrontEnd for Front {
 }
 
 impl Sim {
-    /// The volume serves: the era of its device, which is made if there is none.
+    /// Handles a volume that starts serving. Creates its device or takes over the existing one, and returns the
+    /// device's era.
     pub(crate) fn device_serves(&mut self, index: usize) -> u32 {
         let current = self.oracle.era();
         let host = &mut self.hosts[index];
@@ -94,7 +96,7 @@ impl Sim {
             self.schedule(0, Task::Reissue(Party::Host(index), life));
             return era;
         }
-        // Who else serves is superseded from now on.
+        // Any other host that still serves the volume is superseded from now on.
         let era = self.oracle.begin_era();
         let began = self.oracle.stamp();
         self.eras.insert(era, began);
@@ -107,7 +109,7 @@ impl Sim {
         era
     }
 
-    /// It is removed: whoever waits for an answer gets an error.
+    /// Removes a host's device. Its outstanding requests fail.
     pub(crate) fn remove_device(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         host.ops.clear();
@@ -117,8 +119,8 @@ impl Sim {
         }
     }
 
-    /// What the new clientd may trust, of a volume that its host has held since an epoch; `None`: there
-    /// is no device.
+    /// Returns the incarnations that a new clientd may trust, for a volume that its host has held since `held_since`.
+    /// Returns `None` if there is no device.
     pub(crate) fn recall(
         &mut self,
         index: usize,
@@ -132,8 +134,8 @@ impl Sim {
         Some(trusted.cloned().unwrap_or_default())
     }
 
-    /// The new clientd found that what was acknowledged may be gone. If the volume was here all the
-    /// time, that must be so.
+    /// Handles a takeover that failed because acknowledged writes may be lost. If the volume stayed on this host
+    /// throughout, checks that such a loss was really possible.
     pub(crate) fn device_is_lost(&mut self, index: usize) {
         self.rare.note(Rare::DeviceLost);
         let host = &self.hosts[index];
@@ -143,7 +145,7 @@ impl Sim {
         }
     }
 
-    /// The kernel issues again what was not answered, in any order, beside new requests.
+    /// Reissues the unanswered requests in random order, as the kernel does, concurrently with new ones.
     pub(crate) fn reissue(&mut self, index: usize) {
         loop {
             let host = &mut self.hosts[index];

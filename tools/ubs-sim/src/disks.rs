@@ -1,4 +1,4 @@
-//! The disks of storage servers: each holds a store, and has troubles of its own.
+//! The simulated disks of storage servers. Each sits in a *bay*, holds one store and has its own faults.
 
 use crate::deaths::Death;
 use crate::losses::Losses;
@@ -14,37 +14,37 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
-/// Makes the chance of how many disks servers have another one than the world's. With this one, the seeds that are known
-/// for something (`seeds.txt`, `canaries.txt`, those that are followed in the models) keep one disk each.
+/// A salt that gives the number of disks a random stream of its own. With this value, the servers of the known seeds
+/// (`seeds.txt`, `canaries.txt` and those checked against the models) keep one disk each.
 const RACK_SEED: u64 = 0x7261_636b_7653_43fe;
-/// One small cluster in so many has servers with several disks; a large one would have too many stores.
+/// One in this many small clusters has servers with several disks. A large cluster would have too many stores.
 const SEVERAL_IN: u64 = 4;
 const SERVERS_MAX: usize = 5;
-/// One in so many of these keeps replicas apart by disk only.
+/// One in this many of those clusters uses the failure domain `store`.
 const BY_STORE_IN: u64 = 5;
-/// Disks of a server then, at least.
+/// The minimum number of disks per server in such a cluster.
 pub(crate) const SHARED_DISKS: u64 = 3;
-/// The largest disk is twice as large as the smallest, so many times.
+/// The maximum number of times that a disk's size is doubled from the smallest.
 const DOUBLINGS: u64 = 3;
 
-/// Makes the chance of several reactors another one than that of the disks.
+/// A salt that gives the number of reactors a random stream of its own.
 const REACTOR_SEED: u64 = 0x7265_6163_746f_7273;
 
-/// Where a server has its disks, as in its configuration.
+/// The paths of a server's disks, as in its configuration.
 const PATHS: [&str; 4] = ["/store", "/store1", "/store2", "/store3"];
 
 #[derive(Debug)]
 pub(crate) struct Racks {
-    /// Their sizes in bytes, by server.
+    /// The sizes of the disks in bytes, by server.
     pub(crate) sizes: Vec<Vec<u64>>,
-    /// What no two replicas of a shard share.
+    /// The failure domain, which no two replicas of a shard may share.
     pub(crate) domain: Domain,
-    /// How many reactors the disks of a server are dealt over, if it has as many.
+    /// The number of reactors of each server, if it has that many disks.
     pub(crate) reactors: usize,
 }
 
 impl Racks {
-    /// Most servers have one disk each.
+    /// Chooses the disks of all servers. In most seeds each server has one.
     pub(crate) fn draw(seed: u64, plan: &mut Plan, losses: Option<&mut Losses>) -> Self {
         if let Some(losses) = losses {
             return losses.draw_disks();
@@ -82,7 +82,7 @@ impl Racks {
         }
     }
 
-    /// Whether a server has more than one.
+    /// Returns whether any server has more than one disk.
     pub(crate) fn has_several(&self) -> bool {
         self.sizes.iter().any(|disks| disks.len() > 1)
     }
@@ -91,11 +91,11 @@ impl Racks {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Bay {
     pub(crate) server: usize,
-    /// The so many-th of that.
+    /// The index of the disk within its server.
     pub(crate) disk: usize,
 }
 
-/// The first one of a server is called like the server.
+/// Prints the server's number, followed by the disk's index unless it is the first disk.
 impl fmt::Display for Bay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.disk {
@@ -111,21 +111,21 @@ impl fmt::Debug for Bay {
     }
 }
 
-/// What is known of the disk in a bay, and of its store.
+/// What the simulator knows about the disk in a bay and about its store.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) uuid: Uuid,
-    /// What one that takes its place has.
+    /// The size of a replacement for this disk.
     pub(crate) size_bytes: u64,
-    /// How metad calls that, once it does.
+    /// The store's ID, once it is registered with metad.
     pub(crate) store: Option<StoreId>,
-    /// What the store has said that it holds, since its disk is what it is.
+    /// The capacity that the store last reported on this disk.
     pub(crate) capacity_bytes: u64,
-    /// When it last ended otherwise than in order.
+    /// When the store last stopped uncleanly.
     pub(crate) lost_at_ns: Option<u64>,
-    /// It was tried last while its disk might fail.
+    /// The last attempt to open the store was made while its disk might fail.
     pub(crate) in_trouble: bool,
-    /// If all that is asked of the disk fails.
+    /// Set while every operation on the disk fails.
     pub(crate) death: Option<Death>,
 }
 
@@ -139,25 +139,25 @@ impl Disk {
     }
 }
 
-/// Where a server with so many disks has its stores.
+/// Returns the store paths of a server with this many disks.
 pub(crate) fn paths(count: usize) -> Vec<PathBuf> {
     PATHS[..count].iter().map(PathBuf::from).collect()
 }
 
 impl Sim {
-    /// The places of a server.
+    /// Returns the bays of a server.
     pub(crate) fn bays_of(&self, server: usize) -> Vec<Bay> {
         let disks = 0..self.servers[server].disks.len();
         disks.map(|disk| Bay { server, disk }).collect()
     }
 
-    /// Those of all servers.
+    /// Returns the bays of all servers.
     pub(crate) fn bays(&self) -> Vec<Bay> {
         let servers = 0..self.servers.len();
         servers.flat_map(|server| self.bays_of(server)).collect()
     }
 
-    /// Any one of a server; often one that the volume uses.
+    /// Picks a random bay of a server, with a preference for those that the main volume uses.
     pub(crate) fn any_bay_of(&mut self, server: usize) -> Bay {
         let mut bays = self.bays_of(server);
         let often = self.bay_chance.chance(1, 2);
@@ -180,25 +180,25 @@ impl Sim {
         &mut self.servers[bay.server].disks[bay.disk]
     }
 
-    /// Where the world has the disk.
+    /// Returns the node and path of the disk in the simulated world.
     pub(crate) fn device(&self, bay: Bay) -> (NodeId, &'static Path) {
         let reactor = self.servers[bay.server].reactor_of(bay.disk);
         (reactor.node, Path::new(PATHS[bay.disk]))
     }
 
-    /// What is on it, behind its store's back.
+    /// Gives direct access to the contents of a disk, bypassing its store.
     pub(crate) fn medium(&self, bay: Bay) -> Ref<'_, Medium> {
         let (node, path) = self.device(bay);
         self.world.disk_ref(node, path)
     }
 
-    /// The same, to change it or to make it fail.
+    /// Gives direct access to a disk, to modify it or to inject faults.
     pub(crate) fn medium_mut(&self, bay: Bay) -> RefMut<'_, Medium> {
         let (node, path) = self.device(bay);
         self.world.disk(node, path)
     }
 
-    /// Two disks change places, neither of which is in use.
+    /// Swaps two disks. Neither may be in use.
     pub(crate) fn exchange(&mut self, one: Bay, other: Bay) {
         let nothing = Medium::new(FileKind::File, 0, true);
         let medium = std::mem::replace(&mut *self.medium_mut(one), nothing);
@@ -210,7 +210,7 @@ impl Sim {
         *self.disk_mut(one) = disk;
     }
 
-    /// Where a store is; `None`: metad has none of this name yet.
+    /// Returns the bay of a store, or `None` if no disk is registered with this ID yet.
     pub(crate) fn find_bay(&self, store: StoreId) -> Option<Bay> {
         self.servers.iter().enumerate().find_map(|(server, it)| {
             let disk = it
@@ -225,7 +225,7 @@ impl Sim {
         self.find_bay(store).expect("stores have servers")
     }
 
-    /// Whether one server has several replicas of a shard.
+    /// Returns whether any server holds several replicas of a shard.
     pub(crate) fn replicas_share_a_server(&self) -> bool {
         let map = &self.recorded().map;
         let mut shards = (0..map.shard_count()).map(ShardIndex);

@@ -8,7 +8,7 @@ use crate::sim::Sim;
 use control_state::{Domain, Phase, Slice, State, Volume};
 use shardmap::units::{Nsid, StoreId};
 
-/// The failure domain of a store under a rule. `None` if its server lacks the label.
+/// Returns the failure domain of a store under a rule, or `None` if its server lacks the label.
 pub(crate) fn domain_of(state: &State, rule: &Domain, store: StoreId) -> Option<String> {
     let server = state.stores.get(&store.disk())?.server;
     match rule {
@@ -18,8 +18,8 @@ pub(crate) fn domain_of(state: &State, rule: &Domain, store: StoreId) -> Option<
     }
 }
 
-/// How a new slice breaks the rule, if it does. It may share a failure domain with the replica that it replaces, with
-/// replicas that are leaving, and with those of another stride, which are all replaced in the end.
+/// Describes how a new slice violates the rule, if it does. It may share a failure domain with the replica that it
+/// replaces, with replicas that are leaving, and with those of another stride, which are all replaced in the end.
 fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Option<String> {
     let (map, store) = (&volume.map, slice.store);
     let Some(ours) = domain_of(state, rule, store) else {
@@ -36,7 +36,7 @@ fn violation(state: &State, rule: &Domain, volume: &Volume, slice: &Slice) -> Op
 }
 
 impl Sim {
-    /// The rule that the operator has asked for. Only clusters with racks keep it outside of metad.
+    /// Returns the rule that the operator has requested. Only clusters with racks record it outside of metad.
     pub(crate) fn requested_domain(&self, volume: &Volume) -> Domain {
         let requested = self.losses.as_ref().map(|_| {
             let of_neighbour = self.neighbours.domain_of(&volume.name);

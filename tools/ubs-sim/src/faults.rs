@@ -1,4 +1,4 @@
-//! What goes wrong, and how it ends.
+//! Fault injection: chooses the faults, times them to hit critical moments, and ends them again.
 
 use crate::disks::Bay;
 use crate::plan::index;
@@ -13,40 +13,40 @@ use volume::StoreState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ease {
-    /// Packets travel as usual.
+    /// Packet delays return to normal.
     Net,
-    /// Two nodes reach each other again.
+    /// A network partition between two machines ends.
     Heal(usize, usize),
-    /// A disk is as fast as usual.
+    /// A slow disk returns to normal speed.
     Disk(Bay),
-    /// It answers again.
+    /// A hanging disk responds again.
     Unstick(Bay),
-    /// None of its ops is held for long any more.
+    /// A disk stops delaying individual operations.
     Laggards(Bay),
-    /// It works again, if nobody has noticed that it did not.
+    /// A failed disk works again, unless its store has noticed the failure.
     Death(Bay),
     GoOn(usize),
-    /// metad is back.
+    /// metad returns after an outage.
     Metad,
-    /// Its answers arrive.
+    /// metad's replies are no longer lost.
     Answers,
-    /// A party reaches it again.
+    /// A party can reach metad again.
     Uncut(Party),
-    /// A host is to have the volume again.
+    /// The operator requests the detached volume on a host again.
     Wanted,
 }
 
-/// What a trouble waits for, to come at a bad moment.
+/// A critical moment that a fault can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Prey {
     Write,
-    /// The client is about something: a membership, a resilver, a join.
+    /// The client is changing the membership, resilvering a store or joining it.
     Change,
-    /// It has just cleaned marks: all that is unmarked must be durable everywhere.
+    /// The client has just cleared write-intent bits, so all unmarked data must be durable on every replica.
     Clean,
-    /// A client is about to open the stores, and to compare what is marked.
+    /// A client is about to open the stores and to compare the marked regions.
     Attach,
-    /// It compares and copies.
+    /// A client is reconciling regions.
     Reconcile,
 }
 
@@ -55,7 +55,7 @@ const NET_NS: (u64, u64) = (20_000, 200_000);
 
 type Strike = fn(&mut Sim);
 
-/// The kinds of trouble with their weights.
+/// The kinds of fault, with their weights.
 const KINDS: &[(u64, Strike)] = &[
     (16, Sim::kill_a_store),
     (7, Sim::cut_a_store),
@@ -84,7 +84,7 @@ const KINDS: &[(u64, Strike)] = &[
 ];
 
 impl Sim {
-    /// Something goes wrong, now or at the next bad moment; the next trouble is on its way.
+    /// Injects a fault, now or at the next critical moment, and schedules the next one.
     pub(crate) fn on_fault(&mut self) {
         if self.calm {
             return;
@@ -96,7 +96,7 @@ impl Sim {
             6 => self.lie_in_wait(Prey::Clean),
             _ => self.lie_in_wait(Prey::Attach),
         }
-        // Troubles come in company.
+        // Faults often come in bursts.
         let mean_ns = self.plan.fault_every_ms * 1_000_000;
         let pause = if self.fate.chance(1, 3) {
             self.fate.within(0, mean_ns / 10)
@@ -106,14 +106,14 @@ impl Sim {
         self.schedule(pause, Task::Fault);
     }
 
-    /// One trouble at a time waits for a moment; a second does not.
+    /// Makes a fault wait for a critical moment. If one is waiting for that moment already, injects the fault now.
     fn lie_in_wait(&mut self, prey: Prey) {
         if !self.lurking.insert(prey) {
             self.strike();
         }
     }
 
-    /// A moment that a trouble may be waiting for.
+    /// Announces a critical moment, which may trigger a waiting fault.
     pub(crate) fn pass(&mut self, prey: Prey) {
         self.user_sees(prey);
         self.script_sees(prey);
@@ -136,19 +136,19 @@ impl Sim {
         }
     }
 
-    /// What was waiting for the moment, with a liking for what would hurt most just then.
+    /// Injects a fault that was waiting for this moment, preferring those that would do the most harm now.
     pub(crate) fn on_strike(&mut self, prey: Prey) {
         if self.calm {
             return;
         }
         let likely = self.fate.chance(2, 3);
         match prey {
-            // What was written during a long pass is in caches when it ends.
+            // A slow cleaning pass leaves the writes made during it in the caches when it ends.
             Prey::Clean if !likely => {
                 self.hold_all_ops(8);
                 self.lurking.insert(Prey::Clean);
             }
-            // Soon back: nobody is removed, and what differs now stays.
+            // The servers return quickly, so no store is removed and any differences persist.
             Prey::Clean => {
                 let servers = self.some_servers();
                 self.cut_stores(servers, true, 1);
@@ -174,7 +174,7 @@ impl Sim {
         }
     }
 
-    /// Some trouble.
+    /// Injects a random fault.
     fn strike(&mut self) {
         let total = KINDS.iter().map(|(weight, _)| weight).sum();
         let mut luck = self.fate.below(total);
@@ -200,7 +200,7 @@ impl Sim {
         self.any_bay_of(server)
     }
 
-    /// Short mostly, long sometimes.
+    /// Draws a duration of at most `most_s` seconds, usually a much shorter one.
     fn duration_ns(&mut self, most_s: u64) -> u64 {
         let most_ns = most_s * SECOND_NS;
         match self.fate.below(3) {
@@ -244,7 +244,7 @@ impl Sim {
         self.cut_stores((0..self.servers.len()).collect(), hosts_too, 20);
     }
 
-    /// When power is back all machines start at once, metad's last.
+    /// Cuts the power of all machines. They all restart at about the same time, and metad last.
     fn cut_everything(&mut self) {
         self.rare.note(Rare::PoweredOnTogether);
         self.metad.up = false;
@@ -253,7 +253,7 @@ impl Sim {
         self.schedule(last, Task::Ease(Ease::Metad));
     }
 
-    /// What hangs on one fuse.
+    /// Cuts the power of a random subset of the servers, as a blown fuse would.
     fn cut_some_stores(&mut self) {
         let hosts_too = self.fate.chance(1, 2);
         let servers = self.some_servers();
@@ -314,7 +314,8 @@ impl Sim {
         }
     }
 
-    /// The client is stopped, its volume taken from it and given to another; then it goes on.
+    /// Suspends the client or cuts it off from metad, and forces its volume onto another host. The old client resumes
+    /// later.
     fn make_a_zombie(&mut self) {
         let Some(zombie) = self.the_client() else {
             return;
@@ -352,7 +353,7 @@ impl Sim {
         self.give_volume_to(to, false);
     }
 
-    /// Nobody wants the volume for a while: after a detach in order, by force, or after its client died.
+    /// Leaves the volume detached for a while: after a clean detach, a forced detach, or the death of its client.
     fn leave_the_volume(&mut self) {
         if !self.operator.todo.is_empty() || self.recorded().desired.is_none() {
             return;
@@ -377,7 +378,7 @@ impl Sim {
         self.ease_later(90, Ease::Wanted);
     }
 
-    /// The operator has the volume detached in order, and wants it again after so long.
+    /// Has the operator detach the volume cleanly, and request it again after `idle_ns`.
     pub(crate) fn leave_for(&mut self, idle_ns: u64) {
         let volume = crate::metad::VOLUME;
         let detach = Command::ClearDesiredAttachment { volume };
@@ -387,7 +388,7 @@ impl Sim {
         self.schedule(idle_ns, Task::Ease(Ease::Wanted));
     }
 
-    /// Ends that.
+    /// Ends the detached period by requesting the volume on a random host.
     fn want_the_volume(&mut self) {
         if !std::mem::take(&mut self.operator.idle) {
             return;
@@ -404,7 +405,7 @@ impl Sim {
         self.operate();
     }
 
-    /// What the world has of a machine: servers come first, then hosts.
+    /// Returns the simulated nodes of a machine. Machines are numbered with the servers first, then the hosts.
     pub(crate) fn nodes_of(&self, machine: usize) -> Vec<NodeId> {
         match machine.checked_sub(self.servers.len()) {
             None => self.servers[machine].nodes().collect(),
@@ -412,14 +413,14 @@ impl Sim {
         }
     }
 
-    /// Every way between two machines.
+    /// Returns every pair of nodes between two machines.
     fn between(&self, a: usize, b: usize) -> Vec<(NodeId, NodeId)> {
         let (ours, theirs) = (self.nodes_of(a), self.nodes_of(b));
         let to_all = |node: NodeId| theirs.iter().map(move |other| (node, *other));
         ours.into_iter().flat_map(to_all).collect()
     }
 
-    /// A server and a host, or the server that has the volume.
+    /// Picks a server and a client: a host, or the server that runs the volume's offline resilver.
     fn any_pair(&mut self) -> (usize, usize) {
         let server = self.any_server();
         let upkeeper = self.the_upkeeper().filter(|other| *other != server);
@@ -445,10 +446,10 @@ impl Sim {
         }
     }
 
-    /// The client loses a member for a moment: perhaps the one that it copies from.
+    /// Resets the client's connections to one member, which may be the source of a copy.
     fn reset_a_member(&mut self) {
         let client = self.the_client().map(|host| self.hosts[host].node);
-        // It is the first reactor that has the volume.
+        // An offline resilver runs on the first reactor.
         let upkeeper = self.the_upkeeper().map(|server| self.nodes_of(server)[0]);
         let Some(client) = upkeeper.or(client) else {
             return;
@@ -505,7 +506,7 @@ impl Sim {
         self.ease_later(20, Ease::Unstick(bay));
     }
 
-    /// A device that tries again inside: single ops take very long, and later ones pass them.
+    /// Simulates a device that retries internally: some operations take very long, and later ones overtake them.
     fn hold_ops(&mut self) {
         let bay = self.any_disk();
         let one_in = [2, 8, 40][index(&mut self.fate, 3)];
@@ -582,9 +583,10 @@ impl Sim {
         self.ease_later(20, Ease::Uncut(party));
     }
 
-    /// The medium of one store is lost and a blank one with its identity put in its place. Only
-    /// while every other in-sync store's medium is whole: that is the promise. A store counts as
-    /// removed from when metad is asked to remove it.
+    /// Replaces the disk of one store with a blank one that has the same identity.
+    ///
+    /// This is done only while the disks of all other in-sync stores are intact, because only that case is guaranteed.
+    /// A store counts as removed as soon as metad is asked to remove it.
     fn wipe_a_store(&mut self) {
         let seats = self.recorded().map.seats();
         let all: Vec<Bay> = seats.map(|(_, store)| self.bay_of(store)).collect();
@@ -595,8 +597,8 @@ impl Sim {
         }
     }
 
-    /// Another store of the volume crashes and keeps its medium, while nobody has noticed yet that one
-    /// has lost it: its connections still look alive.
+    /// Crashes another server of the volume, which keeps its disk. The loss of the first disk is still undetected at
+    /// that point, because its connections appear to be alive.
     fn crash_beside(&mut self, lost: usize, all: &[Bay]) {
         let servers = all.iter().map(|bay| bay.server);
         let others: Vec<usize> = servers.filter(|server| *server != lost).collect();
@@ -613,14 +615,14 @@ impl Sim {
         }
     }
 
-    /// Whether the medium of one store may be lost now.
+    /// Returns whether the disk of one store may be lost now.
     pub(crate) fn may_lose_a_medium(&self) -> bool {
         let volume = self.recorded();
         let whole = volume.out_of_sync().next().is_none()
             && self.no_slice_is_incomplete()
             && !self.membership_is_asked_for();
         let mut volumes = self.metad.state.volumes.values();
-        // Until its membership is verified, nobody knows who is in sync.
+        // Until the membership is verified, it is unknown which stores are in sync.
         volumes.all(has_two_copies)
             && self.losses.is_none()
             && volume.verified
@@ -631,7 +633,8 @@ impl Sim {
             && has_two_copies(&self.without_suspects())
     }
 
-    /// The volume without stores of which a client knows that they have lost something: what these have does not count.
+    /// Returns the volume without the stores that any client suspects of having lost writes, because their data does
+    /// not count.
     fn without_suspects(&self) -> Volume {
         let mut volume = self.recorded().clone();
         for status in (0..self.hosts.len()).filter_map(|host| self.status_of(host)) {
@@ -642,7 +645,7 @@ impl Sim {
         volume
     }
 
-    /// The same to one of them; false if that must not be now.
+    /// Replaces the disk in this bay with a blank one. Returns false if no disk may be lost now.
     pub(crate) fn wipe(&mut self, bay: Bay, back_ns: (u64, u64)) -> bool {
         if !self.may_lose_a_medium() {
             return false;
@@ -653,7 +656,7 @@ impl Sim {
             "server {bay}: its disk is lost and replaced by a blank one"
         ));
         self.rare.note(Rare::StoreWiped);
-        // The set must change before the next: this store has to leave and come back.
+        // The in-sync set must change before the next loss, because this store has to leave and rejoin.
         self.wiped = Some(seq);
         self.cut_server(bay.server);
         self.give_blank_store(bay);
@@ -663,19 +666,19 @@ impl Sim {
         true
     }
 
-    /// Whether every slice of the volume is there and whole. A store that is down is not.
+    /// Returns whether every slice of the volume exists and is complete. This is false while a store is offline.
     pub(crate) fn no_slice_is_incomplete(&self) -> bool {
         let volume = self.recorded();
         let mut parts = volume.parts();
         parts.all(|(_, store, nsid)| self.slice_facts(store, nsid) == Some(false))
     }
 
-    /// Whether a store says that its slice is incomplete.
+    /// Returns whether a store reports its slice as incomplete.
     pub(crate) fn is_incomplete(&self, store: StoreId, nsid: shardmap::units::Nsid) -> bool {
         self.slice_facts(store, nsid) == Some(true)
     }
 
-    /// Whether a slice is incomplete; `None`: it is not there now.
+    /// Returns whether a slice is incomplete, or `None` if it is missing or its store is offline.
     pub(crate) fn slice_facts(&self, store: StoreId, nsid: shardmap::units::Nsid) -> Option<bool> {
         let slice = self.with_store(store, |s| s.slice(nsid))??;
         Some(slice.incomplete)
@@ -741,7 +744,7 @@ impl Sim {
         self.on_ease(Ease::Wanted);
     }
 
-    /// Has the operator give the volume to a host: after a detach in order, or by force.
+    /// Has the operator move the volume to a host, after a clean or a forced detach.
     pub(crate) fn give_volume_to(&mut self, host: usize, force: bool) {
         if !self.operator.todo.is_empty() {
             return;
@@ -763,8 +766,8 @@ impl Sim {
         self.operate();
     }
 
-    /// A failed device is taken away and attached again. A clientd that cannot let go is restarted: the
-    /// next one takes the device over.
+    /// Detaches and reattaches a failed device. A clientd that cannot finish a detach is restarted, and its successor
+    /// takes over the device.
     pub(crate) fn on_replug(&mut self, host: usize) {
         if self.is_stuck(host) {
             self.say(format_args!("operator: restarts host {host}'s clientd"));
@@ -779,13 +782,13 @@ impl Sim {
         if it.id == self.recorded().desired {
             self.give_volume_to(host, false);
         }
-        // Until it is gone: the operator may be busy, or the host may not have heard.
+        // Repeat until the device is gone, because the operator may be busy or the host may not have been notified.
         let life = self.hosts[host].life;
         self.schedule(3 * SECOND_NS, Task::Replug(Party::Host(host), life));
     }
 }
 
-/// Whether each shard is in sync on another disk, too. A clone may have fewer replicas than its volume.
+/// Returns whether each shard is in sync on at least two disks. A clone may have fewer replicas than its parent.
 fn has_two_copies(volume: &Volume) -> bool {
     let mut shards = volume.map.round();
     shards.all(|shard| {

@@ -1,6 +1,7 @@
-//! An operator who enlarges disks and lets the stores on them grow (ADR 0014), in any weather: the servers
-//! that he asks crash and lose power meanwhile, and their answers. What a store has said to have taken in it
-//! must have for as long as its disk lives, and metad must hear of it.
+//! Simulates an operator who enlarges disks and grows their stores (ADR 0014), while servers crash or lose power and
+//! replies are lost.
+//!
+//! A store must keep the capacity that it has reported for the life of its disk, and metad must learn that capacity.
 
 use crate::disks::Bay;
 use crate::plan::{DEVICE_BYTES, index};
@@ -14,30 +15,30 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use uuid::Uuid;
 
-/// Makes the operator's chance another one than the world's.
+/// A salt that gives store growth a random stream of its own.
 const GROWTH_SEED: u64 = 0x6772_6f77_7468_0000;
-/// One seed in so many has such an operator.
+/// One seed in this many grows stores.
 const ONE_IN: u64 = 4;
 pub(crate) const PAUSE_NS: (u64, u64) = (5_000_000_000, 60_000_000_000);
-/// After an answer that did not come.
+/// The delay before a request that got no answer is repeated.
 const AGAIN_NS: (u64, u64) = (200_000_000, 5_000_000_000);
-/// In which a growth is through, mostly.
+/// The time within which a growth usually completes, and within which the power is cut.
 const CUT_NS: u64 = 4_000_000;
-/// What a disk becomes larger by: sometimes too little for a growth.
+/// The amount by which a disk is enlarged. It is sometimes too small for a growth.
 const STEP_BYTES: (u64, u64) = (12 << 20, 40 << 20);
 const DISK_BYTES_MAX: u64 = 8 * DEVICE_BYTES;
 const ROOM: u8 = 1;
 
-/// The operator's machine, and what runs there.
+/// The operator's machine, and the request that it is running.
 pub(crate) struct Growths {
     prng: Prng,
     node: NodeId,
-    /// The disk whose server is asked, and the program that asks it.
+    /// The disk that was asked to grow, and the program that sends the request.
     asked: Option<(Bay, Rc<RefCell<Errand>>)>,
 }
 
 impl Growths {
-    /// In some seeds, an operator with a machine.
+    /// Adds the operator's machine in the seeds that grow stores.
     pub(crate) fn draw(seed: u64, world: &mut SimWorld) -> Option<Self> {
         let mut prng = Prng::new(seed ^ GROWTH_SEED);
         prng.chance(1, ONE_IN).then(|| Self {
@@ -56,7 +57,7 @@ impl Sim {
         }
     }
 
-    /// A disk becomes larger, or has become so before, and its server hears of it. Power may be cut then.
+    /// Asks a store to grow, usually after enlarging its disk. May cut the server's power right afterwards.
     pub(crate) fn on_grow(&mut self) {
         let servers = self.servers.len();
         let Some(growths) = &mut self.growths else {
@@ -81,7 +82,7 @@ impl Sim {
         }
     }
 
-    /// A server that was asked a moment ago loses power.
+    /// Cuts the power of a server that was just asked to grow a store.
     pub(crate) fn cut_while_it_grows(&mut self, server: usize) {
         if !self.calm && self.servers[server].is_up() {
             self.trouble(format_args!("server {server}: power cut while it may grow"));
@@ -109,7 +110,7 @@ impl Sim {
         ));
     }
 
-    /// Notices that the operator's program has ended.
+    /// Collects the result if the operator's program has exited.
     pub(crate) fn reap_growth(&mut self) {
         let Some(growths) = &mut self.growths else {
             return;
@@ -125,7 +126,7 @@ impl Sim {
         self.grow_later(pause_ns);
     }
 
-    /// A store has told that it has grown.
+    /// Records that a store has reported its growth.
     pub(crate) fn on_grown(&mut self, bay: Bay, capacity_bytes: u64) {
         self.say(format_args!(
             "server {bay}: has grown to {capacity_bytes} bytes"
@@ -134,7 +135,7 @@ impl Sim {
         self.disk_mut(bay).capacity_bytes = capacity_bytes;
     }
 
-    /// A store that has opened has at least what it had.
+    /// Checks that a store that has opened has at least its previous capacity.
     pub(crate) fn check_capacity(&mut self, bay: Bay, capacity_bytes: u64) {
         let had = std::mem::replace(&mut self.disk_mut(bay).capacity_bytes, capacity_bytes);
         if capacity_bytes < had {
@@ -147,7 +148,7 @@ impl Sim {
         }
     }
 
-    /// metad knows how large every store is.
+    /// Checks that metad learns the capacity of every store.
     pub(crate) fn prove_capacities(&mut self) {
         self.must_soon("metad knows what stores hold", |sim| {
             let mut disks = sim.servers.iter().flat_map(|server| &server.disks);

@@ -14,7 +14,8 @@ const CHECK_EVERY_NS: u64 = 3_000_000_000;
 const LATE_MS: u64 = 2_000;
 
 impl Sim {
-    /// The health that `ubsctl volume ls` would show. `None` while metad is down or the volume is being deleted.
+    /// Returns the health that `ubsctl volume ls` would show, or `None` while metad is down or the volume is being
+    /// deleted.
     pub(crate) fn reported_health(&self, id: VolumeId) -> Option<Health> {
         let name = Uuid::from_bytes(id.0).to_string();
         let (views, _) = self.leader_view().volumes(&name, Page::ALL)?;
@@ -47,7 +48,8 @@ impl Sim {
         }
     }
 
-    /// Whether some shard has too few replicas that are in sync and on a server that runs, or did so until recently.
+    /// Returns whether some shard has too few replicas that are in sync and on a server that is running, or was until
+    /// recently.
     fn lacks_a_replica(&self, volume: &Volume) -> bool {
         let now_ns = self.world.now_ns();
         let notice_ns = (self.leader.config.suspect_after_ms + LATE_MS) * 1_000_000;

@@ -1,5 +1,5 @@
-//! What clientd's control thread does about the volume: the real [`host::Host`] decides, and here is what it wants
-//! done, between metad, our client and a simulated device.
+//! Simulates clientd's control thread. The real [`host::Host`] makes the decisions, and this module carries out its
+//! effects on metad, the simulated client and the simulated device.
 
 use crate::faults::{Ease, Prey};
 use crate::metad::{Ask, VOLUME, Why, host_index};
@@ -12,14 +12,14 @@ use shardmap::grant::AttachGrant;
 use shardmap::units::{Epoch, Incarnation, Moment, StoreId, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// So long an operator looks on when a volume does not leave.
+/// How long the operator waits for a detach before restarting clientd.
 const STUCK_NS: u64 = 60_000_000_000;
 
-/// An attach so soon after a detach finds its stores still busy with that.
+/// An attach within this time after a detach finds the stores still processing the detach.
 pub(crate) const SOON_NS: u64 = 100_000_000;
 
 impl Sim {
-    /// Something happened to a volume, that its host decides about.
+    /// Passes a volume's event to the host's state machine.
     pub(crate) fn host_hears(&mut self, index: usize, volume: VolumeId, event: VolumeEvent) {
         self.host_steps(index, Event::Volume(volume, event));
     }
@@ -39,7 +39,7 @@ impl Sim {
         self.await_due(index);
     }
 
-    /// Has the host called when it wants to be.
+    /// Schedules the next deadline of the host's state machine.
     fn await_due(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         let Some(due) = host.control.next_due() else {
@@ -58,7 +58,7 @@ impl Sim {
         self.host_steps(index, Event::Due);
     }
 
-    /// metad's wishes have changed.
+    /// Delivers the host's current desired state from metad.
     pub(crate) fn on_host_look(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         let Some(id) = host.id else { return };
@@ -74,7 +74,7 @@ impl Sim {
         self.host_steps(index, Event::Desired(desired));
     }
 
-    /// metad has answered what the host asked.
+    /// Handles metad's reply to an attach or a detach.
     pub(crate) fn on_holding_reply(&mut self, index: usize, ask: &Ask, reply: Reply) {
         let (Command::Attach { volume, .. } | Command::Detach { volume, .. }) = ask.command else {
             unreachable!("asked for a volume, or told of its end")
@@ -124,7 +124,7 @@ impl Sim {
         None
     }
 
-    /// Its host asks for something of a volume.
+    /// Carries out a request of the host's state machine for a volume.
     fn ask_front(&mut self, index: usize, volume: VolumeId, request: Request) {
         let mut survived = None;
         match (&request, volume) {
@@ -142,7 +142,7 @@ impl Sim {
         }
     }
 
-    /// The volume is about to be attached. What may be trusted, if there is a device.
+    /// Handles the grant of the main volume. If a device has survived, returns the incarnations that may be trusted.
     fn is_granted(
         &mut self,
         index: usize,
@@ -173,7 +173,7 @@ impl Sim {
         self.recall(index, grant.held_since)
     }
 
-    /// It is asked for again whenever metad's wishes change meanwhile.
+    /// Notes the start of a detach. The request is repeated whenever the desired state changes in the meantime.
     fn is_to_detach(&mut self, index: usize) {
         let now_ns = self.world.now_ns();
         let host = &mut self.hosts[index];
@@ -185,7 +185,8 @@ impl Sim {
         }
     }
 
-    /// metad has heard that the volume is free. Whoever is to have it again after a while may get it at once.
+    /// Handles a clean detach that metad has recorded. If the volume is to be attached again later, this may happen at
+    /// once.
     pub(crate) fn on_detached_in_order(&mut self) {
         self.detached_at_ns = Some(self.world.now_ns());
         if self.operator.idle && !self.calm && self.haste.chance(1, 2) {
@@ -194,8 +195,8 @@ impl Sim {
         }
     }
 
-    /// Operations that wait for a store to come into sync may wait for ever if metad has ended the
-    /// attachment meanwhile: it helps no more.
+    /// Returns whether a detach has been stuck for too long. Requests that wait for a store to rejoin can wait forever
+    /// once metad has ended the attachment, because metad no longer changes its membership.
     pub(crate) fn is_stuck(&self, index: usize) -> bool {
         let host = &self.hosts[index];
         let late = |since_ns| self.world.now_ns() >= since_ns + STUCK_NS;

@@ -1,4 +1,4 @@
-//! A client host: the real volume shell on a simulated machine, and what its control thread does.
+//! A simulated host: the real volume shell on a simulated machine, and the handling of its events.
 
 use crate::device::{Device, Front};
 use crate::faults::Prey;
@@ -31,7 +31,7 @@ use volume::{
 const ROOM_VOLUMES: u8 = 1;
 const ROOM_INITIATOR: u8 = 2;
 
-/// clientd without ublk: requests come from the workload, to whom events go back.
+/// clientd without ublk. The workload submits the requests and receives the events.
 pub(crate) struct Client {
     attached: AttachedVolumes<Front>,
     tell: Box<dyn FnMut(Notice<VolumeEvent>)>,
@@ -60,7 +60,8 @@ impl Client {
         self.attached.gate_mut()
     }
 
-    /// Does what its host wants. What survived is of a volume to be attached that has a device.
+    /// Carries out a request of the host's state machine. `survived` applies to the attach of a volume that still has a
+    /// device.
     fn request(
         &mut self,
         io: &mut dyn Driver,
@@ -105,45 +106,45 @@ pub(crate) struct Host {
     pub(crate) id: Option<HostId>,
     pub(crate) seen: u64,
     pub(crate) looking: bool,
-    /// Decides about the volume, as in clientd.
+    /// The state machine that decides about the volumes, as in clientd.
     pub(crate) control: host::Host,
     pub(crate) reporting: Reporting,
-    /// When that is called next.
+    /// The next scheduled deadline of `control`.
     pub(crate) due_ns: Option<u64>,
     pub(crate) granted_at_ns: u64,
     pub(crate) left_at_ns: Option<u64>,
-    /// What uses the volume, in the kernel.
+    /// The kernel's block device for the volume.
     pub(crate) device: Option<Device>,
-    /// What clientd keeps for its successor: which stores can be trusted, as of which attachment. `None`:
-    /// nobody may take over its device.
+    /// The record that clientd keeps for its successor: which stores can be trusted, as of which attachment. `None`
+    /// means that the device must not be taken over.
     pub(crate) remembered: Option<Remembered>,
-    /// The in-sync set, as its client last heard of it.
+    /// The in-sync set as the client last knew it.
     pub(crate) isr: BTreeSet<StoreId>,
-    /// Serves, in this era of the oracle.
+    /// The oracle's era in which the host serves the volume, if it does.
     pub(crate) serving: Option<u32>,
     pub(crate) failed: bool,
-    /// What waits for the process to go on.
+    /// The tasks that wait until the suspended process resumes.
     pub(crate) deferred: Vec<Task>,
     pub(crate) ops: BTreeMap<u64, InFlight>,
-    /// Regions wait for reconciliation.
+    /// Some regions are waiting for reconciliation.
     pub(crate) reconciling: bool,
-    /// What metad wants of it, as its control last heard.
+    /// The desired attachment of the main volume, as last received from metad.
     pub(crate) desired: Option<DesiredAttachment>,
-    /// Snapshots that are still to be given to the store that catches up.
+    /// The number of snapshots that remain to be copied to a returning store.
     catching_up: u32,
-    /// The store being resilvered, and those that were dropped in this attachment.
+    /// The store that is being resilvered. `dropped` has the stores whose resilver was aborted in this attachment.
     resilvering: Option<StoreId>,
     dropped: BTreeSet<StoreId>,
-    /// Ends of bursts left, see the workload.
+    /// What remains of the current burst; see `workload.rs`.
     pub(crate) burst_left: u32,
-    /// What it reads before it does anything else.
+    /// The ranges that the host reads before it issues any other request.
     pub(crate) to_read: Vec<(u64, u64)>,
 }
 
-/// A pass that cleans marks beside writes has had one since.
+/// The clearing of write-intent bits is a critical moment only if a write was issued within this time.
 const LATELY_NS: u64 = 30_000_000;
 
-/// Whether trouble likes to come then.
+/// Returns the critical moment that a trace event represents, if any.
 pub(crate) fn prey_of(what: TraceEvent) -> Option<Prey> {
     match what {
         TraceEvent::Propose { .. }
@@ -181,7 +182,7 @@ pub(crate) fn nqn(uuid: Uuid) -> String {
     format!("{CLIENTD_NQN_PREFIX}{uuid}")
 }
 
-/// How a clientd of this cluster is set up.
+/// Returns the configuration of a clientd in this cluster.
 pub(crate) fn volumes_config(plan: &Plan, uuid: Uuid, seed: u64) -> VolumesConfig {
     let initiator = initiator::Config {
         kato_ms: plan.kato_ms,
@@ -217,12 +218,12 @@ impl Host {
         self.control.attached(VOLUME)
     }
 
-    /// Whether metad, as far as it has heard, has ended an attachment that it had granted.
+    /// Returns whether metad has ended the attachment with this epoch, as far as the host knows.
     pub(crate) fn has_ended(&self, granted: Epoch) -> bool {
         self.desired.as_ref().is_some_and(|d| d.has_ended(granted))
     }
 
-    /// What an attachment leaves behind when it ends.
+    /// Resets the state that belongs to one attachment.
     pub(crate) fn forget_attachment(&mut self) {
         (self.serving, self.failed, self.reconciling) = (None, false, false);
         self.left_at_ns = None;
@@ -272,7 +273,7 @@ impl Sim {
         self.ask(Party::Host(index), Why::RegisterHost, command);
     }
 
-    /// `kill -9`, which its device outlives, or the power of a client host: the same to everybody else.
+    /// Kills clientd, whose device survives, or cuts the host's power. Other machines cannot tell the two apart.
     pub(crate) fn crash_host(&mut self, index: usize, power: bool) {
         if !self.hosts[index].is_up() {
             return;
@@ -304,12 +305,12 @@ impl Sim {
         }
     }
 
-    /// Stops the process (`SIGSTOP`).
+    /// Suspends the process, like `SIGSTOP`.
     pub(crate) fn stop_host(&mut self, index: usize) {
         self.world.stop(self.hosts[index].node);
     }
 
-    /// Lets it go on.
+    /// Resumes a suspended process.
     pub(crate) fn host_goes_on(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         if !host.is_up() || !self.world.is_stopped(host.node) {
@@ -322,7 +323,7 @@ impl Sim {
             self.rare.note(Rare::ZombieWokeUp);
         }
         for task in deferred {
-            // A process that was stopped for long does not learn everything at once.
+            // A process that resumes after a long suspension does not learn everything at once.
             let looks = matches!(&task, Task::Look(..));
             let most_ns = if looks { 8_000_000_000 } else { 1_000_000 };
             let delay = self.control.within(0, most_ns);
@@ -330,7 +331,7 @@ impl Sim {
         }
     }
 
-    /// Asks the host's program for something; false if it does not run, or has not taken a volume that it was to attach.
+    /// Passes a request to the host's client. Returns whether the client is running and has the volume afterwards.
     pub(crate) fn request(
         &mut self,
         index: usize,
@@ -348,7 +349,7 @@ impl Sim {
         })
     }
 
-    /// Acts as a part of the host's program.
+    /// Runs `act` inside the host's process, if that is running.
     pub(crate) fn on_host<R>(
         &mut self,
         index: usize,
@@ -370,9 +371,9 @@ impl Sim {
                 self.report_soon(Party::Host(index));
             }
             (Why::Attach | Why::Detach(_), reply) => self.on_holding_reply(index, &ask, reply),
-            // Recorded, or no longer ours to tell.
+            // The step was recorded, or this host no longer holds the volume.
             (Why::Snapshot, Reply::Done | Reply::Fenced { .. }) => {}
-            // The volume was deleted meanwhile, or the snapshot.
+            // The volume or the snapshot was deleted in the meantime.
             (Why::Snapshot, Reply::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {}
             (Why::Isr(request), reply) => {
                 let (Command::SetIsr {
@@ -403,7 +404,7 @@ impl Sim {
             Reply::IsrSet(seq) => Some(MetadVerdict::Committed { seq, isr }),
             Reply::Stale { seq, isr } => Some(MetadVerdict::Stale { seq, isr }),
             Reply::Fenced { .. } => Some(MetadVerdict::Fenced),
-            // As clientd has it: a refusal is no answer to build on.
+            // As in clientd, a refusal counts as an unknown outcome.
             Reply::Refused(refusal) => {
                 self.say(format_args!("metad refuses: {refusal}"));
                 Some(MetadVerdict::Unknown)
@@ -436,7 +437,7 @@ impl Sim {
         self.on_host(index, |io, volumes| volumes.on_metad(io, answer));
     }
 
-    /// What clientd's control thread hears.
+    /// Handles a notice that clientd's control thread would receive.
     pub(crate) fn on_notice(&mut self, index: usize, notice: Notice<VolumeEvent>) {
         self.log_resilver_of_host(index, &notice);
         match notice {
@@ -480,7 +481,7 @@ impl Sim {
             VolumeEvent::Remember { epoch, stores, .. } => {
                 self.hosts[index].remembered = Some(Remembered { epoch, stores });
             }
-            // Others come of these, or none.
+            // These arrive separately as notices, or need no handling.
             VolumeEvent::Attached { .. }
             | VolumeEvent::Snapshot(_)
             | VolumeEvent::Progress { .. }
@@ -581,8 +582,8 @@ impl Sim {
         self.schedule(pause, Task::Replug(Party::Host(index), life));
     }
 
-    /// A device may fail for lost data only if every in-sync store of some shard lost its volatile
-    /// state during the attachment: in sync as far as the client knows, which may be superseded.
+    /// Checks that a device's failure for lost data was justified: every in-sync store of some shard must have lost its
+    /// volatile state during the attachment. The in-sync set is the client's, which may be outdated.
     pub(crate) fn judge_data_lost(&mut self, index: usize) {
         let since_ns = self.hosts[index].granted_at_ns;
         let volume = self.recorded();
@@ -675,7 +676,7 @@ impl Sim {
         }
     }
 
-    /// A store that was out is given the snapshots that it missed, or one of them is there.
+    /// Tracks the copying of missed snapshots to a returning store.
     fn note_catch_up(&mut self, index: usize, what: TraceEvent) {
         let host = &mut self.hosts[index];
         if let TraceEvent::CatchUp { snapshots, .. } = what {

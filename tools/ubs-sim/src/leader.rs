@@ -55,7 +55,7 @@ impl Leadership {
         }
     }
 
-    /// Whether the leader has decided on commands that are not committed yet.
+    /// Returns whether the leader has decided on commands that are not committed yet.
     pub(crate) fn is_proposing(&self) -> bool {
         !self.proposed.is_empty()
     }
@@ -70,7 +70,7 @@ impl Sim {
         }
     }
 
-    /// What the leader would answer to a query.
+    /// Returns the view from which the leader answers queries.
     pub(crate) fn leader_view(&self) -> LeaderView<'_> {
         self.leader.policy.view(&self.metad.state, self.time().now)
     }
@@ -83,7 +83,7 @@ impl Sim {
         self.reconnect_daemons();
     }
 
-    /// Another member takes over at once.
+    /// Makes another member the leader at once.
     pub(crate) fn change_leader(&mut self) {
         if self.metad.up {
             self.trouble(format_args!("metad has a new leader"));
@@ -92,7 +92,7 @@ impl Sim {
         }
     }
 
-    /// metad has a quorum again after an outage.
+    /// Restores metad's quorum after an outage.
     pub(crate) fn metad_returns(&mut self) {
         if !std::mem::replace(&mut self.metad.up, true) {
             self.begin_term();

@@ -1,22 +1,22 @@
-//! Every write that the hosts have issued, in order, and by block.
+//! The history of all writes that hosts have issued, indexed by request and by block.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// When a write that is under way, or failed and may be there in part, ended.
+/// The completion time of a write that is in flight, or that failed and may be partly applied.
 const NEVER: u64 = u64::MAX;
 
-/// A write, or zeroes, of blocks `[start, end)`.
+/// A write or a zeroing of the blocks `[start, end)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Written {
-    /// What it put there; zero for zeroes.
+    /// The value written, which is zero for a zeroing.
     pub(crate) value: u64,
     pub(crate) start: u64,
     pub(crate) end: u64,
-    /// The oracle's moments.
+    /// The times of issue and completion, on the oracle's clock.
     pub(crate) issued: u64,
     pub(crate) completed: u64,
-    /// It was issued again after part of it may have been done: not in one piece.
+    /// The write was reissued after part of it may have been applied, so it is not atomic.
     pub(crate) in_pieces: bool,
 }
 
@@ -28,13 +28,13 @@ impl Written {
 
 #[derive(Debug, Default)]
 pub(crate) struct Log {
-    /// By the request's number.
+    /// The writes by their request ID.
     all: BTreeMap<u64, Written>,
     by_block: BTreeMap<u64, Vec<u64>>,
 }
 
 impl Log {
-    /// A request to write a value (`None`: zeroes) begins.
+    /// Records the start of a write. A `value` of `None` means a zeroing.
     pub(crate) fn issued(
         &mut self,
         request: u64,
@@ -56,31 +56,31 @@ impl Log {
         }
     }
 
-    /// It was issued again, to another clientd.
+    /// Records that a write was reissued to another clientd.
     pub(crate) fn issued_again(&mut self, request: u64) {
         if let Some(written) = self.all.get_mut(&request) {
             written.in_pieces = true;
         }
     }
 
-    /// It ended well. What is not told here needs no history.
+    /// Records a successful completion. Requests that are not in the log are ignored.
     pub(crate) fn completed(&mut self, request: u64, at: u64) {
         if let Some(written) = self.all.get_mut(&request) {
             written.completed = at;
         }
     }
 
-    /// A block is not zero, and nobody has written it here.
+    /// Records that a block has data without a write in this log.
     pub(crate) fn shows_at(&mut self, block: u64) {
         self.by_block.entry(block).or_default();
     }
 
-    /// Blocks that were ever written, ascending.
+    /// Lists the blocks that were ever written, in ascending order.
     pub(crate) fn touched(&self) -> impl Iterator<Item = u64> + '_ {
         self.by_block.keys().copied()
     }
 
-    /// The same of some.
+    /// Lists the blocks in a range that were ever written.
     pub(crate) fn touched_in(&self, blocks: Range<u64>) -> impl Iterator<Item = u64> + '_ {
         self.by_block.range(blocks).map(|(block, _)| *block)
     }
@@ -94,7 +94,7 @@ impl Log {
         requests.map(|request| &self.all[request])
     }
 
-    /// The write that put a value there; `None` for zero.
+    /// Returns the write that produced a value, or `None` for zero.
     pub(crate) fn by_value(&self, value: u64) -> Option<&Written> {
         self.all.get(&value).filter(|w| w.value == value)
     }

@@ -27,7 +27,7 @@ fn restore(volume: VolumeId) -> Command {
 }
 
 impl Sim {
-    /// Once everything has healed, the log stops growing.
+    /// Checks that the log stops growing once the cluster has recovered.
     pub(crate) fn prove_log_is_quiet(&mut self) {
         let is_quiet =
             (0..SETTLE_PERIODS).any(|_| self.entries_during(|sim| sim.run_for(QUIET_S)) == 0);
@@ -153,7 +153,8 @@ impl Sim {
         asks.any(|ask| matches!(ask.command, Command::ConfirmSliceGone { .. }))
     }
 
-    /// An expired volume waits in the trash for its clone. The leader must not try to delete it in every round.
+    /// Checks that an expired volume waits in the trash for its clone, without the leader trying to delete it in every
+    /// round.
     fn prove_quiet_while_a_clone_delays_expiry(&mut self, parent: VolumeId) {
         if self.found.is_some() {
             return;

@@ -1,4 +1,4 @@
-//! Servers and hosts that are lost for good, in clusters with rack labels.
+//! Simulates the permanent loss of servers and hosts, in clusters with rack labels.
 //!
 //! All temporary faults continue, and the leader changes around a loss. A server is lost only while every replicated
 //! volume has another copy, so only one-replica volumes can lose data. `recovery.rs` checks the result.
@@ -17,8 +17,8 @@ use shardmap::units::{StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const LOSS_SEED: u64 = 0x6c6f_7373_6573_0000;
-/// Every seed that is a multiple of this number has losses. It is odd, so these seeds meet all dimensions that are
-/// chosen modulo 16.
+/// Every seed that is a multiple of this number has losses. It is odd, so these seeds are combined with all scenarios
+/// that are chosen modulo 16.
 const SEED_PERIOD: u64 = 7;
 
 const SECOND_NS: u64 = 1_000_000_000;
@@ -48,7 +48,7 @@ pub(crate) enum LossTask {
     /// Cut the power of this server for a while.
     Interrupt(usize),
     ChangeLeader,
-    /// This lost server starts for a moment.
+    /// Start this lost server for a moment.
     Flap(usize),
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Losses {
 }
 
 impl Losses {
-    /// Also changes the plan to a cluster that has spare servers.
+    /// Enables losses in some seeds, and changes their plan to a cluster that has spare servers.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Self> {
         if !seed.is_multiple_of(SEED_PERIOD) {
             return None;
@@ -98,7 +98,7 @@ impl Losses {
         })
     }
 
-    /// The disks of the servers, and the failure domain of the main volume.
+    /// Chooses the disks of the servers, and the failure domain of the main volume.
     pub(crate) fn draw_disks(&mut self) -> Racks {
         let most = if self.prng.chance(1, 4) { 2 } else { 1 };
         let disks = |_| vec![2 * DEVICE_BYTES; 1 + index(&mut self.prng, most)];
@@ -109,7 +109,7 @@ impl Losses {
         }
     }
 
-    /// The number of racks that still have a server if this one is lost too.
+    /// Returns the number of racks that would still have a server if this one were lost too.
     fn racks_without(&self, server: usize) -> usize {
         let remains = |other: &usize| *other != server && !self.lost_servers.contains(other);
         let servers = (0..self.racks.len()).filter(remains);
@@ -151,7 +151,8 @@ impl Sim {
         self.server_is_lost(self.bay_of(store).server)
     }
 
-    /// Whether some shard has in-sync replicas only on lost servers. A volume that is being created has no data yet.
+    /// Returns whether some shard has in-sync replicas only on lost servers. A volume that is being created has no data
+    /// yet.
     fn has_lost_data(&self, volume: &Volume) -> bool {
         let survives = |store| volume.isr.contains(&store) && !self.is_on_lost_server(store);
         let mut shards = volume.map.round_there();
@@ -165,8 +166,8 @@ impl Sim {
         user.is_some_and(|user| lost.any(|host| self.hosts[host].uuid == user.uuid))
     }
 
-    /// Whether the operator must leave a volume alone until the faults end, so that its state cannot be hidden by a
-    /// deletion or a forced detach.
+    /// Returns whether the operator must leave a volume alone until the faults end, so that a deletion or a forced
+    /// detach cannot hide its state.
     pub(crate) fn is_abandoned(&self, id: VolumeId) -> bool {
         let volume = &self.metad.state.volumes[&id];
         self.losses.is_some() && (self.has_lost_data(volume) || self.is_on_lost_host(volume))
@@ -206,7 +207,7 @@ impl Sim {
         }
     }
 
-    /// Creates or grows a volume, and loses that server of it which has the most one-replica volumes.
+    /// Creates or grows a volume, and then loses the one of its servers that has the most one-replica volumes.
     fn choose_loss(&mut self) {
         let mut servers: Vec<usize> = (0..self.servers.len()).collect();
         servers.retain(|server| self.may_lose_server(*server));
@@ -235,7 +236,7 @@ impl Sim {
         here.count()
     }
 
-    /// A volume is being created or grown. One time in three, one of its servers loses power meanwhile.
+    /// Cuts the power of one of a volume's servers while the volume is being created or grown, one time in three.
     pub(crate) fn interrupt_change(&mut self, id: VolumeId, rare: Rare) {
         let Some(losses) = &mut self.losses else {
             return;
@@ -252,8 +253,8 @@ impl Sim {
         }
     }
 
-    /// Whether enough racks remain, and every replicated volume keeps its data. A replica counts as removed as soon as
-    /// metad is asked to remove it.
+    /// Returns whether enough racks would remain and every replicated volume would keep its data. A replica counts as
+    /// removed as soon as metad is asked to remove it.
     fn may_lose_server(&self, server: usize) -> bool {
         let losses = self.losses.as_ref().expect("this seed has losses");
         let volumes = self.metad.state.volumes.values();
@@ -264,7 +265,8 @@ impl Sim {
             && replicated.all(|volume| self.survives_loss_of(server, volume))
     }
 
-    /// Only replica slots count whose stores all remain: during a move, either store of a slot may be the one that stays.
+    /// Returns whether every shard keeps an in-sync replica. A replica slot counts only if all its stores remain,
+    /// because during a move either of them may be the one that stays.
     fn survives_loss_of(&self, server: usize, volume: &Volume) -> bool {
         let remains = |store: StoreId| {
             self.bay_of(store).server != server

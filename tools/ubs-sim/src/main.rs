@@ -1,9 +1,9 @@
-//! ubs-sim: a whole cluster in one thread, under virtual time, from a seed.
+//! ubs-sim is a deterministic simulator: it runs a whole cluster in one thread, in virtual time, from a seed.
 //!
-//! The real storaged (target, stores) and the real volume shell run on simulated machines, networks
-//! and disks (`reactor::sim`); metad is its real state machine and its real leader, behind messages that get
-//! delayed and lost. A fault plan hurts all of them for ten virtual minutes; an oracle keeps per block what may
-//! be read and what must be durable; afterwards everything must heal.
+//! The real storaged (target and stores) and the real volume shell run on simulated machines, networks and disks
+//! (`reactor::sim`). metad is the real state machine and leader policy, behind messages that are delayed and lost.
+//! Faults are injected into all of them for ten virtual minutes. An oracle tracks, for each block, which values may be
+//! read and which must be durable. Afterwards the cluster must recover completely.
 
 mod addresses;
 #[cfg(debug_assertions)]
@@ -51,7 +51,7 @@ mod workload;
 use clap::{Args, Parser, Subcommand};
 use std::process::ExitCode;
 
-/// Simulates whole clusters under faults, from seeds.
+/// Simulate whole clusters under faults, deterministically from seeds.
 #[derive(Debug, Parser)]
 #[command(version, args_conflicts_with_subcommands = true)]
 struct Cli {
@@ -63,10 +63,10 @@ struct Cli {
 
 #[derive(Debug, Args)]
 struct One {
-    /// Run this one seed
+    /// Run only this seed
     #[arg(long)]
     seed: Option<u64>,
-    /// Print its timeline in virtual time
+    /// Print the seed's timeline in virtual time
     #[arg(long, requires = "seed")]
     trace: bool,
 }
@@ -75,29 +75,29 @@ struct One {
 enum Verb {
     /// Run many seeds
     Run(Many),
-    /// Print what happened to one block of each seed's volume, for `cargo xtask trace`
+    /// Print the history of one block of each seed's volume, for `cargo xtask trace`
     Record(Record),
-    /// Switch a mechanism of the cores off and see that it is missed
+    /// Disable one mechanism and check that the simulator finds a violation
     #[cfg(debug_assertions)]
     Canary(canary::Canary),
 }
 
-/// Many seeds.
+/// Run many seeds.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Many {
-    /// How many
+    /// Run this many seeds
     #[arg(long, default_value_t = 200)]
     pub(crate) seeds: u64,
-    /// The first one; the others follow it
+    /// Start at this seed and continue with the following ones
     #[arg(long, default_value_t = 1)]
     pub(crate) first: u64,
-    /// Run the seeds of this file too, one a line; what follows the number is a remark
+    /// Also run the seeds in this file, one per line; text after the number is a comment
     #[arg(long)]
     pub(crate) file: Option<std::path::PathBuf>,
-    /// Begin no further seed after so many seconds
+    /// Start no further seed after this many seconds
     #[arg(long)]
     pub(crate) seconds: Option<u64>,
-    /// Threads [default: one per core]
+    /// Use this many threads [default: one per core]
     #[arg(long)]
     pub(crate) jobs: Option<usize>,
     /// Print the summary as JSON
@@ -105,16 +105,16 @@ pub(crate) struct Many {
     pub(crate) json: bool,
 }
 
-/// Runs for the models.
+/// Record runs for checking against the TLA+ models.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Record {
-    /// Seeds
+    /// Record these seeds
     #[arg(required = true)]
     pub(crate) seeds: Vec<u64>,
-    /// Which model is to follow them
+    /// Record for this model
     #[arg(long, value_enum, default_value = "resilver")]
     pub(crate) model: recorder::Model,
-    /// Events of each, at most
+    /// Record at most this many events of each seed
     #[arg(long, default_value_t = 300)]
     pub(crate) events: usize,
 }

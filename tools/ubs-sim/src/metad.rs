@@ -1,5 +1,6 @@
-//! metad: the real state machine on one state, reached through messages that are delayed, lost and repeated. Every
-//! command passes the real leader first (`leader.rs`). An outage loses the leader's memory, but no state.
+//! Simulates metad: the real state machine on a single copy of the state, reached through messages that are delayed,
+//! lost and repeated. Every command passes the real leader first (`leader.rs`). An outage loses the leader's memory,
+//! but no state.
 
 use crate::rare::Rare;
 use crate::sim::{Party, Sim, Task};
@@ -30,7 +31,7 @@ impl Metad {
         }
     }
 
-    /// Applies a command that comes from nobody in particular.
+    /// Applies a setup command directly, bypassing the leader and the network.
     pub(crate) fn init(&mut self, command: Command) -> Reply {
         let client = ClientId(Uuid::from_u128(1));
         let sequence = self.index + 1;
@@ -56,7 +57,7 @@ impl Metad {
     }
 }
 
-/// Whether metad had a reason that must be expected.
+/// Tests whether a reply is a refusal with one of the expected codes.
 pub(crate) trait Refused {
     fn is_refused(&self, why: &[RefusalCode]) -> bool;
 }
@@ -67,15 +68,15 @@ impl Refused for Reply {
     }
 }
 
-/// Why a party asks: what its answer is for.
+/// The purpose of a request, which determines how its reply is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// Of a server, about itself and its stores.
+    /// A server's request about itself or its stores.
     Errand,
     RegisterHost,
     Attach,
     Detach(Epoch),
-    /// The volume's own name for its request.
+    /// A change of the in-sync set, with the volume's own ID for the request.
     Isr(u64),
     Snapshot,
     RolledBack,
@@ -83,12 +84,12 @@ pub(crate) enum Why {
     Operate,
 }
 
-/// A question that was not answered yet.
+/// A request to metad that has not been answered yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Ask {
     pub(crate) party: Party,
     client: ClientId,
-    /// `None`: an older one has to be answered first.
+    /// The client's sequence number, or `None` while an older request must be answered first.
     sequence: Option<u64>,
     pub(crate) command: Command,
     pub(crate) why: Why,
@@ -105,11 +106,11 @@ impl Ask {
 
 /// The pause before a daemon repeats a registration that the leader has refused.
 const REGISTER_AGAIN_NS: u64 = 2_000_000_000;
-/// Longest time a party waits for an answer before it asks again.
+/// How long a party waits for a reply before it repeats the request.
 const PATIENCE_NS: (u64, u64) = (1_000_000_000, 2_000_000_000);
 
 impl Sim {
-    /// Sends a command to metad; repeated until answered or the party's life ends.
+    /// Sends a command to metad, and repeats it until it is answered or the party's process ends.
     pub(crate) fn ask(&mut self, party: Party, why: Why, command: Command) {
         let id = self.next_ask;
         self.next_ask += 1;
@@ -124,7 +125,7 @@ impl Sim {
         self.send_ask(id);
     }
 
-    /// The identity under which a party's current process sends commands.
+    /// Returns the identity under which a party's current process sends commands.
     pub(crate) fn client_of(&self, party: Party) -> ClientId {
         let number = match party {
             Party::Operator => 0,
@@ -276,7 +277,7 @@ impl Sim {
         self.metad_applies(client, sequence, command)
     }
 
-    /// It is not repeated any more.
+    /// Removes a request, so that it is no longer repeated.
     fn end_ask(&mut self, id: u64) -> Option<Ask> {
         let ask = self.asks.remove(&id)?;
         if let (Some(number), Some(sequence)) = (ask.sequence, self.sequences.get_mut(&ask.client))
@@ -300,7 +301,8 @@ impl Sim {
         }
     }
 
-    /// The leader still takes the daemon's previous process for alive. Like `MetadClient`, the daemon tries again.
+    /// Retries a registration, as `MetadClient` does, because the leader still considers the daemon's previous process
+    /// alive.
     fn register_again(&mut self, mut ask: Ask) {
         self.say(format_args!("{:?}: is not registered yet", ask.party));
         self.rare.note(Rare::RegistrationDeferred);
@@ -316,7 +318,8 @@ impl Sim {
             return;
         };
         self.rare.note(Rare::AskedAgain);
-        // The volume asks again by itself, and may want something else by then.
+        // Sometimes report an unknown outcome instead. The volume then retries by itself, possibly with a different
+        // request.
         if let (Why::Isr(request), party) = (ask.why, ask.party)
             && let Command::SetIsr { volume, epoch, .. }
             | Command::VerifyMembership { volume, epoch, .. } = ask.command
@@ -335,19 +338,19 @@ impl Sim {
         self.send_ask(id);
     }
 
-    /// Whether a request for another in-sync set is under way.
+    /// Returns whether a request to change an in-sync set is in flight.
     pub(crate) fn membership_is_asked_for(&self) -> bool {
         let isr = |ask: &Ask| matches!(ask.why, Why::Isr(_));
         self.asks.values().any(isr) || self.messages_to_metad().any(isr)
     }
 
-    /// The party's process is gone: nobody waits for its answers any more.
+    /// Drops the pending requests of a party whose process has ended.
     pub(crate) fn forget_asks(&mut self, party: Party) {
         self.asks.retain(|_, ask| ask.party != party);
         self.end_reports(party);
     }
 
-    /// Servers and hosts with something new to do learn of it in a while.
+    /// Schedules the notification of servers and hosts whose desired state has changed.
     fn tell_watchers(&mut self) {
         let state = &self.metad.state;
         let mut due = Vec::new();
@@ -374,7 +377,7 @@ impl Sim {
         }
     }
 
-    /// Has a party look at what metad wants of it.
+    /// Schedules the delivery of a party's desired state.
     pub(crate) fn look_soon(&mut self, party: Party) {
         match party {
             Party::Server(index) => self.servers[index].looking = true,
@@ -402,7 +405,7 @@ impl Sim {
     }
 }
 
-/// The slices that should have a block of a volume.
+/// Returns the slices that should hold a block of a volume.
 pub(crate) fn replicas_of(
     volume: &Volume,
     block: u64,
@@ -415,15 +418,15 @@ pub(crate) fn replicas_of(
     parts.map(|(_, store, nsid)| (store, nsid))
 }
 
-/// The volume of every seed.
+/// The main volume, which exists in every seed.
 pub(crate) const VOLUME: VolumeId = VolumeId(*b"simulated volume");
 
-/// The log index of the last change to what a server should do.
+/// Returns the log index of the last change to a server's desired state.
 pub(crate) fn server_index(state: &State, id: ServerId) -> u64 {
     state.servers.get(&id).map_or(0, |s| s.desired_index)
 }
 
-/// The same for a host.
+/// Returns the log index of the last change to a host's desired state.
 pub(crate) fn host_index(state: &State, id: HostId) -> u64 {
     state.hosts.get(&id).map_or(0, |h| h.desired_index)
 }

@@ -1,5 +1,6 @@
-//! An operator who lets the volume move from store to store, have more or fewer replicas, and lie on more stores, or who
-//! empties stores and takes them back, in any weather. What it has must be there all the time, and nothing may stay behind.
+//! Simulates an operator who moves the volume between stores, changes its number of replicas and its stride, or drains
+//! stores and cancels that, while faults continue. The data must stay intact throughout, and no slice may be left
+//! behind.
 
 use crate::metad::VOLUME;
 use crate::plan::index;
@@ -11,26 +12,26 @@ use reactor::sim::Prng;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 
-/// Makes the operator's chance another one than the world's.
+/// Salts that give moves and drains random streams of their own.
 const MOVE_SEED: u64 = 0x6d6f_7665_7300_0000;
 const DRAIN_SEED: u64 = 0x6472_6169_6e00_0000;
-/// One seed in so many has such an operator.
+/// One seed in this many has such an operator.
 const ONE_IN: u64 = 4;
 const PAUSE_NS: (u64, u64) = (500_000_000, 40_000_000_000);
-/// One operator in so many empties stores, and leaves it to the leader what goes where.
+/// One in this many of these operators drains stores, and leaves the placement to the leader.
 const DRAINS_ONE_IN: u64 = 3;
 /// The timeout after which the leader replaces an offline store, in seconds: shorter than many outages.
 const REPLACE_AFTER_S: (u64, u64) = (1, 10);
-/// Stores that are to be empty at a time.
+/// The maximum number of stores that are draining at a time.
 const DRAINED_MAX: usize = 2;
 
-/// The operator looks so often, in the end, whether what was wanted has come.
+/// How many times the final check waits for the requested moves to finish.
 const LOOKS: u32 = 60;
 
-/// The operator.
+/// The operator who requests the moves.
 pub(crate) struct Moves {
     prng: Prng,
-    /// The stores that are to be empty, if this operator drains.
+    /// The stores that are draining, if this operator drains.
     drained: Option<BTreeSet<StoreId>>,
 }
 
@@ -46,7 +47,7 @@ impl Moves {
 }
 
 impl Sim {
-    /// Whether volumes move from store to store.
+    /// Returns whether volumes move between stores in this run.
     pub(crate) fn has_moves(&self) -> bool {
         self.moves.is_some() || self.losses.is_some()
     }
@@ -72,7 +73,7 @@ impl Sim {
 
     pub(crate) fn on_move(&mut self) {
         match self.drained() {
-            _ if self.calm => return, // what was wanted last goes on
+            _ if self.calm => return, // the last request continues
             Some(_) => self.drain(),
             None => self.change_volume(),
         }
@@ -83,7 +84,7 @@ impl Sim {
         self.moves.as_ref()?.drained.as_ref()
     }
 
-    /// Now and then a store of the volume is to be empty, or one is taken back, however far it has come.
+    /// Sometimes starts draining a store of the volume, or cancels a drain at whatever stage it has reached.
     fn drain(&mut self) {
         let seats = self.recorded().map.seats();
         let ours: Vec<StoreId> = seats.map(|(_, store)| store.disk()).collect();
@@ -114,7 +115,7 @@ impl Sim {
         self.tell_metad(Command::SetStoreStanding { store, standing });
     }
 
-    /// Some store of the volume is to be replaced by some other one; metad refuses what cannot be.
+    /// Requests a random move, or a different number of replicas and stride. metad refuses what is not allowed.
     fn change_volume(&mut self) {
         let stores: Vec<StoreId> = self.metad.state.stores.keys().copied().collect();
         let map = &self.recorded().map;
@@ -149,8 +150,8 @@ impl Sim {
         }
     }
 
-    /// The volume gets the replicas that were wanted last and leaves the stores that are to be empty, if there is room;
-    /// then the operator cordons all stores, so that it stays where it is. False if nothing was to come.
+    /// Checks that the last requested changes and drains finish, as far as capacity allows. Then cordons all stores, so
+    /// that the volume stays where it is. Returns false if no move was pending.
     pub(crate) fn prove_copies_come(&mut self) -> bool {
         let mut comes = false;
         for _ in 0..LOOKS {
@@ -189,7 +190,8 @@ impl Sim {
         }
     }
 
-    /// Whether a replica is being added or removed, or is about to be. A move that has no target does not count.
+    /// Returns whether a replica is being added or removed, or is about to be. A move that has no target does not
+    /// count.
     fn copies_come(&self) -> bool {
         let plan = self.plan_of_moves();
         let goes_on = |m: &MoveView| matches!(m.stage, MoveStage::Running | MoveStage::Next);
@@ -197,7 +199,7 @@ impl Sim {
         plan.iter().any(goes_on) || !plan.is_empty() && plan.iter().all(waits)
     }
 
-    /// The moves that the leader lists.
+    /// Returns the moves that the leader lists.
     fn plan_of_moves(&self) -> Vec<MoveView> {
         let plan = self.leader_view().moves(&BTreeSet::new(), false, None);
         plan.expect("only a change of replicas can be refused")

@@ -1,7 +1,7 @@
-//! Other volumes beside the one that everything else here is about: hosts have several at a time, through the
-//! same connections, and decide about each by itself.
+//! Simulates *neighbours*: additional volumes next to the main volume. Hosts then attach several volumes at once over
+//! the same connections, and must manage each independently.
 //!
-//! Each has its own oracle. Its users die with its clientd: a device that outlives one is the main volume's.
+//! Each neighbour has its own oracle. Its requests end with its clientd; only the main volume's device is taken over.
 
 mod groups;
 mod lives;
@@ -32,33 +32,33 @@ use std::collections::BTreeMap;
 use ubs_verify::Oracle;
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
-/// Makes the chance of neighbours another one than the world's.
+/// A salt that gives neighbours a random stream of their own.
 const NEIGHBOUR_SEED: u64 = 0x6e65_6967_6862_0000;
-/// Seeds with a few neighbours, modulo 16.
+/// The seeds, modulo 16, that have a few neighbours.
 const NEIGHBOUR_SEEDS: [u64; 3] = [1, 3, 11];
 const FEW: (u64, u64) = (1, 3);
-/// The same with so many that one host has them all, mostly.
+/// The seeds, modulo 16, that have a crowd of neighbours, most of which are on one host.
 const CROWD_SEED: u64 = 9;
 const CROWD: u64 = 15;
-/// Volumes that a host has in a crowd, now and then.
+/// The number of volumes on one host that counts as the rare path `ManyVolumes`.
 const CROWDED: usize = 10;
-/// One that leaves in order is wanted again so soon, in half of the cases.
+/// Half of the clean detaches are followed by a new attach within this time.
 const AGAIN_NS: u64 = 50_000_000;
-/// Pause between two things that are done to any of them.
+/// The pause between two actions on neighbours.
 const PAUSE_NS: (u64, u64) = (10_000_000, 400_000_000);
-/// One in so many of these is that it grows, or is deleted.
+/// One action in this many grows a neighbour, and as many delete one.
 const RARELY: u64 = 300;
-/// Blocks that are written at its beginning, and at its end, and requests outstanding at most.
+/// The number of blocks in use at the start and at the end of a neighbour. `DEPTH` limits its outstanding requests.
 const BLOCKS: (u64, u64) = (24, 8);
 const DEPTH: usize = 3;
-/// Virtual seconds in which one gets whole, once the main volume is: its storageds pause for up to 300 s after a
-/// failure.
+/// The virtual seconds within which a neighbour must be fully replicated after the main volume is. storaged's backoff
+/// after a failure is up to 300 s.
 const WHOLE_S: u64 = 700;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Served {
     host: usize,
-    /// The era of its oracle.
+    /// The era of the neighbour's oracle.
     era: u32,
 }
 
@@ -68,14 +68,15 @@ struct Neighbour {
     served: Option<Served>,
     ops: BTreeMap<u64, InFlight>,
     to_read: Vec<(u64, u64)>,
-    /// When it was last detached in order.
+    /// When the volume was last detached cleanly.
     left_at_ns: Option<u64>,
     size_blocks: u64,
     growths: u32,
 }
 
 impl Neighbour {
-    /// What was never written is zero before and after a large discard.
+    /// Returns the blocks of a request that the oracle must track. A large discard skips those that were never written,
+    /// because they are zero before and after.
     fn blocks_to_note(&self, op: &InFlight) -> Vec<u64> {
         let range = op.start..op.end;
         if !op.is_large() {
@@ -90,25 +91,25 @@ impl Neighbour {
 #[derive(Debug)]
 pub(crate) struct Neighbours {
     prng: Prng,
-    /// At a time.
+    /// The number of neighbours that exist at a time.
     count: u64,
     made: u64,
     all: BTreeMap<VolumeId, Neighbour>,
-    /// If snapshots are made of several at one moment.
+    /// Present in runs with group snapshots.
     groups: Option<Groups>,
-    /// If clones are made of them.
+    /// Present in runs that clone neighbours.
     offspring: Option<Offspring>,
-    /// If they are far larger than their stores.
+    /// Present in runs whose neighbours are far larger than their stores.
     sparse: Option<Sparse>,
-    /// If they begin with a backup.
+    /// Present in runs whose neighbours start as instant restores.
     restored: Option<Restored>,
-    /// They have 512-byte sectors, and their requests and oracles count those instead of blocks.
+    /// The neighbours have 512-byte sectors, and their requests and oracles count sectors instead of blocks.
     in_sectors: bool,
-    /// If they differ in replicas and failure domains.
+    /// Present in runs whose neighbours differ in replicas and failure domains.
     mixed: Option<Mixed>,
 }
 
-/// Of the so many-th that is made.
+/// Returns the ID of the neighbour with this sequence number.
 fn volume_id(number: u64) -> VolumeId {
     let mut id = *b"simulated beside";
     id[8..].copy_from_slice(&number.to_be_bytes());
@@ -126,7 +127,7 @@ impl Neighbours {
         };
         let in_blocks = count > 0 && !in_sectors;
         let groups = Groups::draw(seed).filter(|_| in_blocks);
-        // One alone has no group.
+        // A group snapshot needs at least two volumes.
         let count = if groups.is_some() {
             count.max(2)
         } else {
@@ -146,7 +147,7 @@ impl Neighbours {
         }
     }
 
-    /// Snapshots are of volumes that several hosts have.
+    /// Returns the minimum number of hosts. Group snapshots should span volumes on several hosts.
     pub(crate) fn hosts_needed(&self) -> usize {
         if self.groups.is_some() { 2 } else { 1 }
     }
@@ -188,7 +189,7 @@ impl Sim {
 
     pub(crate) fn make_neighbours(&mut self) {
         if self.backups.is_some() {
-            // Their oracle does not follow the snapshots that a restore renames or brings back.
+            // The oracle for groups does not follow the snapshots that a restore of metad renames or brings back.
             (self.neighbours.groups, self.neighbours.offspring) = (None, None);
         }
         if self.has_neighbours() {
@@ -212,7 +213,7 @@ impl Sim {
         }
     }
 
-    /// Somebody works with one of them, or it moves.
+    /// Runs one action on a random neighbour: IO, a growth, a deletion, an attach or a detach.
     pub(crate) fn on_neighbours_time(&mut self) {
         if self.metad.up && (self.neighbours.all.len() as u64) < self.neighbours.count {
             self.make_neighbour();
@@ -237,7 +238,8 @@ impl Sim {
         } else if grows {
             self.grow_neighbour(id);
         } else if ends && self.set_backs.is_none() && !self.must_be_kept(id) {
-            // A disk that is set back would have it again, and keep it: nobody removes what metad does not know.
+            // Not with reverted disks: such a disk would keep the deleted slice, because slices that metad does not
+            // know are never removed.
             self.replace_neighbour(id);
         } else {
             self.move_neighbour(id);
@@ -262,7 +264,8 @@ impl Sim {
         self.say(format_args!("operator: a neighbour moves: {reply:?}"));
     }
 
-    /// metad has heard that a volume is free. If it is one of these, the same host may want it again at once.
+    /// Handles a detach that metad has recorded. If the volume is a neighbour, the same host may request it again at
+    /// once.
     pub(crate) fn neighbour_left(&mut self, volume: VolumeId, host: HostId) {
         let now_ns = self.world.now_ns();
         let Some(neighbour) = self.neighbours.all.get_mut(&volume) else {
@@ -277,7 +280,7 @@ impl Sim {
         }
     }
 
-    /// Somebody else may have wanted it first, or nobody may be there to hear it.
+    /// Requests the attachment again. Another host may have been requested first, or metad may be offline.
     pub(crate) fn want_again(&mut self, command: Command) {
         if self.metad.up && !self.calm {
             self.tell_metad(command);
@@ -327,7 +330,7 @@ impl Sim {
             end,
             issued: self.neighbour(volume).oracle.stamp(),
             era: served.era,
-            earliest: Generation(0), // they have no snapshots
+            earliest: Generation(0), // reads use the head
             no_unmap: id.is_multiple_of(2),
         };
         let mut others = self.neighbour(volume).ops.values();
@@ -360,7 +363,7 @@ impl Sim {
         self.neighbour(volume).ops.insert(id, op);
     }
 
-    /// Its host is about to attach it.
+    /// Handles the grant of a neighbour, just before its host attaches it.
     pub(crate) fn is_granted_beside(&mut self, host: usize, grant: &AttachGrant) {
         let (volume, epoch) = (grant.volume, grant.epoch);
         self.say(format_args!(
@@ -376,14 +379,14 @@ impl Sim {
         }
     }
 
-    /// Its host knows that it has grown.
+    /// Records that a neighbour's host has learned of its growth.
     pub(crate) fn beside_has_grown(&mut self, volume: VolumeId, size_blocks: u64) {
         if let Some(neighbour) = self.neighbours.all.get_mut(&volume) {
             neighbour.size_blocks = size_blocks;
         }
     }
 
-    /// Something happened on a host to one of them, which may be deleted.
+    /// Handles a host's event for a neighbour, which may have been deleted by now.
     pub(crate) fn on_beside(&mut self, host: usize, id: VolumeId, event: VolumeEvent) {
         match event {
             VolumeEvent::HostDone {
@@ -453,7 +456,7 @@ impl Sim {
         let Some(neighbour) = self.neighbours.all.get_mut(&volume) else {
             return;
         };
-        // Of who has been superseded, nothing is known any more.
+        // The requests of a superseded attachment are no longer tracked.
         let Some(op) = neighbour.ops.remove(&id) else {
             return;
         };
@@ -477,7 +480,7 @@ impl Sim {
         }
     }
 
-    /// The clientd of a host is gone, and with it who used its volumes.
+    /// Ends the neighbours' attachments and requests on a host whose clientd has died.
     pub(crate) fn neighbours_lose(&mut self, host: usize) {
         for (id, neighbour) in &mut self.neighbours.all {
             let lost = neighbour.served.take_if(|served| served.host == host);
@@ -490,16 +493,17 @@ impl Sim {
         }
     }
 
-    /// In the end all serve, hold what they must, and are the same on all stores; then they go.
+    /// Runs the final check of the neighbours: each must serve, hold the right data and be equal on all replicas. Then
+    /// deletes them.
     pub(crate) fn prove_neighbours(&mut self) {
         if !self.has_neighbours() {
             return;
         }
         let mut ids = self.neighbour_ids();
         if self.neighbours.offspring.is_some() {
-            ids.reverse(); // clones come after what they were made of
+            ids.reverse(); // clones come after their parents
         }
-        // One whose device has failed does not get whole before it is detached, and so its clones do not either.
+        // A volume whose device has failed is not resilvered until it is detached, and neither are its clones.
         for volume in ids.iter().copied() {
             self.tell_metad(Command::ForceDetach { volume });
         }
@@ -532,7 +536,7 @@ impl Sim {
             return;
         };
         let touched = self.neighbour(volume).oracle.touched();
-        // What could not be written is written again: until then nobody may be able to read it.
+        // Rewrite the blocks whose writes failed, because they may be unreadable until then.
         let record = &self.metad.state.volumes[&volume];
         let unit = if self.neighbours.in_sectors {
             SECTORS
@@ -555,7 +559,7 @@ impl Sim {
         self.prove_detached_neighbour(volume, blocks);
     }
 
-    /// Detaches it, compares these blocks on all replicas, and deletes it.
+    /// Detaches a neighbour, compares these blocks on all replicas, and deletes it.
     fn prove_detached_neighbour(&mut self, volume: VolumeId, blocks: Vec<u64>) {
         self.tell_metad(Command::ClearDesiredAttachment { volume });
         self.must_soon("a neighbour is detached", |sim| {

@@ -1,4 +1,5 @@
-//! What a seed's cluster is like. Everything here is drawn before the first event.
+//! The plan of a seed: the cluster's size, the volume's options and the workload. All of it is drawn before the first
+//! event.
 
 use crate::disks::SHARED_DISKS;
 use reactor::sim::Prng;
@@ -6,38 +7,38 @@ use shardmap::map::Layout;
 use shardmap::units::{EXTENT_BLOCKS, REGION_BLOCKS, REGION_BYTES};
 use volume::VolumeOptions;
 
-/// Give what was added later a chance of its own: the seeds in which it is not drawn are what they were.
+/// Salts that give later additions random streams of their own, so that seeds without them stay unchanged.
 const ALONE_SEED: u64 = 0x61_6c6f_6e65_0000;
 const SIZE_SEED: u64 = 0x7369_7a65_0000_0000;
 const DEPTH_SEED: u64 = 0x6465_6570_0000_0000;
 const QUEUE_SEED: u64 = 0x7175_6575_6500_0000;
 const ROOM_SEED: u64 = 0x726f_6f6d_0000_0000;
 
-/// Size of a store's device, in bytes: the smallest, if they differ.
+/// The size of a store's device in bytes, or the smallest size if they differ.
 pub(crate) const DEVICE_BYTES: u64 = 64 << 20;
-/// Size of its journal, in bytes: the smallest, so that it is checkpointed now and then.
+/// The size of a store's journal in bytes. It is the minimum, so that checkpoints occur.
 pub(crate) const JOURNAL_BYTES: u64 = 1 << 20;
 
-/// Commands in flight to a server: as clientd has it, and few enough to be met.
+/// The limit on commands in flight to a server: clientd's default. `SHORT_QUEUES` are small enough to be reached.
 const USUAL_QUEUE: u16 = 128;
 const SHORT_QUEUES: [u16; 3] = [2, 8, 24];
 
-/// Fewer than the queues of such hosts have requests, beside what a few servers and volumes take.
+/// Buffer counts that leave fewer buffers than a deep queue has requests, after a few servers and volumes take theirs.
 const FEW_BUFFERS: [u32; 3] = [64, 32, 24];
 const FEW_SERVERS: usize = 6;
 
-/// Servers whose disks alone keep replicas apart, and stores of a volume there, at most.
+/// With the failure domain `store`: the range for the number of servers, and the maximum stride.
 const SHARED: (u64, u64) = (1, 2);
 const SHARED_STRIDE_MAX: u64 = 5;
 
 const LARGE: (u64, u64) = (6, 24);
 
-/// Pauses of a load that comes in bursts, within and between them, and of a steady one.
+/// The pauses of the workload: within a burst, between bursts, and for a steady load.
 const THINK_NS: (u64, u64) = (50_000, 12_000_000);
 const PAUSE_NS: (u64, u64) = (100_000_000, 9_000_000_000);
 const STEADY_NS: (u64, u64) = (5_000_000, 200_000_000);
 
-/// How much of the volume a load uses.
+/// How much of the volume a workload uses.
 #[derive(Clone, Copy, Debug)]
 struct Reach {
     spots: usize,
@@ -53,7 +54,7 @@ const fn reach(spots: usize, spread_blocks: u64, sizes: usize) -> Reach {
     }
 }
 
-/// Many places; a few blocks that are written again and again; many chunks of few regions.
+/// The access patterns: many hot spots; a few blocks that are rewritten constantly; many chunks of a few regions.
 const REACHES: [Reach; 6] = [
     reach(usize::MAX, 20, 5),
     reach(usize::MAX, 20, 5),
@@ -63,14 +64,14 @@ const REACHES: [Reach; 6] = [
     reach(2, 300, 3),
 ];
 
-/// How many of a hundred requests are of which kind.
+/// The percentage of each kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mix {
     pub(crate) read: u64,
     pub(crate) write: u64,
     pub(crate) write_fua: u64,
     pub(crate) zero: u64,
-    /// The rest.
+    /// The remaining percentage.
     pub(crate) flush: u64,
 }
 
@@ -86,8 +87,8 @@ impl Mix {
     }
 }
 
-/// A little of everything; hardly a read; none at all, so that nobody notices by reading; hardly a
-/// flush, so that much is in caches.
+/// The request mixes: some of everything; few reads; no reads, so that no read reveals a fault; few flushes, so that
+/// much data is in caches.
 const MIXES: [Mix; 5] = [
     Mix::new(32, 34, 8, 8),
     Mix::new(32, 34, 8, 8),
@@ -106,39 +107,38 @@ pub(crate) struct Plan {
     pub(crate) shard_bytes: u64,
     pub(crate) size_bytes: u64,
     pub(crate) options: VolumeOptions,
-    /// Requests a host keeps outstanding.
+    /// The number of requests that a host keeps outstanding.
     pub(crate) depth: usize,
-    /// Buffers of a host by size, if fewer than the other machines have.
+    /// The buffers of a host by size, if it has fewer than the other machines.
     pub(crate) host_buffers: Option<[u32; 3]>,
-    /// Commands that a host has in flight to a server at most.
+    /// The maximum number of commands that a host has in flight to a server.
     pub(crate) queue_depth: u16,
     pub(crate) mix: Mix,
-    /// A host that comes up reads all that was written first.
+    /// After an attach, a host first reads everything that was written.
     pub(crate) reads_first: bool,
-    /// Pause between two looks at the queue in a burst, and between bursts, in nanoseconds.
+    /// The pause between two refills of the queue in a burst, in nanoseconds. `pause_ns` is the pause between bursts.
     pub(crate) think_ns: (u64, u64),
     pub(crate) pause_ns: (u64, u64),
-    /// Where it likes to read and write: first blocks.
+    /// The first blocks of the hot spots.
     pub(crate) hot: Vec<u64>,
-    /// How far from there its requests begin at most, and how long they are at most: the indices of
-    /// a few sizes.
+    /// The maximum distance of a request from its hot spot. `sizes` is the number of request sizes in use.
     pub(crate) spread_blocks: u64,
     pub(crate) sizes: usize,
     pub(crate) header_digest: bool,
     pub(crate) data_digest: bool,
     pub(crate) kato_ms: u32,
     pub(crate) deadline_ms: u32,
-    /// Metad loses power with all others.
+    /// metad loses power together with all other machines.
     pub(crate) one_room: bool,
     pub(crate) fault_every_ms: u64,
-    /// Mean pause between two deeds of a user who makes and deletes snapshots; `None`: none.
+    /// The mean pause between two actions of the user who manages snapshots, or `None` if there are no snapshots.
     pub(crate) snapshot_every_ms: Option<u64>,
-    /// In the end it must become whole while nobody has it, before somebody gets it again.
+    /// At the end, the volume must recover while it is detached, before a host attaches it again.
     pub(crate) heals_alone: bool,
 }
 
 impl Plan {
-    /// Seconds that the limit of resilvers makes of filling all stores but one, one after the other.
+    /// Returns how many seconds the resilver rate limit needs to fill all stores but one, one after another.
     pub(crate) fn copies_s(&self) -> u64 {
         let stride = u64::from(self.stride);
         let of_one_store = self.size_bytes * u64::from(self.replicas) / stride;
@@ -221,7 +221,7 @@ impl Plan {
         }
     }
 
-    /// One cluster in ten is large, and keeps more replicas.
+    /// Makes one cluster in ten large, with more replicas.
     fn enlarge(&mut self, prng: &mut Prng) {
         if !prng.chance(1, 10) {
             return;
@@ -233,7 +233,7 @@ impl Plan {
         self.layout = Layout::Ring;
     }
 
-    /// Fewer servers than the volume has stores.
+    /// Reduces the servers to fewer than the volume's stride.
     pub(crate) fn share_servers(&mut self, prng: &mut Prng) {
         let servers = prng.within(SHARED.0, SHARED.1);
         let fewest = (servers + 1).max(self.replicas.into());
@@ -243,18 +243,18 @@ impl Plan {
         self.layout = Layout::Ring;
     }
 
-    /// Half of the hosts have queues as ordinary ones have, and half of those fewer buffers than requests.
+    /// Gives half of the plans realistic queue depths, and half of those fewer buffers than requests.
     fn deepen(&mut self, prng: &mut Prng) {
         if prng.chance(1, 2) {
             self.depth = [32, 64, 128][index(prng, 3)];
-            // A steady load as deep as that would be all that the run does.
+            // A steady load at this depth would dominate the run.
             (self.think_ns, self.pause_ns) = (THINK_NS, PAUSE_NS);
             let few = prng.chance(1, 2) && self.servers < FEW_SERVERS;
             self.host_buffers = few.then_some(FEW_BUFFERS);
         }
     }
 
-    /// A quarter of the hosts can have few commands in flight to a server.
+    /// Limits the commands in flight to a server to a few, in a quarter of the plans.
     fn narrow(&mut self, prng: &mut Prng) {
         if prng.chance(1, 4) {
             self.queue_depth = SHORT_QUEUES[index(prng, SHORT_QUEUES.len())];
@@ -266,12 +266,12 @@ impl Plan {
     }
 }
 
-/// Any index of so many.
+/// Returns a random index below `count`.
 pub(crate) fn index(prng: &mut Prng, count: usize) -> usize {
     usize::try_from(prng.below(count as u64)).expect("smaller than a usize")
 }
 
-/// Places where extents, regions and shards meet, and some others.
+/// Returns hot spots at the boundaries of extents, regions and shards, and some random ones.
 fn hot_spots(prng: &mut Prng, size_bytes: u64, shard_bytes: u64) -> Vec<u64> {
     let (size, shard) = (size_bytes / 4096, shard_bytes / 4096);
     let (extent, region) = (u64::from(EXTENT_BLOCKS), u64::from(REGION_BLOCKS));

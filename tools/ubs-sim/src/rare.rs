@@ -1,10 +1,10 @@
-//! How often the rare paths were taken. A simulator that never gets there proves nothing.
+//! Coverage counters for rare paths. A simulator that never reaches a path proves nothing about it.
 
 use std::collections::BTreeMap;
 
 macro_rules! rare {
     ($($(#[doc = $doc:literal])* $variant:ident = $name:literal, $must:literal;)*) => {
-        /// A path that must be taken now and then.
+        /// A rare path whose occurrences are counted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Rare {
             $($(#[doc = $doc])* $variant,)*
@@ -19,7 +19,8 @@ macro_rules! rare {
                 }
             }
 
-            /// Whether many seeds that never take it are a failure. Some are too rare for that, and only counted.
+            /// Returns whether a run of many seeds fails if this path is never taken. Some paths are too rare for that,
+            /// and are only counted.
             pub(crate) const fn must_happen(self) -> bool {
                 match self {
                     $(Self::$variant => $must,)*
@@ -35,20 +36,20 @@ rare! {
     /// The leader replaced an offline store, or moved a clone after its parent.
     MovedByLeader = "moved by the leader without a drain", true;
     LeaderChanged = "change of leader", true;
-    /// A restarted daemon had to wait, because the leader still took its previous process for alive.
+    /// A restarted daemon had to wait, because the leader still considered its previous process alive.
     RegistrationDeferred = "registration deferred by the leader", true;
-    /// No other store served the newer data yet.
+    /// The leader deferred the report of a reverted store, because no other store served the newer data yet.
     SetBackDeferred = "report of a reverted store deferred by the leader", false;
     BatchDeleted = "log entries of a batch of volumes counted", true;
     ExpiryDelayed = "expiry delayed by a clone in the trash", true;
     TrashExpired = "volume expired in the trash", true;
-    /// No store could take all that it had.
+    /// No single store could take over all the shards of a slice.
     Split = "moved off a store in pieces", true;
-    /// The volume was to have another number of replicas.
+    /// The operator requested a different number of replicas.
     Copies = "other number of replicas wanted", true;
-    /// Its replicas were to lie on more stores each.
+    /// The operator requested a larger stride.
     Spread = "more stores wanted", true;
-    /// A storaged was told that an in-sync store is lost.
+    /// A storaged was told to continue without a lost in-sync store.
     GivenUp = "brought up to date without a lost store", true;
     /// A client asked for a smaller in-sync set.
     Degraded = "degraded", true;
@@ -58,7 +59,7 @@ rare! {
     Resilvered = "resilvered", true;
     PartialWrite = "a write of part of a block", true;
     ResilverDropped = "resilver dropped", true;
-    /// A dropped resilver began again in the same attachment.
+    /// An aborted resilver restarted in the same attachment.
     ResilverAgain = "resilver dropped and begun again", true;
     /// Another member was removed while a resilver ran.
     SecondFailure = "a second replica failed during a resilver", true;
@@ -69,211 +70,211 @@ rare! {
     Stable = "marks cleaned", true;
     /// A client was told that it is superseded.
     Fenced = "a client learnt that it is fenced", true;
-    /// A superseded client went on after a stop.
+    /// A superseded client resumed after a suspension.
     ZombieWokeUp = "a superseded client went on", true;
-    /// What it wrote then ended with an error.
+    /// A write of that client failed.
     ZombieRefused = "a superseded client's write was refused", true;
     /// A device failed because every in-sync copy of a shard had lost acknowledged writes.
     DataLost = "device failed: unflushed data lost everywhere", true;
-    /// A host request ended with an error of the medium.
+    /// A host request failed with a media error.
     MediumFault = "host request failed: medium", true;
-    /// A host had as many requests outstanding as hosts under load have.
+    /// A host had as many outstanding requests as a host under real load.
     DeepQueue = "32 requests outstanding", true;
-    /// It had more than it may have in flight to a server.
+    /// A host had more requests than it may have in flight to a server.
     ShortQueue = "more requests outstanding than a server's queue takes", true;
-    /// One of its requests had to wait, as others had all buffers.
+    /// A request had to wait because all buffers were in use.
     NoBuffer = "request without a buffer", true;
     ReadFailover = "read of another replica after a failure", true;
-    /// A volume was not attached and tried again.
+    /// An attach failed and was retried.
     AttachFailed = "attach failed and tried again", true;
     /// A host served more than one volume.
     SeveralVolumes = "host with several volumes", true;
-    /// It served as many as a host of virtual machines.
+    /// A host served as many volumes as a hypervisor would.
     ManyVolumes = "host with ten volumes", true;
-    /// A volume was to grow while a replica that was there was out of sync.
+    /// A volume was grown while one of its online replicas was out of sync.
     GrownInResilver = "volume grown during a resilver", true;
     DeletedInResilver = "volume deleted during a resilver", true;
-    /// Somebody waited for a block of a volume that was being restored.
+    /// A request waited for a block of an instant restore.
     Awaited = "a block of a restored volume awaited", true;
-    /// metad committed a snapshot of several volumes.
+    /// metad committed a group snapshot.
     GroupMade = "snapshot of several volumes made", true;
     GroupComplete = "snapshot of several volumes complete", true;
-    /// At least two of these volumes were attached when it was made.
+    /// At least two of the group's volumes were attached when it was taken.
     GroupInUse = "snapshot of several attached volumes complete", true;
-    /// It was given up, as somebody did not hold his writes until all others did.
+    /// A group snapshot was aborted, because a holder did not hold its writes until all others did.
     GroupAbandoned = "snapshot of several volumes given up", true;
-    /// A clone was made of one of these volumes, for hosts to use.
+    /// A part of a group snapshot was cloned for hosts to use.
     NeighbourCloned = "clone of a snapshot of several volumes made", true;
     CloneGrown = "clone grown", false;
     /// A volume of 256 GiB or more was used, on small stores.
     VastVolume = "request to a volume of 256 GiB or more", true;
-    /// Of a volume that is far larger than its stores.
+    /// A discard crossed a shard boundary of a volume that is far larger than its stores.
     DiscardOverBorder = "discard over the border of large shards", true;
-    /// A volume had more replicas than small clusters keep.
+    /// A volume had more replicas than small clusters use.
     LargeCluster = "volume with 4 or 5 replicas on 6 servers or more", true;
     /// A server had more than one disk.
     SeveralStores = "servers with several stores", true;
     /// Several replicas of a shard were on one server.
     ReplicasTogether = "replicas on one server", true;
     Detached = "detached in order", true;
-    /// A volume was attached within 100 ms after it was detached in order.
+    /// A volume was attached within 100 ms after a clean detach.
     AttachedAgainSoon = "attached again within 100 ms", true;
-    /// The same, while its host had others.
+    /// A neighbour was attached within 100 ms after a clean detach.
     BesideAgainSoon = "one of several volumes attached again within 100 ms", true;
-    /// A grant reached its host when the attachment had been ended by force.
+    /// A grant reached its host after the attachment had been ended by force.
     GrantLate = "grant of an attachment that is over", false;
-    /// A host had lost the volume by force and was to have it again before it heard of that.
+    /// A volume was force-detached and requested on the same host again before that host was notified.
     EndedAndWanted = "attachment ended by force and wanted again at once", false;
-    /// Operations of an attachment that metad had ended waited for what only metad could do.
+    /// Requests of an attachment that metad had ended waited for a change that only metad could make.
     StuckWhenEnded = "clientd restarted, as its ended attachment could not end", false;
-    /// A clientd process was killed while it had the volume.
+    /// A clientd was killed while it served the volume.
     ClientKilled = "client killed", true;
     DeviceTakenOver = "device taken over from a killed client", true;
-    /// A request that the killed one had not answered was issued again.
+    /// A request that the killed clientd had not answered was reissued.
     Reissued = "request of a killed client issued again", true;
-    /// It could not, because unflushed data was lost meanwhile, or the volume was elsewhere.
+    /// A takeover failed, because unflushed data was lost in the meantime or the volume was attached elsewhere.
     DeviceLost = "device of a killed client lost", true;
     StoreKilled = "store killed", true;
     PowerLost = "store lost power", true;
     /// All storage servers lost power at once.
     PowerLostEverywhere = "all stores lost power", true;
-    /// All machines started at once, metad's last.
+    /// All machines started at once, and metad last.
     PoweredOnTogether = "everything powered on at once, metad last", true;
     StoreStopped = "store stopped in order", true;
     /// Stores of a server were served by its second reactor.
     SecondReactor = "served by a second reactor", true;
-    /// A storaged came back under another address.
+    /// A storaged returned at another address.
     ServerReaddressed = "server back under another address", true;
-    /// A disk came back in another server.
+    /// A disk returned in another server.
     DiskMoved = "disk put into another server", true;
     SlicesMoved = "attached volume told of another address", true;
-    /// A store went out of service because it could not be trusted any more.
+    /// A store went out of service because it could no longer be trusted.
     StorePoisoned = "store poisoned", true;
-    /// A disk died, and other stores of its server served on.
+    /// A disk failed while other stores of its server kept serving.
     DiskDied = "one disk of several died", true;
-    /// A blank one took its place meanwhile.
+    /// A failed disk was replaced by a blank one while its server was running.
     DiskReplaced = "one disk of several replaced while its server ran", true;
-    /// It came back in another server.
+    /// A failed disk returned in another server.
     OneDiskMoved = "one disk of several put into another server", true;
-    /// A disk did not answer for so long that its store was given nothing more.
+    /// A disk was unresponsive for so long that its store was given no more requests.
     DiskSilent = "disk silent", false;
-    /// A store did not open and was tried again.
+    /// A store failed to open and was retried.
     StoreNotOpened = "store not opened", false;
     StoreWiped = "store wiped", true;
-    /// A store came back with an older image of its disk.
+    /// A store returned with its disk reverted to an older image.
     StoreSetBack = "store set back", true;
-    /// A store took in what its disk had become larger by.
+    /// A store grew into its enlarged disk.
     StoreGrown = "store grown", true;
-    /// It did, and was killed before anybody heard of it.
+    /// A store grew, and was killed before it could report that.
     GrownUnheard = "store grown, its word lost", false;
     SnapshotMade = "snapshot made", true;
-    /// One was complete on every in-sync store.
+    /// A snapshot was complete on every in-sync store.
     SnapshotComplete = "snapshot complete", true;
-    /// It was completed by another attachment than the one in which it was made.
+    /// A snapshot was completed by a later attachment than the one in which it was begun.
     SnapshotResumed = "snapshot completed after its client had gone", true;
-    /// A store that was out was given a snapshot that it had missed.
+    /// An out-of-sync store received a snapshot that it had missed.
     SnapshotCaughtUp = "snapshot given to a store that was out", true;
-    /// A store that was being given snapshots was lost, or who gave them.
+    /// The copying of missed snapshots was interrupted by the loss of the store or the client.
     CatchUpInterrupted = "a store was lost while it was given snapshots", true;
-    /// A snapshot was deleted while a store that had it was down or out.
+    /// A snapshot was deleted while one of its stores was offline or out of sync.
     SnapshotDeletedWithoutAll = "snapshot deleted while a store was away", true;
-    /// Extents of a deleted snapshot went over to the next generation.
+    /// Extents of a deleted snapshot were merged into the next generation.
     Merged = "extents of deleted snapshots merged", true;
-    /// A storaged was given a volume that nobody had.
+    /// A storaged was granted a detached volume for an offline resilver.
     Maintained = "maintenance began", true;
     MaintenanceReconciled = "maintenance reconciled", true;
-    /// It brought a replica up to date.
+    /// An offline resilver completed a replica.
     MaintenanceResilvered = "maintenance resilvered", true;
-    /// It removed a member that said itself that its slice was incomplete.
+    /// An offline resilver removed a member that reported its slice as incomplete.
     MaintenanceRemovedBlank = "maintenance removed a blank member", true;
     /// A storaged proposed a smaller in-sync set while a snapshot was pending and a member was offline.
     MaintenanceDegraded = "maintenance degraded for a snapshot", false;
     MaintenanceSnapshot = "maintenance completed a snapshot", true;
     MaintenanceLetGo = "maintenance let go", true;
-    /// It found on the stores what a restored metad did not know.
+    /// A storaged verified a volume against its stores after a restore of metad.
     MaintenanceVerified = "maintenance verified a membership", true;
-    /// It learnt from the stores, or from metad, that another one has the volume.
+    /// A storaged learned from the stores or from metad that the volume has another holder.
     MaintenanceFenced = "maintenance fenced", true;
-    /// A host was granted the volume while a storaged was at work.
+    /// A host was granted the volume during an offline resilver.
     MaintenanceTakenOver = "host granted a volume under maintenance", true;
-    /// Control had no room for what the reactor told of it.
+    /// An offline resilver event was dropped on its way to the control thread.
     MaintenanceNewsLost = "news of maintenance lost on the way to control", true;
     MaintenanceFailed = "maintenance ended for lack of a member", true;
-    /// Its server was gone, and another one was to go on.
+    /// An offline resilver was reassigned because its server was offline.
     MaintenanceMoved = "maintenance given to another server", true;
-    /// A superseded client's write after a storaged had opened the stores was refused.
+    /// A superseded client's write was refused after a storaged had opened the stores.
     ZombieRefusedByUpkeep = "a write of a client superseded by maintenance was refused", true;
-    /// metad came back as it had been some time before.
+    /// metad was restored to an earlier state.
     Restored = "metad restored from a backup", true;
-    /// The stores knew of the membership that was in it.
+    /// The stores confirmed the membership in the backup.
     FoundAsInBackup = "restored membership confirmed by the stores", true;
-    /// They knew of a newer one.
+    /// The stores knew a newer membership.
     FoundNewer = "newer membership than restored found on the stores", true;
     GrowthLost = "a restore lost the growth of a volume", true;
     MoveLost = "a restore lost the removal of a replica", true;
     UntrashLost = "a restore put a volume that is in use back into the trash", true;
     DeletionLost = "a restore brought back a deleted volume", true;
     CloneRestored = "a restore with clones", true;
-    /// A source was lost while copies of it waited in the target's disk.
+    /// The source of a reconciliation was lost while copies from it were queued in the target's disk.
     ChoiceAbandoned = "source lost while its copies waited in a disk", true;
-    /// All older members were lost when it had joined, and metad then came back as it had been before.
+    /// All older members were lost just after a store had joined, and metad was then restored to before the join.
     LeftAlone = "left alone just after joining", true;
-    /// A store alone had got to a write when all were lost, and joined the others later.
+    /// Only one store had applied a write when all were lost, and it rejoined the others later.
     Stranded = "back with a write that no other store has", true;
-    /// Zeroes came while a blank store was about to join, and its sources did not get to them.
+    /// A zeroing reached a blank store that was about to join, but not its sources.
     ZeroedWhileJoining = "zeroed on a blank store only, which then joined", true;
-    /// What had failed to be written was written again in the end.
+    /// A block whose write had failed was rewritten during the final checks.
     WrittenAgain = "a block whose write had failed written again in the end", false;
-    /// A store lost its medium while nobody had the volume.
+    /// A store lost its disk while the volume was detached.
     ReplacedWithNobody = "store wiped while nobody had the volume", true;
-    /// The volume shows what one of its snapshots shows.
+    /// A rollback completed.
     RolledBack = "rolled back to a snapshot", true;
-    /// Another rollback took the place of one that had begun to write.
+    /// A rollback that had begun to write was replaced by another.
     RollbackReplaced = "rollback replaced by another", false;
-    /// metad was restored while one was under way.
+    /// metad was restored during a rollback.
     RollbackAbandoned = "rollback abandoned by a restore", false;
     Cloned = "clone of a snapshot made", true;
-    /// It was a snapshot of a clone.
+    /// A snapshot of a clone was cloned.
     CloneOfClone = "clone of a clone made", true;
     CloneDeepest = "clone with eight volumes under it made", true;
     CloneSnapshot = "snapshot of a clone complete", true;
     CloneWritten = "clone written to", true;
-    /// Who did was gone without a detach.
+    /// A clone's client died without detaching.
     CloneWriterDied = "clone left by a client that died", true;
-    /// A store that had not been there got a clone's slice brought up to date.
+    /// A clone's slice was resilvered on a store that had been offline.
     CloneResilvered = "clone brought up to date on a store that was away", true;
-    /// A snapshot went while a clone showed it.
+    /// A snapshot was deleted while it had a clone.
     KeptForClone = "snapshot with clones deleted", true;
     KeptForCopy = "deleted snapshot kept for a store that is out", true;
-    /// A restored metad learnt from the stores of a snapshot that it knew nothing of.
+    /// A restored metad learned of an unknown snapshot from the stores.
     SnapshotFound = "snapshot found on the stores after a restore", true;
-    /// It had been deleted, as a store knew that had not answered.
+    /// A recovered snapshot turned out to be deleted, according to a store that had not answered at first.
     SnapshotGoneAgain = "snapshot found that had been deleted", false;
-    /// A store was brought up to date although writes had lost a block on all others.
+    /// A store was resilvered although failed writes had made a block unreadable on all others.
     LostCopied = "a lost block copied as lost", true;
     ClockJumped = "a clock jumped ahead", true;
     Spoiled = "a block spoiled on its disk", true;
     SpoiledBit = "a block spoiled by a bit", true;
-    /// A write went astray: the place that it was for keeps what it had.
+    /// A write was misdirected, so its intended block kept the old contents.
     SpoiledByOld = "a block spoiled by its older content", true;
-    /// The place where it landed.
+    /// A misdirected write overwrote another block.
     SpoiledByAnother = "a block spoiled by another one's content", true;
     SpoiledSnapshot = "a block of a snapshot spoiled", true;
-    /// Its storaged wrote it again, from another server's replica.
+    /// A storaged rewrote a corrupt block from another server's replica.
     Healed = "spoiled block healed from another replica", true;
-    /// A host wrote to it while another replica was read for it.
+    /// A host overwrote a corrupt block while another replica was being read to heal it.
     HealRaced = "spoiled block written over while it was to be healed", true;
-    /// Another replica had something else than what was written.
+    /// Another replica's data did not match the checksum of a corrupt block.
     HealRefused = "another replica's content refused for healing", false;
     ServerLost = "server lost for good", true;
-    /// Each of its outages was shorter than `--replace-after`.
+    /// A lost server restarted briefly. Each of its outages was shorter than `--replace-after`.
     LostServerFlapped = "lost server reported for a moment", true;
     HostLost = "host lost for good", true;
     LeaderChangedAfterLoss = "leader changed after a permanent loss", true;
     /// A one-replica volume lost its data, and was reported as unavailable while all others were repaired.
     OnlyReplicaLost = "only replica of a volume lost for good", true;
     DetachedFromLostHost = "volume detached from a lost host and repaired", true;
-    /// The server had not created its slice yet.
+    /// A server was lost before it had created its slice of a new volume.
     LostDuringCreation = "server lost for good while a volume was created", true;
     LostDuringGrowth = "server lost for good while a volume was grown", true;
     CutDuringCreation = "power cut while a volume was created", true;
@@ -288,7 +289,7 @@ rare! {
     AskedAgain = "metad asked again", true;
 }
 
-/// The counts of a run, or of many.
+/// The counters of one run, or the sum of many.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts(BTreeMap<Rare, u64>);
 
@@ -309,7 +310,7 @@ impl Counts {
         other.0.iter().for_each(|(what, n)| self.add(*what, *n));
     }
 
-    /// Paths that were never taken and must be.
+    /// Returns the required paths that were never taken.
     pub(crate) fn missing(&self) -> Vec<&'static str> {
         let never = Rare::ALL
             .iter()

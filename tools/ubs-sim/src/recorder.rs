@@ -1,7 +1,7 @@
-//! What a run did to one block, event by event, for the models in `tla/`.
+//! Records the history of one block, event by event, for trace validation against the TLA+ models in `tla/`.
 //!
-//! Stores and membership are those of the block's shard. A run is followed from the first attach to
-//! the first thing that the model does not have, or to as many events as were asked for.
+//! Only the stores and the membership of the block's shard are recorded. A trace starts at the first attach. It ends at
+//! the first event that the model lacks, or at the requested number of events.
 
 mod resilver;
 mod shard;
@@ -18,19 +18,19 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use volume::{CommandFacts, StoreState, TraceEvent, VolumeEvent};
 
-/// Why a run ends where a store cannot be looked into.
+/// The reason for ending a trace when a store's contents cannot be read.
 const HIDDEN: &str = "what a store holds cannot be seen";
 
-/// Which model is to follow a run.
+/// The model against which a run is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Model {
-    /// `ResilverRecovery`: what the clients see, one after the other
+    /// Record for `ResilverRecovery` what successive clients see
     Resilver,
-    /// `ReplicatedShard`: what the stores do, also for clients that were superseded
+    /// Record for `ReplicatedShard` what the stores do, including for superseded clients
     Shard,
 }
 
-/// What a client has done, of which the models speak, with the stores of the block's shard.
+/// A client event that the models represent, restricted to the stores of the block's shard.
 #[derive(Debug)]
 enum Seen {
     Opened(StoreId),
@@ -48,23 +48,23 @@ enum Seen {
     Heard(CommandFacts),
 }
 
-/// Writes a run down, for one of the models.
+/// Records a run for one of the models.
 #[derive(Debug)]
 pub(crate) enum Recorder {
     Resilver(ResilverRecorder),
     Shard(ShardRecorder),
 }
 
-/// What is written down, and what both recorders need for it.
+/// The trace so far, and the state that both recorders share.
 #[derive(Debug)]
 struct Story {
     block: u64,
     events_max: usize,
-    /// Records without their last bracket.
+    /// The TLA+ records of the trace, without their closing bracket.
     lines: Vec<String>,
-    /// Of the block's shard.
+    /// The stores of the block's shard.
     stores: Vec<StoreId>,
-    /// Writes in the order in which they were first sent.
+    /// The writes, in the order in which they were first sent.
     sent: Vec<u64>,
     ended: Option<&'static str>,
 }
@@ -103,7 +103,7 @@ impl Story {
         format!("m |-> {{{}}}", names.join(", "))
     }
 
-    /// The number of a write; zero was never written.
+    /// Returns the number of a write in the trace. Zero stands for an unwritten block.
     fn number(&self, value: u64) -> usize {
         let at = self.sent.iter().position(|v| *v == value);
         at.map_or(0, |n| n + 1)
@@ -144,7 +144,7 @@ impl Recorder {
         }
     }
 
-    /// It wants to know what stores do.
+    /// Returns whether the stores must report the commands that they execute.
     pub(crate) const fn needs_stores(&self) -> bool {
         matches!(self, Self::Shard(_))
     }
@@ -153,7 +153,7 @@ impl Recorder {
         self.story().ended.is_some()
     }
 
-    /// The run, and why it ends.
+    /// Returns the trace and the reason why it ends.
     pub(crate) fn into_lines(mut self) -> (Vec<String>, &'static str) {
         if let Self::Shard(shard) = &mut self {
             shard.complete();
@@ -165,30 +165,30 @@ impl Recorder {
     }
 }
 
-/// What the program tells.
+/// The hooks through which the simulation reports events to the recorder.
 impl Sim {
     fn story(&mut self) -> Option<&mut Story> {
         let story = self.recorder.as_deref_mut().map(Recorder::story_mut);
         story.filter(|s| s.ended.is_none())
     }
 
-    /// A host has the volume from now on.
+    /// Records that a host was granted the volume.
     pub(crate) fn record_grant(&mut self, host: usize, isr: &BTreeSet<StoreId>) {
         self.resilver_grant(host, isr);
         self.shard_grant(host, isr);
     }
 
-    /// What metad is restored from is no state of the models.
+    /// Ends the trace, because a restore of metad is not a step of the models.
     pub(crate) fn record_restore(&mut self) {
         self.end_story("metad was restored from a backup");
     }
 
-    /// A client of the models trusts nothing that was not flushed.
+    /// Ends the trace, because the models' clients trust no unflushed data, as a takeover does.
     pub(crate) fn record_take_over(&mut self) {
         self.end_story("a clientd takes over the device of another");
     }
 
-    /// The models have one kind of client.
+    /// Ends the trace, because the models have no offline resilver.
     pub(crate) fn record_upkeep(&mut self) {
         self.end_story("a storaged brings the volume up to date");
     }
@@ -204,7 +204,7 @@ impl Sim {
         self.shard_gone(host);
     }
 
-    /// A store begins a new life after one that did not end in order; what it has kept.
+    /// Records the value that a store has kept, when it reopens after an unclean stop.
     pub(crate) fn record_crash(&mut self, bay: Bay) {
         let store = self.disk(bay).store;
         let value = self.value_on(store);
@@ -229,7 +229,7 @@ impl Sim {
         }
     }
 
-    /// A volume's event, before anybody else has seen it.
+    /// Records a volume's event. Must be called before any other handler sees the event.
     pub(crate) fn record_event(&mut self, host: usize, event: &VolumeEvent) {
         if self.story().is_none() {
             return;
@@ -267,7 +267,7 @@ impl Sim {
         }
     }
 
-    /// `None`: about other shards, or told by other events.
+    /// Converts a trace event. Returns `None` if it concerns other shards or is covered by other events.
     fn seen_of(&self, what: TraceEvent) -> Option<Seen> {
         let ours = &self.recorder.as_ref()?.story().stores;
         let all = &self.recorded().map.stores;
@@ -315,20 +315,20 @@ impl Sim {
         map.stores_of(map.shape.shard_of(Lba(block))).collect()
     }
 
-    /// The number of the write that a store holds of the block, if it can be looked into.
+    /// Returns the number of the write that a store holds for the block, if the store can be read.
     fn value_on(&mut self, store: Option<StoreId>) -> Option<usize> {
         let (story, store) = (self.recorder.as_ref()?.story(), store?);
         let volume = self.recorded();
         let (.., nsid) = volume.parts().find(|(_, other, _)| *other == store)?;
         let block = story.block;
         if self.with_store(store, |it| it.slice(nsid).is_none()) == Some(true) {
-            return Some(story.number(0)); // not made anew yet
+            return Some(story.number(0)); // the slice is not recreated yet
         }
-        let value = self.peek(store, nsid, block, Generation(0)).ok()?; // it may be down
+        let value = self.peek(store, nsid, block, Generation(0)).ok()?; // the store may be offline
         Some(story.number(value))
     }
 
-    /// A session of a host with a store of the shard began: whether it counts as suspect.
+    /// Returns, as a TLA+ boolean, whether a host considers a store suspect after opening a session with it.
     fn suspects(&self, host: usize, store: StoreId) -> &'static str {
         let status = self.hosts[host].app.as_ref();
         let status = status.and_then(|app| app.borrow().volumes().status(crate::metad::VOLUME));

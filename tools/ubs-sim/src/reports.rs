@@ -46,7 +46,7 @@ impl Sim {
         }
     }
 
-    /// Something has happened that may change the daemon's report.
+    /// Schedules a report, because something has happened that may change its contents.
     pub(crate) fn report_soon(&mut self, party: Party) {
         self.report_within(party, COALESCE_NS);
     }
@@ -60,7 +60,7 @@ impl Sim {
         }
     }
 
-    /// Every daemon connects to a new leader, and sends a heartbeat.
+    /// Makes every daemon connect to the new leader and send a heartbeat.
     pub(crate) fn reconnect_daemons(&mut self) {
         let servers = (0..self.servers.len()).map(Party::Server);
         for party in servers.chain((0..self.hosts.len()).map(Party::Host)) {
@@ -70,7 +70,7 @@ impl Sim {
         }
     }
 
-    /// A process has ended. The leader usually sees its connection close, but not if the machine stays silent.
+    /// Handles the end of a process. The leader usually sees its connection close, but not if the machine stays silent.
     pub(crate) fn end_reports(&mut self, party: Party) {
         if self.reaches_metad(party) && self.leader.prng.chance(7, 8) {
             let connection = self.connection_of(party);

@@ -1,6 +1,6 @@
-//! metad comes back from a backup: its replicated state is that of an earlier moment, and begins a new
-//! lineage. The stores know better, and must be asked before anything is served: also which snapshots were made
-//! and deleted since.
+//! Simulates a restore of metad from a backup: its replicated state returns to an earlier moment and begins a new
+//! lineage. The stores have newer information, including which snapshots were created and deleted since, and must be
+//! consulted before a volume is served.
 //!
 //! metad is restored only when the manual says that it recovers without the operator declaring a store lost: the backup
 //! knows every slice, and the stores can tell the newest membership of every volume.
@@ -16,14 +16,14 @@ use shardmap::units::{Nsid, StoreId, VolumeId};
 use std::collections::BTreeMap;
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Pause before a backup is made, and its age when metad is restored from it, at least and at most.
+/// The range of the pause before a backup is made. `AGE_NS` is the range of its age when metad is restored from it.
 const PAUSE_NS: (u64, u64) = (10 * SECOND_NS, 150 * SECOND_NS);
 const AGE_NS: (u64, u64) = (SECOND_NS / 10, 60 * SECOND_NS);
 /// The age of a backup that replaces one that lacked a slice.
 const SHORT_AGE_NS: (u64, u64) = (SECOND_NS / 10, 8 * SECOND_NS);
-/// Pause before it is looked again whether metad can be restored now.
+/// The delay before checking again whether metad can be restored.
 const AGAIN_NS: u64 = SECOND_NS / 2;
-/// For so long nobody wants the volume after that, at least and at most.
+/// The range of the time for which the volume stays detached after a restore.
 const IDLE_NS: (u64, u64) = (SECOND_NS / 2, 15 * SECOND_NS);
 
 #[derive(Debug)]
@@ -37,14 +37,14 @@ struct Backup {
 pub(crate) struct Backups {
     chance: Prng,
     kept: Option<Backup>,
-    /// The newest history that there was.
+    /// The newest lineage so far.
     lineage: u16,
     /// Each volume as it was just before the last restore.
     before: BTreeMap<VolumeId, Volume>,
 }
 
 impl Backups {
-    /// `None`: nobody restores metad. `needed`: a script does.
+    /// Returns `None` if metad is never restored in this run. `needed` says that a script requires a restore.
     pub(crate) fn draw(mut chance: Prng, needed: bool) -> Option<Self> {
         let restores = chance.chance(1, 3);
         (restores || needed).then_some(Self {
@@ -57,7 +57,7 @@ impl Backups {
 }
 
 impl Sim {
-    /// The next backup is due in a while.
+    /// Schedules the next backup.
     pub(crate) fn backup_later(&mut self) {
         if let Some(backups) = &mut self.backups {
             let pause = backups.chance.within(PAUSE_NS.0, PAUSE_NS.1);
@@ -114,14 +114,15 @@ impl Sim {
         self.backup_later();
     }
 
-    /// Whether there is a backup that does not know of this member.
+    /// Returns whether there is a backup in which this member is not in sync.
     pub(crate) fn backup_lacks(&self, member: StoreId) -> bool {
         let kept = self.backups.as_ref().and_then(|b| b.kept.as_ref());
         kept.is_some_and(|b| !b.state.volumes[&VOLUME].isr.contains(&member))
     }
 
-    /// Whether the newest membership of a volume can be found on its stores. If a slice that an older membership names
-    /// may be blank or missing, all in-sync slices must be intact, and stamped unless the backup has the same membership.
+    /// Returns whether the newest membership of a volume can be found on its stores. If a slice that an older
+    /// membership names may be blank or missing, all in-sync slices must be intact, and stamped unless the backup has
+    /// the same membership.
     fn stores_can_tell(&self, id: VolumeId, volume: &Volume, backup: &State) -> bool {
         if volume.phase == Phase::Deleting {
             return true;
@@ -148,8 +149,8 @@ impl Sim {
         volumes.all(|volume| volume.verified || volume.phase == Phase::Deleting)
     }
 
-    /// metad's state is put back and a new lineage begins, in which nobody has the volume. Sometimes the
-    /// operator has it detached for a while; or who had it, or is to have it again, takes it anew.
+    /// Restores metad's state and begins a new lineage, in which the volume has no holder. Sometimes the operator
+    /// leaves the volume detached for a while. Otherwise the host that the backup names attaches it again.
     fn restore(&mut self) {
         let backups = self.backups.as_mut().expect("metad has backups");
         let backup = backups.kept.take().expect("just seen");
@@ -184,7 +185,7 @@ impl Sim {
         }
     }
 
-    /// The newest membership was found on the stores.
+    /// Counts whether the membership found on the stores is the restored one or a newer one.
     pub(crate) fn note_found(&mut self, isr: &std::collections::BTreeSet<StoreId>) {
         let found = if *isr == self.recorded().isr {
             Rare::FoundAsInBackup

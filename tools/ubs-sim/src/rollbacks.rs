@@ -1,9 +1,9 @@
-//! A user who rolls the volume back to one of its snapshots (ADR 0015), in any weather: detaches it for
-//! that, or finds it detached; sometimes changes his mind half-way.
+//! Simulates a user who rolls the volume back to a snapshot (ADR 0015) while faults continue. The user detaches the
+//! volume first if necessary, and sometimes replaces a rollback halfway.
 //!
-//! To the oracle a rollback is one write of every block, of what the snapshot was seen to show. It begins
-//! when what the volume showed is kept, with every client before superseded by then; it is over, and
-//! durable, when metad says so, and then every in-sync store shows what the snapshot shows.
+//! The oracle treats a rollback as one write of every block, with the snapshot's observed contents. That write begins
+//! when the snapshot of the previous contents is complete, by which time all earlier clients are fenced. It is finished
+//! and durable when metad records it. Every in-sync store must then have the snapshot's contents.
 
 use crate::faults::Prey;
 use crate::metad::{VOLUME, Why, replicas_of};
@@ -16,21 +16,21 @@ use reactor::sim::Prng;
 use shardmap::units::{Epoch, Generation};
 use std::collections::BTreeMap;
 
-/// Makes the user's chance another one than the world's.
+/// A salt that gives rollbacks a random stream of their own.
 const ROLLBACK_SEED: u64 = 0x726f_6c6c_6261_636b;
-/// One seed in so many has such a user.
+/// One seed in this many has rollbacks.
 const ONE_IN: u64 = 2;
 const PAUSE_NS: (u64, u64) = (5_000_000_000, 90_000_000_000);
-/// For so long nobody wants a volume that was detached for it.
+/// How long the volume stays detached for a rollback.
 const IDLE_NS: (u64, u64) = (1_000_000_000, 40_000_000_000);
 const SOON_NS: u64 = 2_000_000_000;
 
 #[derive(Debug)]
 struct Current {
     rollback: Rollback,
-    /// What the snapshot was seen to show; zero elsewhere.
+    /// The observed contents of the target snapshot. All other blocks are zero.
     image: BTreeMap<u64, u64>,
-    /// When its writes began, and of which blocks, as the oracle has it.
+    /// When the rollback's writes began on the oracle's clock, and the blocks that they cover.
     issued: Option<(u64, Vec<u64>)>,
 }
 
@@ -38,12 +38,12 @@ struct Current {
 pub(crate) struct Rollbacks {
     chance: Prng,
     current: Option<Current>,
-    /// A restored metad knows nothing of it, and the storaged that was at it has not heard of that yet.
+    /// A rollback that a restored metad has forgotten, and that its storaged may still be performing.
     forgotten: Option<Current>,
 }
 
 impl Rollbacks {
-    /// In some seeds, somebody.
+    /// Enables rollbacks in some seeds.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut chance = Prng::new(seed ^ ROLLBACK_SEED);
         chance.chance(1, ONE_IN).then_some(Self {
@@ -63,7 +63,7 @@ impl Sim {
     }
 
     pub(crate) fn on_roll_back(&mut self) {
-        // What follows runs in the models knows nothing of it.
+        // The models have no rollbacks, so recorded runs skip them.
         if self.calm || self.recorder.is_some() {
             return;
         }
@@ -96,7 +96,7 @@ impl Sim {
         self.schedule(SOON_NS, Task::RollBack);
     }
 
-    /// To any snapshot; one that is too many goes first.
+    /// Rolls back to a random snapshot. If the volume has too many snapshots, deletes one first.
     fn roll_back_to_any(&mut self) {
         let mut complete = self.deletable_snapshots();
         let rollbacks = self.rollbacks.as_mut().expect("the user does it");
@@ -116,7 +116,7 @@ impl Sim {
         let Some(image) = self.image_of(to, "when it is rolled back to") else {
             return;
         };
-        // Its stores may be down, so that nobody can look; the user comes by again.
+        // The contents may be unreadable now, because stores are offline. A later step tries again.
         if self.log.touched().any(|block| !image.contains_key(&block)) {
             return;
         }
@@ -133,7 +133,7 @@ impl Sim {
         self.say(format_args!("the user rolls back to {to}, keeps {before}"));
         if let Some((at, blocks)) = self.take_rollback().and_then(|current| current.issued) {
             self.rare.note(Rare::RollbackReplaced);
-            self.members_may_differ(); // it may have reached some stores only
+            self.members_may_differ(); // the replaced rollback may have reached only some stores
             let now = self.oracle.stamp();
             for block in blocks {
                 self.oracle.write_failed(block, at, now);
@@ -147,7 +147,7 @@ impl Sim {
         });
     }
 
-    /// Stores were opened under a newer epoch: nobody goes on with what metad has forgotten.
+    /// Drops a rollback that metad has forgotten. It cannot continue once the stores were opened under a newer epoch.
     pub(crate) fn end_forgotten_rollback(&mut self) {
         if let Some(rollbacks) = &mut self.rollbacks {
             rollbacks.forgotten = None;
@@ -158,7 +158,7 @@ impl Sim {
         self.rollbacks.as_mut()?.current.take()
     }
 
-    /// Who has the volume says that a snapshot is complete.
+    /// Handles the holder's report of a complete snapshot. If a rollback was waiting for it, its writes may begin.
     pub(crate) fn rollback_may_write(&mut self, generation: Generation) {
         let Some(rollbacks) = &mut self.rollbacks else {
             return;
@@ -176,13 +176,13 @@ impl Sim {
         current.issued = Some((at, blocks));
     }
 
-    /// Whether the volume may be written although nobody has it.
+    /// Returns whether a rollback may be writing to the detached volume.
     pub(crate) fn is_rolling(&self) -> bool {
         let current = self.rollbacks.as_ref().and_then(|r| r.current.as_ref());
         current.is_some_and(|current| current.issued.is_some())
     }
 
-    /// A storaged says that it has rolled the volume back.
+    /// Forwards a storaged's report of a finished rollback to metad.
     pub(crate) fn tell_rolled_back(&mut self, server: usize, epoch: Epoch, rollback: Rollback) {
         self.say(format_args!(
             "server {server}: has rolled back {rollback:?}"
@@ -196,13 +196,13 @@ impl Sim {
         self.ask(Party::Server(server), Why::RolledBack, command);
     }
 
-    /// What became of it, at metad.
+    /// Handles a change in the state of a rollback in metad.
     pub(crate) fn on_rollback_change(&mut self, fate: RollbackFate) {
         match fate {
             RollbackFate::Begun => {}
             RollbackFate::Abandoned => {
                 self.rare.note(Rare::RollbackAbandoned);
-                // What was to be written may be there in part, or will be.
+                // The rollback's writes may be partly applied, now or later.
                 let forgotten = self.take_rollback();
                 if let Some(rollbacks) = &mut self.rollbacks {
                     rollbacks.forgotten = forgotten;
@@ -246,8 +246,8 @@ impl Sim {
         }
     }
 
-    /// In the end a rollback ends, with the room that other snapshots took; one to a snapshot with a block that
-    /// nobody can read is undone.
+    /// Checks that a running rollback finishes, after deleting the other snapshots to free space. A rollback to a
+    /// snapshot with an unreadable block is undone instead.
     pub(crate) fn prove_rollback_ends(&mut self, seconds: u64) {
         let rollback = self.recorded().rollback;
         if rollback.is_some() {

@@ -1,16 +1,18 @@
-//! Disks that spoil blocks and say nothing: a bit turns over, or a write has gone astray, so that one place
-//! keeps what it had before and another one gets what was not meant for it. Stores must find it, must not serve
-//! it, and must heal it from another replica.
+//! Simulates silent data corruption: bit flips and misdirected writes. A misdirected write leaves old data in its
+//! intended block and overwrites another one. Stores must detect the corruption, never serve it, and heal it from
+//! another replica.
 //!
-//! Other replicas may be out meanwhile, and have something older: whoever heals from them without comparing
-//! brings that back.
+//! Other replicas may be out of sync and hold older data, which healing would bring back if it did not verify the
+//! checksum.
 //!
-//! What is not promised does not happen (ADR 0009, 0011): there is always another replica of the block that
-//! is good and has it durably, and a store does not crash between a block's spoiling and its being found,
-//! because after a crash nobody knows the checksums of marked regions. So a disk whose server dies turns out
-//! not to have spoiled anything, and so do all when another one's medium is lost. Nor does a disk spoil
-//! blocks that also fails to read: it may be their checksums that it does not give. Nor does a write that
-//! fails leave anything torn if the server dies before its store has noted that (ADR 0013).
+//! Only cases that the design covers are injected (ADR 0009, 0011):
+//!
+//! * Another replica always has a good, durable copy of the block. All corruption is therefore undone when a disk is
+//!   lost.
+//! * A store does not crash between a corruption and its detection, because after a crash the checksums of marked
+//!   regions are unknown. A disk's corruption is therefore undone when its server dies.
+//! * A disk that has read errors gets no corruption, because the unreadable blocks might be the checksums.
+//! * A failed write leaves nothing torn if the server dies before its store has recorded the failure (ADR 0013).
 
 use crate::disks::Bay;
 use crate::metad::{VOLUME, replicas_of};
@@ -28,16 +30,16 @@ use store::core::format::tracts::table_offset;
 use store::hash::block_checksum;
 use ubs_verify::Content;
 
-/// Makes the chance of what rots another one than the world's.
+/// A salt that gives corruption a random stream of its own.
 const ROT_SEED: u64 = 0x726f_7420_0000_0000;
-/// Seeds in which disks rot, modulo 16: those of which nothing is recorded or known.
+/// The seeds, modulo 16, that have corruption. None of them were recorded or known seeds.
 const ROT_SEEDS: [u64; 3] = [7, 12, 15];
-/// Blocks that are spoiled at a time, at most; all on one disk.
+/// The maximum number of corrupt blocks at a time. They are all on one disk.
 const SPOILED_MAX: usize = 6;
-/// Virtual seconds after which nothing is spoiled any more: the longest pause of a storaged that could
-/// not heal a block, a pass of the scrub and what is left to hosts.
+/// The virtual seconds within which all corruption must be healed: storaged's longest backoff after a failed repair,
+/// plus a scrub pass and the time left to hosts.
 const HEALED_S: u64 = 400;
-/// Places of which it is remembered what they held, at most, and how many are looked at each time.
+/// The maximum number of disk blocks whose contents are remembered. `LOOKS` volume blocks are sampled in each step.
 const SEEN_MAX: usize = 512;
 const LOOKS: usize = 16;
 
@@ -50,7 +52,7 @@ struct Spoiled {
     rotten: Block,
 }
 
-/// Where a block is, that may be spoiled.
+/// One replica of a block, as a candidate for corruption.
 #[derive(Clone, Copy)]
 struct Spot {
     bay: Bay,
@@ -60,7 +62,7 @@ struct Spot {
     generation: Generation,
 }
 
-/// What a place was seen to hold.
+/// The current and the previous observed contents of a disk block.
 struct Seen {
     now: Block,
     before: Option<Block>,
@@ -70,7 +72,7 @@ pub(crate) struct Rotting {
     prng: Prng,
     every_ms: Option<u64>,
     spoiled: Vec<Spoiled>,
-    /// By disk and offset in bytes.
+    /// The observed contents, by disk and offset in bytes.
     seen: BTreeMap<(Bay, u64), Seen>,
 }
 
@@ -86,7 +88,8 @@ impl Rotting {
         }
     }
 
-    /// Notes what a place holds. Returns what it held before that, if it was an older write of the same block.
+    /// Records the contents of a disk block. Returns its previous contents if they were an older write of the same
+    /// volume block.
     fn look(&mut self, place: (Bay, u64), content: &Block) -> Option<Block> {
         if self.seen.len() >= SEEN_MAX {
             self.seen.clear();
@@ -113,7 +116,7 @@ impl Rotting {
 }
 
 impl Sim {
-    /// Decides when a disk may spoil something next.
+    /// Schedules the next possible corruption.
     pub(crate) fn rot_later(&mut self) {
         if let Some(mean_ms) = self.rotting.every_ms {
             let mean_ns = mean_ms * 1_000_000;
@@ -138,7 +141,7 @@ impl Sim {
         self.rot_later();
     }
 
-    /// Remembers what some places hold, so that what is written there later can turn out to have gone astray.
+    /// Samples the contents of some disk blocks, so that a later write to them can be turned into a misdirected one.
     fn look_around(&mut self) {
         let touched = self.oracle.touched();
         for _ in 0..LOOKS.min(touched.len()) {
@@ -151,7 +154,7 @@ impl Sim {
         }
     }
 
-    /// Where each replica of a block is.
+    /// Returns the location of each replica of a block.
     fn spots_of(&self, block: u64, generation: Generation) -> Vec<Spot> {
         let replicas = replicas_of(self.recorded(), block);
         let spot = |(store, nsid)| Spot {
@@ -164,8 +167,8 @@ impl Sim {
         replicas.map(spot).collect()
     }
 
-    /// A block of a replica that may be spoiled now: another one in sync has the same, durably. Others may be
-    /// out, and have something older.
+    /// Picks a replica of a block that may be corrupted now, because another in-sync replica has the same data durably.
+    /// Further replicas may be out of sync and have older data.
     fn draw_spot(&mut self) -> Option<Spot> {
         let volume = self.recorded().clone();
         let touched = self.oracle.touched();
@@ -191,7 +194,7 @@ impl Sim {
         let value = |s: &Spot| self.peek(s.store, s.nsid, block, generation).ok();
         let shown = value(&ours)?;
         let same = members.iter().all(|s| value(s) == Some(shown));
-        // A complete snapshot is durable everywhere; of the head, what is not marked or a flush has covered.
+        // A complete snapshot is durable everywhere. A block of the head is durable if it is unmarked or was flushed.
         let marked = |s: &Spot| self.with_store(s.store, |it| it.is_marked(s.nsid, Lba(block)));
         let durable = generation.0 > 0
             || members.iter().all(|s| marked(s) == Some(false))
@@ -199,7 +202,7 @@ impl Sim {
         (same && durable).then_some(ours)
     }
 
-    /// Whether a disk may spoil one more block, this one: one disk at a time does.
+    /// Returns whether this block may be corrupted too. Only one disk at a time has corruption.
     fn may_spoil(&self, spot: Spot, offset_bytes: u64) -> bool {
         let disk = self.medium(spot.bay);
         let mut spoiled = self.rotting.spoiled.iter();
@@ -238,7 +241,7 @@ impl Sim {
         true
     }
 
-    /// Whether a snapshot has this of the block: a rollback to it may put it there honestly.
+    /// Returns whether a snapshot has these contents for the block, so that a rollback could legitimately write them.
     fn may_be_rolled_back(&self, spot: Spot, content: &Block) -> bool {
         let snapshots: Vec<_> = self.recorded().generations().complete().collect();
         let replicas = snapshots.iter().flat_map(|g| self.spots_of(spot.block, *g));
@@ -252,7 +255,8 @@ impl Sim {
         places.any(|(bay, offset_bytes)| self.content(bay, offset_bytes) == *content)
     }
 
-    /// What that disk has of some other block, which was written again since it went astray.
+    /// Returns the contents of another block on the same disk, as if a write of it had been misdirected and then
+    /// repeated.
     fn another_block(&mut self, spot: Spot, whole: &Block) -> Option<Block> {
         let touched = self.oracle.touched();
         let another = Spot {
@@ -261,12 +265,12 @@ impl Sim {
             ..spot
         };
         let (_, content) = self.whole_block(another)?;
-        // Zeroes may come to lie there honestly, when the place is another block's.
+        // Zeroes could legitimately appear there, once the disk block is reused for another block.
         let zeroes = content.iter().all(|byte| *byte == 0);
         (!zeroes && content != *whole).then_some(content)
     }
 
-    /// What one place has lost has landed in another one of that disk, if there is one that may be spoiled.
+    /// Completes a misdirected write by putting its data into another block of the same disk, if one may be corrupted.
     fn go_astray(&mut self, bay: Bay, content: &Block) {
         for _ in 0..8 {
             if let Some(spot) = self.draw_spot().filter(|spot| spot.bay == bay)
@@ -318,7 +322,7 @@ impl Sim {
         });
     }
 
-    /// Place and content of a block whose store knows its checksum, if that is right.
+    /// Returns the offset and contents of a block, provided that its store knows its checksum and the contents match.
     fn whole_block(&self, spot: Spot) -> Option<(u64, Block)> {
         let Spot {
             bay,
@@ -351,7 +355,8 @@ impl Sim {
         self.content(spoiled.spot.bay, spoiled.offset_bytes) == spoiled.rotten
     }
 
-    /// Whether it comes back with a power cut: what was written over it is in the disk's cache.
+    /// Returns whether a power cut could bring the corruption back, because the data that replaced it is only in the
+    /// disk's cache.
     fn may_come_back(&self, spoiled: &Spoiled) -> bool {
         let mut durable = [0; 4096];
         let disk = self.medium(spoiled.spot.bay);
@@ -359,12 +364,13 @@ impl Sim {
         durable == *spoiled.rotten
     }
 
-    /// Whether a write over it, perhaps to heal it, has failed.
+    /// Returns whether a write over the corrupt block, perhaps its repair, has failed.
     fn is_torn(&self, spoiled: &Spoiled) -> bool {
         self.medium(spoiled.spot.bay).is_torn(spoiled.offset_bytes)
     }
 
-    /// Whether any generation shows it: none does once the slice is removed. Who knows, while the store is not open.
+    /// Returns whether any generation still refers to the corrupt block. None does once the slice is removed. While the
+    /// store is closed, the answer is assumed to be yes.
     fn is_shown(&self, spoiled: &Spoiled) -> bool {
         let Spot {
             store, nsid, block, ..
@@ -378,8 +384,8 @@ impl Sim {
         shown.is_none_or(|slice| slice == Some(true))
     }
 
-    /// What is healed or written over is forgotten. What nobody sees any more comes back whole, should a
-    /// crash bring it back.
+    /// Forgets the corrupt blocks that were healed or overwritten. Restores those that are no longer referenced, in
+    /// case a crash makes them visible again.
     fn forget_healed(&mut self) {
         for spoiled in std::mem::take(&mut self.rotting.spoiled) {
             if !self.is_spoiled(&spoiled) {
@@ -394,7 +400,7 @@ impl Sim {
         }
     }
 
-    /// Puts what was there before in the place of what a disk has spoiled: for looks behind a store's back.
+    /// Replaces injected corruption in `bytes` with the original data, for checks that read the disk directly.
     pub(crate) fn see_through(&self, bay: Bay, offset_bytes: u64, bytes: &mut [u8; 4096]) {
         let here = |s: &&Spoiled| s.spot.bay == bay && s.offset_bytes == offset_bytes;
         let spoiled = self.rotting.spoiled.iter().find(here);
@@ -403,11 +409,11 @@ impl Sim {
         }
     }
 
-    /// The server dies, perhaps without power: this disk of it has spoiled nothing.
+    /// Undoes the corruption on a disk, for example because its server dies. `power` says that the power is cut.
     pub(crate) fn unspoil(&mut self, bay: Bay, power: bool) {
         self.forget_healed();
         for spoiled in std::mem::take(&mut self.rotting.spoiled) {
-            // Without power, what the cache had is what was durable and what is kept of the rest.
+            // A power cut may drop an overwrite that is still in the cache, so the block is restored in any case.
             let here = spoiled.spot.bay == bay;
             if here && (power || self.is_spoiled(&spoiled)) {
                 self.imprint(bay, spoiled.offset_bytes, &spoiled.whole);
@@ -417,11 +423,11 @@ impl Sim {
         }
     }
 
-    /// The server dies: of writes that have failed, and that its store has not noted yet, nothing has
-    /// landed. Nobody was told that they failed, so they are in flight, and as such whole or not there.
+    /// Undoes the torn writes that a dying server's store has not recorded as failed yet. No client was told of their
+    /// failure, so they count as in flight, and such writes are atomic.
     pub(crate) fn untear(&mut self, bay: Bay) {
         let mut disk = self.medium_mut(bay);
-        // A superblock whose write failed has not landed either, and what it says is not noted.
+        // A failed superblock write is undone too, so the failures that it lists do not count as recorded.
         disk.untear(|offset_bytes| offset_bytes >= JOURNAL_OFFSET);
         let copies = SUPERBLOCK_OFFSETS.map(|offset| {
             let mut bytes = vec![0; SUPERBLOCK_BYTES];
@@ -433,7 +439,7 @@ impl Sim {
             let mut table = vec![0; BLOCK_BYTES as usize];
             disk.peek(table_offset(sb.growths), &mut table);
             if sb.complete(&table).is_err() {
-                return; // the store will not open, which says more
+                return; // the store will fail to open, which is the clearer finding
             }
         }
         disk.untear(|offset_bytes| {
@@ -446,7 +452,7 @@ impl Sim {
         });
     }
 
-    /// A store leaves, which may have the only other copy of what a disk has spoiled.
+    /// Undoes corruption whose only good copy may be on a store that is leaving.
     pub(crate) fn unspoil_last_copies(&mut self) {
         let volume = self.recorded().clone();
         let stays = |store: &StoreId| volume.isr.contains(store) && !volume.leaving.contains(store);
@@ -459,13 +465,13 @@ impl Sim {
         bays.into_iter().for_each(|bay| self.unspoil(bay, false));
     }
 
-    /// No disk has.
+    /// Undoes the corruption on all disks.
     pub(crate) fn unspoil_all(&mut self) {
         let bays = self.bays().into_iter();
         bays.for_each(|bay| self.unspoil(bay, false));
     }
 
-    /// A storaged wants to heal. Sometimes a host writes to the block in just that moment.
+    /// Handles a storaged's lookup of replicas for healing. Sometimes a host overwrites the block at just that moment.
     pub(crate) fn on_find_replicas(&mut self, server: usize) {
         let prng = &mut self.rotting.prng;
         let answer_ns = prng.within(200_000, 5_000_000);
@@ -499,7 +505,7 @@ impl Sim {
         }
     }
 
-    /// What metad says to a storaged that wants to heal.
+    /// Answers a storaged's lookup of replicas, as metad would.
     pub(crate) fn tell_replicas(&mut self, server: usize) {
         let silent = !self.metad.up || self.metad.cut.contains(&Party::Server(server));
         let volume = self.recorded();
@@ -526,7 +532,7 @@ impl Sim {
         self.order(server, Order::Replicas(VOLUME, answer));
     }
 
-    /// Everything that a disk has spoiled is found and healed, in the end.
+    /// Checks that all corruption is eventually found and healed.
     pub(crate) fn prove_nothing_is_spoiled(&mut self) {
         if self.rotting.spoiled.is_empty() {
             return;
@@ -548,7 +554,7 @@ impl Sim {
         }
     }
 
-    /// What a storaged has healed in this life.
+    /// Adds the healing counters of a storaged's current process to the rare paths.
     pub(crate) fn note_healing(&mut self, server: usize) {
         let apps = self.servers[server].apps();
         let counters = apps.filter_map(|app| Some(app.borrow().healing()?.counters()));

@@ -1,4 +1,5 @@
-//! One seed: a cluster is made, lives in trouble, and must then heal and hold what it promised.
+//! Runs one seed: creates a cluster, injects faults, and then checks that the cluster recovers and has kept its
+//! guarantees.
 
 use crate::Record;
 use crate::disks::Bay;
@@ -16,21 +17,21 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use volume::StoreState;
 
 pub(crate) const TROUBLE_S: u64 = 600;
-/// Virtual seconds in which everything must have healed, beside what a limited resilver must take, and
-/// in which single things must be done.
+/// The virtual seconds within which the cluster must recover, plus the time that a rate-limited resilver needs.
+/// `SOON_S` is the limit for single steps.
 const HEAL_S: u64 = 300;
 const SOON_S: u64 = 60;
-/// Virtual seconds after which everybody has noticed which connections are dead: more than the
-/// longest keep-alive timeout. Before, a store that has lost its cache may still pass for healthy.
+/// The virtual seconds after which all dead connections are detected, which exceeds the longest keep-alive timeout.
+/// Until then, a store that has lost its cache may still appear healthy.
 const NOTICE_S: u64 = 20;
-/// How often the volume may turn out not to be healthy after all.
+/// How often the health check is attempted, since its reads may reveal that the volume is not healthy after all.
 const ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
-    /// A promise is broken: data, replicas, fencing, a store that does not open.
+    /// A guarantee was violated: wrong data, diverging replicas, failed fencing, or a store that does not open.
     Broken,
-    /// Something that must come has not come.
+    /// Something that must happen has timed out.
     Stuck,
     /// The code under test panicked.
     Panic,
@@ -46,7 +47,7 @@ pub(crate) struct Outcome {
     pub(crate) faults: u64,
     pub(crate) ops: u64,
     pub(crate) rare: Counts,
-    /// The end of the timeline, of a seed that failed.
+    /// The last lines of the timeline, if the seed failed.
     pub(crate) tail: Vec<String>,
 }
 
@@ -70,17 +71,17 @@ pub(crate) fn run(seed: u64, show: bool) -> Outcome {
         found: sim.found.take(),
     };
     if outcome.found.is_some() {
-        // What panicked half-way may panic again when it is taken apart.
+        // State that a panic left inconsistent may panic again when it is dropped.
         drop(catch_unwind(AssertUnwindSafe(move || drop(sim))));
     }
     outcome
 }
 
-/// What happened to one block of a seed's volume, for the models, and why the telling ends.
-/// `Err`: what was found until then.
+/// Records the history of one block of a seed's volume for the models, and returns it with the reason why it ends. An
+/// error is a finding that occurred before that.
 pub(crate) fn record(seed: u64, how: &Record) -> Result<(Vec<String>, &'static str), String> {
     let mut sim = Sim::for_models(seed);
-    // Around a place that is written often, and where regions and shards meet.
+    // Choose a block near a hot spot, where regions and shards meet.
     let plan = &sim.plan;
     let spot = plan.hot[plan.hot.len().min(4) - 1];
     let block = (spot + plan.spread_blocks / 2 - 1).min(plan.size_blocks() - 1);
@@ -96,7 +97,7 @@ pub(crate) fn record(seed: u64, how: &Record) -> Result<(Vec<String>, &'static s
     }
 }
 
-/// Sets a cluster up and lets trouble begin; then `what` goes on. A panic of the code under test is a finding.
+/// Sets up a cluster, starts the faults and runs `what`. A panic of the code under test is a finding.
 fn in_trouble_or_panic(sim: &mut Sim, what: impl FnOnce(&mut Sim)) {
     let lives = |sim: &mut Sim| {
         if !sim.establish() {
@@ -117,7 +118,7 @@ fn in_trouble_or_panic(sim: &mut Sim, what: impl FnOnce(&mut Sim)) {
     );
 }
 
-/// The ten minutes, and what must hold after them.
+/// Runs the ten minutes of faults, and all final checks.
 fn live(sim: &mut Sim) {
     let large = u64::from(sim.plan.replicas > 3);
     sim.rare.add(Rare::LargeCluster, large);
@@ -157,7 +158,7 @@ fn live(sim: &mut Sim) {
 }
 
 impl Sim {
-    /// Waits for something that must come; what is missing is a finding.
+    /// Runs until `done` holds, and reports a finding if it does not within `seconds`.
     pub(crate) fn must(
         &mut self,
         seconds: u64,
@@ -188,13 +189,13 @@ impl Sim {
         came
     }
 
-    /// The same of something that must come soon.
+    /// Like `must`, with the short timeout `SOON_S`.
     pub(crate) fn must_soon(&mut self, what: &str, done: impl FnMut(&Self) -> bool) {
         self.must(SOON_S, what, done);
     }
 
-    /// A shard none of whose in-sync stores has a whole slice. Media are lost only while another
-    /// in-sync store's is whole, so that is a broken promise and no mere delay.
+    /// Describes a shard whose in-sync stores are all blank, if there is one. A disk is lost only while another in-sync
+    /// store's disk is intact, so this is a violated guarantee rather than a delay.
     fn shard_without_medium(&self) -> Option<String> {
         let volume = self.recorded();
         let nsids = volume.parts().map(|(_, store, nsid)| (store, nsid));
@@ -219,12 +220,12 @@ impl Sim {
         app.borrow().volumes().status(VOLUME)
     }
 
-    /// Full in-sync set, nothing to reconcile, no snapshot pending, nothing outstanding.
+    /// Returns whether all stores are in sync, with no reconciliation, move, snapshot or request pending.
     fn is_healthy(&self) -> bool {
         let Some(host) = self.holder() else {
             return false;
         };
-        // Who was superseded may not know it yet.
+        // A superseded client may not know yet that it is.
         let epoch = self.recorded().attachment.map(|held| held.epoch);
         if epoch.is_none() || epoch != self.hosts[host].attached() {
             return false;
@@ -244,14 +245,14 @@ impl Sim {
         })
     }
 
-    /// Trouble ends; everything must heal by itself.
+    /// Ends all faults, and checks that the cluster recovers without an operator.
     fn heal(&mut self) {
         if self.found.is_some() {
             return;
         }
         self.ease_all();
         self.run_for(NOTICE_S);
-        // A storaged that has failed pauses, for up to 300 s.
+        // storaged's backoff after a failure is up to 300 s.
         self.prove_rollback_ends(2 * HEAL_S + self.plan.copies_s() * (1 + self.snapshot_count()));
         self.prove_recovery_from_losses();
         if self.plan.heals_alone && self.recorded().verified {
@@ -264,18 +265,18 @@ impl Sim {
         self.write_again_what_failed();
     }
 
-    /// It gets whole although nobody has it; then somebody is given it again.
+    /// Checks that the volume becomes fully replicated while it is detached. Then requests it on a host again.
     fn prove_health_with_nobody(&mut self) {
         self.must_soon("the operator is through", |s| s.operator.todo.is_empty());
         let command = control_state::Command::ForceDetach { volume: VOLUME };
         self.operator.todo.push_back(command);
         self.operate();
-        // A storaged that has failed pauses, for up to 300 s.
+        // storaged's backoff after a failure is up to 300 s.
         let seconds = 2 * HEAL_S + self.plan.copies_s() * (1 + self.snapshot_count());
         let whole = "the volume is whole with nobody";
         self.must(seconds, whole, Self::is_whole_with_nobody);
         if self.replace_a_disk() {
-            // No mere delay: the next loss of a disk would cost data.
+            // A timeout here is a violated guarantee, because the next loss of a disk would lose data.
             let came = self.run_to(seconds, Self::is_whole_with_nobody);
             if !came && self.found.is_none() {
                 self.find("a disk that was replaced with nobody there stays blank".into());
@@ -286,7 +287,7 @@ impl Sim {
         self.on_ease(Ease::Wanted);
     }
 
-    /// One of the volume's disks is replaced by a blank one, if that may be.
+    /// Replaces one of the volume's disks with a blank one, if that is allowed now.
     fn replace_a_disk(&mut self) -> bool {
         let seats = self.recorded().map.seats();
         let stores: Vec<_> = seats.map(|(_, store)| store).collect();
@@ -299,8 +300,8 @@ impl Sim {
         replaced
     }
 
-    /// It gets healthy, everything can be read, and it is healthy still: reads may show that a store
-    /// has lost something, which then has to leave and come back.
+    /// Checks that the volume becomes healthy, is fully readable, and is still healthy afterwards. The reads may reveal
+    /// that a store has lost data, which then has to leave and rejoin.
     fn prove_health(&mut self, what: &str) {
         for _ in 0..ATTEMPTS {
             let seconds = HEAL_S + self.plan.copies_s() * (1 + self.snapshot_count());
@@ -333,7 +334,7 @@ impl Sim {
         self.rare.add(Rare::ReadFailover, failovers);
     }
 
-    /// Whether a write of a block has failed at a store, which does not read it since.
+    /// Returns whether a block is a failed block on a store, which refuses to read it.
     pub(crate) fn has_failed(
         &self,
         store: StoreId,
@@ -345,12 +346,12 @@ impl Sim {
         failed == Some(true)
     }
 
-    /// Blocks of a generation (zero: the head) of which a write has failed at any of their stores.
+    /// Returns the blocks of a generation (zero for the head) whose write has failed on any of their stores.
     pub(crate) fn failed_blocks(&self, generation: Generation) -> Vec<u64> {
         self.failed_of(self.recorded(), &self.oracle.touched(), generation)
     }
 
-    /// The same of some blocks of any volume.
+    /// Returns those of the given blocks of any volume whose write has failed on any of their stores.
     pub(crate) fn failed_of(
         &self,
         volume: &Volume,
@@ -364,7 +365,7 @@ impl Sim {
         blocks.iter().copied().filter(failed).collect()
     }
 
-    /// Who uses the device writes again what could not be written: until then nobody may be able to read it.
+    /// Rewrites the blocks whose writes failed, as an application would, because they may be unreadable until then.
     fn write_again_what_failed(&mut self) {
         let failed = self.failed_blocks(Generation(0));
         if failed.is_empty() || self.found.is_some() {
@@ -377,21 +378,21 @@ impl Sim {
         let zero = Kind::Zero { fua: false };
         let was_written = |block: &u64| self.log.was_written(*block);
         let (written, blank): (Vec<u64>, Vec<u64>) = failed.into_iter().partition(was_written);
-        // A copy of a block that nobody has ever written can fail too; zeroes are what it holds.
+        // The copy of a block that was never written can fail too. Such a block must hold zeroes.
         for (kind, blocks) in [(Kind::Write { fua: false }, written), (zero, blank)] {
             for run in runs_of(&blocks) {
                 self.start(host, era, kind, run);
             }
         }
-        // Where two must be in sync, a write waits for a resilver.
+        // If two replicas must be in sync, a write waits for a resilver.
         let seconds = SOON_S + self.plan.copies_s();
         self.must(seconds, "what failed is written again", |s| {
             s.hosts[host].ops.is_empty()
         });
     }
 
-    /// A client has opened the stores and not written yet: what no in-sync store has marked is the same on
-    /// all of them.
+    /// Checks that blocks that no in-sync store has marked are equal on all of them. Valid while the client has no
+    /// writes in flight.
     pub(crate) fn prove_unmarked_equal(&mut self) {
         let volume = self.recorded();
         let counts = |(store, nsid): &(StoreId, Nsid)| {
@@ -415,7 +416,7 @@ impl Sim {
         }
     }
 
-    /// Every replica of a block holds the same, and what may be read.
+    /// Checks that all replicas of the main volume are equal.
     pub(crate) fn prove_replicas_equal(&mut self) {
         if self.found.is_some() {
             return;
@@ -424,7 +425,7 @@ impl Sim {
         self.prove_equal(&volume, self.oracle.touched());
     }
 
-    /// All stores of a volume hold the same of some blocks.
+    /// Checks that all replicas of a volume are equal in these blocks.
     pub(crate) fn prove_equal(&mut self, volume: &Volume, blocks: Vec<u64>) {
         for block in blocks {
             let mut first: Option<(Bay, u64)> = None;
@@ -444,7 +445,7 @@ impl Sim {
         }
     }
 
-    /// What a store holds of a block in a generation (zero: the head), behind its back.
+    /// Reads a block of a generation (zero for the head) directly from a store's disk, and returns the ID of its write.
     pub(crate) fn peek(
         &self,
         store: StoreId,
@@ -455,7 +456,7 @@ impl Sim {
         self.peek_as(generation, (store, nsid), block, generation)
     }
 
-    /// The same, if what was written there may be of another generation.
+    /// Like `peek`, but checks the block's stamp against the generation `stamped`.
     pub(crate) fn peek_as(
         &self,
         stamped: Generation,
@@ -469,7 +470,7 @@ impl Sim {
             .map_err(|broken| format!("block {block} on server {bay} is {broken}"))
     }
 
-    /// The bytes that a store holds for a block.
+    /// Reads the bytes of a block directly from a store's disk.
     pub(crate) fn peek_bytes(
         &self,
         (store, nsid): (StoreId, Nsid),
@@ -487,7 +488,7 @@ impl Sim {
         Ok(bytes)
     }
 
-    /// A detach in order leaves no mark.
+    /// Checks that a clean detach leaves no write-intent bits.
     fn prove_a_detach_in_order(&mut self) {
         let Some(host) = self.holder().filter(|_| self.found.is_none()) else {
             return;
@@ -518,7 +519,7 @@ impl Sim {
         }
     }
 
-    /// All servers lose power after that; nothing is lost.
+    /// Checks that a power cut of all servers after a clean detach loses nothing.
     fn prove_nothing_is_lost_without_power(&mut self) {
         if self.found.is_some() {
             return;
@@ -535,7 +536,7 @@ impl Sim {
     }
 }
 
-/// Ascending blocks as runs of at most 32.
+/// Groups ascending blocks into contiguous runs of at most 32.
 pub(crate) fn runs_of(blocks: &[u64]) -> Vec<(u64, u64)> {
     let mut runs: Vec<(u64, u64)> = Vec::new();
     for block in blocks {
@@ -552,7 +553,7 @@ mod test {
     use super::*;
     use crate::sim::Sim;
 
-    /// The digest of a cluster's first minute of trouble.
+    /// Returns the timeline's digest and the number of requests after the first minute of faults.
     fn first_minute(seed: u64) -> (u64, u64) {
         let mut sim = Sim::new(seed, false);
         assert!(sim.establish());
@@ -563,7 +564,7 @@ mod test {
     }
 
     #[test]
-    fn a_seed_is_a_run() {
+    fn the_same_seed_gives_the_same_run() {
         let (digest, ops) = first_minute(1);
         assert!(ops > 50, "{ops} requests in a minute");
         assert_eq!(first_minute(1), (digest, ops));

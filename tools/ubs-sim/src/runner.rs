@@ -1,4 +1,4 @@
-//! Runs seeds on all cores and says what came of them.
+//! Runs seeds on all cores and reports the results.
 
 use crate::rare::{Counts, Rare};
 use crate::run::{Outcome, run};
@@ -9,16 +9,16 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-/// From so many seeds on, a rare path that no seed took is a failure.
+/// With at least this many seeds, a required rare path that no seed took is a failure.
 const SEEDS_FOR_COVERAGE: u64 = 200;
-/// How often a long run says how far it is.
+/// The number of seeds between two progress messages.
 const SEEDS_BETWEEN_WORDS: u64 = 200;
 
 thread_local! {
     static PANIC_PLACE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Panics of simulated processes are findings, reported with their seed.
+/// Silences the panic hook. Panics of simulated processes are findings, which are reported with their seed.
 pub(crate) fn keep_panics_quiet() {
     std::panic::set_hook(Box::new(|info| {
         let place = info.location().map(ToString::to_string);
@@ -26,12 +26,12 @@ pub(crate) fn keep_panics_quiet() {
     }));
 }
 
-/// Where this thread panicked last.
+/// Takes the source location of this thread's last panic.
 pub(crate) fn take_panic_place() -> String {
     PANIC_PLACE.with_borrow_mut(std::mem::take)
 }
 
-/// Runs one seed and reports; true if nothing was found.
+/// Runs one seed and prints the result. Returns true if nothing was found.
 pub(crate) fn run_one(seed: u64, trace: bool) -> bool {
     let began = Instant::now();
     let outcome = run(seed, trace);
@@ -58,8 +58,8 @@ fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
 }
 
-/// Prints a record a line and an empty line after each run; what is known about it goes to the error
-/// stream. True if nothing was found.
+/// Prints the traces with one record per line and an empty line after each run. Diagnostics go to standard error.
+/// Returns true if nothing was found.
 pub(crate) fn run_recorded(record: &Record) -> Result<bool> {
     let mut fine = true;
     for seed in &record.seeds {
@@ -101,7 +101,7 @@ impl Summary {
     }
 }
 
-/// Runs many seeds and reports; true if nothing was found and every rare path was taken.
+/// Runs many seeds and prints a summary. Returns true if nothing was found and no required rare path is missing.
 pub(crate) fn run_many(many: &Many) -> Result<bool> {
     let mut seeds = match &many.file {
         Some(path) => seeds_of(path)?,
@@ -150,7 +150,7 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
     Ok(summary.failed.is_empty() && missing.is_empty())
 }
 
-/// How to see that seed's timeline, from the top of the repository.
+/// Returns the command that prints a seed's timeline, from the root of the repository.
 fn replay(seed: u64) -> String {
     format!("cargo run -q -p ubs-sim -- --seed {seed} --trace")
 }

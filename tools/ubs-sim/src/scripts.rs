@@ -1,16 +1,17 @@
-//! Troubles that come in a certain order: some hazards need three things in a row at the right moments,
-//! which chance alone hardly ever brings together.
+//! Scripted fault sequences. Some hazards need several faults in a row at the right moments, which random injection
+//! almost never produces.
 //!
-//! * *An abandoned choice*: a member misses what the others have, the client dies, the next one compares;
-//!   copies of the first choice wait inside the target's disk while their source is lost and comes back.
-//! * *A zero that only the blank store has*: it comes between the look at the marks of the sources, which
-//!   do not get to it, and the end of the resilver; then the client and the sources are lost.
-//! * *A newcomer left alone*: a store joins, and all older members are lost before they hear of it; then the
-//!   newcomer is lost, and metad comes back from a backup that is older than the join.
-//! * *A block lost everywhere*: the next write of it fails on every disk that has it. Stores that are out, or
-//!   are removed for that, must come back without it.
-//! * *A stranded write*: it is the first one since marks went, one store gets it, and the
-//!   client and all stores are lost. That one comes back when the others have gone on without it.
+//! * *Abandoned reconciliation source* (`AbandonedChoice`): a member misses a write, the client dies, and the next
+//!   client reconciles. Copies from its first source are delayed in the target's disk while that source is lost and
+//!   returns.
+//! * *Zeroing that only a blank store has* (`ZeroToBlank`): a zeroing is issued after the sources' write-intent bits
+//!   were read and before the resilver ends. The sources do not apply it, and then they and the client are lost.
+//! * *New member left alone* (`NewcomerAlone`): a store joins, and all older members are lost before they are stamped.
+//!   Then the new member is lost, and metad is restored from a backup that is older than the join.
+//! * *Block lost everywhere* (`LostBlock`): the next write of a block fails on every disk that has it. Stores that are
+//!   out of sync, or are removed because of the failure, must rejoin without the block.
+//! * *Stranded write* (`StrandedWrite`): the first write after the write-intent bits were cleared reaches only one
+//!   store, and then the client and all stores are lost. That store returns after the others have continued without it.
 
 use crate::disks::Bay;
 use crate::faults::Prey;
@@ -40,26 +41,26 @@ enum Script {
 enum Scene {
     #[default]
     Idle,
-    /// Writes to a disk wait; power and client are lost next.
+    /// Writes to this disk are delayed. Its server's power and the client are lost next.
     Missing(Bay),
-    /// The next client is awaited.
+    /// The script waits for the next client.
     Awaited,
-    /// It compares; copies to this disk wait in it.
+    /// The client is reconciling, and copies to this disk are delayed in it.
     Compared(Bay),
-    /// Hosts are quiet until nothing is marked.
+    /// Hosts issue no IO until all write-intent bits are cleared.
     Hushed,
     Blank(Bay),
-    /// It is being brought up to date, and zeroes come.
+    /// This blank store is being resilvered, and zeroings are issued.
     Zeroing(Bay),
-    /// The store here has just joined, and the older members are gone.
+    /// This store has just joined, and the older members are offline.
     Alone(Bay),
-    /// Marks have just gone.
+    /// The write-intent bits have just been cleared.
     Cleaned,
-    /// Of the writes that come now, this disk alone gets to any.
+    /// Only this disk applies the writes that are issued now.
     Stranding(Bay),
-    /// It is awaited; hosts are quiet, so that nothing else marks what it has.
+    /// The script waits for this store to return. Hosts issue no IO, so that nothing else marks its region.
     Stranded(Bay),
-    /// It is in sync again: once all marks have gone, there must be no difference.
+    /// The store is in sync again. Once all write-intent bits are cleared, the replicas must be equal.
     Returned,
 }
 
@@ -68,7 +69,7 @@ pub(crate) struct Scripts {
     chance: Prng,
     script: Option<Script>,
     scene: Scene,
-    /// Not before; and the end of one that got stuck.
+    /// The earliest start of the next script, which is also the timeout of the current scene.
     next_ns: u64,
     /// The next client reads everything.
     pub(crate) look_at_all: bool,
@@ -97,14 +98,14 @@ impl Scripts {
         }
     }
 
-    /// Whether metad comes back from a backup in it.
+    /// Returns whether this run's script restores metad.
     pub(crate) fn restores(&self) -> bool {
         self.script == Some(Script::NewcomerAlone)
     }
 }
 
 impl Sim {
-    /// Whether hosts do nothing by themselves now.
+    /// Returns whether the script requires hosts to issue no IO now.
     pub(crate) fn is_quiet(&mut self) -> bool {
         let quiet = matches!(
             self.scripts.scene,
@@ -115,7 +116,7 @@ impl Sim {
                 | Scene::Returned
         );
         if quiet && self.world.now_ns() >= self.scripts.next_ns {
-            self.end_script(); // it came otherwise
+            self.end_script(); // the awaited event did not occur
             return false;
         }
         quiet
@@ -126,7 +127,7 @@ impl Sim {
         self.schedule(pause, Task::Script(self.scripts.scene_number()));
     }
 
-    /// A moment that a script may begin with.
+    /// Announces a critical moment, at which a script may begin.
     pub(crate) fn script_sees(&mut self, prey: Prey) {
         let now = self.world.now_ns();
         if !self.calm && prey == Prey::Write && self.scripts.scene == Scene::Cleaned {
@@ -157,7 +158,7 @@ impl Sim {
         self.say(format_args!("script: {scene:?}"));
     }
 
-    /// The next scene is due.
+    /// Runs the next step of the script, unless its scene has ended.
     pub(crate) fn on_script(&mut self, of: u64) {
         if self.calm || of != self.scripts.scene_number() {
             return;
@@ -178,13 +179,13 @@ impl Sim {
         }
     }
 
-    /// Where the stores of the volume are that are in sync, ascending.
+    /// Returns the bays of the volume's in-sync stores, in ascending order of the stores.
     fn members(&self) -> Vec<Bay> {
         let isr = self.recorded().isr.iter();
         isr.map(|store| self.bay_of(*store)).collect()
     }
 
-    /// Ends what single disks were made to do.
+    /// Ends the script, and removes the delays that it put on disks.
     pub(crate) fn end_script(&mut self) {
         for bay in self.bays() {
             let (node, path) = self.device(bay);
@@ -198,7 +199,7 @@ impl Sim {
         }
     }
 
-    /// A place on every in-sync disk does not take what is written to a block next.
+    /// Makes the next write of one block fail on every in-sync disk.
     fn lose_a_block(&mut self) {
         let touched: Vec<u64> = self.log.touched().collect();
         if touched.is_empty() {
@@ -253,7 +254,7 @@ impl Sim {
         }
     }
 
-    /// The disks of all members but one take long for what is written now.
+    /// Delays the writes on the disks of all members but one.
     fn strand_a_write(&mut self) {
         let members = self.members();
         if members.len() < 2 {
@@ -278,7 +279,7 @@ impl Sim {
         self.begin_scene(Scene::Stranded(lonely));
     }
 
-    /// A client has something to compare.
+    /// Delays the copies to one member, while a client reconciles.
     fn wait_in_the_disk(&mut self) {
         let members = self.members();
         if members.len() < 2 {
@@ -288,7 +289,7 @@ impl Sim {
         self.faults_count += 1;
         self.begin_scene(Scene::Compared(target));
         let (node, path) = self.device(target);
-        // It answers last, so another one is the source.
+        // This disk answers last, so another store becomes the source.
         let later_ns = (MS, 3 * MS);
         self.world.set_disk_delay(node, path, Some(later_ns));
         let slow_ns = (300 * MS, 900 * MS);
@@ -307,7 +308,7 @@ impl Sim {
                 self.faults_count += 1;
                 let (node, path) = self.device(member);
                 self.world.reset_between(self.hosts[host].node, node);
-                // Now it answers later than the target.
+                // This disk now answers later than the target.
                 let later_ns = (5 * MS, 20 * MS);
                 self.world.set_disk_delay(node, path, Some(later_ns));
                 let after = self.scripts.chance.within(200 * MS, 400 * MS);
@@ -330,7 +331,7 @@ impl Sim {
         }
     }
 
-    /// Whether a store of the volume has a mark, or cannot say.
+    /// Returns whether any store of the volume has a write-intent bit set, or cannot be inspected.
     fn has_marks(&self) -> bool {
         let volume = self.recorded();
         let marks = |(_, store, nsid): (u16, StoreId, Nsid)| {
@@ -340,8 +341,8 @@ impl Sim {
         volume.parts().any(|part| marks(part) != Some(0))
     }
 
-    /// The marks of the sources are being asked for: what comes after the answer is not among them. What
-    /// comes before its copy need not be copied.
+    /// Issues zeroings while the sources' write-intent bits are being read. A zeroing after the reply is not among
+    /// those bits, and one before the block's copy need not be copied.
     fn zero_it(&mut self, bay: Bay) {
         self.begin_scene(Scene::Zeroing(bay));
         for member in self.members() {
@@ -369,7 +370,7 @@ impl Sim {
         self.start(host, era, Kind::Zero { fua: false }, (start, end));
     }
 
-    /// Whether some member shows data there.
+    /// Returns whether any in-sync member has data in this block.
     fn holds_data(&self, block: u64) -> bool {
         let volume = self.recorded();
         volume.parts().any(|(_, store, nsid)| {
@@ -379,7 +380,8 @@ impl Sim {
         })
     }
 
-    /// metad has recorded these stores as in sync: whoever else could tell is lost.
+    /// Handles a join that metad has recorded. A script may now crash the client and the other members, which alone
+    /// could report what happened.
     pub(crate) fn script_sees_set(&mut self, joined: &[StoreId]) {
         let [store] = joined else {
             return;
@@ -416,7 +418,7 @@ impl Sim {
         idle && self.scripts.restores() && self.world.now_ns() >= self.scripts.next_ns
     }
 
-    /// The newcomer, which nobody has heard of, for some seconds.
+    /// Leaves a newly joined store as the only member for some seconds, before any older member knows of it.
     fn leave_alone(&mut self, newcomer: StoreId) {
         if self.newcomer_is_due() && self.backup_lacks(newcomer) {
             let bay = self.bay_of(newcomer);
@@ -427,7 +429,7 @@ impl Sim {
         }
     }
 
-    /// The client, and every other member for so long.
+    /// Cuts the power of the client, and of all members except `server`. Those members return after a time within `ns`.
     fn lose_all_but(&mut self, server: usize, ns: (u64, u64)) {
         self.faults_count += 1;
         for host in 0..self.hosts.len() {
@@ -453,7 +455,7 @@ impl Sim {
         self.on_restore();
     }
 
-    /// What a client does, before anybody hears of it.
+    /// Handles a client's trace event, before the rest of the simulation reacts to it.
     pub(crate) fn script_sees_event(&mut self, what: TraceEvent) {
         if self.calm {
             return;
@@ -475,7 +477,7 @@ impl Sim {
 }
 
 impl Scripts {
-    /// Tells scenes apart, so that what was planned for one that is over does not come.
+    /// Returns a number that identifies the current scene, so that tasks scheduled for an earlier one are ignored.
     const fn scene_number(&self) -> u64 {
         let scene = match self.scene {
             Scene::Idle => 0,

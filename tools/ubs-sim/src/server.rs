@@ -1,4 +1,4 @@
-//! A storage server: the real storaged on a simulated machine. What its control thread does: `serving.rs`.
+//! A simulated storage server: the real storaged on a simulated machine. `serving.rs` simulates its control thread.
 
 use crate::disks::{self, Bay, Disk};
 use crate::plan::JOURNAL_BYTES;
@@ -24,10 +24,11 @@ use uuid::Uuid;
 const PORT: u16 = 4420;
 const ORDERS_MAX: usize = 256;
 
-/// A reactor of a server: a machine by itself to the world, which lives and dies with the others.
+/// A server's reactor. The simulated world treats it as a node of its own, which starts and stops with the server's
+/// others.
 pub(crate) struct Reactor {
     pub(crate) node: NodeId,
-    /// While its process runs.
+    /// The application, while the process runs.
     app: Option<Rc<RefCell<Storaged>>>,
     orders: Option<Mailbox<Order>>,
 }
@@ -39,25 +40,25 @@ pub(crate) struct Server {
     pub(crate) uuid: Uuid,
     pub(crate) disks: Vec<Disk>,
     pub(crate) life: u32,
-    /// Decides about its stores, as in storaged; while its process runs.
+    /// The state machine that decides about the stores, as in storaged, while the process runs.
     pub(crate) control: Option<server::Server>,
-    /// When that is called next.
+    /// The next scheduled deadline of `control`.
     pub(crate) due_ns: Option<u64>,
     pub(crate) memory: Memory,
     pub(crate) openings: u32,
     pub(crate) id: Option<ServerId>,
     pub(crate) looking: bool,
-    /// It answers on the network.
+    /// The server accepts connections.
     pub(crate) listening: bool,
     pub(crate) stopping: bool,
-    /// Since when its process has not been running.
+    /// When the process stopped, if it is not running.
     pub(crate) down_since_ns: Option<u64>,
-    /// Volumes that it brings up to date.
+    /// The server's offline resilvers.
     pub(crate) upkeep: Upkeep,
     pub(crate) reporting: Reporting,
     /// The usage of each store, as its reactor publishes it.
     pub(crate) fills: Arc<[Fill]>,
-    /// Slices that lack some of what their volumes are restored from.
+    /// The slices whose instant restore is unfinished.
     pub(crate) bringing: BTreeMap<Nsid, Bringing>,
 }
 
@@ -89,7 +90,7 @@ impl Server {
         self.reactors.iter().map(|reactor| reactor.node)
     }
 
-    /// What runs on its reactors.
+    /// Lists the applications that run on the server's reactors.
     pub(crate) fn apps(&self) -> impl Iterator<Item = &Rc<RefCell<Storaged>>> {
         self.reactors
             .iter()
@@ -100,14 +101,14 @@ impl Server {
         &self.reactors[reactor_of(disk, self.reactors.len())]
     }
 
-    /// metad knows it in this life, and hears of it.
+    /// Returns whether the current process is registered with metad.
     pub(crate) fn is_known(&self) -> bool {
         let control = self.control.as_ref();
         control.is_some_and(|control| control.id().is_some())
     }
 
-    /// Each is who the other was; neither runs. What is kept of lives stays with the disk: if that was set back,
-    /// nobody else may know of it.
+    /// Swaps the identities of two stopped servers. The saved open IDs stay with the disk, because they may be the only
+    /// evidence that it was reverted.
     pub(crate) fn trade_identities(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.uuid, &mut other.uuid);
         std::mem::swap(&mut self.id, &mut other.id);
@@ -116,7 +117,7 @@ impl Server {
 }
 
 impl Sim {
-    /// Where a store is reached, and as what.
+    /// Returns the address of a store and the UUID of its server.
     pub(crate) fn target_of(&self, bay: Bay) -> (SocketAddr, Uuid) {
         let server = &self.servers[bay.server];
         let (node, _) = self.device(bay);
@@ -124,7 +125,7 @@ impl Sim {
         (address, server.uuid)
     }
 
-    /// Puts a disk that holds an empty store into a server, in the place of what is there.
+    /// Replaces the disk in a bay with one that holds a blank store.
     pub(crate) fn give_blank_store(&mut self, bay: Bay) {
         self.disk_mut(bay).capacity_bytes = 0;
         let kind = if self.control.chance(1, 2) {
@@ -139,7 +140,7 @@ impl Sim {
         };
         let image = Store::blank(size_bytes, &options).expect("a size that fits");
         let mut disk = Medium::new(kind, size_bytes, true);
-        // docs/internals/formats.md, "assumed of the medium": a block is written whole or not at all.
+        // docs/internals/formats.md assumes that the device writes a block atomically.
         disk.set_sector_bytes(BLOCK_BYTES as usize);
         disk.tear_failed_writes();
         for (offset, bytes) in image {
@@ -148,7 +149,7 @@ impl Sim {
         *self.medium_mut(bay) = disk;
     }
 
-    /// Starts storaged, if it does not run.
+    /// Starts storaged, unless it is running.
     pub(crate) fn boot_server(&mut self, index: usize) {
         if self.servers[index].is_up() || self.server_is_lost(index) {
             return;
@@ -170,7 +171,7 @@ impl Sim {
         self.begin_to_serve(index);
     }
 
-    /// Each has a target of its own, for the disks that it has.
+    /// Starts one reactor, with its own target for its disks.
     fn boot_reactor(&mut self, (index, reactor): (usize, usize), clock: (u64, u32)) {
         let server = &self.servers[index];
         let (life, uuid, port) = (server.life, server.uuid, server.port);
@@ -230,8 +231,8 @@ impl Sim {
         }
     }
 
-    /// Looks at a store behind its back; `None` while it does not serve: until it has opened it may know
-    /// half of what it has.
+    /// Inspects a store directly. Returns `None` while the store is not in service, because its state is incomplete
+    /// until it has opened.
     pub(crate) fn with_store<R>(
         &self,
         store: StoreId,
@@ -245,8 +246,8 @@ impl Sim {
         Some(look(store))
     }
 
-    /// Counts what a store has merged and healed. Where disks lose and tear, but do not rot, a checksum
-    /// that does not match is a false alarm.
+    /// Counts what a store has merged. In a run without injected corruption, a checksum mismatch is a false alarm and
+    /// is reported as a finding.
     pub(crate) fn note_counts(&mut self, bay: Bay) {
         let store = self.disk(bay).store;
         let counts = store.and_then(|store| self.with_store(store, |it| it.counters().core));
@@ -260,7 +261,7 @@ impl Sim {
         }
     }
 
-    /// The process is gone.
+    /// Cleans up after a server's process has ended.
     fn server_is_down(&mut self, index: usize, in_order: bool) {
         let bays = self.bays_of(index);
         bays.iter().for_each(|bay| self.note_counts(*bay));
@@ -278,13 +279,13 @@ impl Sim {
         self.forget_asks(Party::Server(index));
     }
 
-    /// What it had not flushed may be gone.
+    /// Records that a store may have lost its unflushed writes.
     pub(crate) fn store_is_lost(&mut self, bay: Bay) {
         self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());
         self.record_cut(bay);
     }
 
-    /// What the disks of a server that dies have spoiled or torn: see there.
+    /// Undoes the corruption and the torn writes on the disks of a dying server. `rotting.rs` explains why.
     fn settle_disks(&mut self, index: usize, power: bool) {
         for bay in self.bays_of(index) {
             self.untear(bay);
@@ -292,7 +293,7 @@ impl Sim {
         }
     }
 
-    /// `kill -9`.
+    /// Kills the process, like `kill -9`.
     pub(crate) fn crash_server(&mut self, index: usize) {
         if self.servers[index].is_up() {
             self.settle_disks(index, false);
@@ -303,7 +304,7 @@ impl Sim {
         }
     }
 
-    /// Power loss.
+    /// Cuts the server's power.
     pub(crate) fn cut_server(&mut self, index: usize) {
         self.settle_disks(index, true);
         for node in self.nodes_of(index) {
@@ -312,7 +313,7 @@ impl Sim {
         self.server_is_down(index, false);
     }
 
-    /// A stop in order; the process ends when it is through.
+    /// Requests a clean stop. The process exits when its stores are closed.
     pub(crate) fn stop_server(&mut self, index: usize) {
         self.servers[index].stopping = true;
         self.order(index, Order::Stop);
@@ -323,7 +324,7 @@ impl Sim {
             let server = &self.servers[index];
             if server.stopping && !server.nodes().any(|node| self.world.is_running(node)) {
                 self.say(format_args!("server {index}: stopped in order"));
-                // What is marked has checksums that are not durable (docs/known-gaps.md).
+                // The checksums of marked regions are not durable (docs/known-gaps.md).
                 for bay in self.bays_of(index) {
                     self.unspoil(bay, false);
                     self.keep_or_set_back(bay);
@@ -335,7 +336,8 @@ impl Sim {
         }
     }
 
-    /// The data directory is set back as well. Only metad knows then what the store was told last, if it does.
+    /// Reverts the data directory too, by forgetting a store's open ID. This is done only if metad knows the current
+    /// open ID, since it is then the only witness. Returns whether it was done.
     pub(crate) fn forget_life(&mut self, bay: Bay) -> bool {
         let server = &mut self.servers[bay.server];
         let disk = &server.disks[bay.disk];

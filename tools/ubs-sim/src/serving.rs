@@ -1,5 +1,5 @@
-//! What storaged's control thread does about its stores: the real [`server::Server`] decides, and here is what it wants
-//! done, between metad, our reactor and simulated disks.
+//! Simulates storaged's control thread. The real [`server::Server`] makes the decisions, and this module carries out
+//! its effects on metad, the reactors and the simulated disks.
 
 use crate::disks::{self, Bay};
 use crate::metad::{Ask, Why, server_index};
@@ -16,11 +16,11 @@ use std::net::SocketAddr;
 use storaged::{News, Order};
 use uuid::Uuid;
 
-/// Pause before a question to a metad that is not there is repeated.
+/// The delay before a query is repeated while metad is unreachable.
 const AGAIN_NS: u64 = 500_000_000;
 
 impl Sim {
-    /// The control thread of a server begins.
+    /// Starts the state machine of a server's control thread.
     pub(crate) fn begin_to_serve(&mut self, index: usize) {
         let now = Moment(self.world.now_ns());
         let memory = self.servers[index].memory.clone();
@@ -36,7 +36,7 @@ impl Sim {
         self.serve(index, effects);
     }
 
-    /// Something happened that a server decides about.
+    /// Passes an event to a server's state machine.
     fn server_hears(&mut self, index: usize, event: Event) {
         let now = Moment(self.world.now_ns());
         let mut effects = Vec::new();
@@ -56,7 +56,7 @@ impl Sim {
         self.await_server_due(index);
     }
 
-    /// Has the server called when it wants to be.
+    /// Schedules the next deadline of a server's state machine.
     fn await_server_due(&mut self, index: usize) {
         let server = &mut self.servers[index];
         let due = server.control.as_ref().and_then(Server::next_due);
@@ -81,7 +81,7 @@ impl Sim {
         match effect {
             Effect::Look(store_index) => {
                 server.openings += 1;
-                // They only have to differ.
+                // The numbers need only be unique.
                 let random = server.openings << 1;
                 let bay = Bay {
                     server: index,
@@ -152,7 +152,7 @@ impl Sim {
         }
     }
 
-    /// What a store has come to, before its control thread hears of it.
+    /// Checks and counts a store's event, before the control thread receives it.
     fn see_store(&mut self, bay: Bay, news: &StoreNews) {
         match news {
             StoreNews::Opened(facts) => {
@@ -178,7 +178,7 @@ impl Sim {
                 self.store_is_lost(bay);
             }
             StoreNews::Released => {
-                // What its writes have left: as when its process dies.
+                // Undo torn writes and corruption, as when the process dies.
                 self.untear(bay);
                 self.unspoil(bay, false);
             }
@@ -206,7 +206,7 @@ impl Sim {
         }
     }
 
-    /// metad has answered a server, about itself and its stores or about a volume that it brings up to date.
+    /// Handles metad's reply to a server, about the server and its stores or about an offline resilver.
     pub(crate) fn on_server_reply(&mut self, index: usize, ask: &Ask, reply: Reply) {
         if ask.why != Why::Errand {
             return self.on_upkeep_reply(index, ask, reply);
@@ -237,7 +237,7 @@ impl Sim {
                         | Command::ConfirmSliceGone { .. }
                         | Command::GrowVolume { .. }
                 );
-            // That is the answer to a repeated word of a slice whose volume is gone.
+            // `NotFound` is expected for a repeated report about a slice whose volume is gone.
             if refusal.code != RefusalCode::NotFound && !is_outdated && !is_set_back && !has_moved {
                 let command = &ask.command;
                 return self.find(format!("server {index}: {command:?}: {refusal}"));
@@ -252,7 +252,7 @@ impl Sim {
         }
     }
 
-    /// A server wants to know what metad knows of a store.
+    /// Answers a server's lookup of a store in metad.
     pub(crate) fn on_find_store(&mut self, index: usize, store: Uuid) {
         let party = Party::Server(index);
         if !self.metad.up || self.metad.cut.contains(&party) {
@@ -269,7 +269,7 @@ impl Sim {
         self.server_hears(index, Event::Answer(Answer::Found(found)));
     }
 
-    /// metad's wishes have changed.
+    /// Delivers the server's current desired state from metad.
     pub(crate) fn on_server_look(&mut self, index: usize) {
         let server = &mut self.servers[index];
         server.looking = false;
@@ -286,7 +286,8 @@ impl Sim {
         self.upkeep_looks(index, id);
     }
 
-    /// Whether a store's server is registered and the store has not failed, whatever the leader believes.
+    /// Returns whether a store's server is registered and the store has not failed, regardless of what the leader
+    /// believes.
     pub(crate) fn is_there(&self, store: StoreId) -> bool {
         let server = &self.servers[self.bay_of(store).server];
         let mut reports = server.control.iter().flat_map(Server::reports);

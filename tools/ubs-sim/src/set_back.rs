@@ -1,5 +1,5 @@
-//! Storage servers that come back with an older image of their disk, made after an earlier stop in order. A medium that
-//! is set back has lost what was written since: so that happens only while it might as well be lost (see
+//! Simulates storage servers whose disk is reverted to an image from an earlier clean stop. A reverted disk has lost
+//! everything written since, so this happens only while the disk could also be lost safely (see
 //! [`Sim::may_lose_a_medium`]).
 
 use crate::disks::Bay;
@@ -14,16 +14,16 @@ use std::collections::BTreeMap;
 const SEED: u64 = 0x73_6574_2062_6163;
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// What is kept of disks, and what is to happen to one.
+/// The saved disk images, and the pending revert.
 pub(crate) struct SetBacks {
     prng: Prng,
     images: BTreeMap<Bay, Image>,
-    /// The disk of a server that is being stopped for it, and the version of the membership then.
+    /// The disk to revert once its server has stopped, and the membership version when the stop began.
     due: Option<(Bay, MembershipSeq)>,
 }
 
 impl SetBacks {
-    /// In one cluster in four.
+    /// Enables reverts in one cluster of four.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut prng = Prng::new(seed ^ SEED);
         prng.chance(1, 4).then(|| Self {
@@ -42,20 +42,20 @@ impl Sim {
         }
     }
 
-    /// A store that was set back a moment ago counts as in sync until somebody has noticed.
+    /// Returns whether a store may just have been reverted. It counts as in sync until that is detected.
     pub(crate) fn is_set_back_unnoticed(&self, volume: &Volume, store: StoreId) -> bool {
         let disk = self.disk(self.bay_of(store));
         self.wiped == Some(volume.seq) && disk.lost_at_ns.is_some()
     }
 
-    /// There is another disk, which may be smaller.
+    /// Drops the image of a bay that has received another disk, which may be smaller.
     pub(crate) fn forget_image(&mut self, bay: Bay) {
         if let Some(set_backs) = &mut self.set_backs {
             set_backs.images.remove(&bay);
         }
     }
 
-    /// A server is stopped in order, and one of its disks is set back if there is an image of it.
+    /// Stops a server cleanly, to revert one of its disks if there is an image of it.
     pub(crate) fn on_set_back(&mut self) {
         self.set_back_later();
         let may = self.may_lose_a_medium();
@@ -78,7 +78,7 @@ impl Sim {
         self.stop_server(server);
     }
 
-    /// A server has stopped in order: a disk is kept as it is, or as it was.
+    /// After a clean stop, reverts a disk if that is due. Otherwise may save an image of it.
     pub(crate) fn keep_or_set_back(&mut self, bay: Bay) {
         let seq = self.recorded().seq;
         let settled = !self.membership_is_asked_for();
@@ -108,7 +108,7 @@ impl Sim {
         self.wiped = Some(seq);
         self.medium_mut(bay).set_back(&image);
         self.disk_mut(bay).capacity_bytes = 0;
-        // Like a crash, to whoever has written to it.
+        // To the clients that have written to the store, this is like a crash.
         self.disk_mut(bay).lost_at_ns = Some(self.world.now_ns());
     }
 }

@@ -1,4 +1,4 @@
-//! A cluster in one thread: the world, who lives in it, and what is due when.
+//! The simulation's state and event loop: the simulated world, its machines, and the agenda of scheduled tasks.
 
 use crate::addresses::Addresses;
 use crate::clocks::Jumps;
@@ -42,17 +42,18 @@ use volume::VolumeEvent;
 
 pub(crate) const CLUSTER: Uuid = Uuid::from_u128(0xc1);
 const SECOND_NS: u64 = 1_000_000_000;
-/// Make the chance of the user, of backups, of scripts, of haste, and of disks, another one than the world's.
+/// Salts that give the snapshot user, backups, scripts, quick reattaches and the choice of disks their own random
+/// streams.
 const USER_SEED: u64 = 0x75_7365_7220_0000;
 const BACKUP_SEED: u64 = 0x62_6163_6b75_7000;
 const SCRIPT_SEED: u64 = 0x73_6372_6970_7420;
 const HASTE_SEED: u64 = 0x68_6173_7465_0000;
 const BAY_SEED: u64 = 0x6261_7973_0000_0000;
 
-/// Buffers of a machine by size.
+/// The buffers of a machine, by size.
 const BUFFERS: [u32; 3] = [192, 96, 40];
 
-/// Those of a server's reactor: as in storaged, each store brings its own.
+/// Returns the buffers of a server's reactor. As in storaged, each store adds its own.
 fn buffers_for(stores: usize) -> [u32; 3] {
     let more = store::SLOTS.map(|slots| u32::try_from(slots * (stores - 1)).expect("few"));
     std::array::from_fn(|size| BUFFERS[size] + more[size])
@@ -97,27 +98,27 @@ pub(crate) enum Party {
     Operator,
 }
 
-/// Something that is due at a moment.
+/// A task on the agenda, which is due at a point in virtual time.
 #[derive(Clone, Debug)]
 pub(crate) enum Task {
     MetadHears(u64, Box<Ask>),
     AskerHears(u64, Box<Reply>),
-    /// Nobody has answered.
+    /// A request to metad has timed out.
     AskAgain(u64),
     /// A party's watch fires.
     Look(Party, u32),
     Boot(Party),
     Work(Party, u32),
-    /// A control thread goes on after a pause.
+    /// The deadline of a control thread's state machine is reached.
     Due(Party, u32),
     Replug(Party, u32),
-    /// The kernel issues requests again that a killed clientd had not answered.
+    /// The kernel reissues the requests that a killed clientd had not answered.
     Reissue(Party, u32),
-    /// A storaged's control thread looks at what it brings up to date.
+    /// The deadline of a storaged's offline resilver scheduler is reached.
     Upkeep(Party, u32),
-    /// A storaged gets some more of what a volume is restored from.
+    /// A storaged receives more data of an instant restore.
     Bring(Party, u32),
-    /// A storaged asks metad for a store.
+    /// A storaged looks up a store in metad.
     Find(Party, u32, Uuid),
     /// A daemon may send a health report.
     Report(Party, u32),
@@ -126,40 +127,40 @@ pub(crate) enum Task {
     /// The operator tries again.
     Operate,
     Fault,
-    /// Something goes wrong: the moment that it waited for has come.
+    /// A fault strikes at the critical moment that it was waiting for.
     Strike(Prey),
     Ease(Ease),
-    /// The user thinks of something to do with snapshots.
+    /// The user plans the next action on snapshots.
     User,
     UserActs,
-    /// A disk may spoil something.
+    /// A disk may corrupt a block.
     Rot,
     Jump,
     Die,
-    /// A host writes over a block that is spoiled.
+    /// A host overwrites a corrupt block.
     WriteOver(u64),
-    /// metad has said who has slices of the volume.
+    /// metad answers a lookup of the volume's replicas.
     Replicas(Party, u32),
     Backup,
     Restore,
     /// The operator checks on a cluster whose metad was restored.
     AfterRestore,
-    /// A disk may be set back to an older image.
+    /// A disk may be reverted to an older image.
     SetBack,
     Grow,
     Move,
-    /// A server that was asked to let its store grow loses power.
+    /// A server loses power while its store grows.
     CutGrowing(usize),
     RollBack,
-    /// The time of who has a clone attached is over.
+    /// The visitor's attachment of a clone ends.
     Visit(u32),
-    /// Somebody uses one of the other volumes.
+    /// An action on one of the neighbour volumes is due.
     Neighbours,
-    /// Some of these get a snapshot, or lose one.
+    /// A group snapshot of neighbours is taken or deleted.
     Groups,
-    /// A host is to have one of them again.
+    /// A neighbour is requested on its previous host again.
     Again(Box<Command>),
-    /// The next scene of a script, if it is still that one's turn.
+    /// The next step of a script is due, unless its scene has ended.
     Script(u64),
     Loss(LossTask),
     /// The health that the leader reports is compared with the truth.
@@ -167,13 +168,13 @@ pub(crate) enum Task {
 }
 
 pub(crate) enum Item {
-    /// Of one of its reactors.
+    /// An event from one of a server's reactors.
     Server(usize, u32, (usize, News)),
     Host(usize, u32, Notice<VolumeEvent>),
     Visitor(u32, Notice<VolumeEvent>),
 }
 
-/// What apps told and nobody has looked at.
+/// The events that applications have emitted and the simulation has not handled yet.
 #[derive(Default)]
 pub(crate) struct Inbox(RefCell<VecDeque<Item>>);
 
@@ -193,13 +194,13 @@ impl Inbox {
 
 #[derive(Default)]
 pub(crate) struct Operator {
-    /// Commands in order; the first may be on its way.
+    /// The pending commands, in order. The first may be in flight.
     pub(crate) todo: VecDeque<Command>,
     busy: bool,
     refusals: u32,
-    /// Who shall have the volume.
+    /// The host that should attach the volume.
     pub(crate) goal: usize,
-    /// For now nobody shall.
+    /// The volume should stay detached for now.
     pub(crate) idle: bool,
 }
 
@@ -208,15 +209,15 @@ pub(crate) struct Sim {
     agenda: BTreeMap<(u64, u64), Task>,
     next_task: u64,
     pub(crate) inbox: Rc<Inbox>,
-    /// Chance of the control plane, of the workload, of the faults.
+    /// The random streams of the control plane, the workload (`load`) and the faults (`fate`).
     pub(crate) control: Prng,
     pub(crate) load: Prng,
     pub(crate) fate: Prng,
-    /// Chance of who wants the volume again at once.
+    /// The random stream for quick reattaches.
     pub(crate) haste: Prng,
-    /// Chance of which disk of a server.
+    /// The random stream that chooses among a server's disks.
     pub(crate) bay_chance: Prng,
-    /// When it was last detached in order.
+    /// When the volume was last detached cleanly.
     pub(crate) detached_at_ns: Option<u64>,
     pub(crate) plan: Plan,
     pub(crate) racks: Racks,
@@ -232,7 +233,7 @@ pub(crate) struct Sim {
     pub(crate) log: Log,
     pub(crate) snapshots: Snapshots,
     pub(crate) upkept: Upkept,
-    /// If metad is restored from backups.
+    /// Present in runs that restore metad from backups.
     pub(crate) backups: Option<Backups>,
     pub(crate) scripts: Scripts,
     pub(crate) rotting: Rotting,
@@ -240,34 +241,34 @@ pub(crate) struct Sim {
     pub(crate) addresses: Addresses,
     pub(crate) neighbours: Neighbours,
     pub(crate) clones: Clones,
-    /// If there is somebody who lets stores grow.
+    /// Present in runs that grow stores.
     pub(crate) growths: Option<Growths>,
     pub(crate) moves: Option<Moves>,
     pub(crate) rollbacks: Option<Rollbacks>,
-    /// If disks are set back to older images.
+    /// Present in runs that revert disks to older images.
     pub(crate) set_backs: Option<SetBacks>,
-    /// If servers and hosts are lost for good.
+    /// Present in runs that lose servers and hosts permanently.
     pub(crate) losses: Option<Losses>,
-    /// When eras began, in the oracle's time.
+    /// The start of each era (attachment), on the oracle's clock.
     pub(crate) eras: BTreeMap<u32, u64>,
     pub(crate) next_op: u64,
     pub(crate) timeline: Timeline,
     pub(crate) rare: Counts,
-    /// What troubles that wait for a bad moment wait for.
+    /// The critical moments for which a fault is waiting.
     pub(crate) lurking: BTreeSet<Prey>,
     pub(crate) wrote_at_ns: u64,
     pub(crate) faults_count: u64,
     pub(crate) ops_count: u64,
-    /// Version of the membership when a store was last wiped.
+    /// The membership version when a store last lost its data.
     pub(crate) wiped: Option<MembershipSeq>,
     pub(crate) volume: shardmap::units::VolumeId,
-    /// No more trouble and no more load.
+    /// Faults and load have ended.
     pub(crate) calm: bool,
-    /// What must not be, if it was found.
+    /// The first finding, if there is one.
     pub(crate) found: Option<String>,
-    /// Of what was found.
+    /// The kind of that finding.
     pub(crate) kind: Finding,
-    /// If the run is to be followed in a model.
+    /// Present if the run is recorded for a model.
     pub(crate) recorder: Option<Box<Recorder>>,
 }
 
@@ -282,7 +283,7 @@ impl Sim {
         sim
     }
 
-    /// The models have no permanent losses.
+    /// Creates a simulation for recording. It has no permanent losses, because the models have none.
     pub(crate) fn for_models(seed: u64) -> Self {
         Self::draw(seed, |_, _| None, false)
     }
@@ -292,11 +293,11 @@ impl Sim {
         let mut plan = Plan::of(seed, &mut world.fork_prng());
         let mut losses = draw_losses(seed, &mut plan);
         let racks = Racks::draw(seed, &mut plan, losses.as_mut());
-        // Of its own, so that clusters without snapshots are what they were without such a user.
+        // The snapshot user has its own random stream, so that runs without snapshots are unaffected by it.
         let mut snapshots = Snapshots::new(Prng::new(seed ^ USER_SEED));
         plan.snapshot_every_ms = snapshots.draw_pause_ms();
         let neighbours = Neighbours::draw(seed);
-        // Each volume takes some.
+        // Each volume needs some buffers, so a crowd gets the full number.
         plan.host_buffers.take_if(|_| neighbours.are_a_crowd());
         plan.hosts = plan.hosts.max(neighbours.hosts_needed());
         let (control, load, fate) = (world.fork_prng(), world.fork_prng(), world.fork_prng());
@@ -372,7 +373,7 @@ impl Sim {
         }
     }
 
-    /// Starts everybody and makes the volume; false if that does not come to an end.
+    /// Starts all machines and creates the volume. Returns false if that fails or times out.
     pub(crate) fn establish(&mut self) -> bool {
         let init = Command::InitCluster {
             uuid: CLUSTER,
@@ -415,7 +416,7 @@ impl Sim {
         disks.all(|disk| disk.store.is_some()) && self.hosts.iter().all(|h| h.id.is_some())
     }
 
-    /// The volume of every seed.
+    /// Returns the options of the main volume.
     pub(crate) fn new_volume(&self) -> NewVolume {
         let plan = &self.plan;
         NewVolume {
@@ -433,7 +434,7 @@ impl Sim {
         self.timeline.say(self.world.now_ns(), what);
     }
 
-    /// Notes a broken promise. The run ends; the first finding counts.
+    /// Reports a violated guarantee. The run ends, and only the first finding counts.
     pub(crate) fn find(&mut self, what: String) {
         self.find_kind(Finding::Broken, what);
     }
@@ -452,7 +453,7 @@ impl Sim {
         self.agenda.insert((at_ns, number), task);
     }
 
-    /// What is on its way to metad, from the living and the dead.
+    /// Lists the requests in flight to metad, including those of processes that have died.
     pub(crate) fn messages_to_metad(&self) -> impl Iterator<Item = &Ask> {
         self.agenda.values().filter_map(|task| {
             if let Task::MetadHears(_, ask) = task {
@@ -463,7 +464,7 @@ impl Sim {
         })
     }
 
-    /// A clock of its own for each life.
+    /// Draws a clock offset and drift for a new process.
     pub(crate) fn draw_clock(&mut self) -> (u64, u32) {
         let ahead_ns = self.control.below(100_000 * SECOND_NS);
         let fast_ppm = if self.control.chance(1, 4) {
@@ -485,13 +486,12 @@ impl Sim {
         }
     }
 
-    /// Lets so many virtual seconds pass; less if something is found.
+    /// Runs for this many virtual seconds, or until there is a finding.
     pub(crate) fn run_for(&mut self, seconds: u64) {
         self.run_to(seconds, |_| false);
     }
 
-    /// Lets things happen until `done`; false if so many virtual seconds passed first, or something
-    /// was found.
+    /// Runs until `done` holds. Returns false if `seconds` virtual seconds pass first, or if there is a finding.
     pub(crate) fn run_to(&mut self, seconds: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
         let until_ns = self.world.now_ns() + seconds * SECOND_NS;
         while self.found.is_none() {
@@ -614,7 +614,7 @@ impl Sim {
         }
     }
 
-    /// The host whose process would have to do it, if that is stopped.
+    /// Returns the host that would have to run a task, if its process is suspended.
     fn stopped_host_of(&self, task: &Task) -> Option<usize> {
         let party = match task {
             Task::AskerHears(id, _) | Task::AskAgain(id) => self.asks.get(id)?.party,
@@ -682,7 +682,7 @@ impl Sim {
             self.say(format_args!("operator: {refusal}"));
             self.operator.refusals += 1;
             if self.operator.refusals > 30 {
-                // Whoever has it does not let it go.
+                // The holder does not release the volume, so detach it by force.
                 self.operator.refusals = 0;
                 let volume = VOLUME;
                 self.operator

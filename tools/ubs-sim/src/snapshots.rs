@@ -1,7 +1,7 @@
-//! Snapshots: the user makes and deletes them at metad, and what they may show.
+//! Simulates a user who creates and deletes snapshots, and checks their contents.
 //!
-//! What a snapshot may show is noted when metad commits it; what it does show, when metad records it
-//! as complete and whenever it is looked at afterwards: always the same, on every in-sync store.
+//! The permitted contents of a snapshot are noted when metad commits it. Its actual contents are read when metad
+//! records it as complete, and at every later check. They must never change, and must be equal on every in-sync store.
 
 use crate::faults::Prey;
 use crate::log::Log;
@@ -18,37 +18,37 @@ use shardmap::units::{EXTENT_BYTES, Generation, Nsid, StoreId};
 use std::collections::BTreeMap;
 use ubs_verify::MayShow;
 
-/// Snapshots that the volume has at most.
+/// The maximum number of snapshots of the volume.
 pub(crate) const SNAPSHOTS_MAX: usize = 4;
-/// Blocks that are discarded at a time in the end.
+/// The number of blocks in each discard of the final check.
 const DISCARD_BLOCKS: usize = 1024;
 
-/// Blocks of a volume, at most: where a log has several volumes, each begins at a multiple of it.
+/// The maximum number of blocks of a volume. In a log with several volumes, each starts at a multiple of this.
 pub(crate) const PLACES: u64 = 1 << 40;
 
 #[derive(Debug)]
 pub(crate) struct Snapshot {
-    /// What the log calls the first block of its volume. All blocks here are called as there.
+    /// The address in the log of the volume's first block. All blocks in this struct use the log's addresses.
     first: u64,
-    /// By block; zero elsewhere, or what was written since.
+    /// The permitted values of each block. Any other block is zero. A write issued since is permitted too.
     may: BTreeMap<u64, MayShow>,
     made: u64,
-    /// The era that it was made in.
+    /// The era in which the snapshot was begun.
     pub(crate) era: u32,
-    /// When it was complete, and whether one client did all of it.
+    /// When the snapshot was completed, and whether a single client both began and completed it.
     pub(crate) completed: Option<(u64, bool)>,
-    /// What it was seen to show.
+    /// The observed contents.
     pub(crate) image: BTreeMap<u64, u64>,
 }
 
-/// The user, and the snapshots that there are.
+/// The simulated user, and the existing snapshots.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     user: Prng,
-    /// What the user waits for with the next one.
+    /// The critical moment for which the user's next action is waiting.
     lurking: Option<Prey>,
     all: BTreeMap<Generation, Snapshot>,
-    /// Those that were deleted: a metad that is restored finds them if no store has heard of it.
+    /// The deleted snapshots. A restored metad finds one again if no store has dropped it yet.
     deleted: BTreeMap<Generation, Snapshot>,
 }
 
@@ -62,14 +62,14 @@ impl Snapshots {
         }
     }
 
-    /// Mean pause between two deeds of the user, in milliseconds; `None`: there are no snapshots.
+    /// Draws the mean pause between two actions of the user, in milliseconds. `None` means that there are no snapshots.
     pub(crate) fn draw_pause_ms(&mut self) -> Option<u64> {
         [None, Some(4_000), Some(12_000), Some(40_000)][index(&mut self.user, 4)]
     }
 }
 
 impl Sim {
-    /// Who has the volume says how far a snapshot is.
+    /// Forwards a holder's report on the progress of a snapshot to metad.
     pub(crate) fn tell_of_snapshot(&mut self, party: Party, news: SnapshotNews) {
         let SnapshotNews {
             volume,
@@ -89,17 +89,17 @@ impl Sim {
         self.ask(party, Why::Snapshot, Command::from(news));
     }
 
-    /// Snapshots that a blank store is to be given.
+    /// Returns the number of snapshots that a blank store must receive.
     pub(crate) fn snapshot_count(&self) -> u64 {
         self.snapshots.all.len() as u64
     }
 
-    /// What a store has of the volume; `None` while it is not open.
+    /// Returns the generations of a slice, or `None` while its store is closed.
     fn generations_of(&self, store: StoreId, nsid: Nsid) -> Option<VolumeGenerations> {
         self.with_store(store, |it| it.generations(nsid))?
     }
 
-    /// The user thinks of the next deed.
+    /// Schedules the user's next action.
     pub(crate) fn user_pauses(&mut self) {
         if let Some(mean_ms) = self.plan.snapshot_every_ms {
             let mean_ns = mean_ms * 1_000_000;
@@ -108,7 +108,7 @@ impl Sim {
         }
     }
 
-    /// Acts, now or at a moment that matters.
+    /// Runs the user's action, now or at the next critical moment.
     pub(crate) fn on_user(&mut self) {
         if self.calm {
             return;
@@ -126,7 +126,7 @@ impl Sim {
         self.user_pauses();
     }
 
-    /// A moment that the user may be waiting for.
+    /// Announces a critical moment, for which the user may be waiting.
     pub(crate) fn user_sees(&mut self, prey: Prey) {
         let odds = if prey == Prey::Write { 8 } else { 2 };
         if self.snapshots.lurking == Some(prey) && self.snapshots.user.chance(1, odds) {
@@ -137,7 +137,7 @@ impl Sim {
         }
     }
 
-    /// Makes a snapshot, or deletes one. A user whom metad does not answer does something else.
+    /// Creates or deletes a snapshot. Does nothing while metad is offline.
     pub(crate) fn use_snapshots(&mut self) {
         if !self.metad.up || self.calm || !self.recorded().verified {
             return;
@@ -154,8 +154,8 @@ impl Sim {
         }
     }
 
-    /// Complete ones that were not deleted, such as are kept for clones are the user's no more, and that no
-    /// rollback reads.
+    /// Returns the complete snapshots that the user may delete, which excludes retained ones and those that a rollback
+    /// reads.
     pub(crate) fn deletable_snapshots(&self) -> Vec<Generation> {
         let volume = self.recorded();
         let complete = volume.generations();
@@ -169,7 +169,7 @@ impl Sim {
             .collect()
     }
 
-    /// What a complete snapshot shows, by block; zero elsewhere.
+    /// Checks a complete snapshot and returns its contents by block. All other blocks are zero.
     pub(crate) fn image_of(
         &mut self,
         generation: Generation,
@@ -180,15 +180,15 @@ impl Sim {
         self.found.is_none().then(|| snapshot.image.clone())
     }
 
-    /// Notes what the snapshot may show that is made next.
+    /// Notes the permitted contents of the next snapshot, and returns its generation.
     pub(crate) fn note_snapshot(&mut self) -> Generation {
         let generation = self.recorded().head;
         self.note_snapshot_as(generation);
         generation
     }
 
-    /// A restored metad has heard from the stores which snapshots there are. One that no store had begun is
-    /// gone; where not all stores have answered, there is a new one.
+    /// Updates the model after a restored metad has learned the snapshots from the stores. A snapshot that no store had
+    /// begun is gone. If not all stores have answered, there is a new one.
     pub(crate) fn on_generations_found(&mut self) {
         self.end_forgotten_rollback();
         let mut found = self.recorded().generations();
@@ -209,7 +209,7 @@ impl Sim {
         }
         for generation in found.complete() {
             if self.snapshots.all[&generation].completed.is_none() {
-                self.complete_snapshot(generation, false); // nobody has said who did it
+                self.complete_snapshot(generation, false); // the completing client is unknown
             }
         }
     }
@@ -250,32 +250,33 @@ impl Sim {
         let volume = self.recorded();
         if volume.map.seats().any(away) || volume.out_of_sync().next().is_some() {
             self.rare.note(Rare::SnapshotDeletedWithoutAll);
-            // Who was out never gets it whole. If metad is restored before that store has dropped it, it may come back.
+            // An out-of-sync store never receives the whole snapshot. If metad is restored before that store has
+            // dropped it, it may reappear.
             if let Some(deleted) = self.snapshots.deleted.get_mut(&generation) {
                 deleted.completed = None;
             }
         }
     }
 
-    /// A store has dropped a snapshot that a restored metad has found on others.
+    /// Deletes again a snapshot that a restored metad found on some stores, but that another store has dropped.
     fn delete_again(&mut self, generation: Generation) {
         if self.recorded().verified && self.recorded().kept.contains_key(&generation) {
             let volume = VOLUME;
             self.tell_metad(Command::DeleteSnapshot { volume, generation });
             return;
         }
-        // A metad that was restored once more learns it with the next attach.
+        // If metad was restored again, it learns of the deletion at the next attach.
         if !self.recorded().verified || !self.deletable_snapshots().contains(&generation) {
             return;
         }
         self.rare.note(Rare::SnapshotGoneAgain);
         if let Some(snapshot) = self.snapshots.all.get_mut(&generation) {
-            snapshot.completed = None; // not every store shows it
+            snapshot.completed = None; // not every store has it
         }
         self.delete_snapshot(generation);
     }
 
-    /// The first generation that a write can be of that is issued now: every store has begun it.
+    /// Returns the earliest generation that a write issued now can belong to. Every store has begun it.
     pub(crate) fn earliest_generation(&self) -> Generation {
         let all = [&self.snapshots.all, &self.snapshots.deleted];
         let complete = all.map(|some| {
@@ -286,10 +287,10 @@ impl Sim {
         Generation(newest.map_or(0, |newest| newest + 1))
     }
 
-    /// metad has recorded a snapshot as complete.
+    /// Handles a snapshot that metad has recorded as complete.
     pub(crate) fn on_snapshot_complete(&mut self, generation: Generation) {
         let era = self.oracle.era();
-        // A storaged serves no host: it begins no era, and is another client.
+        // A storaged serves no host, so it begins no era, but it counts as a different client.
         let by_storaged = self.recorded().attachment.is_none();
         if by_storaged {
             self.rare.note(Rare::MaintenanceSnapshot);
@@ -302,7 +303,7 @@ impl Sim {
         let now = self.oracle.stamp();
         let snapshot = self.snapshots.all.get_mut(&generation).expect("was made");
         if snapshot.completed.is_some() {
-            // It was so before metad was restored.
+            // The snapshot was already complete before metad was restored.
             return self.check_snapshot(generation, "when it is complete once more");
         }
         snapshot.completed = Some((now, one_client));
@@ -313,7 +314,7 @@ impl Sim {
         self.check_snapshot(generation, "when it is complete");
         if one_client && self.found.is_none() {
             let snapshot = &self.snapshots.all[&generation];
-            // What was lost when the era began is missing, and may be.
+            // Writes that were lost before the era began may be missing.
             let since = self.eras.get(&snapshot.era).copied().unwrap_or(0);
             if let Err(why) = is_a_moment(&snapshot.image, |_| since, &self.log) {
                 self.find(format!("{generation}: {why}"));
@@ -321,13 +322,13 @@ impl Sim {
         }
     }
 
-    /// Every complete snapshot shows what it showed before.
+    /// Checks that every complete snapshot is unchanged.
     pub(crate) fn check_snapshots(&mut self, when: &str) {
         let all: Vec<_> = self.snapshots.all.keys().copied().collect();
         all.into_iter().for_each(|g| self.check_snapshot(g, when));
     }
 
-    /// It shows the same on every in-sync store that can be asked, always, and what it may.
+    /// Checks that a snapshot has permitted contents, which are unchanged and equal on every reachable in-sync store.
     fn check_snapshot(&mut self, generation: Generation, when: &str) {
         let Some(mut snapshot) = self.snapshots.all.remove(&generation) else {
             return;
@@ -360,7 +361,7 @@ impl Sim {
                 if self.has_failed_under(volume, (store, nsid), block, generation)? {
                     continue;
                 }
-                // What a clone looks through to has generations of its own.
+                // A clone also shows blocks of its parent, whose generations are unrelated to its own.
                 let stamped = volume.clone_of.map_or(generation, |_| HEAD);
                 let value = self.peek_as(stamped, (store, nsid), block, generation)?;
                 let seen = snapshot.image.get(&place).copied();
@@ -378,7 +379,7 @@ impl Sim {
         Ok(())
     }
 
-    /// At the end every store of the volume has what metad has, and nothing else.
+    /// Checks that every store of the volume eventually has exactly the snapshots that metad has.
     pub(crate) fn prove_generations_equal(&mut self) {
         self.must_soon("every store has the snapshots and no others", |sim| {
             sim.generations_are_equal(sim.recorded())
@@ -389,7 +390,7 @@ impl Sim {
         self.check_snapshots("at the end");
     }
 
-    /// Whether every store of a volume has the generations that metad has, and no others.
+    /// Returns whether every store of a volume has exactly the generations that metad has.
     pub(crate) fn generations_are_equal(&self, volume: &Volume) -> bool {
         let wanted = volume.generations();
         let parts = volume.parts();
@@ -397,7 +398,7 @@ impl Sim {
         found.all(|found| found.as_ref() == Some(&wanted))
     }
 
-    /// What the stores of the volume have, for people.
+    /// Writes the generations and the usage of the volume's stores to the timeline.
     fn say_generations(&mut self) {
         let volume = self.recorded().clone();
         let wanted = volume.generations();
@@ -409,7 +410,7 @@ impl Sim {
         }
     }
 
-    /// Without snapshots, and with everything discarded, nothing is in use.
+    /// Checks that no space stays allocated after all snapshots are deleted and the volume is discarded.
     pub(crate) fn prove_space_comes_back(&mut self) {
         let all: Vec<_> = self.snapshots.all.keys().copied().collect();
         for generation in all {
@@ -422,7 +423,7 @@ impl Sim {
         });
         self.prove_generations_equal();
         self.discard_everything();
-        // A store that was set back has again what the volume had left there, and nobody removes it.
+        // A reverted store may again have a slice that had moved away, and nothing removes it.
         let may_stay = self.set_backs.is_some() && self.has_moves();
         self.must_soon("the space of what is gone comes back", |sim| {
             let mut seats = sim.recorded().map.seats();
@@ -459,12 +460,12 @@ impl Sim {
     }
 }
 
-/// How the user calls it.
+/// Returns the name that the user gives to a snapshot.
 pub(crate) fn name_of(generation: Generation) -> String {
     format!("s{}", generation.0)
 }
 
-/// Which snapshot has the name: the user's, or what metad calls one that it has found.
+/// Returns the generation for a snapshot's name, whether the user chose it or a restored metad did.
 pub(crate) fn generation_of(name: &str) -> Generation {
     let number = name.strip_prefix("restored-").or(name.strip_prefix('s'));
     let number = number.and_then(|n| n.parse().ok());
@@ -472,7 +473,7 @@ pub(crate) fn generation_of(name: &str) -> Generation {
 }
 
 impl Snapshot {
-    /// Made at a moment of the log, in an era.
+    /// Creates the model of a snapshot that is begun at the time `made` of the log, in `era`.
     pub(crate) fn new(first: u64, may: BTreeMap<u64, MayShow>, (made, era): (u64, u32)) -> Self {
         let may = may.into_iter().map(|(block, may)| (first + block, may));
         Self {
@@ -485,7 +486,7 @@ impl Snapshot {
         }
     }
 
-    /// What a block shows was there when it was made, or was written before it was complete.
+    /// Checks that a block's value was present when the snapshot was begun, or was written before it was complete.
     fn judge(&self, block: u64, value: u64, log: &Log) -> Result<(), String> {
         let (completed, one_client) = self.completed.expect("it is looked at");
         let may = self.may.get(&block).map(|m| &m[usize::from(!one_client)]);
@@ -499,9 +500,11 @@ impl Snapshot {
     }
 }
 
-/// It shows a moment of an era: nothing that was over before something in it began is missing, and no
-/// request is in it by half. Zeroes look alike: who wrote them is not known.
-/// `since` says from when on nothing of a block can be lost.
+/// Checks that an image is crash-consistent: it contains every write that completed before any of its writes began, and
+/// no partial request.
+///
+/// Zeroings are indistinguishable, so a zero is not attributed to a request. `since` gives the time from which no write
+/// of a block can have been lost.
 pub(crate) fn is_a_moment(
     image: &BTreeMap<u64, u64>,
     since: impl Fn(u64) -> u64,
@@ -546,7 +549,7 @@ pub(crate) fn is_a_moment(
 mod test {
     use super::*;
 
-    /// One write of each of two blocks, one after the other, then one of both.
+    /// Returns a log with one write to each of two blocks in sequence, followed by one write to both.
     fn log() -> Log {
         let mut log = Log::default();
         log.issued(1, Some(1), (7, 8), 10);
@@ -563,7 +566,7 @@ mod test {
     }
 
     #[test]
-    fn a_snapshot_shows_a_moment_or_it_is_found() {
+    fn a_snapshot_with_a_partial_request_is_detected() {
         assert!(verdict([(7, 0), (8, 0)], 0));
         assert!(verdict([(7, 1), (8, 0)], 0));
         assert!(verdict([(7, 1), (8, 2)], 0));
@@ -574,7 +577,7 @@ mod test {
     }
 
     #[test]
-    fn an_effect_without_its_cause_is_found() {
+    fn a_write_without_its_predecessor_is_detected() {
         let mut log = Log::default();
         for (value, block) in [(1, 7), (2, 7), (3, 8)] {
             log.issued(value, Some(value), (block, block + 1), value * 10);

@@ -1,11 +1,11 @@
-//! What blocks of the volume are filled with: the stamps of the data verifier, so that a read says which write it
-//! came from, and a block that is torn, damaged or belongs elsewhere is told from one that is merely old.
+//! The contents of the simulated blocks: the stamps of the data verifier. A stamp tells which write a block came from,
+//! and distinguishes a torn, damaged or misplaced block from one that is merely old.
 
 use crate::metad::VOLUME;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};
 use ubs_verify::{Content, Stamp, WriterId};
 
-/// The volume as it is now, as stores call it. It may show blocks of any generation.
+/// The generation number with which stores address the head. The head may show blocks of any generation.
 pub(crate) const HEAD: Generation = Generation(0);
 
 const fn stamp(lba: u64, seq: u64, generation: Generation) -> Stamp {
@@ -14,12 +14,12 @@ const fn stamp(lba: u64, seq: u64, generation: Generation) -> Stamp {
         lba: Lba(lba),
         seq,
         generation,
-        writer: WriterId(0), // requests are numbered through all hosts
+        writer: WriterId(0), // request IDs are unique across all hosts
     }
 }
 
-/// Fills whole blocks from `lba` on. `sequence` is never zero. The client chooses the write's generation later,
-/// when it has its lock: `earliest` is the first that it can be.
+/// Fills whole blocks, starting at `lba`. `sequence` must not be zero. The client chooses the write's generation later,
+/// when it has the range lock, so `earliest` is a lower bound.
 pub(crate) fn fill(bytes: &mut [u8], lba: u64, sequence: u64, earliest: Generation) {
     assert!(sequence > 0);
     for (lba, block) in (lba..).zip(bytes.chunks_exact_mut(BLOCK_BYTES as usize)) {
@@ -27,8 +27,8 @@ pub(crate) fn fill(bytes: &mut [u8], lba: u64, sequence: u64, earliest: Generati
     }
 }
 
-/// Which write a block of `generation` came from; zero: none, it reads as zeroes. An error is what it holds
-/// instead, be it a write that began when the generation was over.
+/// Returns the ID of the write that produced a block of `generation`, or zero if the block reads as zeroes. Any other
+/// content is returned as an error, including a write that began after the generation had ended.
 pub(crate) fn sequence_of(block: &[u8], lba: u64, generation: Generation) -> Result<u64, Content> {
     let is_late = |found: &Stamp| generation != HEAD && found.generation > generation;
     match Content::of(block) {
@@ -47,7 +47,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_block_says_where_it_belongs_and_which_write_it_came_from() {
+    fn a_stamp_identifies_the_block_and_its_write() {
         let mut bytes = vec![0; 8192];
         let of = |block: &[u8], lba| sequence_of(block, lba, HEAD);
         assert_eq!(of(&bytes[..4096], 7), Ok(0));

@@ -1,5 +1,5 @@
-//! What happened, in virtual time: shown line by line if wanted, and always condensed into a digest
-//! that tells two runs apart.
+//! The log of a run, in virtual time. It is printed on request, and always hashed into a digest that tells two runs
+//! apart.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
@@ -16,7 +16,7 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    /// An empty one; `show` prints each line as it comes.
+    /// Creates an empty timeline. With `show`, each line is printed as it is added.
     pub(crate) fn new(show: bool) -> Self {
         Self {
             digest: Xxh3::new(),

@@ -1,7 +1,7 @@
-//! Volumes that nobody has attached (ADR 0006): what the control thread of a storaged does about them.
+//! Simulates the side of storaged's control thread that runs offline resilvers of detached volumes (ADR 0006).
 //!
-//! Whatever a storaged does to a volume is acknowledged to nobody: what a block may hold does not change
-//! by it. But once it has compared what was marked, all in-sync stores hold the same.
+//! An offline resilver acknowledges no writes, so it does not change what a block may hold. But once it has reconciled
+//! the marked regions, all in-sync stores must be equal.
 
 use crate::faults::{Ease, Prey};
 use crate::host::prey_of;
@@ -17,40 +17,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use storaged::{Ending, Maintenance, MaintenanceNews, Order, Step, hosting};
 use volume::{MetadAnswer, TraceEvent};
 
-/// Makes the chance of who is heard another one than the world's.
+/// A salt that gives the loss of events a random stream of its own.
 const NEWS_SEED: u64 = 0x6e65_7773_0000_0000;
-/// Longest moment between what a transition shows and what is done about it.
+/// The longest delay between a transition and the host's attach that it triggers.
 const SOON_NS: u64 = 20_000_000;
-/// Longest time for which a storaged does not hear that a host has its volume.
+/// The longest time for which a storaged does not learn that a host has taken its volume.
 const DEAF_NS: u64 = 5_000_000_000;
 
-/// A server's side of it, while its process runs.
+/// The offline resilver state of one server's process.
 #[derive(Debug, Default)]
 pub(crate) struct Upkeep {
     machine: Maintenance,
-    /// From metad, on its way to the reactor.
+    /// The latest grant from metad, until it is passed to the reactor.
     grant: Option<Box<AttachGrant>>,
-    /// Which volumes the reactor has, under which epochs.
+    /// The volumes that the reactor has attached, with their epochs.
     has: BTreeMap<VolumeId, Epoch>,
-    /// When the machine is told the time next.
+    /// The next scheduled deadline of `machine`.
     due_ns: Option<u64>,
 }
 
 impl Upkeep {
-    /// The volumes that the server is assigned to repair.
+    /// Lists the volumes that are assigned to the server for an offline resilver.
     pub(crate) fn volumes(&self) -> impl Iterator<Item = VolumeId> {
         self.machine.notes().map(|(volume, _)| volume)
     }
 }
 
-/// What is known of storageds at work.
+/// What the simulator tracks about offline resilvers across all servers.
 #[derive(Debug, Default)]
 pub(crate) struct Upkept {
-    /// Epoch of the last one that has made all in-sync stores equal.
+    /// The epoch of the last offline resilver that made all in-sync stores equal.
     equal: Option<Epoch>,
-    /// Control misses some of what they tell.
+    /// In this run, control threads lose some events of offline resilvers.
     is_heard_in_part: bool,
-    /// When a storaged had opened every in-sync store while a host's era went on.
+    /// For each host's era that was still running, the time at which a storaged had opened every in-sync store.
     pub(crate) superseded: BTreeMap<u32, u64>,
 }
 
@@ -68,7 +68,7 @@ impl Sim {
         Moment(self.world.now_ns())
     }
 
-    /// metad's wishes have changed.
+    /// Delivers the server's current offline resilver assignments from metad.
     pub(crate) fn upkeep_looks(&mut self, index: usize, id: ServerId) {
         let desired = maintenance_of_server(&self.metad.state, id);
         let now = self.moment();
@@ -86,12 +86,12 @@ impl Sim {
         }
     }
 
-    /// Time has passed.
+    /// Handles the scheduler's deadline.
     pub(crate) fn on_upkeep_time(&mut self, index: usize) {
         let now = self.moment();
         let upkeep = &mut self.servers[index].upkeep;
         if upkeep.due_ns.is_some_and(|due| due > now.0) {
-            return; // another one is on its way
+            return; // a later task is scheduled
         }
         upkeep.due_ns = None;
         let steps = upkeep.machine.on_time(now);
@@ -124,7 +124,7 @@ impl Sim {
             Step::LetGo(volume) => self.order(index, Order::LetGo(volume)),
             Step::Abandon(volume) => self.order(index, Order::Abandon(volume)),
             Step::TellGone(volume, epoch) => {
-                self.servers[index].upkeep.has.remove(&volume); // its end may not have been heard
+                self.servers[index].upkeep.has.remove(&volume); // the end event may have been lost
                 let command = Command::Detach { volume, epoch };
                 self.ask(party, Why::Detach(epoch), command);
             }
@@ -160,7 +160,7 @@ impl Sim {
         }
     }
 
-    /// Control looks at the volume.
+    /// Polls the status of a volume, as the control thread does.
     fn upkeep_sees(&mut self, index: usize, volume: VolumeId) {
         let Some(app) = self.servers[index].apps().next() else {
             return;
@@ -172,7 +172,7 @@ impl Sim {
         self.upkeep_does(index, steps);
     }
 
-    /// metad has answered a storaged about a volume that it brings up to date.
+    /// Handles metad's reply to a storaged about an offline resilver.
     pub(crate) fn on_upkeep_reply(&mut self, index: usize, ask: &Ask, reply: Reply) {
         let now = self.moment();
         let upkeep = &mut self.servers[index].upkeep;
@@ -224,13 +224,13 @@ impl Sim {
                 },
                 Reply::Done,
             ) => upkeep.machine.on_recorded(*volume, *generation),
-            // Recorded, or no longer ours to tell.
+            // The step was recorded, or this server no longer holds the volume.
             (_, Reply::Done | Reply::Fenced { .. })
                 if matches!(ask.why, Why::Snapshot | Why::RolledBack) =>
             {
                 Vec::new()
             }
-            // The volume was deleted meanwhile, or the snapshot.
+            // The volume or the snapshot was deleted in the meantime.
             (_, Reply::Refused(refusal))
                 if ask.why == Why::Snapshot && refusal.code == RefusalCode::NotFound =>
             {
@@ -260,7 +260,7 @@ impl Sim {
     }
 
     pub(crate) fn on_maintenance_news(&mut self, index: usize, news: MaintenanceNews) {
-        // As in storaged, whose control thread may be behind.
+        // Drop some events, as storaged does when its control thread falls behind.
         if !self.calm && self.upkept.is_heard_in_part && self.control.chance(1, 8) {
             self.say(format_args!("server {index}: control misses {news:?}"));
             if let MaintenanceNews::Snapshot(SnapshotNews {
@@ -279,7 +279,7 @@ impl Sim {
             MaintenanceNews::Changed { volume, what } => {
                 if let Some(what) = what {
                     self.say(format_args!("server {index}: maintenance: {what:?}"));
-                    // What a clone must show does not depend on its transitions.
+                    // The checks of other volumes do not depend on their transitions.
                     if volume == VOLUME {
                         self.on_upkeep_transition(index, what);
                     }
@@ -309,7 +309,7 @@ impl Sim {
 
     fn on_upkeep_transition(&mut self, index: usize, what: TraceEvent) {
         if let TraceEvent::Establish { .. } = what {
-            // Whoever had the volume is superseded from here on.
+            // The previous holder is superseded from now on.
             let (era, now) = (self.oracle.era(), self.oracle.stamp());
             self.upkept.superseded.entry(era).or_insert(now);
         }
@@ -328,7 +328,7 @@ impl Sim {
                 self.rare.note(Rare::MaintenanceDegraded);
             }
         }
-        // Nobody writes: that a pass has cleaned marks is no special moment.
+        // There are no host writes, so the clearing of write-intent bits is not a critical moment.
         if let Some(prey) = prey_of(what).filter(|prey| *prey != Prey::Clean) {
             self.pass(prey);
             if self.operator.idle && self.fate.chance(1, 10) {
@@ -337,7 +337,7 @@ impl Sim {
         }
     }
 
-    /// A host is to have the volume now; the storaged may not hear of it before the stores say so.
+    /// Requests the volume on a host now. The storaged may not learn of this until the stores fence it.
     fn take_it_over(&mut self, index: usize) {
         let soon = self.fate.within(0, SOON_NS);
         self.schedule(soon, Task::Ease(Ease::Wanted));
@@ -357,7 +357,7 @@ impl Sim {
         }
     }
 
-    /// Until a storaged has compared them again.
+    /// Notes that the members may differ until a storaged has reconciled them again.
     pub(crate) fn members_may_differ(&mut self) {
         self.upkept.equal = None;
     }
@@ -367,7 +367,7 @@ impl Sim {
         match how {
             Ending::LetGo => {
                 self.rare.note(Rare::MaintenanceLetGo);
-                // Another storaged may roll the volume back meanwhile, if this one had a clone, or was too slow.
+                // Another storaged may be rolling the volume back by now, if this one had a clone or was too slow.
                 let has = self.servers[index].upkeep.has.get(&VOLUME).copied();
                 let is_newest = volume == VOLUME && has == Some(self.recorded().epoch);
                 if is_newest || !self.is_rolling() {
@@ -384,8 +384,8 @@ impl Sim {
         self.upkeep_does(index, steps);
     }
 
-    /// While nobody else has been granted the volume since a storaged made all in-sync stores equal, they
-    /// are, and hold what may be there. A store that is down, or has lost its medium, cannot be asked.
+    /// Checks that all in-sync stores are equal and hold permitted values, provided that the volume has had no other
+    /// holder since a storaged reconciled it. Stores that are offline or have lost their data are skipped.
     pub(crate) fn prove_members_equal(&mut self, when: &str) {
         let volume = self.recorded().clone();
         if self.upkept.equal != Some(volume.epoch) || self.found.is_some() {
@@ -417,7 +417,7 @@ impl Sim {
         }
     }
 
-    /// Whether the volume is whole, and nobody has it.
+    /// Returns whether the volume is fully replicated and detached.
     pub(crate) fn is_whole_with_nobody(&self) -> bool {
         let volume = self.recorded();
         let idle = volume.desired.is_none() && volume.attachment.is_none();
@@ -425,7 +425,7 @@ impl Sim {
         idle && whole && volume.maintenance.is_none() && self.no_slice_is_incomplete()
     }
 
-    /// The server whose storaged has the volume.
+    /// Returns the server whose storaged has attached the main volume.
     pub(crate) fn the_upkeeper(&self) -> Option<usize> {
         self.servers
             .iter()

@@ -1,6 +1,6 @@
-//! Who uses clones: a machine of its own attaches one now and then through our real client. It reads what the
-//! clone shows, writes over some of that, and detaches in order; or it dies on the way. Its oracles are those of
-//! the clones.
+//! Simulates the *visitor*, a separate machine that occasionally attaches a clone with the real client. It reads the
+//! clone, overwrites part of it, and detaches cleanly or dies on the way. Its requests are checked against the clone's
+//! oracle.
 
 use crate::host::{Client, nqn, volumes_config};
 use crate::plan::index;
@@ -24,38 +24,38 @@ use volume::{AttachGrant, FailReason, HostBuffer, HostFault, MetadAnswer, Volume
 
 const VISIT_SEED: u64 = 0x7669_7369_7400_0000;
 const VISITOR: Uuid = Uuid::from_u128(0xc1_ffff);
-/// After which a visitor is given up, and within which one dies that is to die.
+/// The timeout of a visit. `DEATH_NS` is the range of the time until a visitor that is to die does so.
 const VISIT_NS: u64 = 60_000_000_000;
 const DEATH_NS: (u64, u64) = (1_000_000, 2_000_000_000);
-/// How often metad is told that one has gone, until it listens.
+/// The interval at which the end of a visit is reported again while metad is offline.
 const AGAIN_NS: u64 = 500_000_000;
-/// Requests that change the clone, in one visit, and those outstanding at most.
+/// The number of requests in one visit, after the initial reads. `DEPTH` limits those that are outstanding.
 const REQUESTS: (u64, u64) = (4, 60);
 const DEPTH: usize = 4;
 const BLOCKS_MAX: u64 = 8;
 
-/// The visitor's machine, and the visit that there is.
+/// The visitor's machine, and the current visit.
 pub(crate) struct Visits {
     prng: Prng,
     node: NodeId,
     host: Option<HostId>,
     begun: u32,
-    /// Those that ended with a detach in order.
+    /// The number of visits that ended with a clean detach.
     pub(crate) in_order: u32,
     now: Option<Visit>,
 }
 
-/// A clone is attached, or metad has not heard yet that it is not any more.
+/// One attachment of a clone, which lasts until metad has recorded its end.
 struct Visit {
     clone: VolumeId,
     epoch: Epoch,
     app: Rc<RefCell<Client>>,
-    /// The era of the clone's oracle, while it serves.
+    /// The era of the clone's oracle, once the clone is served.
     era: Option<u32>,
     to_read: Vec<(u64, u64)>,
     changes_left: u64,
     ops: BTreeMap<u64, InFlight>,
-    /// What metad is to be told when nobody is there any more.
+    /// The commands to send to metad, once the visitor's process has ended.
     goodbye: Option<Vec<Command>>,
 }
 
@@ -71,7 +71,7 @@ impl Visits {
         }
     }
 
-    /// The clone that is attached.
+    /// Returns the clone that is attached, if any.
     pub(crate) fn attached(&self) -> Option<VolumeId> {
         self.now.as_ref().map(|visit| visit.clone)
     }
@@ -86,7 +86,7 @@ impl Sim {
         self.clones.visits.as_mut().expect("there are clones")
     }
 
-    /// Before there are volumes, so that every storaged has heard of it.
+    /// Registers the visitor as a host. This precedes all volumes, so that every storaged admits it in time.
     pub(crate) fn register_visitor(&mut self) {
         let reply = self.metad.init(Command::RegisterHost(NewHost {
             uuid: VISITOR,
@@ -99,7 +99,8 @@ impl Sim {
         self.visits().host = Some(host);
     }
 
-    /// A restored metad verifies no detached volume before every host has said that it does not use it.
+    /// Reports that the visitor uses no volume. A restored metad verifies a detached volume only after every host has
+    /// done so.
     pub(crate) fn report_for_visitor(&mut self) {
         let Some(host) = self.clones.visits.as_ref().and_then(|visits| visits.host) else {
             return;
@@ -121,7 +122,7 @@ impl Sim {
         }
     }
 
-    /// Attaches a clone to write to it; perhaps the visitor is to die meanwhile.
+    /// Attaches a clone to write to it. The visitor may be scheduled to die during the visit.
     pub(crate) fn visit_a_clone(&mut self, clone: VolumeId) {
         if !self.metad.state.volumes[&clone].verified {
             return; // the visitor leaves the verification to a storaged
@@ -136,7 +137,7 @@ impl Sim {
         }
     }
 
-    /// False: metad does not grant it now.
+    /// Attaches a clone to the visitor. Returns false if metad does not grant it now.
     pub(crate) fn attach_clone(&mut self, volume: VolumeId, changes_left: u64) -> bool {
         let host = self.visits().host.expect("registered at the start");
         self.tell_metad(Command::SetDesiredAttachment { volume, host });
@@ -182,14 +183,14 @@ impl Sim {
         true
     }
 
-    /// Its time is over, or metad did not listen.
+    /// Ends a visit whose time is up, or reports its end again after an outage of metad.
     pub(crate) fn on_visit_time(&mut self, number: u32) {
         if self.visits().current(number).is_some() {
             self.end_visit();
         }
     }
 
-    /// The visitor dies, if it is still there; metad hears of it.
+    /// Kills the visitor if it is still running, and reports the end of the visit to metad.
     pub(crate) fn end_visit(&mut self) {
         let Some(visit) = &self.visits().now else {
             return;
@@ -235,7 +236,7 @@ impl Sim {
         let event = match notice {
             Notice::Membership(request) => return self.visitor_asks(request),
             Notice::Seen(event) => event,
-            // Nobody decides about its volume.
+            // The visitor has no host state machine that would need these.
             Notice::Volume(..)
             | Notice::Snapshot(_)
             | Notice::Progress(..)
@@ -281,12 +282,12 @@ impl Sim {
             VolumeEvent::Snapshot(news) if self.metad.up => {
                 self.tell_metad(Command::from(news));
             }
-            // It says so again when it is asked to look.
+            // The client repeats the report at the next `visitor_looks`.
             VolumeEvent::Snapshot(_) => {}
         }
     }
 
-    /// The visitor hears which snapshots the clone has.
+    /// Passes the clone's current generations to the visitor.
     pub(crate) fn visitor_looks(&mut self) {
         let visit = self.visits().now.as_ref();
         let Some(clone) = visit.filter(|v| v.goodbye.is_none()).map(|v| v.clone) else {
@@ -326,7 +327,7 @@ impl Sim {
         self.world.on(node, |io| act(io, &mut app.borrow_mut()))
     }
 
-    /// Keeps a few requests outstanding; detaches when all is done.
+    /// Keeps a few requests outstanding, and detaches when all are done.
     fn visitor_works(&mut self) {
         loop {
             let visits = self.visits();
@@ -352,7 +353,7 @@ impl Sim {
         }
     }
 
-    /// Where hosts write, too: that is what the snapshot has.
+    /// Draws a request near the hosts' hot spots, where the snapshot has data.
     fn draw_change(&mut self) -> (Kind, (u64, u64)) {
         let size = self.plan.size_blocks();
         let visits = self.clones.visits.as_mut().expect("there are clones");
@@ -383,7 +384,7 @@ impl Sim {
             end,
             issued: oracle.stamp(),
             era,
-            earliest: Generation(0), // what it looks through to has generations of its own
+            earliest: Generation(0), // the parent's generations are unrelated
             no_unmap: id.is_multiple_of(2),
         };
         let taken = self.as_visitor(|io, client| {

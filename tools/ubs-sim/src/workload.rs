@@ -1,4 +1,4 @@
-//! What hosts do with the volume, and what the oracle says to it.
+//! The workload: generates the hosts' requests to the main volume, and checks their results against the oracle.
 
 use crate::faults::Prey;
 use crate::metad::VOLUME;
@@ -25,14 +25,14 @@ pub(crate) enum Kind {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InFlight {
     pub(crate) kind: Kind,
-    /// Blocks `[start, end)`.
+    /// The request covers the blocks `[start, end)`.
     pub(crate) start: u64,
     pub(crate) end: u64,
     pub(crate) issued: u64,
     pub(crate) era: u32,
-    /// The first that a write can be of.
+    /// The earliest generation that a write can belong to.
     pub(crate) earliest: Generation,
-    /// Of zeroes: the space stays.
+    /// For a zeroing, whether the space stays allocated.
     pub(crate) no_unmap: bool,
 }
 
@@ -43,7 +43,7 @@ impl InFlight {
 }
 
 impl InFlight {
-    /// What it leaves in its blocks, if it changes any: its number, or zero.
+    /// Returns the value that the request writes: its ID, or zero for a zeroing. Returns `None` for a read or a flush.
     pub(crate) const fn leaves(&self, id: u64) -> Option<u64> {
         match self.kind {
             Kind::Write { .. } => Some(id),
@@ -53,7 +53,7 @@ impl InFlight {
     }
 }
 
-/// It as clientd is given it, with a buffer; `None`: the arena has no room.
+/// Builds the request for clientd, with its buffer. Returns `None` if the arena has no free buffer.
 pub(crate) fn request_of(
     io: &mut dyn Driver,
     volume: VolumeId,
@@ -87,7 +87,7 @@ pub(crate) fn request_of(
     Some(HostRequest { volume, id, op })
 }
 
-/// Tells an oracle how a request of its current era has ended, as far as `blocks` are concerned.
+/// Reports to an oracle how a request of its current era has ended, for the given `blocks`.
 pub(crate) fn judge(
     oracle: &mut Oracle,
     (op, now): (&InFlight, u64),
@@ -129,12 +129,12 @@ fn judge_read(oracle: &mut Oracle, op: &InFlight, buffer: &HostBuffer) -> Result
     Ok(())
 }
 
-/// Requests that an ordinary file system has outstanding under load.
+/// The number of requests that an ordinary file system has outstanding under load.
 const DEEP: usize = 32;
-/// A queue so short may go on a little after its burst.
+/// A queue of up to this depth may be refilled a little beyond the end of its burst.
 const SHALLOW: usize = 12;
 const BURST: (u64, u64) = (10, 120);
-/// How often it looks whether it may go on.
+/// How often a host that a script has paused checks whether it may continue.
 const QUIET_NS: u64 = 50_000_000;
 
 impl Sim {
@@ -143,7 +143,7 @@ impl Sim {
         self.schedule(0, Task::Work(Party::Host(host), life));
     }
 
-    /// Fills the queue, and comes back later.
+    /// Refills the host's queue, and schedules the next refill.
     pub(crate) fn on_work(&mut self, host: usize) {
         let it = &self.hosts[host];
         let Some(era) = it.serving.filter(|_| !it.failed && !self.calm) else {
@@ -186,7 +186,8 @@ impl Sim {
         self.schedule(pause, Task::Work(Party::Host(host), life));
     }
 
-    /// What a host that comes up reads, twice: which value holds is decided then, and stays.
+    /// Plans the reads of a host that has just attached. Each block is read twice: the first read settles its value,
+    /// which must then stay.
     pub(crate) fn plan_reading(&mut self, host: usize) {
         let look = std::mem::take(&mut self.scripts.look_at_all) && self.plan.mix.read > 0;
         if self.plan.reads_first || look {
@@ -233,14 +234,14 @@ impl Sim {
         let mut blocks = self.load.within(1, most);
         let mut start = start;
         if matches!(kind, Kind::Zero { .. }) && self.load.chance(1, 3) {
-            // Whole extents are given back.
+            // Align to extents, so that whole extents are freed.
             let extent = u64::from(EXTENT_BLOCKS);
             (start, blocks) = (start / extent * extent, extent * self.load.within(1, 3));
         }
         (start, (start + blocks).min(size))
     }
 
-    /// Issues one request. False: it was not taken.
+    /// Issues one request. Returns false if it was not accepted.
     pub(crate) fn start(
         &mut self,
         host: usize,
@@ -266,7 +267,7 @@ impl Sim {
             earliest: self.earliest_generation(),
             no_unmap,
         };
-        // The arena or the volume has no room, or the volume has just gone.
+        // The arena or the volume's queue is full, or the volume has just been detached.
         if !self.submit(host, id, &op) {
             return false;
         }
@@ -291,7 +292,7 @@ impl Sim {
         true
     }
 
-    /// Hands a request to clientd. False: it was not taken.
+    /// Submits a request to clientd. Returns false if it was not accepted.
     pub(crate) fn submit(&mut self, host: usize, id: u64, op: &InFlight) -> bool {
         let mut starved = false;
         let taken = self.on_host(host, |io, volumes| {
@@ -305,7 +306,7 @@ impl Sim {
         taken == Some(Some(()))
     }
 
-    /// A write of the current era, or zeroes (value 0), begin.
+    /// Records the start of a write or a zeroing (value 0) of the current era.
     fn note_issued(&mut self, (id, value): (u64, u64), (start, end): (u64, u64), issued: u64) {
         for block in self.blocks_to_note(start..end) {
             self.oracle.write_issued(block, value, issued);
@@ -316,7 +317,8 @@ impl Sim {
         }
     }
 
-    /// Blocks that were never written are zero before and after the end, when all is discarded.
+    /// Returns the blocks that the oracle must track. The final discard skips those that were never written, because
+    /// they are zero before and after.
     fn blocks_to_note(&self, range: Range<u64>) -> Vec<u64> {
         let noted = |block: &u64| !self.calm || self.log.was_written(*block);
         range.filter(noted).collect()
@@ -380,7 +382,7 @@ impl Sim {
         }
     }
 
-    /// The client that issued it is superseded: it can neither change data nor complete a flush.
+    /// Checks a request of a superseded client, which must neither change data nor complete a flush.
     fn on_done_superseded(
         &mut self,
         host: usize,
@@ -397,7 +399,7 @@ impl Sim {
                     op.kind
                 ));
             }
-            // Fine if everything it covers was durable, which the new era then shows.
+            // This is allowed if everything that the flush covers was durable, which the new era must then show.
             (Kind::Flush, Ok(())) if op.era + 1 == self.oracle.era() => {
                 if let Err(illegal) = self.oracle.late_flush_completed(op.issued) {
                     self.find(format!(
@@ -410,14 +412,14 @@ impl Sim {
                     self.rare.note(Rare::ZombieRefused);
                 }
             }
-            // It may be old, and it may not be nobody's.
+            // The data may be stale, but it must come from a real write.
             (Kind::Read, Ok(())) => self.check_stamps(host, id, op, buffer),
             (Kind::Read, Err(_)) => {}
             (Kind::Write { .. } | Kind::Zero { .. } | Kind::Discard | Kind::Flush, Ok(())) => {}
         }
     }
 
-    /// Whether the request began when its client was superseded already.
+    /// Returns whether the request began after its client was superseded.
     fn began_superseded(&self, op: &InFlight) -> bool {
         let next = self.eras.get(&(op.era + 1));
         let moments = next.into_iter().chain(self.upkept.superseded.get(&op.era));

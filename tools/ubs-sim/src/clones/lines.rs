@@ -1,5 +1,5 @@
-//! Lines of clones: each is made of a snapshot of the one before, as far as the product lets them. Whoever uses one
-//! goes on meanwhile, and snapshots with clones are deleted.
+//! Simulates chains of clones, in which each is made from a snapshot of the previous one, up to the maximum depth. The
+//! clones are used in the meantime, and snapshots that have clones are deleted.
 
 use super::{Clones, OVERCOMMIT_PERCENT};
 use crate::metad::Refused;
@@ -12,25 +12,25 @@ use reactor::sim::Prng;
 use shardmap::units::{Generation, VolumeId};
 use std::collections::BTreeMap;
 
-/// Makes the chance of them another one than that of clones.
+/// A salt that gives clone chains a random stream of their own.
 const LINE_SEED: u64 = 0x6c69_6e65_7300_0000;
-/// Clones at a time, and snapshots of one, at most.
+/// The maximum number of clones at a time. `SNAPSHOTS_MAX` limits the snapshots of each.
 const CLONES_MAX: usize = 9;
 const SNAPSHOTS_MAX: usize = 3;
-/// What the user does each time.
+/// The number of actions in each step of the user.
 const DEEDS: u64 = 3;
-/// It takes long to look at all of them: one time in so many.
+/// Checking all clones is slow, so it is done in one of this many steps.
 const LOOKS_IN: u64 = 4;
-/// Volumes under a clone, at most, as docs/operating/snapshots.md has it.
+/// The maximum number of ancestors of a clone, as documented in docs/operating/snapshots.md.
 const DEEPEST: usize = 8;
 
 const _: () = assert!(OVERCOMMIT_PERCENT >= 1_000, "there is room for a line");
 
-/// The user of them.
+/// The random choices of the user who builds the chains.
 pub(super) struct Lines(Prng);
 
 impl Lines {
-    /// In two of three clusters with clones.
+    /// Enables chains in two of three runs with clones.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut prng = Prng::new(seed ^ LINE_SEED);
         prng.chance(2, 3).then_some(Self(prng))
@@ -50,10 +50,10 @@ impl Clones {
 }
 
 impl Sim {
-    /// The user has come by.
+    /// Runs one step of the user.
     pub(super) fn use_lines(&mut self) {
         if self.clones.attached().is_some() {
-            self.visitor_looks(); // metad may have been away when it had something to say
+            self.visitor_looks(); // an update may have been missed while metad was offline
         }
         if self.clones.luck().chance(1, LOOKS_IN) {
             self.check_clones("while it is used");
@@ -75,14 +75,14 @@ impl Sim {
         }
     }
 
-    /// Volumes that a clone of it has under it.
+    /// Returns the number of ancestors that a clone of this volume would have.
     fn depth_of(&self, id: VolumeId) -> usize {
         let volumes = &self.metad.state.volumes;
         let above = |id: &VolumeId| volumes.get(id)?.clone_of.map(|of| of.volume);
         std::iter::successors(Some(id), above).count()
     }
 
-    /// Mostly the end of the longest line.
+    /// Picks a clone, usually the end of the longest chain.
     fn any_deep_clone(&mut self) -> Option<VolumeId> {
         if self.clones.luck().chance(1, 3) {
             return self.clones.any();
@@ -91,7 +91,7 @@ impl Sim {
         ids.max_by_key(|id| self.depth_of(*id))
     }
 
-    /// One that nothing was made of, or nothing is left of that; of the shortest line.
+    /// Deletes the shallowest clone that has no clones of its own.
     fn delete_last_of_a_line(&mut self) {
         let is_last = |id: &VolumeId| self.metad.state.clones_of(*id, None).next().is_none();
         let ids = self.clones.all.keys().copied().filter(is_last);
@@ -100,7 +100,7 @@ impl Sim {
         }
     }
 
-    /// Deletes a clone, and first what was made of it.
+    /// Deletes a clone, after all its descendants.
     pub(super) fn delete_line(&mut self, id: VolumeId) {
         let all = self.clones.all.iter();
         let made_of_it = all.filter(|(_, clone)| clone.of.volume == id);
@@ -114,7 +114,7 @@ impl Sim {
         }
     }
 
-    /// Of a snapshot of the volume, or rather of one of a clone.
+    /// Clones a snapshot of a clone if possible, and otherwise one of the main volume.
     fn clone_anything(&mut self) {
         if let Some(volume) = self.any_deep_clone() {
             let snapshots = self.clones.all[&volume].snapshots.iter();
@@ -149,12 +149,12 @@ impl Sim {
             let clone = self.clones.all.get_mut(&id).expect("one of them");
             clone.snapshots.insert(generation, made);
         } else if !reply.is_refused(&[RefusalCode::NotReady]) {
-            // Otherwise it waits for its slices, or has one that is pending.
+            // `NotReady` is expected while the clone waits for its slices or has a pending snapshot.
             self.find(format!("no snapshot of a clone: {reply:?}"));
         }
     }
 
-    /// Whoever has the clone hears of it; what it shows is looked at when it is complete.
+    /// Notifies the clone's holder of a snapshot event, and checks the snapshot once it is complete.
     pub(crate) fn on_clone_snapshot(&mut self, id: VolumeId, name: &str, fate: SnapshotFate) {
         if self.clones.attached() == Some(id) {
             self.visitor_looks();
@@ -176,7 +176,8 @@ impl Sim {
         self.check_clone_snapshot(id, generation, "when it is complete");
     }
 
-    /// What a complete one shows; `None`: there is none, or something is wrong with it.
+    /// Checks a complete snapshot of a clone and returns its contents. Returns `None` if it does not exist, is not
+    /// complete or fails the check.
     pub(super) fn check_clone_snapshot(
         &mut self,
         id: VolumeId,
@@ -201,7 +202,7 @@ impl Sim {
         image
     }
 
-    /// Those of all clones show what they did.
+    /// Checks that the snapshots of all clones are unchanged.
     pub(super) fn check_clone_snapshots(&mut self, when: &str) {
         let all = self.clones.all.iter();
         let all = all.flat_map(|(id, clone)| clone.snapshots.keys().map(|g| (*id, *g)));
@@ -210,7 +211,7 @@ impl Sim {
         }
     }
 
-    /// Also one that clones show: it is kept for them.
+    /// Deletes a snapshot of a clone. If it has clones itself, it is retained for them.
     fn delete_clone_snapshot(&mut self, volume: VolumeId) {
         let snapshots = &self.clones.all[&volume].snapshots;
         let mut complete = snapshots.iter().filter(|(_, it)| it.completed.is_some());
@@ -226,7 +227,7 @@ impl Sim {
         clone.snapshots.remove(&generation);
     }
 
-    /// Counts a clone by what is under it.
+    /// Counts the rare events for a new clone's depth.
     pub(super) fn note_line(&mut self, of: Origin) {
         let under = self.depth_of(of.volume);
         self.rare.add(Rare::CloneOfClone, u64::from(under > 1));
@@ -234,7 +235,7 @@ impl Sim {
             .add(Rare::CloneDeepest, u64::from(under == DEEPEST));
     }
 
-    /// Whether a clone of it would have more volumes under it than there may be.
+    /// Returns whether a clone of this volume would exceed the maximum depth.
     pub(super) fn is_deepest(&self, id: VolumeId) -> bool {
         self.depth_of(id) > DEEPEST
     }

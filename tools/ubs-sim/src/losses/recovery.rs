@@ -59,13 +59,15 @@ impl Sim {
         live.map(|(id, _)| *id).collect()
     }
 
-    /// Only a one-replica volume may have lost data. Any other such volume fails the check for full replication.
+    /// Returns whether a one-replica volume has lost data. Any other volume that has lost data fails the check for full
+    /// replication.
     fn is_destroyed(&self, id: VolumeId) -> bool {
         let volume = &self.metad.state.volumes[&id];
         volume.map.replicas() == 1 && self.has_lost_data(volume)
     }
 
-    /// Clones of the main volume move only together with it.
+    /// Returns whether a volume cannot recover without an operator. Clones of the main volume move only together with
+    /// it.
     fn needs_operator(&self, id: VolumeId) -> bool {
         let volume = &self.metad.state.volumes[&id];
         self.is_destroyed(id)
@@ -74,8 +76,8 @@ impl Sim {
             || volume.clone_of.is_some() && self.needs_operator(VOLUME)
     }
 
-    /// A running host on which the volume cannot continue: its device has failed, or all replicas of some unflushed
-    /// write have lost it and the host waits for the one on a lost server.
+    /// Finds a running host on which the volume cannot continue: its device has failed, or all replicas of some
+    /// unflushed write have lost it and the host waits for the one on a lost server.
     fn blocking_host(&self, id: VolumeId) -> Option<usize> {
         (0..self.hosts.len()).find(|index| {
             let host = &self.hosts[*index];
@@ -95,7 +97,7 @@ impl Sim {
         })
     }
 
-    /// Why a volume is not fully replicated on the remaining servers, if it is not.
+    /// Returns why a volume is not fully replicated on the remaining servers, if it is not.
     fn replication_defect(&self, volume: &Volume) -> Option<String> {
         let state = &self.metad.state;
         let mut stores = volume.map.seats().map(|(_, store)| store);
@@ -120,7 +122,8 @@ impl Sim {
         short.map(|shard| format!("{shard} is in too few failure domains ({rule})"))
     }
 
-    /// A volume that stays without its replicas is a broken promise, not a delay: the next loss would destroy it.
+    /// Checks that all volumes become fully replicated, unless they are exempt. A failure counts as a violated
+    /// guarantee, not as a delay, because the next loss would destroy the volume.
     fn prove_replicated(&mut self, when: &str, is_exempt: fn(&Self, VolumeId) -> bool) {
         let first_defect = |sim: &Self| {
             let mut ids = sim.live_volume_ids().into_iter();
@@ -146,7 +149,7 @@ impl Sim {
         }
     }
 
-    /// The leader comes to report the expected health of every volume for which there is an expectation.
+    /// Checks that the leader eventually reports the expected health of every volume for which there is an expectation.
     fn prove_reported_health(&mut self, expected: fn(&Self, VolumeId) -> Option<Health>) {
         let first_wrong = |sim: &Self| {
             sim.live_volume_ids().into_iter().find_map(|id| {
@@ -180,7 +183,7 @@ impl Sim {
         }
     }
 
-    /// `ubsctl volume force-detach`, and a reboot of the hosts on which volumes cannot continue.
+    /// Runs `ubsctl volume force-detach`, and reboots the hosts on which volumes cannot continue.
     fn release_blocked_volumes(&mut self) {
         let mut reboots = BTreeSet::new();
         for id in self.live_volume_ids() {
@@ -203,7 +206,7 @@ impl Sim {
         self.schedule(super::SECOND_NS, Task::Boot(Party::Host(host)));
     }
 
-    /// Requests to these volumes never end, so their hosts are rebooted.
+    /// Deletes the volumes that have lost data. Requests to them never finish, so their hosts are rebooted.
     fn delete_destroyed_volumes(&mut self) {
         let mut destroyed = self.live_volume_ids();
         destroyed.retain(|id| self.is_destroyed(*id));
@@ -226,7 +229,7 @@ impl Sim {
         }
     }
 
-    /// `ubsctl store rm`, `server rm` and `host rm`.
+    /// Runs `ubsctl store rm`, `server rm` and `host rm` for the lost machines.
     fn remove_lost_machines(&mut self) {
         self.must_soon("the volumes in the trash expire", |sim| {
             let mut volumes = sim.metad.state.volumes.values();

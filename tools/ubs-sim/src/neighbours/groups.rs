@@ -1,5 +1,7 @@
-//! Snapshots of several neighbours at one moment, whichever hosts have them. Meanwhile somebody writes to one of them
-//! as soon as what he wrote to another one is acknowledged: an effect without its cause would show.
+//! Simulates group snapshots of several neighbours, on any hosts, and checks that they are crash-consistent.
+//!
+//! While a group is taken, a chain of dependent writes runs: each goes to one volume as soon as the previous one, on
+//! another volume, is acknowledged. An inconsistent group would contain a write without its predecessor.
 
 use super::{BLOCKS, Neighbours};
 use crate::log::Log;
@@ -14,18 +16,18 @@ use reactor::sim::Prng;
 use shardmap::units::{Epoch, Generation, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Makes the chance of groups another one than that of neighbours.
+/// A salt that gives group snapshots a random stream of their own.
 const GROUP_SEED: u64 = 0x6772_6f75_7073_0000;
-/// Groups at a time, and volumes in one, at most.
+/// The maximum number of groups at a time. `PARTS` is the range for the number of volumes in one.
 const GROUPS_MAX: usize = 3;
 const PARTS: (u64, u64) = (2, 5);
-/// Pause between two deeds of who makes them, and between the first write for one and the making.
+/// The pause between two actions on groups. `SOON_NS` is the delay from the first dependent write to the snapshot.
 const PAUSE_NS: (u64, u64) = (2_000_000_000, 30_000_000_000);
 const SOON_NS: (u64, u64) = (0, 5_000_000);
-/// Writes that follow one another while a group is made.
+/// The number of dependent writes in a chain.
 const LINKS: u32 = 120;
 
-/// When a volume began to serve, and how that ended.
+/// One attachment of a volume: when it began to serve, and whether it ended cleanly.
 #[derive(Clone, Copy, Debug)]
 struct Era {
     epoch: Epoch,
@@ -36,7 +38,7 @@ struct Era {
 #[derive(Debug)]
 struct Part {
     generation: Generation,
-    /// Who had the volume when it was made.
+    /// The epoch of the volume's holder when the snapshot was taken.
     holder: Option<Epoch>,
     shows: Snapshot,
 }
@@ -47,31 +49,31 @@ struct Group {
     is_complete: bool,
 }
 
-/// Who makes them, and those that there are.
+/// The simulated user who takes group snapshots, and the existing groups.
 #[derive(Debug)]
 pub(super) struct Groups {
     prng: Prng,
     made: u64,
     all: BTreeMap<String, Group>,
-    /// Every write to a neighbour, in one time; each volume has its blocks at places of its own.
+    /// All writes to neighbours, on one clock. Each volume's blocks have their own range of addresses in it.
     log: Log,
     now: u64,
     eras: BTreeMap<VolumeId, Era>,
-    /// The volumes of the next one, until it is made.
+    /// The volumes of the next group, until it is taken.
     next: BTreeSet<VolumeId>,
-    /// Those that are written to in turn, and how often still.
+    /// The volumes that the dependent writes go to. `links` counts the remaining writes.
     chained: BTreeSet<VolumeId>,
     links: u32,
 }
 
-/// What the log calls the first block of a neighbour.
+/// Returns the address in the log of a neighbour's first block.
 pub(super) fn first_place(volume: VolumeId) -> u64 {
     let number = volume.0[8..].try_into().expect("eight bytes");
     PLACES * (1 + u64::from_be_bytes(number))
 }
 
 impl Groups {
-    /// In three of four clusters with neighbours.
+    /// Enables groups in three of four clusters with neighbours.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut prng = Prng::new(seed ^ GROUP_SEED);
         prng.chance(3, 4).then(|| Self {
@@ -92,7 +94,7 @@ impl Groups {
         self.now
     }
 
-    /// A request begins that leaves a value in some blocks: a write in one run.
+    /// Records the start of a write or a zeroing. A write has only one run of blocks.
     pub(super) fn issued(
         &mut self,
         volume: VolumeId,
@@ -107,13 +109,13 @@ impl Groups {
         }
     }
 
-    /// It was acknowledged.
+    /// Records that a request was acknowledged.
     pub(super) fn completed(&mut self, id: u64) {
         let now = self.stamp();
         self.log.completed(id, now);
     }
 
-    /// A host serves the volume from now on.
+    /// Records that a host starts serving the volume.
     pub(super) fn begins(&mut self, volume: VolumeId, epoch: Epoch) {
         let began = self.stamp();
         let era = Era {
@@ -124,19 +126,19 @@ impl Groups {
         self.eras.insert(volume, era);
     }
 
-    /// It has let it go in order: nothing of that is lost.
+    /// Records a clean detach, which loses nothing.
     pub(super) fn ends_in_order(&mut self, volume: VolumeId) {
         if let Some(era) = self.eras.get_mut(&volume) {
             era.in_order = true;
         }
     }
 
-    /// Its user is gone: what was not flushed may be.
+    /// Records that the volume's client has died or failed, so that unflushed writes may be lost.
     pub(super) fn is_lost(&mut self, volume: VolumeId) {
         self.eras.remove(&volume);
     }
 
-    /// The volume is deleted, and its parts with it.
+    /// Forgets a deleted volume and its parts of groups.
     pub(super) fn forget(&mut self, volume: VolumeId) {
         self.is_lost(volume);
         let groups = self.all.values_mut();
@@ -149,7 +151,7 @@ impl Neighbours {
         self.groups.as_mut().expect("there are groups")
     }
 
-    /// Snapshots that can be cloned, with the names of their groups.
+    /// Returns the snapshots that can be cloned, with the names of their groups.
     pub(super) fn complete_parts(&self) -> Vec<(String, Origin)> {
         let groups = self.groups.iter().flat_map(|groups| &groups.all);
         let complete = groups.filter(|(_, group)| group.is_complete);
@@ -162,7 +164,7 @@ impl Neighbours {
         parts.collect()
     }
 
-    /// A new volume shows something at these places.
+    /// Records that a new volume starts with data at these addresses.
     pub(super) fn shows_at(&mut self, places: impl Iterator<Item = u64>) {
         let log = &mut self.groups_mut().log;
         places.for_each(|place| log.shows_at(place));
@@ -170,7 +172,8 @@ impl Neighbours {
 }
 
 impl Sim {
-    /// A disk that is set back may have had snapshots, and an older head, that nobody has noticed yet.
+    /// Returns whether this run takes group snapshots. Runs with reverted disks do not, because such a disk may have
+    /// old snapshots and an old head that are not detected yet.
     fn has_groups(&self) -> bool {
         self.neighbours.groups.is_some() && self.has_neighbours() && self.set_backs.is_none()
     }
@@ -206,7 +209,7 @@ impl Sim {
         self.prepare_group();
     }
 
-    /// Somebody begins to write to some volumes in turn; soon they get a snapshot.
+    /// Starts a chain of dependent writes on some volumes, and schedules their group snapshot.
     fn prepare_group(&mut self) {
         let mut ids = self.neighbour_ids();
         let groups = self.neighbours.groups_mut();
@@ -224,7 +227,7 @@ impl Sim {
         self.schedule(soon_ns, Task::Groups);
     }
 
-    /// A write is acknowledged: who waited for that writes to another volume.
+    /// Continues the chain after an acknowledged write, by writing to another volume.
     pub(super) fn write_next(&mut self, volume: VolumeId) {
         let Some(groups) = &mut self.neighbours.groups else {
             return;
@@ -250,7 +253,7 @@ impl Sim {
     }
 
     fn make_group(&mut self, volumes: &BTreeSet<VolumeId>) {
-        // One may have been deleted just now.
+        // One of the volumes may just have been deleted.
         if volumes.iter().any(|id| !self.neighbours.has(*id)) {
             return;
         }
@@ -269,14 +272,14 @@ impl Sim {
             let group = Group { parts, is_complete };
             self.neighbours.groups_mut().all.insert(name, group);
         } else if reply.is_refused(&[RefusalCode::NotReady]) {
-            // One of the volumes is not made yet, or has a snapshot that is to end first.
+            // One of the volumes is still being created, or has a pending snapshot.
             self.say(format_args!("no group: {reply:?}"));
         } else {
             self.find(format!("no group of {volumes:?}: {reply:?}"));
         }
     }
 
-    /// What a volume's part may show, if it is made now.
+    /// Returns the model of a volume's part, with the contents that it may have if the snapshot is taken now.
     fn part_of(&mut self, volume: VolumeId) -> Part {
         let record = &self.metad.state.volumes[&volume];
         let (generation, held) = (record.head, record.attachment);
@@ -290,12 +293,12 @@ impl Sim {
         }
     }
 
-    /// metad has given one up: nobody is ever shown it.
+    /// Handles a group that metad has aborted. An aborted group must never have been visible as complete.
     pub(crate) fn on_group_abandoned(&mut self, name: &str) {
         let Some(groups) = &mut self.neighbours.groups else {
             return;
         };
-        // It is said of each of its volumes.
+        // The abort is reported once for each volume.
         let Some(group) = groups.all.remove(name) else {
             return;
         };
@@ -305,7 +308,7 @@ impl Sim {
         }
     }
 
-    /// metad has recorded all parts of one as complete, in one commit.
+    /// Checks a group whose parts metad has all recorded as complete, in one commit.
     pub(crate) fn on_group_complete(&mut self, name: &str) {
         if self.backups.is_some() {
             return; // `restore/lost_commands.rs` begins and checks these
@@ -322,7 +325,8 @@ impl Sim {
         groups.all.insert(name.to_owned(), group);
     }
 
-    /// It shows a moment of all its volumes: nothing that was over before something in it began is missing.
+    /// Checks that a group is crash-consistent: it must contain every write that completed before any of its writes
+    /// began.
     fn judge_group(&mut self, name: &str, group: &mut Group) {
         let now = self.neighbours.groups_mut().stamp();
         let mut since = BTreeMap::new();
@@ -344,8 +348,8 @@ impl Sim {
         }
     }
 
-    /// Whether one client had the volume from the making of its part on; and since when nothing that was
-    /// acknowledged can be lost: after a client that died it may be.
+    /// Returns whether one client has held the volume since its part was begun, and the time since which no
+    /// acknowledged write can be lost. After a client's death, any may be.
     fn who_completed(&self, volume: VolumeId, part: &Part) -> (bool, u64) {
         let attachment = self.metad.state.volumes[&volume].attachment;
         let holder = attachment.map(|held| held.epoch);
@@ -360,7 +364,7 @@ impl Sim {
         (one_client, if is_kept { era.began } else { u64::MAX })
     }
 
-    /// Every part shows what it showed before, on every in-sync store.
+    /// Checks that every part is unchanged on every in-sync store.
     fn look_at_group(&mut self, name: &str, group: &mut Group, when: &str) {
         for (volume, part) in &mut group.parts {
             if let Err(why) = self.look_at_part(*volume, part) {
@@ -378,7 +382,7 @@ impl Sim {
         self.look_at_snapshot(record, part.generation, &mut part.shows, &groups.log)
     }
 
-    /// What a volume's part of a complete group shows, by block; `None`: not all of it can be seen now.
+    /// Returns the contents of a volume's part of a complete group, by block, or `None` if they cannot all be read now.
     pub(super) fn image_of_part(
         &mut self,
         name: &str,
@@ -405,7 +409,7 @@ impl Sim {
         image
     }
 
-    /// One that is still pending is given up.
+    /// Deletes a group. One that is still pending is aborted.
     fn delete_group(&mut self, name: &str) {
         let groups = self.neighbours.groups_mut();
         let mut group = groups.all.remove(name).expect("there is one");
@@ -429,7 +433,8 @@ impl Sim {
         }
     }
 
-    /// In the end every store of a neighbour has its snapshots and no others, they show what they did, and go.
+    /// Runs the final check of a neighbour's snapshots: every store must have exactly those, with unchanged contents.
+    /// Then deletes them.
     pub(super) fn prove_parts_of(&mut self, volume: VolumeId) {
         if !self.has_groups() || self.found.is_some() {
             return;

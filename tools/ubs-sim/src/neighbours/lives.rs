@@ -1,4 +1,4 @@
-//! Neighbours that are made, grow and are deleted, whatever else is done to them just then.
+//! Creates, grows and deletes neighbours, regardless of what else is happening to them.
 
 use super::{Neighbour, volume_id};
 use crate::plan::index;
@@ -9,11 +9,11 @@ use control_state::{Command, NewVolume, RefusalCode, Reply, VolumeChange};
 use shardmap::device::SectorSize;
 use shardmap::units::VolumeId;
 
-/// How often one grows, at most: its stores are small.
+/// The maximum number of growths of one neighbour, because the stores are small.
 const GROWTHS_MAX: u32 = 4;
 
 impl Sim {
-    /// It is made like the main volume; one of a crowd is smaller.
+    /// Creates a neighbour with the options of the main volume. In a crowd it is smaller.
     pub(super) fn make_neighbour(&mut self) {
         let number = self.neighbours.made;
         self.neighbours.made += 1;
@@ -37,7 +37,7 @@ impl Sim {
         let new = self.neighbours.vary(new);
         let (create, oracle) = self.begin_with(new);
         let made = self.tell_metad(create);
-        // While servers are away, the operator tries again.
+        // While too many servers are offline, the operator tries again later.
         let too_few = RefusalCode::TooFewServers;
         let waits = matches!(&made, Reply::Refused(refusal) if refusal.code == too_few);
         if let Reply::Volume(_) = made {
@@ -52,14 +52,14 @@ impl Sim {
         }
     }
 
-    /// Whether one of its stores that are out of sync could be brought up to date now.
+    /// Returns whether one of the volume's out-of-sync stores could be resilvered now.
     fn is_resilvered(&self, volume: VolumeId) -> bool {
         let record = &self.metad.state.volumes[&volume];
         let there = |store| self.is_there(store);
         record.out_of_sync().any(there)
     }
 
-    /// By some shards or a few blocks.
+    /// Grows a neighbour by a few blocks or by some shards.
     pub(crate) fn grow_neighbour(&mut self, volume: VolumeId) {
         let shard_bytes = self.plan.shard_bytes;
         let neighbour = self.neighbour(volume);
@@ -83,7 +83,7 @@ impl Sim {
         self.rare.add(Rare::CloneGrown, u64::from(clone));
     }
 
-    /// Another one takes its place.
+    /// Deletes a neighbour or moves it to the trash, and creates a new one.
     pub(super) fn replace_neighbour(&mut self, volume: VolumeId) {
         let resilvered = self.is_resilvered(volume);
         self.tell_metad(Command::ForceDetach { volume });

@@ -38,7 +38,8 @@ impl Neighbours {
         self.mixed.as_ref()?.0.get(name)
     }
 
-    /// One volume in three has a single replica. These are the smallest, so the leader tries to repair them first.
+    /// Varies the options of a new volume. One in three has a single replica; these are the smallest, so the leader
+    /// tries to repair them first.
     pub(super) fn vary(&mut self, like: NewVolume) -> NewVolume {
         let Some(Mixed(domains)) = &mut self.mixed else {
             return like;
@@ -66,14 +67,14 @@ impl Neighbours {
 }
 
 impl Sim {
-    /// Returns the new volume, unless metad has refused it.
+    /// Creates a neighbour and returns it, unless metad refuses.
     pub(crate) fn create_extra_neighbour(&mut self) -> Option<VolumeId> {
         let id = super::volume_id(self.neighbours.made);
         self.make_neighbour();
         self.neighbours.has(id).then_some(id)
     }
 
-    /// Returns the volume if it is growing now.
+    /// Grows a random neighbour, and returns it if it is growing now.
     pub(crate) fn grow_any_neighbour(&mut self) -> Option<VolumeId> {
         if self.neighbours.all.is_empty() {
             return None;
@@ -87,14 +88,15 @@ impl Sim {
         self.neighbours.all.remove(&id);
     }
 
-    /// Whether a deletion would hide that a creation or a growth never ends.
+    /// Returns whether a deletion would hide that a creation or a growth never ends.
     pub(super) fn must_be_kept(&self, id: VolumeId) -> bool {
         let volume = &self.metad.state.volumes[&id];
         let is_changing = volume.phase == Phase::Creating || volume.growing_to.is_some();
         self.neighbours.mixed.is_some() && is_changing
     }
 
-    /// Now and then asks for any move, or for another number of replicas. metad must refuse what breaks the rule.
+    /// Occasionally requests a random move or a different number of replicas. metad must refuse what violates the
+    /// failure domain.
     pub(super) fn maybe_change_replicas(&mut self, id: VolumeId) {
         let prng = &mut self.neighbours.prng;
         if self.neighbours.mixed.is_none() || !prng.chance(1, CHANGE_ONE_IN) || !self.metad.up {

@@ -1,5 +1,5 @@
-//! Neighbours that are clones of others, of what a snapshot of several of them shows: hosts have them like any other
-//! volume, they grow and move, get snapshots, and are cloned again.
+//! Simulates neighbours that are clones of a part of a group snapshot. They are used like any other volume: they are
+//! attached, grow, move, get snapshots and are cloned again.
 
 use super::groups::first_place;
 use super::{Neighbour, volume_id};
@@ -13,17 +13,17 @@ use reactor::sim::Prng;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 
-/// Makes the chance of them another one than that of groups.
+/// A salt that gives these clones a random stream of their own.
 const OFFSPRING_SEED: u64 = 0x6f66_6673_7072_0000;
-/// At a time, at most.
+/// The maximum number of clones at a time.
 const CLONES_MAX: usize = 3;
 
-/// Who makes them.
+/// The random choices of the user who creates the clones.
 #[derive(Debug)]
 pub(super) struct Offspring(Prng);
 
 impl Offspring {
-    /// In half of the clusters with groups.
+    /// Enables the clones in half of the clusters with groups.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut prng = Prng::new(seed ^ OFFSPRING_SEED);
         prng.chance(1, 2).then_some(Self(prng))
@@ -36,7 +36,7 @@ impl Sim {
         volume.is_some_and(|volume| volume.clone_of.is_some())
     }
 
-    /// Somebody may want to work with what a complete group shows.
+    /// May clone one part of a complete group snapshot.
     pub(super) fn clone_a_part(&mut self) {
         let clones = self.neighbours.all.keys();
         let clones = clones.filter(|id| self.is_clone(**id)).count();
@@ -48,7 +48,7 @@ impl Sim {
             return;
         }
         let (name, origin) = &parts[index(prng, parts.len())];
-        // Its stores may be down, so that nobody can look.
+        // The contents may be unreadable now, because stores are offline.
         if let Some(image) = self.image_of_part(name, origin.volume) {
             self.clone_beside(*origin, &image);
         }
@@ -74,7 +74,7 @@ impl Sim {
             let places = image.keys().map(|block| first_place(id) + block);
             self.neighbours.shows_at(places);
         } else if reply.is_refused(&[RefusalCode::NotReady, RefusalCode::NoRoom]) {
-            // The other one is leaving a store, or stores may promise no more.
+            // The parent is moving off a store, or the overcommit limit is reached.
             self.say(format_args!("no clone beside: {reply:?}"));
         } else {
             self.find(format!("no clone beside of {origin:?}: {reply:?}"));

@@ -1,6 +1,7 @@
-//! Neighbours that are restored from a backup, and used meanwhile. What the backup has is to their oracle as if it had
-//! been written and flushed before. Each storage server is brought some of it now and then, in any order, also what it
-//! has already, and from the start after it has died.
+//! Simulates instant restores: neighbours that are used while they are restored from a backup.
+//!
+//! The oracle treats the backup's contents as earlier flushed writes. Each server periodically receives parts of the
+//! backup in random order, including parts that it already has, and starts over after a crash.
 
 use crate::plan::index;
 use crate::run::runs_of;
@@ -16,12 +17,12 @@ use std::collections::BTreeMap;
 use storaged::{Brought, Order, Part, Told};
 use ubs_verify::Oracle;
 
-/// Makes the chance of them another one than that of neighbours.
+/// A salt that gives instant restores a random stream of their own.
 const RESTORED_SEED: u64 = 0x7265_7374_6f72_0000;
-/// Pause between two parts that a server is brought.
+/// The pause between two deliveries to a server.
 const PAUSE_NS: (u64, u64) = (5_000_000, 2_000_000_000);
 
-/// What the backups have: the number of the write that is to have left each block.
+/// The contents of the backups: for each block, the ID of the write that is supposed to have produced it.
 #[derive(Debug)]
 pub(super) struct Restored {
     prng: Prng,
@@ -29,7 +30,7 @@ pub(super) struct Restored {
 }
 
 impl Restored {
-    /// In half of the clusters with neighbours that get no snapshots.
+    /// Enables instant restores in half of the clusters whose neighbours get no snapshots.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut prng = Prng::new(seed ^ RESTORED_SEED);
         let backups = BTreeMap::new();
@@ -38,7 +39,7 @@ impl Restored {
 }
 
 impl Sim {
-    /// How a neighbour is made, and what it holds then.
+    /// Returns the command that creates a neighbour, and an oracle with its initial contents.
     pub(super) fn begin_with(&mut self, new: NewVolume) -> (Command, Oracle) {
         let mut oracle = Oracle::default();
         let Some(restored) = &mut self.neighbours.restored else {
@@ -96,7 +97,8 @@ impl Sim {
         }
     }
 
-    /// All that there is to know, some blocks, and that this was all: which is refused as long as it is not true.
+    /// Declares the backup's contents, writes one random block, and tries to finish the restore. The store refuses to
+    /// finish while blocks are missing.
     fn bring_some(&mut self, index: usize, bringing: &Bringing) {
         let restored = self
             .neighbours
@@ -132,7 +134,7 @@ impl Sim {
                 store_index: bringing.store_index,
                 nsid: bringing.slice.nsid,
                 part,
-                told: Told(Box::new(|_| {})), // it is brought again, until all is there
+                told: Told(Box::new(|_| {})), // repeated until the restore is complete
             };
             self.order(index, Order::Bring(brought));
         }

@@ -1,6 +1,7 @@
 //! Neighbours with 512-byte sectors. Their requests go through the real gate, and their oracle tracks each sector.
 //!
-//! Requests come in bursts on a few blocks, so that partial writes meet each other and writes of whole blocks.
+//! Requests come in bursts on a few blocks, so that partial writes overlap with each other and with writes of whole
+//! blocks.
 
 use super::Served;
 use crate::metad::replicas_of;
@@ -19,17 +20,17 @@ pub(super) const SECTOR_SEED: u64 = 14;
 const SECTOR_BYTES: u32 = 512;
 /// Sectors in a block.
 pub(super) const SECTORS: u64 = 8;
-/// Requests in a burst, and the sectors in which they begin.
+/// The number of requests in a burst. `AREA` is the number of sectors in which they begin.
 const BURST: (u64, u64) = (1, 8);
 const AREA: u64 = 4 * SECTORS;
 
-/// The content of a sector: its number and the write that it came from, repeated.
+/// Returns the contents of a sector: its number and the ID of the write, repeated.
 fn stamp(sector: u64, write: u64) -> Vec<u8> {
     let unit = [sector.to_le_bytes(), write.to_le_bytes()].concat();
     unit.repeat(SECTOR_BYTES as usize / unit.len())
 }
 
-/// The write that a sector came from; zero if it reads as zeroes.
+/// Returns the ID of the write that produced a sector, or zero if it reads as zeroes.
 fn write_of(bytes: &[u8], sector: u64) -> Result<u64, String> {
     let write = u64::from_le_bytes(bytes[8..16].try_into().expect("eight bytes"));
     if volume::is_zero(bytes) || bytes == stamp(sector, write) {
@@ -38,7 +39,7 @@ fn write_of(bytes: &[u8], sector: u64) -> Result<u64, String> {
     Err(format!("sector {sector} is torn or belongs elsewhere"))
 }
 
-/// The request as a front end submits it; `None` if the arena has no room.
+/// Builds the request as a front end would submit it. Returns `None` if the arena has no free buffer.
 fn device_op(io: &dyn Driver, id: u64, op: &InFlight, asks_for_holes: bool) -> Option<DeviceOp> {
     let offset_bytes = op.start * u64::from(SECTOR_BYTES);
     let len_bytes = u32::try_from(op.end - op.start).expect("small") * SECTOR_BYTES;
@@ -135,7 +136,7 @@ impl Sim {
         }
     }
 
-    /// Hands a request to the gate of a host. Returns whether it was taken.
+    /// Submits a request to the gate of a host. Returns whether it was accepted.
     pub(super) fn submit_sectors(
         &mut self,
         host: usize,
@@ -158,7 +159,7 @@ impl Sim {
         taken.is_some()
     }
 
-    /// Every replica holds the same bytes in these blocks.
+    /// Checks that every replica holds the same bytes in these blocks.
     pub(super) fn prove_equal_bytes(&mut self, volume: &Volume, blocks: &[u64]) {
         for &block in blocks {
             let peek = |slice| self.peek_bytes(slice, block, Generation(0));

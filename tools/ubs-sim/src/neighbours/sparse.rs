@@ -1,4 +1,5 @@
-//! Neighbours that are far larger than the stores they are on: what is written of them is little, and far apart.
+//! Simulates thinly provisioned neighbours that are far larger than their stores. Only a few widely separated blocks
+//! are written.
 
 use super::Neighbours;
 use crate::plan::index;
@@ -9,38 +10,38 @@ use control_state::NewVolume;
 use reactor::sim::Prng;
 use shardmap::units::VolumeId;
 
-/// Makes the chance of them another one than that of neighbours.
+/// A salt that gives sparse volumes a random stream of their own.
 const SPARSE_SEED: u64 = 0x7370_6172_7365_0000;
-/// From 1 GiB to 1 TiB.
+/// Volume sizes range from 1 GiB to 1 TiB.
 const SIZE_BYTES_MIN: u64 = 1 << 30;
 const SIZE_DOUBLINGS: u64 = 10;
-/// From 64 MiB to 1 GiB.
+/// Shard sizes range from 64 MiB to 1 GiB.
 const SHARD_BYTES_MIN: u64 = 64 << 20;
 const SHARD_DOUBLINGS: u64 = 4;
-/// One that is at least so large is larger than all stores together.
+/// A volume of at least this size is larger than all stores together.
 const VAST_BLOCKS: u64 = 1 << 26;
-/// Blocks around a border that are written.
+/// The number of blocks around a shard boundary that are written.
 const AROUND: u64 = 16;
-/// Discards at a border, in blocks: up to the largest that hosts may ask for.
+/// The sizes of discards at a boundary, in blocks, up to the largest that a host may send.
 const DISCARDS: [u64; 3] = [48, 1_024, 16_384];
-/// From there on a request is noted only where something was written, and has its volume for itself.
+/// A request of at least this size is tracked only where blocks were written, and runs alone on its volume.
 const LARGE_BLOCKS: u64 = 256;
 
 #[derive(Debug)]
 pub(super) struct Sparse(Prng);
 
 impl Sparse {
-    /// In one of three clusters with neighbours.
+    /// Enables sparse volumes in one of three clusters with neighbours.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut prng = Prng::new(seed ^ SPARSE_SEED);
         prng.chance(1, 3).then_some(Self(prng))
     }
 
-    /// Some change, where two shards of a volume meet.
+    /// Places a request at a boundary between two shards.
     fn place(&mut self, kind: Kind, (size, shard): (u64, u64)) -> (Kind, (u64, u64)) {
         let shards = size.div_ceil(shard);
         let border = [1, shards / 3, shards / 2, shards - 1][index(&mut self.0, 4)] * shard;
-        let border = border.min(size - 1); // there may be one shard only
+        let border = border.min(size - 1); // the volume may have only one shard
         let zeroes = matches!(kind, Kind::Zero { .. } | Kind::Discard);
         if zeroes && self.0.chance(1, 2) {
             let blocks = DISCARDS[index(&mut self.0, DISCARDS.len())];
@@ -60,7 +61,7 @@ impl InFlight {
 }
 
 impl Neighbours {
-    /// The next one may be such a volume.
+    /// Makes a new volume very large, in runs with sparse volumes.
     pub(super) fn stretch(&mut self, new: NewVolume) -> NewVolume {
         let Some(Sparse(prng)) = &mut self.sparse else {
             return new;
@@ -75,7 +76,7 @@ impl Neighbours {
 }
 
 impl Sim {
-    /// What stores may promise has no limit then.
+    /// Removes the overcommit limit, in runs with sparse volumes.
     pub(super) fn allow_sparse(&mut self) {
         if self.neighbours.sparse.is_some()
             && let Some(cluster) = &mut self.metad.state.cluster
@@ -84,7 +85,7 @@ impl Sim {
         }
     }
 
-    /// Where a request to a volume goes, if it is one of these; half of them go where all others do.
+    /// Moves half of the requests of a sparse volume to shard boundaries. The others stay where they are.
     pub(super) fn spread(
         &mut self,
         volume: VolumeId,

@@ -1,6 +1,6 @@
-//! What the clients of a volume saw, one after the other, for `tla/TraceResilver.tla`.
+//! Records what the successive clients of a volume see, for `tla/TraceResilver.tla`.
 //!
-//! A run ends before a client that lives on after it was superseded, and at a write that failed.
+//! A trace ends at a failed write, and before a superseded client that keeps running.
 
 use super::view::{Cover, Ended, Request, Requests};
 use super::{HIDDEN, Recorder, Seen, Story};
@@ -13,17 +13,17 @@ use volume::{CommandFacts, CommandKind};
 struct Client {
     host: usize,
     isr: BTreeSet<StoreId>,
-    /// A smaller set was asked for.
+    /// The smaller in-sync set that the client has requested, if any.
     asked: Option<BTreeSet<StoreId>>,
     open: BTreeSet<StoreId>,
-    /// It serves the block.
+    /// The client serves the block.
     attached: bool,
     requests: Requests,
     target: Option<StoreId>,
     covers: BTreeMap<StoreId, Cover>,
 }
 
-/// For `TraceResilver`.
+/// The recorder for `TraceResilver`.
 #[derive(Debug)]
 pub(crate) struct ResilverRecorder {
     pub(super) story: Story,
@@ -42,7 +42,7 @@ impl ResilverRecorder {
         self.client.as_mut().filter(|c| c.attached)
     }
 
-    /// What became of the membership.
+    /// Records a change of the membership.
     fn members(&mut self, isr: BTreeSet<StoreId>) {
         let Some(client) = &mut self.client else {
             return;
@@ -63,7 +63,7 @@ impl ResilverRecorder {
 
     fn propose(&mut self, isr: BTreeSet<StoreId>) {
         let Some(client) = self.client.as_mut().filter(|c| c.isr != isr) else {
-            return; // about stores of other shards
+            return; // the change concerns only other shards
         };
         client.asked = Some(isr.clone());
         if client.attached {
@@ -121,7 +121,7 @@ impl Sim {
         }
     }
 
-    /// The client that the recorder follows, if it is on this host.
+    /// Returns the recorder if the client that it follows is on this host.
     fn followed(&mut self, host: usize) -> Option<&mut ResilverRecorder> {
         self.resilver()
             .filter(|r| r.client.as_ref().is_some_and(|c| c.host == host))
@@ -231,7 +231,7 @@ impl Sim {
         if facts.what != CommandKind::Write || !recorder.story.is_hit(facts.range) {
             return;
         }
-        // Only what is reconciled is written.
+        // A region is written only after it has been reconciled.
         self.record_attached(host);
         let id = facts.request.expect("a write is a host's");
         let op = self.hosts[host].ops.get(&id).copied();
@@ -264,7 +264,7 @@ impl Sim {
             CommandKind::CopyRead if hit => "source",
             CommandKind::CopyWrite if hit => "copied",
             CommandKind::Complete => "complete",
-            // Of other blocks, or one step with something else in the model.
+            // These concern other blocks, or are part of another step in the model.
             CommandKind::Write
             | CommandKind::Presence
             | CommandKind::CopyRead
@@ -298,7 +298,7 @@ impl Sim {
         }
     }
 
-    /// The block's region is equal on all members: with which, and what they hold.
+    /// Records the attach once the block's region is equal on all members, with those members and their value.
     fn record_attached(&mut self, host: usize) {
         let next_op = self.next_op;
         let Some(recorder) = self.followed(host) else {
@@ -324,7 +324,7 @@ impl Sim {
         };
         let fields = format!("{}, v |-> {value}", recorder.story.set(&isr));
         recorder.story.log("attach", &fields);
-        // Who is asked to be removed had no session at that moment, and may have one by now.
+        // A store whose removal was requested had no session at that moment, but may have one by now.
         let smaller = asked.filter(|to| to.is_subset(&isr));
         let stay = smaller.clone().unwrap_or_else(|| isr.clone());
         for store in isr

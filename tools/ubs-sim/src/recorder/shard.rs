@@ -1,5 +1,4 @@
-//! What the stores did for the clients of a volume, also for those that were superseded, for
-//! `tla/TraceShard.tla`.
+//! Records what the stores execute for the clients of a volume, including superseded clients, for `tla/TraceShard.tla`.
 
 use super::view::{Cover, Ended, Request, Requests};
 use super::{HIDDEN, Recorder, Seen, Story};
@@ -12,69 +11,69 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use storaged::{Deed, Performed};
 use volume::{CommandFacts, CommandKind};
 
-/// With more clients a run is not followed: each costs the checker a part of its state.
+/// A trace ends at more clients than this, because each enlarges the model checker's state.
 const CLIENTS_MAX: usize = 6;
 
-/// A write or copy of the block on its way to a store.
+/// A write or copy of the block that is in flight to a store.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     action: &'static str,
-    /// Of a zero: what the store holds then does not tell which one it was.
+    /// For a zeroing, its number, which the store's contents cannot reveal afterwards.
     number: Option<usize>,
 }
 
-/// What a client has under way with a store.
+/// The commands in flight between one client and one store.
 #[derive(Debug, Default)]
 struct Leg {
     sent: Option<Sent>,
-    /// Commands that the store has done in this session, and their lines; the answers are under way.
+    /// Commands that the store has executed in this session and whose replies are in flight, with their trace lines.
     unheard: VecDeque<(&'static str, usize)>,
     cover: Cover,
 }
 
 #[derive(Debug, Default)]
 struct Client {
-    /// Its epoch, as the model counts them.
+    /// The client's epoch, as the model numbers them.
     epoch: usize,
     isr: BTreeSet<StoreId>,
     open: BTreeSet<StoreId>,
-    /// It waits for metad's answer about another set.
+    /// The client is waiting for metad's answer to a membership change.
     asked: bool,
-    /// It serves the block.
+    /// The client serves the block.
     serves: bool,
     target: Option<StoreId>,
     requests: Requests,
-    /// A write has failed: the model has no such client.
+    /// A write has failed, which the model does not represent.
     failed: bool,
 }
 
-/// For `TraceShard`.
+/// The recorder for `TraceShard`.
 #[derive(Debug)]
 pub(crate) struct ShardRecorder {
     pub(super) story: Story,
-    /// Those that metad has granted.
+    /// The epochs that metad has granted.
     epochs: Vec<Epoch>,
-    /// As metad has it.
+    /// The in-sync set according to metad.
     isr: BTreeSet<StoreId>,
-    /// The client, by its epoch, behind an association with a store.
+    /// The epoch of the client behind each association with a store.
     associations: BTreeMap<(StoreId, u64), usize>,
-    /// Stores on which the block was written since its region was last seen without a mark.
+    /// The stores on which the block was written since its write-intent bit was last seen clear.
     marked: BTreeSet<StoreId>,
-    /// By epoch: commands outlive their clients.
+    /// Indexed by epoch rather than host, because commands outlive their clients.
     legs: BTreeMap<(usize, StoreId), Leg>,
-    /// By host.
+    /// The clients, by host.
     clients: BTreeMap<usize, Client>,
-    /// By line.
+    /// The outcome of each command's reply, by trace line.
     answers: BTreeMap<usize, Answer>,
-    /// Lines of crashes, until the stores are open again and what they have kept can be seen.
+    /// The trace line of each crash, until the store has reopened and its value can be read.
     cuts: BTreeMap<StoreId, usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Answer {
-    /// The client has heard it.
+    /// The client received the reply.
     heard: bool,
-    /// Nothing of the block was unflushed there then.
+    /// The block had no unflushed write on that store at the time.
     covers: bool,
 }
 
@@ -93,8 +92,8 @@ impl ShardRecorder {
         }
     }
 
-    /// Adds to the lines of commands what became of their answers. What a store has kept that is not open
-    /// again is not known: the run ends before.
+    /// Completes the trace lines of commands with the outcome of their replies. Truncates the trace before the crash of
+    /// any store that has not reopened, because its value is unknown.
     pub(super) fn complete(&mut self) {
         let truth = |is: bool| if is { "TRUE" } else { "FALSE" };
         for (line, Answer { heard, covers }) in std::mem::take(&mut self.answers) {
@@ -117,7 +116,7 @@ impl ShardRecorder {
         self.log(action, epoch, &fields);
     }
 
-    /// A store has done a command whose answer may be lost.
+    /// Records a command that a store has executed. Its reply may still be lost.
     fn log_command(
         &mut self,
         action: &'static str,
@@ -135,7 +134,7 @@ impl ShardRecorder {
         }
     }
 
-    /// A store was flushed. That is no event if nothing of the block could be unflushed there.
+    /// Records a flush of a store, unless the block cannot have had an unflushed write there.
     fn flushed(&mut self, to: (usize, StoreId)) {
         let serves = |c: &Client| c.epoch == to.0 && c.serves && c.target != Some(to.1);
         let serves = self.clients.values().any(serves);
@@ -147,7 +146,7 @@ impl ShardRecorder {
 
     fn grant(&mut self, epoch: Epoch) {
         if self.epochs.contains(&epoch) {
-            return; // the same answer once more
+            return; // a repeated reply
         }
         self.epochs.push(epoch);
         if self.epochs.len() > CLIENTS_MAX {
@@ -169,11 +168,11 @@ impl ShardRecorder {
         }
     }
 
-    /// The client asks for another set.
+    /// Records a client's request to change the in-sync set.
     fn ask(&mut self, host: usize, joins: Option<StoreId>, isr: &BTreeSet<StoreId>) {
         let client = self.clients.get_mut(&host).expect("followed");
         if client.isr == *isr {
-            return; // about stores of other shards
+            return; // the change concerns only other shards
         }
         let epoch = client.epoch;
         if std::mem::replace(&mut client.asked, true) {
@@ -213,7 +212,7 @@ impl ShardRecorder {
         self.log_store("break", epoch, store);
     }
 
-    /// What the event is called when a store has done a command; `None`: it is none, or about other blocks.
+    /// Returns the model's action for a command, or `None` if there is none or the command concerns other blocks.
     fn action_of(&self, facts: &CommandFacts) -> Option<&'static str> {
         let hit = self.story.is_hit(facts.range);
         match facts.what {
@@ -259,7 +258,7 @@ impl Sim {
         }
     }
 
-    /// The recorder, if it knows the client on this host, and the client.
+    /// Returns the recorder and the epoch of this host's client, if the recorder knows that client.
     fn shard_client(&mut self, host: usize) -> Option<(&mut ShardRecorder, usize)> {
         let shard = self.shard()?;
         let epoch = shard.clients.get(&host)?.epoch;
@@ -313,7 +312,7 @@ impl Sim {
         }
     }
 
-    /// A store has ended otherwise than in order.
+    /// Records that a store has stopped uncleanly.
     pub(crate) fn record_cut(&mut self, bay: Bay) {
         let store = self.disk(bay).store;
         let Some(shard) = self.shard() else { return };
@@ -334,7 +333,7 @@ impl Sim {
         }
     }
 
-    /// Its storaged has died a moment ago.
+    /// Turns the crash that was just recorded for this store into a loss of its disk.
     pub(super) fn shard_loss(&mut self, store: StoreId) {
         let Some(shard) = self.shard() else { return };
         shard.marked.remove(&store);
@@ -344,7 +343,7 @@ impl Sim {
         }
     }
 
-    /// A store has done a command for somebody.
+    /// Records a command that a store has executed for a client.
     pub(crate) fn record_performed(&mut self, server: usize, performed: &Performed) {
         let Some(block) = self.shard().map(|shard| shard.story.block) else {
             return;
@@ -354,7 +353,7 @@ impl Sim {
         };
         let found = replicas_of(self.recorded(), block).find(ours);
         let Some((store, _)) = found else {
-            return; // of another shard or volume
+            return; // the slice belongs to another shard or volume
         };
         let shard = self.shard().expect("just seen");
         let behind = (store, performed.association);
@@ -455,7 +454,7 @@ impl Sim {
             }
             Seen::Sent(facts) => self.shard_sent((host, epoch), facts),
             Seen::Heard(facts) => shard.heard(epoch, facts),
-            // What the stores do for it is told by them.
+            // The stores report these actions themselves.
             Seen::Planned(_) | Seen::Stable => {}
         }
     }
@@ -476,9 +475,10 @@ impl Sim {
         }
     }
 
-    /// A command of a host's write leaves; the first one begins the write. The number of a zero.
+    /// Records the start of a host's write when its first command is sent. Returns the write's number if it is a
+    /// zeroing.
     fn shard_writes(&mut self, host: usize, id: u64) -> Option<usize> {
-        // Only what is reconciled is written.
+        // A region is written only after it has been reconciled.
         self.shard_serves(host);
         let op = self.hosts[host].ops.get(&id).copied();
         let (shard, epoch) = self.shard_client(host)?;
@@ -494,7 +494,7 @@ impl Sim {
         zero.then(|| shard.story.number(id))
     }
 
-    /// The block is equal on all members: what they hold.
+    /// Records that the block is equal on all members, with their value.
     fn shard_serves(&mut self, host: usize) {
         let next_op = self.next_op;
         let Some((shard, epoch)) = self.shard_client(host) else {

@@ -1,4 +1,4 @@
-//! What a client knows of the block: requests of its host, and what may be unflushed on a store.
+//! Tracks a client's view of the recorded block: its host's requests, and the writes that may be unflushed on a store.
 
 use super::Story;
 use crate::stamp;
@@ -6,24 +6,24 @@ use crate::workload::{InFlight, Kind};
 use std::collections::VecDeque;
 use volume::HostBuffer;
 
-/// What the end of a request says of the block.
+/// What a finished request reveals about the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ended {
     Failed,
-    /// This write is acknowledged, and durable if it was to be.
+    /// This write was acknowledged. `durable` says whether it was a FUA write.
     Ack {
         number: usize,
         durable: bool,
     },
-    /// What was acknowledged is durable.
+    /// All acknowledged writes are durable.
     Flushed,
-    /// This write was read.
+    /// A read returned this write.
     Read(usize),
-    /// Something else was; the oracle says more.
+    /// A read returned other data. The oracle reports the details.
     Foreign,
 }
 
-/// A request of a host that has ended.
+/// A host request that has finished.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request<'a> {
     pub(super) id: u64,
@@ -32,19 +32,20 @@ pub(super) struct Request<'a> {
     pub(super) data: Option<&'a HostBuffer>,
 }
 
-/// Requests of a client's host that are about the block.
+/// The host's requests that concern the block.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// The write that is under way.
+    /// The write in flight.
     writing: Option<u64>,
-    /// Requests from this one on were issued when no write or copy of the block was under way.
+    /// Requests with this ID or higher were issued while no write or copy of the block was in flight.
     pub(super) quiet_from: u64,
-    /// Something of the block was acknowledged after the last flush that the host was told of.
+    /// A write of the block was acknowledged after the host's last completed flush.
     unpromised: bool,
 }
 
 impl Requests {
-    /// A command of a host's write leaves. The name of the event, if it is the first one.
+    /// Notes that a command of a host's write is sent. Returns the name of the event if it is the write's first
+    /// command.
     pub(super) fn write(
         &mut self,
         story: &mut Story,
@@ -91,17 +92,17 @@ impl Requests {
     }
 }
 
-/// What of the block a client has written to a store and not flushed there.
+/// Tracks whether a client has unflushed writes of the block on one store.
 #[derive(Debug, Default)]
 pub(super) struct Cover {
-    /// Something was answered and no flush has covered it.
+    /// A write was acknowledged and no flush has covered it.
     pub(super) unflushed: bool,
-    /// Flushes under way, and whether nothing of the block was answered since they left.
+    /// For each flush in flight, whether no write of the block was acknowledged since it was sent.
     flushes: VecDeque<bool>,
 }
 
 impl Cover {
-    /// A write or copy was answered: flushes that have left need not cover it.
+    /// Notes an acknowledged write or copy. Flushes that were sent before it need not cover it.
     pub(super) fn answered(&mut self, durable: bool) {
         self.unflushed = !durable;
         if !durable {
@@ -113,14 +114,14 @@ impl Cover {
         self.flushes.push_back(true);
     }
 
-    /// A flush was answered: whether it has covered everything.
+    /// Notes an acknowledged flush, and returns whether it covered all writes.
     pub(super) fn flushed(&mut self) -> bool {
         let covers = self.flushes.pop_front().expect("it was sent");
         self.unflushed &= !covers;
         covers
     }
 
-    /// The session ended, and the flushes under way with it.
+    /// Notes the end of the session, which cancels the flushes in flight.
     pub(super) fn breaks(&mut self) {
         self.flushes.clear();
     }

@@ -58,7 +58,7 @@ impl Sim {
         }
     }
 
-    /// The operator deletes a volume by mistake, and takes it back after the backup.
+    /// Simulates an operator who deletes a volume by mistake, and restores it from the trash after the backup.
     fn back_up_in_trash(&mut self, volume: VolumeId, keep_s: u64) {
         let host = self.metad.state.volumes[&volume].desired;
         self.tell_metad(Command::ForceDetach { volume });
@@ -94,12 +94,13 @@ impl Sim {
         }
     }
 
-    /// Whether the operator has not deleted the volume, whatever metad has recorded.
+    /// Returns whether the operator still uses the volume, regardless of what metad has recorded.
     pub(crate) fn is_in_use(&self, id: VolumeId) -> bool {
         id == VOLUME || self.neighbours.has(id) || self.clones.has(id)
     }
 
-    /// Called just before the state is replaced with the backup.
+    /// Counts what the restore will lose, and saves the volumes for later checks. Must be called just before the state
+    /// is replaced.
     pub(super) fn note_what_is_lost(&mut self, backup: &State) {
         let state = &self.metad.state;
         let before = state.volumes.iter().map(|(id, v)| (*id, v.clone()));
@@ -122,7 +123,7 @@ impl Sim {
         self.backups().before = before;
     }
 
-    /// The operator deletes again what the restored metad has brought back, and detaches the clones from their visitor.
+    /// Repeats the deletions that the restore has undone, and force-detaches the clones from their visitor.
     pub(super) fn repeat_deletions(&mut self) {
         let volumes = self.metad.state.volumes.iter();
         let listed = volumes.filter(|(_, v)| v.phase != Phase::Deleting);
@@ -136,7 +137,7 @@ impl Sim {
         self.schedule(CHECK_NS, Task::AfterRestore);
     }
 
-    /// The volumes that `ubsctl doctor` lists as being in the trash since before the restore.
+    /// Returns the volumes that `ubsctl doctor` lists as being in the trash since before the restore.
     fn postponed_deletions(&self) -> Vec<VolumeId> {
         let state = &self.metad.state;
         let volumes = state.volumes.iter();
@@ -206,7 +207,7 @@ impl Sim {
     }
 }
 
-/// What a volume had before a restore of metad, and lacks after its verification.
+/// Describes what a volume had before a restore of metad and lacks after its verification.
 fn loss_between(before: &Volume, now: &Volume) -> Option<String> {
     let (had, has) = (before.map.size_blocks, now.map.size_blocks);
     if has < had {
