@@ -1,4 +1,4 @@
-//! What is the matter with a volume, what would mend it, what may be stopped.
+//! `ubsctl volume explain`: describes a volume's problems, their remedies, and which servers can be stopped safely.
 
 use crate::context::Context;
 use crate::failure::Failure;
@@ -50,7 +50,7 @@ pub(crate) async fn volumes(context: &Context, names: &[String]) -> Result<(), F
     Ok(())
 }
 
-/// Something about a volume that is not as it should be, and what would mend it.
+/// A problem of a volume, and its remedy.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Matter {
     pub(crate) what: String,
@@ -66,7 +66,7 @@ impl Matter {
     }
 }
 
-/// `volume v is degraded (state: online), 2/3 replicas available: …`.
+/// Returns the summary line, such as `volume v is degraded (state: online), 2/3 replicas available: …`.
 pub(crate) fn headline(v: &VolumeView) -> String {
     let (name, state) = (&v.name, state(v));
     let Some(found) = assess(v) else {
@@ -136,7 +136,7 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
     lines
 }
 
-/// How to restore a deleted volume.
+/// Describes how to restore a deleted volume.
 fn deletion(v: &VolumeView) -> Option<String> {
     if v.is_put_away() && v.doubt.is_some() && v.phase != Phase::Deleting && !v.open_access {
         return Some(format!(
@@ -191,7 +191,7 @@ fn growth(v: &VolumeView) -> String {
     )
 }
 
-/// The offline stores that keep a volume from reaching its new size.
+/// Lists the offline stores that keep a volume from reaching its new size.
 pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
     let fewer = match v.map.replicas() {
         0 | 1 => String::new(),
@@ -216,7 +216,7 @@ pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
     blocking_growth(v).map(matter).collect()
 }
 
-/// What a volume that is being rolled back waits for, and who waits for it.
+/// Describes a running rollback: which server performs it, and which host waits for it.
 pub(crate) fn rollback(v: &VolumeView) -> String {
     let (to, by) = (&v.rolls_back_to, &v.maintained_by);
     let what = format!("it is being rolled back to {to}; storaged on {by} does it");
@@ -247,7 +247,7 @@ fn is_idle(v: &VolumeView) -> bool {
     v.phase == Phase::Ready && !v.open_access && v.desired_on.is_empty() && v.held_by.is_empty()
 }
 
-/// Everything that is not as it should be, each once: a store can have several parts of a volume.
+/// Lists all problems of a volume. Duplicates are removed, because a store can hold several slices of a volume.
 pub(crate) fn matters(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     let mut matters = Vec::new();
     let others = reverted(v)
@@ -275,7 +275,7 @@ fn reverted(v: &VolumeView) -> Option<Matter> {
     })
 }
 
-/// What keeps the backup from coming that it is restored from, on each store.
+/// Lists, for each store, the problem that blocks the volume's instant restore.
 pub(crate) fn not_restored(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     let reports = around
         .stores
@@ -340,7 +340,7 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
                 .chain(full_stores(v, around));
             matters.chain(on_one_server(v)).collect()
         }
-        // A host that is to attach it waits as it should.
+        // A host that waits to attach the volume is expected here, and is not a problem.
         Phase::RollingBack => {
             let out = all_out_of_sync(v, around);
             out.chain(full_for_rollback(v, around)).collect()
@@ -348,7 +348,7 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     }
 }
 
-/// Replicas that are in sync, but whose stores do not answer.
+/// Lists the replicas that are in sync, but whose stores do not answer.
 fn not_served(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
     let offline = v
         .slices
@@ -357,7 +357,7 @@ fn not_served(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter
     offline.map(move |s| Matter::new(format!("{} is not served", s.store.disk()), cure(s, around)))
 }
 
-/// Replicas that are in sync, but whose stores cannot take writes that need space.
+/// Lists the replicas that are in sync, but whose stores cannot take writes that need space.
 fn full_stores(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
     let written = v.slices.iter().filter(|s| s.in_sync && v.shows.is_empty());
     written.filter_map(move |s| {
@@ -452,7 +452,7 @@ fn attachment(v: &VolumeView) -> Option<Matter> {
     }
 }
 
-/// Stores that a rollback writes to and that have no room.
+/// Lists the stores that a rollback writes to and that lack free space.
 fn full_for_rollback(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter> {
     let written = v.slices.iter().filter(|s| s.in_sync);
     written.filter_map(move |s| {
@@ -462,7 +462,7 @@ fn full_for_rollback(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item =
     })
 }
 
-/// The way out of a rollback that stands still for want of room.
+/// Describes how to resolve a rollback that is stalled for lack of space.
 pub(crate) fn how_to_give_up(v: &VolumeView, around: Around<'_>) -> Option<String> {
     let is_full = v.phase == Phase::RollingBack && full_for_rollback(v, around).next().is_some();
     let (name, to) = (&v.name, &v.rolls_back_to);
@@ -485,7 +485,7 @@ fn cure(s: &SliceView, around: Around<'_>) -> String {
     }
 }
 
-/// What brings back a store that is not served.
+/// Describes how to return an offline store to service.
 fn how_to_serve(s: &SliceView, around: Around<'_>) -> String {
     let id = s.store.disk();
     let store = around.stores.iter().find(|store| store.id == id);
@@ -575,7 +575,8 @@ pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, around: Around<'_>) -> 
     }
 }
 
-/// Servers whose stop leaves every shard enough in-sync replicas. Nobody is told to stop what does not serve.
+/// Lists the servers that can be stopped while every shard keeps enough in-sync replicas, and those that cannot.
+/// Offline servers are listed separately.
 fn safe_to_stop(v: &VolumeView) -> Vec<String> {
     let mut servers: BTreeMap<ServerId, (&str, bool)> = BTreeMap::new();
     for s in &v.slices {
@@ -611,7 +612,7 @@ fn can_stop(v: &VolumeView, server: ServerId) -> bool {
     least_in_sync(v, &[server]) >= usize::from(v.min_in_sync)
 }
 
-/// Whether some shard is in sync on this store alone.
+/// Returns whether this store has the only in-sync replica of some shard.
 pub(crate) fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
     let others = in_sync_replicas(v, |s| s.store.disk() != store);
     in_sync_replicas(v, |_| true)
@@ -619,8 +620,8 @@ pub(crate) fn has_last_copy(v: &VolumeView, store: StoreId) -> bool {
         .any(|(all, others)| all > 0 && others == 0)
 }
 
-/// In-sync replicas of the shard that has fewest. If servers are to be stopped, only the replicas that can be read without
-/// them count.
+/// Returns the smallest number of in-sync replicas of any shard. If `without` names servers to be stopped, only the
+/// replicas that remain readable count.
 pub(crate) fn least_in_sync(v: &VolumeView, without: &[ServerId]) -> usize {
     let is_readable = |s: &SliceView| s.liveness < Liveness::Suspect && !s.restore_blocked;
     let counts =
@@ -628,7 +629,7 @@ pub(crate) fn least_in_sync(v: &VolumeView, without: &[ServerId]) -> usize {
     in_sync_replicas(v, counts).min().unwrap_or(0)
 }
 
-/// Names of the first few.
+/// Returns the names of the first few volumes, and the number of the others.
 pub(crate) fn some_names(volumes: &[&VolumeView]) -> String {
     const NAMED_MAX: usize = 5;
     let names: Vec<&str> = volumes
@@ -642,7 +643,7 @@ pub(crate) fn some_names(volumes: &[&VolumeView]) -> String {
     }
 }
 
-/// In-sync replicas that answer now, of the shard that has fewest.
+/// Returns the smallest number of online, in-sync replicas of any shard.
 pub(crate) fn least_in_reach(v: &VolumeView) -> usize {
     let in_reach = in_sync_replicas(v, |s| s.liveness < Liveness::Suspect);
     in_reach.min().unwrap_or(0)
@@ -656,7 +657,7 @@ pub(crate) mod test {
     use shardmap::map::{Layout, Shape, VolumeMap};
     use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};
 
-    /// Nothing else is known.
+    /// A context without resilvers or stores.
     pub(crate) const AROUND: Around<'static> = Around {
         resilvers: &Resilvers {
             version: 0,
@@ -727,7 +728,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_bucket_that_cannot_be_reached_is_named_with_since_when_and_the_cure() {
+    fn an_unreachable_bucket_is_reported_with_the_time_and_the_remedy() {
         let mut v = volume([true; 3]);
         v.restores_from = "site:1/vol/2/3".into();
         let mut store = crate::room::test::store(50, 0);
@@ -755,7 +756,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_lost_server_is_named_with_its_cure_and_the_last_replica_is_not_safe_to_stop() {
+    fn a_lost_server_is_named_and_the_last_replica_is_not_safe_to_stop() {
         let text = lines(&volume([true, false, false]), AROUND).join("\n");
         assert!(
             text.contains("store-2 on s2 is out of sync because s2 does not serve it"),
@@ -808,7 +809,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_dead_disk_of_a_server_that_runs_is_to_be_replaced() {
+    fn the_remedy_for_a_failed_disk_of_a_running_server_is_replacement() {
         let mut store = crate::room::test::store(50, 0);
         store.report.as_mut().unwrap().health = StoreHealth::Faulted;
         for (liveness, cure) in [
@@ -823,7 +824,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_store_with_several_parts_is_named_once_as_people_know_it() {
+    fn a_store_with_several_slices_is_named_once_by_its_store_id() {
         let mut v = volume([true, false, false]);
         v.slices[2] = SliceView {
             store: StoreId(2).parts().nth(1).unwrap(),
@@ -858,14 +859,14 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn the_last_copy_is_that_of_a_store_without_which_a_shard_has_none() {
+    fn a_store_has_the_last_copy_if_a_shard_is_in_sync_nowhere_else() {
         let has = |in_sync, store| has_last_copy(&volume(in_sync), StoreId(store));
         assert!(has([true, false, false], 1) && !has([true, false, false], 2));
         assert!(!has([true, true, false], 1) && !has([true; 3], 9));
     }
 
     #[test]
-    fn a_pending_snapshot_is_said_with_who_completes_it() {
+    fn a_pending_snapshot_names_the_daemon_that_completes_it() {
         let mut v = volume([true; 3]);
         v.pending_snapshot = "nightly".into();
         let said = |v: &VolumeView| lines(v, AROUND).join("\n");
@@ -880,7 +881,7 @@ pub(crate) mod test {
         assert!(said(&v).contains("storaged on s1 does it"), "{}", said(&v));
     }
 
-    /// `v`, which nobody has and which a storaged rolls back.
+    /// Returns the detached volume `v`, which a storaged is rolling back.
     pub(crate) fn rolling_back(in_sync: [bool; 3]) -> VolumeView {
         let mut v = volume(in_sync);
         v.phase = Phase::RollingBack;
@@ -891,7 +892,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_rollback_names_who_does_it_how_far_it_is_and_who_waits_for_it() {
+    fn a_rollback_names_its_server_its_progress_and_the_waiting_host() {
         let mut v = rolling_back([true; 3]);
         v.report.as_mut().unwrap().note = "rolling back, 40 %".into();
         let first = [
@@ -907,7 +908,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_rollback_first_completes_what_is_kept_and_goes_on_without_a_store_that_is_away() {
+    fn a_rollback_first_completes_its_snapshot_and_continues_without_an_offline_store() {
         let mut v = rolling_back([true, true, false]);
         v.slices[1].liveness = Liveness::Offline;
         v.pending_snapshot = "bad".into();
@@ -927,7 +928,7 @@ pub(crate) mod test {
     }
 
     #[test]
-    fn a_volume_that_nobody_has_names_who_brings_it_up_to_date_and_what_that_waits_for() {
+    fn a_detached_volume_names_the_server_that_resilvers_it_and_what_blocks_that() {
         let mut v = volume([true, true, false]);
         v.slices[2].liveness = Liveness::Online;
         (v.held_by, v.desired_on) = (String::new(), String::new());
@@ -948,9 +949,9 @@ pub(crate) mod test {
         }
     }
 
-    /// Nobody has witnessed the loss of a server while a volume is detached.
+    /// While a volume is detached, an offline server stays in its in-sync set.
     #[test]
-    fn a_server_that_is_away_does_not_stand_in_for_one_that_is_stopped() {
+    fn an_offline_server_does_not_make_another_one_safe_to_stop() {
         let mut v = volume([true; 3]);
         v.slices[1].liveness = Liveness::Offline;
         v.slices[2].liveness = Liveness::Suspect;

@@ -1,4 +1,5 @@
-//! What is to be done until all is whole again after metad was recovered or restored: all of it, in order.
+//! Lists, in order, what the operator must do after a recovery or restore of metad until the cluster is fully
+//! operational.
 
 use crate::doctor::{Finding, Level};
 use crate::explain::Matter;
@@ -11,10 +12,10 @@ use control_state::{Phase, Trash};
 use shardmap::units::StoreId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of the first history of a cluster.
+/// The lineage of a cluster that was never recovered or restored.
 const FIRST_LINEAGE: u16 = 1;
 
-/// Members that are to take part, and do not yet.
+/// Returns whether a member is expected to join and has not done so yet.
 pub(crate) fn waits(member: &&MemberView) -> bool {
     member.role == "waiting"
 }
@@ -32,7 +33,7 @@ fn for_host(host: &str) -> String {
     )
 }
 
-/// What keeps the replicas of a volume from being verified.
+/// Lists what keeps the replicas of a volume from being verified.
 pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
     let Some(doubt) = &v.doubt else {
         return Vec::new();
@@ -125,7 +126,8 @@ pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
     Some(Finding::new(level, "recovery", found, numbered.join("\n")))
 }
 
-/// The deletions that the last restore of metad has postponed, so that the operator can repeat lost commands in time.
+/// Lists the deletions that the last restore of metad has postponed, so that the operator can repeat lost commands in
+/// time.
 pub(crate) fn postponed_deletions(seen: &Survey) -> Vec<Finding> {
     let restored = seen.cluster.restored_unix_ms;
     let kept = seen.volumes.iter().filter(|v| v.phase != Phase::Deleting);
@@ -162,7 +164,7 @@ pub(crate) fn postponed_deletions(seen: &Survey) -> Vec<Finding> {
     in_trash.chain(retention).collect()
 }
 
-/// Replicas on the stores that metad has no record of, such as those of volumes created after its metadata backup.
+/// Reports replicas that metad has no record of, such as those of volumes created after its metadata backup.
 pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
     let (mut count, mut places, mut volumes) = (0, Vec::new(), BTreeSet::new());
     for store in stores {
@@ -186,7 +188,7 @@ pub(crate) fn unknown_replicas(stores: &[StoreView]) -> Option<Finding> {
     (count > 0).then(|| Finding::new(Level::Warning, "recovery", found, remedy))
 }
 
-/// Stores first: hosts need them, too.
+/// Lists the stores and hosts that block verifications. Stores come first, because the hosts need them too.
 fn by_obstacle(doubtful: &[&VolumeView]) -> Vec<String> {
     let mut stores: BTreeMap<(StoreId, &str), Vec<&str>> = BTreeMap::new();
     let mut hosts: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -213,7 +215,7 @@ fn by_obstacle(doubtful: &[&VolumeView]) -> Vec<String> {
     stores.chain(hosts).collect()
 }
 
-/// The first names.
+/// Returns the names of the first few volumes, and the number of the others.
 fn some(volumes: &[&str]) -> String {
     const NAMED_MAX: usize = 4;
     let named = volumes.iter().take(NAMED_MAX).copied();
@@ -248,7 +250,7 @@ mod test {
     }
 
     #[test]
-    fn all_that_is_missing_after_a_recovery_is_listed_in_order() {
+    fn the_remaining_steps_after_a_recovery_are_listed_in_order() {
         let named = |name: &str, awaited: &[u32], users: &[&str]| {
             let doubt = VolumeDoubt {
                 awaited: awaited.iter().copied().map(StoreId).collect(),

@@ -1,4 +1,4 @@
-//! What metad tells, judged. Nothing here asks or waits.
+//! The doctor's checks of the cluster. They evaluate what metad has reported, and perform no IO.
 
 use super::finding::{Finding, Level};
 use super::replicas::unhealthy;
@@ -17,16 +17,16 @@ use control_state::{Phase, Standing as Wanted};
 use documents::volume;
 use shardmap::level::Level as ClusterLevel;
 
-/// Above this a store is close to full, in percent.
-/// Fill of metad's log from which it needs attention, and from which it takes no commands.
+/// The fill of metad's log, in percent, above which it needs attention. From `LOG_PERCENT_MAX`, commands are refused.
 const LOG_PERCENT_WARN: u8 = 50;
 const LOG_PERCENT_MAX: u8 = 75;
 
-/// The members, as each one sees itself; and as their leader does, if there is one.
+/// Checks metad's members and its quorum. `asked` has each member's own status, and `seen` the leader's view, if there
+/// is one.
 pub(crate) fn members(asked: &[Asked], seen: &[MemberView]) -> Vec<Finding> {
     const CHECK: &str = "metad";
     let answers = taking_part(asked);
-    // What those are to do who do not take part yet, [`recovery::finding`] says.
+    // [`recovery::finding`] has the remedy for members that have not rejoined yet.
     let waits = |address: &str| seen.iter().filter(waits).any(|m| m.address == address);
     let others = asked.iter().filter(|(address, _)| !waits(address));
     let mut found: Vec<Finding> = others.filter_map(silent).collect();
@@ -151,7 +151,7 @@ fn member(s: &MemberStatus) -> Vec<Finding> {
     found
 }
 
-/// Servers, stores, hosts and volumes.
+/// Checks the servers, stores, hosts and volumes.
 pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
     let is_empty = |s: &ServerView| {
         let mut ours = seen.stores.iter().filter(|store| store.server == s.id);
@@ -171,7 +171,7 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
         .iter()
         .filter(|h| !h.standard && h.liveness >= Liveness::Suspect)
     {
-        // A volume that it has is told by the volume.
+        // The host's attached volumes get findings of their own.
         found.push(Finding::new(
             Level::Hint,
             "host",
@@ -287,7 +287,7 @@ fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
     }
 }
 
-/// `mark`: the high-water mark in percent.
+/// Checks the health and the fill of a store. `mark` is the high-water mark in percent.
 fn store(s: &StoreView, mark: u32) -> Option<Finding> {
     const CHECK: &str = "store";
     let report = s.report.as_ref()?;
@@ -386,7 +386,7 @@ fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
     Some(Finding::new(level, "volume", found, cures.join("; ")))
 }
 
-/// Resilvers that did not get on while they were watched.
+/// Returns a finding for each resilver that made no progress while it was watched.
 pub(super) fn stuck(resilvers: &[ResilverView]) -> Vec<Finding> {
     let one = |r: &ResilverView| {
         Finding::new(
@@ -463,7 +463,7 @@ mod test {
                 .found
                 .contains("metad at h3:7700 does not answer: refused")
         );
-        // A leader that is cut off goes on calling itself one.
+        // A leader that is cut off from the others still reports itself as the leader.
         let one = [status(1, 4, 1), away(2), away(3)];
         let found = members(&one, &[]);
         assert_eq!(worst(&found), Level::Problem);
@@ -500,7 +500,7 @@ mod test {
     }
 
     #[test]
-    fn members_that_disagree_a_full_log_and_another_version_are_told() {
+    fn disagreeing_members_a_full_log_and_a_version_mismatch_are_reported() {
         let split = [status(1, 4, 2), status(2, 5, 3), status(3, 5, 3)];
         let none = [status(1, 4, 0), status(2, 4, 0)];
         assert!(
@@ -545,9 +545,9 @@ mod test {
         );
     }
 
-    /// Nobody has it attached, so nobody has taken the others from its in-sync set.
+    /// The volume is detached, so no client has removed the offline stores from its in-sync set.
     #[test]
-    fn volumes_whose_replicas_are_mostly_away_are_told_together() {
+    fn volumes_with_offline_replicas_are_reported_together() {
         let mut v = volume_with([true; 3]);
         assert_eq!(unhealthy([&v].into_iter()), []);
         for (offline, level, text) in [
@@ -563,7 +563,7 @@ mod test {
     }
 
     #[test]
-    fn a_volume_whose_backup_does_not_come_is_a_warning_though_all_is_in_sync() {
+    fn a_blocked_instant_restore_is_a_warning_although_all_replicas_are_in_sync() {
         let v = volume_with([true; 3]);
         let mut store = crate::room::test::store(50, 0);
         store.report.as_mut().unwrap().not_restored = vec![NotRestored {

@@ -1,4 +1,4 @@
-//! The configurations of this host's daemons, as the daemons themselves read them.
+//! Reads and checks the configuration files of this host's daemons, by running the daemons' own parsers.
 
 use super::finding::{Finding, Level};
 use serde::Deserialize;
@@ -26,7 +26,7 @@ impl Program {
     }
 }
 
-/// What the doctor needs of a configuration; `--print-config` fills in every default.
+/// The settings that the doctor needs. `--print-config` fills in every default.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Settings {
     #[serde(default)]
@@ -80,12 +80,12 @@ pub(super) struct StorePath {
 #[derive(Debug)]
 pub(super) struct Configured {
     pub(super) program: Program,
-    /// `None`: it could not be read, and a finding says why.
+    /// `None` if the file could not be read. A finding gives the reason.
     pub(super) settings: Option<Settings>,
 }
 
 impl Configured {
-    /// The cluster that the data directory has joined, if it can be read.
+    /// Returns the cluster that the data directory has joined, if that can be read.
     pub(super) fn cluster(&self) -> Option<Uuid> {
         #[derive(Deserialize)]
         struct Identity {
@@ -97,7 +97,7 @@ impl Configured {
     }
 }
 
-/// All of this host, and what is wrong with them.
+/// All daemon configurations of this host, and the findings about them.
 #[derive(Debug, Default)]
 pub(super) struct Configs {
     pub(super) all: Vec<Configured>,
@@ -138,24 +138,24 @@ impl Configs {
         it
     }
 
-    /// Whether this host runs the daemon, as far as its configurations say.
+    /// Returns whether this host has a configuration for the daemon.
     pub(super) fn has(&self, program: Program) -> bool {
         self.all.iter().any(|c| c.program == program)
     }
 
-    /// Whether this host runs a clientd that has not switched ublk off.
+    /// Returns whether this host runs a clientd that has not disabled ublk.
     pub(super) fn needs_ublk(&self) -> bool {
         let enabled = |c: &Configured| c.settings.as_ref()?.ublk.as_ref()?.enabled;
         let mut clientds = self.all.iter().filter(|c| c.program == Program::Clientd);
         clientds.any(|c| enabled(c).unwrap_or(true))
     }
 
-    /// Whether a daemon with a reactor belongs here; without any configuration one may come.
+    /// Returns whether this host runs a daemon with a reactor. A host without any configuration may get one later.
     pub(super) fn needs_reactor(&self) -> bool {
         self.all.is_empty() || self.has(Program::Storaged) || self.has(Program::Clientd)
     }
 
-    /// The largest arena of a daemon here.
+    /// Returns the largest arena of any daemon on this host.
     pub(super) fn arena(&self) -> reactor::ArenaConfig {
         let settings = self.all.iter().filter_map(|c| c.settings.as_ref());
         settings
@@ -165,7 +165,7 @@ impl Configs {
             .unwrap_or_default()
     }
 
-    /// Members of metad that some daemon here is told of.
+    /// Returns metad's addresses from the first configuration that has any.
     pub(super) fn metad_addresses(&self) -> Option<Vec<String>> {
         let settings = self.all.iter().filter_map(|c| c.settings.as_ref());
         settings
@@ -177,7 +177,7 @@ impl Configs {
     }
 }
 
-/// Configurations of daemons, in the order of their names.
+/// Lists the daemons' configuration files in a directory, sorted by name.
 fn files(dir: &Path) -> std::io::Result<Vec<(Program, PathBuf)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -194,7 +194,8 @@ fn files(dir: &Path) -> std::io::Result<Vec<(Program, PathBuf)>> {
     Ok(found)
 }
 
-/// Asks the daemon's own program, beside this one or in PATH: it alone knows its keys.
+/// Checks a file by running its daemon, which alone knows the keys. The program is looked for next to ubsctl, then in
+/// PATH.
 fn examine(program: Program, path: &Path) -> (Option<Settings>, Finding) {
     const CHECK: &str = "configuration";
     let name = program.name();

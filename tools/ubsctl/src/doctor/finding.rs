@@ -1,11 +1,11 @@
-//! What the doctor found.
+//! A finding of the doctor: its severity, what was found, and the remedy.
 
 use serde_json::{Value, json};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Level {
     Ok,
-    /// Works; could be better, or could not be looked at.
+    /// It works but could be improved, or it could not be checked.
     Hint,
     Warning,
     Problem,
@@ -25,13 +25,13 @@ impl Level {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) level: Level,
-    /// What was looked at; stable, for scripts.
+    /// The name of the check. It is stable, for scripts.
     pub(crate) check: &'static str,
     /// What was found: a clause that names the thing and the value.
     pub(crate) found: String,
-    /// What is needed; may be empty.
+    /// What is required. May be empty.
     pub(crate) needed: String,
-    /// What to do; may be empty.
+    /// What the operator should do. May be empty.
     pub(crate) remedy: String,
 }
 
@@ -59,7 +59,7 @@ impl Finding {
         }
     }
 
-    /// Our errors are sentences of the form "what; what to do".
+    /// Builds a finding from an error message of the form "problem; remedy".
     pub(crate) fn of_error(
         level: Level,
         check: &'static str,

@@ -1,4 +1,4 @@
-//! This machine: kernel, io_uring, locked memory, drivers, and what the configurations name.
+//! The doctor's checks of this machine: the kernel, io_uring, locked memory, drivers, and the configured stores.
 
 use super::configs::Configs;
 use super::finding::{Finding, Level};
@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
-/// Everything about this host. `cluster`: the one that metad answers for.
+/// Runs all checks of this host. `cluster` is the cluster that metad reports.
 pub(super) fn findings(configs: &Configs, cluster: Option<Uuid>) -> Vec<Finding> {
     let mut found = vec![kernel(configs)];
     found.extend(ring(configs));
@@ -28,12 +28,12 @@ pub(super) fn findings(configs: &Configs, cluster: Option<Uuid>) -> Vec<Finding>
     found
 }
 
-/// Whether we are root. Others cannot see everything, and have other limits than the daemons.
+/// Returns whether ubsctl runs as root. Other users cannot see everything, and have different limits than the daemons.
 pub(super) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// A problem if the daemons concerned belong here, otherwise something to know.
+/// Returns a problem if this host needs the feature, and otherwise a hint.
 fn level_for(needed: bool) -> Level {
     if needed { Level::Problem } else { Level::Hint }
 }
@@ -43,7 +43,7 @@ pub(super) fn kernel_release() -> String {
     uname.release().to_string_lossy().into_owned()
 }
 
-/// `6.12.48+deb13-amd64` is (6, 12).
+/// Parses a kernel release, such as `6.12.48+deb13-amd64` into (6, 12).
 fn version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit());
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
@@ -72,7 +72,7 @@ fn kernel(configs: &Configs) -> Finding {
     }
 }
 
-/// io_uring, what it can, and whether the arena of a daemon can be locked.
+/// Checks io_uring and its features, and whether a daemon's arena can be locked in memory.
 fn ring(configs: &Configs) -> Vec<Finding> {
     let level = level_for(configs.needs_reactor());
     let small = UringConfig {
@@ -118,7 +118,7 @@ fn locked_memory(configs: &Configs, level: Level) -> Finding {
             CHECK,
             format!("an arena of {} can be locked", size(arena.len_bytes())),
         ),
-        // The units set a limit of their own; what holds for this user may not hold for daemons.
+        // The systemd units set their own limit, so this user's limit may not apply to the daemons.
         Some(error) if !is_root() => Finding::of_error(Level::Hint, CHECK, error),
         Some(error) => Finding::of_error(level, CHECK, error),
     }
@@ -154,7 +154,7 @@ fn meminfo(table: &str, key: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Whether the kernel has a module: loaded or built in, or to be loaded, or not at all.
+/// The state of a kernel module: loaded or built in, available for loading, or missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Module {
     Present,
@@ -180,8 +180,8 @@ pub(super) fn module(name: &str) -> Module {
     }
 }
 
-/// Whether `modules.dep` or `modules.builtin` has a module; files may be compressed, and write
-/// `-` for `_`.
+/// Returns whether `modules.dep` or `modules.builtin` lists a module. Its file may be compressed, and may have `-` for
+/// `_`.
 fn lists_module(table: &str, name: &str) -> bool {
     table.lines().any(|line| {
         let path = line.split(':').next().unwrap_or_default();
@@ -210,7 +210,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn releases_of_distributions_are_versions() {
+    fn kernel_releases_of_distributions_are_parsed() {
         assert_eq!(version("6.12.48+deb13-amd64"), Some((6, 12)));
         assert_eq!(version("5.15.0-91-generic"), Some((5, 15)));
         assert_eq!(version("7.0-rc3"), Some((7, 0)));

@@ -1,8 +1,8 @@
-//! `ubsctl doctor`: is this host fit, is the cluster well; for each finding what was found, what is
-//! needed, what to do.
+//! `ubsctl doctor` checks whether this host is set up correctly and whether the cluster is healthy. Each finding says
+//! what was found, what is required, and what to do.
 //!
-//! [`host`] looks at this machine, as far as its rights reach; [`cluster`] judges what metad tells,
-//! without asking anybody, so that it can be tested.
+//! [`host`] inspects this machine, as far as the user's permissions allow. [`cluster`] evaluates what metad reports,
+//! without IO, so that it can be tested.
 
 mod cluster;
 mod configs;
@@ -31,25 +31,25 @@ use std::path::PathBuf;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// Longest wait for a resilver to get on: longer than any daemon is silent.
+/// How long to wait for a resilver to make progress. It exceeds any daemon's report interval.
 const RESILVER_PATIENCE: Duration = Duration::from_secs(11);
 
-/// `doctor`.
+/// Check this host and the cluster.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Look at this host only; no metad is asked
+    /// Check only this host, without contacting metad
     #[arg(long, conflicts_with = "cluster_only")]
     host_only: bool,
-    /// Look at the cluster only
+    /// Check only the cluster
     #[arg(long)]
     cluster_only: bool,
-    /// Where the configurations of this host's daemons are: files whose names begin with metad,
-    /// storaged or clientd and end with .toml
+    /// Read the daemons' configurations from this directory: the files whose names begin with metad, storaged or
+    /// clientd and end with .toml
     #[arg(long, default_value = "/etc/ublkstor", value_name = "DIR")]
     config_dir: PathBuf,
 }
 
-/// What was found, with the part of the world it is about.
+/// The findings, each with its scope: the host or the cluster.
 type Diagnosis = Vec<(&'static str, Finding)>;
 
 pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
@@ -72,7 +72,7 @@ pub(crate) async fn run(args: &Args, globals: &Globals) -> Result<(), Failure> {
     report(&diagnosis, globals.format())
 }
 
-/// Findings about the cluster, and which cluster it is.
+/// Returns the findings about the cluster, and the cluster's UUID.
 async fn examine_cluster(
     globals: &Globals,
     configs: &Configs,
@@ -87,7 +87,7 @@ async fn examine_cluster(
             );
         }
     };
-    // Nobody has said where metad is, but this host's daemons may know.
+    // If no metad address was given, use those in the configurations of this host's daemons.
     let members = members.or_else(|| configs.metad_addresses());
     let expected = insist || members.is_some();
     let context = match Context::asking(globals, members) {
@@ -138,7 +138,7 @@ async fn members_and_more(context: &Context, asked: &[crate::survey::Asked]) -> 
     found
 }
 
-/// What only a leader can tell.
+/// Runs the checks that need a leader.
 async fn look_closer(context: &Context, seen: &Survey) -> Result<Vec<Finding>, Failure> {
     let mut found = survey(seen);
     found.extend(reach::servers(&seen.servers, &seen.stores).await);

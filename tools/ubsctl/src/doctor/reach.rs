@@ -1,4 +1,4 @@
-//! Whether this host reaches the servers' targets.
+//! Checks whether this host can connect to the servers' NVMe/TCP targets.
 
 use super::finding::{Finding, Level};
 use control_api::{Liveness, ServerView, StoreView};
@@ -8,17 +8,17 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 
 const PATIENCE: Duration = Duration::from_secs(2);
-/// A host of a larger cluster is judged by the first ones.
+/// In a larger cluster, only this many addresses are tried.
 const ADDRESSES_MAX: usize = 64;
 
-/// Where a server is reached: its stores may have addresses of their own.
+/// Returns the addresses of a server. Its stores may have addresses of their own.
 fn addresses(server: &ServerView, stores: &[StoreView]) -> BTreeSet<SocketAddr> {
     let own = stores.iter().filter(|store| store.server == server.id);
     let own = own.filter_map(|store| store.address);
     own.chain([server.address]).collect()
 }
 
-/// Servers that are alive for metad and not for us.
+/// Returns a finding for each address of an online server that is unreachable from this host.
 pub(super) async fn servers(all: &[ServerView], stores: &[StoreView]) -> Vec<Finding> {
     let alive = all.iter().filter(|s| s.liveness == Liveness::Online);
     let targets = alive.flat_map(|server| {

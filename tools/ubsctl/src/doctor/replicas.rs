@@ -1,11 +1,12 @@
-//! Volumes that are not healthy, and replicas that cannot be moved.
+//! Findings about volumes that are not healthy, and about replicas that cannot be moved.
 
 use super::finding::{Finding, Level};
 use crate::explain::some_names;
 use control_api::health::{Health, assess};
 use control_api::{MoveStage, MoveView, VolumeView};
 
-/// One finding for all unavailable volumes, and one for all degraded ones. A server that is offline may affect thousands.
+/// Returns one finding for all unavailable volumes and one for all degraded ones, because an offline server may affect
+/// thousands.
 pub(super) fn unhealthy<'a>(volumes: impl Iterator<Item = &'a VolumeView>) -> Vec<Finding> {
     let live = volumes.filter(|v| !v.is_deleted());
     let assessed: Vec<_> = live
@@ -30,7 +31,7 @@ pub(super) fn unhealthy<'a>(volumes: impl Iterator<Item = &'a VolumeView>) -> Ve
     levels.into_iter().filter_map(finding).collect()
 }
 
-/// What is to leave a store, or lacks a replica, and has no place.
+/// Reports the moves that are stuck because no store can take the replica.
 pub(crate) fn without_place(moves: &[MoveView]) -> Option<Finding> {
     let mut stuck = moves.iter().filter(|m| m.stage == MoveStage::Stuck);
     let first = stuck.next()?;

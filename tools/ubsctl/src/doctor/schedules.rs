@@ -9,7 +9,7 @@ use backup::schedule::core::{Activity, Task};
 use control_state::EventRecord;
 use std::collections::BTreeMap;
 
-/// One finding for each named schedule that needs attention, and one for each such schedule without a name.
+/// Returns one finding for each schedule that needs attention. A schedule without a name is reported per volume.
 pub(super) fn late(seen: &Observation, events: &[EventRecord]) -> Vec<Finding> {
     let now = seen.leader_unix_ms;
     let activity = Activity::new(&seen.tasks, now);

@@ -1,4 +1,4 @@
-//! Stores that storaged is told of, and the cluster that a data directory has joined.
+//! Checks the stores in storaged's configuration, and the cluster that a data directory has joined.
 
 use super::configs::{Configured, StorePath};
 use super::finding::{Finding, Level};
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 const CHECK: &str = "store";
 
-/// A data directory of another cluster than the one that answers.
+/// Reports a data directory that belongs to a different cluster than the one that metad serves.
 pub(super) fn identity(configured: &Configured, cluster: Option<Uuid>) -> Option<Finding> {
     let (ours, theirs) = (configured.cluster()?, cluster?);
     if ours == theirs {
@@ -28,7 +28,7 @@ pub(super) fn identity(configured: &Configured, cluster: Option<Uuid>) -> Option
     ))
 }
 
-/// One `[[store]]`. `cluster`: the one it should belong to, if that is known.
+/// Checks one `[[store]]`. `cluster` is the cluster that it should belong to, if that is known.
 pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
     let path = configured.path.display();
     if !configured.path.exists() && is_visible(configured) {
@@ -92,7 +92,7 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
     }
 }
 
-/// Whether the absence of the path is an absence, and not a lack of rights.
+/// Returns whether the path really does not exist, rather than being hidden by missing permissions.
 fn is_visible(configured: &StorePath) -> bool {
     matches!(std::fs::symlink_metadata(&configured.path),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound)
@@ -106,7 +106,7 @@ fn why_not(configured: &StorePath, error: &PrepareError) -> Finding {
         return Finding::new(Level::Hint, CHECK, text, "run the doctor as root");
     }
     let not_a_store = matches!(error, PrepareError::NotAStore { .. });
-    // What it is instead says more than what it is not.
+    // Naming what the device contains is more useful than saying that it is not a store.
     match Store::vacancy(&configured.path) {
         Err(other) if not_a_store => Finding::of_error(
             Level::Problem,
@@ -152,7 +152,7 @@ mod test {
     }
 
     #[test]
-    fn a_running_store_is_said_to_be_in_use() {
+    fn a_running_store_is_reported_as_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let disk = prepared(dir.path(), Uuid::from_u128(1));
         let running = std::fs::File::open(&disk.path).unwrap();

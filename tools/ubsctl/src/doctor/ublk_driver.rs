@@ -1,4 +1,4 @@
-//! The ublk driver, and devices that nobody serves.
+//! Checks the kernel's ublk driver, and finds devices that no daemon serves.
 
 use super::configs::Configs;
 use super::finding::{Finding, Level};
@@ -9,7 +9,7 @@ const CHECK: &str = "ublk driver";
 const NBD_ALTERNATIVE: &str = "without ublk, clientd can serve volumes over NBD: set `enabled = false` \
     in the [ublk] section of clientd.toml";
 
-/// What the driver lacks that we would use, and what that means.
+/// The optional features of the driver, each with the consequence of its absence.
 const OPTIONAL: [(u64, &str); 2] = [
     (
         uapi::F_UPDATE_SIZE,
@@ -88,7 +88,7 @@ fn why_not(error: &ControlError, level: Level) -> Finding {
     }
 }
 
-/// A device whose daemon is gone.
+/// Reports a device whose daemon is gone.
 fn left_behind(device: &DeviceInfo) -> Option<Finding> {
     let what = match device.state {
         DeviceState::Live => return None,

@@ -1,8 +1,10 @@
-//! `ubsctl volume accept-reverted`: makes a volume usable again whose last in-sync replica was reverted to an old image.
+//! `ubsctl volume accept-reverted` makes a volume usable again after its last in-sync replica was reverted to an old
+//! image.
 //!
-//! Such a replica is at an older generation than metad's record, so no client trusts it. This command attaches the volume to
-//! a temporary host, deletes the snapshots that the replica lacks, and advances the replica to the volume's generation. It
-//! changes no data, and can be repeated after an interruption. metad reports the volume as unavailable until the last step.
+//! Such a replica is at an older generation than metad's record, so no client trusts it. This command attaches the
+//! volume to a temporary host, deletes the snapshots that the replica lacks, and advances the replica to the volume's
+//! generation. It changes no data, and can be repeated after an interruption. metad reports the volume as unavailable
+//! until the last step.
 
 use super::temporary_host::{RunNames, RunState, TemporaryHost, run_state};
 use super::transfer::{Signals, poll, with_timeout};
@@ -36,7 +38,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// `head` and `complete` are what every in-sync replica must have.
+    /// Measures a replica's progress. `head` and `complete` are what every in-sync replica must have.
     fn of(has: &VolumeGenerations, head: Generation, complete: &[Generation]) -> Self {
         Self {
             head: has.head.min(head),
@@ -174,7 +176,8 @@ async fn end_revert(context: &Context, volume: &VolumeView) -> Result<(), Failur
     Ok(context.client.run::<()>(command).await?)
 }
 
-/// The generation at which a replica was reverted, unless the replica has advanced to `head` and completed that generation.
+/// Returns the generation to which a replica was reverted, unless the replica has advanced to `head` and completed that
+/// generation.
 fn stale_head(has: &VolumeGenerations, head: Generation) -> Option<Generation> {
     match has.head < head {
         true => Some(has.head),
@@ -186,7 +189,7 @@ fn run_names(volume: &VolumeView) -> RunNames {
     RunNames::new("accept", &volume.name)
 }
 
-/// The temporary host of another run of this command, if it has the volume or is about to attach it.
+/// Returns the temporary host of another run of this command, if it has the volume or is about to attach it.
 fn earlier_run(volume: &VolumeView) -> Option<&str> {
     let hosts = [volume.held_by.as_str(), volume.desired_on.as_str()];
     hosts
@@ -213,7 +216,7 @@ async fn release_earlier_run(context: &Context, volume: &VolumeView) -> Result<(
     }
 }
 
-/// Whether a replica lacks a snapshot that is complete in metad.
+/// Returns whether a replica lacks a snapshot that is complete in metad.
 fn is_lost(snapshot: Generation, replicas: &[Replica]) -> bool {
     let lacks =
         |replica: &Replica| replica.has.snapshots.get(&snapshot) != Some(&SnapshotState::Complete);
@@ -264,7 +267,7 @@ async fn advance(
         known: None,
     };
     for (storaged, nsid) in in_sync_places(context, volume).await? {
-        // A storaged refuses the new host until it has heard of it from metad.
+        // A storaged refuses the new host until metad has announced it.
         let open = async || match storageds
             .ask(&storaged, Question::Open(nsid, grant.epoch, opener))
             .await
@@ -292,7 +295,7 @@ async fn advance(
         .complete()
         .filter(|g| is_lost(*g, &replicas))
         .collect();
-    // The snapshots go first: once a replica has advanced, clients would expect it to have them.
+    // Delete the snapshots first: once a replica has advanced, clients would expect it to have them.
     context.client.run::<()>(accept(volume, lost)).await?;
     let head = known.pending().unwrap_or(known.head);
     for replica in &replicas {
@@ -393,7 +396,7 @@ mod test {
     use crate::explain::test::volume;
     use SnapshotState::{Complete, Pending};
 
-    /// metad has the complete snapshots 1 and 2. `found` is what slices 1, 2 and 3 have.
+    /// Runs the check against a metad that has the complete snapshots 1 and 2. `found` is what slices 1, 2 and 3 have.
     fn checked(volume: &VolumeView, found: &[&VolumeGenerations]) -> Result<(), Failure> {
         let progress = |has| Progress::of(has, Generation(3), &[Generation(1), Generation(2)]);
         let found = found.iter().copied().map(progress);
