@@ -94,8 +94,8 @@ pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Refusal> 
 }
 
 pub(super) fn check_size(name: &str, size: u64) -> Result<(), Refusal> {
-    if !size.is_multiple_of(u64::from(BLOCK_BYTES)) {
-        let up = size.next_multiple_of(u64::from(BLOCK_BYTES));
+    let up = size.checked_next_multiple_of(u64::from(BLOCK_BYTES));
+    if let Some(up) = up.filter(|up| *up != size) {
         return Err(Refusal::invalid(
             format!("volume {name}: {size} bytes is not a multiple of {BLOCK_BYTES}"),
             format!("use {up}"),
