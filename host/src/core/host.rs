@@ -346,7 +346,9 @@ impl Host {
                 out_of_sync,
                 to_compare,
             } => {
-                if !held.has_failed() {
+                // While the host retries an attach, the note keeps the reason of the last failure.
+                let is_attaching = !serving && held.health == VolumeHealth::Attaching;
+                if !held.has_failed() && !is_attaching {
                     // A joining replica that replaces another store does not make the volume degraded.
                     let slices = self.desired.get(&volume).map(|d| &d.slices[..]);
                     let slices = slices.unwrap_or_default();

@@ -184,6 +184,23 @@ fn a_failed_attach_is_retried_with_exponential_backoff() {
     }
 }
 
+#[test]
+fn the_reason_of_a_failed_attach_is_reported_until_the_volume_serves() {
+    let mut scene = Scene::new(true);
+    scene.look();
+    scene.on(VolumeEvent::NotGranted("no".into()));
+    scene.pause(500);
+    scene.on(VolumeEvent::Granted(Box::new(granted())));
+    for (serving, note) in [(false, "no"), (true, "")] {
+        scene.on(VolumeEvent::Status {
+            serving,
+            out_of_sync: vec![],
+            to_compare: 0,
+        });
+        assert_eq!(scene.note(), note);
+    }
+}
+
 /// The desired state predates a restore of metad, and the volume was granted after the restore.
 #[test]
 fn snapshots_of_a_lost_history_are_not_made() {
