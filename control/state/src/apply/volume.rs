@@ -540,3 +540,13 @@ impl Step<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_size_that_cannot_be_rounded_up_is_refused() {
+        assert!(check_size("v", u64::MAX).is_err());
+    }
+}
