@@ -260,7 +260,7 @@ impl Control {
             client.clone(),
             (self.reactors.clone(), maintenance),
         );
-        let seen_before = memory::load_list_index(&self.config.data_dir)?;
+        let seen_before = memory::load_list_index(&self.config.data_dir, self.cluster)?;
         let watch = client.watch_slices(server, self.server.seen());
         tokio::pin!(watch);
         loop {
@@ -273,7 +273,7 @@ impl Control {
                         tracing::error!("metad was reverted to an old copy, so its list is ignored; run `metad --recover`");
                         continue;
                     }
-                    memory::keep_list_index(&self.config.data_dir, desire.index);
+                    memory::keep_list_index(&self.config.data_dir, self.cluster, desire.index);
                     self.step(Event::Desired {
                         index: desire.index,
                         slices: desire.slices,

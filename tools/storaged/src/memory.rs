@@ -17,7 +17,7 @@ const STORES: &str = "stores";
 const LIVES: &str = "lives";
 /// Each line has the NQN of a host that may connect.
 const HOSTS: &str = "hosts";
-/// The highest index of a list that metad has sent. It reveals a metad that was reverted to an old copy.
+/// The cluster's UUID, a space, and the highest index of a list that its metad has sent. It reveals a reverted metad.
 const LIST_INDEX: &str = "list-index";
 
 /// Loads the saved state, which is empty at the first start.
@@ -57,13 +57,15 @@ pub(crate) fn keep_hosts(data_dir: &Path, nqns: &[String]) {
     write(data_dir, HOSTS, &nqns.join("\n"));
 }
 
-/// Zero if the file is missing or was torn by a crash.
-pub(crate) fn load_list_index(data_dir: &Path) -> Result<u64> {
-    Ok(read(data_dir, LIST_INDEX)?.trim().parse().unwrap_or(0))
+/// Zero if the file is missing, was torn by a crash, or belongs to another cluster.
+pub(crate) fn load_list_index(data_dir: &Path, cluster: Uuid) -> Result<u64> {
+    let text = read(data_dir, LIST_INDEX)?;
+    let index = text.trim().strip_prefix(&format!("{cluster} "));
+    Ok(index.and_then(|index| index.parse().ok()).unwrap_or(0))
 }
 
-pub(crate) fn keep_list_index(data_dir: &Path, index: u64) {
-    write(data_dir, LIST_INDEX, &format!("{index}\n"));
+pub(crate) fn keep_list_index(data_dir: &Path, cluster: Uuid, index: u64) {
+    write(data_dir, LIST_INDEX, &format!("{cluster} {index}\n"));
 }
 
 fn read(data_dir: &Path, file: &str) -> Result<String> {
@@ -104,5 +106,8 @@ mod test {
         keep_lives(dir, &memory.lives);
         keep_hosts(dir, &memory.hosts);
         assert_eq!(load(dir).unwrap(), memory);
+        keep_list_index(dir, one, 7);
+        assert_eq!(load_list_index(dir, one).unwrap(), 7);
+        assert_eq!(load_list_index(dir, two).unwrap(), 0);
     }
 }
