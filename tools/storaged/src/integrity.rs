@@ -1,7 +1,8 @@
 //! Notices that the file or device of an open store was truncated, deleted or replaced.
 //!
-//! The store keeps its descriptor and notices none of this while it is idle. It is only reported as faulted and not closed,
-//! because the descriptor of a deleted file may hold the last copy of its data.
+//! The store keeps its descriptor and notices none of this while it is idle. A truncated store is reported as faulted.
+//! A store whose file was deleted stays online with a warning, because its descriptor may hold the last copy of some
+//! data, and only an online store can be evacuated.
 
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
@@ -29,6 +30,8 @@ pub(crate) struct Integrity {
     bytes: u64,
     /// A fault is permanent, because later writes extend a truncated file without restoring its data.
     fault: Option<String>,
+    /// The path no longer names the open file.
+    is_unlinked: bool,
 }
 
 impl Integrity {
@@ -49,6 +52,7 @@ impl Integrity {
             medium,
             bytes: capacity_bytes,
             fault: None,
+            is_unlinked: false,
         };
         it.check();
         it
@@ -56,6 +60,12 @@ impl Integrity {
 
     pub(crate) fn fault(&self) -> Option<&str> {
         self.fault.as_deref()
+    }
+
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        self.is_unlinked.then_some(
+            "its file was deleted, moved or replaced while it was open; evacuate the store before storaged stops",
+        )
     }
 
     pub(crate) fn check(&mut self) {
@@ -69,7 +79,7 @@ impl Integrity {
     }
 
     fn examine(&mut self) -> Result<(), String> {
-        let Some(bytes) = self.size()? else {
+        let Some(bytes) = self.size() else {
             return Ok(());
         };
         if bytes >= std::mem::replace(&mut self.bytes, bytes) {
@@ -84,20 +94,22 @@ impl Integrity {
     }
 
     /// `None` if the size cannot be read. That is no evidence of a fault: a container may have no sysfs, for example.
-    fn size(&self) -> Result<Option<u64>, String> {
+    fn size(&mut self) -> Option<u64> {
         match &self.medium {
             Medium::Block(size) => {
-                let text = fs::read_to_string(size).ok();
-                let sectors = text.and_then(|text| text.trim().parse::<u64>().ok());
-                Ok(sectors.map(|sectors| sectors * SECTOR_BYTES))
+                let sectors: u64 = fs::read_to_string(size).ok()?.trim().parse().ok()?;
+                Some(sectors * SECTOR_BYTES)
             }
             Medium::File(opened) => match fs::metadata(&self.path) {
-                Ok(found) if opened.is_none_or(|ours| ours == inode(&found)) => Ok(Some(found.len())),
-                Err(error) if error.kind() != ErrorKind::NotFound => Ok(None),
-                Ok(_) | Err(_) => Err(
-                    "was deleted, moved or replaced while the store was open; evacuate the store before storaged stops"
-                        .to_owned(),
-                ),
+                Ok(found) if opened.is_none_or(|ours| ours == inode(&found)) => {
+                    self.is_unlinked = false;
+                    Some(found.len())
+                }
+                Err(error) if error.kind() != ErrorKind::NotFound => None,
+                Ok(_) | Err(_) => {
+                    self.is_unlinked = true;
+                    None
+                }
             },
         }
     }

@@ -102,6 +102,7 @@ impl Reports {
             device.refresh(failure.is_none());
             device.follow_opening(server.facts(index));
             let failure = failure.or_else(|| device.integrity.as_ref()?.1.fault());
+            let warning = device.integrity.as_ref().and_then(|(_, it)| it.warning());
             StoreReport {
                 path: note(&device.path.to_string_lossy()),
                 serial: note(&device.serial),
@@ -112,7 +113,13 @@ impl Reports {
                 },
                 used_bytes,
                 size_bytes,
-                note: note(failure.or(doubt).or(refused).unwrap_or(&spoiled)),
+                note: note(
+                    failure
+                        .or(warning)
+                        .or(doubt)
+                        .or(refused)
+                        .unwrap_or(&spoiled),
+                ),
                 scrub: see_scrub(fill, &mut self.passes[index]),
                 metadata_percent: fill.metadata_percent(),
                 not_restored: Vec::new(),

@@ -13,7 +13,7 @@ fn note_if(health: StoreHealth, stores: &[StoreView]) -> Option<&str> {
     (report.health == health).then_some(report.note.as_str())
 }
 
-fn is_faulted_after(damage: fn(&Path), expected: &str) {
+fn is_reported_after(damage: fn(&Path), health: StoreHealth, expected: &str) {
     run(async |dir| {
         let metad = Metad::begin(dir).await;
         let _storaged = Storaged::with_store(dir, &metad, 64 << 20);
@@ -21,10 +21,9 @@ fn is_faulted_after(damage: fn(&Path), expected: &str) {
             .stores_until(|s| note_if(StoreHealth::Online, s).is_some())
             .await;
         damage(&dir.join("s1.img"));
-        let is_faulted = |s: &[StoreView]| {
-            note_if(StoreHealth::Faulted, s).is_some_and(|n| n.contains(expected))
-        };
-        metad.stores_until(is_faulted).await;
+        let is_reported =
+            |s: &[StoreView]| note_if(health, s).is_some_and(|n| n.contains(expected));
+        metad.stores_until(is_reported).await;
     });
 }
 
@@ -34,12 +33,13 @@ fn a_store_whose_file_is_truncated_is_faulted() {
         let file = std::fs::File::options().write(true).open(path).unwrap();
         file.set_len(63 << 20).unwrap();
     };
-    is_faulted_after(truncate, "was truncated");
+    is_reported_after(truncate, StoreHealth::Faulted, "was truncated");
 }
 
 #[test]
-fn a_store_whose_file_is_deleted_is_faulted() {
-    is_faulted_after(|path| std::fs::remove_file(path).unwrap(), "was deleted");
+fn a_store_whose_file_is_deleted_stays_online_with_a_warning() {
+    let delete = |path: &Path| std::fs::remove_file(path).unwrap();
+    is_reported_after(delete, StoreHealth::Online, "was deleted");
 }
 
 /// Starts a cluster with the volume `v`, and keeps a copy of metad's directory.
