@@ -67,7 +67,8 @@ impl Replicator {
 
     /// Applies metad's assignment of replica slots: connects new stores and releases those that have lost their slot.
     pub(super) fn seats_forward(&mut self, step: &mut Step) {
-        let serving = self.phase == Phase::Serving;
+        // A detach waits for outstanding writes, and they may wait for the resilver of a new store.
+        let serving = self.serves_or_drains();
         if !self.phase.serves() {
             return;
         }

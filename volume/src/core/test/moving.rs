@@ -86,6 +86,17 @@ fn a_write_under_way_reaches_a_store_that_comes() {
     assert_eq!(script.answer(first, crate::core::Answer::Done), []);
 }
 
+/// Below `min_in_sync`, the write and therefore the detach can finish only after the new store has joined.
+#[test]
+fn a_detach_that_waits_for_a_write_still_connects_a_new_store() {
+    let mut script = Script::attached(2);
+    script.told.push(script.told[0].clone());
+    script.host(1, write(5, false));
+    script.step(Event::Detach);
+    let came = script.step(seats(&[0, 1, 2], &[0]));
+    assert_eq!(came, [Effect::Connect(at(2))]);
+}
+
 #[test]
 fn a_newcomer_that_loses_its_seat_is_let_go_although_it_was_about_to_join() {
     let mut script = moving();
