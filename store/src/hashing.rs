@@ -62,10 +62,8 @@ impl Store {
         out: &mut Vec<StoreEvent>,
     ) {
         let size_blocks = self.core.slice(job.nsid).map_or(0, |s| s.spec.size_blocks);
-        let unit = u64::from(EXTENT_BLOCKS);
-        let (start, end) = (job.range.start().0, job.range.end().0);
-        let aligned =
-            start.is_multiple_of(unit) && (end.is_multiple_of(unit) || end == size_blocks);
+        // The range may end anywhere: while a volume grows, its end for the client lies before the end of the slice.
+        let aligned = job.range.start().0.is_multiple_of(EXTENT_BLOCKS.into());
         let result = if self.hashes.len() >= COMMANDS_MAX {
             Err(StoreFault::Busy { max: COMMANDS_MAX })
         } else if job.range.blocks().0 > HASH_BLOCKS_MAX {

@@ -393,6 +393,24 @@ fn an_incomplete_slice_can_be_hashed_but_not_read() {
     rig.stop();
 }
 
+/// A client uses the old size of a volume until all of its slices have grown.
+#[test]
+fn a_hash_may_end_inside_an_extent_before_the_end_of_the_slice() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut rig = opened(&prepared(dir.path()), 1);
+    let op = rig.write_op(0, 32, 5, false);
+    rig.run(4, op).unwrap();
+    let hashed = rig.run(4, StoreOp::Hash(range(16, 11), Generation(0)));
+    let Ok(StoreReply::Said(Answer::Hashes(hashes))) = hashed else {
+        panic!("no hashes")
+    };
+    let content: Vec<u8> = (16..27).flat_map(|lba| pattern(lba, 5)).collect();
+    assert_eq!(hashes, [content_hash(&content)]);
+    let beyond = rig.run(4, StoreOp::Hash(range(1 << 40, 11), Generation(0)));
+    assert!(matches!(beyond, Err(StoreFault::OutOfRange { .. })));
+    rig.stop();
+}
+
 #[test]
 fn a_second_open_another_cluster_and_a_shrunk_device_are_refused() {
     let dir = tempfile::tempdir().unwrap();
