@@ -760,8 +760,7 @@ impl World {
         self.device.lose_power(in_flight, survives);
     }
 
-    /// Starts opening the store after a power cut, cuts the power again after `completions` device completions, and
-    /// reopens it.
+    /// Opens the store after a power cut, cuts the power again after `completions` completions, and reopens it.
     pub(super) fn crash_while_opening(&mut self, completions: u64, seed: u64) {
         let doomed = std::mem::take(&mut self.outstanding);
         self.start();
@@ -802,8 +801,7 @@ impl World {
         self.core.limit_checksums(self.checksum_limit);
     }
 
-    /// Updates the model for generation changes and slice creations that were in flight, and may or may not have taken
-    /// effect.
+    /// Updates the model for generation changes and slice creations that were in flight and may have taken effect.
     fn adopt_changes(&mut self, doomed: impl Iterator<Item = Outstanding>) {
         for out in doomed {
             let Some(found) = self.generations(out.nsid) else {
@@ -891,8 +889,7 @@ impl World {
         self.check_space();
     }
 
-    /// Reads a block without comparing it with the model. Returns `None` if the read fails because of an earlier failed
-    /// write.
+    /// Reads a block without comparing it with the model. Returns `None` if an earlier write of it has failed.
     fn peek(&mut self, nsid: u32, lba: u64, generation: u32) -> Option<Content> {
         if super::arrive::awaits(self, nsid, lba, generation) {
             return Some(self.model.content(nsid, 1, lba));

@@ -1,0 +1,401 @@
+//! Tests of the explanations and remedies of `ubsctl volume explain`.
+
+use super::*;
+use control_api::{NotRestored, Resilvers, VolumeReport};
+use shardmap::layer::Layer;
+use shardmap::map::{Layout, Shape, VolumeMap};
+use shardmap::units::{Epoch, Generation, MembershipSeq, Nsid, VolumeId};
+
+/// A context without resilvers or stores.
+pub(crate) const AROUND: Around<'static> = Around {
+    resilvers: &Resilvers {
+        version: 0,
+        running: Vec::new(),
+        history: Vec::new(),
+    },
+    stores: &[],
+};
+
+pub(crate) fn volume(in_sync: [bool; 3]) -> VolumeView {
+    let slices = (0u16..).zip(in_sync).map(|(i, in_sync)| SliceView {
+        nsid: Nsid(u32::from(i) + 1),
+        store: StoreId(u32::from(i) + 1),
+        server: ServerId(u32::from(i) + 1),
+        server_name: format!("s{}", i + 1),
+        address: ([127, 0, 0, 1], 4420).into(),
+        position: i,
+        confirmed: true,
+        size_blocks: 1 << 20,
+        in_sync,
+        leaving: false,
+        joining: false,
+        layer: Layer::FIRST,
+        full: false,
+        restore_blocked: false,
+        liveness: if in_sync {
+            Liveness::Online
+        } else {
+            Liveness::Offline
+        },
+    });
+    let shape = Shape {
+        shard_blocks: 16_384,
+        stride: 3,
+        replicas: 3,
+        layout: Layout::Ring,
+    };
+    VolumeView {
+        id: VolumeId([1; 16]),
+        name: "v".into(),
+        map: VolumeMap {
+            size_blocks: 1 << 20,
+            shape,
+            stores: (1..=3).map(StoreId).collect(),
+            layers: Vec::new(),
+            wanted: 0,
+            widened: 0,
+        },
+        set: 1,
+        min_in_sync: 1,
+        phase: Phase::Ready,
+        desired_on: "h".into(),
+        held_by: "h".into(),
+        epoch: Epoch(1),
+        seq: MembershipSeq(1),
+        slices: slices.collect(),
+        report: Some(VolumeReport {
+            volume: VolumeId([1; 16]),
+            health: VolumeHealth::Online,
+            device: String::new(),
+            note: String::new(),
+        }),
+        holder_liveness: Liveness::Online,
+        head: Generation(1),
+        domain: "server".into(),
+        ..VolumeView::default()
+    }
+}
+
+#[test]
+fn an_unreachable_bucket_is_reported_with_the_time_and_the_remedy() {
+    let mut v = volume([true; 3]);
+    v.restores_from = "site:1/vol/2/3".into();
+    let mut store = crate::room::test::store(50, 0);
+    let why = "bucket site cannot be reached: refused; see that its server runs".into();
+    let trouble = NotRestored {
+        volume: v.id,
+        since_unix_ms: 1_000,
+        why,
+    };
+    store.report.as_mut().unwrap().not_restored = vec![trouble];
+    let around = Around {
+        stores: &[store],
+        ..AROUND
+    };
+    let said = lines(&v, around).join("\n");
+    assert!(
+        said.contains("since 1970-01-01")
+            && said.contains("no backup comes to store-3 on s3: bucket site cannot be"),
+        "{said}"
+    );
+    assert!(
+        said.contains("; see that its server runs; it goes on by itself"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_lost_server_is_named_and_the_last_replica_is_not_safe_to_stop() {
+    let text = lines(&volume([true, false, false]), AROUND).join("\n");
+    assert!(
+        text.contains("store-2 on s2 is out of sync because s2 does not serve it"),
+        "{text}"
+    );
+    assert!(!text.contains("one at a time"), "{text}");
+    assert!(text.contains("not safe to stop: s1 "), "{text}");
+    assert!(text.contains("not served by s2, s3 now"), "{text}");
+}
+
+#[test]
+fn a_detached_volume_whose_servers_are_offline_is_unavailable() {
+    let mut v = volume([true; 3]);
+    (v.held_by, v.desired_on) = (String::new(), String::new());
+    v.slices
+        .iter_mut()
+        .for_each(|s| s.liveness = Liveness::Offline);
+    let text = lines(&v, AROUND).join("\n");
+    let first =
+        "volume v is unavailable (state: detached), 0/3 replicas available: some data has no";
+    assert!(text.starts_with(first), "{text}");
+    assert!(
+        text.contains("store-2 is not served; s2 does not serve it: start storaged"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_reverted_volume_is_unavailable_unless_a_host_serves_it() {
+    let mut v = volume([true; 3]);
+    v.reverted = true;
+    assert!(lines(&v, AROUND)[0].starts_with("volume v is healthy"));
+    (v.held_by, v.desired_on) = (String::new(), String::new());
+    let text = lines(&v, AROUND).join("\n");
+    assert!(text.starts_with("volume v is unavailable"), "{text}");
+    assert!(text.contains("`ubsctl volume accept-reverted v`"), "{text}");
+}
+
+#[test]
+fn a_full_store_is_named_although_its_replica_is_in_sync() {
+    let mut v = volume([true; 3]);
+    v.slices[2].full = true;
+    let stores = &[crate::room::test::store(100, 0)];
+    let said = lines(&v, Around { stores, ..AROUND });
+    assert!(said[0].starts_with("volume v is degraded"), "{said:?}");
+    assert!(
+        said[1].starts_with("store-3 on s3 is full; enlarge"),
+        "{said:?}"
+    );
+}
+
+#[test]
+fn the_remedy_for_a_failed_disk_of_a_running_server_is_replacement() {
+    let mut store = crate::room::test::store(50, 0);
+    store.report.as_mut().unwrap().health = StoreHealth::Faulted;
+    for (liveness, cure) in [
+        (Liveness::Online, "`ubsctl store replace store-3 DEVICE`"),
+        (Liveness::Offline, "start storaged there"),
+    ] {
+        store.liveness = liveness;
+        let stores = std::slice::from_ref(&store);
+        let said = lines(&volume([true, true, false]), Around { stores, ..AROUND });
+        assert!(said[1].contains(cure), "{said:?}");
+    }
+}
+
+#[test]
+fn a_store_with_several_slices_is_named_once_by_its_store_id() {
+    let mut v = volume([true, false, false]);
+    v.slices[2] = SliceView {
+        store: StoreId(2).parts().nth(1).unwrap(),
+        position: 2,
+        ..v.slices[1].clone()
+    };
+    let text = lines(&v, AROUND).join("\n");
+    assert_eq!(
+        text.matches("`ubsctl store show store-2`").count(),
+        1,
+        "{text}"
+    );
+    v.phase = Phase::Deleting;
+    let text = lines(&v, AROUND).join("\n");
+    assert_eq!(
+        text.matches("`ubsctl store rm store-2`").count(),
+        1,
+        "{text}"
+    );
+    assert!(!text.contains("store-2/1"), "{text}");
+}
+
+#[test]
+fn a_volume_that_gets_or_loses_replicas_points_to_its_moves() {
+    let mut v = volume([true, true, false]);
+    let says = |v: &VolumeView| lines(v, AROUND).join("\n").contains("`ubsctl moves`");
+    assert!(!says(&v));
+    v.slices[2].joining = true;
+    assert!(says(&v));
+    (v.slices[2].joining, v.slices[1].leaving) = (false, true);
+    assert!(says(&v));
+}
+
+#[test]
+fn a_store_has_the_last_copy_if_a_shard_is_in_sync_nowhere_else() {
+    let has = |in_sync, store| has_last_copy(&volume(in_sync), StoreId(store));
+    assert!(has([true, false, false], 1) && !has([true, false, false], 2));
+    assert!(!has([true, true, false], 1) && !has([true; 3], 9));
+}
+
+#[test]
+fn a_pending_snapshot_names_the_daemon_that_completes_it() {
+    let mut v = volume([true; 3]);
+    v.pending_snapshot = "nightly".into();
+    let said = |v: &VolumeView| lines(v, AROUND).join("\n");
+    let by_host = "snapshot nightly is not complete yet; clientd on h does it";
+    assert!(said(&v).contains(by_host), "{}", said(&v));
+    v.pending_for = "w, x".into();
+    let of_group = "snapshot nightly is to be of one moment with others and waits for w, x; \
+                    clientd on h does it here";
+    assert!(said(&v).contains(of_group), "{}", said(&v));
+    v.pending_for.clear();
+    (v.held_by, v.desired_on, v.maintained_by) = (String::new(), String::new(), "s1".into());
+    assert!(said(&v).contains("storaged on s1 does it"), "{}", said(&v));
+}
+
+/// Returns the detached volume `v`, which a storaged is rolling back.
+pub(crate) fn rolling_back(in_sync: [bool; 3]) -> VolumeView {
+    let mut v = volume(in_sync);
+    v.phase = Phase::RollingBack;
+    (v.held_by, v.desired_on) = (String::new(), String::new());
+    (v.rolls_back_to, v.maintained_by) = ("good".into(), "s1".into());
+    v.report.as_mut().unwrap().health = VolumeHealth::Degraded;
+    v
+}
+
+#[test]
+fn a_rollback_names_its_server_its_progress_and_the_waiting_host() {
+    let mut v = rolling_back([true; 3]);
+    v.report.as_mut().unwrap().note = "rolling back, 40 %".into();
+    let first = [
+        "volume v is healthy (state: rolling-back), 3/3 replicas available",
+        "it is being rolled back to good; storaged on s1 does it; until then nobody can attach it",
+        "s1 says: rolling back, 40 %",
+    ];
+    assert_eq!(lines(&v, AROUND), first);
+    v.desired_on = "h".into();
+    assert_eq!(matters(&v, AROUND), []);
+    let second = format!("{}, and h waits for it", first[1]);
+    assert_eq!(lines(&v, AROUND), [first[0], &second, first[2]]);
+}
+
+#[test]
+fn a_rollback_first_completes_its_snapshot_and_continues_without_an_offline_store() {
+    let mut v = rolling_back([true, true, false]);
+    v.slices[1].liveness = Liveness::Offline;
+    v.pending_snapshot = "bad".into();
+    let text = lines(&v, AROUND).join("\n");
+    let first = "snapshot bad is not complete yet; storaged on s1 does it before it rolls back";
+    assert!(text.contains(first), "{text}");
+    let found: Vec<String> = matters(&v, AROUND).into_iter().map(|m| m.what).collect();
+    let out = "store-3 on s3 is out of sync because s3 does not serve it";
+    assert_eq!(found, [out]);
+}
+
+#[test]
+fn a_healthy_volume_can_spare_any_server() {
+    let v = volume([true; 3]);
+    assert!((1..=3).all(|s| can_stop(&v, ServerId(s))));
+    assert_eq!(documents::volume::replicas(&v), "3/3");
+}
+
+#[test]
+fn a_detached_volume_names_the_server_that_resilvers_it_and_what_blocks_that() {
+    let mut v = volume([true, true, false]);
+    v.slices[2].liveness = Liveness::Online;
+    (v.held_by, v.desired_on) = (String::new(), String::new());
+    let text = lines(&v, AROUND).join("\n");
+    assert!(
+        text.contains("it is resilvered when the volume is attached"),
+        "{text}"
+    );
+    v.maintained_by = "s1".into();
+    v.report.as_mut().unwrap().note = "in-sync store-2 does not report".into();
+    let text = lines(&v, AROUND).join("\n");
+    for part in [
+        "storaged on s1 brings it up to date meanwhile",
+        "s1 should resilver it soon, without an attach",
+        "s1 says: in-sync store-2 does not report",
+    ] {
+        assert!(text.contains(part), "{text}");
+    }
+}
+
+/// While a volume is detached, an offline server stays in its in-sync set.
+#[test]
+fn an_offline_server_does_not_make_another_one_safe_to_stop() {
+    let mut v = volume([true; 3]);
+    v.slices[1].liveness = Liveness::Offline;
+    v.slices[2].liveness = Liveness::Suspect;
+    let safe = [1, 2, 3].map(|s| can_stop(&v, ServerId(s)));
+    assert_eq!(safe, [false, true, true]);
+    assert_eq!(least_in_sync(&v, &[]), 3);
+    v.slices[2].liveness = Liveness::Online;
+    let told = [
+        "safe to stop, one at a time: s1, s3",
+        "not served by s2 now",
+    ];
+    assert_eq!(safe_to_stop(&v), told);
+}
+
+#[test]
+fn the_remedy_for_a_failed_or_busy_volume_fits_its_front_end() {
+    for (device, remedy) in [("/dev/ublkb0", "fuser"), ("nbd+unix:///v", "NBD clients")] {
+        let mut v = volume([true; 3]);
+        let report = v.report.as_mut().unwrap();
+        (report.health, report.device) = (VolumeHealth::Failed, device.into());
+        let failed = attachment(&v).unwrap().cure;
+        assert!(failed.contains("detach v --wait` and `ubsctl volume attach v --on h"));
+        v.desired_on.clear();
+        for text in [failed, attachment(&v).unwrap().cure] {
+            assert!(text.contains(remedy), "{text}");
+            assert_eq!(text.contains("fuser"), remedy == "fuser", "{text}");
+        }
+    }
+}
+
+#[test]
+fn a_blocked_resilver_names_the_in_sync_store_that_it_waits_for() {
+    let mut v = volume([false, true, true]);
+    (v.held_by, v.desired_on, v.maintained_by) = (String::new(), String::new(), "s2".into());
+    (v.slices[0].liveness, v.slices[2].liveness) = (Liveness::Online, Liveness::Offline);
+    let text = lines(&v, AROUND).join("\n");
+    assert!(text.contains("`ubsctl store give-up store-3`"), "{text}");
+    assert!(!text.contains("soon"), "{text}");
+    let mut replaced = crate::room::test::store(50, 0);
+    replaced.replaced_in_s = Some(0);
+    assert_eq!(resilver_waits_for(&v, &[replaced]), None);
+    v.slices[1].liveness = Liveness::Offline;
+    let text = resilver_waits_for(&v, &[]).unwrap();
+    assert!(
+        text.contains("store-2, store-3") && !text.contains("give-up"),
+        "{text}"
+    );
+}
+
+#[test]
+fn the_host_of_an_import_is_not_taken_for_a_clientd() {
+    let mut v = volume([true; 3]);
+    v.desired_on = format!("import-0123abcd-{:032x}", 7);
+    for held_by in [String::new(), v.desired_on.clone()] {
+        for liveness in [Liveness::Online, Liveness::Offline] {
+            (v.held_by, v.holder_liveness) = (held_by.clone(), liveness);
+            let text = lines(&v, AROUND).join("\n");
+            assert_eq!(text.matches("unfinished import").count(), 1, "{text}");
+            assert!(!text.contains("clientd"), "{text}");
+        }
+    }
+    assert!(!is_import_host("import-server-1"));
+}
+
+#[test]
+fn a_blocked_growth_names_the_store_and_the_remedies() {
+    let mut v = volume([true, true, false]);
+    assert_eq!(blocked_growth(&v), []);
+    v.growing_to = 2 << 20;
+    let text = lines(&v, AROUND).join("\n");
+    for expected in [
+        "cannot finish growing",
+        "keeps its old size until store-3 on s3, which does not answer,",
+        "`ubsctl store evacuate store-3`",
+        "`ubsctl volume set v --replicas 2`",
+    ] {
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
+fn an_unverified_volume_in_the_trash_names_the_command_that_deletes_it() {
+    let mut v = volume([true; 3]);
+    v.retired = true;
+    v.doubt = Some(control_api::VolumeDoubt {
+        awaited: Vec::new(),
+        users: Vec::new(),
+    });
+    let text = deletion(&v).unwrap();
+    let command = format!(
+        "`ubsctl volume delete {} --now --with-snapshots --yes`",
+        v.id
+    );
+    assert!(
+        text.contains("does not expire") && text.contains(&command),
+        "{text}"
+    );
+}
