@@ -69,11 +69,11 @@ FIRST ?= 1
 .PHONY: sim
 sim: deps ## Simulate SEEDS= clusters under faults, from seed FIRST=
 	$(CARGO) build -q --profile sim --workspace --bin ubs-sim
-	@$(or $(CARGO_TARGET_DIR),target)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) --file tools/ubs-sim/seeds.txt
+	@$(or $(CARGO_TARGET_DIR),target)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) --file testing/ubs-sim/seeds.txt
 
 .PHONY: sim-canary
 sim-canary: deps ## Switch single mechanisms off: the simulator must catch each (NAME= for one)
-	@$(RUN) ubs-sim canary $(or $(NAME),--all) --known tools/ubs-sim/canaries.txt
+	@$(RUN) ubs-sim canary $(or $(NAME),--all) --known testing/ubs-sim/canaries.txt
 
 .PHONY: bench-store
 bench-store: deps ## Measure snapshots, generations and opening of one store into target/bench/store.json

@@ -64,6 +64,6 @@ seeds_of_commit() {
 simulate() { # simulate SEEDS SECONDS: the regression seeds, and fresh ones as long as there is time
     local first
     first=$(seeds_of_commit)
-    printf 'tools/ubs-sim/seeds.txt and seeds from %d on; again: make sim FIRST=%d SEEDS=%d\n' "$first" "$first" "$1"
-    program ubs-sim run --file tools/ubs-sim/seeds.txt --first "$first" --seeds "$1" --seconds "$2"
+    printf 'testing/ubs-sim/seeds.txt and seeds from %d on; again: make sim FIRST=%d SEEDS=%d\n' "$first" "$first" "$1"
+    program ubs-sim run --file testing/ubs-sim/seeds.txt --first "$first" --seeds "$1" --seconds "$2"
 }

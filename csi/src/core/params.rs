@@ -317,7 +317,7 @@ mod test {
 
     #[test]
     fn the_classes_in_the_manifests_are_valid() {
-        let classes = include_str!("../../../../deploy/kubernetes/classes.yaml");
+        let classes = include_str!("../../../deploy/kubernetes/classes.yaml");
         let mut seen = 0;
         for object in classes.split("\n---\n") {
             let parameters = parameters(object);
