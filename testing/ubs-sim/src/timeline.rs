@@ -1,5 +1,7 @@
-//! The log of a run, in virtual time. It is printed on request, and always hashed into a digest that tells two runs
-//! apart.
+//! The log of a run, in virtual time. It is printed on request.
+//!
+//! The digest of a run is a hash of the exact time of every line. Each message and disk operation draws its delay from
+//! the seed, so a change of behaviour moves the later lines. A change of wording does not change the digest.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
@@ -30,7 +32,7 @@ impl Timeline {
         self.line.clear();
         let (s, us) = (now_ns / 1_000_000_000, now_ns / 1_000 % 1_000_000);
         write!(self.line, "{s:4}.{us:06} {what}").expect("a String takes everything");
-        self.digest.update(self.line.as_bytes());
+        self.digest.update(&now_ns.to_le_bytes());
         if self.show {
             println!("{}", self.line);
         }
