@@ -257,7 +257,9 @@ pub(crate) fn of(metadata: &Metadata) -> Vec<Crate> {
             .to_string();
         Crate {
             name: p.name.to_string(),
-            program: manifest.starts_with("tools/") || manifest.starts_with("tests/"),
+            program: ["tools/", "testing/", "tests/", "csi/"]
+                .iter()
+                .any(|folder| manifest.starts_with(folder)),
             manifest,
             imports: p.dependencies.iter().map(|d| d.name.clone()).collect(),
         }
