@@ -33,6 +33,9 @@ struct Block {
     /// The entries at the start of the current era, with their original times. They are needed because a flush of the
     /// previous era may still complete.
     before: Vec<Entry>,
+    /// The values removed from `readable` in this era, each with the time by which it was overwritten. Reads complete
+    /// in any order, so a read that began before that time may still return the value.
+    overwritten: Vec<(u64, u64)>,
 }
 
 impl Block {
@@ -48,7 +51,32 @@ impl Block {
             readable: vec![zero],
             survivable: vec![zero],
             before: Vec::new(),
+            overwritten: Vec::new(),
         }
+    }
+
+    /// Removes the values that no read beginning at `moment` or later may return.
+    fn drop_unreadable(&mut self, moment: u64) {
+        let all = self.readable.clone();
+        self.readable.retain(|e| {
+            let later = all.iter().filter(|o| supersedes(o, e, moment));
+            let overwritten_at = later.map(|o| o.completed).min();
+            self.overwritten
+                .extend(overwritten_at.map(|at| (e.value, at)));
+            overwritten_at.is_none()
+        });
+    }
+
+    /// Records that a read issued at `issued` returned `value`, which rules out the writes that had completed by then.
+    fn observe(&mut self, value: u64, issued: u64) {
+        let hits = self.readable.iter().filter(|e| e.value == value);
+        let visible_at = hits.map(|e| e.completed).max().unwrap_or(0).min(issued);
+        self.readable.retain(|e| {
+            let stays = e.value == value || e.completed >= issued;
+            self.overwritten
+                .extend((!stays).then_some((e.value, visible_at.max(e.completed))));
+            stays
+        });
     }
 
     /// Returns the values of the previous era that a late flush, issued at `moment`, rules out.
@@ -67,12 +95,11 @@ fn drop_superseded(entries: &mut Vec<Entry>, moment: u64, also: &[Entry]) {
         return; // an entry cannot supersede itself
     }
     let these = entries.clone();
-    entries.retain(|e| {
-        !these
-            .iter()
-            .chain(also)
-            .any(|o| o.sure && o.issued > e.completed && o.completed < moment)
-    });
+    entries.retain(|e| !these.iter().chain(also).any(|o| supersedes(o, e, moment)));
+}
+
+fn supersedes(later: &Entry, earlier: &Entry, moment: u64) -> bool {
+    later.sure && later.issued > earlier.completed && later.completed < moment
 }
 
 /// The values that a snapshot may have for a block: first if its client survives until it is complete, then if not.
@@ -146,7 +173,7 @@ impl Oracle {
         let values = |entries: &[Entry]| entries.iter().map(|e| e.value).collect::<BTreeSet<_>>();
         let blocks = self.blocks.iter_mut();
         let shown = blocks.map(|(at, block)| {
-            drop_superseded(&mut block.readable, now, &[]);
+            block.drop_unreadable(now);
             let readable = values(&block.readable);
             let survivable = values(&block.survivable);
             (*at, [readable.clone(), &readable | &survivable])
@@ -243,8 +270,12 @@ impl Oracle {
     /// Checks and records the value returned by a read of the current era that was issued at `issued`.
     pub fn read(&mut self, at: u64, value: u64, issued: u64) -> Result<(), Illegal> {
         let block = self.block(at);
-        drop_superseded(&mut block.readable, issued, &[]);
+        block.drop_unreadable(issued);
         if !block.readable.iter().any(|e| e.value == value) {
+            let was_current = |&(old, until): &(u64, u64)| old == value && issued < until;
+            if block.overwritten.iter().any(was_current) {
+                return Ok(());
+            }
             return Err(Illegal {
                 block: at,
                 found: value,
@@ -260,9 +291,7 @@ impl Oracle {
         // Several writes can have the value zero, so the read decides only if all matching entries are undecided.
         let mut hits = block.readable.iter().filter(|e| e.value == value);
         let decides = hits.all(|e| e.undecided);
-        block
-            .readable
-            .retain(|e| e.value == value || e.completed >= issued);
+        block.observe(value, issued);
         if decides {
             let decided = |e: &mut Vec<Entry>| {
                 e.retain(|e| !e.undecided || e.value == value);
@@ -290,6 +319,7 @@ impl Oracle {
                 entry.undecided = true;
             }
             block.readable.clone_from(&block.survivable);
+            block.overwritten.clear();
         }
         self.era
     }
@@ -321,6 +351,21 @@ mod test {
         };
         let issued = again.stamp();
         again.read(7, value, issued).is_ok()
+    }
+
+    #[test]
+    fn a_slow_read_may_return_the_value_from_its_start_after_a_faster_read_saw_a_newer_one() {
+        let mut oracle = Oracle::default();
+        written(&mut oracle, 1);
+        written(&mut oracle, 2);
+        let slow = oracle.stamp();
+        written(&mut oracle, 3);
+        let (after_the_write, fast) = (oracle.stamp(), oracle.stamp());
+        assert_eq!(oracle.read(7, 3, fast), Ok(()));
+
+        assert_eq!(oracle.read(7, 2, slow), Ok(()));
+        assert!(oracle.read(7, 1, slow).is_err());
+        assert!(oracle.read(7, 2, after_the_write).is_err());
     }
 
     #[test]
