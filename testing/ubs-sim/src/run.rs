@@ -496,6 +496,7 @@ impl Sim {
         self.must(SOON_S, "the operator is through", |s| {
             s.operator.todo.is_empty()
         });
+        let may_keep_bits = self.has_stale_session(host);
         self.operator
             .todo
             .push_back(control_state::Command::ClearDesiredAttachment { volume: VOLUME });
@@ -514,9 +515,21 @@ impl Sim {
             (slice.mark_count > 0).then(|| format!("{store}: {}", slice.mark_count))
         });
         let marks: Vec<String> = marks.collect();
-        if !marks.is_empty() {
+        if !marks.is_empty() && !may_keep_bits {
             self.find(format!("marks after a detach in order: {marks:?}"));
         }
+    }
+
+    /// Returns whether a store was reopened since the host last used it. An idle host learns this only from its next
+    /// command. If that command is part of the detach, rule M2 forbids clearing the bits.
+    fn has_stale_session(&self, host: usize) -> bool {
+        let stores = self.status_of(host).into_iter().flat_map(|s| s.stores);
+        stores.into_iter().any(|(store, status)| {
+            let bay = self.bay_of(store);
+            let control = self.servers[bay.server].control.as_ref();
+            let opened = control.and_then(|control| control.facts(bay.disk));
+            status.incarnation != opened.map(|facts| facts.incarnation)
+        })
     }
 
     /// Checks that a power cut of all servers after a clean detach loses nothing.
