@@ -66,6 +66,16 @@ pub struct Wish {
     /// Use the placement rules of level 12 and later: neighbours in a set are on different servers where possible,
     /// volumes start at the emptiest part of their set, and a set can have more stores than there are failure domains.
     pub even: bool,
+    pub last_shard: LastShard,
+}
+
+/// How the last shard of a volume counts towards the provisioned size of its stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LastShard {
+    /// As a whole shard, even if the volume ends inside it. This is the rule below level 13.
+    RoundedUp,
+    /// Up to the end of the volume.
+    Exact,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,7 +153,7 @@ fn choose_as_wide(
     if shares {
         shared::check(wish, shape, candidates)?;
     }
-    let slice_bytes = slice_bytes(shape, wish.size_blocks);
+    let slice_bytes = slice_bytes(shape, wish.size_blocks, wish.last_shard);
     let need = slice_bytes.iter().copied().max().unwrap_or(0);
     let roomy: Vec<&Candidate> = candidates.iter().filter(|c| c.room_bytes >= need).collect();
     let taken: BTreeSet<StoreId> = catalogue
@@ -234,24 +244,27 @@ fn shape_for(wish: Wish, domains: u16) -> Result<Shape, NoPlace> {
     })
 }
 
-/// Returns the size to which the slice at each position can grow, counting each of its shards in full.
-pub fn slice_bytes(shape: Shape, size_blocks: u64) -> Vec<u64> {
+/// Returns the size to which the slice at each position can grow.
+pub fn slice_bytes(shape: Shape, size_blocks: u64, last_shard: LastShard) -> Vec<u64> {
     let shards = size_blocks.div_ceil(u64::from(shape.shard_blocks));
+    let unused_blocks = match last_shard {
+        LastShard::RoundedUp => 0,
+        LastShard::Exact => shards * u64::from(shape.shard_blocks) - size_blocks,
+    };
     let round = u64::from(shape.stride);
-    let shard_bytes = u64::from(shape.shard_blocks) * u64::from(BLOCK_BYTES);
     (0..shape.stride)
         .map(|position| {
             // The distribution repeats every `stride` shards. (The period of the block layout divides the stride.)
             let held = (0..round).map(|i| {
-                let i = u32::try_from(i).expect("below the stride");
-                let times = shards / round + u64::from(u64::from(i) < shards % round);
-                if shape.holds(position, ShardIndex(i)) {
-                    times
-                } else {
-                    0
+                let index = ShardIndex(u32::try_from(i).expect("below the stride"));
+                if !shape.holds(position, index) {
+                    return 0;
                 }
+                let times = shards / round + u64::from(i < shards % round);
+                let has_last = (i + 1) % round == shards % round;
+                times * u64::from(shape.shard_blocks) - if has_last { unused_blocks } else { 0 }
             });
-            held.sum::<u64>() * shard_bytes
+            held.sum::<u64>() * u64::from(BLOCK_BYTES)
         })
         .collect()
 }

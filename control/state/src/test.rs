@@ -75,6 +75,18 @@ fn a_volume_is_ready_only_when_every_slice_is_confirmed() {
 }
 
 #[test]
+fn a_volume_that_is_smaller_than_a_shard_is_provisioned_with_its_own_size_from_level_13() {
+    let mut small = volume("small");
+    small.size_bytes = small.shard_bytes / 4;
+    for (level, bytes) in [(12, small.shard_bytes), (13, small.size_bytes)] {
+        let mut it = Cluster0::at_level(Level(level), 3);
+        it.run(Command::CreateVolume(small.clone()));
+        let provisioned: Vec<u64> = it.state.promised_bytes().into_values().collect();
+        assert_eq!(provisioned, [bytes; 3]);
+    }
+}
+
+#[test]
 fn bad_volumes_are_refused_by_kind() {
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();

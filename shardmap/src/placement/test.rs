@@ -21,6 +21,7 @@ fn wish(replicas: u8, stride: Option<u16>, layout: Layout) -> Wish {
         stride,
         layout,
         even: true,
+        last_shard: LastShard::Exact,
     }
 }
 
@@ -326,7 +327,9 @@ proptest! {
         let layout = if ring { Layout::Ring } else { Layout::Block };
         prop_assume!(ring || stride.is_multiple_of(u16::from(replicas)));
         let shape = Shape { shard_blocks: SHARD_BLOCKS, stride, replicas, layout };
-        let total: u64 = slice_bytes(shape, size_blocks).iter().sum();
+        let exact: u64 = slice_bytes(shape, size_blocks, LastShard::Exact).iter().sum();
+        prop_assert_eq!(exact, size_blocks * u64::from(replicas) * 4096);
+        let total: u64 = slice_bytes(shape, size_blocks, LastShard::RoundedUp).iter().sum();
         let shards = size_blocks.div_ceil(u64::from(SHARD_BLOCKS));
         prop_assert_eq!(total, shards * u64::from(replicas) * u64::from(SHARD_BLOCKS) * 4096);
     }

@@ -52,7 +52,11 @@ impl Step<'_> {
         let isr = in_sync_for_clone(of, &map, avoid)?;
         let content = of.snapshots[&origin.generation].content;
         for (seat, store) in map.seats() {
-            self.check_promise(store, 0, bytes_at(&map, map.size_blocks, seat))?;
+            self.check_promise(
+                store,
+                0,
+                bytes_at(self.state.level(), &map, map.size_blocks, seat),
+            )?;
         }
         let volume = Volume {
             name,

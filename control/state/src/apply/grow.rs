@@ -42,7 +42,10 @@ impl Step<'_> {
         }
         let of_seat = |nsid: &Nsid| {
             let seat = self.state.slices[nsid].position;
-            (*nsid, bytes_at(&volume.map, size_blocks, seat))
+            (
+                *nsid,
+                bytes_at(self.state.level(), &volume.map, size_blocks, seat),
+            )
         };
         let slices: Vec<(Nsid, u64)> = volume.slices.iter().map(of_seat).collect();
         for (nsid, bytes) in &slices {

@@ -213,7 +213,7 @@ impl Step<'_> {
     /// Returns a free replica slot in the shard group, after checking that the store has the capacity.
     pub(super) fn seat_for(&self, id: VolumeId, place: Place, to: StoreId) -> Result<u16, Refusal> {
         let volume = &self.state.volumes[&id];
-        self.check_promise(to, 0, part_bytes(volume, place))?;
+        self.check_promise(to, 0, part_bytes(self.state.level(), volume, place))?;
         free_seat(self.state, id, place).ok_or_else(|| no_seat(volume))
     }
 
@@ -230,7 +230,7 @@ impl Step<'_> {
         let newer = to.parts().filter(|name| Some(name) > last);
         let mut names = newer.chain(to.parts()).filter(is_free);
         let store = names.next().expect("fewer seats than names");
-        let promised_bytes = part_bytes(volume, place);
+        let promised_bytes = part_bytes(self.state.level(), volume, place);
         let nsid = self.mint_slice(id, (seat, store), promised_bytes);
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.map.seat(seat, store, place.layer);

@@ -12,7 +12,7 @@ use super::clone::{Deletion, has_no_clones};
 use super::device::check_sector_size;
 use super::view::not_shown;
 use super::{Step, check_name, check_room};
-use crate::query::{bytes_at, domain_of, no_such_label};
+use crate::query::{bytes_at, domain_of, last_shard_at, no_such_label};
 use shardmap::device::Via;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
@@ -53,6 +53,7 @@ pub fn place_volume(state: &State, new: &NewVolume) -> Result<Choice, Refusal> {
         stride: new.stride,
         layout: new.layout,
         even: state.level() >= Level(12),
+        last_shard: last_shard_at(state.level()),
     };
     placement::choose(wish, &candidates, &catalogue).map_err(|no| no_place(state, new, &no))
 }
@@ -344,7 +345,7 @@ impl Step<'_> {
     /// Creates a slice record for each occupied replica slot.
     pub(super) fn mint_slices(&mut self, volume: VolumeId, map: &VolumeMap) -> Vec<Nsid> {
         let mint = |(seat, store)| {
-            let promised_bytes = bytes_at(map, map.size_blocks, seat);
+            let promised_bytes = bytes_at(self.state.level(), map, map.size_blocks, seat);
             self.mint_slice(volume, (seat, store), promised_bytes)
         };
         map.seats().map(mint).collect()

@@ -14,6 +14,6 @@ pub(crate) use move_checks::{
 pub(crate) use offline_resilver::{maintenance_of, resilver_candidates, wanted_maintenance};
 pub use replica_slots::newcomers;
 pub(crate) use replica_slots::{
-    beside, bytes_at, coming_for, free_seat, is_replaced, is_turned, part_bytes, shard_without,
-    successor,
+    beside, bytes_at, coming_for, free_seat, is_replaced, is_turned, last_shard_at, part_bytes,
+    shard_without, successor,
 };

@@ -3,23 +3,33 @@
 use crate::marks::SliceMark;
 use crate::model::{State, Volume};
 use shardmap::canary::{Mechanism, stands};
+use shardmap::level::Level;
 use shardmap::map::{Place, SEATS_MAX, VolumeMap};
-use shardmap::placement::slice_bytes;
+use shardmap::placement::{LastShard, slice_bytes};
 use shardmap::units::{Nsid, ShardIndex, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Returns how the last shard of a volume counts towards the provisioned size at this level.
+pub(crate) fn last_shard_at(level: Level) -> LastShard {
+    if level >= Level(13) {
+        LastShard::Exact
+    } else {
+        LastShard::RoundedUp
+    }
+}
+
 /// Returns the provisioned bytes of one replica of a shard group, including a growth in progress.
-pub(crate) fn part_bytes(volume: &Volume, place: Place) -> u64 {
+pub(crate) fn part_bytes(level: Level, volume: &Volume, place: Place) -> u64 {
     let blocks = volume.growing_to.unwrap_or(volume.map.size_blocks);
     let shape = volume.map.shape.of_layer(place.layer);
-    slice_bytes(shape, blocks)[usize::from(place.position)]
+    slice_bytes(shape, blocks, last_shard_at(level))[usize::from(place.position)]
 }
 
 /// Returns the provisioned bytes of a replica slot, for a volume of `size_blocks`.
-pub(crate) fn bytes_at(map: &VolumeMap, size_blocks: u64, seat: u16) -> u64 {
+pub(crate) fn bytes_at(level: Level, map: &VolumeMap, size_blocks: u64, seat: u16) -> u64 {
     let place = map.place_of(seat);
     let shape = map.shape.of_layer(place.layer);
-    slice_bytes(shape, size_blocks)[usize::from(place.position)]
+    slice_bytes(shape, size_blocks, last_shard_at(level))[usize::from(place.position)]
 }
 
 /// Returns whether `stores` is a rotation of `set`.

@@ -36,6 +36,7 @@ impl Step<'_> {
         if found_blocks <= self.state.volumes[&id].map.size_blocks {
             return;
         }
+        let level = self.state.level();
         let volume = self.state.volumes.get_mut(&id).expect("just verified");
         let target = volume.growing_to.unwrap_or(0).max(found_blocks);
         let size_blocks = covered_size(volume, found_blocks);
@@ -44,7 +45,7 @@ impl Step<'_> {
         volume.growing_to = (target > size_blocks).then_some(target);
         for nsid in &volume.slices {
             let slice = self.state.slices.get_mut(nsid).expect("a volume's slice");
-            slice.promised_bytes = bytes_at(&volume.map, target, slice.position);
+            slice.promised_bytes = bytes_at(level, &volume.map, target, slice.position);
             if volume.isr.contains(&slice.store) {
                 slice.size_blocks = slice.size_blocks.max(found_blocks);
             }

@@ -171,7 +171,7 @@ impl<'a> Loads<'a> {
             self.seen.moved.contains(&id) && !is_moving(volume) && volume.map.replicas() == 1;
         for (place, store) in stay {
             if let Some(load) = self.stores.get_mut(&store.disk()) {
-                let bytes = part_bytes(volume, place);
+                let bytes = part_bytes(self.state.level(), volume, place);
                 let used_bytes = match self.usage_matters {
                     true => self.held.of(volume, place, bytes),
                     false => 0,

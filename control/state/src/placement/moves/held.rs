@@ -68,7 +68,7 @@ impl<'a> Held<'a> {
         volume: &Volume,
         (place, store, nsid): (Place, StoreId, Nsid),
     ) -> u64 {
-        let bytes = part_bytes(volume, place);
+        let bytes = part_bytes(self.state.level(), volume, place);
         let has = self.counted(store, nsid).or_else(|| self.rest(store));
         has.map_or(0, |has| {
             let wanted = self.of(volume, place, bytes);

@@ -160,7 +160,7 @@ impl<'a> Planner<'a> {
     }
 
     fn need(&self, volume: &Volume, place: Place) -> Need {
-        let promises = part_bytes(volume, place);
+        let promises = part_bytes(self.state.level(), volume, place);
         Need {
             promises,
             space: self.held.of(volume, place, promises),
@@ -178,7 +178,7 @@ impl<'a> Planner<'a> {
             Part::Comes { to, .. } => at(to),
             Part::Lacks { place, .. } => place,
         };
-        let bytes = part_bytes(volume, place);
+        let bytes = part_bytes(self.state.level(), volume, place);
         let step = match part {
             Part::Leaves(from) => self.leave(id, from),
             Part::Spared(from) => match may_move(self.state, id) {
@@ -207,7 +207,7 @@ impl<'a> Planner<'a> {
         let state = self.state;
         let volume = &state.volumes[&id];
         let need = Need {
-            promises: part_bytes(volume, place),
+            promises: part_bytes(self.state.level(), volume, place),
             space: 0,
         };
         let target = may_place_again(state, id, from)
