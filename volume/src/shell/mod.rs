@@ -151,7 +151,7 @@ impl Volumes {
         let isr = isr.ok_or(GrantFault::BadIsr(id))?;
         let paths = self.paths_of(map, &grant.slices);
         if grant.options.may_shrink {
-            let reserved = self.reserve_buffers(io, self.volumes_of_hosts() + 1);
+            let reserved = self.reserve_buffers(io, self.volumes_of_hosts() + 1, &paths);
             reserved.map_err(|slots| GrantFault::ArenaTooSmall { volume: id, slots })?;
         }
         let core_grant = Grant {
@@ -192,10 +192,10 @@ impl Volumes {
     /// Reserves the buffers that recovery needs. Host requests keep their buffers while they wait for a reconciliation,
     /// a reconnect or a resilver, so they must not take all of them. The reserve is one copy buffer per volume, plus
     /// what the associations and their commands need. It counts one extra association, because a store may return at a
-    /// new address.
-    fn reserve_buffers(&self, io: &dyn Driver, volumes: usize) -> Result<(), u32> {
-        let [volumes, servers] =
-            [volumes, self.servers.len() + 1].map(|n| u32::try_from(n).expect("few"));
+    /// new address. `new` lists paths that are not in use yet but soon will be.
+    fn reserve_buffers(&self, io: &dyn Driver, volumes: usize, new: &[Path]) -> Result<(), u32> {
+        let in_use = self.servers.len() - self.unused_servers(new).len();
+        let [volumes, servers] = [volumes, in_use + 1].map(|n| u32::try_from(n).expect("few"));
         let [small, medium] = initiator::limits::BUFFERS_PER_ASSOCIATION.map(|n| n * servers);
         io.arena().reserve([small, medium, volumes])
     }

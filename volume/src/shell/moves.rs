@@ -36,7 +36,7 @@ impl Volumes {
                 leaving,
             });
         }
-        if let Err(slots) = self.reserve_buffers(io, self.volumes_of_hosts()) {
+        if let Err(slots) = self.reserve_buffers(io, self.volumes_of_hosts(), &paths) {
             tracing::warn!(%volume, slots, "too few large buffers to reach all servers while requests wait; raise slots_128k");
         }
         for to in paths {

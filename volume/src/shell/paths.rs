@@ -55,6 +55,16 @@ impl Volumes {
     /// Adds a server, reusing the entry of one that is no longer used. Some servers have another address after every
     /// restart, so the list would otherwise grow.
     fn add_server(&mut self, server: Server, new: &[Path]) -> usize {
+        if let Some(index) = self.unused_servers(new).first().copied() {
+            self.servers[index] = server;
+            return index;
+        }
+        self.servers.push(server);
+        self.servers.len() - 1
+    }
+
+    /// Returns the entries in the list of servers that have no association, and that no volume and no `new` path needs.
+    pub(super) fn unused_servers(&self, new: &[Path]) -> Vec<usize> {
         let hosted = self.slots.iter().filter_map(|slot| slot.hosted.as_ref());
         let theirs = hosted.flat_map(|hosted| {
             let awaited = hosted.awaited.iter().map(|part| &part.to);
@@ -62,14 +72,8 @@ impl Volumes {
         });
         let awaited = theirs.chain(new).filter(|path| path.store != NOBODY);
         let awaited: BTreeSet<usize> = awaited.map(|path| path.server).collect();
-        let mut places = self.servers.iter().enumerate();
-        let free = places.find(|(index, old)| old.is_over() && !awaited.contains(index));
-        if let Some((index, _)) = free {
-            self.servers[index] = server;
-            return index;
-        }
-        self.servers.push(server);
-        self.servers.len() - 1
+        let is_unused = |index: &usize| self.servers[*index].is_over() && !awaited.contains(index);
+        (0..self.servers.len()).filter(is_unused).collect()
     }
 
     /// Requests a path from a volume to one of its stores, and connects if necessary.

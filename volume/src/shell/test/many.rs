@@ -4,6 +4,7 @@ use super::cluster::{Cluster, SECOND_NS, STORES, VOLUME, range};
 use crate::api::{HostOp, VolumeEvent};
 use crate::core::HostFault;
 use crate::limits::HOST_OPS_MAX;
+use crate::shell::servers::Server;
 use shardmap::units::{BLOCK_BYTES, Epoch, RegionIndex, VolumeId};
 
 const FULL: u32 = 32;
@@ -213,4 +214,16 @@ fn a_volume_for_which_there_is_no_buffer_is_refused() {
         refused.contains("at least 49 slots of 128 KiB"),
         "{refused}"
     );
+}
+
+/// The list of servers never shrinks. The arena has too few buffers for 64 associations.
+#[test]
+fn no_buffers_are_reserved_for_servers_that_are_no_longer_used() {
+    let mut cluster = Cluster::new(1, STORES, 1);
+    let address = cluster.address(0);
+    let unused = (0..64).map(|n| Server::new(address, format!("nqn.test:old-{n}"), None));
+    cluster.app.borrow_mut().volumes.servers.extend(unused);
+    assert!(cluster.grant(VOLUME).options.may_shrink);
+    cluster.attach(VOLUME, Epoch(1));
+    cluster.wait(|e| matches!(e, VolumeEvent::Attached { .. }));
 }
