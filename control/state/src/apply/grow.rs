@@ -116,8 +116,11 @@ impl Step<'_> {
     }
 
     /// Gives the volume its new size if all slices have grown, and every shard, including the new ones, has an in-sync
-    /// replica.
+    /// replica. After a restore of metad, the in-sync replicas are known only when the volume is verified (rule T12).
     pub(super) fn finish_growth(&mut self, id: VolumeId) {
+        if self.is_outdated(id) {
+            return;
+        }
         let volume = &self.state.volumes[&id];
         let Some(to) = volume.growing_to else {
             return;

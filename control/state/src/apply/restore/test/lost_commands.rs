@@ -134,6 +134,39 @@ fn a_growth_onto_stores_that_are_out_of_sync_continues() {
     assert_eq!(volume.growing_to, Some(GIB_BLOCKS));
 }
 
+/// The backup lists all stores as in sync, but the third one, which has no shard yet, has left the in-sync set since.
+#[test]
+fn a_growth_does_not_finish_before_the_in_sync_stores_are_verified() {
+    for (in_sync, size_blocks) in [(2, GIB_BLOCKS / 8), (3, GIB_BLOCKS)] {
+        let mut it = Cluster0::with_servers(3);
+        it.run(Command::CreateVolume(NewVolume {
+            replicas: 1,
+            stride: Some(3),
+            ..NewVolume::new(VOL, "v", 32 << 20)
+        }));
+        it.confirm_all();
+        let old = it.state.volumes[&VOL].clone();
+        restore(&mut it);
+        let grow = Command::GrowVolume {
+            volume: VOL,
+            size_bytes: 1 << 30,
+        };
+        assert_eq!(it.run(grow), Reply::Done);
+        for (_, store, nsid) in old.parts() {
+            let confirm = Command::ConfirmSlice {
+                store,
+                nsid,
+                size_blocks: GIB_BLOCKS,
+            };
+            assert_eq!(it.run(confirm), Reply::Done);
+        }
+        assert_eq!(it.state.volumes[&VOL].map, old.map);
+        let isr: Vec<u32> = old.map.stores[..in_sync].iter().map(|s| s.0).collect();
+        verify(&mut it, VolumeGenerations::default(), GIB_BLOCKS, &isr);
+        assert_eq!(it.state.volumes[&VOL].map.size_blocks, size_blocks);
+    }
+}
+
 #[test]
 fn the_trash_retention_restarts_and_lasts_at_least_the_hold() {
     for level in LEVELS {
