@@ -125,7 +125,10 @@ impl VolumeGenerations {
     }
 
     /// Reconstructs the generations of a volume from the reports of its stores: the in-sync `members`, and `others`
-    /// that have responded. If a store has a later generation but lacks a snapshot, that snapshot was deleted.
+    /// that have responded. If a member has a later generation but lacks a snapshot, that snapshot was deleted.
+    ///
+    /// A snapshot that only out-of-sync stores lack is kept. An earlier restore of metad may have undone its deletion,
+    /// and it may have clones that are in use (rule T8).
     ///
     /// A store that has not responded may have begun the next generation, which has not received any write. So unless
     /// `all` stores have responded, the current head is ended, which keeps that generation number from being used for
@@ -134,8 +137,8 @@ impl VolumeGenerations {
         let stores = || members.iter().chain(others);
         let head = stores().map(|s| s.head).max().unwrap_or(FIRST_GENERATION);
         let kept = |g: &Generation| {
-            let mut stores = stores();
-            stores.all(|s| s.head <= *g || s.snapshots.contains_key(g))
+            let mut members = members.iter();
+            members.all(|s| s.head <= *g || s.snapshots.contains_key(g))
         };
         let state = |g: Generation| {
             let complete = |m: &&Self| m.snapshots.get(&g) == Some(&SnapshotState::Complete);

@@ -467,8 +467,7 @@ impl Replicator {
     }
 
     /// Returns the complete snapshots that a store has dropped although it has later generations. They were deleted
-    /// before metad was restored from a backup, and the stores that answered the verification had not learned of the
-    /// deletion (rule T8).
+    /// before metad was restored from a backup, and the in-sync stores had not learned of the deletion (rule T8).
     pub(super) fn dropped_at(&self, at: Position) -> Vec<Generation> {
         if self.epoch.lineage() <= 1 {
             return Vec::new();
@@ -477,6 +476,13 @@ impl Replicator {
         let known = self.snapshots.known.complete();
         let dropped = known.filter(|s| *s < slice.head && !slice.snapshots.contains_key(s));
         dropped.collect()
+    }
+
+    /// Asks metad to delete the snapshots that a store has dropped. metad retains those that have clones.
+    pub(super) fn report_dropped(&self, at: Position, step: &mut Step) {
+        for snapshot in self.dropped_at(at) {
+            step.push(Effect::Snapshot(snapshot, SnapshotStep::Deleted));
+        }
     }
 
     /// Returns whether a store has a newer head than metad. metad commits a snapshot before any store begins a

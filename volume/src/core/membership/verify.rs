@@ -111,6 +111,11 @@ impl Replicator {
         for at in all.minus(isr).iter() {
             self.replicas[at].forgive();
         }
+        if self.phase == Phase::Attaching {
+            for at in self.replicas.open(all.minus(isr)).iter() {
+                self.report_dropped(at, step);
+            }
+        }
         step.wake_waiting = true;
         step.trace(TraceEvent::Verify { seq, isr });
     }

@@ -2,12 +2,12 @@
 
 use super::{Eviction, Replica, Session};
 use crate::core::{
-    Command, Effect, FailReason, Fault, Members, Phase, Position, Purpose, Replicator, SessionStep,
+    Command, FailReason, Fault, Members, Phase, Position, Purpose, Replicator, SessionStep,
     SliceFacts, Step, Timer, TraceEvent,
 };
 use shardmap::canary::{Mechanism, stands};
 use shardmap::dirty::RegionSet;
-use shardmap::generations::{SnapshotStep, VolumeGenerations};
+use shardmap::generations::VolumeGenerations;
 use shardmap::units::{Incarnation, RegionIndex};
 
 impl Replicator {
@@ -198,9 +198,7 @@ impl Replicator {
         }
         self.doubt_generations(at);
         if self.membership.is_verified() {
-            for snapshot in self.dropped_at(at) {
-                step.push(Effect::Snapshot(snapshot, SnapshotStep::Deleted));
-            }
+            self.report_dropped(at, step);
         }
         step.trace(TraceEvent::Open { store, incarnation });
         step.wake_waiting = true;

@@ -10,10 +10,10 @@ use crate::core::{
     Answer, AttachFault, Command, Effect, Event, FailReason, Fault, Grant, HostFault, HostWhat,
     Members, RequestId, Timer, TraceEvent, Verdict,
 };
-use shardmap::generations::{SnapshotState, VolumeGenerations};
+use shardmap::generations::{SnapshotState, SnapshotStep, VolumeGenerations};
 use shardmap::grant::Found;
 use shardmap::layer::Layer;
-use shardmap::units::{Generation, Incarnation, MembershipSeq, RegionIndex, StoreId};
+use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, RegionIndex, StoreId};
 
 /// Starts a takeover. `trusted` lists the stores that the previous client trusted, with their incarnations.
 fn survived(stores: u16, trusted: &[(usize, u64)]) -> Script {
@@ -341,6 +341,34 @@ fn snapshots_that_the_stores_have_are_told_to_a_restored_metad() {
         script.committed(0, 2 << 48, &[0]);
         assert_eq!(*script.machine.known_generations(), wanted);
     }
+}
+
+/// The verification would delete the clones of a snapshot that it does not find. An ordinary deletion keeps them.
+#[test]
+fn a_snapshot_that_only_an_out_of_sync_store_has_dropped_is_found_and_then_deleted() {
+    let with_snapshot = VolumeGenerations::of(2, [(1, SnapshotState::Complete)]);
+    let grant = Grant {
+        verified: false,
+        epoch: Epoch::new(2, 1).unwrap(),
+        seq: MembershipSeq(3),
+        generations: with_snapshot.clone(),
+        ..grant(2, 1)
+    };
+    let mut script = Script::with(config(1), grant);
+    script.told[0].stamp = (4, members(&[0]));
+    script.told[0].generations = with_snapshot.clone();
+    script.told[1].stamp = (3, members(&[0, 1]));
+    script.told[1].generations = VolumeGenerations::of(2, []);
+    script.step(Event::Start);
+    script.open(0);
+    let asked = script.open(1);
+    let [Effect::AskVerify { found, .. }] = &asked[..] else {
+        panic!("{asked:?}")
+    };
+    assert_eq!(found.generations, with_snapshot);
+    let verified = script.committed(0, 2 << 48, &[0]);
+    let delete = Effect::Snapshot(Generation(1), SnapshotStep::Deleted);
+    assert!(verified.contains(&delete), "{verified:?}");
 }
 
 #[test]
