@@ -12,8 +12,8 @@ use crate::rare::Rare;
 use crate::sim::{Sim, Task};
 use reactor::Errno;
 use reactor::sim::{Fault, FaultKind};
-use server::Server;
 use shardmap::units::{ShardIndex, StoreId};
+use storaged_core::Server;
 use uuid::Uuid;
 
 /// The pause between two disk failures. `DEAD_NS` is the minimum duration of a failure.

@@ -100,7 +100,7 @@ impl Sim {
             nsid: 0,
             frame: growth::ask(*store.as_bytes()),
         };
-        let nqn = storaged::subsystem_nqn(uuid);
+        let nqn = storaged_shell::subsystem_nqn(uuid);
         let begin =
             |io: &mut dyn reactor::Driver| Errand::begin(io, config, (address, &nqn), request);
         let errand = self.world.boot(growths.node, begin);

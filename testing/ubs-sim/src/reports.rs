@@ -14,7 +14,7 @@ use host::Notice;
 use shardmap::level::Level;
 use shardmap::units::{StoreId, VolumeId};
 use std::rc::Rc;
-use storaged::MaintenanceNews;
+use storaged_shell::MaintenanceNews;
 use store::Spot;
 use uuid::Uuid;
 use volume::{Progress, Resilvered, TraceEvent, VolumeEvent};

@@ -9,15 +9,15 @@ use crate::upkeep::Upkeep;
 use nvmf::target::{Target, TargetConfig};
 use reactor::sim::{Disk as Medium, NodeId};
 use reactor::{FileKind, Mailbox};
-use server::{Bringing, Memory, reactor_of};
 use shardmap::units::{BLOCK_BYTES, Nsid, ServerId, StoreId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use storaged::app::{CONTROL_TOKEN, ROOM_TARGET};
-use storaged::{Fill, Order, Storaged};
+use storaged_core::{Bringing, Memory, reactor_of};
+use storaged_shell::app::{CONTROL_TOKEN, ROOM_TARGET};
+use storaged_shell::{Fill, Order, Storaged};
 use store::{PrepareOptions, ScrubPace, Store};
 use uuid::Uuid;
 
@@ -41,7 +41,7 @@ pub(crate) struct Server {
     pub(crate) disks: Vec<Disk>,
     pub(crate) life: u32,
     /// The state machine that decides about the stores, as in storaged, while the process runs.
-    pub(crate) control: Option<server::Server>,
+    pub(crate) control: Option<storaged_core::Server>,
     /// The next scheduled deadline of `control`.
     pub(crate) due_ns: Option<u64>,
     pub(crate) memory: Memory,
@@ -189,7 +189,7 @@ impl Sim {
             orders = Some(mailbox.clone());
             let config = TargetConfig {
                 granted_bytes_max: 2 << 20,
-                ..TargetConfig::new(ROOM_TARGET, storaged::subsystem(uuid))
+                ..TargetConfig::new(ROOM_TARGET, storaged_shell::subsystem(uuid))
             };
             let target = Target::new(config.one_of(reactor, &vec![port; count]));
             let news = move |news| {
@@ -199,7 +199,7 @@ impl Sim {
             let storaged = Storaged::new(
                 (disks::paths(disks), fills),
                 (listen, target),
-                storaged::Hosting::new(uuid),
+                storaged_shell::Hosting::new(uuid),
                 mailbox,
                 Box::new(news),
             )

@@ -1,4 +1,4 @@
-//! Simulates storaged's control thread. The real [`server::Server`] makes the decisions, and this module carries out
+//! Simulates storaged's control thread. The real [`Server`] makes the decisions, and this module carries out
 //! its effects on metad, the reactors and the simulated disks.
 
 use crate::disks::{self, Bay};
@@ -7,13 +7,13 @@ use crate::rare::Rare;
 use crate::sim::{CLUSTER, Party, Sim, Task};
 use control_state::desire::{known_hosts, slices_of_server};
 use control_state::{Command, NewServer, RefusalCode, Reply};
-use server::{
+use shardmap::units::{Moment, StoreId};
+use std::net::SocketAddr;
+use storaged_core::{
     Answer, Effect, Event, Fault, Parts, Question, Registered, Request, Server, SliceNews,
     StoreNews,
 };
-use shardmap::units::{Moment, StoreId};
-use std::net::SocketAddr;
-use storaged::{News, Order};
+use storaged_shell::{News, Order};
 use uuid::Uuid;
 
 /// The delay before a query is repeated while metad is unreachable.
@@ -201,7 +201,7 @@ impl Sim {
             uuid,
             name: format!("s{}", uuid.as_u128() & 0xff),
             address,
-            subsystem_nqn: storaged::subsystem_nqn(uuid),
+            subsystem_nqn: storaged_shell::subsystem_nqn(uuid),
             labels: self.labels_of(index),
         }
     }

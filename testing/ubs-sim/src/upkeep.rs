@@ -14,7 +14,8 @@ use reactor::sim::Prng;
 use shardmap::generations::{SnapshotNews, SnapshotStep};
 use shardmap::units::{Epoch, Generation, Moment, ServerId, StoreId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-use storaged::{Ending, Maintenance, MaintenanceNews, Order, Step, hosting};
+use storaged_core::offline_resilver::{Ending, Maintenance, Step};
+use storaged_shell::{MaintenanceNews, Order, offline_resilver};
 use volume::{MetadAnswer, TraceEvent};
 
 /// A salt that gives the loss of events a random stream of its own.
@@ -151,7 +152,7 @@ impl Sim {
         let (volume, epoch, rollback) = (grant.volume, grant.epoch, grant.rollback);
         upkeep.has.insert(volume, epoch);
         let limit = self.plan.options.resilver_bytes_per_s_max;
-        let options = hosting::options(limit, &grant);
+        let options = offline_resilver::options(limit, &grant);
         let grant = volume::AttachGrant::new(*grant, options);
         self.order(index, Order::Maintain(Box::new(grant), rollback));
         self.pass_generations(index);

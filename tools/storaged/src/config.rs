@@ -176,7 +176,7 @@ impl StoragedConfig {
 
     pub(crate) fn stores_of(&self, reactor: usize) -> usize {
         let stores = 0..self.stores.len();
-        let ours = |store: &usize| server::reactor_of(*store, self.reactors) == reactor;
+        let ours = |store: &usize| storaged_core::reactor_of(*store, self.reactors) == reactor;
         stores.filter(ours).count()
     }
 

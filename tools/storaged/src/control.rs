@@ -1,26 +1,27 @@
 //! The control thread. It runs the [`Server`] state machine and connects it to metad, the reactors and the device
 //! probes.
 
-use crate::bridge::{MaintenanceReceiver, NewsReceiver, Reactors};
+use crate::channels::{MaintenanceReceiver, NewsReceiver, Reactors};
 use crate::config::{StoragedConfig, address_of};
-use crate::holdings::Holdings;
 use crate::instant_restore::InstantRestores;
+use crate::offline_resilver::Upkeep;
 use crate::report::Reports;
-use crate::upkeep::Upkeep;
-use crate::{clerk, memory, probe};
+use crate::slice_usage::Holdings;
+use crate::{metad_client, probe, saved_state};
 use anyhow::{Context, Result, bail};
 use control_api::client::{ClientConfig, MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, ReportContents, Reporter};
 use control_state::{Command, NewServer, Subject};
 use daemon::identity::Identity;
 use daemon::service;
-use server::{Effect, Event, Parts, Server};
 use shardmap::units::{Moment, ServerId, VolumeId};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use storaged::{Fill, News, Order, Replica, Replicas};
+use storaged_core::heal::{Replica, Replicas};
+use storaged_core::{Effect, Event, Parts, Server};
+use storaged_shell::{Fill, News, Order};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use uuid::Uuid;
 
@@ -63,7 +64,7 @@ pub(crate) async fn run(
         paths: config.stores.iter().map(|s| s.path.clone()).collect(),
         reactors: reactors.count(),
     };
-    let memory = memory::load(&config.data_dir)?;
+    let memory = saved_state::load(&config.data_dir)?;
     let mut effects = Vec::new();
     let server = Server::begin(Moment::default(), parts, memory, &mut effects);
     let holdings = Holdings::new(fills.len());
@@ -184,7 +185,7 @@ impl Control {
             uuid: self.identity.uuid,
             name: self.config.name.clone(),
             address,
-            subsystem_nqn: storaged::subsystem_nqn(self.identity.uuid),
+            subsystem_nqn: storaged_shell::subsystem_nqn(self.identity.uuid),
             labels: self.config.labels.clone(),
         }
     }
@@ -214,14 +215,14 @@ impl Control {
                 Effect::Ask(question) => {
                     let (client, ends) = (self.client.clone(), self.ends.0.clone());
                     tokio::task::spawn_local(async move {
-                        let answer = clerk::ask(&client, &question).await;
+                        let answer = metad_client::ask(&client, &question).await;
                         // The receiver is gone only when the program exits.
                         ends.send(Event::Answer(answer)).ok();
                     });
                 }
-                Effect::KeepStores(stores) => memory::keep_stores(data_dir, &stores),
-                Effect::KeepLives(lives) => memory::keep_lives(data_dir, &lives),
-                Effect::KeepHosts(nqns) => memory::keep_hosts(data_dir, &nqns),
+                Effect::KeepStores(stores) => saved_state::keep_stores(data_dir, &stores),
+                Effect::KeepLives(lives) => saved_state::keep_lives(data_dir, &lives),
+                Effect::KeepHosts(nqns) => saved_state::keep_hosts(data_dir, &nqns),
                 Effect::NotOpened(why) => {
                     tracing::error!(why, "store not opened; it will be tried again");
                 }
@@ -260,7 +261,7 @@ impl Control {
             client.clone(),
             (self.reactors.clone(), maintenance),
         );
-        let seen_before = memory::load_list_index(&self.config.data_dir, self.cluster)?;
+        let seen_before = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
         let watch = client.watch_slices(server, self.server.seen());
         tokio::pin!(watch);
         loop {
@@ -273,7 +274,7 @@ impl Control {
                         tracing::error!("metad was reverted to an old copy, so its list is ignored; run `metad --recover`");
                         continue;
                     }
-                    memory::keep_list_index(&self.config.data_dir, self.cluster, desire.index);
+                    saved_state::keep_list_index(&self.config.data_dir, self.cluster, desire.index);
                     self.step(Event::Desired {
                         index: desire.index,
                         slices: desire.slices,

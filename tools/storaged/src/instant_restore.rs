@@ -1,14 +1,13 @@
 //! Connects [`backup::instant_restore`] to the stores of this server. The restores run on a thread of their own, which
 //! starts when the first one does.
 
-use crate::bridge::Reactors;
+use crate::channels::Reactors;
 use crate::report::note;
 use anyhow::{Context as _, Result};
 use backup::instant_restore::{BucketFiles, Restorer, Statuses, StoreError, SystemClock, Target};
 use bytes::Bytes;
 use control_api::wall_clock::unix_ms;
 use control_api::{NotRestored, ResilverReport};
-use server::Bringing;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, Nsid, StoreId, VolumeId};
 use std::collections::BTreeMap;
@@ -17,7 +16,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::thread;
 use std::time::Duration;
-use storaged::{Brought, Order, Part, Told};
+use storaged_core::Bringing;
+use storaged_shell::{Brought, Order, Part, Told};
 use store::StoreFault;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;

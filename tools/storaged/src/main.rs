@@ -1,21 +1,21 @@
 //! storaged serves stores over NVMe/TCP. It has one control thread, and one or more reactor threads over which the
 //! stores are distributed.
 
-mod bridge;
-mod clerk;
+mod channels;
 mod config;
 mod control;
-mod holdings;
 mod instant_restore;
 mod integrity;
-mod memory;
+mod metad_client;
 mod metrics;
+mod offline_resilver;
 mod probe;
 mod report;
+mod saved_state;
 mod serial;
-mod upkeep;
+mod slice_usage;
 
-use crate::bridge::{Ears, ORDERS_MAX, Reactors, Voice};
+use crate::channels::{Ears, ORDERS_MAX, Reactors, Voice};
 use crate::config::{StoragedConfig, address_of};
 use crate::probe::{PREDECESSOR_STEP, PREDECESSOR_WAIT};
 use anyhow::{Context, Result};
@@ -31,8 +31,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
-use storaged::app::{CONTROL_TOKEN, ROOM_TARGET};
-use storaged::{Fill, Hosting, Order, Storaged, hosting};
+use storaged_shell::app::{CONTROL_TOKEN, ROOM_TARGET};
+use storaged_shell::offline_resilver::COPY_SLOTS;
+use storaged_shell::{Fill, Hosting, Order, Storaged};
 use tokio::runtime;
 use tokio::task::LocalSet;
 use uuid::Uuid;
@@ -76,7 +77,7 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (voices, ears) = bridge::voices(config.reactors);
+    let (voices, ears) = channels::voices(config.reactors);
     let (mut mailboxes, mut threads) = (Vec::new(), Vec::new());
     for (reactor, voice) in voices.into_iter().enumerate() {
         let fills = Arc::clone(&fills);
@@ -109,7 +110,7 @@ fn start_reactor(
     let (listen, scrub) = (address_of(config.listen, reactor), config.scrub());
     let trim_files = config.trim_files;
     let paths: Vec<PathBuf> = config.stores.iter().map(|s| s.path.clone()).collect();
-    let target = TargetConfig::new(ROOM_TARGET, storaged::subsystem(server));
+    let target = TargetConfig::new(ROOM_TARGET, storaged_shell::subsystem(server));
     let ports: Vec<u16> = config.listens().map(|listen| listen.port()).collect();
     let target = target.one_of(reactor, &ports);
     let make = move |driver: &UringDriver, orders| {
@@ -140,7 +141,7 @@ fn ring_for(config: &StoragedConfig, reactor: usize) -> Result<UringConfig> {
     if reactor == 0 {
         // The first reactor runs the offline resilvers.
         let [_, _, large] = &mut arena.slot_counts;
-        *large += u32::try_from(hosting::COPY_SLOTS)?;
+        *large += u32::try_from(COPY_SLOTS)?;
     }
     let usual = UringConfig::default();
     let of_stores = u32::try_from(stores * store::limits::DEVICE_OPS_MAX)?;

@@ -3,9 +3,9 @@
 
 use crate::config::StoreConfig;
 use anyhow::{Context, Result};
-use server::Event;
 use std::thread;
 use std::time::{Duration, Instant};
+use storaged_core::Event;
 use store::{PrepareError, PrepareOptions, Store};
 use tokio::sync::mpsc::UnboundedSender;
 use uuid::Uuid;

@@ -1,16 +1,16 @@
 //! Builds the periodic reports to metad about each store's health, usage and scrub.
 
 use crate::config::StoreConfig;
-use crate::holdings::Holdings;
 use crate::integrity::Integrity;
 use crate::serial;
+use crate::slice_usage::Holdings;
 use control_api::wall_clock::unix_ms;
 use control_api::{ScrubReport, StoreHealth, StoreReport};
-use server::Server;
 use shardmap::units::{BLOCK_BYTES, Life};
 use std::path::PathBuf;
 use std::sync::Arc;
-use storaged::Fill;
+use storaged_core::Server;
+use storaged_shell::Fill;
 use store::OpenFacts;
 
 /// metad refuses reports with longer notes.

@@ -33,7 +33,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("bucket/src/images/core", None),
     ("backup/src/schedule/core", None),
     ("host/src/core", None),
-    ("server/src", None),
+    ("server/core/src", None),
     ("shardmap/src", None),
     ("control/node/src/election", None),
     ("slice/src", None),

@@ -51,7 +51,24 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "control-state",
         ],
     ),
-    ("server", &["shardmap", "store", "control-state"]),
+    // Only the tests of storaged-core import reactor.
+    (
+        "storaged-core",
+        &["shardmap", "reactor", "store", "volume", "control-state"],
+    ),
+    (
+        "storaged-shell",
+        &[
+            "shardmap",
+            "slice",
+            "reactor",
+            "nvmf",
+            "store",
+            "volume",
+            "control-state",
+            "storaged-core",
+        ],
+    ),
     (
         "backup",
         &[
@@ -97,7 +114,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "control-api",
             "control-node",
             "control-state",
-            "server",
+            "storaged-core",
+            "storaged-shell",
             "ubs-verify",
             "interface",
         ],
@@ -182,8 +200,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "control-leader",
             "control-state",
             "host",
-            "server",
-            "storaged",
+            "storaged-core",
+            "storaged-shell",
             "ubs-verify",
         ],
     ),

@@ -268,7 +268,7 @@ impl Sim {
             }
             let server = &mut self.servers[index];
             (server.uuid, server.id) = (renewed(server.uuid), None);
-            server.memory = server::Memory::default();
+            server.memory = storaged_core::Memory::default();
             self.boot_server(index);
         }
         for index in std::mem::take(&mut self.losses().lost_hosts) {

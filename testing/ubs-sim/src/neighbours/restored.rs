@@ -10,11 +10,11 @@ use crate::stamp;
 use bytes::Bytes;
 use control_state::{Command, NewVolume};
 use reactor::sim::Prng;
-use server::Bringing;
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BLOCK_BYTES, BlockRange, Blocks, Generation, Lba, VolumeId};
 use std::collections::BTreeMap;
-use storaged::{Brought, Order, Part, Told};
+use storaged_core::Bringing;
+use storaged_shell::{Brought, Order, Part, Told};
 use ubs_verify::Oracle;
 
 /// A salt that gives instant restores a random stream of their own.

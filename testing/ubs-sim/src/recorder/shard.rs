@@ -8,7 +8,7 @@ use crate::sim::Sim;
 use control_state::{Change, Reply};
 use shardmap::units::{Epoch, Lba, Nsid, StoreId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use storaged::{Deed, Performed};
+use storaged_shell::{Deed, Performed};
 use volume::{CommandFacts, CommandKind};
 
 /// A trace ends at more clients than this, because each enlarges the model checker's state.

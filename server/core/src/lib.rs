@@ -1,0 +1,38 @@
+//! The decisions of a storage server, as state machines that read no clock and perform no IO. storaged and the
+//! simulator run the same code.
+//!
+//! * [`heal`] decides which corrupt block is repaired next, and from which replica.
+//! * [`offline_resilver`] decides which detached volumes the server attaches to resilver them.
+//! * [`rollback`] plans the writes of a rollback.
+//! * [`snapshot_gc`] decides which generations of deleted snapshots a store drops.
+//!
+//! [`Server`] decides when stores are probed, opened, closed and reopened, which slices they hold, when hosts may
+//! connect, and what is reported to metad. [`Server::step`] takes an [`Event`] and returns the work to do as
+//! [`Effect`]s. Its shell must:
+//!
+//! * carry out all effects in order, and deliver exactly one event for each effect that requires one;
+//! * call it with [`Event::Due`] at the time given by [`Server::next_due`].
+//!
+//! Stores are identified by their index in the configuration. `reactors.rs` assigns them to reactors.
+
+mod desired_slices;
+mod disks;
+mod event;
+pub mod heal;
+mod inventory;
+mod metad_queue;
+pub mod offline_resilver;
+mod reactors;
+mod reopen;
+pub mod rollback;
+mod server;
+pub mod snapshot_gc;
+#[cfg(test)]
+mod test;
+
+pub use event::{
+    Answer, Bringing, Effect, Event, Question, Registered, Request, SliceEnd, SliceNews, StoreNews,
+};
+pub use reactors::reactor_of;
+pub use reopen::Fault;
+pub use server::{Memory, Parts, Server};

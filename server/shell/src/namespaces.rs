@@ -1,0 +1,311 @@
+//! Presents the slices on a reactor's stores as NVMe namespaces. It routes requests to the stores, and their answers
+//! and events to the target, the healer or the control thread.
+
+mod deallocate;
+mod growth;
+mod heal;
+mod instant_restore;
+mod provision;
+mod replies;
+mod snapshot_gc;
+mod store_lifecycle;
+mod target;
+
+pub(crate) use self::heal::{Found, HealAnswer};
+
+use self::deallocate::Group;
+use self::growth::growth_of;
+use self::instant_restore::Arriving;
+use self::replies::Pending;
+use self::store_lifecycle::kind_of;
+use crate::command_trace::{Performed, Watch};
+use crate::messages::Fill;
+use nvmf::target::{AssociationId, Reply};
+use reactor::{Completion, Driver};
+use shardmap::units::Nsid;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use storaged_core::heal::{Finder, Healing};
+use storaged_core::snapshot_gc::Tidy;
+use storaged_core::{SliceNews, StoreNews};
+use store::{LocalOp, ScrubPace, SliceState, Store, StoreEvent, StoreFault, StoreOp, StoreRequest};
+
+/// Marks the IDs of the control thread's requests, to distinguish their answers from those for the target.
+const CONTROL_BIT: u64 = 1 << 63;
+/// Marks the requests that tell a store that an association has ended. Their answers are ignored.
+const FAREWELL_BIT: u64 = 1 << 62;
+/// Marks the requests that drop deleted generations. The ID also holds the NSID shifted left by one, and 1 for a drop
+/// or 0 for a listing.
+const TIDY_BIT: u64 = 1 << 61;
+
+/// Marks the healer's requests. The lowest bit is 1 for a write of fetched data and 0 for a reread.
+const HEAL_BIT: u64 = 1 << 60;
+/// Marks the requests of instant restores.
+const BRING_BIT: u64 = 1 << 59;
+const ANY_BIT: u64 = CONTROL_BIT | FAREWELL_BIT | TIDY_BIT | HEAL_BIT | BRING_BIT;
+
+/// The stores of one reactor, with their slices as namespaces.
+#[derive(Debug, Default)]
+pub struct Slices {
+    /// The stores by their index in the configuration. `None` means that the store is not open on this reactor.
+    stores: Vec<Option<Store>>,
+    fills: Arc<[Fill]>,
+    /// The index of the store that holds each slice, even while that store is out of service.
+    homes: BTreeMap<u32, usize>,
+    /// Slices that standard hosts use.
+    standard: BTreeSet<u32>,
+    /// The last state of those slices whose stores are out of service. A standard host removes its device if the
+    /// namespace disappears.
+    away: BTreeMap<u32, SliceState>,
+    /// The stores whose devices have stopped responding.
+    silent: BTreeSet<usize>,
+    /// Events that the application has not taken yet.
+    notables: VecDeque<Notable>,
+    hosts: BTreeSet<String>,
+    guests: BTreeMap<AssociationId, String>,
+    pending: BTreeMap<u64, Pending>,
+    /// Host requests that wait until their store has capacity, by store. This is the backpressure on many hosts.
+    queued: BTreeMap<usize, VecDeque<StoreRequest>>,
+    groups: BTreeMap<u64, Group>,
+    /// The groups that have parts left to submit.
+    groups_due: BTreeSet<u64>,
+    next_group: u64,
+    next_id: u64,
+    tidy: Tidy,
+    /// Whether stores on files punch holes where space is freed.
+    pub(crate) trim_files: bool,
+    /// The number of `tidy` requests in flight.
+    tidying: usize,
+    /// Clients and slices for which the client has seen data that no replica has any more, after a store was reverted.
+    estranged: BTreeSet<(AssociationId, u32)>,
+    /// The slices that clones wait for. `changed` has those of them that have changed since.
+    awaited: BTreeSet<Nsid>,
+    changed: BTreeSet<Nsid>,
+    /// The slices that instant restores are filling, and the requests that wait for their data.
+    arriving: Arriving,
+    /// The pace of the scrub, or `None` if it is disabled.
+    pace: Option<ScrubPace>,
+    /// Store events that are not handled yet, each with the index of its store.
+    events: VecDeque<(usize, StoreEvent)>,
+    scratch: Vec<StoreEvent>,
+    replies: Vec<Reply>,
+    /// Corrupt blocks that the healer has not taken yet.
+    found: Vec<Found>,
+    heal_answers: VecDeque<HealAnswer>,
+    /// Present only if executed commands are recorded.
+    watch: Option<Watch>,
+}
+
+/// A store event that the application must handle, other than a reply for the target.
+#[derive(Debug)]
+pub(crate) enum Notable {
+    /// An event of the store with this index.
+    Store(usize, StoreNews),
+    /// An event of a slice that the control thread has requested.
+    Slice(Nsid, SliceNews),
+    /// A store has executed a command.
+    Performed(Performed),
+}
+
+impl Slices {
+    /// Creates the table with no store open.
+    pub(crate) fn new(fills: Arc<[Fill]>) -> Self {
+        Self {
+            stores: fills.iter().map(|_| None).collect(),
+            fills,
+            trim_files: true,
+            ..Self::default()
+        }
+    }
+
+    /// Lists the stores that are open or opening, with their indexes.
+    pub fn stores(&self) -> impl Iterator<Item = (usize, &Store)> {
+        self.stores
+            .iter()
+            .enumerate()
+            .filter_map(|(i, s)| Some((i, s.as_ref()?)))
+    }
+
+    /// Enables reporting each executed command as [`Notable::Performed`].
+    pub(crate) fn record_commands(&mut self) {
+        self.watch = Some(Watch::default());
+    }
+
+    /// Sets the hosts that may connect. Returns true if a connected host is no longer among them.
+    pub(crate) fn admit_hosts(&mut self, nqns: Vec<String>) -> bool {
+        self.hosts = nqns.into_iter().collect();
+        self.guests.values().any(|nqn| !self.hosts.contains(nqn))
+    }
+
+    /// Passes the completion of a device operation to its store.
+    pub(crate) fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
+        let index = completion.token.index as usize;
+        if !self.silent.is_empty() && self.silent.remove(&index) {
+            let silent = Notable::Store(index, StoreNews::Silent(false));
+            self.notables.push_back(silent);
+        }
+        let mut events = std::mem::take(&mut self.scratch);
+        if let Some(store) = &mut self.stores[index] {
+            store.on_completion(io, completion, &mut events);
+        }
+        self.keep(index, events);
+    }
+
+    fn keep(&mut self, index: usize, mut events: Vec<StoreEvent>) {
+        self.events.extend(events.drain(..).map(|e| (index, e)));
+        self.scratch = events;
+    }
+
+    fn submit(&mut self, io: &mut dyn Driver, index: usize, request: StoreRequest) {
+        let mut events = std::mem::take(&mut self.scratch);
+        match &mut self.stores[index] {
+            Some(store) => store.submit(io, request, &mut events),
+            None => {
+                let result = Err(StoreFault::Stopping);
+                events.push(StoreEvent::Reply {
+                    id: request.id,
+                    result,
+                });
+            }
+        }
+        self.keep(index, events);
+    }
+
+    /// Submits a request that comes from storaged itself rather than from a host.
+    fn submit_control(
+        &mut self,
+        io: &mut dyn Driver,
+        index: usize,
+        (id, slice): (u64, Nsid),
+        op: StoreOp,
+    ) {
+        let association = 0;
+        let request = StoreRequest {
+            id,
+            slice,
+            association,
+            op,
+        };
+        self.submit(io, index, request);
+    }
+
+    fn submit_local(&mut self, io: &mut dyn Driver, index: usize, of: (u64, Nsid), op: LocalOp) {
+        self.submit_control(io, index, of, StoreOp::Local(op));
+    }
+
+    /// Takes the replies for the target.
+    pub(crate) fn take_replies(&mut self) -> Vec<Reply> {
+        std::mem::take(&mut self.replies)
+    }
+
+    pub(crate) fn has_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
+    /// Handles store events until one concerns the application, and returns it. Returns `None` when none are left.
+    pub(crate) fn next_notable(&mut self) -> Option<Notable> {
+        loop {
+            if let Some(changed) = self.changed.pop_first() {
+                return Some(Notable::Slice(changed, SliceNews::Changed));
+            }
+            if let Some(notable) = self.notables.pop_front() {
+                return Some(notable);
+            }
+            let (index, event) = self.events.pop_front()?;
+            if let Some(notable) = self.on_event(index, event) {
+                return Some(notable);
+            }
+        }
+    }
+
+    fn on_event(&mut self, index: usize, event: StoreEvent) -> Option<Notable> {
+        match event {
+            StoreEvent::Opened(facts) => {
+                self.come_back(index, &facts.slices);
+                self.publish(index);
+                Some(Notable::Store(index, StoreNews::Opened(facts)))
+            }
+            StoreEvent::OpenFailed(fault) => {
+                self.stores[index] = None;
+                let news = StoreNews::Failed(kind_of(&fault), fault.to_string());
+                Some(Notable::Store(index, news))
+            }
+            StoreEvent::Rotten { blocks } => {
+                let found = blocks.into_iter().map(|rot| Found {
+                    store_index: index,
+                    rot,
+                    by: Finder::Scrub,
+                });
+                self.found.extend(found);
+                None
+            }
+            StoreEvent::Poisoned(fault) => {
+                let news = StoreNews::Poisoned(fault.to_string());
+                Some(Notable::Store(index, news))
+            }
+            StoreEvent::Released => {
+                self.leave(index);
+                Some(Notable::Store(index, StoreNews::Released))
+            }
+            StoreEvent::Stopped => {
+                let life = self.leave(index);
+                Some(Notable::Store(index, StoreNews::Stopped(life)))
+            }
+            StoreEvent::Reply { id, .. } if id & FAREWELL_BIT != 0 => None,
+            StoreEvent::Reply { id, result } if id & TIDY_BIT != 0 => {
+                self.on_tidied(id, result);
+                None
+            }
+            StoreEvent::Reply {
+                id,
+                result: Err(StoreFault::ParentNotComplete { nsid, parent }),
+            } if id & CONTROL_BIT != 0 => {
+                self.awaited.insert(parent.nsid);
+                Some(Notable::Slice(nsid, SliceNews::CloneWaits))
+            }
+            StoreEvent::Reply { id, result } if id & HEAL_BIT != 0 => {
+                self.on_heal_answer(id & 1 == 1, result);
+                None
+            }
+            StoreEvent::Reply { id, result } if id & BRING_BIT != 0 => self.on_brought(id, result),
+            StoreEvent::Reply { id, result } if id & CONTROL_BIT != 0 => {
+                Some(self.on_slice_done(index, id, result.err().map(|f| f.to_string())))
+            }
+            StoreEvent::Reply { id, result } => {
+                let pending = self
+                    .pending
+                    .remove(&id)
+                    .expect("a store answers each request once");
+                let growth = growth_of(&result);
+                let watch = self.watch.as_mut();
+                let performed = watch.and_then(|watch| watch.end(id, result.is_ok()));
+                self.on_answer(pending, result);
+                let grown = growth.map(|growth| self.on_grown(index, growth));
+                grown.or(performed.map(Notable::Performed))
+            }
+        }
+    }
+
+    fn publish(&self, index: usize) {
+        if let Some(store) = &self.stores[index] {
+            self.fills[index].publish(store.usage());
+            self.fills[index].publish_scrub(store.scrub_counters());
+        }
+    }
+
+    pub(crate) fn publish_all(&self, healing: Option<&Healing>) {
+        for (index, _) in self.stores() {
+            self.publish(index);
+            let spoiled = healing.map_or(0, |h| h.findings_of(index));
+            self.fills[index].publish_spoiled(spoiled as u64);
+        }
+    }
+
+    fn slice(&self, nsid: u32) -> Option<SliceState> {
+        let home = *self.homes.get(&nsid)?;
+        match &self.stores[home] {
+            Some(store) => store.slice(Nsid(nsid)),
+            None => self.away.get(&nsid).copied(),
+        }
+    }
+}

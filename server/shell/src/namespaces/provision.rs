@@ -1,0 +1,76 @@
+//! Creates, grows and removes slices at the request of the control thread, which follows metad's desired state.
+
+use super::{CONTROL_BIT, Notable, Slices};
+use reactor::Driver;
+use shardmap::units::Nsid;
+use storaged_core::{SliceEnd, SliceNews};
+use store::{LocalOp, SliceSpec};
+
+impl Slices {
+    /// Creates or grows a slice. If metad expects the slice to exist (`confirmed`) and it does not, it was lost, so its
+    /// replacement is created as incomplete.
+    pub(crate) fn create(
+        &mut self,
+        io: &mut dyn Driver,
+        index: usize,
+        spec: SliceSpec,
+        confirmed: bool,
+    ) {
+        let id = CONTROL_BIT | u64::from(spec.nsid.0) << 1;
+        if confirmed && !self.homes.contains_key(&spec.nsid.0) {
+            // This is not a warning: moves cause it as often as lost disks do, and metad reports lost disks.
+            tracing::info!(nsid = %spec.nsid, volume = %spec.volume, "the slice is not here yet, or not any more: made, to be resilvered");
+        }
+        let store = self.stores[index].as_ref();
+        let existing = store.and_then(|store| store.slice(spec.nsid));
+        let size_blocks = existing.map_or(0, |slice| slice.spec.size_blocks);
+        let size_blocks = size_blocks.max(spec.size_blocks);
+        let create = LocalOp::Create {
+            spec: SliceSpec {
+                size_blocks,
+                ..spec
+            },
+            incomplete: confirmed,
+        };
+        self.submit_local(io, index, (id, spec.nsid), create);
+    }
+
+    pub(crate) fn remove(&mut self, io: &mut dyn Driver, index: usize, nsid: Nsid) {
+        let id = CONTROL_BIT | u64::from(nsid.0) << 1 | 1;
+        self.submit_local(io, index, (id, nsid), LocalOp::Remove);
+    }
+
+    pub(super) fn on_slice_done(
+        &mut self,
+        index: usize,
+        id: u64,
+        refused: Option<String>,
+    ) -> Notable {
+        let number = (id & !CONTROL_BIT) >> 1;
+        let nsid = u32::try_from(number).expect("ids of control hold an NSID");
+        let removal = id & 1 == 1;
+        let end = if let Some(why) = refused {
+            SliceEnd::Refused(why)
+        } else if removal {
+            self.tidy.forget(Nsid(nsid));
+            self.homes.remove(&nsid);
+            self.standard.remove(&nsid);
+            SliceEnd::Removed
+        } else {
+            self.homes.insert(nsid, index);
+            let store = self.stores[index].as_ref();
+            let slice = store.and_then(|store| store.slice(Nsid(nsid)));
+            if slice.is_some_and(|s| s.spec.open_access) {
+                self.standard.insert(nsid);
+            }
+            self.note_arriving(Nsid(nsid), slice.as_ref());
+            SliceEnd::Made {
+                incomplete: slice.is_some_and(|s| s.incomplete),
+                arriving: slice.is_some_and(|s| s.spec.arriving),
+                size_blocks: slice.map_or(0, |s| s.spec.size_blocks),
+            }
+        };
+        self.publish(index);
+        Notable::Slice(Nsid(nsid), SliceNews::Done(end))
+    }
+}

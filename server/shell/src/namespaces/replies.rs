@@ -1,0 +1,95 @@
+//! Converts the stores' answers into replies of the NVMe target.
+
+use super::Slices;
+use super::target::refusal;
+use crate::nvme_status::status_of;
+use nvmf::proto::status::Status;
+use nvmf::target::{CommandId, Reply, ReplyData};
+use shardmap::units::{Generation, Nsid};
+use slice::growth;
+use store::{Answer, LocalAnswer, StoreFault, StoreReply};
+
+/// The host command that a store request in flight belongs to.
+#[derive(Debug)]
+pub(super) struct Pending {
+    pub(super) id: CommandId,
+    /// For a vendor command, the maximum size of the reply data.
+    pub(super) vendor: Option<u32>,
+    /// For a part of a Deallocate command, the group that tracks its other parts.
+    pub(super) group: Option<u64>,
+    /// The slice, if this request may allow its deleted generations to be dropped.
+    pub(super) completes: Option<Nsid>,
+    /// For a read, the index of the store and the generation.
+    pub(super) reads: Option<(usize, Generation)>,
+    /// The client had the slice open before its store was reverted, and no replica has the lost data.
+    pub(super) estranged: bool,
+}
+
+impl Slices {
+    pub(super) fn on_answer(
+        &mut self,
+        pending: Pending,
+        mut result: Result<StoreReply, StoreFault>,
+    ) {
+        if let Ok(StoreReply::Said(Answer::Facts(facts))) = &mut result {
+            facts.incomplete |= pending.estranged;
+        }
+        if let Some(nsid) = pending.completes.filter(|_| result.is_ok()) {
+            self.tidy.completed(nsid);
+            if self.awaited.remove(&nsid) {
+                self.changed.insert(nsid);
+            }
+        }
+        let status = match &result {
+            Ok(_) => Status::SUCCESS,
+            Err(fault) => {
+                self.note_spoiled(&pending, fault);
+                status_of(fault)
+            }
+        };
+        if let Some(group) = pending.group {
+            return self.on_group_part(group, status);
+        }
+        let told = match (result, pending.vendor) {
+            (Ok(StoreReply::Read(buf)), None) => Ok((0, ReplyData::Buf(buf.freeze()))),
+            (Ok(reply), Some(bytes_max)) => fitting(encoded(reply), bytes_max),
+            (Err(StoreFault::Growth(fault)), Some(bytes_max)) => {
+                fitting((0, growth::answer(&Err(fault))), bytes_max)
+            }
+            (Ok(_) | Err(_), _) => Err(status),
+        };
+        self.replies.push(match told {
+            Ok((result, data)) => Reply {
+                id: pending.id,
+                status: Status::SUCCESS,
+                result,
+                data,
+            },
+            Err(status) => refusal(pending.id, status),
+        });
+    }
+}
+
+/// Encodes the result and the data of the reply to a vendor command.
+fn encoded(reply: StoreReply) -> (u64, Vec<u8>) {
+    match reply {
+        StoreReply::Read(block) => (0, block.bytes().to_vec()),
+        StoreReply::Said(Answer::Local(LocalAnswer::Grown(grown))) => {
+            (0, growth::answer(&Ok(grown)))
+        }
+        StoreReply::Said(answer) => answer.encode(),
+    }
+}
+
+/// Wraps the reply data, or fails if it exceeds the host's buffer.
+fn fitting((result, data): (u64, Vec<u8>), bytes_max: u32) -> Result<(u64, ReplyData), Status> {
+    if data.len() > bytes_max as usize {
+        return Err(Status::SGL_LENGTH_INVALID);
+    }
+    let data = if data.is_empty() {
+        ReplyData::None
+    } else {
+        ReplyData::Bytes(data)
+    };
+    Ok((result, data))
+}

@@ -1,0 +1,336 @@
+//! Translates the NVMe target's commands into store requests, and checks that the host may send them.
+
+use super::replies::Pending;
+use super::{ANY_BIT, FAREWELL_BIT, Notable, Slices};
+use crate::nvme_status::status_of_malformed;
+use control_state::STORAGED_HOST_NQN_PREFIX;
+use nvmf::proto::status::Status;
+use nvmf::target::{
+    AssociationId, Command, CommandId, CommandKind, NamespaceFacts, Namespaces, Reply, ReplyData,
+};
+use reactor::Driver;
+use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Life, Nsid};
+use slice::wire::opcode::{GROW_STORE, OPEN_SLICE};
+use slice::wire::{KnownLives, Opener};
+use storaged_core::StoreNews;
+use store::{Kinship, LocalOp, SliceState, Store, StoreOp, StoreRequest};
+
+impl Slices {
+    /// Returns whether an open-access namespace is closed to this association, because its host was removed from the
+    /// cluster after it had connected.
+    fn is_closed_to(&self, association: AssociationId, nsid: u32) -> bool {
+        let guest = self.guests.get(&association);
+        guest.is_some_and(|nqn| !self.hosts.contains(nqn))
+            && self.slice(nsid).is_some_and(|s| s.spec.open_access)
+    }
+
+    /// Starts a host's command, or returns the status with which it is refused.
+    fn begin_command(&mut self, io: &mut dyn Driver, command: Command) -> Result<(), Status> {
+        let Command {
+            id,
+            association,
+            nsid,
+            kind,
+        } = command;
+        if let CommandKind::Vendor {
+            opcode: GROW_STORE,
+            cdw10_15,
+            reply_len_bytes,
+            ..
+        } = kind
+        {
+            return self.begin_growth(io, (id, association), (cdw10_15, reply_len_bytes));
+        }
+        let home = self.homes.get(&nsid).copied();
+        let home = home.filter(|_| !self.is_closed_to(association, nsid));
+        let home = home.ok_or(Status::INVALID_NAMESPACE)?;
+        // A host treats this as a path that is down: it holds its writes or uses another replica.
+        if !self.serves(home, io.now_ns()) {
+            return Err(Status::PATH_INACCESSIBLE);
+        }
+        let head = Head {
+            id,
+            association,
+            nsid,
+            home,
+        };
+        if let CommandKind::Deallocate { ranges } = &kind {
+            self.begin_deallocate(head, ranges);
+            return Ok(());
+        }
+        if let CommandKind::Vendor {
+            opcode: OPEN_SLICE,
+            data: Some(data),
+            ..
+        } = &kind
+        {
+            self.meet(&head, data)?;
+        }
+        // For a standard host the tag field is a hint about the data, and its volume has no snapshots.
+        let kind = if self.standard.contains(&nsid) {
+            untagged(kind)
+        } else {
+            kind
+        };
+        let (op, vendor) = operation(kind)?;
+        let is_of_storageds = matches!(op, StoreOp::ReadReplica(..));
+        if is_of_storageds && !self.is_of(association, STORAGED_HOST_NQN_PREFIX) {
+            return Err(Status::NOT_OPEN);
+        }
+        let completes = matches!(
+            op,
+            StoreOp::CompleteSlice(_) | StoreOp::CompleteGeneration(_)
+        );
+        let pending = Pending {
+            id,
+            vendor,
+            group: None,
+            completes: completes.then_some(Nsid(nsid)),
+            reads: read_generation(&op).map(|generation| (home, generation)),
+            estranged: self.estranged.contains(&(association, nsid)),
+        };
+        self.begin(io, &head, op, pending);
+        Ok(())
+    }
+
+    pub(super) fn begin(
+        &mut self,
+        io: &mut dyn Driver,
+        command: &Head,
+        op: StoreOp,
+        pending: Pending,
+    ) {
+        let id = self.next_id;
+        self.next_id = (self.next_id + 1) & !ANY_BIT;
+        self.pending.insert(id, pending);
+        let request = StoreRequest {
+            id,
+            slice: Nsid(command.nsid),
+            association: command.association.0,
+            op,
+        };
+        if let Some(watch) = &mut self.watch {
+            watch.begin(&request);
+        }
+        let home = command.home;
+        let Some(request) = self.unless_awaited(io.now_ns(), home, request) else {
+            return;
+        };
+        let full = |store: &Store| !store.has_room();
+        if self.queued.contains_key(&home) || self.stores[home].as_ref().is_some_and(full) {
+            self.queued.entry(home).or_default().push_back(request);
+        } else {
+            self.submit(io, home, request);
+        }
+    }
+
+    /// Submits queued requests to the stores that have capacity again. Returns true if it submitted any.
+    pub(crate) fn submit_queued(&mut self, io: &mut dyn Driver) -> bool {
+        let mut any = false;
+        for (home, mut queue) in std::mem::take(&mut self.queued) {
+            while self.stores[home].as_ref().is_none_or(Store::has_room)
+                && let Some(request) = queue.pop_front()
+            {
+                any = true;
+                self.submit(io, home, request);
+            }
+            if !queue.is_empty() {
+                self.queued.insert(home, queue);
+            }
+        }
+        any
+    }
+
+    /// Returns whether the NQN of an association's host starts with this prefix.
+    pub(super) fn is_of(&self, association: AssociationId, nqn_prefix: &str) -> bool {
+        let guest = self.guests.get(&association);
+        guest.is_some_and(|nqn| nqn.starts_with(nqn_prefix))
+    }
+
+    /// Returns whether the store recognises the open IDs that a client presents: the one that the client saw itself,
+    /// and the one that it got from metad. An unknown ID means that the store was reverted.
+    fn recognises(&mut self, head: &Head, known: KnownLives) -> bool {
+        let client = (head.association, head.nsid);
+        self.estranged.remove(&client);
+        let store = self.stores[head.home].as_ref().expect("it serves");
+        let unknown = |life: &Life| store.kinship(*life) == Kinship::Unknown;
+        if let Some(life) = [known.heard, known.told].into_iter().find(unknown) {
+            let doubted = Notable::Store(head.home, StoreNews::Doubted(life));
+            self.notables.push_back(doubted);
+            return false;
+        }
+        let stays = |slice: SliceState| !slice.incomplete;
+        if store.kinship(known.heard) == Kinship::Foreign
+            && store.slice(Nsid(head.nsid)).is_some_and(stays)
+        {
+            self.estranged.insert(client);
+        }
+        true
+    }
+
+    /// Checks a request to open a slice: the store must recognise the client's open IDs, and the slice must belong to
+    /// the volume that the client expects.
+    fn meet(&mut self, head: &Head, open: &[u8]) -> Result<(), Status> {
+        let opener = Opener::read(open).map_err(status_of_malformed)?;
+        if !self.recognises(head, opener.known.unwrap_or_default()) {
+            return Err(Status::PATH_INACCESSIBLE);
+        }
+        let slice = self.slice(head.nsid);
+        if slice.is_some_and(|slice| slice.spec.volume != opener.volume) {
+            return Err(Status::UNKNOWN_VOLUME);
+        }
+        Ok(())
+    }
+}
+
+/// Clears the generation tag of a command, so that it addresses the head.
+fn untagged(mut kind: CommandKind) -> CommandKind {
+    if let CommandKind::Read { tag, .. }
+    | CommandKind::Write { tag, .. }
+    | CommandKind::WriteZeroes { tag, .. } = &mut kind
+    {
+        *tag = 0;
+    }
+    kind
+}
+
+fn read_generation(op: &StoreOp) -> Option<Generation> {
+    if let StoreOp::Read { generation, .. } | StoreOp::ReadReplica(_, generation) = op {
+        return Some(*generation);
+    }
+    None
+}
+
+/// Builds a reply without data, for an error or for plain success.
+pub(super) fn refusal(id: CommandId, status: Status) -> Reply {
+    Reply {
+        id,
+        status,
+        result: 0,
+        data: ReplyData::None,
+    }
+}
+
+/// Converts a command into a store operation. For a vendor command, also returns the maximum size of the reply.
+fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
+    let range =
+        |slba, blocks| BlockRange::new(Lba(slba), Blocks(blocks)).ok_or(Status::LBA_OUT_OF_RANGE);
+    let op = match kind {
+        CommandKind::Read {
+            slba,
+            blocks,
+            into,
+            tag,
+        } => StoreOp::Read {
+            range: range(slba, blocks)?,
+            generation: Generation(tag),
+            into,
+        },
+        CommandKind::Write {
+            slba,
+            blocks,
+            fua,
+            data,
+            tag,
+        } => StoreOp::Write {
+            range: range(slba, blocks)?,
+            from: data,
+            fua,
+            generation: Generation(tag),
+        },
+        CommandKind::Flush => StoreOp::Flush,
+        CommandKind::WriteZeroes {
+            slba,
+            blocks,
+            deallocate,
+            fua,
+            tag,
+        } => StoreOp::Zero {
+            range: range(slba, blocks)?,
+            deallocate,
+            fua,
+            generation: Generation(tag),
+        },
+        CommandKind::Deallocate { .. } => unreachable!("has an answer of its own"),
+        CommandKind::Vendor {
+            opcode,
+            cdw10_15,
+            data,
+            reply_len_bytes,
+        } => {
+            let op = StoreOp::read(opcode, cdw10_15, data.as_deref().unwrap_or_default());
+            return Ok((op.map_err(status_of_malformed)?, Some(reply_len_bytes)));
+        }
+    };
+    Ok((op, None))
+}
+
+/// The fields that all parts of a command share.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Head {
+    pub(super) id: CommandId,
+    pub(super) association: AssociationId,
+    pub(super) nsid: u32,
+    pub(super) home: usize,
+}
+
+impl Namespaces for Slices {
+    fn admits_host(&self, host_nqn: &str) -> bool {
+        self.hosts.contains(host_nqn)
+    }
+
+    /// Lists only the open-access namespaces. Any other would appear on the host as a block device that refuses every
+    /// command. clientd learns its slices from metad.
+    fn list(&self, host_nqn: &str) -> Vec<u32> {
+        if !self.hosts.contains(host_nqn) {
+            return Vec::new();
+        }
+        let open = |nsid: &u32| self.slice(*nsid).is_some_and(|s| s.spec.open_access);
+        self.homes.keys().copied().filter(open).collect()
+    }
+
+    fn identify(&self, nsid: u32) -> Option<NamespaceFacts> {
+        let slice = self.slice(nsid)?;
+        let mut nguid = slice.spec.volume.0;
+        // A volume has a namespace on each of its stores. They hold different shards and are not alternative paths to
+        // the same data, so their identifiers must differ.
+        for (byte, salt) in nguid.iter_mut().rev().zip(nsid.to_le_bytes()) {
+            *byte ^= salt;
+        }
+        Some(NamespaceFacts {
+            size_blocks: slice.spec.size_blocks,
+            used_blocks: slice.used_blocks,
+            nguid,
+            uuid: nguid,
+            thin: true,
+            deallocate_blocks: u16::try_from(EXTENT_BLOCKS).expect("an extent is small"),
+        })
+    }
+
+    fn admit(&mut self, io: &mut dyn Driver, command: Command) {
+        let id = command.id;
+        if let Err(status) = self.begin_command(io, command) {
+            self.replies.push(refusal(id, status));
+        }
+    }
+
+    fn on_association(&mut self, association: AssociationId, host_nqn: &str) {
+        self.guests.insert(association, host_nqn.to_owned());
+    }
+
+    fn on_association_gone(&mut self, io: &mut dyn Driver, association: AssociationId) {
+        self.guests.remove(&association);
+        self.estranged.retain(|(client, _)| *client != association);
+        for index in 0..self.stores.len() {
+            let id = FAREWELL_BIT;
+            let op = StoreOp::Local(LocalOp::AssociationGone);
+            let request = StoreRequest {
+                id,
+                slice: Nsid(0),
+                association: association.0,
+                op,
+            };
+            self.submit(io, index, request);
+        }
+    }
+}

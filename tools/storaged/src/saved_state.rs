@@ -1,0 +1,113 @@
+//! Saves state for the next start in the data directory, as text files with one entry per line.
+//!
+//! If a file is lost or outdated, metad and the clients supply what is missing, so files are renamed into place but not
+//! synced. A failed write is only logged, because a full system disk must not stop the server.
+
+use anyhow::{Context, Result};
+use shardmap::units::Life;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use storaged_core::Memory;
+use uuid::Uuid;
+
+/// Each line has a store's UUID, a space, and the path at which the store last opened.
+const STORES: &str = "stores";
+/// Each line has a store's UUID, a space, and its last open ID in hexadecimal.
+const LIVES: &str = "lives";
+/// Each line has the NQN of a host that may connect.
+const HOSTS: &str = "hosts";
+/// The cluster's UUID, a space, and the highest index of a list that its metad has sent. It reveals a reverted metad.
+const LIST_INDEX: &str = "list-index";
+
+/// Loads the saved state, which is empty at the first start.
+pub(crate) fn load(data_dir: &Path) -> Result<Memory> {
+    let store_of = |line: &str| {
+        let (store, path) = line.split_once(' ')?;
+        Some((PathBuf::from(path), store.parse().ok()?))
+    };
+    let life_of = |line: &str| {
+        let (store, life) = line.split_once(' ')?;
+        let life = u64::from_str_radix(life, 16).ok()?;
+        Some((store.parse().ok()?, Life(life)))
+    };
+    Ok(Memory {
+        stores: read(data_dir, STORES)?
+            .lines()
+            .filter_map(store_of)
+            .collect(),
+        lives: read(data_dir, LIVES)?.lines().filter_map(life_of).collect(),
+        hosts: read(data_dir, HOSTS)?.lines().map(str::to_owned).collect(),
+    })
+}
+
+pub(crate) fn keep_stores(data_dir: &Path, stores: &BTreeMap<PathBuf, Uuid>) {
+    let lines = stores.iter();
+    let lines = lines.map(|(path, store)| format!("{store} {}\n", path.display()));
+    write(data_dir, STORES, &lines.collect::<String>());
+}
+
+pub(crate) fn keep_lives(data_dir: &Path, lives: &BTreeMap<Uuid, Life>) {
+    let lines = lives.iter();
+    let lines = lines.map(|(store, life)| format!("{store} {:016x}\n", life.0));
+    write(data_dir, LIVES, &lines.collect::<String>());
+}
+
+pub(crate) fn keep_hosts(data_dir: &Path, nqns: &[String]) {
+    write(data_dir, HOSTS, &nqns.join("\n"));
+}
+
+/// Zero if the file is missing, was torn by a crash, or belongs to another cluster.
+pub(crate) fn load_list_index(data_dir: &Path, cluster: Uuid) -> Result<u64> {
+    let text = read(data_dir, LIST_INDEX)?;
+    let index = text.trim().strip_prefix(&format!("{cluster} "));
+    Ok(index.and_then(|index| index.parse().ok()).unwrap_or(0))
+}
+
+pub(crate) fn keep_list_index(data_dir: &Path, cluster: Uuid, index: u64) {
+    write(data_dir, LIST_INDEX, &format!("{cluster} {index}\n"));
+}
+
+fn read(data_dir: &Path, file: &str) -> Result<String> {
+    let path = data_dir.join(file);
+    match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        read => read.with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+fn write(data_dir: &Path, file: &str, text: &str) {
+    let (path, draft) = (data_dir.join(file), data_dir.join(format!("{file}.new")));
+    let written = std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, &path));
+    if let Err(error) = written {
+        tracing::warn!(path = %path.display(), %error, "not kept for the next start");
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn saved_state_is_loaded_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        assert_eq!(load(dir).unwrap(), Memory::default());
+        let [one, two] = [1, 2].map(Uuid::from_u128);
+        let memory = Memory {
+            stores: BTreeMap::from([
+                (PathBuf::from("/dev/sdb"), one),
+                (PathBuf::from("/srv/with space.img"), two),
+            ]),
+            lives: BTreeMap::from([(one, Life(u64::MAX)), (two, Life(7))]),
+            hosts: vec!["nqn.a".to_owned(), "nqn.b".to_owned()],
+        };
+        keep_stores(dir, &memory.stores);
+        keep_lives(dir, &memory.lives);
+        keep_hosts(dir, &memory.hosts);
+        assert_eq!(load(dir).unwrap(), memory);
+        keep_list_index(dir, one, 7);
+        assert_eq!(load_list_index(dir, one).unwrap(), 7);
+        assert_eq!(load_list_index(dir, two).unwrap(), 0);
+    }
+}

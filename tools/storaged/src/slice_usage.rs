@@ -1,0 +1,75 @@
+//! Periodically counts the space that each slice uses. metad needs it to decide which stores have capacity for a slice.
+
+use crate::channels::Reactors;
+use control_api::HeldSlice;
+use control_state::limits::HELD_SLICES_MAX;
+use shardmap::units::Nsid;
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use storaged_shell::Fill;
+use store::Spot;
+
+/// The pause between two counting steps, which gives priority to IO.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The largest slices of each store.
+#[derive(Clone, Debug)]
+pub(crate) struct Holdings(Rc<RefCell<Vec<Vec<HeldSlice>>>>);
+
+impl Holdings {
+    pub(crate) fn new(stores: usize) -> Self {
+        Self(Rc::new(RefCell::new(vec![Vec::new(); stores])))
+    }
+
+    pub(crate) fn of(&self, store_index: usize) -> Vec<HeldSlice> {
+        self.0.borrow()[store_index].clone()
+    }
+
+    /// Recounts, at the interval `every`, the stores whose usage has changed. A closed store keeps its last count.
+    pub(crate) async fn count(self, reactors: Reactors, fills: Arc<[Fill]>, every: Duration) {
+        let mut counted = vec![None; fills.len()];
+        loop {
+            for (store_index, fill) in fills.iter().enumerate() {
+                let now = Some(fill.read());
+                if counted[store_index] == now {
+                    continue;
+                }
+                if let Some(held) = held_on(&reactors, store_index).await {
+                    self.0.borrow_mut()[store_index] = largest(held);
+                    counted[store_index] = now;
+                }
+            }
+            tokio::time::sleep(every).await;
+        }
+    }
+}
+
+/// Returns the bytes that each slice uses, or `None` if the store is not open.
+async fn held_on(reactors: &Reactors, store_index: usize) -> Option<BTreeMap<Nsid, u64>> {
+    let mut all: BTreeMap<Nsid, u64> = BTreeMap::new();
+    let mut from = Spot::default();
+    loop {
+        let tally = reactors.tally(store_index, from).await?;
+        for (nsid, bytes) in tally.held {
+            *all.entry(nsid).or_default() += bytes;
+        }
+        match tally.next {
+            Some(next) => from = next,
+            None => return Some(all),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn largest(held: BTreeMap<Nsid, u64>) -> Vec<HeldSlice> {
+    let all = held.into_iter();
+    let mut all: Vec<HeldSlice> = all.map(|(nsid, bytes)| HeldSlice { nsid, bytes }).collect();
+    all.sort_unstable_by_key(|slice| (Reverse(slice.bytes), slice.nsid));
+    all.truncate(HELD_SLICES_MAX);
+    all.sort_unstable_by_key(|slice| slice.nsid);
+    all
+}
