@@ -1,12 +1,17 @@
 //! The application on each reactor thread. It routes completions to the NVMe/TCP target, the stores, the offline
 //! resilvers and the healer, and exchanges messages with the control thread.
 
-use crate::heal::{Healer, ROOM_HEALER, ROOM_HEALER_INITIATOR};
-use crate::messages::{Figures, Fill, News, Order, Tell};
+use crate::heal::Healer;
+use crate::messages::{Figures, News, Order, Tell};
 use crate::namespaces::{Notable, Slices};
-use crate::offline_resilver::{Hosting, ROOM_INITIATOR, ROOM_VOLUMES};
+use crate::offline_resilver::Hosting;
+use crate::store_stats::Fill;
+use crate::tokens::{
+    ROOM_CONTROL, ROOM_HEALER, ROOM_HEALER_INITIATOR, ROOM_INITIATOR, ROOM_STORE, ROOM_TARGET,
+    ROOM_VOLUMES,
+};
 use nvmf::target::Target;
-use reactor::{App, Completion, Driver, Mailbox, Token};
+use reactor::{App, Completion, Driver, Mailbox};
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,14 +20,6 @@ use storaged_core::heal::Healing;
 use storaged_core::{Request, SliceNews, StoreNews};
 use store::{ScrubPace, Witness};
 use uuid::Uuid;
-
-pub const ROOM_TARGET: u8 = 1;
-/// The completion owner for stores. The token's index is the index of the store.
-pub const ROOM_STORE: u8 = 2;
-/// The completion owner for wake-ups from the control thread.
-pub const ROOM_CONTROL: u8 = 3;
-
-pub const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
 
 /// The phase of the daemon, from start to shutdown.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +62,7 @@ impl Storaged {
     /// control thread requests it.
     ///
     /// `fills` has one entry for each store. The target's completion owner must be [`ROOM_TARGET`], and the doorbell of
-    /// `orders` must have the token [`CONTROL_TOKEN`].
+    /// `orders` must have the token [`CONTROL_TOKEN`](crate::CONTROL_TOKEN).
     pub fn new(
         (paths, fills): (Vec<PathBuf>, Arc<[Fill]>),
         (listen, target): (SocketAddr, Target),

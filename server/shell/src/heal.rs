@@ -4,6 +4,7 @@
 //! store. It keeps at most one association open, and none while there is nothing to heal.
 
 use crate::namespaces::{Found, HealAnswer, Slices};
+use crate::tokens::{ROOM_HEALER, ROOM_HEALER_INITIATOR};
 use control_state::storaged_host_nqn;
 use nvmf::initiator::{self, AssociationId, Failure, Initiator, InitiatorEvent, Request};
 use reactor::{Buf, Completion, Driver, Event, TimerId, Token};
@@ -13,11 +14,6 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use storaged_core::heal::{End, Fetched, Finder, Healing, Place, Replica, Replicas, Step};
 use uuid::Uuid;
-
-/// The completion owner for the healer's timer.
-pub(crate) const ROOM_HEALER: u8 = 6;
-/// The completion owner for the healer's associations.
-pub(crate) const ROOM_HEALER_INITIATOR: u8 = 7;
 
 const TIMER: Token = Token::of(ROOM_HEALER);
 /// The association is closed if no work is due within this time.

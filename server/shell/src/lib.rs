@@ -5,20 +5,26 @@
 //! an [`Order`] to the reactor and receive [`News`] from it. Nothing in this library blocks or depends on an async
 //! runtime.
 
-pub mod app;
+mod app;
 mod command_trace;
 mod heal;
 mod messages;
 mod namespaces;
 mod nvme_status;
 pub mod offline_resilver;
+mod restore_request;
 mod rollback;
+mod store_stats;
+mod tokens;
 
 pub use app::Storaged;
 pub use command_trace::{Deed, Performed};
-pub use messages::{Brought, Figures, Fill, Look, MaintenanceNews, News, Order, Part, Tell, Told};
+pub use messages::{Figures, Look, News, Order, Tell};
 pub use namespaces::Slices;
-pub use offline_resilver::{Hosting, MaintenanceCounters};
+pub use offline_resilver::{Hosting, MaintenanceCounters, MaintenanceNews};
+pub use restore_request::{Brought, Part, Told};
+pub use store_stats::Fill;
+pub use tokens::{CONTROL_TOKEN, ROOM_TARGET};
 
 use uuid::Uuid;
 

@@ -2,26 +2,23 @@
 //! replication client, to resilver it, complete a snapshot or roll it back. It reaches its own slices over the network,
 //! like all others.
 
-use crate::messages::MaintenanceNews;
 use crate::rollback::{self, Roller, Told};
+use crate::tokens::{ROOM_INITIATOR, ROOM_VOLUMES};
 use control_state::{Rollback, storaged_host_nqn};
 use nvmf::initiator;
 use reactor::{Completion, Driver};
-use shardmap::generations::VolumeGenerations;
-use shardmap::units::VolumeId;
+use shardmap::generations::{SnapshotNews, VolumeGenerations};
+use shardmap::grant::MembershipRequest;
+use shardmap::units::{Epoch, VolumeId};
 use std::collections::BTreeMap;
 use storaged_core::offline_resilver::{Ending, RETRIED_AT_A_TIME, SNAPSHOTS_AT_A_TIME};
 use uuid::Uuid;
 use volume::limits::{COPIES_MAX, RECONCILE_COPIES_MAX};
 use volume::{
-    AttachFault, AttachGrant, FailReason, MetadAnswer, VolumeEvent, VolumeOptions, VolumeStatus,
-    Volumes, VolumesConfig, explain_attach,
+    AttachFault, AttachGrant, FailReason, MetadAnswer, Progress, Resilvered, TraceEvent,
+    VolumeEvent, VolumeOptions, VolumeStatus, Volumes, VolumesConfig, explain_attach,
 };
 
-/// The completion owner for the volumes' timers.
-pub const ROOM_VOLUMES: u8 = 4;
-/// The completion owner for the volumes' associations.
-pub const ROOM_INITIATOR: u8 = 5;
 /// The large arena slots that copies for these volumes may hold. They are added to the arena so that hosts lack none.
 pub const COPY_SLOTS: usize = (1 + RETRIED_AT_A_TIME) * COPIES_MAX
     + (2 + SNAPSHOTS_AT_A_TIME) * RECONCILE_COPIES_MAX
@@ -47,6 +44,44 @@ pub fn options(resilver_bytes_per_s_max: u64, grant: &control_state::AttachGrant
         resilver_bytes_per_s_max,
         ..VolumeOptions::default()
     }
+}
+
+/// An event of a volume that is attached for an offline resilver.
+#[derive(Debug)]
+pub enum MaintenanceNews {
+    /// The volume's status has changed.
+    Changed {
+        volume: VolumeId,
+        /// The state transition, if there was one, for the log.
+        what: Option<TraceEvent>,
+    },
+    /// Asks metad to change the in-sync set. The answer returns as [`Order::Metad`](crate::Order::Metad).
+    AskMetad(MembershipRequest),
+    /// The progress of a snapshot, which metad must record under the given epoch.
+    Snapshot(SnapshotNews),
+    Progress {
+        volume: VolumeId,
+        progress: Progress,
+    },
+    Resilvered {
+        volume: VolumeId,
+        record: Resilvered,
+    },
+    Rolling {
+        volume: VolumeId,
+        /// The progress of the rollback, in percent.
+        percent: u64,
+    },
+    /// The rollback is durable, and metad must record it under this epoch.
+    RolledBack {
+        volume: VolumeId,
+        epoch: Epoch,
+        rollback: Rollback,
+    },
+    Ended {
+        volume: VolumeId,
+        how: Ending,
+    },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -16,8 +16,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use storaged_core::{Bringing, Memory, reactor_of};
-use storaged_shell::app::{CONTROL_TOKEN, ROOM_TARGET};
-use storaged_shell::{Fill, Order, Storaged};
+use storaged_shell::{CONTROL_TOKEN, Fill, Order, ROOM_TARGET, Storaged};
 use store::{PrepareOptions, ScrubPace, Store};
 use uuid::Uuid;
 

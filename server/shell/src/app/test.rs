@@ -1,7 +1,7 @@
 //! Tests of the reactor application on a simulated machine with two disks, one of which fails.
 
-use super::{CONTROL_TOKEN, ROOM_TARGET, Storaged};
-use crate::{Fill, Hosting, News, Order};
+use super::Storaged;
+use crate::{CONTROL_TOKEN, Fill, Hosting, News, Order, ROOM_TARGET};
 use nvmf::target::{Target, TargetConfig};
 use reactor::sim::{Fault, FaultKind, NodeId, SimConfig, SimWorld};
 use reactor::{Errno, FileKind, Mailbox};

@@ -1,8 +1,8 @@
 //! Splits a host's NVMe Deallocate (discard) command into store requests of limited size.
 
 use super::Slices;
-use super::replies::Pending;
-use super::target::{Head, refusal};
+use super::pending::{Group, Head, Pending};
+use super::replies::refusal;
 use nvmf::proto::controller::limits::DEALLOCATE_BLOCKS_MAX;
 use nvmf::proto::status::Status;
 use reactor::Driver;
@@ -11,17 +11,6 @@ use store::StoreOp;
 
 /// The maximum number of store requests in flight for one Deallocate.
 const PARTS_MAX: usize = 4;
-
-/// A Deallocate in progress. It is answered once, when all its parts have completed. The cluster's own clients respect
-/// a store's limits, but standard hosts send ranges of any length, which are processed in parts.
-#[derive(Debug)]
-pub(super) struct Group {
-    head: Head,
-    /// The ranges that are not submitted yet, with the next one last.
-    ranges: Vec<BlockRange>,
-    under_way: usize,
-    worst: Status,
-}
 
 impl Slices {
     pub(super) fn on_group_part(&mut self, group: u64, status: Status) {

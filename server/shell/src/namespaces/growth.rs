@@ -1,7 +1,6 @@
 //! Grows a store online. The vendor command for this addresses a store, not a slice.
 
-use super::replies::Pending;
-use super::target::Head;
+use super::pending::{Head, Pending};
 use super::{Notable, Slices};
 use crate::nvme_status::status_of_malformed;
 use control_state::READER_HOST_NQN_PREFIX;

@@ -1,7 +1,7 @@
 //! The store requests for the repair of corrupt blocks. Reads and the scrub find the blocks, and the healer rereads and
 //! rewrites them.
 
-use super::replies::Pending;
+use super::pending::Pending;
 use super::{HEAL_BIT, Slices};
 use reactor::{Buf, Driver};
 use shardmap::units::Generation;

@@ -2,7 +2,7 @@
 //! blocks that have not been fetched yet wait here, and the restore is asked to fetch those blocks first.
 
 use super::{BRING_BIT, Notable, Slices};
-use crate::messages::{Brought, Part, Told};
+use crate::restore_request::{Brought, Part, Told};
 use reactor::{Driver, TimerId, Token};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Lba, Nsid};
@@ -17,7 +17,7 @@ use store::{
 /// by default. It retries a command that fails because its blocks have not been fetched yet.
 const PATIENCE_NS: u64 = 2_000_000_000;
 /// The timer only wakes the reactor, so it shares the control token.
-const TIMER: Token = crate::app::CONTROL_TOKEN;
+const TIMER: Token = crate::tokens::CONTROL_TOKEN;
 
 #[derive(Debug)]
 struct Waiting {

@@ -1,29 +1,12 @@
 //! Converts the stores' answers into replies of the NVMe target.
 
 use super::Slices;
-use super::target::refusal;
+use super::pending::Pending;
 use crate::nvme_status::status_of;
 use nvmf::proto::status::Status;
 use nvmf::target::{CommandId, Reply, ReplyData};
-use shardmap::units::{Generation, Nsid};
 use slice::growth;
 use store::{Answer, LocalAnswer, StoreFault, StoreReply};
-
-/// The host command that a store request in flight belongs to.
-#[derive(Debug)]
-pub(super) struct Pending {
-    pub(super) id: CommandId,
-    /// For a vendor command, the maximum size of the reply data.
-    pub(super) vendor: Option<u32>,
-    /// For a part of a Deallocate command, the group that tracks its other parts.
-    pub(super) group: Option<u64>,
-    /// The slice, if this request may allow its deleted generations to be dropped.
-    pub(super) completes: Option<Nsid>,
-    /// For a read, the index of the store and the generation.
-    pub(super) reads: Option<(usize, Generation)>,
-    /// The client had the slice open before its store was reverted, and no replica has the lost data.
-    pub(super) estranged: bool,
-}
 
 impl Slices {
     pub(super) fn on_answer(
@@ -67,6 +50,16 @@ impl Slices {
             },
             Err(status) => refusal(pending.id, status),
         });
+    }
+}
+
+/// Builds a reply without data, for an error or for plain success.
+pub(super) fn refusal(id: CommandId, status: Status) -> Reply {
+    Reply {
+        id,
+        status,
+        result: 0,
+        data: ReplyData::None,
     }
 }
 

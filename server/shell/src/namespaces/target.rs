@@ -1,13 +1,12 @@
 //! Translates the NVMe target's commands into store requests, and checks that the host may send them.
 
-use super::replies::Pending;
+use super::pending::{Head, Pending};
+use super::replies::refusal;
 use super::{ANY_BIT, FAREWELL_BIT, Notable, Slices};
 use crate::nvme_status::status_of_malformed;
 use control_state::STORAGED_HOST_NQN_PREFIX;
 use nvmf::proto::status::Status;
-use nvmf::target::{
-    AssociationId, Command, CommandId, CommandKind, NamespaceFacts, Namespaces, Reply, ReplyData,
-};
+use nvmf::target::{AssociationId, Command, CommandKind, NamespaceFacts, Namespaces};
 use reactor::Driver;
 use shardmap::units::{BlockRange, Blocks, EXTENT_BLOCKS, Generation, Lba, Life, Nsid};
 use slice::wire::opcode::{GROW_STORE, OPEN_SLICE};
@@ -201,16 +200,6 @@ fn read_generation(op: &StoreOp) -> Option<Generation> {
     None
 }
 
-/// Builds a reply without data, for an error or for plain success.
-pub(super) fn refusal(id: CommandId, status: Status) -> Reply {
-    Reply {
-        id,
-        status,
-        result: 0,
-        data: ReplyData::None,
-    }
-}
-
 /// Converts a command into a store operation. For a vendor command, also returns the maximum size of the reply.
 fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
     let range =
@@ -263,15 +252,6 @@ fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
         }
     };
     Ok((op, None))
-}
-
-/// The fields that all parts of a command share.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Head {
-    pub(super) id: CommandId,
-    pub(super) association: AssociationId,
-    pub(super) nsid: u32,
-    pub(super) home: usize,
 }
 
 impl Namespaces for Slices {

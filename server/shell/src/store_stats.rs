@@ -1,0 +1,80 @@
+//! The usage and scrub statistics of a store, which the reactor shares with the control thread.
+
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use store::{ScrubCounters, StoreUsage};
+
+/// A store's usage statistics. The reactor publishes them as they change, and the control thread reads them for its
+/// reports without waking the reactor.
+#[derive(Debug, Default)]
+pub struct Fill {
+    used_bytes: AtomicU64,
+    capacity_bytes: AtomicU64,
+    metadata_percent: AtomicU8,
+    spoiled_blocks: AtomicU64,
+    scrub: ScrubFigures,
+}
+
+/// The scrub statistics that are reported to metad.
+#[derive(Debug, Default)]
+struct ScrubFigures {
+    passes: AtomicU64,
+    pass_blocks: AtomicU64,
+    bad_blocks: AtomicU64,
+}
+
+impl Fill {
+    /// Publishes the space usage. Called by the reactor.
+    pub(crate) fn publish(&self, usage: StoreUsage) {
+        // The values are only reported, and each is valid by itself, so they need no ordering.
+        self.used_bytes
+            .store(usage.capacity_bytes - usage.free_bytes, Ordering::Relaxed);
+        self.capacity_bytes
+            .store(usage.capacity_bytes, Ordering::Relaxed);
+        let percent = u64::from(usage.pages_used) * 100 / u64::from(usage.pages.max(1));
+        let percent = u8::try_from(percent).unwrap_or(100);
+        self.metadata_percent.store(percent, Ordering::Relaxed);
+    }
+
+    /// Publishes the number of corrupt blocks that are not healed yet. Called by the reactor.
+    pub(crate) fn publish_spoiled(&self, blocks: u64) {
+        self.spoiled_blocks.store(blocks, Ordering::Relaxed);
+    }
+
+    /// Publishes the scrub statistics. Called by the reactor.
+    pub(crate) fn publish_scrub(&self, scrub: ScrubCounters) {
+        let bad = scrub.unreadable + scrub.rotten;
+        self.scrub.passes.store(scrub.passes, Ordering::Relaxed);
+        self.scrub
+            .pass_blocks
+            .store(scrub.pass_blocks, Ordering::Relaxed);
+        self.scrub.bad_blocks.store(bad, Ordering::Relaxed);
+    }
+
+    /// Returns the number of completed scrub passes, of blocks read in the current pass, and of bad blocks found.
+    pub fn scrub(&self) -> (u64, u64, u64) {
+        let read = |figure: &AtomicU64| figure.load(Ordering::Relaxed);
+        let scrub = &self.scrub;
+        (
+            read(&scrub.passes),
+            read(&scrub.pass_blocks),
+            read(&scrub.bad_blocks),
+        )
+    }
+
+    /// Returns the number of corrupt blocks that are not healed yet.
+    pub fn spoiled_blocks(&self) -> u64 {
+        self.spoiled_blocks.load(Ordering::Relaxed)
+    }
+
+    /// Returns the percentage of the store's metadata pages that are in use.
+    pub fn metadata_percent(&self) -> u8 {
+        self.metadata_percent.load(Ordering::Relaxed)
+    }
+
+    pub fn read(&self) -> (u64, u64) {
+        (
+            self.used_bytes.load(Ordering::Relaxed),
+            self.capacity_bytes.load(Ordering::Relaxed),
+        )
+    }
+}

@@ -1,0 +1,21 @@
+//! The completion owners of a storaged reactor. Each token names its owner, to which `app.rs` routes the completion.
+
+use reactor::Token;
+
+/// The NVMe/TCP target.
+pub const ROOM_TARGET: u8 = 1;
+/// The stores. The token's index is the index of the store.
+pub(crate) const ROOM_STORE: u8 = 2;
+/// Wake-ups from the control thread.
+pub(crate) const ROOM_CONTROL: u8 = 3;
+/// The timers of the volumes that are attached for an offline resilver.
+pub(crate) const ROOM_VOLUMES: u8 = 4;
+/// The associations of those volumes.
+pub(crate) const ROOM_INITIATOR: u8 = 5;
+/// The healer's timer.
+pub(crate) const ROOM_HEALER: u8 = 6;
+/// The healer's associations.
+pub(crate) const ROOM_HEALER_INITIATOR: u8 = 7;
+
+/// The token of the doorbell with which the control thread wakes a reactor.
+pub const CONTROL_TOKEN: Token = Token::of(ROOM_CONTROL);
