@@ -2,6 +2,7 @@
 //! simulator run the same code.
 //!
 //! * [`heal`] decides which corrupt block is repaired next, and from which replica.
+//! * [`integrity`] decides whether the file or device of an open store was truncated or deleted.
 //! * [`offline_resilver`] decides which detached volumes the server attaches to resilver them.
 //! * [`rollback`] plans the writes of a rollback.
 //! * [`snapshot_gc`] decides which generations of deleted snapshots a store drops.
@@ -19,7 +20,9 @@ mod desired_slices;
 mod disks;
 mod event;
 pub mod heal;
+pub mod integrity;
 mod inventory;
+mod list_index;
 mod metad_queue;
 pub mod offline_resilver;
 mod reactors;
@@ -33,6 +36,7 @@ mod test;
 pub use event::{
     Answer, Bringing, Effect, Event, Question, Registered, Request, SliceEnd, SliceNews, StoreNews,
 };
+pub use list_index::SavedListIndex;
 pub use reactors::reactor_of;
 pub use reopen::Fault;
 pub use server::{Memory, Parts, Server};

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use storaged_core::heal::{Replica, Replicas};
-use storaged_core::{Effect, Event, Parts, Server};
+use storaged_core::{Effect, Event, Parts, SavedListIndex, Server};
 use storaged_shell::{Fill, News, Order};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use uuid::Uuid;
@@ -261,16 +261,16 @@ impl Control {
             client.clone(),
             (self.reactors.clone(), maintenance),
         );
-        let seen_before = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
+        let saved = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
+        let saved = SavedListIndex(saved);
         let watch = client.watch_slices(server, self.server.seen());
         tokio::pin!(watch);
         loop {
             tokio::select! {
                 desire = &mut watch => {
                     let desire = desire.context("metad ended the watch")?;
-                    // The next watch shows a reverted metad what this server has seen.
-                    watch.set(client.watch_slices(server, desire.index.max(seen_before)));
-                    if desire.index < seen_before {
+                    watch.set(client.watch_slices(server, saved.next_watch(desire.index)));
+                    if saved.is_reverted(desire.index) {
                         tracing::error!("metad was reverted to an old copy, so its list is ignored; run `metad --recover`");
                         continue;
                     }

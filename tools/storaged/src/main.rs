@@ -4,8 +4,8 @@
 mod channels;
 mod config;
 mod control;
+mod device_monitor;
 mod instant_restore;
-mod integrity;
 mod metad_client;
 mod metrics;
 mod offline_resilver;

@@ -1,7 +1,7 @@
 //! Builds the periodic reports to metad about each store's health, usage and scrub.
 
 use crate::config::StoreConfig;
-use crate::integrity::Integrity;
+use crate::device_monitor::DeviceMonitor;
 use crate::serial;
 use crate::slice_usage::Holdings;
 use control_api::wall_clock::unix_ms;
@@ -34,7 +34,7 @@ struct Device {
     serial: String,
     was_open: bool,
     /// Present while the store is open, with the ID of that opening.
-    integrity: Option<(Life, Integrity)>,
+    monitor: Option<(Life, DeviceMonitor)>,
 }
 
 impl Device {
@@ -48,8 +48,9 @@ impl Device {
 
     /// Starts to watch the device again whenever the store has been opened.
     fn follow_opening(&mut self, facts: Option<&OpenFacts>) {
-        if self.integrity.as_ref().map(|(life, _)| *life) != facts.map(|facts| facts.life) {
-            self.integrity = facts.map(|f| (f.life, Integrity::new(&self.path, f.capacity_bytes)));
+        if self.monitor.as_ref().map(|(life, _)| *life) != facts.map(|facts| facts.life) {
+            self.monitor =
+                facts.map(|f| (f.life, DeviceMonitor::new(&self.path, f.capacity_bytes)));
         }
     }
 }
@@ -69,7 +70,7 @@ impl Reports {
             path: store.path.clone(),
             serial: String::new(),
             was_open: false,
-            integrity: None,
+            monitor: None,
         };
         let passes = vec![Passes::default(); fills.len()];
         Self {
@@ -82,8 +83,8 @@ impl Reports {
 
     /// Checks that the devices of the open stores are still complete. Called with each periodic report.
     pub(crate) fn check_devices(&mut self) {
-        let open = self.devices.iter_mut().filter_map(|d| d.integrity.as_mut());
-        open.for_each(|(_, integrity)| integrity.check());
+        let open = self.devices.iter_mut().filter_map(|d| d.monitor.as_mut());
+        open.for_each(|(_, monitor)| monitor.check());
     }
 
     /// One for each store that metad knows.
@@ -101,8 +102,9 @@ impl Reports {
             let device = &mut self.devices[index];
             device.refresh(failure.is_none());
             device.follow_opening(server.facts(index));
-            let failure = failure.or_else(|| device.integrity.as_ref()?.1.fault());
-            let warning = device.integrity.as_ref().and_then(|(_, it)| it.warning());
+            let integrity = device.monitor.as_ref().map(|(_, it)| it.integrity());
+            let failure = failure.or_else(|| integrity?.fault());
+            let warning = integrity.and_then(|it| it.warning());
             StoreReport {
                 path: note(&device.path.to_string_lossy()),
                 serial: note(&device.serial),
