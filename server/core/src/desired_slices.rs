@@ -509,11 +509,15 @@ mod test {
         wanted.done(Nsid(5), &WHOLE);
         wanted.is_gone(1);
         let more = vec![desired(5, true), desired(6, false)];
-        assert_eq!(wanted.orders(more).len(), 0, "nobody could make it");
+        assert_eq!(wanted.orders(more).len(), 0, "the store is out of service");
         wanted.registered(1, StoreId(4));
         assert_eq!(wanted.due_orders().len(), 2, "it may have lost the first");
         wanted.registered(1, StoreId(4));
-        assert_eq!(wanted.due_orders().len(), 0, "it has grown, say");
+        assert_eq!(
+            wanted.due_orders().len(),
+            0,
+            "a repeated registration changes nothing"
+        );
     }
 
     #[test]
@@ -543,7 +547,7 @@ mod test {
         assert_eq!(
             wanted.orders(vec![desired(5, false)]).len(),
             0,
-            "on its way"
+            "the request is in flight"
         );
         let told = wanted.done(Nsid(5), &WHOLE);
         assert_eq!(told, [made(StoreId(4), Nsid(5), 4096)]);
@@ -641,7 +645,11 @@ mod test {
         let mut done = |nsid, incomplete| wanted.done(Nsid(nsid), &made_anew(incomplete));
         assert_eq!(done(5, true), [blank(5)]);
         assert_eq!(done(6, true), [made(6, 8192), blank(6)]);
-        assert_eq!(done(7, true), [made(7, 4096)], "a clone's, never here");
+        assert_eq!(
+            done(7, true),
+            [made(7, 4096)],
+            "a clone's slice that never existed"
+        );
         assert_eq!(done(8, false), [], "whole");
     }
 
@@ -741,7 +749,7 @@ mod test {
         };
         assert_eq!(after(4), 0);
         assert_eq!(after(5), 1);
-        assert_eq!(after(5), 0, "on its way");
+        assert_eq!(after(5), 0, "the request is in flight");
         wanted.waits(Nsid(6));
         let gone = DesiredSlice {
             remove: true,

@@ -46,7 +46,8 @@ impl Server {
         &mut self,
         now: Moment,
         index: usize,
-        (found, random): (Option<Uuid>, [u32; 2]),
+        found: Option<Uuid>,
+        random: [u32; 2],
         out: &mut Vec<Effect>,
     ) {
         self.disks[index].found = Some(found);
@@ -95,8 +96,8 @@ impl Server {
         self.fates.failed(index, Fault::Medium, now);
         let path = |i: usize| self.disks[i].path.display();
         let why = format!(
-            "{} has the same store as {}; if it is a copy, prepare it anew (`ubsctl store prepare --wipe`) or take it \
-             out of storaged.toml",
+            "{} has the same store as {}; if it is a copy, erase it (`ubsctl store prepare --wipe`) or remove it \
+             from storaged.toml",
             path(index),
             path(first)
         );
@@ -151,7 +152,7 @@ impl Server {
             }
             StoreNews::Poisoned(why) => {
                 self.fates.poisoned(index, now);
-                self.is_out(index, format!("out of service, to be tried again: {why}"));
+                self.is_out(index, format!("out of service, will be reopened: {why}"));
             }
             StoreNews::Released => self.fates.released(index, now),
             StoreNews::Doubted(life) => self.on_doubted(index, life, out),
@@ -168,7 +169,7 @@ impl Server {
                 }
             }
             StoreNews::Silent(silent) => {
-                let why = "the device does not answer; the store takes nothing until it does";
+                let why = "the device does not answer; the store accepts no requests until it does";
                 let disk = &mut self.disks[index];
                 // A store that is out of service stays so, whether or not its device responds.
                 if disk.facts.is_some() {
@@ -232,7 +233,7 @@ impl Server {
         let doubt = self.disks[index].store.map(|store| (store, life));
         if doubt.is_some_and(|doubt| self.doubts.insert(doubt)) {
             self.fates.closing(index);
-            let why = "set back to an older state; opened anew";
+            let why = "reverted to an older state; reopening";
             self.is_out(index, why.to_owned());
             let request = Request::Close { store_index: index };
             out.push(Effect::Request(request));
@@ -276,7 +277,8 @@ impl Server {
     pub(crate) fn on_store_registered(
         &mut self,
         index: usize,
-        (store, id): (Uuid, StoreId),
+        store: Uuid,
+        id: StoreId,
         life: Option<Life>,
         out: &mut Vec<Effect>,
     ) {
@@ -339,7 +341,7 @@ impl Server {
         why: String,
         out: &mut Vec<Effect>,
     ) {
-        let why = format!("set back to an older state: {why}");
+        let why = format!("reverted to an older state: {why}");
         self.say_not_opened(index, &why, out);
         self.disks[index].failure = Some(why);
         self.fates.released(index, now);

@@ -4,14 +4,14 @@
 //! One block is healed at a time, which limits the reads in flight. A pause after each block limits the rate.
 //!
 //! ```text
-//! idle --Look--> looking --spoiled: Ask--> asking --replicas: Fetch--> fetching --bytes: Offer--> offering
-//!                   |                        | nobody answers             | refused: the next      | other: the next
-//!                   | sound, gone            |                            | none left              | healed, gone
-//!                   v                        v                            v                        v
-//!                 struck                  a pause                       a pause                  struck
+//! idle --> reread locally --corrupt--> look up replicas --> fetch a copy --received--> verify and rewrite
+//!             |                           | no answer          | refused: next replica    | mismatch: next replica
+//!             | intact or freed           |                    | no replica left          | healed or freed
+//!             v                           v                    v                          v
+//!          removed                     retry later          retry later                removed
 //! ```
 //!
-//! A *finding* is a block that is known to be corrupt. It is removed ("struck") only when the block is intact again or
+//! A *finding* is a block that is known to be corrupt. It is removed only when the block is intact again or
 //! no longer in use. A block that cannot be healed is retried with exponential backoff.
 
 use shardmap::map::Shape;
@@ -245,7 +245,7 @@ impl Healing {
         match &self.work {
             None => self.next(now),
             Some(work) if work.stage == Stage::Asking && now >= work.since.plus_ms(ANSWER_MS) => {
-                self.postpone(now, "metad does not say who has the volume")
+                self.postpone(now, "cannot get the volume's replicas from metad")
             }
             Some(_) => None,
         }
@@ -293,7 +293,7 @@ impl Healing {
             return None; // the answer to a lookup that has timed out
         }
         let Some(replicas) = replicas else {
-            return self.postpone(now, "metad does not say who has the volume");
+            return self.postpone(now, "cannot get the volume's replicas from metad");
         };
         self.known = Some(Known {
             volume,
@@ -324,7 +324,7 @@ impl Healing {
         match healed {
             Some(Healed::Written) => self.strike(now, End::Healed),
             Some(Healed::Gone) => self.strike(now, End::Gone),
-            Some(Healed::Unknown) => self.postpone(now, "nobody knows what was written there"),
+            Some(Healed::Unknown) => self.postpone(now, "the block has no known checksum"),
             None => self.postpone(now, "its store could not write it"),
             Some(Healed::Other) => {
                 self.counters.other_content += 1;
@@ -342,7 +342,7 @@ impl Healing {
     }
 
     fn go(&mut self, now: Moment, stage: Stage) {
-        let work = self.work.as_mut().expect("a block is at work");
+        let work = self.work.as_mut().expect("a repair is in progress");
         (work.stage, work.since) = (stage, now);
     }
 
@@ -361,15 +361,18 @@ impl Healing {
             return Some(step);
         }
         let why = match work.answered {
-            true => "no other replica has what was written there",
+            true => "no other replica has data with the expected checksum",
             false => "no other replica can be read",
         };
         self.postpone(now, why)
     }
 
     fn strike(&mut self, now: Moment, end: End) -> Option<Step> {
-        let work = self.work.take().expect("a block is at work");
-        let finding = self.findings.remove(&work.place).expect("not struck yet");
+        let work = self.work.take().expect("a repair is in progress");
+        let finding = self
+            .findings
+            .remove(&work.place)
+            .expect("a repair has a finding");
         match end {
             End::Healed => self.counters.healed += 1,
             End::Sound | End::Gone | End::Stays(_) => self.counters.moot += 1,
@@ -382,8 +385,11 @@ impl Healing {
 
     /// Keeps the finding and schedules a retry with backoff.
     fn postpone(&mut self, now: Moment, why: &'static str) -> Option<Step> {
-        let work = self.work.take().expect("a block is at work");
-        let finding = self.findings.get_mut(&work.place).expect("not struck yet");
+        let work = self.work.take().expect("a repair is in progress");
+        let finding = self
+            .findings
+            .get_mut(&work.place)
+            .expect("a repair has a finding");
         self.counters.failed += 1;
         finding.not_before = now.plus_ms(finding.pause_ms);
         finding.pause_ms = (finding.pause_ms * 2).min(PAUSE_MS.1);

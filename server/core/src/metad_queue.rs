@@ -80,6 +80,8 @@ impl Errands {
 
     /// Takes the request in flight, whose answer has arrived.
     pub(crate) fn end(&mut self) -> Errand {
-        self.asked.take().expect("metad answers what it is asked")
+        self.asked
+            .take()
+            .expect("an answer has a request in flight")
     }
 }

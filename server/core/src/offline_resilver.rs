@@ -8,8 +8,8 @@
 //! Each volume passes through these stages:
 //!
 //! ```text
-//! wanted --Ask--> asking --granted: Host--> here --LetGo--> leaving --TellGone--> telling --> wanted, or done
-//!                    |refused: a pause        |the volume ended by itself ----------^
+//! assigned --> requesting --granted--> attached --> detaching --> reporting to metad --> assigned, or done
+//!                 | refused: retry later   | the attachment failed ------^
 //! ```
 
 use control_state::desire::{is_of_lost_history, was_restored_between};
@@ -246,9 +246,11 @@ fn is_copied(status: &VolumeStatus) -> bool {
     status.vain_attempts < VAIN_ATTEMPTS && copies(status)
 }
 
-const IN_VAIN: &str = "a store that is out of sync does not take what it lacks";
-const MISSED: &str = "a store that it moves away from has to stay: too few others are in sync";
-const COMPARING: &str = "comparing first what was being written when its last client ended";
+const IN_VAIN: &str = "an out-of-sync store does not accept the missing data";
+const MISSED: &str =
+    "the source store of a move cannot be removed: too few other replicas are in sync";
+const COMPARING: &str =
+    "first reconciling the writes that were in flight when its last client ended";
 
 /// Describes the reconciliation that precedes a resilver, for the operator. The text is empty if there is none.
 fn comparing(regions: u64) -> String {
@@ -341,7 +343,12 @@ impl Maintenance {
         let is_free = rollback.is_none() || !self.work.iter().any(rolls);
         let is_wanted = self.wanted.contains_key(&volume) && is_free;
         if !is_free {
-            self.pause(now, volume, PAUSE_MS.0, "another volume is rolled back");
+            self.pause(
+                now,
+                volume,
+                PAUSE_MS.0,
+                "another volume is being rolled back",
+            );
         }
         let Some(work) = self.at(volume, Stage::Asking) else {
             return Vec::new();
@@ -413,7 +420,11 @@ impl Maintenance {
             if now < since.plus_ms(WORD_MS) {
                 return Vec::new(); // the end event is probably in flight
             }
-            return self.on_ended(now, volume, &Ending::Failed("its end was lost".into()));
+            return self.on_ended(
+                now,
+                volume,
+                &Ending::Failed("the result of the last attempt was lost".into()),
+            );
         };
         if work.stage == Stage::Leaving {
             if now < work.moved_at.plus_ms(STILL_MS) {
@@ -531,7 +542,12 @@ impl Maintenance {
             // metad already knows the new holder.
             Ending::Fenced => {
                 self.work.remove(&volume);
-                self.pause(now, volume, PAUSE_MS.1, "another one has taken it");
+                self.pause(
+                    now,
+                    volume,
+                    PAUSE_MS.1,
+                    "another host or server has attached it",
+                );
                 return self.next(now);
             }
             Ending::LetGo if is_rolled_back => self.pause(now, volume, PAUSE_MS.0, ""),
@@ -539,7 +555,7 @@ impl Maintenance {
                 Parting::Done => self.pause(now, volume, PAUSE_MS.0, ""),
                 Parting::InVain => self.pause(now, volume, PAUSE_MS.1, IN_VAIN),
                 Parting::Missed => self.pause(now, volume, PAUSE_MS.1, MISSED),
-                Parting::Still => self.pause(now, volume, PAUSE_MS.1, "some store is not there"),
+                Parting::Still => self.pause(now, volume, PAUSE_MS.1, "a store is offline"),
             },
             Ending::Failed(why) => {
                 if let Some(wanted) = self.wanted.get_mut(&volume).filter(|w| w.unverified) {

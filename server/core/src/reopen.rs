@@ -1,8 +1,8 @@
 //! Schedules the opening and reopening of stores, with exponential backoff. This module performs no IO.
 //!
 //! ```text
-//! Resting ──due──► Trying ──opened──► Serving ──poisoned──► Leaving ──released──► Resting
-//!    ▲                └──failed──────────────────────────────────────────────────────┘
+//! Backoff ──due──► Opening ──opened──► Serving ──poisoned──► Closing ──released──► Backoff
+//!                     └──failed───────────────────────────────────────────────────────▲
 //! ```
 //!
 //! A reopened store is a new incarnation, which tells its clients that unflushed writes may be lost. Retrying is
@@ -164,7 +164,7 @@ mod test {
         fates.failed(2, Fault::Absent, at(5));
         assert!(!fates.all_known(), "the first one is slow");
         assert_eq!(fates.serving(), 1);
-        assert_eq!(fates.next_at(), Some(at(1005)), "and holds nobody up");
+        assert_eq!(fates.next_at(), Some(at(1005)), "and delays no other store");
         assert_eq!(fates.next_due(at(1005)), Some(2));
         fates.opened(0, at(90_000));
         assert!(fates.all_known());

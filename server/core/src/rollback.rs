@@ -4,8 +4,8 @@
 //! block that may differ between them is written to the volume with its contents in `to`.
 //!
 //! ```text
-//! window by window of 64 MiB:  Differing ──some──► Shown ──► Read, Write where `to` has data, Zero elsewhere
-//!                                  └──none──► next window              after the last window: Flush ──► done
+//! for each window of 64 MiB:  list the changed blocks ──some──► list the blocks of `to` ──► copy those, zero the rest
+//!                                  └──none──► next window              after the last window: flush ──► done
 //! ```
 //!
 //! A restarted rollback repeats all the work. That is harmless, because neither snapshot ever changes.
@@ -128,7 +128,7 @@ impl Rolling {
                 Step::ToRead => (Ask::Read, Step::Reading),
                 Step::ToWrite => (Ask::Write, Step::Writing),
                 Step::ToZero => (Ask::Zero, Step::Writing),
-                Step::Reading | Step::Writing => unreachable!("it waits"),
+                Step::Reading | Step::Writing => unreachable!("the piece is not in flight"),
             };
             piece.step = step;
             return Some(ask(*id, piece.range));
@@ -188,16 +188,16 @@ impl Rolling {
     }
 
     fn piece_steps(&mut self, id: u64, from: Step, to: Step) {
-        let piece = self.pieces.get_mut(&id).expect("a piece under way");
+        let piece = self.pieces.get_mut(&id).expect("the piece is in flight");
         assert_eq!(piece.step, from, "piece {id}");
         piece.step = to;
     }
 
     pub fn on_written(&mut self, id: u64) {
-        let piece = self.pieces.remove(&id).expect("a piece under way");
+        let piece = self.pieces.remove(&id).expect("the piece is in flight");
         assert_eq!(piece.step, Step::Writing, "piece {id}");
         let Stage::Copying(to_copy, to_zero) = &self.stage else {
-            unreachable!("pieces are of a window")
+            unreachable!("pieces exist only while a window is copied")
         };
         if self.pieces.is_empty() && to_copy.is_empty() && to_zero.is_empty() {
             self.advance();

@@ -119,7 +119,7 @@ impl Server {
                 store_index,
                 store,
                 random,
-            } => self.on_looked(now, store_index, (store, random), out),
+            } => self.on_looked(now, store_index, store, random, out),
             Event::Store(index, news) => self.on_store(now, index, news, out),
             Event::Slice(nsid, news) => self.on_slice(now, nsid, news, out),
             Event::Listening { reactor, us } => self.on_listening(reactor, us),
@@ -277,7 +277,7 @@ impl Server {
             }
             (Errand::Life(index, store, id), Answer::Found(known)) => {
                 let life = known.and_then(|known| known.life);
-                self.on_store_registered(index, (store, id), life, out);
+                self.on_store_registered(index, store, id, life, out);
             }
             (Errand::Name(index, store), Answer::Found(Some(known))) => {
                 if Some(known.server) == self.id {
@@ -318,7 +318,7 @@ impl Server {
             None => (0..self.disks.len()).for_each(|index| self.register_store(index)),
             Some(before) if before == id => {}
             Some(before) => out.push(Effect::End(format!(
-                "metad was restored and knows this server as {id}, and not as {before} any more"
+                "metad was restored and now knows this server as {id}, and not as {before}"
             ))),
         }
     }

@@ -145,7 +145,11 @@ mod test {
         tidy.completed(N);
         assert_eq!(asked(&mut tidy), [Ask::Read(N)]);
         tidy.found(N, &has(&[3, -4, 5]));
-        assert_eq!(asked(&mut tidy), [drop_of(3)], "metad's news of 4 is old");
+        assert_eq!(
+            asked(&mut tidy),
+            [drop_of(3)],
+            "metad's list is older than generation 4"
+        );
     }
 
     #[test]

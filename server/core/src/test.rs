@@ -208,7 +208,7 @@ fn the_server_registers_before_its_stores_one_request_at_a_time() {
     let found = scene.reply(Reply::Store(StoreId(8)));
     assert_eq!(asked(&found), [&Question::Find(B)]);
     assert_eq!(asked(&scene.find(Some(Life(6)))).len(), 0);
-    let silent = "the device does not answer; the store takes nothing until it does";
+    let silent = "the device does not answer; the store accepts no requests until it does";
     let reports = [(0, StoreId(7), None), (1, StoreId(8), Some(silent))];
     assert_eq!(scene.reports(), reports);
 
@@ -260,7 +260,7 @@ fn a_reverted_store_is_reopened_with_the_open_ids_that_others_know() {
     let looked = scene.look(0, Some(A));
     assert_eq!(lives(opening(&looked).unwrap()), [(A, 6), (A, 9)]);
 
-    let failed = scene.store(0, StoreNews::Failed(Fault::SetBack, "set back".into()));
+    let failed = scene.store(0, StoreNews::Failed(Fault::SetBack, "reverted".into()));
     assert_eq!(asked(&failed), [&Question::Find(A)]);
     let ruling = Question::Command(Command::ReportSetBack { store: StoreId(7) });
     assert_eq!(asked(&scene.find(Some(Life(9)))), [&ruling]);
@@ -301,7 +301,7 @@ fn a_reverted_store_opens_only_if_metad_allows_it() {
         };
         let (mut scene, _) = Scene::begin(1, memory);
         scene.look(0, Some(A));
-        scene.store(0, StoreNews::Failed(Fault::SetBack, "set back".into()));
+        scene.store(0, StoreNews::Failed(Fault::SetBack, "reverted".into()));
         let last = answers.iter().map(|a| scene.step(Event::Answer(a.clone())));
         let last = last.last().unwrap();
         let Some(why) = why else {
@@ -327,8 +327,12 @@ fn metad_is_not_asked_about_an_unidentified_store() {
     };
     let (mut scene, _) = Scene::begin(1, memory);
     scene.look(0, None);
-    let failed = scene.store(0, StoreNews::Failed(Fault::SetBack, "set back".into()));
-    assert_eq!(asked(&failed).len(), 0, "it need not be the one of before");
+    let failed = scene.store(0, StoreNews::Failed(Fault::SetBack, "reverted".into()));
+    assert_eq!(
+        asked(&failed).len(),
+        0,
+        "the disk may hold another store now"
+    );
     assert!(scene.wait(1000).contains(&Effect::Look(0)));
 }
 
@@ -435,13 +439,9 @@ fn a_poisoned_store_stays_out_of_service_when_its_device_responds() {
     let mut scene = Scene::serving(5);
     scene.store(0, StoreNews::Poisoned("broken".into()));
     scene.store(0, StoreNews::Silent(false));
-    let why = "out of service, to be tried again: broken";
+    let why = "out of service, will be reopened: broken";
     assert_eq!(scene.reports(), [(0, StoreId(7), Some(why))]);
-    assert_eq!(
-        scene.server.next_due(),
-        None,
-        "its device is not given back"
-    );
+    assert_eq!(scene.server.next_due(), None, "its device is not released");
 }
 
 #[test]

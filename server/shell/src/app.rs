@@ -70,7 +70,7 @@ impl Storaged {
         orders: Mailbox<Order>,
         news: Tell,
     ) -> Self {
-        assert_eq!(paths.len(), fills.len(), "a fill for each store");
+        assert_eq!(paths.len(), fills.len(), "statistics for each store");
         Self {
             paths,
             listen,
@@ -135,7 +135,7 @@ impl Storaged {
             Order::Maintain(grant, rollback) => self.hosting.begin(io, &grant, rollback),
             Order::LetGo(volume) => self.hosting.let_go(io, volume),
             Order::Abandon(volume) => {
-                let why = "it could not be detached in order".into();
+                let why = "it could not be detached cleanly".into();
                 self.hosting.abandon(io, volume, why);
             }
             Order::Generations(volume, generations) => {
@@ -196,7 +196,7 @@ impl Storaged {
     fn open(&mut self, io: &mut dyn Driver, store_index: usize, whose: (Uuid, Witness)) {
         if matches!(self.stage, Stage::Waiting | Stage::Serving) {
             let path = &self.paths[store_index];
-            self.slices.open(io, (ROOM_STORE, store_index), path, whose);
+            self.slices.open(io, ROOM_STORE, store_index, path, whose);
         }
     }
 
@@ -248,7 +248,7 @@ impl Storaged {
                 if let SliceNews::Done(_) = &news {
                     self.target.namespaces_changed(io);
                 } else if news == SliceNews::CloneWaits {
-                    tracing::info!(%nsid, "a clone's slice waits until what it begins with is complete here");
+                    tracing::info!(%nsid, "a clone's slice waits until its parent snapshot is complete on this store");
                 }
                 self.tell(News::Slice(nsid, news));
             }
@@ -258,7 +258,7 @@ impl Storaged {
 
     fn tell(&mut self, news: News) {
         if !(self.news)(news) && self.is_heard {
-            tracing::error!("control does not listen any more; stopping");
+            tracing::error!("the control thread has ended; stopping");
             self.is_heard = false;
         }
     }
@@ -325,17 +325,17 @@ fn log(path: &Path, news: &StoreNews) {
             tracing::info!(%path, %uuid, incarnation = facts.incarnation.0, clean = facts.clean,
                 slices = facts.slices.len(), replayed = facts.replayed, "store open");
             if facts.set_back && facts.slices.is_empty() {
-                tracing::warn!(%path, "an empty store has the place of one that served before; it is filled from the others");
+                tracing::warn!(%path, "an empty store replaces one that was in service; it will be resilvered from the other replicas");
             } else if facts.set_back {
-                tracing::error!(%path, "the store was set back to an older state; what others have is to be brought up to date");
+                tracing::error!(%path, "the store was reverted to an older state; slices that have other replicas will be resilvered");
             }
             if facts.clean && facts.superblocks_whole < 2 {
-                tracing::warn!(%path, "the medium has damaged one copy of the superblock; it was written anew");
+                tracing::warn!(%path, "one copy of the superblock was corrupt and has been rewritten");
             }
         }
-        StoreNews::Poisoned(why) => tracing::error!(%path, why, "store out of service"),
+        StoreNews::Poisoned(why) => tracing::error!(%path, why = why, "store out of service"),
         StoreNews::Silent(true) => {
-            tracing::error!(%path, "the device does not answer; the store takes nothing until it does");
+            tracing::error!(%path, "the device does not answer; the store accepts no requests until it does");
         }
         StoreNews::Silent(false) => tracing::info!(%path, "the device answers again"),
         StoreNews::Stopped(_) => tracing::info!(%path, "store closed, clean"),
@@ -372,7 +372,7 @@ impl App for Storaged {
                     self.on_order(io, order);
                 }
             }
-            room => unreachable!("no room {room} in storaged"),
+            room => unreachable!("no completion owner {room} in storaged"),
         }
         self.settle(io);
     }

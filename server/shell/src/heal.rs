@@ -127,10 +127,10 @@ impl Healer {
                 Finder::Read => "a read",
             };
             tracing::error!(volume = %rot.volume, lba = rot.lba.0, generation = rot.generation.0,
-                nsid = %rot.nsid, who, "a block on the disk is not what was written there; to be healed");
+                nsid = %rot.nsid, who = who, "found a corrupt block; it will be healed");
         } else if before == 0 && self.machine.counters().not_remembered > 0 {
-            tracing::error!(nsid = %rot.nsid, "so many blocks are spoiled that not all are remembered; \
-                replace the disk, or let more passes of the scrub heal them");
+            tracing::error!(nsid = %rot.nsid, "there are too many corrupt blocks to track them all; \
+                replace the disk, or wait for further scrub passes to find them again");
         }
     }
 
@@ -139,13 +139,13 @@ impl Healer {
             let (lba, generation, nsid) = (place.lba.0, place.generation.0, place.nsid);
             match end {
                 End::Healed => tracing::warn!(%volume, lba, generation, %nsid,
-                    "healed a block with what another replica has"),
+                    "healed a block from another replica"),
                 End::Sound => tracing::info!(%volume, lba, generation, %nsid,
-                    "a block that was spoiled has been written again by others"),
+                    "a corrupt block has been overwritten and needs no repair"),
                 End::Gone => tracing::info!(%volume, lba, generation, %nsid,
-                    "a block that was spoiled is not in use any more"),
-                End::Stays(why) => tracing::error!(%volume, lba, generation, %nsid, why,
-                    "a spoiled block stays as it is for now"),
+                    "a corrupt block is no longer in use and needs no repair"),
+                End::Stays(why) => tracing::error!(%volume, lba, generation, %nsid, why = why,
+                    "a corrupt block cannot be healed yet; the repair will be retried"),
             }
         }
     }
@@ -199,7 +199,7 @@ impl Healer {
         let read = Command::<(), ()>::ReadReplica(place.lba, place.generation);
         let request = Request::Vendor {
             nsid: replica.nsid.0,
-            frame: read.frame().expect("it travels"),
+            frame: read.frame().expect("the command has a wire format"),
         };
         let taken = self.initiator.submit(io, link.id, 0, request);
         if taken.is_err() {

@@ -1,4 +1,4 @@
-//! The messages between the control thread and a reactor thread: an `Order` goes to the reactor, and `News` comes back.
+//! The messages between the control thread and a reactor thread: requests go to the reactor, and events come back.
 
 use crate::command_trace::Performed;
 use crate::namespaces::Slices;

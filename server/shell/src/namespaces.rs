@@ -73,7 +73,7 @@ pub struct Slices {
     tidy: Tidy,
     /// Whether stores on files punch holes where space is freed.
     pub(crate) trim_files: bool,
-    /// The number of `tidy` requests in flight.
+    /// The number of garbage collection requests in flight.
     tidying: usize,
     /// Clients and slices for which the client has seen data that no replica has any more, after a store was reverted.
     estranged: BTreeSet<(AssociationId, u32)>,
@@ -175,7 +175,8 @@ impl Slices {
         &mut self,
         io: &mut dyn Driver,
         index: usize,
-        (id, slice): (u64, Nsid),
+        id: u64,
+        slice: Nsid,
         op: StoreOp,
     ) {
         let association = 0;
@@ -188,8 +189,15 @@ impl Slices {
         self.submit(io, index, request);
     }
 
-    fn submit_local(&mut self, io: &mut dyn Driver, index: usize, of: (u64, Nsid), op: LocalOp) {
-        self.submit_control(io, index, of, StoreOp::Local(op));
+    fn submit_local(
+        &mut self,
+        io: &mut dyn Driver,
+        index: usize,
+        id: u64,
+        slice: Nsid,
+        op: LocalOp,
+    ) {
+        self.submit_control(io, index, id, slice, StoreOp::Local(op));
     }
 
     /// Takes the replies for the target.

@@ -220,12 +220,12 @@ impl Hosting {
             self.on_event(io, event);
         }
         self.roller.go_on(io, &mut self.volumes);
-        for told in self.roller.take_told() {
-            self.on_rolled(io, told);
+        for (volume, told) in self.roller.take_told() {
+            self.on_rolled(io, volume, told);
         }
     }
 
-    fn on_rolled(&mut self, io: &mut dyn Driver, (volume, told): (VolumeId, Told)) {
+    fn on_rolled(&mut self, io: &mut dyn Driver, volume: VolumeId, told: Told) {
         match told {
             Told::Progress(percent) => {
                 let news = MaintenanceNews::Rolling { volume, percent };
@@ -257,7 +257,9 @@ impl Hosting {
             return;
         };
         match event {
-            VolumeEvent::HostDone { .. } => unreachable!("only the roller asks for anything here"),
+            VolumeEvent::HostDone { .. } => {
+                unreachable!("only a rollback submits requests to these volumes")
+            }
             VolumeEvent::Remember { .. } => {} // there is no device to take over
             VolumeEvent::Attached { volume } => {
                 self.news

@@ -142,7 +142,7 @@ impl Roller {
                 result,
                 buffer,
             } => {
-                self.on_done(io, volumes, (volume, id), result, buffer);
+                self.on_done(io, volumes, volume, id, result, buffer);
                 None
             }
             VolumeEvent::Attached { volume } if self.views.contains(&volume) => {
@@ -261,7 +261,8 @@ impl Roller {
         &mut self,
         io: &mut dyn Driver,
         volumes: &mut Volumes,
-        (of, id): (VolumeId, u64),
+        of: VolumeId,
+        id: u64,
         result: Result<(), HostFault>,
         buffer: HostBuffer,
     ) {

@@ -73,7 +73,7 @@ impl Voice {
     fn say(&self, news: News) -> bool {
         if let News::Maintenance(one) = news {
             if let Err(error) = self.maintenance.try_send(one) {
-                tracing::debug!(%error, "news of a volume lost on the way to control");
+                tracing::debug!(%error, "dropped an offline resilver event for the control thread");
             }
             return !self.maintenance.is_closed();
         }

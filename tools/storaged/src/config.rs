@@ -135,7 +135,7 @@ impl StoragedConfig {
             return Err(Senseless::new(
                 "store",
                 self.stores.len(),
-                "one storaged serves at most 100 stores; let a second one, with a name, data_dir and port of its own, serve the rest",
+                "one storaged serves at most 100 stores; run a second one for the rest, with its own name, data_dir and port",
             ));
         }
         for (i, store) in self.stores.iter().enumerate() {
@@ -185,7 +185,7 @@ impl StoragedConfig {
         let refused = |remedy: &str| Err(Senseless::new("reactors", self.reactors, remedy));
         if !(1..=most).contains(&self.reactors) {
             return refused(&format!(
-                "use 1 to {most}; each has stores of its own, and there are {}",
+                "use 1 to {most}; each reactor needs at least one store, and there are {}",
                 self.stores.len()
             ));
         }
@@ -193,7 +193,7 @@ impl StoragedConfig {
         let ports = first.into_iter().flatten().map(|a| usize::from(a.port()));
         if ports.max().unwrap_or(0) + self.reactors - 1 > usize::from(u16::MAX) {
             return refused(
-                "each needs a port, after those of `listen` and `advertise`; lower these",
+                "each reactor needs a port, counting up from `listen` and `advertise`; use lower ports",
             );
         }
         let meets = |metrics: SocketAddr, listen: SocketAddr| {
@@ -205,7 +205,7 @@ impl StoragedConfig {
             && further.any(|listen| meets(metrics, listen))
         {
             return refused(
-                "they listen at `listen` and the ports after it, and one is `metrics_listen`",
+                "reactors use consecutive ports from `listen`, and one of them is the port of `metrics_listen`",
             );
         }
         Ok(())
@@ -239,7 +239,7 @@ impl Config for StoragedConfig {
             return Err(Senseless::new(
                 "advertise",
                 advertised,
-                "clients cannot connect to an unspecified address; set advertise to this host's",
+                "clients cannot connect to an unspecified address; set advertise to this host's address",
             ));
         }
         // metad suspects a daemon that is silent for 12 s.

@@ -48,9 +48,12 @@ struct Control {
 /// Runs until the reactor threads have exited. It must be called on a `LocalSet`. It fails only if retrying cannot
 /// help, for example if metad refuses this server or the data directory is unreadable.
 pub(crate) async fn run(
-    (config, mut identity, buckets): (StoragedConfig, Identity, PathBuf),
+    config: StoragedConfig,
+    mut identity: Identity,
+    buckets: PathBuf,
     reactors: Reactors,
-    (news, maintenance): (NewsReceiver, MaintenanceReceiver),
+    news: NewsReceiver,
+    maintenance: MaintenanceReceiver,
     fills: Arc<[Fill]>,
 ) -> Result<()> {
     let members = config.metad.iter().map(ToString::to_string).collect();
@@ -109,7 +112,7 @@ async fn learn_cluster(
     if let Some(cluster) = identity.cluster {
         return Ok(cluster);
     }
-    service::notify_status("waiting for metad to say which cluster this is");
+    service::notify_status("waiting for the cluster's UUID from metad");
     loop {
         match client.cluster().await {
             Ok(view) => {
@@ -118,7 +121,7 @@ async fn learn_cluster(
                 identity.save(data_dir)?;
                 return Ok(view.uuid);
             }
-            Err(error) => tracing::warn!(%error, "cannot learn the cluster yet"),
+            Err(error) => tracing::warn!(%error, "cannot get the cluster's UUID from metad yet"),
         }
     }
 }
@@ -224,10 +227,10 @@ impl Control {
                 Effect::KeepLives(lives) => saved_state::keep_lives(data_dir, &lives),
                 Effect::KeepHosts(nqns) => saved_state::keep_hosts(data_dir, &nqns),
                 Effect::NotOpened(why) => {
-                    tracing::error!(why, "store not opened; it will be tried again");
+                    tracing::error!(why = why, "store not opened; it will be tried again");
                 }
                 Effect::SliceRefused(nsid, why) => {
-                    tracing::error!(%nsid, why, "the slice could not be made or removed; it will be tried again");
+                    tracing::error!(%nsid, why = why, "the slice could not be created or removed; it will be tried again");
                 }
                 Effect::Bring(bringing) => self.instant_restores.start(bringing)?,
                 Effect::End(why) => bail!(why),
@@ -259,7 +262,8 @@ impl Control {
             server,
             self.config.resilver_bytes_per_s_max,
             client.clone(),
-            (self.reactors.clone(), maintenance),
+            self.reactors.clone(),
+            maintenance,
         );
         let saved = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
         let saved = SavedListIndex(saved);
@@ -316,7 +320,7 @@ impl Control {
         let subject = Subject::Volume(volume);
         tokio::task::spawn_local(async move {
             if let Err(error) = client.command(Command::Note { subject, text }).await {
-                tracing::debug!(%volume, %error, "no event is made of that");
+                tracing::debug!(%volume, %error, "cannot add the message to the event log");
             }
         });
     }
@@ -327,7 +331,7 @@ impl Control {
         tokio::task::spawn_local(async move {
             let found = replicas(&client, volume).await;
             if let Err(error) = &found {
-                tracing::warn!(%volume, %error, "metad does not say who has the volume");
+                tracing::warn!(%volume, %error, "cannot get the volume's replicas from metad");
             }
             let found = found.ok().flatten();
             reactors.order(Order::Replicas(volume, found)).await;

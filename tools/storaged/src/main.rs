@@ -67,7 +67,7 @@ fn main() -> ExitCode {
 fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     // Set this before the first thread starts, so that all threads inherit it.
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
-        tracing::info!(%error, "PR_SET_IO_FLUSHER: memory for this storaged may have to wait for volumes of its own host; give it CAP_SYS_RESOURCE if the host uses volumes");
+        tracing::info!(%error, "PR_SET_IO_FLUSHER: memory allocations of storaged may wait for IO on volumes of this host; give it CAP_SYS_RESOURCE if the host uses volumes");
     }
     let _own = OwnDir::take(&config.data_dir)?;
     config.listens().try_for_each(wait_for_port)?;
@@ -80,12 +80,12 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     let (mut mailboxes, mut threads) = (Vec::new(), Vec::new());
     for (reactor, voice) in voices.into_iter().enumerate() {
         let fills = Arc::clone(&fills);
-        let started = start_reactor(&config, (reactor, identity.uuid), fills, voice)?;
+        let started = start_reactor(&config, reactor, identity.uuid, fills, voice)?;
         mailboxes.push(started.mailbox);
         threads.push(started.thread);
     }
     let reactors = Reactors::new(mailboxes);
-    let control = run_control((config, identity, buckets), reactors, ears, fills);
+    let control = run_control(config, identity, buckets, reactors, ears, fills);
     let ended = LocalSet::new().block_on(&runtime, control);
     // However the control loop ended, the reactors were asked to stop and are closing their stores.
     for thread in threads {
@@ -98,7 +98,8 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
 /// Starts a reactor, with a target for the stores that are assigned to it.
 fn start_reactor(
     config: &StoragedConfig,
-    (reactor, server): (usize, Uuid),
+    reactor: usize,
+    server: Uuid,
     fills: Arc<[Fill]>,
     voice: Voice,
 ) -> Result<ReactorThread<Order>> {
@@ -171,13 +172,15 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
 
 /// Runs the control loop, the metrics server and the signal handler. Asks the reactors to stop when any of them ends.
 async fn run_control(
-    us: (StoragedConfig, Identity, PathBuf),
+    config: StoragedConfig,
+    identity: Identity,
+    buckets: PathBuf,
     reactors: Reactors,
     ears: Ears,
     fills: Arc<[Fill]>,
 ) -> Result<()> {
-    let metrics_listen = us.0.metrics_listen;
-    let paths = us.0.stores.iter().map(|s| s.path.display().to_string());
+    let metrics_listen = config.metrics_listen;
+    let paths = config.stores.iter().map(|s| s.path.display().to_string());
     let names: Arc<[String]> = paths.collect();
     let scraped = async {
         match metrics_listen {
@@ -192,7 +195,15 @@ async fn run_control(
         maintenance,
         mut gone,
     } = ears;
-    let run = control::run(us, reactors.clone(), (news, maintenance), fills);
+    let run = control::run(
+        config,
+        identity,
+        buckets,
+        reactors.clone(),
+        news,
+        maintenance,
+        fills,
+    );
     tokio::pin!(run);
     let ended = tokio::select! {
         ended = &mut run => Some(ended),

@@ -14,7 +14,7 @@ pub(crate) async fn ask(client: &MetadClient, question: &Question) -> Answer {
     loop {
         match ask_once(client, question).await {
             Err(error @ MetadError::Unreachable { .. }) => {
-                tracing::warn!(%error, "metad does not answer; serving goes on");
+                tracing::warn!(%error, "metad does not answer; the stores stay in service");
             }
             Err(error) => {
                 log_refusal(question, &error);
@@ -65,7 +65,7 @@ async fn ask_once(client: &MetadClient, question: &Question) -> Result<Answer, M
 
 fn refuse_reactors(new: &NewStore, level: Level) -> Answer {
     let why = Refusal::finish_upgrade(level).to_string();
-    tracing::error!(store = %new.uuid, why, "a store that is not on the first reactor cannot be used yet; \
+    tracing::error!(store = %new.uuid, why = why, "a store that is not on the first reactor cannot be used yet; \
         until then set reactors = 1 in storaged.toml");
     Answer::Refused(why)
 }
@@ -74,17 +74,17 @@ fn refuse_reactors(new: &NewStore, level: Level) -> Answer {
 fn log_refusal(question: &Question, error: &MetadError) {
     match question {
         Question::Find(store) => {
-            tracing::warn!(%store, %error, "metad does not say which store this is");
+            tracing::warn!(%store, %error, "cannot look up the store in metad");
         }
         Question::Command(Command::RegisterStore(new)) => {
             tracing::error!(store = %new.uuid, %error, "metad refused the store; it is not used");
         }
         Question::Command(Command::WitnessStore { store, .. }) => {
-            tracing::info!(%store, %error, "metad does not remember this life of the store");
+            tracing::info!(%store, %error, "metad did not record the store's open ID");
         }
         Question::Command(Command::RegisterServer(_) | Command::ReportSetBack { .. }) => {}
         Question::Command(command) => {
-            tracing::warn!(?command, %error, "metad did not take the confirmation");
+            tracing::warn!(?command, %error, "metad refused the confirmation");
         }
     }
 }

@@ -173,56 +173,60 @@ impl Scrape {
             ("version", env!("CARGO_PKG_VERSION")),
             ("program", "storaged"),
         ];
-        registry.register("build", "What runs here", Info::new(labels));
+        registry.register("build", "The program and its version", Info::new(labels));
         registry.register(
             "store_bytes",
             "Space of a store, in bytes",
             self.store_bytes,
         );
-        registry.register("store_events", "What a store did", self.store_events);
+        registry.register(
+            "store_events",
+            "Operations and events of a store",
+            self.store_events,
+        );
         registry.register(
             "store_scrub_passes",
-            "Times that all data of a store was scrubbed",
+            "Completed scrub passes of a store",
             self.scrub_passes,
         );
         registry.register(
             "store_scrub_blocks",
-            "Blocks that the scrub of a store read, and of those: without a known checksum, unreadable, not what was written",
+            "Blocks that the scrub of a store read, and those of them that had no known checksum, were unreadable or were corrupt",
             self.scrub_blocks,
         );
         registry.register(
             "store_spoiled_blocks",
-            "Blocks of a store that are known not to be what was written, and are not healed yet",
+            "Corrupt blocks of a store that are not healed yet",
             self.spoiled_blocks,
         );
         registry.register(
             "healing_events",
-            "What became of blocks that were found not to be what was written",
+            "Corrupt blocks that were found, and the outcomes of their repairs",
             self.healing_events,
         );
         registry.register(
             "target_events",
-            "What the NVMe/TCP target saw",
+            "Events of the NVMe/TCP target",
             self.target_events,
         );
         registry.register(
             "generation_events",
-            "What came of generations whose snapshot was deleted",
+            "Generations of deleted snapshots that stores dropped or refused to drop",
             self.generation_events,
         );
         registry.register(
             "maintenance_volumes",
-            "Volumes at work: brought up to date here, without a host",
+            "Volumes that this server has attached for an offline resilver, a snapshot or a rollback",
             self.maintenance_volumes,
         );
         registry.register(
             "maintenance_dirty_blocks",
-            "Blocks that replicas of a volume at work are known to miss",
+            "Blocks that are known to be missing on the replicas of a volume in an offline resilver",
             self.maintenance_dirty_blocks,
         );
         registry.register(
             "maintenance_events",
-            "What came of volumes that were brought up to date here",
+            "Offline resilvers and rollbacks on this server, and their outcomes",
             self.maintenance_events,
         );
         daemon::metrics::register_reactor(&mut registry, self.reactor);

@@ -53,7 +53,8 @@ impl Upkeep {
         server: ServerId,
         bytes_per_s_max: u64,
         client: MetadClient,
-        (reactors, news): (Reactors, MaintenanceReceiver),
+        reactors: Reactors,
+        news: MaintenanceReceiver,
     ) -> Self {
         let (outcomes, outcomes_in) = mpsc::channel(OUTCOMES_MAX);
         Self {
@@ -106,7 +107,7 @@ impl Upkeep {
             }
             Some(Outcome::Granted(volume, Err(error))) => {
                 let why = error.to_string();
-                tracing::debug!(%volume, why, "not resilvered now");
+                tracing::debug!(%volume, why = why, "not resilvered now");
                 self.machine.on_refused(now, volume, &why)
             }
             Some(Outcome::Status(volume, status)) => {
@@ -134,7 +135,7 @@ impl Upkeep {
     async fn on_news(&mut self, news: MaintenanceNews) {
         match news {
             MaintenanceNews::Changed { volume, what } => {
-                tracing::trace!(%volume, ?what, "a volume that nobody uses");
+                tracing::trace!(%volume, ?what, "a detached volume has changed");
                 if let Some(TraceEvent::DropRs { .. } | TraceEvent::DropCatchUp { .. }) = what {
                     self.resilvers.give_up(volume, unix_ms());
                 }
@@ -169,9 +170,11 @@ impl Upkeep {
             MaintenanceNews::Ended { volume, how } => {
                 self.resilvers.give_up(volume, unix_ms());
                 match &how {
-                    Ending::LetGo | Ending::Fenced => tracing::info!(%volume, ?how, "let go"),
+                    Ending::LetGo | Ending::Fenced => {
+                        tracing::info!(%volume, ?how, "released the volume")
+                    }
                     Ending::Failed(why) => {
-                        tracing::warn!(%volume, why, "not resilvered; trying again");
+                        tracing::warn!(%volume, why = why, "not resilvered; trying again");
                     }
                 }
                 let steps = self.machine.on_ended(self.now(), volume, &how);
@@ -197,7 +200,7 @@ impl Upkeep {
         let grant = self.grant.take().expect("it was just granted");
         let rollback = grant.rollback;
         let name = self.machine.name(volume).unwrap_or_default();
-        tracing::info!(%volume, name, epoch = grant.epoch.0, ?rollback, "resilvering a volume that nobody uses");
+        tracing::info!(%volume, name, epoch = grant.epoch.0, ?rollback, "resilvering a detached volume");
         let options = offline_resilver::options(self.bytes_per_s_max, &grant);
         let grant = volume::AttachGrant::new(*grant, options);
         self.reactors
@@ -246,7 +249,7 @@ impl Upkeep {
         tokio::task::spawn_local(async move {
             // One attempt is enough: metad can give the volume to another server or a host without this call.
             if let Err(error) = client.detach(volume, epoch).await {
-                tracing::warn!(%volume, %error, "metad was not told that the volume is free");
+                tracing::warn!(%volume, %error, "cannot tell metad that the volume is detached");
             }
             drop(outcomes.send(Outcome::Told(volume)).await);
         });
@@ -259,10 +262,10 @@ impl Upkeep {
             loop {
                 match client.complete_rollback(volume, epoch, rollback).await {
                     Err(error @ MetadError::Unreachable { .. }) => {
-                        tracing::warn!(%volume, %error, "cannot tell metad that a volume is rolled back yet");
+                        tracing::warn!(%volume, %error, "cannot report the finished rollback to metad yet");
                     }
                     Err(error) => {
-                        return tracing::warn!(%volume, %error, "a rollback is not recorded");
+                        return tracing::warn!(%volume, %error, "metad did not record the rollback");
                     }
                     Ok(ours) => return tracing::info!(%volume, ours, "rolled back"),
                 }

@@ -39,7 +39,7 @@ pub(crate) fn look(
     };
     let name = format!("probe-{store_index}");
     let thread = thread::Builder::new().name(name).spawn(look);
-    thread.context("cannot look for a store")?;
+    thread.context("cannot start the thread that probes a store")?;
     Ok(())
 }
 
@@ -54,7 +54,7 @@ fn wait_for_predecessor(config: &StoreConfig) {
     while since.elapsed() < PREDECESSOR_WAIT && in_use() {
         if !told {
             let path = config.path.display();
-            tracing::info!(%path, "store in use by somebody else; waiting");
+            tracing::info!(%path, "store in use by another process; waiting");
             told = true;
         }
         thread::sleep(PREDECESSOR_STEP);

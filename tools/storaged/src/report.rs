@@ -94,7 +94,7 @@ impl Reports {
             let (used_bytes, size_bytes) = fill.read();
             let spoiled = match fill.spoiled_blocks() {
                 0 => String::new(),
-                n => format!("blocks not as they were written, and not healed yet: {n}"),
+                n => format!("corrupt blocks that are not healed yet: {n}"),
             };
             let refused = server.refusal_on(store).filter(|_| spoiled.is_empty());
             let doubt = server.doubt_about(index);

@@ -80,7 +80,7 @@ fn write(data_dir: &Path, file: &str, text: &str) {
     let (path, draft) = (data_dir.join(file), data_dir.join(format!("{file}.new")));
     let written = std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, &path));
     if let Err(error) = written {
-        tracing::warn!(path = %path.display(), %error, "not kept for the next start");
+        tracing::warn!(path = %path.display(), %error, "cannot save state for the next start");
     }
 }
 

@@ -86,14 +86,17 @@ fn every_replica_of_the_shard_is_tried_and_no_other_slice() {
     let step = it.on_offered(ms(4), Some(Healed::Other));
     assert_eq!(step, Some(Step::Fetch(place(5), replica(2))));
     assert_eq!(it.on_fetched(ms(5), Fetched::Refused), None);
-    let why = "no other replica has what was written there";
+    let why = "no other replica has data with the expected checksum";
     let ends = it.take_ends();
     assert_eq!(ends, [(place(5), rot(5).volume, End::Stays(why))]);
     let c = it.counters();
     assert_eq!((c.other_content, c.unread, c.failed), (1, 1, 1));
     // The finding stays and is retried with backoff. The reason is logged only once.
     assert_eq!(it.findings_of(0), 1);
-    assert!(!it.on_found(ms(6), 0, &rot(5), Finder::Scrub), "no news");
+    assert!(
+        !it.on_found(ms(6), 0, &rot(5), Finder::Scrub),
+        "nothing has changed"
+    );
     let mut at = 5;
     for pause in [5_000, 10_000, 20_000, 40_000] {
         at += pause;

@@ -120,10 +120,7 @@ fn a_volume_without_progress_is_released_and_retried_after_a_delay() {
     let notes: Vec<_> = it.notes().collect();
     assert_eq!(
         notes,
-        [
-            (id(1), "some store is not there"),
-            (id(2), "no store reports")
-        ]
+        [(id(1), "a store is offline"), (id(2), "no store reports")]
     );
 }
 
@@ -167,7 +164,11 @@ fn the_backoff_doubles_and_a_change_resets_it() {
         assert_eq!(it.on_time(ms(now)), [Step::Ask(id(1))]);
     }
     it.on_refused(ms(now), id(1), "no");
-    assert_eq!(it.on_desire(ms(now), desired(&[(1, 7)])), [], "no news");
+    assert_eq!(
+        it.on_desire(ms(now), desired(&[(1, 7)])),
+        [],
+        "nothing has changed"
+    );
     let step = it.on_desire(ms(now), desired(&[(1, 8)]));
     assert_eq!(step, [Step::Ask(id(1))]);
 }
@@ -346,8 +347,12 @@ fn a_volume_whose_detach_hangs_is_abandoned() {
     let leaving = |it: &mut Maintenance, now| it.on_status(ms(now), id(1), Some(&whole));
     assert_eq!(leaving(&mut it, 19 + STILL_MS), []);
     assert_eq!(leaving(&mut it, 20 + STILL_MS), [Step::Abandon(id(1))]);
-    assert_eq!(leaving(&mut it, 21 + STILL_MS), [], "once in a while");
-    let ended = Ending::Failed("it could not be detached in order".into());
+    assert_eq!(
+        leaving(&mut it, 21 + STILL_MS),
+        [],
+        "not again before the next timeout"
+    );
+    let ended = Ending::Failed("it could not be detached cleanly".into());
     let step = it.on_ended(ms(22 + STILL_MS), id(1), &ended);
     assert_eq!(step, [Step::TellGone(id(1), Epoch(5))]);
 }
@@ -377,7 +382,7 @@ fn a_snapshot_does_not_wait_for_copies_of_another_volume() {
     wanted.extend((3..=12).map(|n| with_snapshot((n, 8), SnapshotState::Pending)));
     let asked = it.on_desire(ms(1), wanted);
     let first: Vec<_> = (3..=10).map(|n| Step::Ask(id(n))).collect();
-    assert_eq!(asked, first, "as many as there is room for");
+    assert_eq!(asked, first, "as many as there are slots");
     let refused = it.on_refused(ms(2), id(3), "no");
     assert_eq!(refused, [Step::Ask(id(11))]);
     assert_eq!(it.next_deadline(), Some(ms(LOOK_MS)), "none waits for time");
@@ -395,7 +400,7 @@ fn a_volume_is_released_once_its_part_of_a_group_snapshot_is_recorded() {
     let whole = status(StoreState::InSync, 0);
     assert_eq!(it.on_status(ms(1), id(1), Some(&whole)), []);
     let recorded = it.on_recorded(id(1), Generation(1));
-    assert_eq!(recorded, [], "nobody waits for its place");
+    assert_eq!(recorded, [], "no other volume waits for its slot");
     let step = it.on_status(ms(2), id(1), Some(&whole));
     assert_eq!(step, [Step::LetGo(id(1))]);
     it.on_ended(ms(3), id(1), &Ending::LetGo);
@@ -440,7 +445,7 @@ fn a_volume_whose_store_refuses_data_yields_its_slot() {
     let mut other = status(StoreState::Resilvering, 3);
     other.vain_attempts = VAIN_ATTEMPTS;
     let steps = it.on_status(ms(2), id(1), Some(&other));
-    assert_eq!(steps, [], "another store is being given what it lacks");
+    assert_eq!(steps, [], "another store is being resilvered");
     let steps = it.on_status(ms(3), id(1), Some(&refused));
     assert_eq!(steps, [Step::Ask(id(2))]);
     assert_eq!(it.notes().next(), Some((id(1), IN_VAIN)));
@@ -448,7 +453,11 @@ fn a_volume_whose_store_refuses_data_yields_its_slot() {
     assert_eq!(it.on_status(ms(4), id(1), Some(&refused)), []);
     let mut pending = desired(&[(2, 7)]);
     pending.push(with_snapshot((1, 8), SnapshotState::Pending));
-    assert_eq!(it.on_desire(ms(5), pending), [], "it is made here");
+    assert_eq!(
+        it.on_desire(ms(5), pending),
+        [],
+        "this attachment completes the snapshot"
+    );
     let steps = it.on_desire(ms(6), desired(&[(1, 8), (2, 7)]));
     assert_eq!(steps, [Step::LetGo(id(1))]);
 }

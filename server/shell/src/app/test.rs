@@ -153,7 +153,9 @@ fn a_failed_store_does_not_affect_others_and_reopens_as_a_new_incarnation() {
         unreachable!("as asked")
     };
     rig.request(Request::Listen);
-    rig.until("hosts may come", |n| matches!(n, News::Listening { .. }));
+    rig.until("the target listens", |n| {
+        matches!(n, News::Listening { .. })
+    });
     rig.make(0, 1);
     assert_eq!(rig.until_made(1), WHOLE);
 
@@ -175,7 +177,7 @@ fn a_failed_store_does_not_affect_others_and_reopens_as_a_new_incarnation() {
     rig.make(1, 3);
     assert_eq!(rig.until_made(3), WHOLE, "the other one serves");
     let released = |n: &News| matches!(n, News::Store(0, StoreNews::Released));
-    rig.until("its device is given back", released);
+    rig.until("its device is released", released);
     rig.make(0, 2);
     assert!(matches!(rig.until_made(2), SliceEnd::Refused(_)));
 

@@ -14,8 +14,10 @@ impl Slices {
     pub(super) fn begin_growth(
         &mut self,
         io: &mut dyn Driver,
-        (id, association): (CommandId, AssociationId),
-        (cdws, reply_bytes_max): ([u32; 6], u32),
+        id: CommandId,
+        association: AssociationId,
+        cdws: [u32; 6],
+        reply_bytes_max: u32,
     ) -> Result<(), Status> {
         let uuid = slice::growth::asked(cdws).map_err(status_of_malformed)?;
         if !self.is_of(association, READER_HOST_NQN_PREFIX) {

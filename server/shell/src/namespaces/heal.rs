@@ -68,7 +68,7 @@ impl Slices {
     /// Logs the corrupt blocks that were found. Used when healing is disabled.
     pub(crate) fn log_found(&mut self) {
         for Found { rot, .. } in self.found.drain(..) {
-            tracing::error!(%rot, "a block on the disk is not what was written there");
+            tracing::error!(%rot, "found a corrupt block");
         }
     }
 
@@ -80,7 +80,7 @@ impl Slices {
     pub(crate) fn look(&mut self, io: &mut dyn Driver, place: Place) {
         let op = StoreOp::ReadReplica(place.lba, place.generation);
         let id = HEAL_BIT;
-        self.submit_control(io, place.store_index, (id, place.nsid), op);
+        self.submit_control(io, place.store_index, id, place.nsid, op);
     }
 
     /// Passes another replica's copy of a block to the local store. The answer is a [`HealAnswer::Offered`].
@@ -91,16 +91,16 @@ impl Slices {
             data,
         };
         let id = HEAL_BIT | 1;
-        self.submit_local(io, place.store_index, (id, place.nsid), heal);
+        self.submit_local(io, place.store_index, id, place.nsid, heal);
     }
 
     pub(super) fn on_heal_answer(&mut self, offered: bool, result: Result<StoreReply, StoreFault>) {
         let answer = if offered {
             HealAnswer::Offered(match result {
                 Ok(StoreReply::Said(Answer::Local(LocalAnswer::Healed(healed)))) => Some(healed),
-                Ok(_) => unreachable!("an offer is answered by what became of it"),
+                Ok(_) => unreachable!("a heal request is answered with its outcome"),
                 Err(fault) => {
-                    tracing::warn!(%fault, "a spoiled block was not written again");
+                    tracing::warn!(%fault, "cannot rewrite a corrupt block");
                     None
                 }
             })

@@ -189,7 +189,7 @@ impl Slices {
             told,
         };
         self.arriving.given.insert(id, given);
-        self.submit_local(io, store_index, (id, nsid), op);
+        self.submit_local(io, store_index, id, nsid, op);
     }
 
     pub(super) fn on_brought(

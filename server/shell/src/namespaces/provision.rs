@@ -19,7 +19,7 @@ impl Slices {
         let id = CONTROL_BIT | u64::from(spec.nsid.0) << 1;
         if confirmed && !self.homes.contains_key(&spec.nsid.0) {
             // This is not a warning: moves cause it as often as lost disks do, and metad reports lost disks.
-            tracing::info!(nsid = %spec.nsid, volume = %spec.volume, "the slice is not here yet, or not any more: made, to be resilvered");
+            tracing::info!(nsid = %spec.nsid, volume = %spec.volume, "the slice is missing on this store; creating it for a resilver");
         }
         let store = self.stores[index].as_ref();
         let existing = store.and_then(|store| store.slice(spec.nsid));
@@ -32,12 +32,12 @@ impl Slices {
             },
             incomplete: confirmed,
         };
-        self.submit_local(io, index, (id, spec.nsid), create);
+        self.submit_local(io, index, id, spec.nsid, create);
     }
 
     pub(crate) fn remove(&mut self, io: &mut dyn Driver, index: usize, nsid: Nsid) {
         let id = CONTROL_BIT | u64::from(nsid.0) << 1 | 1;
-        self.submit_local(io, index, (id, nsid), LocalOp::Remove);
+        self.submit_local(io, index, id, nsid, LocalOp::Remove);
     }
 
     pub(super) fn on_slice_done(
@@ -47,7 +47,7 @@ impl Slices {
         refused: Option<String>,
     ) -> Notable {
         let number = (id & !CONTROL_BIT) >> 1;
-        let nsid = u32::try_from(number).expect("ids of control hold an NSID");
+        let nsid = u32::try_from(number).expect("the ID of a control request holds an NSID");
         let removal = id & 1 == 1;
         let end = if let Some(why) = refused {
             SliceEnd::Refused(why)

@@ -37,7 +37,7 @@ impl Slices {
             };
             let id = TIDY_BIT | u64::from(nsid.0) << 1 | bit;
             self.tidying += 1;
-            self.submit_control(io, index, (id, nsid), op);
+            self.submit_control(io, index, id, nsid, op);
             any = true;
         }
         any
@@ -49,7 +49,8 @@ impl Slices {
     }
 
     pub(super) fn on_tidied(&mut self, id: u64, result: Result<StoreReply, StoreFault>) {
-        let nsid = u32::try_from((id & !TIDY_BIT) >> 1).expect("ids of tidying hold an NSID");
+        let nsid = u32::try_from((id & !TIDY_BIT) >> 1)
+            .expect("the ID of a garbage collection request holds an NSID");
         let drop = id & 1 == 1;
         self.tidying -= 1;
         match result {
@@ -58,9 +59,9 @@ impl Slices {
             Err(fault) if drop => {
                 self.tidy.refused();
                 let (nsid, why) = (Nsid(nsid), fault.to_string());
-                tracing::warn!(%nsid, why, "a deleted generation stays for now");
+                tracing::warn!(%nsid, why = why, "cannot drop a deleted generation yet");
             }
-            Err(fault) => tracing::warn!(nsid, %fault, "cannot look for deleted generations"),
+            Err(fault) => tracing::warn!(nsid, %fault, "cannot list the generations of a slice"),
         }
     }
 }

@@ -18,7 +18,8 @@ impl Slices {
     pub(crate) fn open(
         &mut self,
         io: &mut dyn Driver,
-        (room, index): (u8, usize),
+        room: u8,
+        index: usize,
         path: &Path,
         whose: (Uuid, Witness),
     ) {

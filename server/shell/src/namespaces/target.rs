@@ -38,7 +38,7 @@ impl Slices {
             ..
         } = kind
         {
-            return self.begin_growth(io, (id, association), (cdw10_15, reply_len_bytes));
+            return self.begin_growth(io, id, association, cdw10_15, reply_len_bytes);
         }
         let home = self.homes.get(&nsid).copied();
         let home = home.filter(|_| !self.is_closed_to(association, nsid));
@@ -240,7 +240,7 @@ fn operation(kind: CommandKind) -> Result<(StoreOp, Option<u32>), Status> {
             fua,
             generation: Generation(tag),
         },
-        CommandKind::Deallocate { .. } => unreachable!("has an answer of its own"),
+        CommandKind::Deallocate { .. } => unreachable!("a Deallocate is split into parts earlier"),
         CommandKind::Vendor {
             opcode,
             cdw10_15,

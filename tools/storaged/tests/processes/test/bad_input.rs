@@ -50,7 +50,11 @@ fn unusable_stores_are_logged_and_left_untouched_while_the_others_serve() {
                 .any(|s| report(s).is_some_and(|r| r.0 == StoreHealth::Online))
         };
         let stores = metad.stores_until(online).await;
-        assert_eq!(stores.len(), 1, "only what is ours and opens is registered");
+        assert_eq!(
+            stores.len(),
+            1,
+            "only stores of this cluster that open are registered"
+        );
         // storaged first waits, because the holder may be a previous storaged that is about to exit.
         storaged.log_until("another process has it open").await;
         let log = storaged.log();

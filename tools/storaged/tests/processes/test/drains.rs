@@ -41,7 +41,9 @@ async fn lose(it: &mut Cluster) {
     ubsctl(it, &["cluster", "limits", "--replace-after", "2s"], 0).await;
     it.stop_one(2);
     let is_whole = |v: &VolumeView| in_sync(v) == [1, 3, 4] && v.slices.len() == 3;
-    it.metad.volume_until("whole elsewhere", is_whole).await;
+    it.metad
+        .volume_until("fully replicated elsewhere", is_whole)
+        .await;
     ubsctl(it, &["store", "rm", "store-2"], 0).await;
 }
 

@@ -80,7 +80,7 @@ fn what_was_acknowledged_before_something_in_it_began_is_in_it_whichever_volume_
                     let ours = all.iter().filter(|s| s.name == name);
                     let (pending, whole): (Vec<_>, Vec<_>) = ours.partition(|s| s.pending);
                     assert!(pending.is_empty() || whole.is_empty(), "all or none");
-                    assert_eq!(pending.len() + whole.len(), count, "{name} is given up");
+                    assert_eq!(pending.len() + whole.len(), count, "{name} was aborted");
                     pending.is_empty()
                 };
                 snapshots_until(&metad, whole).await;
@@ -140,7 +140,7 @@ fn an_unresponsive_holder_delays_the_others_only_until_the_deadline() {
             {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "it is not given up");
+            assert!(began.elapsed() < PATIENCE, "the snapshot is not aborted");
         }
         println!("the slowest write took {slowest:?}");
         assert!(

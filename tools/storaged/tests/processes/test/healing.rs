@@ -30,8 +30,7 @@ pub(super) fn spoil(dir: &Path, number: usize, (lba, version): (u64, u64), bytes
 
 pub(super) fn healed(it: &Cluster, number: usize) -> usize {
     let log = it.log(number);
-    log.matches("healed a block with what another replica has")
-        .count()
+    log.matches("healed a block from another replica").count()
 }
 
 /// Waits for a condition. The timeout is long because the scrub checks an empty store only once a minute.
@@ -93,7 +92,7 @@ fn corrupt_blocks_of_head_and_snapshots_are_healed_whether_attached_or_not() {
         spoil(dir, 3, (of(7), 1), &flipped(of(8), 1));
         it.start(3);
         until("healed while detached", &it, |it| healed(it, 3) == 3 + 21).await;
-        assert!(!it.log(3).contains("stays as it is"), "{}", it.log(3));
+        assert!(!it.log(3).contains("cannot be healed yet"), "{}", it.log(3));
         assert_eq!(healed(&it, 1), 0);
         let head = it.written.clone();
         it.check_generations(&[(1, snapshot), (0, head)]);

@@ -320,7 +320,7 @@ fn metrics_have_all_names_and_labels() {
         let at_work = |v: &VolumeView| !v.maintained_by.is_empty() && v.report.is_some();
         let view = it
             .metad
-            .one_until("data", "brought up to date", at_work)
+            .one_until("data", "the offline resilver", at_work)
             .await;
         let number = view.maintained_by[1..].parse().unwrap();
         let begun = Instant::now();
@@ -331,7 +331,7 @@ fn metrics_have_all_names_and_labels() {
             }
             assert!(
                 begun.elapsed() < PATIENCE,
-                "server {number} is not at work:\n{text}"
+                "server {number} is not resilvering:\n{text}"
             );
         };
         let mut there = metrics("metad", &it.metrics(0).await);

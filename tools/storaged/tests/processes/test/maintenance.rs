@@ -191,7 +191,10 @@ impl Cluster {
         it.write(&mut client, 0..missed, 2).await;
         client.flush().await;
         client.detach().await;
-        let view = it.metad.volume_until("given to a storaged", is_given).await;
+        let view = it
+            .metad
+            .volume_until("assigned to a storaged", is_given)
+            .await;
         assert_eq!(in_sync(&view), [1, 2]);
         it
     }
@@ -432,7 +435,7 @@ fn a_host_that_attaches_takes_over_and_nothing_is_lost() {
         let mut it = Cluster::behind(dir, slow, CHUNKS / 2).await;
         it.start(3);
         it.resilvering().await;
-        let before = it.metad.volume_until("at work", is_given).await;
+        let before = it.metad.volume_until("resilvering", is_given).await;
         let mut client = Client::attach(&it.metad, VOLUME, "h2").await;
         assert!(client.epoch > before.epoch);
         it.write(&mut client, (0..CHUNKS).step_by(3), 3).await;
@@ -448,7 +451,7 @@ fn a_host_that_attaches_takes_over_and_nothing_is_lost() {
             .any(|k| k.starts_with("Maintenance"));
         assert!(
             !ended,
-            "metad hears nothing of one that was taken over: {events:?}"
+            "a resilver that was taken over reports nothing to metad: {events:?}"
         );
         it.check_replicas();
     });
@@ -463,14 +466,21 @@ fn another_server_takes_over_an_offline_resilver_when_its_server_dies() {
         it.resilvering().await;
         let first = it
             .metad
-            .volume_until("at work", is_given)
+            .volume_until("resilvering", is_given)
             .await
             .maintained_by;
         let number: usize = first[1..].parse().unwrap();
         it.kill(number);
         let other = |v: &VolumeView| is_given(v) && v.maintained_by != first;
-        let view = it.metad.volume_until("given to another one", other).await;
-        assert_eq!(in_sync(&view), [1, 2], "nobody is removed for being away");
+        let view = it
+            .metad
+            .volume_until("assigned to another storaged", other)
+            .await;
+        assert_eq!(
+            in_sync(&view),
+            [1, 2],
+            "no store is removed for being offline"
+        );
         it.start(number);
         it.metad.volume_until("whole", is_whole).await;
         it.check_replicas();

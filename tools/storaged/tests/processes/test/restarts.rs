@@ -34,12 +34,12 @@ fn storaged_waits_for_a_store_that_another_process_holds() {
         std::fs::remove_file(dir.join("s1.log")).unwrap();
         let storaged = Storaged::with_store(dir, &metad, STORE_BYTES);
         storaged
-            .log_until("store in use by somebody else; waiting")
+            .log_until("store in use by another process; waiting")
             .await;
         // Allow several attempts. A storaged that did not wait would have logged a failed open by now.
         tokio::time::sleep(Duration::from_millis(300)).await;
         let log = storaged.log();
-        assert_eq!(log.matches("; waiting").count(), 1, "said once:\n{log}");
+        assert_eq!(log.matches("; waiting").count(), 1, "logged once:\n{log}");
         assert!(log.contains(&path.display().to_string()), "{log}");
         assert!(!log.contains("store not opened"), "{log}");
 

@@ -92,7 +92,9 @@ async fn goes_on(it: &Programs, volume: &Content, mut held: Vec<u8>) {
         // The holder is a host that was killed.
         it.ctl(&format!("volume force-detach {name} --yes")).await;
     }
-    it.metad.one_until(name, "whole and idle", is_idle).await;
+    it.metad
+        .one_until(name, "fully replicated and idle", is_idle)
+        .await;
     let mut host = Client::attach(&it.metad, volume.volume, &format!("for-{name}")).await;
     host.follow_snapshots();
     for lba in [0, 2, 300, 1024] {

@@ -111,7 +111,7 @@ impl Stores {
                 read.unwrap_or_else(|e| panic!("{} at {start}: {e}", of.name));
                 bytes
             });
-            let first = held.next().expect("a shard lies somewhere");
+            let first = held.next().expect("every shard has a store");
             assert!(held.all(|other| other == first), "{} at {start}", of.name);
             all.extend(first);
         }

@@ -31,7 +31,9 @@ async fn volume(it: &Programs, name: &str) -> VolumeId {
 }
 
 pub(super) async fn idle(it: &Programs, name: &str) {
-    it.metad.one_until(name, "whole and idle", is_idle).await;
+    it.metad
+        .one_until(name, "fully replicated and idle", is_idle)
+        .await;
 }
 
 pub(super) async fn attach(it: &Programs, name: &str, host: &str) -> Client {
@@ -134,7 +136,7 @@ async fn go_on_and_stop(it: &mut Programs) -> Vec<Content> {
     {
         let whole = |v: &VolumeView| !v.shows.is_empty() || is_idle(v);
         it.metad
-            .one_until(&volume.name, "whole and idle", whole)
+            .one_until(&volume.name, "fully replicated and idle", whole)
             .await;
     }
     let known = known(it).await;
