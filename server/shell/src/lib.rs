@@ -2,8 +2,8 @@
 //! healing of corrupt blocks and for offline resilvers and rollbacks. [`storaged_core`] makes the decisions.
 //!
 //! The storaged program adds a control thread for metad, metrics and signals, and the simulator adds its own. Both send
-//! a [`Order`] to the reactor and receive a [`News`] from it. Nothing in this library blocks or
-//! depends on an async runtime.
+//! requests ([`Order`]) to the reactor and receive events ([`News`]) from it. Nothing in this library
+//! blocks or depends on an async runtime.
 
 mod app;
 mod command_trace;
