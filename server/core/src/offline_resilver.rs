@@ -250,7 +250,8 @@ const IN_VAIN: &str = "an out-of-sync store does not accept the missing data";
 const MISSED: &str =
     "the source store of a move cannot be removed: too few other replicas are in sync";
 /// `ubsctl` recognises this note by its first word.
-const COMPARING: &str = "comparing replicas first, where writes were in flight when the last client ended";
+const COMPARING: &str =
+    "comparing replicas first, where writes were in flight when the last client ended";
 
 /// Describes the reconciliation that precedes a resilver, for the operator. The text is empty if there is none.
 fn comparing(regions: u64) -> String {

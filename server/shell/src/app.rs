@@ -325,9 +325,11 @@ fn log(path: &Path, news: &StoreNews) {
             tracing::info!(%path, %uuid, incarnation = facts.incarnation.0, clean = facts.clean,
                 slices = facts.slices.len(), replayed = facts.replayed, "store open");
             if facts.set_back && facts.slices.is_empty() {
-                tracing::warn!(%path, "an empty store replaces one that was in service; it will be resilvered from the other replicas");
+                tracing::warn!(%path, "an empty store replaces one that was in service; \
+                    it will be resilvered from the other replicas");
             } else if facts.set_back {
-                tracing::error!(%path, "the store was reverted to an older state; slices that have other replicas will be resilvered");
+                tracing::error!(%path, "the store was reverted to an older state; \
+                    slices that have other replicas will be resilvered");
             }
             if facts.clean && facts.superblocks_whole < 2 {
                 tracing::warn!(%path, "one copy of the superblock was corrupt and has been rewritten");

@@ -22,7 +22,7 @@ pub(crate) const ORDERS_MAX: usize = 1024;
 const MAINTENANCE_NEWS_MAX: usize = 256;
 
 /// Receives events, each with the index of its reactor. The channel needs no limit of its own: it holds one answer for
-/// each slice request that the [`Server`](storaged_core::Server) has in flight, at most one event for each parent of a clone,
+/// each slice request that the server's state machine has in flight, at most one event for each parent of a clone,
 /// and a few for each store.
 pub(crate) type NewsReceiver = mpsc::UnboundedReceiver<(usize, News)>;
 /// Receives the offline resilver events, which may be dropped.

@@ -135,7 +135,8 @@ impl StoragedConfig {
             return Err(Senseless::new(
                 "store",
                 self.stores.len(),
-                "one storaged serves at most 100 stores; run a second one for the rest, with its own name, data_dir and port",
+                "one storaged serves at most 100 stores; run a second one for the rest, \
+                 with its own name, data_dir and port",
             ));
         }
         for (i, store) in self.stores.iter().enumerate() {

@@ -230,7 +230,8 @@ impl Control {
                     tracing::error!(why = why, "store not opened; it will be tried again");
                 }
                 Effect::SliceRefused(nsid, why) => {
-                    tracing::error!(%nsid, why = why, "the slice could not be created or removed; it will be tried again");
+                    tracing::error!(%nsid, why = why,
+                        "the slice could not be created or removed; it will be tried again");
                 }
                 Effect::Bring(bringing) => self.instant_restores.start(bringing)?,
                 Effect::End(why) => bail!(why),

@@ -67,7 +67,9 @@ fn main() -> ExitCode {
 fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     // Set this before the first thread starts, so that all threads inherit it.
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
-        tracing::info!(%error, "PR_SET_IO_FLUSHER: memory allocations of storaged may wait for IO on volumes of this host; give it CAP_SYS_RESOURCE if the host uses volumes");
+        tracing::info!(%error,
+            "PR_SET_IO_FLUSHER: memory allocations of storaged may wait for IO on volumes of this host; \
+            give it CAP_SYS_RESOURCE if the host uses volumes");
     }
     let _own = OwnDir::take(&config.data_dir)?;
     config.listens().try_for_each(wait_for_port)?;

@@ -191,7 +191,8 @@ impl Scrape {
         );
         registry.register(
             "store_scrub_blocks",
-            "Blocks that the scrub of a store read, and those of them that had no known checksum, were unreadable or were corrupt",
+            "Blocks that the scrub of a store read, and those of them that had no known checksum, \
+             were unreadable or were corrupt",
             self.scrub_blocks,
         );
         registry.register(

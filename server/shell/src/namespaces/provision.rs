@@ -19,7 +19,8 @@ impl Slices {
         let id = CONTROL_BIT | u64::from(spec.nsid.0) << 1;
         if confirmed && !self.homes.contains_key(&spec.nsid.0) {
             // This is not a warning: moves cause it as often as lost disks do, and metad reports lost disks.
-            tracing::info!(nsid = %spec.nsid, volume = %spec.volume, "the slice is missing on this store; creating it for a resilver");
+            tracing::info!(nsid = %spec.nsid, volume = %spec.volume,
+                "the slice is missing on this store; creating it for a resilver");
         }
         let store = self.stores[index].as_ref();
         let existing = store.and_then(|store| store.slice(spec.nsid));

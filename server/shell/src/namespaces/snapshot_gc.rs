@@ -7,7 +7,7 @@ use shardmap::units::Nsid;
 use storaged_core::snapshot_gc::{Ask, DropCounters};
 use store::{Answer, LocalOp, StoreFault, StoreOp, StoreReply};
 
-/// The maximum number of [`Tidy`](storaged_core::snapshot_gc::Tidy) requests in flight. A store accepts a limited number of commands
+/// The maximum number of garbage collection requests in flight. A store accepts a limited number of commands
 /// and must also serve its hosts.
 const TIDY_MAX: usize = 64;
 

@@ -58,7 +58,7 @@ fn version_in(examined: &Examined, volume: VolumeId, generation: u32) -> u64 {
 
 /// The writes alternate between two volumes, and each starts only after the previous one was acknowledged.
 #[test]
-fn what_was_acknowledged_before_something_in_it_began_is_in_it_whichever_volume_it_is_on() {
+fn a_group_snapshot_preserves_the_order_of_writes_across_volumes() {
     run(async |dir| {
         let mut it = with_volumes(dir).await;
         let metad = it.metad.client.clone();

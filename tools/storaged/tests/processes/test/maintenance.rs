@@ -342,7 +342,7 @@ async fn half_written(dir: &Path) -> Cluster {
 }
 
 #[test]
-fn a_disk_that_is_replaced_with_nobody_attached_is_brought_up_to_date() {
+fn a_replaced_disk_is_resilvered_while_the_volume_is_detached() {
     run(async |dir| {
         let mut it = half_written(dir).await;
         it.kill(2);
@@ -409,7 +409,7 @@ async fn set_back(dir: &Path, servers: &[usize], with_directory: bool) -> Cluste
 }
 
 #[test]
-fn a_disk_that_is_set_back_is_brought_up_to_date() {
+fn a_reverted_disk_is_resilvered() {
     run(async |dir| set_back(dir, &[2], false).await.check_replicas());
 }
 
