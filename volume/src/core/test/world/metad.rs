@@ -1,9 +1,10 @@
 //! The fake metad of the simulation, which records the membership of one volume.
 
-use crate::core::{Members, Verdict};
+use super::{Happening, MS, World};
+use crate::core::{Members, RequestId, Verdict};
 use shardmap::generations::VolumeGenerations;
 use shardmap::grant::Found;
-use shardmap::units::{Epoch, MembershipSeq};
+use shardmap::units::{Epoch, MembershipSeq, StoreId};
 
 #[derive(Debug)]
 pub(super) struct Metad {
@@ -60,5 +61,93 @@ impl Metad {
             let isr = self.isr;
             Verdict::Stale { seq, isr }
         }
+    }
+}
+
+impl World {
+    pub(super) fn send_to_metad(
+        &mut self,
+        request: RequestId,
+        (seq, found): (MembershipSeq, Option<Found>),
+        isr: Members,
+    ) {
+        let client = self.client.as_ref().expect("it asks");
+        let known = &client.machine.layout.map().stores;
+        let stores = isr.iter().map(|at| known.get(at.index()).copied());
+        let what = Happening::AskMetad {
+            stores: stores.map(Option::unwrap_or_default).collect(),
+            client: client.life,
+            epoch: client.epoch,
+            request,
+            seq,
+            found,
+            isr,
+        };
+        let delay = self.delay();
+        self.after(delay, what);
+    }
+
+    pub(super) fn ask_metad(
+        &mut self,
+        (client, epoch): (u64, Epoch),
+        request: RequestId,
+        (seq, found): (MembershipSeq, Option<Found>),
+        (isr, stores): (Members, &[StoreId]),
+    ) -> Result<(), String> {
+        if self.metad.down_until > self.now {
+            if self.rng.one_in(2) {
+                let verdict = Verdict::Unknown;
+                self.after(
+                    5 * MS,
+                    Happening::MetadSays {
+                        client,
+                        request,
+                        verdict,
+                    },
+                );
+            }
+            return Ok(());
+        }
+        let before = self.metad.seq;
+        let seats = isr
+            .iter()
+            .map(|at| self.map.stores.get(at.index()).copied());
+        let verdict = match found {
+            None if !seats.eq(stores.iter().copied().map(Some)) => Verdict::Unknown,
+            None => self.metad.set_isr(epoch, seq, isr),
+            Some(found) => self.metad.verify(epoch, &found, isr),
+        };
+        if self.metad.seq != before {
+            self.shard_commit(client);
+        }
+        note!(self, "metad: {request:?} {verdict:?}");
+        self.leavers_go();
+        if !self.rng.one_in(8) {
+            let delay = self.delay();
+            self.after(
+                delay,
+                Happening::MetadSays {
+                    client,
+                    request,
+                    verdict,
+                },
+            );
+        }
+        self.check_survivors("after a membership change")
+    }
+
+    /// Restores metad from the last backup, which starts a new lineage.
+    pub(super) fn restore_metad(&mut self) {
+        let metad = &mut self.metad;
+        metad.epoch = (metad.lineage() + 1) << 48;
+        (metad.seq, metad.isr) = metad.backup;
+        metad.verified = false;
+        self.leavers_return();
+        note!(
+            self,
+            "fault: metad restored, seq {} isr {}",
+            self.metad.seq,
+            self.metad.isr
+        );
     }
 }

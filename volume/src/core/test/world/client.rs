@@ -1,0 +1,289 @@
+//! The client of the simulation: attaches the volume, performs the effects of its replication core, and simulates the
+//! crashes and restarts of the client.
+
+use super::{Client, Happening, MS, World};
+use crate::core::{
+    AttachFault, Config, Effect, Event, Grant, Members, Outbox, Position, Replicator, TraceEvent,
+};
+use shardmap::units::{Epoch, MembershipSeq, Moment};
+use std::collections::BTreeMap;
+
+impl World {
+    pub(super) fn attach(&mut self) -> Result<(), String> {
+        if self.client.is_some() {
+            return Ok(());
+        }
+        if self.metad.down_until > self.now {
+            self.at(self.metad.down_until + MS, Happening::Attach);
+            return Ok(());
+        }
+        self.metad.epoch += 1;
+        self.holder_came();
+        self.clients += 1;
+        self.record_start();
+        self.shard_attach();
+        self.seen.attaches += 1;
+        let grant = Grant {
+            map: self.map.clone(),
+            epoch: Epoch(self.metad.epoch),
+            seq: MembershipSeq(self.metad.seq),
+            isr: self.metad.isr,
+            verified: self.metad.verified,
+            given_up: Members::EMPTY,
+            survived: self.surviving.as_ref().map(|_| self.remembered.clone()),
+            generations: self.metad.generations.clone(),
+        };
+        self.seen.resumed_snapshots += u64::from(grant.generations.pending().is_some());
+        note!(
+            self,
+            "attach epoch {} isr {}",
+            self.metad.epoch,
+            self.metad.isr
+        );
+        let config = Config {
+            seed: self.plan.seed,
+            min_in_sync: self.plan.min_in_sync,
+            stable_period_ms: 400,
+            snapshot_hold_ms: 200,
+            snapshot_stuck_ms: if self.plan.seed.is_multiple_of(2) {
+                20
+            } else {
+                2_000
+            },
+            resilver_bytes_per_s_max: if self.plan.seed.is_multiple_of(3) {
+                4 << 20
+            } else {
+                0
+            },
+            ..Config::default()
+        };
+        self.client = Some(Client {
+            epoch: grant.epoch,
+            machine: Replicator::new(config, grant),
+            life: self.clients,
+            associations: BTreeMap::new(),
+            inflight: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            copies: BTreeMap::new(),
+            timers: BTreeMap::new(),
+            attached: false,
+        });
+        self.step(Event::Start)?;
+        if self.metad.leaving.is_empty() {
+            return Ok(());
+        }
+        self.step(self.seats())
+    }
+
+    pub(super) fn step(&mut self, event: Event) -> Result<(), String> {
+        let mut client = self.client.take().expect("a client steps");
+        let mut out = Outbox::default();
+        if !matches!(event, Event::Done { .. } | Event::Host { .. }) {
+            note!(self, "event {event:?}");
+        }
+        client.machine.step(Moment(self.now), event, &mut out);
+        self.client = Some(client);
+        let effects: Vec<_> = out.drain().collect();
+        effects
+            .into_iter()
+            .try_for_each(|effect| self.carry_out(effect))
+    }
+
+    fn carry_out(&mut self, effect: Effect) -> Result<(), String> {
+        let Some(client) = self.client.as_mut() else {
+            return Ok(());
+        };
+        let life = client.life;
+        match effect {
+            Effect::Connect(at) => {
+                let delay = self.delay() + self.connect_pause();
+                self.after(delay, Happening::PathUp { client: life, at });
+            }
+            Effect::Disconnect(at) => client.leave(at),
+            Effect::Send { command, to, what } => self.send(command, to, what),
+            Effect::Complete { op, result } => return self.complete(op, result),
+            Effect::Found { .. } => unreachable!("of views only"),
+            Effect::DropCopy(copy) => {
+                client.copies.remove(&copy);
+            }
+            Effect::AskMetad { request, seq, isr } => {
+                self.send_to_metad(request, (seq, None), isr);
+            }
+            Effect::AskVerify {
+                request,
+                seq,
+                found,
+                isr,
+            } => self.send_to_metad(request, (seq, Some(found)), isr),
+            Effect::Remember(_) if self.zombies.steps() => {} // it runs on another host
+            Effect::Remember(trusted) => self.remembered = trusted,
+            Effect::Arm { timer, at } => {
+                let no = client.timers.get(&timer).copied().unwrap_or(0) + 1;
+                client.timers.insert(timer, no);
+                let at = at.0.max(self.now);
+                let client = life;
+                self.at(at, Happening::Alarm { client, timer, no });
+            }
+            Effect::Attached => {
+                client.attached = true;
+                note!(self, "attached");
+                self.after(0, Happening::Reissue(life));
+            }
+            Effect::AttachFailed(why) => {
+                note!(self, "attach failed: {why}");
+                self.shard_gone();
+                self.client = None;
+                self.attach_failed(why);
+                self.attach_again();
+            }
+            Effect::Detached => self.detached = true,
+            Effect::Failed(why) => {
+                self.seen.device_failures += 1;
+                note!(self, "device failed: {why}");
+                if self.zombies.steps() {
+                    self.shard_gone();
+                    self.client = None;
+                    return Ok(());
+                }
+                return self.client_dies();
+            }
+            Effect::Progress(_) => {}
+            Effect::Snapshot(snapshot, step) => {
+                let what = Happening::Snapshot {
+                    client: life,
+                    epoch: client.epoch,
+                    snapshot,
+                    step,
+                };
+                self.after_a_while(what);
+            }
+            Effect::Trace(event) => self.trace(event),
+        }
+        Ok(())
+    }
+
+    fn attach_failed(&mut self, why: AttachFault) {
+        match why {
+            // The device returns errors, which for the host is like a machine crash.
+            AttachFault::DataLost => {
+                self.seen.lost_above += 1;
+                self.surviving = None;
+                self.host_is_gone();
+            }
+            // A blank disk cannot supply what the restored metad does not know, so an operator must decide.
+            AttachFault::StoresNeeded(needed) => {
+                let blank = |at: Position| self.stores[at.index()].incomplete;
+                self.lost_volume |= self.calm && !self.metad.verified && needed.iter().any(blank);
+            }
+            AttachFault::Fenced
+            | AttachFault::Forgotten(_)
+            | AttachFault::Membership
+            | AttachFault::MetadBehind
+            | AttachFault::Grown(_)
+            | AttachFault::MembersAway(_)
+            | AttachFault::Detached => {}
+        }
+    }
+
+    fn trace(&mut self, event: TraceEvent) {
+        note!(self, "trace {event:?}");
+        self.record_trace(event);
+        self.shard_trace(event);
+        match event {
+            TraceEvent::Propose { .. } => self.seen.degrades += 1,
+            TraceEvent::Suspect { .. } => self.seen.suspects += 1,
+            TraceEvent::Resilvered(_) => self.seen.resilvers += 1,
+            TraceEvent::DropRs { .. } => self.seen.dropped_resilvers += 1,
+            TraceEvent::Reconciled => self.seen.reconciles += 1,
+            TraceEvent::Stable => self.seen.stables += 1,
+            TraceEvent::Verify { .. } => self.seen.verifies += 1,
+            TraceEvent::Repaired { .. } => self.seen.repairs += 1,
+            TraceEvent::Lost { .. } => unreachable!("no store of this world loses single blocks"),
+            TraceEvent::CaughtUp { .. } => self.seen.caught_up += 1,
+            TraceEvent::StartRs { .. } => {
+                let resilver = self
+                    .client
+                    .as_ref()
+                    .and_then(|c| c.machine.resilver.as_ref());
+                let pending = resilver.is_some_and(|r| r.snapshot.is_some());
+                self.seen.given_pending += u64::from(pending);
+            }
+            TraceEvent::Slow { .. }
+            | TraceEvent::Open { .. }
+            | TraceEvent::ConnBreak { .. }
+            | TraceEvent::Shows { .. }
+            | TraceEvent::Join { .. }
+            | TraceEvent::Learn { .. }
+            | TraceEvent::Stamp { .. }
+            | TraceEvent::Establish { .. }
+            | TraceEvent::Planned { .. }
+            | TraceEvent::Begun { .. }
+            | TraceEvent::Sealed { .. }
+            | TraceEvent::CatchUp { .. }
+            | TraceEvent::DropCatchUp { .. }
+            | TraceEvent::Sent(_)
+            | TraceEvent::Heard(_)
+            | TraceEvent::RsFlush { .. } => {}
+        }
+    }
+
+    fn attach_again(&mut self) {
+        let delay = 50 * MS + self.rng.below(500) * MS;
+        self.after(delay, Happening::Attach);
+    }
+
+    pub(super) fn host_is_gone(&mut self) {
+        self.oracle.crash();
+        self.client_died_with_snapshots();
+    }
+
+    /// Simulates the loss of the client and its device, by kill -9 or after a device failure. Messages in flight are
+    /// still delivered.
+    pub(super) fn client_dies(&mut self) -> Result<(), String> {
+        self.record_gone();
+        self.shard_gone();
+        self.client = None;
+        self.surviving = None;
+        self.host_is_gone();
+        self.attach_again();
+        self.check_survivors("when the client died")
+    }
+
+    /// Simulates kill -9 of clientd that the host does not notice, because its requests wait in the kernel.
+    pub(super) fn client_restarts(&mut self) -> Result<(), String> {
+        let client = self.client.take().expect("it is killed");
+        if client.attached {
+            let before = self.surviving.replace(client.calls);
+            assert!(
+                before.is_none_or(|calls| calls.is_empty()),
+                "reissued when it attached"
+            );
+        } else if self.surviving.is_none() {
+            self.host_is_gone(); // there was no device yet, so nothing survives it
+        }
+        self.attach_again();
+        Ok(())
+    }
+
+    /// Reissues to the new client the requests that the old one did not complete, as the kernel does.
+    pub(super) fn reissue(&mut self, life: u64) -> Result<(), String> {
+        if self.client.as_ref().is_none_or(|c| c.life != life) {
+            return Ok(());
+        }
+        let Some(calls) = self.surviving.take() else {
+            return Ok(());
+        };
+        self.seen.takeovers += 1;
+        for (op, call) in calls {
+            note!(self, "again {op:?} {:?}", call.what);
+            self.oracle.taken_over.insert(call.issued);
+            let what = call.what;
+            let Some(client) = self.client.as_mut().filter(|c| c.life == life) else {
+                return Ok(()); // its device failed
+            };
+            client.calls.insert(op, call);
+            self.step(Event::Host { op, what })?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! The network of the simulation: delivers commands to the stores and answers to the client, and opens and breaks
+//! connections.
+
+use super::{Client, Happening, MS, Parcel, World};
+use crate::core::test::store::Message;
+use crate::core::{Answer, Command, CommandId, Event, Fault, Members, Payload, Position};
+
+impl World {
+    pub(super) fn send(&mut self, id: CommandId, at: Position, what: Command) {
+        let client = self.client.as_mut().expect("it sends");
+        let association = client.associations[&at];
+        let data = if let Command::Write { range, from, .. } = &what {
+            let count = range.blocks().0 as usize;
+            match from {
+                Payload::Host { op, first_block } => {
+                    let first = *first_block as usize;
+                    client.calls[op].data[first..first + count].to_vec()
+                }
+                Payload::Copy(copy) => {
+                    assert_eq!(client.copies[copy].len(), count);
+                    client.copies[copy].clone()
+                }
+            }
+        } else {
+            Vec::new()
+        };
+        note!(self, "  to {at}: {id:?} {what:?} {data:?}");
+        if let Command::Write {
+            from: Payload::Host { .. },
+            ..
+        } = &what
+        {
+            self.record_sent(data[0]);
+            self.shard_sent(data[0]);
+        }
+        let client = self.client.as_mut().expect("it sends");
+        assert!(
+            client
+                .inflight
+                .insert(id, (at, association, what.clone()))
+                .is_none()
+        );
+        let client = client.life;
+        let life = self.stores[at.index()].life;
+        let delay = self.delay();
+        let message = Message { what, data };
+        self.after(
+            delay,
+            Happening::ToStore(Parcel {
+                at,
+                life,
+                association,
+                client,
+                id,
+                message,
+            }),
+        );
+    }
+
+    pub(super) fn reach_store(&mut self, parcel: &Parcel) {
+        let Parcel {
+            at,
+            life,
+            association,
+            client,
+            id,
+            ref message,
+        } = *parcel;
+        let (errors, draw) = (self.plan.medium_errors && !self.calm, self.rng.below(400));
+        let store = &mut self.stores[at.index()];
+        let others = store.is_successor(life);
+        if !others && (!store.up || store.life != life) {
+            return;
+        }
+        let data = matches!(message.what, Command::Write { .. } | Command::Read { .. });
+        let marked = store.marks.contains_key(&0);
+        let result = if others {
+            Err(Fault::Refused)
+        } else if errors && data && draw == 0 {
+            Err(Fault::Medium)
+        } else if errors && matches!(message.what, Command::Write { .. }) && draw == 1 {
+            Err(Fault::NoSpace)
+        } else if errors && draw == 2 {
+            Err(Fault::Transient)
+        } else {
+            store.perform(association, message)
+        };
+        if let Err(fault) = &result {
+            note!(self, "  store {at} refuses {id:?}: {fault:?}");
+            self.shard_refused(client);
+        } else {
+            self.shard_performed(parcel, marked);
+        }
+        let delay = self.delay();
+        self.after(
+            delay,
+            Happening::ToClient {
+                client,
+                association,
+                at,
+                id,
+                result,
+            },
+        );
+    }
+
+    pub(super) fn reach_client(
+        &mut self,
+        life: u64,
+        association: u64,
+        at: Position,
+        id: CommandId,
+        result: Result<(Answer, Vec<u64>), Fault>,
+    ) -> Result<(), String> {
+        let current =
+            |c: &&mut Client| c.life == life && c.associations.get(&at) == Some(&association);
+        let Some(client) = self.client.as_mut().filter(current) else {
+            return Ok(());
+        };
+        let (_, _, what) = client.inflight.remove(&id).expect("answered once");
+        let result = result.map(|(answer, data)| {
+            if let Command::Read { into, .. } = &what {
+                match into {
+                    Payload::Host { op, first_block } => {
+                        if let Some(call) = client.calls.get_mut(op) {
+                            let first = *first_block as usize;
+                            call.data[first..first + data.len()].copy_from_slice(&data);
+                        }
+                    }
+                    Payload::Copy(copy) => {
+                        client.copies.insert(*copy, data);
+                    }
+                }
+            }
+            answer
+        });
+        self.record_answer(id, &what, &result);
+        self.shard_heard(at, id, result.is_ok());
+        self.step(Event::Done {
+            command: id,
+            result,
+        })
+    }
+
+    pub(super) fn path_up(&mut self, life: u64, at: Position) -> Result<(), String> {
+        let up = self.stores[at.index()].up;
+        let Some(client) = self.client.as_mut().filter(|c| c.life == life) else {
+            return Ok(());
+        };
+        if !up {
+            self.after(20 * MS, Happening::PathUp { client: life, at });
+            return Ok(());
+        }
+        if self.plan.moves && (client.associations.contains_key(&at) || !client.wants(at)) {
+            return Ok(()); // meant for the previous store in this replica slot
+        }
+        self.associations += 1;
+        let fresh = client.associations.insert(at, self.associations).is_none();
+        assert!(fresh, "one path at a time");
+        self.step(Event::PathUp(at))
+    }
+
+    /// Breaks the connection to a store, and to any store that shares its server.
+    pub(super) fn break_path(&mut self, at: Position, pause: u64) -> Result<(), String> {
+        let Some(client) = self.client.as_mut() else {
+            return Ok(());
+        };
+        let pair = [at.index(), at.index() ^ 1].map(Position::new);
+        let there = if self.plan.pairs {
+            &pair[..]
+        } else {
+            &pair[..1]
+        };
+        let there = there.iter().copied();
+        let lost: Members = there
+            .filter(|at| client.associations.remove(at).is_some())
+            .collect();
+        if lost.is_empty() {
+            return Ok(());
+        }
+        client.inflight.retain(|_, (to, _, _)| !lost.has(*to));
+        let life = client.life;
+        for at in lost.iter() {
+            self.after(pause, Happening::PathUp { client: life, at });
+        }
+        self.step(Event::PathLost(lost))
+    }
+}
