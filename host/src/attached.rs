@@ -1,13 +1,13 @@
 //! The volumes that are attached on a host. Each one connects a replication client to a device of the front end.
 //!
 //! ```text
-//! Attaching ──its stores are open──► Device ──to go──► Leaving ──the device is gone──► Detaching ──► not here
+//! Attaching ──sessions open──► Device ──detach──► Leaving ──device removed──► Detaching ──► detached
 //! ```
 //!
 //! A device that is still in use returns to `Device`. A device that is lost, or was never created, goes on to
 //! `Detaching`.
 
-use crate::core::{Request, VolumeEvent as Happened};
+use crate::core::{Request, VolumeEvent as HostEvent};
 use crate::front::{DeviceNews, FrontEnd};
 use crate::gate::Gate;
 use reactor::{Completion, Driver};
@@ -44,7 +44,7 @@ struct Attached {
 #[derive(Debug)]
 pub enum Notice<S = Infallible> {
     /// An event of a volume, for the host's state machine.
-    Volume(VolumeId, Happened),
+    Volume(VolumeId, HostEvent),
     /// Ask metad for a new in-sync set. The answer goes to [`AttachedVolumes::on_metad`].
     Membership(MembershipRequest),
     /// The progress of a snapshot, which metad must record under this epoch.
@@ -146,7 +146,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         std::mem::take(&mut self.notices)
     }
 
-    fn tell(&mut self, volume: VolumeId, event: Happened) {
+    fn tell(&mut self, volume: VolumeId, event: HostEvent) {
         self.notices.push(Notice::Volume(volume, event));
     }
 
@@ -154,7 +154,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let (volume, sector_size) = (granted.volume, granted.sector_size);
         assert!(
             !self.attached.contains_key(&volume),
-            "{volume} is asked for once"
+            "{volume} is already attached"
         );
         let reserved = self.front.reserve(&granted);
         let mut grant = AttachGrant::new(granted, self.options);
@@ -164,7 +164,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         });
         if let Err(why) = begun {
             self.front.release(volume, true);
-            return self.tell(volume, Happened::AttachFailed(why));
+            return self.tell(volume, HostEvent::AttachFailed(why));
         }
         let attached = Attached {
             stage: Stage::Attaching,
@@ -202,7 +202,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
 
     fn grow_device(&mut self, volume: VolumeId, size_blocks: u64) {
         if let Err(why) = self.front.grow(volume, size_blocks) {
-            self.tell(volume, Happened::NotGrown(why));
+            self.tell(volume, HostEvent::NotGrown(why));
         }
     }
 
@@ -244,12 +244,12 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             VolumeEvent::Detached { volume } => {
                 self.attached.remove(volume);
                 self.front.release(*volume, false);
-                self.tell(*volume, Happened::Detached);
+                self.tell(*volume, HostEvent::Detached);
             }
             VolumeEvent::Failed { volume, why } => {
-                tracing::error!(%volume, %why, "the device answers with errors from now on");
+                tracing::error!(%volume, why = %why, "the device returns IO errors from now on");
                 self.front.distrust(*volume); // no later process may take the device over
-                self.tell(*volume, Happened::Failed(why.to_string()));
+                self.tell(*volume, HostEvent::Failed(why.to_string()));
             }
             VolumeEvent::Transition { volume, what } => {
                 if matches!(
@@ -282,11 +282,15 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         let is_lost = why == AttachFault::DataLost;
         let why = explain_attach(volume, why, stores_needed);
         let event = if is_lost {
-            tracing::error!(%volume, why, "the device of the process before has to fail");
+            tracing::error!(
+                %volume,
+                why = why,
+                "the device of the previous process cannot be taken over and must fail"
+            );
             self.front.distrust(volume);
-            Happened::DeviceLost(why)
+            HostEvent::DeviceLost(why)
         } else {
-            Happened::AttachFailed(why)
+            HostEvent::AttachFailed(why)
         };
         self.front.release(volume, true);
         self.tell(volume, event);
@@ -307,8 +311,8 @@ impl<F: FrontEnd> AttachedVolumes<F> {
     }
 
     fn has_no_device(&mut self, io: &mut dyn Driver, volume: VolumeId, why: String) {
-        tracing::error!(%volume, why, "no device");
-        self.tell(volume, Happened::NoDevice(why));
+        tracing::error!(%volume, why = why, "the volume has no device");
+        self.tell(volume, HostEvent::NoDevice(why));
         self.leave(io, volume);
     }
 
@@ -330,7 +334,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         match news {
             DeviceNews::Live(volume, device) => {
                 tracing::info!(%volume, device, "live");
-                self.tell(volume, Happened::Live(device));
+                self.tell(volume, HostEvent::Live(device));
                 self.tell_status(volume);
                 // The volume may have grown while the device was being created, or while no process served it.
                 if let Some(attached) = self.attached.get_mut(&volume) {
@@ -340,7 +344,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
                 }
             }
             DeviceNews::StopRefused(volume, why) => {
-                self.tell(volume, Happened::DetachRefused(why));
+                self.tell(volume, HostEvent::DetachRefused(why));
                 // The volume may have grown meanwhile.
                 if let Some(attached) = self.attached.get_mut(&volume) {
                     attached.stage = Stage::Device;
@@ -350,7 +354,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
             }
             DeviceNews::Gone(volume) => self.leave(io, volume),
             DeviceNews::Grown(volume) => self.tell_status(volume),
-            DeviceNews::NotGrown(volume, why) => self.tell(volume, Happened::NotGrown(why)),
+            DeviceNews::NotGrown(volume, why) => self.tell(volume, HostEvent::NotGrown(why)),
             DeviceNews::Failed(volume, why) => self.has_no_device(io, volume, why),
         }
     }
@@ -361,7 +365,7 @@ impl<F: FrontEnd> AttachedVolumes<F> {
         };
         let stores = status.stores.iter();
         let out = stores.filter(|(_, store)| store.state != StoreState::InSync);
-        let event = Happened::Status {
+        let event = HostEvent::Status {
             serving: status.serving,
             out_of_sync: out.map(|(id, _)| *id).collect(),
             to_compare: status.regions_to_reconcile,

@@ -1,8 +1,8 @@
 //! Limits the arena buffers that NBD requests hold, so that a stalled client or volume does not starve the others.
 //!
-//! All exports together may hold half of the buffers of each size. One export may hold no more than remains free of that
-//! half. So the first export that stalls takes at most half of the share, the second a quarter, and so on.
-//! Every export may hold one buffer of each size even when the share is used up.
+//! All exports together may hold half of the buffers of each size. One export may hold no more than remains free of
+//! that half. So the first export that stalls takes at most half of the share, the second a quarter, and so on. Every
+//! export may hold one buffer of each size even when the share is used up.
 
 use crate::backend::ExportId;
 use crate::exports::Exports;

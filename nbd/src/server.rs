@@ -116,7 +116,7 @@ impl Server {
             backend,
         };
         active.retain(|index| {
-            let connection = self.connections.get_mut(index).expect("it is not over");
+            let connection = self.connections.get_mut(index).expect("it is not finished");
             connection.drive(io, &mut shared)
         });
         // Connections that compete for buffers take turns at being first.
@@ -198,7 +198,11 @@ impl Server {
                 self.activate(index);
             }
             Err(why) => {
-                tracing::warn!(client = client.name, why, "refusing an NBD connection");
+                tracing::warn!(
+                    client = client.name,
+                    why = why,
+                    "refusing an NBD connection"
+                );
                 io.submit(self.token(KIND_REFUSED, 0), Op::close(client.handle));
             }
         }

@@ -141,7 +141,7 @@ impl RamDisk {
         let device = match options.recover {
             Some(id) => Device::recover(io, DEVICE, 0, id, MARK)?,
             None => {
-                content.set_len(size_bytes).expect("room for the content");
+                content.set_len(size_bytes).expect("space for the content");
                 Device::create(
                     io,
                     DeviceConfig {
@@ -273,7 +273,7 @@ impl RamDisk {
             let size_blocks = self.device.size_blocks() * 2;
             self.content
                 .set_len(size_blocks * BLOCK_BYTES)
-                .expect("room for the content");
+                .expect("space for the content");
             if let Err(error) = self.device.grow(size_blocks) {
                 say(&format!("not grown: {error}"));
             }

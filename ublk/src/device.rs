@@ -209,7 +209,7 @@ impl Device {
             return refused("that is beyond 2^63 bytes");
         }
         if std::mem::replace(&mut self.is_growing, true) {
-            return refused("it is growing already");
+            return refused("it is already growing");
         }
         let device = self.id().expect("a live device has a number");
         // The kernel may request the new blocks before the helper thread's result arrives here.
@@ -217,7 +217,7 @@ impl Device {
         self.serving_mut()
             .tags
             .step(TagEvent::Grown { size_blocks }, &mut effects);
-        assert!(effects.is_empty(), "growth asks for nothing");
+        assert!(effects.is_empty(), "a resize has no effects");
         self.run(Job::Grow {
             device,
             size_blocks,
@@ -264,7 +264,7 @@ impl Device {
                 self.tags(io, TagEvent::CopiedOut { tag, complete }, out);
             }
             (Purpose::Close, Event::Op { .. }) => self.live(io, LifeEvent::Closed, out),
-            (purpose, event) => panic!("ublk: {event:?} cannot be about {purpose:?}"),
+            (purpose, event) => panic!("ublk: {event:?} is unexpected for {purpose:?}"),
         }
     }
 
@@ -294,7 +294,7 @@ impl Device {
         }
         let mut out = Vec::new();
         self.tags(io, TagEvent::Answered { tag, result }, &mut out);
-        assert!(out.is_empty(), "an answer brings no event");
+        assert!(out.is_empty(), "a completion causes no event");
     }
 
     fn on_answer(&mut self, io: &mut dyn Driver, answer: Answer, out: &mut Vec<UblkEvent>) {
@@ -457,29 +457,25 @@ const BLOCKS_MAX: u64 = 1 << (63 - 12);
 fn check(spec: &DeviceSpec) -> Result<(), DeviceError> {
     let bad = |name, value, rule| Err(DeviceError::Config { name, value, rule });
     if spec.size_blocks == 0 || spec.size_blocks > BLOCKS_MAX {
-        return bad("size_blocks", spec.size_blocks, "has to be 1 to 2^51");
+        return bad("size_blocks", spec.size_blocks, "must be 1 to 2^51");
     }
     if ![SECTOR_BYTES, BLOCK_BYTES].contains(&spec.sector_bytes) {
         return bad(
             "sector_bytes",
             spec.sector_bytes.into(),
-            "has to be 512 or 4096",
+            "must be 512 or 4096",
         );
     }
     if spec.queue_count == 0 || spec.queue_count > QUEUES_MAX {
-        return bad("queue_count", spec.queue_count.into(), "has to be 1 to 16");
+        return bad("queue_count", spec.queue_count.into(), "must be 1 to 16");
     }
     if spec.queue_depth == 0 || spec.queue_depth > QUEUE_DEPTH_MAX {
-        return bad(
-            "queue_depth",
-            spec.queue_depth.into(),
-            "has to be 1 to 1024",
-        );
+        return bad("queue_depth", spec.queue_depth.into(), "must be 1 to 1024");
     }
     match spec.boundary_blocks {
-        Some(0) => bad("boundary_blocks", 0, "has to be at least 1"),
+        Some(0) => bad("boundary_blocks", 0, "must be at least 1"),
         Some(n) if n.checked_mul(BLOCK_SECTORS).is_none() => {
-            bad("boundary_blocks", n.into(), "has to be below 2^29")
+            bad("boundary_blocks", n.into(), "must be below 2^29")
         }
         _ => Ok(()),
     }

@@ -18,7 +18,7 @@ pub enum ControlError {
     )]
     NotPermitted { errno: Errno },
     #[error(
-        "no io_uring ring for ublk control commands: {errno} (kernel.io_uring_disabled = \
+        "cannot create an io_uring for ublk control commands: {errno} (kernel.io_uring_disabled = \
          {disabled}); set it to 0 with `sysctl -w kernel.io_uring_disabled=0`, and in a container \
          allow io_uring in its seccomp profile"
     )]
@@ -27,7 +27,7 @@ pub enum ControlError {
         /// The sysctl's value, or `?` if it cannot be read.
         disabled: String,
     },
-    #[error("the kernel's ublk driver lacks {missing}; Linux 6.5 is the first to have it, upgrade")]
+    #[error("the kernel's ublk driver lacks {missing}; upgrade to Linux 6.5 or later")]
     DriverTooOld { missing: String },
     #[error("ublk {command} of device {device}: {errno}{}", remedy(*.command, *.errno))]
     Refused {
@@ -37,8 +37,8 @@ pub enum ControlError {
         errno: Errno,
     },
     #[error(
-        "ublk {command} of device {device} has no answer after {seconds} s: the driver hangs or \
-         crashed; see `dmesg | grep -i ublk`, then reboot this host into another kernel"
+        "ublk {command} of device {device} timed out after {seconds} s: the driver hangs or has crashed; see \
+         `dmesg | grep -i ublk`, then reboot this host into another kernel"
     )]
     NoAnswer {
         command: Command,
@@ -51,11 +51,13 @@ pub enum ControlError {
     )]
     Node { path: PathBuf, errno: Errno },
     #[error(
-        "/dev/ublkb{device} is in use; unmount it, or stop what holds it (`lsblk /dev/ublkb{device}` \
-         and `fuser -vm /dev/ublkb{device}` show it)"
+        "/dev/ublkb{device} is in use; unmount it, or stop the programs that use it (`lsblk /dev/ublkb{device}` \
+         and `fuser -vm /dev/ublkb{device}` list them)"
     )]
     InUse { device: u32 },
-    #[error("no thread for ublk control commands: {errno}; raise TasksMax or LimitNPROC")]
+    #[error(
+        "cannot start a thread for ublk control commands: {errno}; raise TasksMax or LimitNPROC"
+    )]
     NoThread { errno: Errno },
     #[error(
         "/dev/ublkb{device} is still served by process {pid} after {seconds} s; stop that process \
@@ -65,8 +67,8 @@ pub enum ControlError {
     #[error("ublk device {device} was never started or was stopped: nothing to recover; remove it")]
     NothingToRecover { device: u32 },
     #[error(
-        "ublk device {device} is not the one that was made here (mark {found:#x}, not \
-         {wanted:#x}): its number was taken by another program; make a new device"
+        "ublk device {device} belongs to another program (owner tag {found:#x}, expected {wanted:#x}); create a \
+         new device"
     )]
     Foreign {
         device: u32,
@@ -75,7 +77,7 @@ pub enum ControlError {
     },
     #[error(
         "ublk device {device} has blocks of {block_bytes} bytes and IOs of {io_bytes} bytes; this \
-         version serves 512 or 4096 and at most 131072: stop the device and make a new one"
+         version serves 512 or 4096 and at most 131072: stop the device and create a new one"
     )]
     Shape {
         device: u32,
@@ -106,19 +108,21 @@ pub(crate) fn remedy(command: Command, errno: Errno) -> &'static str {
             "; the number is taken: choose another one, or let the driver choose"
         }
         (Command::AddDev, libc::EACCES | libc::ENOSPC) => {
-            "; the driver's limit of devices is reached: write a higher one to \
+            "; the driver's device limit is reached: write a higher limit to \
              /sys/module/ublk_drv/parameters/ublks_max (Linux 6.7 and later), and for the next boot \
              put the line `options ublk_drv ublks_max=N` into /etc/modprobe.d/ublkstor.conf"
         }
-        (_, libc::ENODEV) => "; there is no such device (any more)",
+        (_, libc::ENODEV) => "; there is no such device",
         (Command::UpdateSize, libc::EOPNOTSUPP | libc::EINVAL) => {
             "; growing a live device needs Linux 6.16: detach and attach it instead"
         }
-        (_, libc::EOPNOTSUPP) => "; this kernel's driver cannot do it, upgrade the kernel",
+        (_, libc::EOPNOTSUPP) => {
+            "; this kernel's driver does not support the command; upgrade the kernel"
+        }
         (
             Command::TryStopDev | Command::StartUserRecovery | Command::EndUserRecovery,
             libc::EBUSY,
-        ) => "; somebody still uses or serves the device",
+        ) => "; another process still uses or serves the device",
         _ => "",
     }
 }
@@ -129,7 +133,7 @@ pub(crate) fn remedy(command: Command, errno: Errno) -> &'static str {
 pub enum DeviceError {
     #[error(transparent)]
     Control(#[from] ControlError),
-    #[error("the reactor cannot carry a block device: {0}")]
+    #[error("the reactor cannot serve a block device: {0}")]
     Reactor(#[from] SetupError),
     #[error("the descriptors of ublk device {device} cannot be mapped: {errno}")]
     Mapping { device: u32, errno: Errno },
@@ -143,7 +147,7 @@ pub enum DeviceError {
     /// exit and the next one must recover the device.
     #[error(
         "the driver refused a command of queue {queue} tag {tag} of ublk device {device}: {errno}; \
-         restart this daemon, it will take the device over without an IO error"
+         restart this daemon, which then takes the device over without an IO error"
     )]
     Broken {
         device: u32,

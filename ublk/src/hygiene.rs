@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 pub enum HygieneError {
     /// Other threads are already running, and they would not get the protections.
     #[error(
-        "{threads} threads run already: protections have to be set up before the first thread \
-         starts (a bug of this program)"
+        "{threads} threads are already running, but deadlock protection must be set up before the first thread \
+         starts (this is a bug)"
     )]
     Threads { threads: usize },
     #[error("{what}: {errno}; {remedy}")]
@@ -79,7 +79,7 @@ fn leave_mounts(needed: &[&Path]) -> Result<(), HygieneError> {
         match rustix::mount::unmount(&mount, UnmountFlags::DETACH) {
             // INVAL and NOENT mean that it was already detached with its parent mount.
             Ok(()) | Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {}
-            Err(e) => return Err(refused("leave a mount", e, remedy)),
+            Err(e) => return Err(refused("detach a mount", e, remedy)),
         }
     }
     Ok(())

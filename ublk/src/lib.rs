@@ -1,8 +1,9 @@
 //! A ublk server, which exposes a volume as the Linux block device `/dev/ublkbN`.
 //!
-//! [`Device`] combines three parts: [`control`] runs blocking commands on helper threads, [`life`] and [`tag`] are
-//! state machines without IO, and the reactor runs the per-IO commands and payload copies on its ring. To follow the
-//! ublk request path, read `tag.rs` for the decisions and `device/serving.rs` for the IO.
+//! [`Device`] combines three parts: [`control`] runs blocking commands on helper threads, [`lifecycle`] and
+//! [`request_path`] are state machines without IO, and the reactor runs the per-IO commands and payload copies on its
+//! ring. To follow the ublk request path, read `request_path.rs` for the decisions and `device/request_io.rs` for the
+//! IO. clientd passes the requests on to the volume in its `ublk_front_end.rs`.
 //!
 //! libublk is not used at run time (see ADR 0003). A test checks [`uapi`] against its bindings.
 
@@ -14,10 +15,7 @@ mod job;
 pub mod life;
 pub mod limits;
 pub mod status;
-#[allow(
-    unsafe_code,
-    reason = "the one place of this crate for it, see its module text"
-)]
+#[allow(unsafe_code, reason = "this module holds all unsafe code of the crate")]
 mod sys;
 pub mod tag;
 pub mod uapi;

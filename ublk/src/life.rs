@@ -3,11 +3,11 @@
 //!
 //! ```text
 //! Preparing ──► Starting ──► Live ──► Stopping ──► Closing ──► Removing ──► Gone
-//!     │            │           │ (all tags withdrawn by somebody else) ▲
+//!     │            │           │ (another process stops the device)    ▲
 //!     │            │           └───────────────────────────────────────┤
-//!     │            └─(start failed, device made here)─► Stopping ──────┘
-//!     └─(nothing was made)─► Gone
-//! any with fetches ─(they cannot be taken back)─► Stranded: the process has to exit
+//!     │            └─(start of a new device failed)───► Stopping ──────┘
+//!     └─(nothing was created)─► Gone
+//! any phase with fetches ─(failure; they cannot be cancelled)─► Stranded: the process must exit
 //! ```
 //!
 //! The main invariant is that a failure here never removes a *recovered* device. Such a device may
@@ -176,7 +176,7 @@ impl Life {
                 E::StopAsked { .. },
             )
             | (Phase::Stranded, _) => {}
-            (phase, event) => panic!("device in phase {phase:?} cannot see {event:?}"),
+            (phase, event) => panic!("{event:?} is impossible in phase {phase:?}"),
         }
     }
 

@@ -6,7 +6,7 @@
 //! Unfetched ───────► Fetching ───────► Wanting ──► CopyingIn ──► Serving ◄────┘
 //!                       │     Offered     │  (write)                │ ▲
 //!                       │                 └──────────(read)─────────┼─┘
-//!             Withdrawn │                                  Answered │ read, without a fault
+//!             Withdrawn │                                 Completed │ read, without a fault
 //!                       ▼                                     ┌─────┴──────► CopyingOut
 //!                   Withdrawn ◄─────── Committing ◄───────────┴──────────────────┘
 //!                           Withdrawn      │ Offered: as from Fetching
@@ -305,7 +305,7 @@ impl Tags {
     }
 
     fn on_buffer_denied(&mut self, tag: TagIndex) {
-        assert_eq!(self.wanting.front(), Some(&tag), "only the oldest asks");
+        assert_eq!(self.wanting.front(), Some(&tag), "not the oldest tag");
         self.starved = true;
     }
 
@@ -380,7 +380,7 @@ impl Tags {
 
     fn set(&mut self, tag: TagIndex, state: TagState) {
         let slot = &mut self.states[tag.0 as usize];
-        assert_ne!(*slot, TagState::Withdrawn, "tag {} is gone for good", tag.0);
+        assert_ne!(*slot, TagState::Withdrawn, "tag {} was withdrawn", tag.0);
         *slot = state;
     }
 

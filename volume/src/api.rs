@@ -22,7 +22,7 @@ pub struct SlicePath {
     pub address: SocketAddr,
     /// The NVMe subsystem of the slice's storaged. Slices with the same address and subsystem share an association.
     pub subsystem_nqn: String,
-    /// The store's last open ID (`Life`) that metad has recorded, or zero if there is none.
+    /// The store's last open ID that metad has recorded, or zero if there is none.
     pub life: Life,
     pub leaving: bool,
 }
@@ -202,7 +202,7 @@ pub enum HostOp {
 
 /// The error for a rejected request. It returns the request to the caller.
 #[derive(Debug, thiserror::Error)]
-#[error("host request not taken: {why}")]
+#[error("the host request was rejected: {}", .why)]
 pub struct NotTaken {
     pub request: HostRequest,
     pub why: NotTakenWhy,
@@ -210,7 +210,7 @@ pub struct NotTaken {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotTakenWhy {
-    #[error("the volume is not attached here")]
+    #[error("the volume is not attached on this host")]
     UnknownVolume,
     /// [`crate::limits::HOST_OPS_MAX`] requests are outstanding. Retry after one has completed.
     #[error("too many requests are outstanding")]
@@ -290,11 +290,15 @@ pub fn explain_attach(volume: VolumeId, why: AttachFault, stores: &BTreeSet<Stor
         let stores: Vec<String> = stores.iter().map(|s| s.disk().to_string()).collect();
         let stores = stores.join(" ");
         return format!(
-            "{why}; if they are lost, `ubsctl store give-up {stores} --volume {volume}` lets it open with those that answer"
+            "{why}; if they are lost, `ubsctl store give-up {stores} --volume {volume}` lets the volume attach \
+             with the remaining stores"
         );
     }
     let stores: Vec<String> = stores.iter().map(ToString::to_string).collect();
-    format!("{why}; bring back one of: {}", stores.join(", "))
+    format!(
+        "{why}; bring at least one of these stores online: {}",
+        stores.join(", ")
+    )
 }
 
 #[derive(Debug)]

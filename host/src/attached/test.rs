@@ -33,7 +33,7 @@ impl FrontEnd for Front {
 
     fn reserve(&mut self, _: &Granted) -> Result<Option<BTreeMap<StoreId, Incarnation>>, String> {
         if self.is_full {
-            return Err("no room".into());
+            return Err("no capacity".into());
         }
         self.asked.push(Asked::Reserve);
         Ok(None)
@@ -117,7 +117,7 @@ impl Scene {
     }
 
     /// Sends a request and returns the events that follow within ten seconds.
-    fn ask(&mut self, request: Request) -> Vec<Happened> {
+    fn ask(&mut self, request: Request) -> Vec<HostEvent> {
         let program = Rc::clone(&self.program);
         let ask = |io: &mut dyn Driver| program.borrow_mut().0.request(io, VOLUME, request);
         self.world.on(self.node, ask);
@@ -130,7 +130,7 @@ impl Scene {
             event
         });
         words
-            .filter(|event| !matches!(event, Happened::Status { .. }))
+            .filter(|event| !matches!(event, HostEvent::Status { .. }))
             .collect()
     }
 
@@ -189,7 +189,7 @@ fn a_volume_is_not_attached_if_the_front_end_cannot_reserve_a_device() {
         ..Front::default()
     });
     let told = scene.ask(attach());
-    assert_eq!(told, [Happened::AttachFailed("no room".into())]);
+    assert_eq!(told, [HostEvent::AttachFailed("no capacity".into())]);
     assert_eq!(scene.program.borrow().0.volumes().list().count(), 0);
 }
 
@@ -198,9 +198,9 @@ fn a_failed_attach_releases_its_reservation_and_keeps_a_leftover_device() {
     let mut scene = Scene::new(Front::default());
     for _ in 0..2 {
         let told = scene.ask(attach());
-        assert!(matches!(told[..], [Happened::AttachFailed(_)]), "{told:?}");
+        assert!(matches!(told[..], [HostEvent::AttachFailed(_)]), "{told:?}");
         let released = Asked::Release { is_left: true };
         assert_eq!(scene.asked(), [Asked::Reserve, released]);
     }
-    assert_eq!(scene.ask(Request::Detach), [], "it is not here");
+    assert_eq!(scene.ask(Request::Detach), [], "it is not attached");
 }

@@ -359,8 +359,7 @@ impl Host {
                     (held.health, held.note) = health_of(serving, &missing);
                     if serving && to_compare > 0 {
                         held.note = format!(
-                            "comparing first what was being written when its last client ended: {to_compare} \
-                             regions of 4 MiB"
+                            "reconciling the replicas after an unclean detach: {to_compare} regions of 4 MiB remain"
                         );
                     }
                 }
@@ -374,7 +373,7 @@ impl Host {
         // know, or say that the volume is no longer wanted here.
         let desired = self.desired.get(&volume);
         if desired.is_some_and(|d| d.has_ended(epoch)) {
-            let why = "it was detached by force before the grant was here";
+            let why = "it was detached by force before the grant arrived";
             return self.pause(now, volume, why.to_owned());
         }
         let Some(held) = self.held.get_mut(&volume) else {

@@ -170,7 +170,7 @@ fn a_volume_is_requested_once_it_is_wanted_and_ready() {
     assert_eq!(scene.look(), []);
     scene.desired.ready = true;
     assert_eq!(scene.look(), [Effect::Ask(VOLUME)]);
-    assert_eq!(scene.look(), [], "it was asked");
+    assert_eq!(scene.look(), [], "the request is pending");
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn a_clean_detach_is_reported_to_metad() {
     assert_eq!(
         scene.look(),
         [Effect::Clear(VOLUME)],
-        "an old word, which is true again"
+        "the outdated desired state applies again"
     );
 }
 
@@ -299,7 +299,7 @@ fn a_leftover_device_is_removed_unless_its_volume_is_wanted() {
     let mut scene = Scene::new(true);
     scene.host = Host::new(vec![VOLUME]);
     scene.step(Event::Desired(Vec::new()));
-    assert_eq!(scene.on(VolumeEvent::Cleared(Ok(()))), [], "metad knows");
+    assert_eq!(scene.on(VolumeEvent::Cleared(Ok(()))), [], "no report");
     assert_eq!(scene.host.reports(), []);
 }
 
@@ -362,7 +362,7 @@ fn a_volume_that_was_detached_by_force_and_is_wanted_again_is_detached_first() {
         "it completes no snapshot"
     );
     scene.on(VolumeEvent::DetachRefused("in use".into()));
-    assert!(!scene.host.is_to_stay(VOLUME), "another one is to come");
+    assert!(!scene.host.is_to_stay(VOLUME), "a new attachment follows");
     assert_eq!(
         requests(scene.pause(2_000)),
         [Request::Detach],
@@ -442,7 +442,7 @@ fn a_failed_resize_is_reported_whenever_there_is_no_other_note() {
 #[test]
 fn snapshot_changes_are_passed_to_an_attached_volume_and_repeated_while_one_is_pending() {
     let mut scene = Scene::serving();
-    assert_eq!(scene.look(), [], "it knows");
+    assert_eq!(scene.look(), [], "nothing has changed");
     let pending = scene.has_snapshot(SnapshotState::Pending);
     for _ in 0..2 {
         assert_eq!(
@@ -455,7 +455,7 @@ fn snapshot_changes_are_passed_to_an_attached_volume_and_repeated_while_one_is_p
     assert_eq!(scene.look(), []);
     scene.on(VolumeEvent::AttachFailed("no store".into()));
     scene.has_snapshot(SnapshotState::Pending);
-    assert_eq!(scene.look(), [], "the next grant says it");
+    assert_eq!(scene.look(), [], "the next grant carries it");
 }
 
 #[test]

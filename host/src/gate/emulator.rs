@@ -64,7 +64,10 @@ pub(super) struct Emulator {
 impl Emulator {
     pub(super) fn new(io: &dyn Driver, volume: VolumeId) -> Result<Self, String> {
         let spare = io.arena().take_as_guest(BLOCK_BYTES);
-        let spare = spare.ok_or("no buffer is free for 512-byte sectors; if this persists, raise arena.slots_4k in clientd.toml")?;
+        let spare = spare.ok_or(
+            "no buffer is free for 512-byte sectors; \
+             if this persists, raise arena.slots_4k in clientd.toml",
+        )?;
         Ok(Self {
             volume,
             requests: BTreeMap::new(),

@@ -1,8 +1,8 @@
 //! The requests of a connection between their header and their reply.
 //!
-//! A request is answered when all its pieces have completed. The exception is a read that is larger than the buffers that
-//! the connection may hold. It is *streamed*: each piece is sent as soon as those before it have been sent. That begins
-//! only when no other request is in flight, because nothing else can be sent in the middle of a simple reply.
+//! A request is answered when all its pieces have completed. The exception is a read that is larger than the buffers
+//! that the connection may hold. It is *streamed*: each piece is sent as soon as those before it have been sent. That
+//! begins only when no other request is in flight, because nothing else can be sent in the middle of a simple reply.
 
 use super::outbox::Outbox;
 use crate::backend::Outcome;

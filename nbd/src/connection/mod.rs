@@ -271,7 +271,8 @@ impl Connection {
             (&mut self.phase, self.socket)
             && session.in_flight.reply(&mut self.outbox).is_err()
         {
-            let why = "a large read failed after its reply had begun; the error cannot be reported without structured replies";
+            let why = "a large read failed after its reply had begun; the error cannot be reported without \
+             structured replies";
             self.drop_client(io, exports, &why);
         }
     }
@@ -340,7 +341,7 @@ impl Connection {
             let why = error.map_or_else(|| "end of stream".to_owned(), |errno| errno.to_string());
             tracing::info!(
                 client = self.client.name,
-                why,
+                why = why,
                 "NBD client left without a disconnect request"
             );
         }
@@ -353,7 +354,7 @@ impl Connection {
         exports: &mut Exports,
         why: &dyn std::fmt::Display,
     ) {
-        tracing::warn!(client = self.client.name, %why, "closing an NBD connection");
+        tracing::warn!(client = self.client.name, why = %why, "closing an NBD connection");
         self.close(io, exports);
     }
 

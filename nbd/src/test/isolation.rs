@@ -85,7 +85,8 @@ fn an_unfinished_write_is_dropped_after_30_s_and_a_slow_backend_is_waited_for() 
     assert!(!rig.memory.sectors.contains_key(&0));
 }
 
-/// The old connection has requests at the backend, and more in its socket. The server has not seen the end of the stream.
+/// The old connection has requests at the backend, and more in its socket. The server has not seen the end of the
+/// stream.
 #[test]
 fn a_write_of_a_closed_connection_never_lands_after_a_write_of_the_next() {
     for name in ["disk", "remote"] {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// The retry interval for messages that did not fit into the channel to the control thread.
 const ROOM_PAUSE_NS: u64 = 5_000_000;
 
-/// The completion owner (`room`) of the volumes' timers.
+/// The completion owner of the volumes' timers.
 pub(crate) const ROOM_VOLUMES: u8 = 1;
 /// The completion owner of the volumes' NVMe/TCP associations.
 pub(crate) const ROOM_INITIATOR: u8 = 2;
@@ -87,7 +87,7 @@ impl App for Clientd {
                     self.on_control(io, message);
                 }
             }
-            room => unreachable!("no room {room} in clientd"),
+            room => unreachable!("unknown completion owner {room}"),
         }
         self.tell();
     }

@@ -200,7 +200,8 @@ impl UblkKnobs {
         if requests > requests_max {
             let found = format!("{} ({} queues)", self.queue_depth, self.queue_count);
             let remedy = format!(
-                "that is {requests} requests, and a volume takes {requests_max}; lower queue_depth or queue_count"
+                "that is {requests} requests, and a volume accepts at most {requests_max}; lower queue_depth or \
+                 queue_count"
             );
             return Err(Senseless::new("ublk.queue_depth", found, &remedy));
         }

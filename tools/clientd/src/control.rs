@@ -61,7 +61,8 @@ impl Control {
     /// Creates the control thread's state, and looks for devices that an earlier clientd may have left.
     pub(crate) fn new(
         config: ClientdConfig,
-        (identity, numbers): (Identity, Numbers),
+        identity: Identity,
+        numbers: Numbers,
         to_reactor: Arc<Mailbox<ToReactor>>,
         from_reactor: ControlReceiver,
     ) -> Result<Self> {
@@ -71,7 +72,11 @@ impl Control {
         client_config.heartbeat_ms = config.report_interval_ms;
         let left_behind = Survival::new(&config.runtime_dir).volumes();
         let left_behind = left_behind.unwrap_or_else(|error| {
-            tracing::error!(%error, dir = %config.runtime_dir.display(), "cannot look for devices left behind");
+            tracing::error!(
+                %error,
+                dir = %config.runtime_dir.display(),
+                "cannot list the devices of an earlier clientd"
+            );
             Vec::new()
         });
         let (answers, answers_in) = mpsc::channel(ANSWERS_MAX);
@@ -408,11 +413,11 @@ fn remove(mark: Option<u64>, volume: VolumeId, runtime_dir: PathBuf) -> Result<(
 fn log(volume: VolumeId, event: &VolumeEvent) {
     match event {
         VolumeEvent::NotGranted(why) | VolumeEvent::AttachFailed(why) => {
-            tracing::warn!(%volume, why, "not attached; trying again");
+            tracing::warn!(%volume, why = why, "not attached; trying again");
         }
-        VolumeEvent::DetachRefused(why) => tracing::warn!(%volume, why, "detach refused"),
+        VolumeEvent::DetachRefused(why) => tracing::warn!(%volume, why = why, "detach refused"),
         VolumeEvent::Cleared(Err(why)) => {
-            tracing::warn!(%volume, why, "the device of an earlier clientd stays");
+            tracing::warn!(%volume, why = why, "cannot remove the device of an earlier clientd");
         }
         // These are logged where they occur.
         VolumeEvent::Granted(_)
@@ -432,7 +437,7 @@ async fn tell_gone(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
     loop {
         match client.detach(volume, epoch).await {
             Err(error @ MetadError::Unreachable { .. }) => {
-                tracing::warn!(%volume, %error, "cannot tell metad of the detach yet");
+                tracing::warn!(%volume, %error, "cannot report the detach to metad yet");
             }
             Err(error) => return tracing::warn!(%volume, %error, "detach not recorded"),
             Ok(ours) => return tracing::info!(%volume, ours, "detached"),

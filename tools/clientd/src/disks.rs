@@ -17,7 +17,7 @@ use ublk::{Device, DeviceConfig, DeviceInfo, DeviceSpec, Fault, RequestOp, TagIn
 use uuid::Uuid;
 use volume::{HostBuffer, HostFault, VolumeEvent};
 
-/// Returns the owner tag (`mark`) that the kernel stores with a device. It identifies the host and the volume, so that
+/// Returns the owner tag that the kernel stores with a device. It identifies the host and the volume, so that
 /// another clientd on this machine leaves the device alone.
 pub(crate) fn mark_of(host: Uuid, volume: VolumeId) -> u64 {
     let half = |bytes: &[u8; 16]| {
@@ -45,9 +45,9 @@ pub(crate) fn check_room(
         return Ok(());
     }
     Err(format!(
-        "the devices of this host may have {REQUESTS_MAX} requests in flight; {count} are here and have \
-         {taken} of them, this one would need {requests}: lower ublk.queue_depth or ublk.queue_count in \
-         clientd.toml and restart clientd, then detach and attach volumes to make their devices smaller"
+        "the devices of this host may have {REQUESTS_MAX} requests in flight; {count} devices already use \
+         {taken}, and this one needs {requests}; lower ublk.queue_depth or ublk.queue_count in clientd.toml and \
+         restart clientd, then detach and attach volumes to apply the new setting"
     ))
 }
 
@@ -103,7 +103,8 @@ impl Disks {
         room: u8,
         host: Uuid,
         knobs: UblkKnobs,
-        (numbers, udev): (Numbers, Udev),
+        numbers: Numbers,
+        udev: Udev,
         survival: Survival,
     ) -> Self {
         Self {
@@ -155,7 +156,7 @@ impl Disks {
             }
             None => {
                 if let Err(error) = self.udev.describe(number, volume, &reserved.name) {
-                    tracing::warn!(%volume, %error, "no link in /dev/ublkstor");
+                    tracing::warn!(%volume, %error, "cannot create the link in /dev/ublkstor");
                 }
                 let spec = DeviceSpec {
                     wanted_id: Some(number),
@@ -213,7 +214,7 @@ impl Disks {
     ) {
         let (index, tag) = split(id);
         let Some(disk) = self.disks.get_mut(&index) else {
-            return tracing::debug!(%volume, id, "an answer for a device that is gone");
+            return tracing::debug!(%volume, id, "a request completed after its device was removed");
         };
         let data = match (result, buffer) {
             (Ok(()), HostBuffer::Read(into)) => Some(into.freeze()),
@@ -348,7 +349,7 @@ impl FrontEnd for Disks {
 
     fn distrust(&mut self, volume: VolumeId) {
         if let Err(error) = self.survival.distrust(volume) {
-            tracing::error!(%volume, %error, "an old record stays");
+            tracing::error!(%volume, %error, "cannot invalidate the takeover state");
         }
     }
 
@@ -373,7 +374,11 @@ impl FrontEnd for Disks {
                 stores,
             } => {
                 if let Err(error) = self.survival.remember(volume, epoch, &stores) {
-                    tracing::error!(%volume, %error, "a restart may cost the device");
+                    tracing::error!(
+                        %volume,
+                        %error,
+                        "cannot save the takeover state; the device may fail if clientd restarts"
+                    );
                 }
             }
             VolumeEvent::Attached { .. }
@@ -508,7 +513,7 @@ mod test {
         let others = [1024; 15];
         assert_eq!(check_room(others.into_iter(), 1024), Ok(()));
         let refused = check_room([1024; 16].into_iter(), 1).unwrap_err();
-        for said in ["16384 requests", "16 are here", "ublk.queue_depth"] {
+        for said in ["16384 requests", "16 devices", "ublk.queue_depth"] {
             assert!(refused.contains(said), "{refused}");
         }
     }

@@ -46,7 +46,11 @@ fn is_nbd(via: Via, has_ublk: bool) -> Result<bool, String> {
         Via::Auto => Ok(!has_ublk),
         Via::Nbd | Via::NbdTcp => Ok(true),
         Via::Ublk if has_ublk => Ok(false),
-        Via::Ublk => Err("ublk is disabled on this host (ublk.enabled in clientd.toml); enable it, or detach the volume and attach it with --via nbd".to_owned()),
+        Via::Ublk => Err(
+            "ublk is disabled on this host (ublk.enabled in clientd.toml); enable it, or detach \
+             the volume and attach it with --via nbd"
+                .to_owned(),
+        ),
     }
 }
 

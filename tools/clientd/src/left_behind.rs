@@ -23,7 +23,7 @@ impl Driver for Control {
     }
 }
 
-/// Returns the device with this owner tag (`mark`), if there is one. A device that never became live is removed
+/// Returns the device with this owner tag, if there is one. A device that never became live is removed
 /// instead.
 pub(crate) fn find(mark: u64) -> Result<Option<DeviceInfo>, String> {
     let found = Control::open().and_then(|mut control| find_by(&mut control, mark));
@@ -57,7 +57,10 @@ fn fail_by(driver: &mut impl Driver, mark: u64) -> Result<(), ControlError> {
     let ours = |d: &DeviceInfo| d.mark == mark && d.state != DeviceState::Dead;
     for device in driver.list()?.into_iter().filter(ours) {
         driver.stop(device.id, true)?;
-        tracing::info!(device = device.id, "stopped, as nobody will serve it");
+        tracing::info!(
+            device = device.id,
+            "stopped the device, because no clientd will serve it"
+        );
     }
     Ok(())
 }

@@ -115,10 +115,17 @@ fn serve(config: ClientdConfig) -> Result<()> {
         seed,
     };
     let numbers = Numbers::load(&config.data_dir)?;
-    let names = (numbers.clone(), Udev::new(&config.runtime_dir));
+    let udev = Udev::new(&config.runtime_dir);
     let survival = Survival::new(&config.runtime_dir);
     let knobs = config.ublk.clone();
-    let disks = Disks::new(ROOM_DISKS, identity.uuid, knobs, names, survival);
+    let disks = Disks::new(
+        ROOM_DISKS,
+        identity.uuid,
+        knobs,
+        numbers.clone(),
+        udev,
+        survival,
+    );
     let exports = Exports::new(&mut driver, ROOM_NBD, &config)?;
     let front_ends = FrontEnds::new(disks, exports, config.ublk.enabled);
     let attached = AttachedVolumes::new(volumes, config.volume.options(), front_ends);
@@ -127,7 +134,7 @@ fn serve(config: ClientdConfig) -> Result<()> {
     let control = thread::Builder::new()
         .name("control".to_owned())
         .spawn(move || {
-            let ended = run_control(config, (identity, numbers), to_reactor, from_reactor);
+            let ended = run_control(config, identity, numbers, to_reactor, from_reactor);
             // The process exits without draining its sessions and devices, so that the next clientd can take the
             // devices over.
             match ended {
@@ -168,7 +175,8 @@ fn initiator(config: &ClientdConfig, host: Uuid) -> InitiatorConfig {
 /// Runs the control thread, which talks to metad, serves metrics and handles signals.
 fn run_control(
     config: ClientdConfig,
-    own: (Identity, Numbers),
+    identity: Identity,
+    numbers: Numbers,
     to_reactor: Arc<Mailbox<ToReactor>>,
     from_reactor: ControlReceiver,
 ) -> Result<()> {
@@ -178,7 +186,13 @@ fn run_control(
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async {
         let metrics_listen = config.metrics_listen;
-        let control = Control::new(config, own, Arc::clone(&to_reactor), from_reactor)?;
+        let control = Control::new(
+            config,
+            identity,
+            numbers,
+            Arc::clone(&to_reactor),
+            from_reactor,
+        )?;
         let scraped = async {
             match metrics_listen {
                 Some(listen) => daemon::metrics::serve(listen, || scrape(&to_reactor))

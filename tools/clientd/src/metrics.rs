@@ -79,7 +79,7 @@ pub(crate) fn registry(volumes: &Volumes, reactor: reactor::Counters) -> Registr
         ("version", env!("CARGO_PKG_VERSION")),
         ("program", "clientd"),
     ];
-    registry.register("build", "What runs here", Info::new(labels));
+    registry.register("build", "The program and its version", Info::new(labels));
     let io = Family::<VolumeKind, Counter>::default();
     let dirty = Family::<ReplicaKind, Gauge>::default();
     let redundancy = Family::<VolumeKind, Gauge>::default();
@@ -126,13 +126,14 @@ pub(crate) fn registry(volumes: &Volumes, reactor: reactor::Counters) -> Registr
             redundancy.get_or_create(&label).set(count);
         }
     }
-    registry.register("volume_events", "What a volume did", io);
+    registry.register("volume_events", "Requests and events of a volume", io);
     registry.register(
         "replica_dirty_blocks",
-        "Blocks a replica is known to miss",
+        "Blocks that a replica is known to have missed",
         dirty,
     );
-    registry.register("volume_redundancy", "Stores in sync and in all", redundancy);
+    let help = "In-sync stores (have) and all stores (stores) of a volume";
+    registry.register("volume_redundancy", help, redundancy);
     let help = "Duration of the successful requests of a volume";
     registry.register("volume_latency_seconds", help, Histograms::of(volumes));
     daemon::metrics::register_reactor(&mut registry, reactor);

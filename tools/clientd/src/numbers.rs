@@ -82,7 +82,7 @@ impl Keeper {
                 if let Err(error) = newest.save(&data_dir) {
                     tracing::warn!(
                         error = format!("{error:#}"),
-                        "devices may have other numbers after a reboot"
+                        "cannot save the device numbers; they may change after a reboot"
                     );
                 }
             }

@@ -19,7 +19,7 @@ pub(crate) fn after_stop(config: &ClientdConfig) -> Result<()> {
     let host = Identity::load_or_create(&config.data_dir)?.uuid;
     for volume in Survival::new(&config.runtime_dir).volumes()? {
         if let Err(why) = left_behind::fail(mark_of(host, volume)) {
-            tracing::error!(%volume, why, "its device may keep the host from shutting down");
+            tracing::error!(%volume, why = why, "cannot stop the device; it may block the shutdown");
         }
     }
     Ok(())
@@ -28,6 +28,6 @@ pub(crate) fn after_stop(config: &ClientdConfig) -> Result<()> {
 fn host_stops() -> Result<bool> {
     // systemctl exits with a nonzero code during a shutdown, so only its output is checked.
     let said = Command::new("systemctl").arg("is-system-running").output();
-    let said = said.context("cannot ask systemctl whether the host shuts down")?;
+    let said = said.context("cannot ask systemctl whether the host is shutting down")?;
     Ok(said.stdout.trim_ascii() == b"stopping")
 }

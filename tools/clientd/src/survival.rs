@@ -66,14 +66,14 @@ impl Survival {
         let remembered = match self.read(volume) {
             Ok(remembered) => remembered,
             Err(error) => {
-                tracing::error!(%volume, %error, "not known which stores can be trusted");
+                tracing::error!(%volume, %error, "cannot read the takeover state; no store is trusted");
                 return BTreeMap::new();
             }
         };
         let stores = host::trusted(&remembered, held_since).cloned();
         stores.unwrap_or_else(|| {
             let (epoch, since) = (remembered.epoch.0, held_since.0);
-            tracing::error!(%volume, epoch, since, "the device is of an earlier attachment");
+            tracing::error!(%volume, epoch, since, "the device belongs to an earlier attachment");
             BTreeMap::new()
         })
     }
@@ -119,7 +119,7 @@ impl Survival {
         match std::fs::remove_file(self.path(volume)) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::error!(%volume, %error, "an old file stays"),
+            Err(error) => tracing::error!(%volume, %error, "cannot delete the takeover state"),
         }
     }
 }

@@ -33,7 +33,11 @@ impl Udev {
     pub(crate) fn forget(&self, number: u32) {
         match std::fs::remove_file(self.path(number)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(number, %error, "udev would take the next device for an old one");
+                tracing::warn!(
+                    number,
+                    %error,
+                    "cannot delete the device's udev properties; a later device may get a wrong link"
+                );
             }
             Ok(()) | Err(_) => {}
         }

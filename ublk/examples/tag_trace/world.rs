@@ -137,7 +137,7 @@ impl World {
     fn log(&mut self, action: &str, fields: &str) {
         let mut line = format!("[a |-> \"{action}\"");
         if !fields.is_empty() {
-            write!(line, ", {fields}").expect("a string takes all");
+            write!(line, ", {fields}").expect("writing to a string");
         }
         self.trace.push(line + "]");
     }
@@ -252,7 +252,7 @@ impl World {
     /// effects.
     fn tell_tags(&mut self, action: &str, tag: u32, event: TagEvent) {
         let mut out = Vec::new();
-        let server = self.server.as_mut().expect("there is one");
+        let server = self.server.as_mut().expect("a server runs");
         let (_, tags) = server.machines.as_mut().expect("attached");
         tags.step(event, &mut out);
         let state = name(tags.state(TagIndex(tag)));
@@ -266,7 +266,7 @@ impl World {
     }
 
     fn do_tag_effect(&mut self, effect: TagEffect) {
-        let server = self.server.as_mut().expect("it acts");
+        let server = self.server.as_mut().expect("a server runs");
         match effect {
             TagEffect::Fetch { tag } => self.own[tag.0 as usize] = Own::Driver,
             TagEffect::TakeBuffer { tag, .. } => {
@@ -481,7 +481,7 @@ impl World {
     /// effects.
     fn tell_life(&mut self, event: LifeEvent) {
         let mut out = Vec::new();
-        let server = self.server.as_mut().expect("it lives");
+        let server = self.server.as_mut().expect("a server runs");
         let (life, _) = server.machines.as_mut().expect("attached");
         let before = life.phase();
         life.step(event, &mut out);
@@ -497,7 +497,7 @@ impl World {
     }
 
     fn do_life_effect(&mut self, effect: LifeEffect) {
-        let server = self.server.as_mut().expect("it acts");
+        let server = self.server.as_mut().expect("a server runs");
         match effect {
             LifeEffect::Open => {
                 if self.dev == Dev::None {

@@ -72,7 +72,7 @@ impl Control {
 fn repair_broken_recovery(info: &DeviceInfo) -> Result<(), ControlError> {
     tracing::warn!(
         device = info.id,
-        "an earlier recovery died half-way: repairing"
+        "an earlier recovery was interrupted; repairing the device"
     );
     let char_device = open_char_device(info.id)?;
     let (queue_count, depth) = (info.queue_count, info.queue_depth);

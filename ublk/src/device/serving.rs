@@ -37,7 +37,7 @@ impl Purpose {
         let purpose = all.into_iter().find(|p| *p as u64 == value >> 32);
         let tag = u32::try_from(value & u64::from(u32::MAX)).expect("masked");
         (
-            purpose.expect("ublk: a completion that is not ours"),
+            purpose.expect("ublk: a completion with an unknown purpose"),
             TagIndex(tag),
         )
     }
@@ -117,10 +117,7 @@ impl Device {
             }
             TagEffect::CopyOut { tag } => {
                 let Payload::Full(from) = self.payload(tag) else {
-                    panic!(
-                        "ublk: the read of tag {} was answered without its bytes",
-                        tag.0
-                    );
+                    panic!("ublk: the read of tag {} was completed without data", tag.0);
                 };
                 let (file, offset_bytes) = self.place(tag);
                 let op = Op::Write {

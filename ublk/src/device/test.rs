@@ -338,7 +338,7 @@ fn a_stopped_device_is_closed_after_its_last_tag_and_then_removed() {
     for tag in 0..u32::from(DEPTH) {
         rig.end(tag, |_| Err(Errno(libc::ENODEV)));
     }
-    assert!(rig.io.asked.is_empty(), "closed before the stop was over");
+    assert!(rig.io.asked.is_empty(), "closed before the stop ended");
     rig.answer(Answer::Stopped(Ok(())));
     assert!(matches!(
         rig.io.asked[0].1,
@@ -426,7 +426,7 @@ fn a_refused_resize_may_be_followed_by_a_smaller_one() {
             .grow(2000)
             .unwrap_err()
             .to_string()
-            .contains("growing already")
+            .contains("already growing")
     );
     let refused = Err(ControlError::InUse { device: 3 });
     rig.answer(Answer::Grown {
@@ -528,6 +528,6 @@ fn impossible_devices_are_refused_with_the_rule() {
     assert!(check(&spec).is_ok());
     for spec in bad {
         let error = check(&spec).unwrap_err();
-        assert!(error.to_string().contains("has to be"), "{error}");
+        assert!(error.to_string().contains("must be"), "{error}");
     }
 }

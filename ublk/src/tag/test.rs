@@ -238,7 +238,7 @@ fn waiting_requests_get_buffers_in_their_order_of_arrival() {
     let mut rig = Rig::new(3);
     rig.offer(2, uapi::OP_READ);
     assert_eq!(rig.step(TagEvent::BufferDenied { tag: TagIndex(2) }), []);
-    assert_eq!(rig.offer(0, uapi::OP_READ), [], "nobody overtakes");
+    assert_eq!(rig.offer(0, uapi::OP_READ), [], "it must queue");
     assert_eq!(
         rig.offer(1, uapi::OP_FLUSH).len(),
         1,

@@ -202,7 +202,7 @@ pub enum Event {
     Grown {
         size_blocks: u64,
     },
-    /// metad's assignment of stores to replica slots (seats), and the stores that the volume is moving away from.
+    /// metad's assignment of stores to replica slots, and the stores that the volume is moving away from.
     Seats {
         /// The volume map. Its size is ignored.
         map: VolumeMap,
@@ -300,18 +300,19 @@ pub enum AttachFault {
     #[error("a newer attachment holds the volume")]
     Fenced,
     /// Some shard has no in-sync store that answers. At least one of these stores is needed.
-    #[error("no in-sync store answers; needed is one of the stores at positions {0}")]
+    #[error("no in-sync store answers; at least one of the stores at positions {0} is needed")]
     StoresNeeded(Members),
     /// Members do not answer and may not be removed ([`super::Config::may_shrink`]).
-    #[error("in-sync stores at positions {0} do not answer, and are waited for")]
+    #[error("the in-sync stores at positions {0} do not answer, and the attach must wait for them")]
     MembersAway(Members),
     /// metad was restored from a backup, and the volume has since gained stores that metad does not know. These are the
     /// known stores that may be in the same shard groups.
     #[error(
-        "metad was restored from before the volume got stores that it does not know, and they may have newer data"
+        "metad was restored from a backup and does not know the stores that the volume gained since; they may \
+         have newer data"
     )]
     Forgotten(Members),
-    #[error("the recorded membership changed under our epoch")]
+    #[error("the membership in metad changed unexpectedly during this attachment")]
     Membership,
     /// A store has a newer membership or newer snapshots than metad.
     #[error(
@@ -330,7 +331,7 @@ pub enum AttachFault {
     /// hold every acknowledged write.
     #[error("every in-sync store of a shard restarted and may have lost unflushed writes")]
     DataLost,
-    #[error("detached before it was attached")]
+    #[error("the volume was detached before the attach finished")]
     Detached,
 }
 
@@ -340,7 +341,7 @@ pub enum FailReason {
     Fenced,
     #[error("every in-sync store of a shard restarted and lost unflushed writes")]
     DataLost,
-    #[error("the recorded membership changed under our epoch")]
+    #[error("the membership in metad changed unexpectedly during this attachment")]
     Membership,
 }
 

@@ -97,7 +97,7 @@ impl ReplicaFlushes {
 
     /// Removes and returns the blocks that the store may have lost with its volatile state.
     pub(super) fn take_lost(&mut self) -> BlockSet {
-        assert!(self.covering.is_empty(), "the session ended first");
+        assert!(self.covering.is_empty(), "a flush is still running");
         std::mem::take(&mut self.completed)
     }
 
@@ -270,7 +270,7 @@ impl Replicator {
     /// Stops all flushes from waiting for a store that has left the write set.
     pub(super) fn on_flusher_left(&mut self, at: Position, step: &mut Step) {
         let flushes = &mut self.replicas[at].flushes;
-        assert!(!flushes.running, "position {at}: left with a flush running");
+        assert!(!flushes.running, "position {at}: removed during a flush");
         flushes.forget_waiters();
         let ids: Vec<_> = self.flushes.tickets.keys().copied().collect();
         self.on_flush_answered(at, ids, step);

@@ -228,7 +228,7 @@ impl Replicator {
             found: BlockSet::new(),
         };
         let before = self.host.requests.insert(op, request);
-        assert!(before.is_none(), "{op:?} is outstanding already");
+        assert!(before.is_none(), "{op:?} is already outstanding");
         self.admit(op, step);
     }
 

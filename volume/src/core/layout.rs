@@ -1,4 +1,4 @@
-//! The layout of a volume: which store occupies each replica slot (`seat`), and which stores hold a given block.
+//! The layout of a volume: which store occupies each replica slot, and which stores hold a given block.
 
 use super::event::Command;
 use super::members::{Members, Position, STRIDE_MAX};
@@ -91,7 +91,7 @@ impl Layout {
         &self.map
     }
 
-    /// Returns whether two replica slots belong to the same shard group (`place`), so that one store replaces the
+    /// Returns whether two replica slots belong to the same shard group, so that one store replaces the
     /// other.
     pub(super) fn share_place(&self, one: Position, other: Position) -> bool {
         self.map.place_of(seat_of(one)) == self.map.place_of(seat_of(other))
@@ -197,7 +197,7 @@ impl Layout {
 }
 
 fn seat_of(at: Position) -> u16 {
-    u16::try_from(at.index()).expect("a bit of one word")
+    u16::try_from(at.index()).expect("at most 64 slots")
 }
 
 /// Returns the replica slots that hold a shard.

@@ -1,4 +1,4 @@
-//! Clearing write-intent bits (`marks`; rules M2 to M4). A region needs no bit once its writes are durable on all
+//! Clearing write-intent bits (marks; rules M2 to M4). A region needs no bit once its writes are durable on all
 //! replicas.
 //!
 //! A write arms the timer for at most two passes, so an idle volume has no timer. Hot regions keep their bits, up to

@@ -199,7 +199,7 @@ impl Membership {
             let changes = pending.found.is_some() || pending.isr != self.isr;
             assert!(!pending.isr.is_empty() && changes);
             let verified = pending.found.is_none();
-            assert_eq!(verified, self.verified, "verified once, first");
+            assert_eq!(verified, self.verified, "verification must come first");
         }
     }
 }
@@ -215,7 +215,7 @@ impl Replicator {
 
     pub(super) fn repeat_request(&mut self, step: &mut Step) {
         let seq = self.membership.seq;
-        let pending = self.membership.pending.as_mut().expect("asked for");
+        let pending = self.membership.pending.as_mut().expect("is pending");
         pending.due = false;
         let (request, isr) = (pending.request, pending.isr);
         step.push(match pending.found {

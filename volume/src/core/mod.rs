@@ -1,9 +1,9 @@
 //! The replication core, which performs no IO: one state machine per attached volume, and a smaller one per snapshot
 //! that is being read ([`View`]).
 //!
-//! [`Replicator`] implements the rules of `docs/internals/replication.md`. The caller must deliver every [`Event`] that an
-//! [`Effect`] asks for exactly once, and must never re-enter [`Replicator::step`]. `ReplicatedShard.tla` is its model
-//! and uses the same names.
+//! [`Replicator`] implements the rules of `docs/internals/replication.md`. The caller must deliver every [`Event`]
+//! that an [`Effect`] asks for exactly once, and must never re-enter [`Replicator::step`]. `ReplicatedShard.tla` is its
+//! model and uses the same names.
 //!
 //! The replicator consists of components, each with fields that are private to its file or directory. An operation that
 //! concerns only one component is a method of that component, and borrows the others that it needs. An operation that
@@ -16,7 +16,7 @@
 //! * `close_session` in `replicas/sessions.rs` handles in-flight requests when a session is lost.
 //! * `try_ack` in `host_io.rs` and `check_ticket` in `flush.rs` acknowledge writes and flushes.
 //! * `join` in `repair/resilver.rs` adds a store to the in-sync set.
-//! * `propose` in `membership/propose.rs` removes one.
+//! * `propose` in `membership/degrade.rs` removes one.
 
 pub mod event;
 

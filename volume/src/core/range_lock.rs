@@ -99,7 +99,7 @@ impl RangeLock {
         let gone = self.entries.remove(at).expect("found above");
         for entry in self.entries.range_mut(at..) {
             if gone.conflicts(entry.range, entry.exclusive) {
-                assert!(entry.behind > 0, "{:?} waited for nobody", entry.holder);
+                assert!(entry.behind > 0, "{:?} was not waiting", entry.holder);
                 entry.behind -= 1;
                 if entry.behind == 0 {
                     self.granted.push_back(entry.holder);
@@ -183,7 +183,7 @@ mod test {
         assert!(!lock.acquire(host(2), range(2, 4), true));
         assert!(!lock.try_ahead(copy(1), range(3, 2)));
         assert!(lock.try_ahead(copy(2), range(4, 1)));
-        assert_eq!(release(&mut lock, host(1)), [], "the copy is in the way");
+        assert_eq!(release(&mut lock, host(1)), [], "the copy has the lock");
         assert_eq!(release(&mut lock, copy(2)), [host(2)]);
         assert!(lock.acquire(host(3), range(8, 1), false));
         assert!(

@@ -1,6 +1,9 @@
 //! Copies between replicas, shared by resilver, snapshot catch-up, reconciliation and read repair. A copy reads one
 //! replica and writes to others, under the range lock.
 //!
+//! `repair/corrupt_blocks.rs` repairs a corrupt block that a read has found. The other modules bring replicas back in
+//! sync.
+//!
 //! If every member has lost a block to failed writes, the target records the block as lost too. Such a block holds up
 //! neither the rest of the copy nor the target's join.
 //!

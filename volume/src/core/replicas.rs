@@ -363,7 +363,7 @@ impl Replicas {
     /// Removes an answered command. Returns it, and whether its session is still the current one.
     pub(super) fn take(&mut self, id: CommandId, step: &mut Step) -> (Outstanding, bool) {
         let command = self.commands.remove(&id);
-        let command = command.expect("an answer to a command we sent, once");
+        let command = command.expect("each command is answered once");
         let replica = &mut self[command.to];
         assert!(
             replica.outstanding > 0,

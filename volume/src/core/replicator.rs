@@ -92,7 +92,7 @@ impl Replicator {
                 return;
             }
         }
-        panic!("a step does not come to rest");
+        panic!("a step does not terminate");
     }
 
     fn on_event(&mut self, event: Event, step: &mut Step) {
@@ -202,7 +202,7 @@ impl Replicator {
     }
 
     fn on_answer(&mut self, command: Outstanding, answer: Answer, step: &mut Step) {
-        use {CatchUpStep as Given, ResilverStep as Target, SessionStep as Asked};
+        use {CatchUpStep as CatchUp, ResilverStep as Target, SessionStep as Asked};
         let at = command.to;
         match (command.purpose, answer) {
             (Purpose::Session(Asked::Open), Answer::Opened(life)) => self.on_opened(at, life, step),
@@ -245,16 +245,16 @@ impl Replicator {
                 self.on_presence(at, from, &found, step);
             }
             (Purpose::Resilver(told), Answer::Done) => self.on_target_told(at, told, step),
-            (Purpose::CatchUp(Given::Marks), Answer::Marks(marks, more)) => {
+            (Purpose::CatchUp(CatchUp::Marks), Answer::Marks(marks, more)) => {
                 self.on_missed_marks(at, &marks, more, step);
             }
-            (Purpose::CatchUp(Given::Presence(from)), Answer::Presence(found)) => {
+            (Purpose::CatchUp(CatchUp::Presence(from)), Answer::Presence(found)) => {
                 self.on_snapshot_presence(at, from, &found, step);
             }
-            (Purpose::CatchUp(Given::Begin(head)), Answer::Done) => {
+            (Purpose::CatchUp(CatchUp::Begin(head)), Answer::Done) => {
                 self.on_new_head(at, head, step);
             }
-            (Purpose::CatchUp(Given::Seal(snapshot)), Answer::Done) => {
+            (Purpose::CatchUp(CatchUp::Seal(snapshot)), Answer::Done) => {
                 self.on_caught_up(at, snapshot, step);
             }
             (Purpose::Begin(head), Answer::Done) => self.on_begun(at, head, step),

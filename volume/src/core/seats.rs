@@ -1,5 +1,5 @@
 //! Moving replicas between stores while the volume is attached (rules V1 to V11), for store replacement, draining and
-//! changes of the replica count. A `seat` is a replica slot.
+//! changes of the replica count.
 //!
 //! A new store starts as a blank, out-of-sync store. It is resilvered and joins like any other. metad then marks the
 //! store that it replaces as leaving. metad also does so for a store that is no longer needed because fewer or

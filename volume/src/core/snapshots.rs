@@ -1,15 +1,14 @@
 //! Taking a crash-consistent snapshot (rules N1 to N10): one generation ends and the next begins, without pausing IO.
 //!
 //! ```text
-//! Beginning --every store that counts has begun the head--> Draining --writes of before have ended,
-//!   regions are equal--> Flushing --all of it is durable--> Completing --every store that counts says
-//!   so--> told
+//! Beginning --all members have begun the head--> Draining --older writes have ended, regions are reconciled-->
+//! Flushing --the writes are durable--> Completing --all members have completed it--> reported to metad
 //! ```
 //!
 //! For a group snapshot of several volumes (ADR 0012), new writes are held in between and get no generation yet:
 //!
 //! ```text
-//! Beginning --everybody has begun the head--> Holding --metad: all volumes hold; or the deadline--> Draining
+//! Beginning --all members have begun the head--> Holding --all volumes hold, or timeout--> Draining
 //! ```
 //!
 //! A write is tagged with the generation that was the head when it got its lock. Locks order overlapping writes, so no

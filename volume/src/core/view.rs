@@ -5,9 +5,9 @@
 //! whether they have the snapshot, and reads from those that do.
 //!
 //! ```text
-//! Away ──path──► Asked ──complete there──► Ready ──path lost──► Away
-//!                  │ not (yet)               │ refuses a read
-//!                  └───────► Unfit ◄─────────┘      Unfit ──pause──► Asked
+//! Offline ──path up──► Asked ──has the snapshot──► Ready ──path lost──► Offline
+//!                        │ lacks it                  │ refuses a read
+//!                        └───────► Unusable ◄────────┘      Unusable ──backoff──► Asked
 //! ```
 
 use super::empty_ranges::EmptyRanges;
@@ -142,7 +142,7 @@ impl View {
             Event::Detach | Event::Abandon => return self.end(step),
             Event::Seats { map, .. } => self.on_seats(&map, step),
             Event::Metad { .. } | Event::Generations(_) | Event::Grown { .. } => {
-                unreachable!("a view asks metad nothing and does not change")
+                unreachable!("a view receives no updates from metad")
             }
         }
         self.arm(step);
@@ -221,7 +221,10 @@ impl View {
     }
 
     fn piece_mut(&mut self, id: PieceId) -> &mut Piece {
-        let op = self.ops.get_mut(&id.op).expect("it waits for the answer");
+        let op = self
+            .ops
+            .get_mut(&id.op)
+            .expect("the request is outstanding");
         &mut op.pieces[id.index]
     }
 
@@ -318,7 +321,10 @@ impl View {
     }
 
     fn on_presence(&mut self, at: Position, id: PieceId, found: &PresentBlocks) {
-        let op = self.ops.get_mut(&id.op).expect("it waits for the answer");
+        let op = self
+            .ops
+            .get_mut(&id.op)
+            .expect("the request is outstanding");
         op.found.merge(&found.blocks);
         let HostWhat::Changes { after, .. } = op.what else {
             unreachable!("only a request for changes asks for presence")
@@ -366,7 +372,7 @@ impl View {
                     found: BlockSet::new(),
                 };
                 let before = self.ops.insert(op, op_state);
-                assert!(before.is_none(), "{op:?} is outstanding already");
+                assert!(before.is_none(), "{op:?} is already outstanding");
                 self.advance(op, step);
             }
             Err(fault) => step.complete(op, Err(fault)),
@@ -493,7 +499,7 @@ impl View {
     }
 
     fn complete(&mut self, id: OpId, result: Result<(), HostFault>, step: &mut Step) {
-        let op = self.ops.remove(&id).expect("it is not over");
+        let op = self.ops.remove(&id).expect("it is outstanding");
         if let (HostWhat::Changes { from, after }, Ok(())) = (op.what, result) {
             assert_eq!(after, self.empty_since, "its last answer was just recorded");
             let end = u64::from(from.0) + u64::from(PRESENCE_REGIONS);

@@ -28,25 +28,25 @@ impl Volumes {
             let mut out = Outbox::default();
             hosted.core.step(Moment(io.now_ns()), event, &mut out);
             out.drain()
-                .for_each(|effect| self.carry_out(io, (slot, turn), effect));
+                .for_each(|effect| self.carry_out(io, slot, turn, effect));
             self.say_farewell(io, slot, turn);
         }
     }
 
-    fn carry_out(&mut self, io: &mut dyn Driver, (slot, turn): (u32, u32), effect: Effect) {
+    fn carry_out(&mut self, io: &mut dyn Driver, slot: u32, turn: u32, effect: Effect) {
         let events = &mut self.events;
         let hosted = self.slots[slot as usize]
             .hosted
             .as_mut()
-            .expect("its core just spoke");
+            .expect("the volume exists");
         match effect {
             Effect::Connect(at) => self.want(io, slot, at),
             Effect::Disconnect(at) => self.leave(io, slot, at),
             Effect::Send { command, to, what } => {
                 if what == Command::CloseSlice {
-                    self.recall((slot, turn), to);
+                    self.recall(slot, turn, to);
                 }
-                self.send(io, (slot, turn), command, to, what);
+                self.send(io, slot, turn, command, to, what);
             }
             Effect::Complete { op, result } => {
                 hosted.complete(op, result, Moment(io.now_ns()), events)
@@ -75,7 +75,7 @@ impl Volumes {
         };
         let armed = io.arm(token, at.0);
         let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("its core just spoke");
+        let hosted = hosted.expect("the volume exists");
         if let Some(earlier) = hosted.timers.insert(timer, armed) {
             io.disarm(earlier);
         }
@@ -85,7 +85,7 @@ impl Volumes {
         let hosted = self.slots[slot as usize]
             .hosted
             .as_mut()
-            .expect("its core just spoke");
+            .expect("the volume exists");
         let volume = hosted.volume;
         if let TraceEvent::Sent(facts) | TraceEvent::Heard(facts) = &mut what {
             let call = facts.request.map(|op| &hosted.calls[&OpId(op)]);
@@ -106,13 +106,14 @@ impl Volumes {
     fn send(
         &mut self,
         io: &mut dyn Driver,
-        (slot, turn): (u32, u32),
+        slot: u32,
+        turn: u32,
         command: CommandId,
         to: Position,
         what: Command,
     ) {
         let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("its core just spoke");
+        let hosted = hosted.expect("the volume exists");
         let path = hosted.paths[to.index()];
         let Nsid(nsid) = path.nsid;
         let request = if let Command::Read {
@@ -181,8 +182,8 @@ impl Volumes {
 
     /// Cancels the queued commands of a session that has ended, which frees their buffers. A stuck store would
     /// otherwise hold them until its deadline.
-    fn recall(&mut self, (slot, turn): (u32, u32), at: Position) {
-        let hosted = self.hosted(slot, turn).expect("its core just spoke");
+    fn recall(&mut self, slot: u32, turn: u32, at: Position) {
+        let hosted = self.hosted(slot, turn).expect("the volume exists");
         let path = hosted.paths[at.index()];
         let tickets = &self.tickets;
         let is_its = |user: u64| {
@@ -190,8 +191,8 @@ impl Volumes {
             (ticket.slot, ticket.turn, ticket.path) == (slot, turn, path)
         };
         for (user, request) in self.servers[path.server].take_waiting(is_its) {
-            let ticket = self.tickets.remove(&user).expect("it waited");
-            self.take_home((slot, turn), &ticket.what, request, false);
+            let ticket = self.tickets.remove(&user).expect("it was queued");
+            self.take_home(slot, turn, &ticket.what, request, false);
             let (command, result) = (ticket.command, Err(Fault::NotOpen));
             self.work
                 .push_back((slot, turn, Event::Done { command, result }));
@@ -204,7 +205,7 @@ impl Volumes {
         let path = ticket.path;
         self.tickets.insert(user, ticket);
         let server = &mut self.servers[path.server];
-        server.submit(io, &mut self.initiator, path.store, (user, request));
+        server.submit(io, &mut self.initiator, path.store, user, request);
     }
 
     /// Starts queued copy reads in order, as far as buffers are available. A volume without a copy buffer gets the one
@@ -263,7 +264,7 @@ impl Volumes {
                 ..
             } => {
                 let ticket = self.tickets.remove(&user);
-                let ticket = ticket.expect("every request comes back once");
+                let ticket = ticket.expect("every request completes once");
                 let answered = !matches!(result, Err(Failure::ConnectionLost));
                 let answered_ns = answered.then(|| io.now_ns());
                 let server = &mut self.servers[ticket.path.server];
@@ -301,7 +302,7 @@ impl Volumes {
             }
             return;
         }
-        let read = self.take_home((slot, turn), &what, request, result.is_ok());
+        let read = self.take_home(slot, turn, &what, request, result.is_ok());
         let result = match result {
             Err(Failure::ConnectionLost) => {
                 self.say_farewell(io, slot, turn);
@@ -321,7 +322,8 @@ impl Volumes {
     /// Returns a read's buffer to its host request or copy. For a copy, also returns the answer for the core.
     fn take_home(
         &mut self,
-        (slot, turn): (u32, u32),
+        slot: u32,
+        turn: u32,
         what: &Command,
         request: Request,
         ok: bool,
@@ -340,7 +342,7 @@ impl Volumes {
                 let call = hosted
                     .calls
                     .get_mut(op)
-                    .expect("told only once its buffer is home");
+                    .expect("a read completes only after its buffer is returned");
                 call.buffer.give_back(*first_block, buffer);
                 if !ok {
                     hosted.counters.read_failovers += 1;

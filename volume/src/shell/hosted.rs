@@ -58,7 +58,7 @@ impl CallBuffer {
         let key = *parts
             .range(..=first_block)
             .next_back()
-            .expect("the part is at home")
+            .expect("the part is not lent")
             .0;
         let mut part = parts.remove(&key).expect("just seen");
         if key < first_block {
@@ -79,7 +79,7 @@ impl CallBuffer {
         *away -= 1;
         assert!(
             parts.insert(first_block, part).is_none(),
-            "one part came back twice"
+            "a part was returned twice"
         );
     }
 
@@ -91,7 +91,7 @@ impl CallBuffer {
         match self {
             Self::Read { parts, .. } => {
                 let mut parts = parts.into_values();
-                let mut whole = parts.next().expect("all parts are at home");
+                let mut whole = parts.next().expect("all parts were returned");
                 parts.for_each(|part| whole.join(part));
                 HostBuffer::Read(whole)
             }
@@ -177,7 +177,7 @@ impl Hosted {
             ticket: grant.ticket,
             known: None,
         };
-        let hosted = Self::with(opener, core, (&grant.map, paths), grant.epoch);
+        let hosted = Self::with(opener, core, &grant.map, paths, grant.epoch);
         let seats = grant.isr.iter().filter_map(|s| grant.map.seat_of(*s));
         Self {
             granted: seats.map(|seat| Position::new(seat.into())).collect(),
@@ -194,13 +194,14 @@ impl Hosted {
             ticket: [0; 32],
             known: None,
         };
-        Self::with(opener, core, (&grant.map, paths), Epoch(0))
+        Self::with(opener, core, &grant.map, paths, Epoch(0))
     }
 
     fn with(
         opener: Opener,
         core: Machine,
-        (map, paths): (&VolumeMap, Vec<Path>),
+        map: &VolumeMap,
+        paths: Vec<Path>,
         epoch: Epoch,
     ) -> Self {
         Self {
@@ -286,7 +287,7 @@ impl Hosted {
     fn has_heir(&self, at: Position, isr: Members) -> bool {
         let place = |at: Position| {
             self.map
-                .place_of(u16::try_from(at.index()).expect("a seat"))
+                .place_of(u16::try_from(at.index()).expect("a slot"))
         };
         let came_later = |other: Position| {
             place(other) == place(at)
@@ -444,7 +445,7 @@ impl Hosted {
             }
             Effect::Detached => self.farewell = Some(VolumeEvent::Detached { volume }),
             Effect::Failed(why) => {
-                tracing::error!(%volume, %why, "device fails");
+                tracing::error!(%volume, why = %why, "the device has failed");
                 events.push(VolumeEvent::Failed { volume, why });
             }
             Effect::Snapshot(generation, step) => {
@@ -460,7 +461,7 @@ impl Hosted {
             | Effect::Found { .. }
             | Effect::DropCopy(_)
             | Effect::Arm { .. }
-            | Effect::Trace(_) => unreachable!("the shell's own"),
+            | Effect::Trace(_) => unreachable!("handled by the shell"),
         }
     }
 
@@ -481,7 +482,7 @@ impl Hosted {
         let call = self
             .calls
             .get_mut(&op)
-            .expect("the core completes what it was given, once");
+            .expect("the core completes each request once");
         assert!(
             call.result.replace(result).is_none(),
             "{op:?} completed twice"

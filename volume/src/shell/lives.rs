@@ -1,4 +1,4 @@
-//! Tracks the last open ID (`Life`) that each store of a volume reported to metad or to this client.
+//! Tracks the last open ID that each store of a volume reported to metad or to this client.
 //!
 //! The client sends it whenever it opens the slice. A store that was reverted to an old disk image detects that from
 //! the ID, before it serves any read.

@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, VecDeque};
 /// The settings that all volumes of a reactor share.
 #[derive(Clone, Debug)]
 pub struct VolumesConfig {
-    /// The completion owner (`room`) of the shell's timers.
+    /// The completion owner of the shell's timers.
     pub room: u8,
     /// The settings of the NVMe/TCP initiator. Its `room` must be a different one.
     pub initiator: initiator::Config,
@@ -47,19 +47,20 @@ pub struct VolumesConfig {
 /// Why a grant cannot be attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GrantFault {
-    #[error("volume {0} is attached here already")]
+    #[error("volume {0} is already attached on this host")]
     AlreadyHere(VolumeId),
-    #[error("the map of volume {0} has no store, too many, or does not fit its shape")]
+    #[error("the map of volume {0} has no stores or too many, or does not match its shape")]
     BadMap(VolumeId),
-    #[error("{0} of the volume's map has no slice in the grant")]
+    #[error("{0} is in the volume's map, but the grant has no slice for it")]
     NoSlice(StoreId),
-    #[error("head and snapshots of volume {0} contradict each other")]
+    #[error("the head and the snapshots of volume {0} contradict each other")]
     BadGenerations(VolumeId),
     #[error("the in-sync set of volume {0} is empty or names a store outside its map")]
     BadIsr(VolumeId),
     /// The arena is too small to reserve a buffer for the volume's own copies, which host requests cannot take.
     #[error(
-        "volume {volume}: too few buffers to attach one more; give the arena at least {slots} slots of 128 KiB (arena.slots_128k)"
+        "volume {volume}: too few buffers to attach another volume; give the arena at least {slots} slots of \
+         128 KiB (arena.slots_128k)"
     )]
     ArenaTooSmall {
         volume: VolumeId,
@@ -112,7 +113,7 @@ impl Volumes {
     pub fn new(config: VolumesConfig) -> Self {
         assert_ne!(
             config.room, config.initiator.room,
-            "rooms tell completions apart"
+            "the shell and the initiator need different completion owners"
         );
         Self {
             initiator: Initiator::new(config.initiator.clone()),
@@ -266,7 +267,7 @@ impl Volumes {
         let hosted = self.slots[slot as usize]
             .hosted
             .as_mut()
-            .expect("named by id");
+            .expect("listed in by_id");
         if hosted.calls.len() >= HOST_OPS_MAX {
             return Err(NotTaken {
                 request,
@@ -318,7 +319,7 @@ impl Volumes {
         let hosted = self.slots[slot as usize]
             .hosted
             .as_ref()
-            .expect("named by id");
+            .expect("listed in by_id");
         if hosted.epoch != answer.epoch {
             return;
         }
@@ -352,7 +353,7 @@ impl Volumes {
             return false;
         };
         let hosted = self.slots[slot as usize].hosted.as_ref();
-        if !matches!(hosted.expect("named by id").core, Machine::Volume(_)) {
+        if !matches!(hosted.expect("listed in by_id").core, Machine::Volume(_)) {
             return false;
         }
         self.step(io, slot, Event::Generations(generations));
@@ -365,7 +366,7 @@ impl Volumes {
             return false;
         };
         let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("named by id");
+        let hosted = hosted.expect("listed in by_id");
         if !matches!(hosted.core, Machine::Volume(_)) {
             return false;
         }
@@ -405,7 +406,7 @@ impl Volumes {
             match completion.event {
                 reactor::Event::Timer(_) => self.on_timer(io, completion.token),
                 reactor::Event::Op { .. } | reactor::Event::Rung => {
-                    unreachable!("volumes: we submit no ops and have no doorbell")
+                    unreachable!("the volume shell submits no ops and has no doorbell")
                 }
             }
         } else {
@@ -500,7 +501,7 @@ impl Volumes {
         }
         let timer = timer_of(token.value);
         let hosted = self.slots[token.index as usize].hosted.as_mut();
-        let hosted = hosted.expect("timers are disarmed before a volume is forgotten");
+        let hosted = hosted.expect("timers are disarmed before a volume is removed");
         assert!(hosted.timers.remove(&timer).is_some());
         self.step(io, token.index, Event::Timer(timer));
     }

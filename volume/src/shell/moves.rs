@@ -37,17 +37,21 @@ impl Volumes {
             });
         }
         if let Err(slots) = self.reserve_buffers(io, self.volumes_of_hosts()) {
-            tracing::warn!(%volume, slots, "too few large buffers to reach all servers while requests wait; raise slots_128k");
+            tracing::warn!(
+                %volume,
+                slots,
+                "too few large buffers to reconnect to all servers under load; raise arena.slots_128k"
+            );
         }
         for to in paths {
             let hosted = self.slots[slot as usize].hosted.as_ref();
-            let seat = hosted.expect("named by id").seat_of(&to);
+            let seat = hosted.expect("listed in by_id").seat_of(&to);
             if let Some(at) = seat {
                 self.move_slice(io, slot, at, to);
             }
         }
         let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("named by id");
+        let hosted = hosted.expect("listed in by_id");
         (hosted.map.wanted, hosted.min_in_sync) = (replicas, min_in_sync);
         let seats = hosted.take_in(parts);
         self.step(io, slot, seats);
@@ -57,9 +61,9 @@ impl Volumes {
     /// Removes a store from the volume and releases its path.
     pub(super) fn leave(&mut self, io: &mut dyn Driver, slot: u32, at: Position) {
         let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("its core just spoke");
+        let hosted = hosted.expect("the volume exists");
         hosted.moves.remove(&at);
-        hosted.map.free(u16::try_from(at.index()).expect("a seat"));
+        hosted.map.free(u16::try_from(at.index()).expect("a slot"));
         let path = std::mem::replace(&mut hosted.paths[at.index()], Path::NOWHERE);
         let awaited = std::mem::take(&mut hosted.awaited);
         let seats = (!awaited.is_empty()).then(|| hosted.take_in(awaited));
@@ -72,7 +76,7 @@ impl Volumes {
 
     fn move_slice(&mut self, io: &mut dyn Driver, slot: u32, at: Position, to: Path) {
         let hosted = self.slots[slot as usize].hosted.as_mut();
-        let hosted = hosted.expect("named by id");
+        let hosted = hosted.expect("listed in by_id");
         let from = hosted.paths[at.index()];
         if from == to {
             hosted.moves.remove(&at);
@@ -84,7 +88,7 @@ impl Volumes {
         }
         hosted.moves.insert(at, to);
         let (volume, address) = (hosted.volume, self.servers[to.server].address);
-        tracing::info!(%volume, store = %to.store, %address, "reached elsewhere");
+        tracing::info!(%volume, store = %to.store, %address, "the store has a new address");
         match self.servers[from.server].association() {
             // The slice's commands cannot be cancelled separately, so abort the association. Other volumes reconnect.
             Some(association) => self.initiator.abort(io, association),

@@ -78,7 +78,7 @@ impl Volumes {
         let hosted = self.slots[slot as usize]
             .hosted
             .as_ref()
-            .expect("its core just spoke");
+            .expect("the volume exists");
         let path = hosted.paths[at.index()];
         let server = &mut self.servers[path.server];
         server.wanted_by.insert((slot, at), path.store);
@@ -116,7 +116,7 @@ impl Volumes {
     pub(super) fn on_slice_free(&mut self, io: &mut dyn Driver, server: usize) {
         for (slot, at) in self.servers[server].take_held_back() {
             let hosted = self.slots[slot as usize].hosted.as_ref();
-            let nsid = hosted.expect("it wants the slice").paths[at.index()].nsid;
+            let nsid = hosted.expect("the volume exists").paths[at.index()].nsid;
             if self.servers[server].admits(nsid, (slot, at)) {
                 self.step(io, slot, Event::PathUp(at));
             }
@@ -136,7 +136,7 @@ impl Volumes {
         let was_ready = matches!(server.link, Link::Ready(_));
         server.link = Link::Down;
         for (user, request) in server.take_waiting(|_| true) {
-            let ticket = self.tickets.remove(&user).expect("it waited");
+            let ticket = self.tickets.remove(&user).expect("it was queued");
             self.on_ended(io, ticket, request, Err(Failure::ConnectionLost));
         }
         let silent = self.silent_store(io.now_ns(), index, reason);
@@ -209,7 +209,11 @@ impl Volumes {
     fn set_apart(&mut self, index: usize, store: StoreId) -> usize {
         let server = &self.servers[index];
         let (address, nqn) = (server.address, server.subsystem_nqn.clone());
-        tracing::warn!(%store, %address, "does not answer while other stores there do; it is reached apart from them");
+        tracing::warn!(
+            %store,
+            %address,
+            "the store does not answer while others on its server do; it gets a separate connection"
+        );
         let same =
             |s: &Server| s.apart == Some(store) && s.address == address && s.subsystem_nqn == nqn;
         let known = self.servers.iter().position(same);
@@ -217,7 +221,7 @@ impl Volumes {
             known.unwrap_or_else(|| self.add_server(Server::new(address, nqn, Some(store)), &[]));
         for (slot, at) in self.servers[index].give_up(store) {
             let hosted = self.slots[slot as usize].hosted.as_mut();
-            hosted.expect("it wants the store").paths[at.index()].server = apart;
+            hosted.expect("the volume exists").paths[at.index()].server = apart;
             self.servers[apart].wanted_by.insert((slot, at), store);
         }
         apart
@@ -249,7 +253,7 @@ impl Volumes {
             self.servers[path.server].unwant(slot, Position::new(index));
             self.let_go_if_unwanted(io, path.server);
         }
-        tracing::info!(volume = %hosted.volume, "let go");
+        tracing::info!(volume = %hosted.volume, "volume closed");
         self.events.extend(hosted.farewell);
     }
 
@@ -262,7 +266,7 @@ impl Volumes {
             withdrawn.append(&mut server.take_waiting(is_its));
         }
         for (user, request) in withdrawn {
-            let ticket = self.tickets.remove(&user).expect("it waited");
+            let ticket = self.tickets.remove(&user).expect("it was queued");
             self.on_ended(io, ticket, request, Err(Failure::ConnectionLost));
         }
     }

@@ -166,7 +166,7 @@ impl Server {
     pub(super) fn on_ready(&mut self, id: AssociationId) {
         assert!(
             self.left_over.is_empty(),
-            "what was under way came back with the association before"
+            "all commands ended with the previous association"
         );
         self.held_back.clear(); // every waiting volume is notified now
         self.link = Link::Ready(id);
@@ -193,7 +193,8 @@ impl Server {
         io: &mut dyn Driver,
         initiator: &mut Initiator,
         store: StoreId,
-        (user, request): (u64, Request),
+        user: u64,
+        request: Request,
     ) {
         assert!(
             matches!(self.link, Link::Ready(_)),
@@ -288,7 +289,7 @@ impl Server {
         let left = self
             .left_over
             .get_mut(&nsid)
-            .expect("counted at the farewell");
+            .expect("counted when the volume was removed");
         *left -= 1;
         let last = *left == 0;
         if last {

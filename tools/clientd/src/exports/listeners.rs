@@ -64,10 +64,13 @@ impl Addresses {
     pub(super) fn uri(&self, transport: Transport, name: &str) -> Result<String, String> {
         match (transport, self.tcp) {
             (Transport::Unix, _) => Ok(format!("nbd+unix:///{name}?socket={}", escape(&self.socket))),
-            (Transport::Tcp, Some(any)) if any.ip().is_unspecified() => Ok(format!("nbd://{}:{}/{name}", machine_name(), any.port())),
+            (Transport::Tcp, Some(any)) if any.ip().is_unspecified() => {
+                Ok(format!("nbd://{}:{}/{name}", machine_name(), any.port()))
+            }
             (Transport::Tcp, Some(address)) => Ok(format!("nbd://{address}/{name}")),
             (Transport::Tcp, None) => Err(
-                "this host does not serve NBD on TCP; set nbd.listen in its clientd.toml and restart clientd, or detach the volume and attach it with --via nbd".to_owned(),
+                "this host does not serve NBD on TCP; set nbd.listen in its clientd.toml and restart clientd, \
+                 or detach the volume and attach it with --via nbd".to_owned(),
             ),
         }
     }
@@ -118,7 +121,10 @@ fn listen_unix(path: &Path, group: Option<&str>) -> Result<OwnedFd> {
             )
         })?;
         std::os::unix::fs::chown(path, None, Some(id)).with_context(|| {
-            format!("cannot give the socket to group {group}; clientd must be a member (SupplementaryGroups={group} in its unit)")
+            format!(
+                "cannot give the socket to group {group}; clientd must be a member \
+                 (SupplementaryGroups={group} in its unit)"
+            )
         })?;
     }
     rustix::net::listen(&socket, BACKLOG)?;

@@ -150,7 +150,9 @@ impl Table {
             export.usage = Usage::Unused;
             match self.records.set_in_use(volume, false) {
                 Ok(()) => tracing::info!(%volume, "flushed after the last NBD client left"),
-                Err(why) => tracing::error!(%volume, why, "the export is still recorded as in use"),
+                Err(why) => {
+                    tracing::error!(%volume, why = why, "the export is still recorded as in use")
+                }
             }
         }
     }
@@ -187,7 +189,8 @@ impl nbd::Backend for Backend<'_> {
         }
         if export.has_failed {
             return Err(format!(
-                "volume {name} has failed on this host; `ubsctl volume explain {name}` says why; detach it and attach it again"
+                "volume {name} has failed on this host; `ubsctl volume explain {name}` says why; detach it and \
+                 attach it again"
             ));
         }
         // Writes over TCP are durable before they are acknowledged, and a view has none.

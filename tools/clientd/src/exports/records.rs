@@ -1,8 +1,8 @@
 //! What the next clientd needs to know about the NBD exports of this one (rule K5), in `runtime_dir/nbd`.
 //!
-//! An NBD client such as QEMU reconnects after a restart of clientd and carries on. So an export must keep its name, and
-//! writes that were acknowledged must still be there. If they may not be, the export stays closed until the operator
-//! detaches the volume.
+//! An NBD client such as QEMU reconnects after a restart of clientd and carries on. So an export must keep its name,
+//! and writes that were acknowledged must still be there. If they may not be, the export stays closed until the
+//! operator detaches the volume.
 
 use crate::survival::Survival;
 use serde::{Deserialize, Serialize};
@@ -68,7 +68,8 @@ impl Records {
             .find(|(_, record)| record.name == current)
         {
             return Err(format!(
-                "volume {other} was renamed while it was attached and is still exported as {current}; detach that volume first"
+                "volume {other} was renamed while it was attached and is still exported as {current}; detach \
+                 that volume first"
             ));
         }
         self.write(volume, current.to_owned(), self.is_in_use(volume))?;
@@ -93,7 +94,8 @@ impl Records {
         let stores = self.trusted.recall(granted.volume, granted.held_since);
         if stores.is_empty() {
             return Err(format!(
-                "writes that an NBD client had not flushed may have been lost, so the export stays closed; stop the client, run \
+                "writes that an NBD client had not flushed may have been lost, so the export stays closed; \
+                 stop the client, run \
                  `ubsctl volume detach {} --wait`, and attach the volume again",
                 granted.name
             ));
@@ -119,7 +121,11 @@ impl Records {
         stores: &BTreeMap<StoreId, Incarnation>,
     ) {
         if let Err(error) = self.trusted.remember(volume, epoch, stores) {
-            tracing::error!(%volume, %error, "cannot record the trusted stores; a restart of clientd may close the export");
+            tracing::error!(
+                %volume,
+                %error,
+                "cannot record the trusted stores; a restart of clientd may close the export"
+            );
         }
     }
 

@@ -53,7 +53,7 @@ impl Piece {
 impl Replicator {
     pub(in crate::core) fn on_read_done(&mut self, id: PieceId, at: Position, step: &mut Step) {
         let piece = self.host.piece_mut(id);
-        let piece = piece.expect("a read is not over while it is outstanding");
+        let piece = piece.expect("an outstanding read has a request");
         assert!(piece.sent.has(at) && !piece.finished);
         piece.sent.remove(at);
         piece.finished = true;
@@ -72,7 +72,7 @@ impl Replicator {
         step: &mut Step,
     ) {
         let request = self.host.requests.get_mut(&id.op);
-        let request = request.expect("a query is not over while it is outstanding");
+        let request = request.expect("an outstanding query has a request");
         request.found.merge(blocks);
         request.pieces[id.index].unreadable = Members::EMPTY; // a query reads no data for a repair
         self.on_read_done(id, at, step);
@@ -90,7 +90,7 @@ impl Replicator {
     /// times out. No backoff is needed, because the member waits before it gives this answer.
     pub(in crate::core) fn on_read_awaited(&mut self, id: PieceId, at: Position, step: &mut Step) {
         let request = self.host.requests.get_mut(&id.op);
-        let request = request.expect("a read is not over while it is outstanding");
+        let request = request.expect("an outstanding read has a request");
         let piece = &mut request.pieces[id.index];
         piece.sent.remove(at);
         piece.awaiting.insert(at);
@@ -109,7 +109,7 @@ impl Replicator {
         step: &mut Step,
     ) {
         let piece = self.host.piece_mut(id);
-        let piece = piece.expect("a read is not over while it is outstanding");
+        let piece = piece.expect("an outstanding read has a request");
         piece.sent.remove(at);
         piece.failed.insert(at);
         match fault {
@@ -120,7 +120,7 @@ impl Replicator {
             Fault::Medium | Fault::Lost => piece.unreadable.insert(at),
             Fault::NoSpace => {}
             Fault::Fenced | Fault::NotOpen | Fault::Transient => unreachable!("ends the session"),
-            Fault::Awaited => unreachable!("no fault of the member"),
+            Fault::Awaited => unreachable!("handled as a retry"),
         }
         self.advance_request(id.op, step);
     }

@@ -76,7 +76,7 @@ impl Piece {
                 generation,
             },
             HostWhat::Read(_) | HostWhat::Flush | HostWhat::Changes { .. } => {
-                unreachable!("{what:?} is no write")
+                unreachable!("{what:?} is not a write")
             }
         }
     }
@@ -137,7 +137,7 @@ impl Replicator {
         let piece = self.host.piece_mut(id);
         assert!(
             piece.is_some() || !stands(Mechanism::AckAll),
-            "on a current session the write is not over"
+            "a write ended before a current session answered it"
         );
         piece
     }

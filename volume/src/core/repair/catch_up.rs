@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! [Marks] --> Beginning --> ( Presence --> Copying --> Flushing --> Sealing ) for each --> resilver
-//!   any failure of the store: dropped, its session closed, begun again after the last sealed one
+//!   any failure of the store: abort, close its session, and later resume after the last complete snapshot
 //! ```
 //!
 //! A pending snapshot is copied last, and only if that snapshot may be waiting for this store. The catch-up then hands
@@ -238,7 +238,7 @@ impl Replicator {
     }
 
     fn catch_up_mut(&mut self) -> &mut CatchUp {
-        self.catch_up.as_mut().expect("a store catches up")
+        self.catch_up.as_mut().expect("a catch-up is running")
     }
 
     /// Handles a page of write-intent bits from a member or the target. The bits are the only record of what the target
@@ -336,7 +336,7 @@ impl Replicator {
 
     /// Asks one member and the target for the snapshot's blocks, one window of regions at a time.
     fn ask_snapshot_presence(&mut self, step: &mut Step) {
-        let catch_up = self.catch_up.as_mut().expect("it asks");
+        let catch_up = self.catch_up.as_mut().expect("a catch-up is running");
         if !catch_up.awaiting.is_empty() {
             return;
         }
@@ -391,7 +391,7 @@ impl Replicator {
         };
         catch_up.awaiting.remove(at);
         catch_up.present.merge(blocks);
-        let window = self.layout.window(from).expect("was asked about");
+        let window = self.layout.window(from).expect("inside the volume");
         catch_up
             .empty
             .record(at, window.next().0.into(), found.next);
@@ -459,12 +459,12 @@ impl Replicator {
         if !self.may_resilver(step.now) {
             return self.drop_catch_up(step);
         }
-        let target = self.catch_up.take().expect("a store catches up").target;
+        let target = self.catch_up.take().expect("a catch-up is running").target;
         self.take_in(target, Some(snapshot), step);
     }
 
     pub(super) fn snapshot_copied(&mut self, range: BlockRange, step: &mut Step) {
-        let catch_up = self.catch_up.as_mut().expect("its copy ended well");
+        let catch_up = self.catch_up.as_mut().expect("a catch-up is running");
         catch_up.todo.remove(range);
         catch_up.meter.count(range);
         let missed = &mut self.replicas[catch_up.target].missed;

@@ -82,7 +82,7 @@ fn extents_with(blocks: &BlockSet, part: BlockRange) -> Option<BlockRange> {
     let len = extents.last().unwrap_or(first).end().0 - first.start().0;
     BlockRange::new(
         first.start(),
-        Blocks(u32::try_from(len).expect("of a part")),
+        Blocks(u32::try_from(len).expect("inside a part")),
     )
 }
 
@@ -138,17 +138,17 @@ impl Replicator {
         if self.kept.comparing.is_some() {
             return;
         }
-        let todo = self.todo().expect("a store is brought up to date");
+        let todo = self.todo().expect("a resilver or catch-up is running");
         let next = todo.unsure.first_run(Lba(0), 1);
         let Some(next) = next.filter(|_| todo.blocks.is_empty()) else {
             return;
         };
-        let region = next.regions().next().expect("of the volume");
-        let region = self.layout.region_range(region).expect("of the volume");
+        let region = next.regions().next().expect("inside the volume");
+        let region = self.layout.region_range(region).expect("inside the volume");
         let mut parts = region.split_at_multiples(COMPARED_BLOCKS);
         let part = parts.find(|part| part.overlaps(next)).expect("a part");
         let todo = self.todo().expect("just seen");
-        let range = extents_with(&todo.unsure, part).expect("it has the next");
+        let range = extents_with(&todo.unsure, part).expect("contains the next run");
         let readable = self
             .layout
             .replica_set(range)
@@ -195,7 +195,7 @@ impl Replicator {
             return;
         }
         self.kept.awaiting.remove(at);
-        let comparing = self.kept.comparing.as_mut().expect("somebody was asked");
+        let comparing = self.kept.comparing.as_mut().expect("a comparison runs");
         comparing.digests.extend(digests);
         if !self.kept.awaiting.is_empty() {
             return;

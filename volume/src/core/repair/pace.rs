@@ -260,7 +260,7 @@ mod test {
         for n in 1..64 {
             assert!(!pace.on_host_done(Moment(n * 1000), 100));
         }
-        assert!(pace.on_host_done(Moment(64_000), 100), "enough is known");
+        assert!(pace.on_host_done(Moment(64_000), 100), "the probe is done");
         assert_eq!(pace.held_until(Moment(64_000), true), None);
     }
 

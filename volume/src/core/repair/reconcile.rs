@@ -236,7 +236,7 @@ impl Replicator {
         };
         reconcile.locking = Some(region);
         let range = self.layout.region_range(region);
-        let range = range.expect("only regions of the volume are taken in");
+        let range = range.expect("only regions inside the volume are queued");
         if self.lock.acquire(Holder::Region(region), range, true) {
             self.on_region_locked(region, step);
         }
@@ -244,7 +244,7 @@ impl Replicator {
 
     pub(in crate::core) fn on_region_locked(&mut self, region: RegionIndex, step: &mut Step) {
         assert_eq!(self.reconcile.locking.take(), Some(region));
-        let range = self.layout.region_range(region).expect("of the volume");
+        let range = self.layout.region_range(region).expect("inside the volume");
         let (generation, next) = self.snapshots.to_reconcile();
         self.reconcile.work = Some(Work {
             region,
@@ -384,7 +384,7 @@ impl Replicator {
     }
 
     fn region_done(&mut self, step: &mut Step) {
-        let work = self.reconcile.work.take().expect("being done");
+        let work = self.reconcile.work.take().expect("a region is locked");
         assert!(self.reconcile.regions.remove(work.region));
         self.reconcile.failed.remove(&work.region);
         self.lock.release(Holder::Region(work.region));

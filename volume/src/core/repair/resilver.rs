@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! Marks --> [Presence] --> Copying <--> Flushing --> Inheriting --> Completing --> Joining
-//!   any failure of the target: dropped, its session closed, begun again from what is known
+//!   any failure of the target: abort, close its session, and later resume with the blocks still missing
 //! ```
 
 use super::Copy;
@@ -87,7 +87,7 @@ impl Resilver {
         assert_eq!(
             self.phase == ResilverPhase::Joining,
             asked,
-            "joining means asked for"
+            "a join must have a pending request"
         );
     }
 }
@@ -103,7 +103,7 @@ impl Replicator {
     }
 
     pub(in crate::core) fn resilver_mut(&mut self) -> &mut Resilver {
-        self.resilver.as_mut().expect("a resilver is under way")
+        self.resilver.as_mut().expect("a resilver is running")
     }
 
     /// Returns whether metad was asked to add the target to the in-sync set.
@@ -266,7 +266,7 @@ impl Replicator {
     /// write-intent bits otherwise. If the target is blank or no bits were kept for it, scans all blocks of the
     /// sources.
     fn plan(&mut self, step: &mut Step) {
-        let rs = self.resilver.as_mut().expect("it has all marks");
+        let rs = self.resilver.as_mut().expect("a resilver is running");
         let target = &mut self.replicas[rs.target];
         let blank = target.is_blank(self.membership.seq());
         if !blank && !target.missed.is_known {
@@ -286,7 +286,7 @@ impl Replicator {
 
     /// Asks the target and one source of the shard for their blocks, one window of regions at a time.
     fn ask_presence(&mut self, step: &mut Step) {
-        let rs = self.resilver.as_mut().expect("it asks");
+        let rs = self.resilver.as_mut().expect("a resilver is running");
         if !rs.awaiting.is_empty() {
             return;
         }
@@ -355,7 +355,7 @@ impl Replicator {
         if at != rs.target || stands(Mechanism::OwnPresence) {
             rs.present.merge(blocks);
         }
-        let window = self.layout.window(from).expect("was asked about");
+        let window = self.layout.window(from).expect("inside the volume");
         rs.empty.record(at, window.next().0.into(), found.next);
         if at == rs.target && rs.snapshot.is_none() {
             rs.held = window.parts_with(blocks).collect();
@@ -385,7 +385,7 @@ impl Replicator {
     }
 
     fn planned(&mut self, step: &mut Step) {
-        let rs = self.resilver.as_mut().expect("it is planned");
+        let rs = self.resilver.as_mut().expect("a resilver is running");
         let replica = &mut self.replicas[rs.target];
         let missed = &mut replica.missed;
         if !stands(Mechanism::FineBitmap) {
@@ -454,7 +454,7 @@ impl Replicator {
     }
 
     pub(super) fn resilver_copied(&mut self, range: BlockRange, step: &mut Step) {
-        let rs = self.resilver.as_mut().expect("its copy ended well");
+        let rs = self.resilver.as_mut().expect("a resilver is running");
         rs.meter.count(range);
         self.replicas[rs.target].missed.todo.remove(range);
         self.tell_progress(step);
@@ -464,7 +464,7 @@ impl Replicator {
         if self.back_to_copying(step) {
             return;
         }
-        let rs = self.resilver.as_mut().expect("it was flushed");
+        let rs = self.resilver.as_mut().expect("a resilver is running");
         let (target, layout) = (rs.target, &self.layout);
         rs.inherited.merge(&self.replicas[target].missed.unmarked);
         rs.inherited
@@ -515,7 +515,7 @@ impl Replicator {
     /// Returns to the copying phase if the target is dirty again, after a write that failed on every member. Returns
     /// true in that case.
     fn back_to_copying(&mut self, step: &mut Step) -> bool {
-        let rs = self.resilver.as_mut().expect("it was copied");
+        let rs = self.resilver.as_mut().expect("a resilver is running");
         let again = !self.replicas[rs.target].missed.todo.is_empty();
         if again {
             rs.phase = ResilverPhase::Copying;
@@ -616,7 +616,7 @@ impl Replicator {
         };
         assert!(
             rs.phase != ResilverPhase::Joining,
-            "metad decides about a joining target"
+            "a resilver cannot be aborted while its join is pending"
         );
         self.copies.note_vain_attempt();
         self.kept.forget();

@@ -183,7 +183,7 @@ fn a_write_over_two_shards_is_held_until_the_failing_store_can_be_removed() {
     let ids = [first.0, taken.0, second.0];
     assert_eq!(script.fault(ids[0], Fault::Medium), []);
     assert_eq!(script.answer(ids[1], Answer::Done), []);
-    assert_eq!(script.fault(ids[2], Fault::Medium), [], "it cannot go");
+    assert_eq!(script.fault(ids[2], Fault::Medium), [], "it is needed");
     script.now += 60_000 * MS;
     let opened = script.open(1);
     let joins = script.serve(opened);
@@ -246,7 +246,7 @@ fn no_member_is_removed_when_all_are_slow() {
     script.host(1, write(5, false));
     script.now = 3_000 * MS;
     assert_eq!(script.timer(Timer::Slow), []);
-    assert!(script.armed[&Timer::Slow].0 > script.now, "looked at again");
+    assert!(script.armed[&Timer::Slow].0 > script.now, "checked again");
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn the_slow_timer_stops_when_no_write_is_outstanding() {
     script.now = 3_000 * MS;
     script.armed.clear();
     assert_eq!(script.timer(Timer::Slow), []);
-    assert!(script.armed.is_empty(), "an idle volume has no alarm");
+    assert!(script.armed.is_empty(), "an idle volume has no timer");
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn a_member_is_not_removed_if_the_remaining_one_does_not_answer() {
     let (mut script, _) = lost();
     assert_eq!(script.step(Event::PathLost(Members::one(at(0)))), []);
     script.now += 300 * MS;
-    assert_eq!(script.timer(Timer::Grace(at(0))), [], "nobody is left");
+    assert_eq!(script.timer(Timer::Grace(at(0))), [], "no member is left");
     // Store 0 returns blank, and the store that was to be removed returns with all its data.
     script.told[0].incarnation = 2;
     script.told[0].incomplete = true;
@@ -122,7 +122,7 @@ fn the_first_of_two_requests_may_be_the_one_that_was_recorded() {
     let request = RequestId(1);
     let after = script.step(Event::Metad { request, verdict });
     let failed = |e: &Effect| matches!(e, Effect::Failed(_));
-    assert!(after.iter().any(failed), "the blank one is all there is");
+    assert!(after.iter().any(failed), "only the blank store is left");
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn a_member_that_is_lost_is_waited_for_however_long() {
     }
     assert_eq!(script.machine.store_state(at(1)), StoreState::Disconnected);
     let opened = script.open(2);
-    assert_eq!(sends(&opened).len(), 0, "no resilver with a member away");
+    assert_eq!(sends(&opened).len(), 0, "no resilver with a member offline");
     let back = script.open(1);
     assert_eq!(script.serve(back), [ask(0, 5, &[0, 1, 2])]);
 }

@@ -110,6 +110,6 @@ fn a_newcomer_that_loses_its_seat_is_let_go_although_it_was_about_to_join() {
     assert_eq!(
         script.committed(0, 1, &[0, 1, 2]),
         [],
-        "an answer to nothing"
+        "the request was withdrawn"
     );
 }

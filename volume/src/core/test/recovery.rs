@@ -104,7 +104,7 @@ fn the_device_is_lost_if_every_member_restarted_while_the_client_was_down() {
     let mut script = survived(2, &[(0, 1), (1, 1)]);
     script.told[0].incarnation = 2;
     script.told[1].incarnation = 7;
-    assert_eq!(script.open(0), [], "the other one may be whole");
+    assert_eq!(script.open(0), [], "the other may be intact");
     assert_eq!(
         script.open(1),
         [Effect::AttachFailed(AttachFault::DataLost)]
@@ -371,7 +371,7 @@ fn a_member_that_was_given_up_is_not_needed_and_is_heard_if_it_answers() {
 #[test]
 fn what_only_a_member_has_that_was_given_up_is_not_made_up() {
     let mut script = restored_without(&[0], 2, &[(4, &[0]), (4, &[0])]);
-    assert_eq!(script.open(1), [], "it may answer all the same");
+    assert_eq!(script.open(1), [], "it may still answer");
     script.now += 3_000 * MS;
     let needed = AttachFault::StoresNeeded(members(&[0]));
     assert_eq!(script.timer(Timer::Attach), [Effect::AttachFailed(needed)]);
@@ -386,7 +386,7 @@ fn a_store_unknown_to_metad_is_declared_lost_with_the_one_that_it_replaced() {
     assert_eq!(script.open(1), [unknown]);
     let mut script = restored_without(&[0], 2, &stamps);
     script.told[0].incomplete = true;
-    assert_eq!(script.open(1), [], "it may answer all the same");
+    assert_eq!(script.open(1), [], "it may still answer");
     assert_eq!(script.open(0), [verify(5, &[1])]);
 }
 

@@ -168,7 +168,7 @@ fn a_store_that_is_back_in_time_gets_the_write_again() {
     assert_eq!(
         script.step(Event::Timer(Timer::Grace(at(1)))),
         [],
-        "a late alarm means nothing"
+        "a late timer is ignored"
     );
 }
 
@@ -306,7 +306,7 @@ fn a_read_of_blocks_that_are_not_restored_yet_is_retried_without_removing_member
         let mut sent = script.host(op, HostWhat::Read(range(0, 1)));
         let (mut before, mut asked) = (None, 0);
         while let [(id, to, Command::Read { .. })] = sends(&sent)[..] {
-            assert_ne!(Some(to), before, "in turn");
+            assert_ne!(Some(to), before, "alternating");
             (before, asked) = (Some(to), asked + 1);
             script.now += 2_000 * MS;
             sent = if comes && asked == 5 {

@@ -174,7 +174,7 @@ fn no_seed_breaks_a_move() {
 
 #[test]
 fn no_seed_trusts_who_left_before_metad_was_restored() {
-    let test = "no_seed_trusts_who_left_before_metad_was_restored";
+    let test = "no_seed_trusts_a_store_that_left";
     let (count, all) = run_all(test, plan_with_leavers);
     let rare = [all.returned, all.verifies, all.resilvers];
     assert!(
@@ -185,7 +185,7 @@ fn no_seed_trusts_who_left_before_metad_was_restored() {
 
 #[test]
 fn no_seed_breaks_a_promise() {
-    let (count, all) = run_all("no_seed_breaks_a_promise", plan);
+    let (count, all) = run_all("no_seed_violates_a_guarantee", plan);
     let rare = [
         all.degrades,
         all.suspects,

@@ -100,7 +100,7 @@ fn a_store_that_is_being_reopened_does_not_count_as_having_completed_the_snapsho
     let asked = script.answer(command_to(&asked, 1, any), Answer::Facts(facts));
     assert!(
         !told(&script.answer(complete, Answer::Done)),
-        "nobody knows of store 1"
+        "the state of store 1 is unknown"
     );
     let has = Answer::Generations(generations(2, &[(1, Pending)]));
     let again = script.answer(command_to(&asked, 1, any), has);

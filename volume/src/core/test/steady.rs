@@ -71,7 +71,7 @@ fn hot_regions_keep_their_bits_and_the_timer_stops_after_two_idle_passes() {
     assert_eq!(pass(&mut script), hot);
     script.armed.remove(&Timer::Stable);
     script.timer(Timer::Stable);
-    assert!(!script.armed.contains_key(&Timer::Stable), "idle: no alarm");
+    assert!(!script.armed.contains_key(&Timer::Stable), "idle: no timer");
 }
 
 #[test]

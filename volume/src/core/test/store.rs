@@ -61,7 +61,7 @@ pub(super) struct FakeStore {
     stamp: (u64, Members),
     /// The volume has left this store.
     is_gone: bool,
-    /// The value of `life` when this store got its replica slot. Older messages were meant for the previous store.
+    /// The restart count when this store got its replica slot. Older messages were meant for the previous store.
     since: u64,
 }
 
@@ -254,13 +254,13 @@ impl FakeStore {
                 fua,
                 generation,
                 ..
-            } => self.write((*range, *generation), &message.data, *fua)?,
+            } => self.write(*range, *generation, &message.data, *fua)?,
             Command::Zero {
                 range,
                 fua,
                 generation,
                 ..
-            } => self.write((*range, *generation), &[], *fua)?,
+            } => self.write(*range, *generation, &[], *fua)?,
             Command::Flush => {
                 self.flush();
                 Answer::Done
@@ -276,7 +276,8 @@ impl FakeStore {
 
     fn write(
         &mut self,
-        (range, generation): (BlockRange, Generation),
+        range: BlockRange,
+        generation: Generation,
         data: &[u64],
         fua: bool,
     ) -> Result<Answer, Fault> {
@@ -352,7 +353,7 @@ impl FakeStore {
                 after,
                 upto,
                 ..
-            } => self.presence((*from, *regions), (*after, *upto))?,
+            } => self.presence(*from, *regions, *after, *upto)?,
             Command::Hash(range, generation) => {
                 let generation = self.readable(*generation)?;
                 let chunks = range.split_at_multiples(shardmap::units::EXTENT_BLOCKS);
@@ -370,14 +371,16 @@ impl FakeStore {
             Command::BeginGeneration(_) | Command::CompleteGeneration(_) => {
                 return Err(Fault::Refused);
             }
-            _ => unreachable!("no store of this world does {what:?}"),
+            _ => unreachable!("the fake store does not implement {what:?}"),
         })
     }
 
     fn presence(
         &self,
-        (from, regions): (RegionIndex, u32),
-        (after, upto): (Generation, Generation),
+        from: RegionIndex,
+        regions: u32,
+        after: Generation,
+        upto: Generation,
     ) -> Result<Answer, Fault> {
         let upto = self.readable(upto)?;
         if after.0 != 0 {

@@ -188,7 +188,7 @@ fn a_read_fails_over_after_a_medium_error_or_a_lost_path() {
     assert_eq!(
         script.step(Event::PathLost(Members::one(other))),
         [],
-        "nobody is left now"
+        "no store is left"
     );
     let asked = script.step(Event::PathUp(other));
     let third = script.tells(&asked, SnapshotState::Complete);
@@ -292,7 +292,8 @@ fn changes_are_queried_from_one_store_per_shard_and_merged() {
     assert_eq!(script.host(2, past), ends(2, Err(HostFault::Range)));
 }
 
-/// Scans the view from its start. Store `n` holds the blocks `present[n]`. Returns the blocks and the number of requests.
+/// Scans the view from its start. Store `n` holds the blocks `present[n]`. Returns the blocks and the number of
+/// requests.
 fn scan(script: &mut Script, after: u32, present: &[Vec<BlockRange>; 3]) -> (BlockSet, u64) {
     let (mut all, mut requests) = (BlockSet::new(), 0);
     let mut next = Some(RegionIndex(0));

@@ -60,7 +60,7 @@ fn a_store_that_joined_stays_alone_if_the_older_member_has_lost_its_medium() {
     let opened = script.open(0);
     assert_eq!(stamped(&opened), []);
     let asked = script.open(1);
-    assert_eq!(stamped(&asked), [1], "nobody else can tell");
+    assert_eq!(stamped(&asked), [1], "no other store vouches");
     let asked = script.serve(asked);
     assert_eq!(script.hear(asked), [ask(0, 3, &[1])]);
 }
@@ -114,7 +114,7 @@ fn the_last_older_member_is_waited_for_until_it_is_stamped() {
     assert_eq!(ended, [], "held");
     script.now += 300 * MS;
     let question = script.timer(Timer::Grace(at(0)));
-    assert_eq!(script.hear(question), [], "the other one is not asked for");
+    assert_eq!(script.hear(question), [], "no removal is requested");
     assert_eq!(script.machine.store_state(at(1)), StoreState::InSync);
     let opened = script.open(0);
     assert_eq!(script.serve(opened), [done(2)]);

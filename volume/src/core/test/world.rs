@@ -341,10 +341,13 @@ impl World {
                 return self.final_check();
             }
             if steps > 1_000_000 || self.now > 3_000_000 * MS {
-                return Err(format!("no end after {steps} steps: {:?}", self.client));
+                return Err(format!(
+                    "not finished after {steps} steps: {:?}",
+                    self.client
+                ));
             }
         }
-        Err(format!("nothing happens any more: {:?}", self.client))
+        Err(format!("the simulation is stuck: {:?}", self.client))
     }
 
     fn is_over(&mut self) -> bool {
@@ -385,13 +388,7 @@ impl World {
                 result,
             } => self.reach_client(client, association, at, id, result),
             Happening::PathUp { client, at } => self.path_up(client, at),
-            Happening::Alarm { client, timer, no } => {
-                let armed = |c: &&Client| c.life == client && c.timers.get(&timer) == Some(&no);
-                if self.client.as_ref().filter(armed).is_some() {
-                    return self.step(Event::Timer(timer));
-                }
-                Ok(())
-            }
+            Happening::Alarm { client, timer, no } => self.fire_timer(client, timer, no),
             Happening::AskMetad {
                 client,
                 epoch,
@@ -400,7 +397,7 @@ impl World {
                 found,
                 isr,
                 stores,
-            } => self.ask_metad((client, epoch), request, (seq, found), (isr, &stores)),
+            } => self.ask_metad(client, epoch, request, seq, found, isr, &stores),
             Happening::Reissue(client) => self.reissue(client),
             Happening::MetadSays {
                 client,
@@ -426,7 +423,7 @@ impl World {
                 epoch,
                 snapshot,
                 step,
-            } => self.hear_snapshot(client, epoch, (snapshot, step)),
+            } => self.hear_snapshot(client, epoch, snapshot, step),
             Happening::OthersHold(snapshot) => {
                 self.others_hold(snapshot);
                 Ok(())
@@ -439,6 +436,15 @@ impl World {
             Happening::HostTurn => self.host_turn(),
             Happening::Fault => self.fault(),
         }
+    }
+
+    /// Fires a timer, unless its client is gone or has armed the timer again.
+    fn fire_timer(&mut self, client: u64, timer: Timer, no: u64) -> Result<(), String> {
+        let armed = |c: &&Client| c.life == client && c.timers.get(&timer) == Some(&no);
+        if self.client.as_ref().filter(armed).is_some() {
+            return self.step(Event::Timer(timer));
+        }
+        Ok(())
     }
 
     fn after_a_while(&mut self, what: Happening) {

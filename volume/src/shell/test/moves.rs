@@ -132,7 +132,7 @@ fn a_slice_that_moves_under_io_does_not_fail_other_volumes() {
     cluster.wait_until_in_sync(other);
     cluster.world.crash(old);
     cluster.write(0, 8, 6);
-    assert!(cluster.is_in_sync(VOLUME), "it is elsewhere");
+    assert!(cluster.is_in_sync(VOLUME), "it has moved");
     let held = cluster.media(VOLUME)[MOVED].borrow().blocks[&0].clone();
     assert!(held.iter().all(|b| *b == 6));
 }

@@ -3,7 +3,8 @@
 
 use super::{Client, Happening, MS, World};
 use crate::core::{
-    AttachFault, Config, Effect, Event, Grant, Members, Outbox, Position, Replicator, TraceEvent,
+    AttachFault, Config, Effect, Event, FailReason, Grant, Members, Outbox, Position, Replicator,
+    TraceEvent,
 };
 use shardmap::units::{Epoch, MembershipSeq, Moment};
 use std::collections::BTreeMap;
@@ -102,19 +103,19 @@ impl World {
             Effect::Disconnect(at) => client.leave(at),
             Effect::Send { command, to, what } => self.send(command, to, what),
             Effect::Complete { op, result } => return self.complete(op, result),
-            Effect::Found { .. } => unreachable!("of views only"),
+            Effect::Found { .. } => unreachable!("views only"),
             Effect::DropCopy(copy) => {
                 client.copies.remove(&copy);
             }
             Effect::AskMetad { request, seq, isr } => {
-                self.send_to_metad(request, (seq, None), isr);
+                self.send_to_metad(request, seq, None, isr);
             }
             Effect::AskVerify {
                 request,
                 seq,
                 found,
                 isr,
-            } => self.send_to_metad(request, (seq, Some(found)), isr),
+            } => self.send_to_metad(request, seq, Some(found), isr),
             Effect::Remember(_) if self.zombies.steps() => {} // it runs on another host
             Effect::Remember(trusted) => self.remembered = trusted,
             Effect::Arm { timer, at } => {
@@ -130,23 +131,14 @@ impl World {
                 self.after(0, Happening::Reissue(life));
             }
             Effect::AttachFailed(why) => {
-                note!(self, "attach failed: {why}");
+                note!(self, "attach failed: {}", why);
                 self.shard_gone();
                 self.client = None;
                 self.attach_failed(why);
                 self.attach_again();
             }
             Effect::Detached => self.detached = true,
-            Effect::Failed(why) => {
-                self.seen.device_failures += 1;
-                note!(self, "device failed: {why}");
-                if self.zombies.steps() {
-                    self.shard_gone();
-                    self.client = None;
-                    return Ok(());
-                }
-                return self.client_dies();
-            }
+            Effect::Failed(why) => return self.device_failed(why),
             Effect::Progress(_) => {}
             Effect::Snapshot(snapshot, step) => {
                 let what = Happening::Snapshot {
@@ -160,6 +152,17 @@ impl World {
             Effect::Trace(event) => self.trace(event),
         }
         Ok(())
+    }
+
+    fn device_failed(&mut self, why: FailReason) -> Result<(), String> {
+        self.seen.device_failures += 1;
+        note!(self, "device failed: {}", why);
+        if self.zombies.steps() {
+            self.shard_gone();
+            self.client = None;
+            return Ok(());
+        }
+        self.client_dies()
     }
 
     fn attach_failed(&mut self, why: AttachFault) {
@@ -198,7 +201,7 @@ impl World {
             TraceEvent::Stable => self.seen.stables += 1,
             TraceEvent::Verify { .. } => self.seen.verifies += 1,
             TraceEvent::Repaired { .. } => self.seen.repairs += 1,
-            TraceEvent::Lost { .. } => unreachable!("no store of this world loses single blocks"),
+            TraceEvent::Lost { .. } => unreachable!("the fake stores lose no single blocks"),
             TraceEvent::CaughtUp { .. } => self.seen.caught_up += 1,
             TraceEvent::StartRs { .. } => {
                 let resilver = self

@@ -41,7 +41,7 @@ impl World {
             11 | 12 => self.stop_store(at, true),
             13 => {
                 let down = self.rng.below(500) * MS;
-                note!(self, "fault: metad away for {} ms", down / MS);
+                note!(self, "fault: metad is offline for {} ms", down / MS);
                 self.metad.down_until = self.now + down;
                 Ok(())
             }

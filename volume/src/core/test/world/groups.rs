@@ -80,7 +80,8 @@ impl World {
     pub(super) fn end_group(
         &mut self,
         epoch: u64,
-        (snapshot, step): (Generation, SnapshotStep),
+        snapshot: Generation,
+        step: SnapshotStep,
     ) -> (bool, Option<u64>) {
         let held = step == SnapshotStep::Complete { held: true };
         let group = self.snapshots.group.filter(|g| g.snapshot == snapshot);

@@ -68,10 +68,11 @@ impl World {
     pub(super) fn send_to_metad(
         &mut self,
         request: RequestId,
-        (seq, found): (MembershipSeq, Option<Found>),
+        seq: MembershipSeq,
+        found: Option<Found>,
         isr: Members,
     ) {
-        let client = self.client.as_ref().expect("it asks");
+        let client = self.client.as_ref().expect("a client runs");
         let known = &client.machine.layout.map().stores;
         let stores = isr.iter().map(|at| known.get(at.index()).copied());
         let what = Happening::AskMetad {
@@ -89,10 +90,13 @@ impl World {
 
     pub(super) fn ask_metad(
         &mut self,
-        (client, epoch): (u64, Epoch),
+        client: u64,
+        epoch: Epoch,
         request: RequestId,
-        (seq, found): (MembershipSeq, Option<Found>),
-        (isr, stores): (Members, &[StoreId]),
+        seq: MembershipSeq,
+        found: Option<Found>,
+        isr: Members,
+        stores: &[StoreId],
     ) -> Result<(), String> {
         if self.metad.down_until > self.now {
             if self.rng.one_in(2) {

@@ -27,7 +27,7 @@ impl World {
         } else if self.map.is_settled() && self.rng.one_in(3) {
             self.change_copies();
         } else if self.map.is_settled() {
-            note!(self, "metad: a store comes in the place of {from}");
+            note!(self, "metad: a new store replaces {from}");
             self.seat_at(self.place_of(from));
         } else if self.has_heir(from) {
             note!(self, "metad: {from} is to leave");
@@ -39,7 +39,7 @@ impl World {
 
     fn place_of(&self, at: Position) -> Place {
         self.map
-            .place_of(u16::try_from(at.index()).expect("a seat"))
+            .place_of(u16::try_from(at.index()).expect("a slot"))
     }
 
     /// Returns the stores of a shard group that are not leaving.
@@ -128,7 +128,7 @@ impl World {
         self.seen.moves += 1;
         self.seen.spread += u64::from(place.layer.widening() > 1);
         let store = StoreId(1000 + u32::try_from(self.seen.moves).expect("few"));
-        note!(self, "metad: {store} comes to seat {seat}");
+        note!(self, "metad: {store} gets replica slot {seat}");
         while self.stores.len() <= usize::from(seat) {
             self.stores.push(FakeStore::removed());
         }
@@ -152,7 +152,7 @@ impl World {
         note!(self, "metad: {at} has left");
         self.seen.left += 1;
         self.metad.leaving.remove(at);
-        self.map.free(u16::try_from(at.index()).expect("a seat"));
+        self.map.free(u16::try_from(at.index()).expect("a slot"));
         self.stores[at.index()].remove();
     }
 
@@ -175,10 +175,10 @@ impl World {
     /// Returns to the volume a store that left after the backup, with its old data.
     pub(super) fn leavers_return(&mut self) {
         if let Some((at, store)) = self.unseen.take() {
-            note!(self, "metad: {at} has never left");
+            note!(self, "metad: {at} is back after the restore");
             self.seen.returned += 1;
             self.map.seat(
-                u16::try_from(at.index()).expect("a seat"),
+                u16::try_from(at.index()).expect("a slot"),
                 store,
                 Layer::FIRST,
             );

@@ -40,7 +40,7 @@ impl Recorder {
         }
         let mut line = format!("[a |-> \"{action}\"");
         if !fields.is_empty() {
-            write!(line, ", {fields}").expect("a string takes all");
+            write!(line, ", {fields}").expect("writing to a string");
         }
         self.lines.push(line + "]");
     }

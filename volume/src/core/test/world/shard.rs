@@ -61,7 +61,7 @@ impl Recorder {
         self.of_superseded += usize::from(client > 0 && client < self.newest);
         let mut text = format!("[a |-> \"{action}\", e |-> {client}");
         if !fields.is_empty() {
-            write!(text, ", {fields}").expect("a string takes all");
+            write!(text, ", {fields}").expect("writing to a string");
         }
         self.lines.push(Line { text, answer: None });
     }
@@ -186,7 +186,7 @@ impl World {
 
     /// Records an answer that is about to reach its client.
     pub(super) fn shard_heard(&mut self, at: Position, id: CommandId, fine: bool) {
-        let client = self.client.as_ref().expect("it hears");
+        let client = self.client.as_ref().expect("a client runs");
         let Some(line) = self.shard.unheard.remove(&(client.life, id)) else {
             return;
         };

@@ -117,7 +117,8 @@ impl World {
         &mut self,
         client: u64,
         epoch: Epoch,
-        (snapshot, step): (Generation, SnapshotStep),
+        snapshot: Generation,
+        step: SnapshotStep,
     ) -> Result<(), String> {
         if self.metad.down_until > self.now {
             if self.client.as_ref().is_some_and(|c| c.life == client) {
@@ -140,7 +141,7 @@ impl World {
         if epoch.0 != self.metad.epoch || known != Some(SnapshotState::Pending) {
             return Ok(());
         }
-        let (stays, cut) = self.end_group(epoch.0, (snapshot, step));
+        let (stays, cut) = self.end_group(epoch.0, snapshot, step);
         if !stays {
             self.delete(snapshot);
             return Ok(());
@@ -289,7 +290,7 @@ impl Snapshot {
             && moment > cut
         {
             return Err(format!(
-                "{moment} is in it and began after the cut at {cut}"
+                "the write at {moment} is included, but began after the cut at {cut}"
             ));
         }
         let Some(moment) = moment.max(cut) else {
@@ -307,7 +308,7 @@ impl Snapshot {
             });
             if let Some(missed) = missed {
                 return Err(format!(
-                    "block {block} lacks {missed:?}, over before {moment}"
+                    "block {block} lacks {missed:?}, which completed before {moment}"
                 ));
             }
         }
