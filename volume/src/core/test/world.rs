@@ -4,13 +4,13 @@
 use super::oracle::Oracle;
 use super::store::{FakeStore, Message, Rng};
 use crate::core::{
-    Answer, AttachFault, Command, CommandId, Config, CopyId, Effect, Event, Fault, Grant, HostWhat,
-    Members, OpId, Outbox, Payload, Position, Replicator, RequestId, Timer, TraceEvent, Verdict,
+    Answer, Command, CommandId, CopyId, Event, Fault, HostWhat, Members, OpId, Position,
+    Replicator, RequestId, Timer, Verdict,
 };
 use shardmap::generations::{SnapshotStep, VolumeGenerations};
 use shardmap::grant::Found;
 use shardmap::map::{Layout, Shape, VolumeMap};
-use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, Moment, StoreId};
+use shardmap::units::{Epoch, Generation, Incarnation, MembershipSeq, StoreId};
 use std::collections::BTreeMap;
 
 /// Adds a line to the log, if logging is enabled.
@@ -24,11 +24,13 @@ macro_rules! note {
 }
 
 mod checks;
+mod client;
 mod faults;
 mod groups;
 mod host;
 mod metad;
 mod moves;
+mod network;
 mod record;
 mod shard;
 mod snapshots;
@@ -339,10 +341,13 @@ impl World {
                 return self.final_check();
             }
             if steps > 1_000_000 || self.now > 3_000_000 * MS {
-                return Err(format!("no end after {steps} steps: {:?}", self.client));
+                return Err(format!(
+                    "not finished after {steps} steps: {:?}",
+                    self.client
+                ));
             }
         }
-        Err(format!("nothing happens any more: {:?}", self.client))
+        Err(format!("the simulation is stuck: {:?}", self.client))
     }
 
     fn is_over(&mut self) -> bool {
@@ -383,13 +388,7 @@ impl World {
                 result,
             } => self.reach_client(client, association, at, id, result),
             Happening::PathUp { client, at } => self.path_up(client, at),
-            Happening::Alarm { client, timer, no } => {
-                let armed = |c: &&Client| c.life == client && c.timers.get(&timer) == Some(&no);
-                if self.client.as_ref().filter(armed).is_some() {
-                    return self.step(Event::Timer(timer));
-                }
-                Ok(())
-            }
+            Happening::Alarm { client, timer, no } => self.fire_timer(client, timer, no),
             Happening::AskMetad {
                 client,
                 epoch,
@@ -398,7 +397,7 @@ impl World {
                 found,
                 isr,
                 stores,
-            } => self.ask_metad((client, epoch), request, (seq, found), (isr, &stores)),
+            } => self.ask_metad(client, epoch, request, seq, found, isr, &stores),
             Happening::Reissue(client) => self.reissue(client),
             Happening::MetadSays {
                 client,
@@ -424,7 +423,7 @@ impl World {
                 epoch,
                 snapshot,
                 step,
-            } => self.hear_snapshot(client, epoch, (snapshot, step)),
+            } => self.hear_snapshot(client, epoch, snapshot, step),
             Happening::OthersHold(snapshot) => {
                 self.others_hold(snapshot);
                 Ok(())
@@ -439,155 +438,11 @@ impl World {
         }
     }
 
-    fn attach(&mut self) -> Result<(), String> {
-        if self.client.is_some() {
-            return Ok(());
-        }
-        if self.metad.down_until > self.now {
-            self.at(self.metad.down_until + MS, Happening::Attach);
-            return Ok(());
-        }
-        self.metad.epoch += 1;
-        self.holder_came();
-        self.clients += 1;
-        self.record_start();
-        self.shard_attach();
-        self.seen.attaches += 1;
-        let grant = Grant {
-            map: self.map.clone(),
-            epoch: Epoch(self.metad.epoch),
-            seq: MembershipSeq(self.metad.seq),
-            isr: self.metad.isr,
-            verified: self.metad.verified,
-            given_up: Members::EMPTY,
-            survived: self.surviving.as_ref().map(|_| self.remembered.clone()),
-            generations: self.metad.generations.clone(),
-        };
-        self.seen.resumed_snapshots += u64::from(grant.generations.pending().is_some());
-        note!(
-            self,
-            "attach epoch {} isr {}",
-            self.metad.epoch,
-            self.metad.isr
-        );
-        let config = Config {
-            seed: self.plan.seed,
-            min_in_sync: self.plan.min_in_sync,
-            stable_period_ms: 400,
-            snapshot_hold_ms: 200,
-            snapshot_stuck_ms: if self.plan.seed.is_multiple_of(2) {
-                20
-            } else {
-                2_000
-            },
-            resilver_bytes_per_s_max: if self.plan.seed.is_multiple_of(3) {
-                4 << 20
-            } else {
-                0
-            },
-            ..Config::default()
-        };
-        self.client = Some(Client {
-            epoch: grant.epoch,
-            machine: Replicator::new(config, grant),
-            life: self.clients,
-            associations: BTreeMap::new(),
-            inflight: BTreeMap::new(),
-            calls: BTreeMap::new(),
-            copies: BTreeMap::new(),
-            timers: BTreeMap::new(),
-            attached: false,
-        });
-        self.step(Event::Start)?;
-        if self.metad.leaving.is_empty() {
-            return Ok(());
-        }
-        self.step(self.seats())
-    }
-
-    fn step(&mut self, event: Event) -> Result<(), String> {
-        let mut client = self.client.take().expect("a client steps");
-        let mut out = Outbox::default();
-        if !matches!(event, Event::Done { .. } | Event::Host { .. }) {
-            note!(self, "event {event:?}");
-        }
-        client.machine.step(Moment(self.now), event, &mut out);
-        self.client = Some(client);
-        let effects: Vec<_> = out.drain().collect();
-        effects
-            .into_iter()
-            .try_for_each(|effect| self.carry_out(effect))
-    }
-
-    fn carry_out(&mut self, effect: Effect) -> Result<(), String> {
-        let Some(client) = self.client.as_mut() else {
-            return Ok(());
-        };
-        let life = client.life;
-        match effect {
-            Effect::Connect(at) => {
-                let delay = self.delay() + self.connect_pause();
-                self.after(delay, Happening::PathUp { client: life, at });
-            }
-            Effect::Disconnect(at) => client.leave(at),
-            Effect::Send { command, to, what } => self.send(command, to, what),
-            Effect::Complete { op, result } => return self.complete(op, result),
-            Effect::Found { .. } => unreachable!("of views only"),
-            Effect::DropCopy(copy) => {
-                client.copies.remove(&copy);
-            }
-            Effect::AskMetad { request, seq, isr } => {
-                self.send_to_metad(request, (seq, None), isr);
-            }
-            Effect::AskVerify {
-                request,
-                seq,
-                found,
-                isr,
-            } => self.send_to_metad(request, (seq, Some(found)), isr),
-            Effect::Remember(_) if self.zombies.steps() => {} // it runs on another host
-            Effect::Remember(trusted) => self.remembered = trusted,
-            Effect::Arm { timer, at } => {
-                let no = client.timers.get(&timer).copied().unwrap_or(0) + 1;
-                client.timers.insert(timer, no);
-                let at = at.0.max(self.now);
-                let client = life;
-                self.at(at, Happening::Alarm { client, timer, no });
-            }
-            Effect::Attached => {
-                client.attached = true;
-                note!(self, "attached");
-                self.after(0, Happening::Reissue(life));
-            }
-            Effect::AttachFailed(why) => {
-                note!(self, "attach failed: {why}");
-                self.shard_gone();
-                self.client = None;
-                self.attach_failed(why);
-                self.attach_again();
-            }
-            Effect::Detached => self.detached = true,
-            Effect::Failed(why) => {
-                self.seen.device_failures += 1;
-                note!(self, "device failed: {why}");
-                if self.zombies.steps() {
-                    self.shard_gone();
-                    self.client = None;
-                    return Ok(());
-                }
-                return self.client_dies();
-            }
-            Effect::Progress(_) => {}
-            Effect::Snapshot(snapshot, step) => {
-                let what = Happening::Snapshot {
-                    client: life,
-                    epoch: client.epoch,
-                    snapshot,
-                    step,
-                };
-                self.after_a_while(what);
-            }
-            Effect::Trace(event) => self.trace(event),
+    /// Fires a timer, unless its client is gone or has armed the timer again.
+    fn fire_timer(&mut self, client: u64, timer: Timer, no: u64) -> Result<(), String> {
+        let armed = |c: &&Client| c.life == client && c.timers.get(&timer) == Some(&no);
+        if self.client.as_ref().filter(armed).is_some() {
+            return self.step(Event::Timer(timer));
         }
         Ok(())
     }
@@ -595,396 +450,5 @@ impl World {
     fn after_a_while(&mut self, what: Happening) {
         let delay = self.delay();
         self.after(delay, what);
-    }
-
-    fn send_to_metad(
-        &mut self,
-        request: RequestId,
-        (seq, found): (MembershipSeq, Option<Found>),
-        isr: Members,
-    ) {
-        let client = self.client.as_ref().expect("it asks");
-        let known = &client.machine.layout.map().stores;
-        let stores = isr.iter().map(|at| known.get(at.index()).copied());
-        let what = Happening::AskMetad {
-            stores: stores.map(Option::unwrap_or_default).collect(),
-            client: client.life,
-            epoch: client.epoch,
-            request,
-            seq,
-            found,
-            isr,
-        };
-        let delay = self.delay();
-        self.after(delay, what);
-    }
-
-    fn attach_failed(&mut self, why: AttachFault) {
-        match why {
-            // The device returns errors, which for the host is like a machine crash.
-            AttachFault::DataLost => {
-                self.seen.lost_above += 1;
-                self.surviving = None;
-                self.host_is_gone();
-            }
-            // A blank disk cannot supply what the restored metad does not know, so an operator must decide.
-            AttachFault::StoresNeeded(needed) => {
-                let blank = |at: Position| self.stores[at.index()].incomplete;
-                self.lost_volume |= self.calm && !self.metad.verified && needed.iter().any(blank);
-            }
-            AttachFault::Fenced
-            | AttachFault::Forgotten(_)
-            | AttachFault::Membership
-            | AttachFault::MetadBehind
-            | AttachFault::Grown(_)
-            | AttachFault::MembersAway(_)
-            | AttachFault::Detached => {}
-        }
-    }
-
-    fn trace(&mut self, event: TraceEvent) {
-        note!(self, "trace {event:?}");
-        self.record_trace(event);
-        self.shard_trace(event);
-        match event {
-            TraceEvent::Propose { .. } => self.seen.degrades += 1,
-            TraceEvent::Suspect { .. } => self.seen.suspects += 1,
-            TraceEvent::Resilvered(_) => self.seen.resilvers += 1,
-            TraceEvent::DropRs { .. } => self.seen.dropped_resilvers += 1,
-            TraceEvent::Reconciled => self.seen.reconciles += 1,
-            TraceEvent::Stable => self.seen.stables += 1,
-            TraceEvent::Verify { .. } => self.seen.verifies += 1,
-            TraceEvent::Repaired { .. } => self.seen.repairs += 1,
-            TraceEvent::Lost { .. } => unreachable!("no store of this world loses single blocks"),
-            TraceEvent::CaughtUp { .. } => self.seen.caught_up += 1,
-            TraceEvent::StartRs { .. } => {
-                let resilver = self
-                    .client
-                    .as_ref()
-                    .and_then(|c| c.machine.resilver.as_ref());
-                let pending = resilver.is_some_and(|r| r.snapshot.is_some());
-                self.seen.given_pending += u64::from(pending);
-            }
-            TraceEvent::Slow { .. }
-            | TraceEvent::Open { .. }
-            | TraceEvent::ConnBreak { .. }
-            | TraceEvent::Shows { .. }
-            | TraceEvent::Join { .. }
-            | TraceEvent::Learn { .. }
-            | TraceEvent::Stamp { .. }
-            | TraceEvent::Establish { .. }
-            | TraceEvent::Planned { .. }
-            | TraceEvent::Begun { .. }
-            | TraceEvent::Sealed { .. }
-            | TraceEvent::CatchUp { .. }
-            | TraceEvent::DropCatchUp { .. }
-            | TraceEvent::Sent(_)
-            | TraceEvent::Heard(_)
-            | TraceEvent::RsFlush { .. } => {}
-        }
-    }
-
-    fn attach_again(&mut self) {
-        let delay = 50 * MS + self.rng.below(500) * MS;
-        self.after(delay, Happening::Attach);
-    }
-
-    fn host_is_gone(&mut self) {
-        self.oracle.crash();
-        self.client_died_with_snapshots();
-    }
-
-    /// Simulates the loss of the client and its device, by kill -9 or after a device failure. Messages in flight are
-    /// still delivered.
-    fn client_dies(&mut self) -> Result<(), String> {
-        self.record_gone();
-        self.shard_gone();
-        self.client = None;
-        self.surviving = None;
-        self.host_is_gone();
-        self.attach_again();
-        self.check_survivors("when the client died")
-    }
-
-    /// Simulates kill -9 of clientd that the host does not notice, because its requests wait in the kernel.
-    fn client_restarts(&mut self) -> Result<(), String> {
-        let client = self.client.take().expect("it is killed");
-        if client.attached {
-            let before = self.surviving.replace(client.calls);
-            assert!(
-                before.is_none_or(|calls| calls.is_empty()),
-                "reissued when it attached"
-            );
-        } else if self.surviving.is_none() {
-            self.host_is_gone(); // there was no device yet, so nothing survives it
-        }
-        self.attach_again();
-        Ok(())
-    }
-
-    /// Reissues to the new client the requests that the old one did not complete, as the kernel does.
-    fn reissue(&mut self, life: u64) -> Result<(), String> {
-        if self.client.as_ref().is_none_or(|c| c.life != life) {
-            return Ok(());
-        }
-        let Some(calls) = self.surviving.take() else {
-            return Ok(());
-        };
-        self.seen.takeovers += 1;
-        for (op, call) in calls {
-            note!(self, "again {op:?} {:?}", call.what);
-            self.oracle.taken_over.insert(call.issued);
-            let what = call.what;
-            let Some(client) = self.client.as_mut().filter(|c| c.life == life) else {
-                return Ok(()); // its device failed
-            };
-            client.calls.insert(op, call);
-            self.step(Event::Host { op, what })?;
-        }
-        Ok(())
-    }
-
-    /// Restores metad from the last backup, which starts a new lineage.
-    fn restore_metad(&mut self) {
-        let metad = &mut self.metad;
-        metad.epoch = (metad.lineage() + 1) << 48;
-        (metad.seq, metad.isr) = metad.backup;
-        metad.verified = false;
-        self.leavers_return();
-        note!(
-            self,
-            "fault: metad restored, seq {} isr {}",
-            self.metad.seq,
-            self.metad.isr
-        );
-    }
-
-    fn send(&mut self, id: CommandId, at: Position, what: Command) {
-        let client = self.client.as_mut().expect("it sends");
-        let association = client.associations[&at];
-        let data = if let Command::Write { range, from, .. } = &what {
-            let count = range.blocks().0 as usize;
-            match from {
-                Payload::Host { op, first_block } => {
-                    let first = *first_block as usize;
-                    client.calls[op].data[first..first + count].to_vec()
-                }
-                Payload::Copy(copy) => {
-                    assert_eq!(client.copies[copy].len(), count);
-                    client.copies[copy].clone()
-                }
-            }
-        } else {
-            Vec::new()
-        };
-        note!(self, "  to {at}: {id:?} {what:?} {data:?}");
-        if let Command::Write {
-            from: Payload::Host { .. },
-            ..
-        } = &what
-        {
-            self.record_sent(data[0]);
-            self.shard_sent(data[0]);
-        }
-        let client = self.client.as_mut().expect("it sends");
-        assert!(
-            client
-                .inflight
-                .insert(id, (at, association, what.clone()))
-                .is_none()
-        );
-        let client = client.life;
-        let life = self.stores[at.index()].life;
-        let delay = self.delay();
-        let message = Message { what, data };
-        self.after(
-            delay,
-            Happening::ToStore(Parcel {
-                at,
-                life,
-                association,
-                client,
-                id,
-                message,
-            }),
-        );
-    }
-
-    fn reach_store(&mut self, parcel: &Parcel) {
-        let Parcel {
-            at,
-            life,
-            association,
-            client,
-            id,
-            ref message,
-        } = *parcel;
-        let (errors, draw) = (self.plan.medium_errors && !self.calm, self.rng.below(400));
-        let store = &mut self.stores[at.index()];
-        let others = store.is_successor(life);
-        if !others && (!store.up || store.life != life) {
-            return;
-        }
-        let data = matches!(message.what, Command::Write { .. } | Command::Read { .. });
-        let marked = store.marks.contains_key(&0);
-        let result = if others {
-            Err(Fault::Refused)
-        } else if errors && data && draw == 0 {
-            Err(Fault::Medium)
-        } else if errors && matches!(message.what, Command::Write { .. }) && draw == 1 {
-            Err(Fault::NoSpace)
-        } else if errors && draw == 2 {
-            Err(Fault::Transient)
-        } else {
-            store.perform(association, message)
-        };
-        if let Err(fault) = &result {
-            note!(self, "  store {at} refuses {id:?}: {fault:?}");
-            self.shard_refused(client);
-        } else {
-            self.shard_performed(parcel, marked);
-        }
-        let delay = self.delay();
-        self.after(
-            delay,
-            Happening::ToClient {
-                client,
-                association,
-                at,
-                id,
-                result,
-            },
-        );
-    }
-
-    fn reach_client(
-        &mut self,
-        life: u64,
-        association: u64,
-        at: Position,
-        id: CommandId,
-        result: Result<(Answer, Vec<u64>), Fault>,
-    ) -> Result<(), String> {
-        let current =
-            |c: &&mut Client| c.life == life && c.associations.get(&at) == Some(&association);
-        let Some(client) = self.client.as_mut().filter(current) else {
-            return Ok(());
-        };
-        let (_, _, what) = client.inflight.remove(&id).expect("answered once");
-        let result = result.map(|(answer, data)| {
-            if let Command::Read { into, .. } = &what {
-                match into {
-                    Payload::Host { op, first_block } => {
-                        if let Some(call) = client.calls.get_mut(op) {
-                            let first = *first_block as usize;
-                            call.data[first..first + data.len()].copy_from_slice(&data);
-                        }
-                    }
-                    Payload::Copy(copy) => {
-                        client.copies.insert(*copy, data);
-                    }
-                }
-            }
-            answer
-        });
-        self.record_answer(id, &what, &result);
-        self.shard_heard(at, id, result.is_ok());
-        self.step(Event::Done {
-            command: id,
-            result,
-        })
-    }
-
-    fn path_up(&mut self, life: u64, at: Position) -> Result<(), String> {
-        let up = self.stores[at.index()].up;
-        let Some(client) = self.client.as_mut().filter(|c| c.life == life) else {
-            return Ok(());
-        };
-        if !up {
-            self.after(20 * MS, Happening::PathUp { client: life, at });
-            return Ok(());
-        }
-        if self.plan.moves && (client.associations.contains_key(&at) || !client.wants(at)) {
-            return Ok(()); // meant for the previous store in this replica slot
-        }
-        self.associations += 1;
-        let fresh = client.associations.insert(at, self.associations).is_none();
-        assert!(fresh, "one path at a time");
-        self.step(Event::PathUp(at))
-    }
-
-    /// Breaks the connection to a store, and to any store that shares its server.
-    fn break_path(&mut self, at: Position, pause: u64) -> Result<(), String> {
-        let Some(client) = self.client.as_mut() else {
-            return Ok(());
-        };
-        let pair = [at.index(), at.index() ^ 1].map(Position::new);
-        let there = if self.plan.pairs {
-            &pair[..]
-        } else {
-            &pair[..1]
-        };
-        let there = there.iter().copied();
-        let lost: Members = there
-            .filter(|at| client.associations.remove(at).is_some())
-            .collect();
-        if lost.is_empty() {
-            return Ok(());
-        }
-        client.inflight.retain(|_, (to, _, _)| !lost.has(*to));
-        let life = client.life;
-        for at in lost.iter() {
-            self.after(pause, Happening::PathUp { client: life, at });
-        }
-        self.step(Event::PathLost(lost))
-    }
-
-    fn ask_metad(
-        &mut self,
-        (client, epoch): (u64, Epoch),
-        request: RequestId,
-        (seq, found): (MembershipSeq, Option<Found>),
-        (isr, stores): (Members, &[StoreId]),
-    ) -> Result<(), String> {
-        if self.metad.down_until > self.now {
-            if self.rng.one_in(2) {
-                let verdict = Verdict::Unknown;
-                self.after(
-                    5 * MS,
-                    Happening::MetadSays {
-                        client,
-                        request,
-                        verdict,
-                    },
-                );
-            }
-            return Ok(());
-        }
-        let before = self.metad.seq;
-        let seats = isr
-            .iter()
-            .map(|at| self.map.stores.get(at.index()).copied());
-        let verdict = match found {
-            None if !seats.eq(stores.iter().copied().map(Some)) => Verdict::Unknown,
-            None => self.metad.set_isr(epoch, seq, isr),
-            Some(found) => self.metad.verify(epoch, &found, isr),
-        };
-        if self.metad.seq != before {
-            self.shard_commit(client);
-        }
-        note!(self, "metad: {request:?} {verdict:?}");
-        self.leavers_go();
-        if !self.rng.one_in(8) {
-            let delay = self.delay();
-            self.after(
-                delay,
-                Happening::MetadSays {
-                    client,
-                    request,
-                    verdict,
-                },
-            );
-        }
-        self.check_survivors("after a membership change")
     }
 }
