@@ -12,7 +12,7 @@ fn main() {
         .run();
     if let Err(e) = made {
         eprintln!("ubs-capnp: {e}");
-        eprintln!("ubs-capnp: is the Cap'n Proto compiler there? `apt install capnproto`");
+        eprintln!("ubs-capnp: is the Cap'n Proto compiler installed? Run `apt install capnproto`");
         std::process::exit(1);
     }
     let made = env::var("OUT_DIR").expect("cargo sets it");
@@ -20,7 +20,7 @@ fn main() {
         let file = Path::new(&made).join(file);
         let text = fs::read_to_string(&file).expect("capnpc has written it");
         let lines: Vec<String> = text.lines().map(take_what_can_be_written).collect();
-        fs::write(&file, lines.join("\n")).expect("capnpc could write it, too");
+        fs::write(&file, lines.join("\n")).expect("the generated file is writable");
     }
 }
 

@@ -165,6 +165,6 @@ impl Written for () {
 
 impl Written for capnp::Result<()> {
     fn done(self) {
-        self.expect("a message that is being written has room");
+        self.expect("a message grows as needed");
     }
 }

@@ -306,7 +306,7 @@ mod snapshots {
     pub(super) fn put(of: &VolumeGenerations, mut to: wire::volume_generations::Builder<'_>) {
         to.set_pending(of.pending().is_some());
         let snapshots: Vec<Generation> = of.snapshots.keys().copied().collect();
-        to.set_snapshots(snapshots.put()).expect("there is room");
+        to.set_snapshots(snapshots.put()).expect("a message grows as needed");
     }
 
     pub(super) fn get(
@@ -347,7 +347,7 @@ mod lives {
             .iter()
             .map(|slice| life(slice).unwrap_or_default());
         let lives: Vec<Life> = lives.collect();
-        to.set_lives(lives.put()).expect("there is room");
+        to.set_lives(lives.put()).expect("a message grows as needed");
     }
 
     pub(super) fn get(from: wire::attach_grant::Reader<'_>) -> Decoded<BTreeMap<StoreId, Life>> {

@@ -38,8 +38,8 @@ struct Cli {
     #[arg(long, env = "KUBE_DIR", default_value = "/var/lib/kubelet")]
     dir: String,
     /// Retry calls for this many seconds; 0 disables retries.
-    #[arg(long, env = "KUBE_PATIENCE", default_value_t = 180)]
-    patience: u64,
+    #[arg(long, env = "KUBE_RETRY_S", default_value_t = 180)]
+    retry_s: u64,
     #[arg(long, env = "KUBE_TWICE", default_value_t = false)]
     twice: bool,
     /// Encrypt volumes, as a StorageClass whose Secret has this passphrase would.
@@ -183,7 +183,7 @@ impl Kubernetes {
         question: Q,
         ask: impl AsyncFn(Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Status> {
-        let until = Instant::now() + Duration::from_secs(self.cli.patience);
+        let until = Instant::now() + Duration::from_secs(self.cli.retry_s);
         let request = || {
             let mut request = Request::new(question.clone());
             request.set_timeout(TIMEOUT);

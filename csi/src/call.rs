@@ -79,7 +79,7 @@ pub(crate) fn sizes(range: CapacityRange) -> Result<(u64, u64), Status> {
         return Ok((least, most));
     }
     Err(Status::out_of_range(format!(
-        "no volume has at least {least} and at most {most} bytes; sizes are multiples of 4096"
+        "no volume size is at least {least} and at most {most} bytes; sizes are multiples of 4096"
     )))
 }
 
@@ -100,8 +100,8 @@ pub(crate) fn usage(capability: &VolumeCapability) -> Result<Option<Fs>, Status>
             Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter,
         ) => {
             return Err(Status::invalid_argument(
-                "a volume is on one node at a time; use ReadWriteOnce or ReadWriteOncePod instead of ReadWriteMany or \
-                 ReadOnlyMany",
+                "a volume can be attached on only one node at a time; use ReadWriteOnce or ReadWriteOncePod instead \
+                 of ReadWriteMany or ReadOnlyMany",
             ));
         }
     }

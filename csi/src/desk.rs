@@ -38,7 +38,7 @@ impl<C: Clone + 'static> Desk<C> {
     ) -> Result<(), Status> {
         let job = Box::new(|client| drop(tokio::task::spawn_local(work(client))));
         let taken = self.0.send(job).await;
-        taken.map_err(|_| Status::unavailable("the program ends"))
+        taken.map_err(|_| Status::unavailable("the driver is shutting down"))
     }
 
     pub(crate) async fn run<T, F>(
@@ -56,6 +56,6 @@ impl<C: Clone + 'static> Desk<C> {
         })
         .await?;
         let told = told.await;
-        told.unwrap_or_else(|_| Err(Status::internal("the work panicked; see the log")))
+        told.unwrap_or_else(|_| Err(Status::internal("the call panicked; see the log")))
     }
 }

@@ -25,7 +25,7 @@ impl FromStr for Endpoint {
             return Ok(Self(path.into()));
         }
         Err(format!(
-            "{text:?} is no unix socket; use unix:// and an absolute path"
+            "{text:?} is not a unix socket; use unix:// and an absolute path"
         ))
     }
 }
@@ -74,11 +74,11 @@ pub async fn serve(endpoint: &Endpoint, services: Router) -> Result<()> {
     }
     let listener = UnixListener::bind(path);
     let listener = listener.with_context(|| format!("cannot listen at {}", path.display()))?;
-    tracing::info!(endpoint = %path.display(), "answering");
+    tracing::info!(endpoint = %path.display(), "serving");
     tokio::select! {
         ended = services.serve_with_incoming(UnixListenerStream::new(listener)) => Ok(ended?),
         signal = service::stop_requested() => {
-            tracing::info!(signal = signal?, "ending");
+            tracing::info!(signal = signal?, "stopping");
             Ok(())
         }
     }

@@ -17,12 +17,13 @@
 //!     #[wire(flag = reported)]              // `None` is encoded as false in this flag
 //!     pub report: Option<StoreReport>,
 //!     #[wire(by = knows)]                   // converted by `knows::put(&self, to)` and `knows::get(from)`
-//!     pub knows: Level,
+//!     pub max_level: Level,
 //! }
 //! ```
 //!
 //! An enum without data maps to an enum of the schema, and any other enum maps to a union. A variant with one field is
 //! a union member with that value. A variant with several fields, or whose only field has an attribute, is a group.
+//! A variant whose name differs from the schema gives that name in CamelCase, as in `#[wire(name = SetBack)]`.
 
 mod field;
 mod message;

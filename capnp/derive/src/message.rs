@@ -41,7 +41,7 @@ pub(crate) fn translate(input: &DeriveInput) -> syn::Result<TokenStream> {
             ))
         }
         Data::Enum(data) if data.variants.iter().all(|v| v.fields.is_empty()) => {
-            Ok(word(&input.ident, data, &named(input.ident.clone())))
+            word(&input.ident, data, &named(input.ident.clone()))
         }
         Data::Enum(data) => {
             let path = named(snake(&input.ident));
@@ -57,7 +57,7 @@ pub(crate) fn translate(input: &DeriveInput) -> syn::Result<TokenStream> {
         }
         Data::Union(_) => Err(syn::Error::new_spanned(
             &input.ident,
-            "a union of C is no message",
+            "Wire cannot be derived for a Rust union",
         )),
     }
 }
@@ -114,24 +114,34 @@ fn number(of: &Ident, inner: &Type) -> TokenStream {
 }
 
 /// Generates the conversions for an enum without data, which maps to an enum of the schema.
-fn word(of: &Ident, data: &DataEnum, path: &Path) -> TokenStream {
-    let words: Vec<&Ident> = data.variants.iter().map(|v| &v.ident).collect();
-    quote! {
+fn word(of: &Ident, data: &DataEnum, path: &Path) -> syn::Result<TokenStream> {
+    let ours: Vec<&Ident> = data.variants.iter().map(|v| &v.ident).collect();
+    let theirs = data.variants.iter().map(schema_name);
+    let theirs: Vec<Ident> = theirs.collect::<syn::Result<_>>()?;
+    Ok(quote! {
         impl ubs_capnp::wire::Wire for #of {
             type Put<'a> = #path;
             type Got<'a> = Result<#path, capnp::NotInSchema>;
 
             fn put(&self) -> #path {
-                match self { #(Self::#words => #path::#words),* }
+                match self { #(Self::#ours => #path::#theirs),* }
             }
 
             fn get(from: Self::Got<'_>) -> ubs_capnp::wire::Decoded<Self> {
                 match from {
-                    #(Ok(#path::#words) => Ok(Self::#words),)*
+                    #(Ok(#path::#theirs) => Ok(Self::#ours),)*
                     Err(unknown) => Err(ubs_capnp::wire::malformed(stringify!(#of), unknown.0)),
                 }
             }
         }
+    })
+}
+
+/// Returns a variant's name in the schema, which is its own name unless `#[wire(name = Other)]` gives another.
+fn schema_name(of: &Variant) -> syn::Result<Ident> {
+    match Options::of(&of.attrs)?.name {
+        Some(name) => Ok(name.require_ident()?.clone()),
+        None => Ok(of.ident.clone()),
     }
 }
 
@@ -152,11 +162,12 @@ fn variant(of: &Variant, path: &Path) -> syn::Result<(TokenStream, TokenStream)>
         Fields::Named(_) => quote!(Self::#name { #(#bindings),* }),
         Fields::Unnamed(_) | Fields::Unit => made(&bound),
     };
-    let member = snake(name);
+    let which = schema_name(of)?;
+    let member = snake(&which);
     if let Some(by) = &options.by {
         return Ok((
             quote!(#pattern => #by::put(#(#bindings,)* message)),
-            quote!(#path::Which::#name(from) => #by::get(from)?),
+            quote!(#path::Which::#which(from) => #by::get(from)?),
         ));
     }
     if let [] | [Field { .. }] = fields.as_slice()
@@ -172,7 +183,7 @@ fn variant(of: &Variant, path: &Path) -> syn::Result<(TokenStream, TokenStream)>
         };
         return Ok((
             quote!(#pattern => { #set }),
-            quote!(#path::Which::#name(#get) => #value),
+            quote!(#path::Which::#which(#get) => #value),
         ));
     }
     let init = format_ident!("init_{member}");
@@ -181,7 +192,7 @@ fn variant(of: &Variant, path: &Path) -> syn::Result<(TokenStream, TokenStream)>
     let value = made(&gets);
     Ok((
         quote_spanned!(at(name)=> #pattern => { let mut message = message.#init(); #(#puts)* }),
-        quote!(#path::Which::#name(from) => #value),
+        quote!(#path::Which::#which(from) => #value),
     ))
 }
 

@@ -61,21 +61,30 @@ pub enum Stage {
 #[wire(name = member_facts::Doubt)]
 pub enum Doubt {
     #[default]
+    #[serde(rename = "None")]
+    #[wire(name = None)]
     None,
     /// Its data directory was reverted to an old image, and was moved aside.
+    #[serde(rename = "SetBack")]
+    #[wire(name = SetBack)]
     SetBack,
     /// Its log has diverged: it has committed entries that the leader does not have.
+    #[serde(rename = "Parted")]
+    #[wire(name = Parted)]
     Parted,
 }
 
 /// The status that a member reports to other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
+#[wire(name = member_facts)]
 pub struct MemberFacts {
     pub id: u64,
     pub stage: Stage,
     /// The cluster that it belongs to, or nil if it is blank.
     pub cluster: Uuid,
     /// Its incarnation, which increases each time it starts again with an empty directory.
+    #[serde(rename = "life")]
+    #[wire(name = life)]
     pub life: u16,
     /// Its lineage. 0 means that its release does not support incarnations.
     pub lineage: u16,
@@ -86,6 +95,7 @@ pub struct MemberFacts {
     #[serde(skip)]
     pub last_index: u64,
     #[serde(skip)]
+    #[wire(name = doubt)]
     pub doubt: Doubt,
 }
 
@@ -93,7 +103,8 @@ pub struct MemberFacts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
 pub struct MemberStatus {
     /// The member's identity and stage.
-    #[wire(flat(id, stage, cluster, life, lineage, start, last_index, doubt))]
+    #[wire(name = facts, flat(id, stage, cluster, life = life, lineage, start, last_index, doubt = doubt))]
+    #[serde(rename = "facts")]
     pub facts: MemberFacts,
     /// "leader", "follower", "candidate", "learner", or "waiting".
     pub role: String,
@@ -113,7 +124,8 @@ pub struct MemberStatus {
     /// How full the LMDB map of its log is, in percent.
     pub log_fill_percent: u8,
     /// The newest level that its program supports.
-    #[wire(by = wire::knows)]
+    #[wire(name = knows, by = wire::knows)]
+    #[serde(rename = "knows")]
     pub knows: Level,
 }
 
@@ -124,6 +136,8 @@ pub struct MemberView {
     /// Its actual or requested address.
     pub address: String,
     /// Its incarnation, which increases each time it starts again with an empty directory.
+    #[serde(rename = "life")]
+    #[wire(name = life)]
     pub life: u16,
     /// "leader", "follower", "learner", or "waiting".
     pub role: String,
@@ -221,6 +235,8 @@ pub struct NotRestored {
     pub volume: VolumeId,
     pub since_unix_ms: u64,
     /// A message for the operator: the problem, a semicolon, and the remedy.
+    #[serde(rename = "why")]
+    #[wire(name = why)]
     pub why: String,
 }
 
@@ -314,8 +330,9 @@ pub struct Report {
     /// The client ID with which the daemon sends commands. Older releases do not report it.
     pub client: Option<ClientId>,
     /// Version of the contents within the run.
+    #[wire(name = turn)]
     pub turn: u64,
-    /// `None` for a heartbeat, which confirms that the contents of version `turn` are still current.
+    /// `None` for a heartbeat, which confirms that the contents of this version are still current.
     #[wire(flag = contents, flat(stores, volumes, resilvers))]
     pub contents: Option<ReportContents>,
 }
@@ -358,10 +375,14 @@ pub struct ServerView {
     pub subsystem_nqn: String,
     pub labels: BTreeMap<String, String>,
     /// Its admin state.
+    #[serde(rename = "standing")]
+    #[wire(name = standing)]
     pub standing: Standing,
     pub liveness: Liveness,
     pub stores: u32,
     /// When its maintenance mode expires, in milliseconds since 1970. 0 means that it is not in maintenance mode.
+    #[serde(rename = "paused_until_unix_ms")]
+    #[wire(name = paused_until_unix_ms)]
     pub paused_until_unix_ms: u64,
 }
 
@@ -373,6 +394,8 @@ pub struct StoreView {
     pub server: ServerId,
     pub server_name: String,
     pub size_bytes: u64,
+    #[serde(rename = "promised_bytes")]
+    #[wire(name = promised_bytes)]
     pub promised_bytes: u64,
     pub slices: u32,
     /// The liveness of its server.
@@ -383,9 +406,11 @@ pub struct StoreView {
     /// The last open ID that the store reported, for its storaged to check. Zero means none yet. `None` means that
     /// metad does not record open IDs, because the cluster's upgrade is not finished.
     #[serde(skip)]
-    #[wire(flag = keeps_lives)]
+    #[wire(name = life, flag = keeps_lives)]
     pub life: Option<Life>,
     /// The store's own admin state. That of its server also applies.
+    #[serde(rename = "standing")]
+    #[wire(name = standing)]
     pub standing: Standing,
     /// The store's address. An older metad sends `None`, which means the server's address.
     pub address: Option<SocketAddr>,
@@ -465,6 +490,8 @@ pub struct VolumeView {
     /// The liveness of the daemon that should send that report.
     pub holder_liveness: Liveness,
     /// The name of the server that is assigned its offline resilver, or empty.
+    #[serde(rename = "maintained_by")]
+    #[wire(name = maintained_by)]
     pub maintained_by: String,
     pub head: Generation,
     pub snapshots: u32,
@@ -497,7 +524,8 @@ pub struct VolumeView {
     /// Its schedule and latest backup in each bucket.
     pub backups: Vec<BackupView>,
     /// Set while the volume is unverified after a restore or recovery of metad.
-    #[wire(flag = is_doubtful)]
+    #[wire(name = doubt, flag = is_doubtful)]
+    #[serde(rename = "doubt")]
     pub doubt: Option<VolumeDoubt>,
     /// The front end requested for the current attachment.
     pub via: Via,
@@ -522,6 +550,7 @@ pub struct SchedulesView {
 
 /// What prevents the verification of a volume. If both lists are empty, it is about to be verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Wire)]
+#[wire(name = volume_doubt)]
 pub struct VolumeDoubt {
     /// Stores whose stamps are needed, and that do not answer.
     pub awaited: Vec<StoreId>,
@@ -541,6 +570,8 @@ pub struct BackupView {
     /// When the schedule was created, in milliseconds since 1970.
     pub since_unix_ms: u64,
     /// The number of the latest backup, or 0 if there is none.
+    #[serde(rename = "last_point")]
+    #[wire(name = last_point)]
     pub last_point: u32,
     /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,

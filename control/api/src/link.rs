@@ -80,7 +80,7 @@ impl std::fmt::Debug for Entrance {
 impl Link {
     /// Connects to a member, with a timeout. Needs a `LocalSet`.
     pub async fn connect(address: &str, within: Duration) -> io::Result<Self> {
-        let late = || io::Error::new(io::ErrorKind::TimedOut, "no connection in time");
+        let late = || io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
         let stream = tokio::time::timeout(within, TcpStream::connect(address))
             .await
             .map_err(|_| late())??;

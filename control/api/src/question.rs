@@ -32,6 +32,7 @@ pub struct Listing {
     /// The cursor from the previous page's [`Versioned::next`], or empty for the first page.
     pub after: String,
     /// The approximate page size. 0 means no limit.
+    #[wire(name = most)]
     pub most: u32,
 }
 
@@ -136,7 +137,8 @@ macro_rules! questions {
                 #[wire(flag = known)]
                 leader: Option<MemberAddress>,
                 /// If this member was removed from the cluster, the current members. Otherwise empty.
-                heirs: Vec<MemberAddress>,
+                #[wire(name = heirs)]
+                current_members: Vec<MemberAddress>,
             },
             /// The member cannot answer now, for this reason.
             Unavailable(String),
@@ -218,7 +220,8 @@ questions! {
         known: u64,
     } -> Slices(
         #[wire(flat(
-            index, slices, host_nqns, maintenance, token, changes, gone_slices, gone_nqns, gone_maintenance
+            index, slices, host_nqns, maintenance = maintenance, token, changes, gone_slices, gone_nqns,
+            gone_maintenance = gone_maintenance
         ))]
         SliceDesire
     );

@@ -29,6 +29,8 @@ pub struct ProgramView {
     /// The version that the daemon reported. Empty if it has not reported to this leader.
     pub version: String,
     /// The newest level that it supports. `None` if it has not reported to this leader.
+    #[serde(rename = "knows")]
+    #[wire(name = knows)]
     pub knows: Option<Level>,
 }
 
@@ -41,7 +43,7 @@ impl fmt::Display for ProgramView {
             ProgramKind::Host => write!(f, "host {name}")?,
         }
         match self.knows {
-            Some(level) => write!(f, " ({}) knows {level}", self.version),
+            Some(level) => write!(f, " ({}) supports {level}", self.version),
             None if self.kind == ProgramKind::Member => f.write_str(" does not answer"),
             None => f.write_str(" has not reported"),
         }
@@ -54,6 +56,8 @@ pub struct UpgradeView {
     /// The cluster's current level.
     pub level: Level,
     /// The newest level that the leader supports.
+    #[serde(rename = "knows")]
+    #[wire(name = knows)]
     pub knows: Level,
     /// All daemons of the cluster.
     pub programs: Vec<ProgramView>,

@@ -15,7 +15,7 @@ impl Default for VolumeView {
         let mut nothing: wire::volume_view::Builder<'_> = message.init_root();
         let mut map = nothing.reborrow().init_map();
         map.reborrow().init_shape().set_shard_blocks(1);
-        Self::read(nothing.into_reader()).expect("all but the map may be missing")
+        Self::read(nothing.into_reader()).expect("every field except the map is optional")
     }
 }
 

@@ -57,9 +57,9 @@ impl Leader {
         let (_, name) = daemon_name(state, daemon);
         Err(Refusal::new(
             RefusalCode::StillUsed,
-            format!("{name} is alive as another process, which was heard {silent_ms} ms ago"),
+            format!("{name} is already running as another process, which last reported {silent_ms} ms ago"),
             "if one of the two machines is a copy of the other, stop the daemon on the copy, empty its data_dir and \
-             give it a name of its own; if that one has just ended, wait",
+             give it a different name; if the other process has just exited, wait",
         ))
     }
 }
@@ -149,7 +149,7 @@ impl LeaderView<'_> {
             RefusalCode::StillUsed,
             format!("{id} is served by {server}"),
             format!(
-                "if this is a copy of its disk, prepare it anew (`ubsctl store prepare --wipe`); if the disk was \
+                "if this is a copy of its disk, prepare it again (`ubsctl store prepare --wipe`); if the disk was \
                  moved, restart storaged on {server}"
             ),
         );
@@ -169,9 +169,10 @@ impl LeaderView<'_> {
         let (host, name) = (self.state.host_name(holder), self.state.volume_name(id));
         Err(Refusal::new(
             RefusalCode::StillUsed,
-            format!("{host} has volume {name}, and is heard of"),
+            format!("volume {name} is attached on {host}, which is still reporting to metad"),
             format!(
-                "end what uses the volume there; if that is impossible, `ubsctl volume force-detach {name}`"
+                "stop the applications that use the volume there; if that is impossible, run `ubsctl volume \
+                 force-detach {name}`"
             ),
         ))
     }

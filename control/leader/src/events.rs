@@ -48,23 +48,23 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
         Event::CopyRefused(store, server) => {
             let (store_name, server) = (state.store_name(*store), state.server_name(*server));
             let text = format!(
-                "{server} has a copy of {store_name}, which is served already: the copy was refused"
+                "{server} has a copy of {store_name}, which another server already serves: the copy was refused"
             );
             (Subject::Store(*store), text)
         }
         Event::Replaced(store) => {
             let name = state.store_name(*store);
-            let text = format!("{name} is away for long: other stores take its place");
+            let text = format!("{name} has been offline for too long: its replicas are being replaced on other stores");
             (Subject::Store(*store), text)
         }
         Event::ResilverBegan(r) => {
             let bytes = r.total_bytes;
-            describe_resilver(state, r, &format!("began, {bytes} bytes to look at"))
+            describe_resilver(state, r, &format!("began, {bytes} bytes to examine"))
         }
         Event::ResilverEnded(r) => {
             let how = match r.outcome {
                 ResilverOutcome::Complete => "complete",
-                ResilverOutcome::Failed | ResilverOutcome::Running => "given up for now",
+                ResilverOutcome::Failed | ResilverOutcome::Running => "aborted (it will be retried)",
             };
             let took_ms = r.ended_unix_ms.saturating_sub(r.started_unix_ms);
             let bytes = r.done_bytes;

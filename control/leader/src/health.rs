@@ -175,7 +175,7 @@ impl Health {
         let items = items.max(troubles().count()).max(unknown.unwrap_or(0));
         if items > REPORT_ITEMS_MAX {
             return Err(format!(
-                "a report of {items} items; at most {REPORT_ITEMS_MAX}"
+                "the report has {items} items; the maximum is {REPORT_ITEMS_MAX}"
             ));
         }
         let stores = c
@@ -187,7 +187,7 @@ impl Health {
         let longest = stores.chain(volumes).chain(troubles).max().unwrap_or(0);
         if longest > REPORT_TEXT_MAX {
             return Err(format!(
-                "a text of {longest} bytes; at most {REPORT_TEXT_MAX}"
+                "the report has a text of {longest} bytes; the maximum is {REPORT_TEXT_MAX}"
             ));
         }
         Ok(())
@@ -585,7 +585,7 @@ mod test {
         assert!(health.on_report(at_ms(0), 1, report(1, None)).0);
         assert!(
             !health.on_report(at_ms(0), 1, report(2, None)).0,
-            "an older turn is here"
+            "the leader has an older version"
         );
     }
 
@@ -623,7 +623,7 @@ mod test {
     #[test]
     fn a_copy_of_a_daemon_is_refused_as_long_as_that_is_alive() {
         let mut health = Health::new(10, 30);
-        assert_eq!(health.admit(at_ms(0), A, SECOND), Ok(()), "not heard of");
+        assert_eq!(health.admit(at_ms(0), A, SECOND), Ok(()), "it has not reported yet");
         health.on_report(at_ms(0), 1, report(1, Some(ReportContents::default())));
         assert_eq!(health.admit(at_ms(1), A, FIRST), Ok(()));
         let noted = Some(Event::TwinRefused(A));
@@ -634,7 +634,7 @@ mod test {
             "logged once"
         );
         health.on_connection_lost(1);
-        assert_eq!(health.admit(at_ms(4), A, SECOND), Ok(()), "it has gone");
+        assert_eq!(health.admit(at_ms(4), A, SECOND), Ok(()), "the original has disconnected");
     }
 
     #[test]

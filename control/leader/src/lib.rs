@@ -11,8 +11,11 @@
 //! | [`Leader::next_deadline`] has come | [`Leader::tick`], proposes the commands, then [`Leader::on_outcome`] |
 //! | after each of these | [`Leader::take_events`], and proposes them in the background |
 //!
-//! [`Leader::view`] answers queries. `duties.rs` defines which periodic duty runs when, and `admission.rs` what the
-//! leader checks in a client's command. Changes of metad's own membership are decided in [`members`].
+//! [`Leader::view`] answers queries. `periodic_duties.rs` defines which duty runs when, and `command_admission.rs` what
+//! the leader checks in a client's command. Changes of metad's own membership are decided in [`members`].
+//!
+//! A store is replaced in three steps. `store_outages.rs` measures how long it has been offline, `store_replacement.rs`
+//! decides when that is too long, and `moves.rs` then moves its replicas to other stores.
 
 mod admission;
 mod duties;
@@ -133,7 +136,7 @@ impl Leader {
         connection: Connection<'_>,
         report: Report,
     ) -> Result<bool, Refusal> {
-        Health::check(&report).map_err(|why| Refusal::invalid(why, "report less at a time"))?;
+        Health::check(&report).map_err(|why| Refusal::invalid(why, "send a smaller report"))?;
         if let Some(client) = report.client {
             self.admit_process(state, now, report.from, client)?;
         }

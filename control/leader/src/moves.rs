@@ -49,7 +49,7 @@ fn end_rebalance() -> Vec<Command> {
     };
     let note = Command::Note {
         subject: Subject::Cluster,
-        text: "stores are filled as evenly as volumes can move".to_owned(),
+        text: "rebalance finished: the stores are filled as evenly as possible".to_owned(),
     };
     vec![Command::SetSpaceLimits(limits), note]
 }
@@ -204,20 +204,20 @@ impl LeaderView<'_> {
                 .saturating_sub(offline_ns)
                 .div_ceil(60_000_000_000);
             return format!(
-                "{name} is away: another store is looked for in {minutes} min, or at once after `ubsctl store evacuate {} \
-                 --partly`",
+                "{name} is offline: another target is chosen in {minutes} min, or immediately after `ubsctl store \
+                 evacuate {} --partly`",
                 to.disk()
             );
         }
         if full.contains(&to.disk()) {
             let name = self.state.store_name(to);
-            return format!("{name} is full: grow it, or delete something there");
+            return format!("{name} is full: grow it, or delete snapshots or volumes on it");
         }
         match self.may_maintain(m.volume) {
             Err(refusal) if volume.attachment.is_none() => {
                 let from = m.from.disk();
                 let is_awaited = volume.isr.contains(&m.from) && !self.is_available(m.from);
-                let cure = format!("; if it is lost for good, `ubsctl store give-up {from}`");
+                let cure = format!("; if it is permanently lost, run `ubsctl store give-up {from}`");
                 refusal.sentence + if is_awaited { &cure } else { "" }
             }
             _ if self.health.move_progress.is_stalled(self.now, m.volume) => {
@@ -234,7 +234,8 @@ impl LeaderView<'_> {
         let host = self.state.host_name(self.silent_host(volume)?);
         let name = &volume.name;
         Some(format!(
-            "host {host} has it, and is silent; if it is gone for good, `ubsctl volume force-detach {name}`"
+            "it is attached on host {host}, which is offline; if the host is permanently lost, run `ubsctl volume \
+             force-detach {name}`"
         ))
     }
 
@@ -244,7 +245,7 @@ impl LeaderView<'_> {
             return silent;
         }
         let turn = if volume.clone_of.is_some() {
-            "after what it is a clone of"
+            "after its parent volume"
         } else if self.state.clones_of(m.volume, None).next().is_some() {
             "with its clones"
         } else {

@@ -30,12 +30,13 @@ impl LeaderView<'_> {
         if let Some(host) = self.possible_users(id, volume).next() {
             let host = self.state.host_name(host);
             let sentence = format!(
-                "volume {}: metad was restored from a backup, and host {host} has the volume in use, or has not said \
-                 that it has not",
+                "volume {}: metad was restored from a backup, and host {host} has the volume in use, or has not yet \
+                 reported that it does not",
                 volume.name
             );
             let remedy = format!(
-                "end what uses it there, see that clientd runs, or, if {host} is gone for good, `ubsctl host rm {host}`"
+                "stop the applications that use it there, and check that clientd is running; if {host} is \
+                 permanently lost, run `ubsctl host rm {host}`"
             );
             return Err(Refusal::new(RefusalCode::NotReady, sentence, remedy));
         }
@@ -116,12 +117,12 @@ impl LeaderView<'_> {
         });
         let why = match parent {
             Some(of) => format!(
-                "volume {name} begins with {}, which is brought up to date on {on} first",
+                "volume {name} is a clone of {}, which is resilvered to {on} first",
                 self.state.snapshot_name(of)
             ),
-            None => format!("{on} has not made its part of volume {name} yet"),
+            None => format!("{on} has not created its slice of volume {name} yet"),
         };
-        let remedy = "wait; it is tried again by itself (`ubsctl resilver ls`)";
+        let remedy = "wait; it is retried automatically (`ubsctl resilver ls`)";
         Refusal::new(RefusalCode::NotReady, why, remedy)
     }
 
@@ -279,13 +280,13 @@ mod test {
         it.confirm(slices[0]);
         it.confirm(slices[1]);
         let no_slice = may(&it).unwrap_err();
-        assert!(no_slice.contains("begins with v@mon"), "{no_slice}");
+        assert!(no_slice.contains("is a clone of v@mon"), "{no_slice}");
         let leaves = |it: &mut Cluster0, store| {
             let clone = it.state.volumes.get_mut(&CLONE).expect("made");
             clone.leaving = store;
         };
         leaves(&mut it, stores(&[1]));
-        assert_eq!(may(&it), Ok(()), "it may let go of that");
+        assert_eq!(may(&it), Ok(()), "it can remove the leaving replica");
         leaves(&mut it, stores(&[]));
         it.confirm(slices[2]);
         assert_eq!(may(&it), Ok(()));

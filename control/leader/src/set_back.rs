@@ -21,10 +21,10 @@ impl LeaderView<'_> {
         Err(Refusal::new(
             RefusalCode::LastReplica,
             format!(
-                "{id} was set back, and {store}, which has newer data of volume {}, does not answer",
+                "{id} was reverted to an old image, and {store}, which has newer data of volume {}, does not answer",
                 volume.name
             ),
-            "start the storaged that is missing, or bring back its disk; it is tried again by itself",
+            "start the storaged of that store, or reconnect its disk; the request is retried automatically",
         ))
     }
 

@@ -44,8 +44,8 @@ pub fn check_program(level: Level, of: &Program, question: &Question) -> Result<
     }
     Err(Refusal::new(
         RefusalCode::Schema,
-        format!("{} knows {}, the cluster is at {level}", of.name, of.knows),
-        "install the release there that metad has",
+        format!("{} supports only {}, but the cluster is at {level}", of.name, of.knows),
+        "install the release that metad runs",
     ))
 }
 
@@ -116,7 +116,7 @@ impl LeaderView<'_> {
             return Err(Refusal::new(
                 RefusalCode::Schema,
                 format!(
-                    "member {member} of metad knows {}, not {level}",
+                    "member {member} of metad supports {}, not {level}",
                     upgrade.knows
                 ),
                 "install the newer release on all members first",
@@ -132,8 +132,8 @@ impl LeaderView<'_> {
         if let Some(online) = upgrade.programs.iter().find(is_excluded_but_online) {
             return Err(Refusal::new(
                 RefusalCode::Schema,
-                format!("{online} and is there"),
-                "install the newer release there; only what is gone can be left out",
+                format!("{online} and is online"),
+                "install the newer release there; only offline servers and members can be excluded",
             ));
         }
         upgrade.check_known(*level, without, without_members)?;

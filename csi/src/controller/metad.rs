@@ -30,7 +30,7 @@ pub(super) async fn pursue<Seen, Reply>(
             Next::Wait(why) => why,
             Next::Do(command) => match client.command(command.clone()).await {
                 Ok(_) if !patience.is_over() => continue,
-                Ok(_) => "it is under way".to_owned(),
+                Ok(_) => "the operation is in progress".to_owned(),
                 Err(MetadError::Refused(refusal)) if may_pass(&command, refusal.code) => {
                     refusal.to_string()
                 }

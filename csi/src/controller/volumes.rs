@@ -92,12 +92,12 @@ fn check_room(bytes: u64, class: &Class, usages: &[Option<Fs>]) -> Result<(), St
     let xfs_bytes = XFS_BYTES_MIN + header;
     if usages.contains(&Some(Fs::Xfs)) && bytes < xfs_bytes {
         return Err(Status::out_of_range(format!(
-            "an xfs has at least {xfs_bytes} bytes, and {bytes} are claimed; claim more, or use ext4"
+            "xfs needs at least {xfs_bytes} bytes, but the claim requests {bytes}; request more, or use ext4"
         )));
     }
     if bytes < 2 * header {
         return Err(Status::out_of_range(format!(
-            "an encrypted volume has at least {} bytes, and {bytes} are claimed; claim more",
+            "an encrypted volume needs at least {} bytes, but the claim requests {bytes}; request more",
             2 * header
         )));
     }
@@ -121,7 +121,7 @@ fn source(said: &VolumeContentSource) -> Result<Source, Status> {
                 .ok_or_else(|| not_found("volume", volume_id))
         }
         None => Err(Status::invalid_argument(
-            "volume_content_source names nothing",
+            "volume_content_source names neither a snapshot nor a volume",
         )),
     }
 }
@@ -151,7 +151,8 @@ pub(super) async fn create(
     } = &wanted;
     if !places.is_empty() && !places.iter().any(|place| reaches(cluster, place)) {
         return Err(Status::resource_exhausted(format!(
-            "volumes of cluster {cluster} are not reached from there; use nodes whose label {TOPOLOGY} says {cluster}"
+            "volumes of cluster {cluster} are not accessible from the requested topology; use nodes whose label \
+             {TOPOLOGY} is {cluster}"
         )));
     }
     let look = async || look(&client, claim).await;
@@ -279,7 +280,7 @@ pub(super) async fn list(
 /// listing.
 pub(super) fn wrong_token(token: &str) -> Status {
     Status::aborted(format!(
-        "starting_token {token:?} is none of ours; begin without one"
+        "starting_token {token:?} is not valid; restart the listing without a token"
     ))
 }
 

@@ -26,8 +26,8 @@ pub fn attach(
         return Next::Refuse(
             Code::FailedPrecondition,
             format!(
-                "volume {name} is attached on {other}; it can be on one host: end what uses it there, or, if {other} \
-                 is gone for good, `ubsctl volume force-detach {name}`"
+                "volume {name} is attached on {other}; it can be attached on only one host: stop the applications \
+                 that use it there, or, if {other} is permanently lost, run `ubsctl volume force-detach {name}`"
             ),
         );
     }
@@ -38,12 +38,12 @@ pub fn attach(
         Liveness::Suspect | Liveness::Offline => Next::Refuse(
             Code::Unavailable,
             format!(
-                "metad does not hear host {}; see that clientd runs there",
+                "host {} is not reporting to metad; check that clientd is running there",
                 host.name
             ),
         ),
         Liveness::Unknown if !host.standard => Next::Wait(format!(
-            "metad has not heard host {} since its leader changed",
+            "host {} has not reported to the new leader of metad yet",
             host.name
         )),
         Liveness::Unknown | Liveness::Online => Next::Do(Command::ChangeVolume {
@@ -107,8 +107,8 @@ pub fn detach(volume: Option<&VolumeView>, from: Place<'_>) -> Next<Command, ()>
         format!(" ({note})")
     };
     Next::Wait(format!(
-        "{host} still has volume {name}{note}; end what uses it there, or, if that is impossible, `ubsctl volume \
-         force-detach {name}`"
+        "{host} still has volume {name}{note}; stop the applications that use it there, or, if that is impossible, \
+         run `ubsctl volume force-detach {name}`"
     ))
 }
 
@@ -126,7 +126,7 @@ pub fn expand(
         return Next::Refuse(
             Code::OutOfRange,
             format!(
-                "volume {} has {size_bytes} bytes and does not shrink to {most_bytes}; raise the limit",
+                "volume {} has {size_bytes} bytes and cannot shrink to {most_bytes}; raise the limit",
                 volume.name
             ),
         );

@@ -1,9 +1,9 @@
 //! Decides the steps that create the volume for a claim.
 //!
 //! ```text
-//! blank:            CreateVolume ─► its slices are there ─► labels
-//! from a snapshot:  CreateClone  ─► its slices are there ─► GrowVolume, if more is claimed ─► labels
-//! from a volume:    a snapshot named after the new volume ─► the same ─► the snapshot goes; metad keeps it for the clone
+//! blank:            CreateVolume ─► slices are ready ─► labels
+//! from a snapshot:  CreateClone  ─► slices are ready ─► GrowVolume, if the claim is larger ─► labels
+//! from a volume:    CreateSnapshot ─► as from a snapshot ─► DeleteSnapshot (metad retains it for the clone)
 //! ```
 //!
 //! A retried call finds the volume by its name.
@@ -70,13 +70,13 @@ fn finish(claim: &Claim, seen: &Seen, made: &VolumeView) -> Next<Command, Volume
     let (volume, size_bytes) = (made.id, made.map.size_bytes());
     if !is_the_same(claim, made) {
         let why = format!(
-            "there is a volume {} already, of {size_bytes} bytes with {}-byte sectors{}; delete it, or claim one of another name",
+            "volume {} already exists, with {size_bytes} bytes and {}-byte sectors{}; delete it, or use another name",
             made.name,
             made.sector_size,
             if made.clone_of.is_empty() {
                 String::new()
             } else {
-                format!(", made of {}", made.clone_of)
+                format!(", as a clone of {}", made.clone_of)
             }
         );
         return Next::Refuse(Code::AlreadyExists, why);
@@ -126,7 +126,7 @@ pub(super) fn waits_for_slices(volume: &VolumeView) -> String {
     let servers: BTreeSet<&str> = missing.map(|s| s.server_name.as_str()).collect();
     let servers: Vec<&str> = servers.into_iter().collect();
     format!(
-        "volume {} waits for its slices on {}; see that storaged runs there",
+        "volume {} waits for its slices on {}; check that storaged is running there",
         volume.name,
         servers.join(", ")
     )
@@ -136,8 +136,8 @@ pub(super) fn waits_for_slices(volume: &VolumeView) -> String {
 pub(super) fn grow<R>(volume: &VolumeView, size_bytes: u64) -> Next<Command, R> {
     if volume.growing_to >= size_bytes / u64::from(BLOCK_BYTES) {
         return Next::Wait(format!(
-            "volume {} grows as soon as all its servers have room for it; `ubsctl volume explain {0}` says which \
-             does not",
+            "volume {} grows as soon as all its servers have enough free space; `ubsctl volume explain {0}` shows \
+             which server does not",
             volume.name
         ));
     }
@@ -229,8 +229,9 @@ fn differs(claim: &Claim, of: &VolumeView) -> Option<String> {
     ];
     let (key, _) = said.into_iter().find(|(_, differs)| *differs)?;
     Some(format!(
-        "a copy of volume {} lies as that does: {replicas} replicas, shards of {shard_bytes} bytes, on {stride} \
-         stores, domain {}; the class says another {key}: use one that says the same, or nothing of it",
+        "a clone of volume {} has the layout of its source: {replicas} replicas, shards of {shard_bytes} bytes, on \
+         {stride} stores, domain {}; the class sets a different value for {key}: use a class that sets the same \
+         value, or omits it",
         of.name, of.domain
     ))
 }
@@ -244,7 +245,7 @@ fn other_sector_size(claim: &Claim, of: &VolumeView, seen: &Seen) -> Option<Stri
         .map_or(of.sector_size, |s| s.sector_size);
     let wanted = claim.class.sector_size.filter(|size| *size != inherited)?;
     Some(format!(
-        "this copy of volume {} inherits {inherited}-byte sectors, but the class has sectorSize {wanted}; use a \
+        "this clone of volume {} inherits {inherited}-byte sectors, but the class has sectorSize {wanted}; use a \
          class with the same sectorSize, or with none",
         of.name
     ))
@@ -256,13 +257,13 @@ fn covered_otherwise(of: &VolumeView, is_encrypted: bool) -> String {
     let (is, class) = if is_encrypted {
         (
             "encrypted",
-            "that says encrypted: \"true\" and names the same Secret",
+            "that sets encrypted: \"true\" and names the same Secret",
         )
     } else {
         ("not encrypted", "that is not encrypted")
     };
     format!(
-        "volume {} is {is}, and so are copies of it; use a class {class}",
+        "volume {} is {is}, and so are its clones; use a class {class}",
         of.name
     )
 }

@@ -16,7 +16,8 @@ pub fn delete(volume: Option<&VolumeView>) -> Next<Command, ()> {
         return Next::Refuse(
             Code::FailedPrecondition,
             format!(
-                "volume {name} is attached on {host}; end what uses it there, or `ubsctl volume detach {name}`"
+                "volume {name} is attached on {host}; stop the applications that use it there, or run `ubsctl volume \
+                 detach {name}`"
             ),
         );
     }

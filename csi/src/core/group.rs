@@ -28,7 +28,7 @@ pub fn create(
         return Next::Refuse(
             Code::AlreadyExists,
             format!(
-                "there is a group {name} of other volumes already, {} among them; choose another name",
+                "group snapshot {name} already exists for other volumes, including {}; choose another name",
                 other.volume_name
             ),
         );

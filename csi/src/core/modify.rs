@@ -1,9 +1,5 @@
-//! Decides the steps that apply a VolumeAttributesClass to a volume. The steps below are, in order: lower `minInSync`,
+//! Decides the steps that apply a VolumeAttributesClass to a volume. The steps are, in order: lower `minInSync`,
 //! request the new replicas and stride, wait for the missing replicas, and raise `minInSync`.
-//!
-//! ```text
-//! IO is held below fewer replicas ─► other replicas are wanted ─► those that are lacking come ─► IO is held below more
-//! ```
 //!
 //! The cluster removes surplus replicas afterwards on its own.
 
@@ -41,7 +37,7 @@ pub fn check(volume: &VolumeView, wanted: Attributes, planned: &[MoveView]) -> R
     match lacking.find(|m| m.stage == MoveStage::Stuck) {
         None => Ok(()),
         Some(stuck) => Err(format!(
-            "volume {name} has no place for what it would get: {}",
+            "volume {name} cannot get its new replicas: {}",
             stuck.note
         )),
     }
@@ -78,8 +74,8 @@ pub fn modify(
         let note = note.filter(|note| !note.is_empty()).take(1);
         let note: String = note.map(|note| format!(" ({note})")).collect();
         return Next::Wait(format!(
-            "volume {} is used while it gets its replicas, and {} parts of them are not there yet{note}; `ubsctl moves` \
-             says how far they are",
+            "volume {} stays usable while its replicas are added, and {} slices are still missing{note}; `ubsctl \
+             moves` shows the progress",
             volume.name,
             lacking.len()
         ));

@@ -62,7 +62,7 @@ impl Class {
                 self.layout = Some(match value {
                     "ring" => Layout::Ring,
                     "block" => Layout::Block,
-                    _ => return Err(format!("{key}: {value:?} is no layout; use ring or block")),
+                    _ => return Err(format!("{key}: {value:?} is not a layout; use ring or block")),
                 });
             }
             "domain" => self.domain = Some(domain(value)),
@@ -75,7 +75,7 @@ impl Class {
             ENCRYPTED => self.encrypted = truth(key, value)?,
             _ => {
                 return Err(format!(
-                    "a StorageClass has no parameter {key:?}; there are {KEYS}"
+                    "a StorageClass has no parameter {key:?}; the valid parameters are {KEYS}"
                 ));
             }
         }
@@ -136,7 +136,8 @@ impl Attributes {
                 "stride" => attributes.stride = Some(number(key, value)?),
                 _ => {
                     return Err(format!(
-                        "a VolumeAttributesClass has no parameter {key:?}; there are replicas, minInSync and stride"
+                        "a VolumeAttributesClass has no parameter {key:?}; the valid parameters are replicas, \
+                         minInSync and stride"
                     ));
                 }
             }
@@ -170,7 +171,7 @@ pub fn labels(parameters: &BTreeMap<String, String>) -> BTreeMap<String, String>
 
 fn number<N: std::str::FromStr>(key: &str, value: &str) -> Result<N, String> {
     let number = value.parse();
-    number.map_err(|_| format!("{key}: {value:?} is no number that it can be; use one, as \"2\""))
+    number.map_err(|_| format!("{key}: {value:?} is not a valid number for this parameter; use a number such as \"2\""))
 }
 
 /// Parses a failure domain in the form that `ubsctl` accepts and metad reports.

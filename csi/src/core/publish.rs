@@ -27,7 +27,8 @@ pub fn publish(at_target: At, others: &[String], alone: bool) -> Next<Deed, ()> 
             Some(other) => Next::Refuse(
                 Code::FailedPrecondition,
                 format!(
-                    "the volume is for one pod (ReadWriteOncePod), and one has it at {other}; end that first"
+                    "the volume allows only one pod (ReadWriteOncePod), and a pod already uses it at {other}; stop \
+                     that pod first"
                 ),
             ),
         },

@@ -27,7 +27,7 @@ pub fn create(
         return Next::Refuse(
             Code::AlreadyExists,
             format!(
-                "there is a snapshot {name} of volume {} already; choose another name",
+                "snapshot {name} already exists, on volume {}; choose another name",
                 other.volume_name
             ),
         );
@@ -45,7 +45,7 @@ pub fn create(
 pub(super) fn waits(snapshot: &SnapshotView) -> String {
     let (of, name) = (&snapshot.volume_name, &snapshot.name);
     format!(
-        "snapshot {of}@{name} is not complete yet; `ubsctl volume explain {of}` says what it waits for"
+        "snapshot {of}@{name} is not complete yet; `ubsctl volume explain {of}` shows what it is waiting for"
     )
 }
 
@@ -71,11 +71,11 @@ pub fn base(
     let target_name = format!("{}@{}", target.volume_name, target.name);
     if base.volume != target.volume {
         let why =
-            format!("the base is no snapshot of the volume of {target_name}; name one that is");
+            format!("the base is not a snapshot of the volume of {target_name}; name one that is");
         return Err((Code::InvalidArgument, why));
     }
     if base.generation >= target.generation {
-        let why = format!("the base is not earlier than {target_name}; exchange them");
+        let why = format!("the base is not earlier than {target_name}; swap them");
         return Err((Code::InvalidArgument, why));
     }
     let complete = of_volume.iter().filter(|s| !s.pending);

@@ -37,7 +37,7 @@ impl Fs {
             "" | "ext4" => Ok(Self::Ext4),
             "xfs" => Ok(Self::Xfs),
             _ => Err(format!(
-                "the driver makes no file system {name:?}; use ext4 or xfs (csi.storage.k8s.io/fstype)"
+                "the driver does not support the file system {name:?}; use ext4 or xfs (csi.storage.k8s.io/fstype)"
             )),
         }
     }
@@ -151,7 +151,8 @@ pub enum Deed {
 pub fn stage(wanted: Wanted, seen: &Seen) -> Next<Deed, ()> {
     let Some(volume) = &seen.volume else {
         return Next::Wait(
-            "clientd has not heard that the volume is to be on this host; `ubsctl volume show` says where it is wanted"
+            "clientd has not been asked to attach the volume on this host; `ubsctl volume show` shows where it \
+             should be attached"
                 .to_owned(),
         );
     };
@@ -214,7 +215,7 @@ fn take_away(seen: &Seen) -> Option<Deed> {
 fn waits(volume: &HeldVolume) -> String {
     let note = &volume.report.note;
     let why = if !volume.wanted {
-        "it is to leave this host"
+        "it is being detached from this host"
     } else if note.is_empty() {
         "clientd is attaching it"
     } else {
@@ -242,8 +243,8 @@ fn cover(wanted: Wanted, content: Content, seen: &Seen) -> Option<Next<Deed, ()>
         return if wanted.encrypted {
             Some(Next::Refuse(
                 Code::FailedPrecondition,
-                "the volume is to be encrypted, and what it holds is not; it is not encrypted anew, because that would \
-                 lose it: copy it to a new volume"
+                "the class requests encryption, but the volume holds unencrypted data, which encrypting it would \
+                 destroy; copy the data to a new volume"
                     .to_owned(),
             ))
         } else {
@@ -255,11 +256,11 @@ fn cover(wanted: Wanted, content: Content, seen: &Seen) -> Option<Next<Deed, ()>
         Some(_) if !is_new => None,
         _ if wanted.has_key => Some(Next::Do(if is_new { Deed::Encrypt } else { Deed::Open })),
         Some(_) => Some(Next::Wait(
-            "clientd has not heard yet what the volume holds".to_owned(),
+            "clientd has not received the volume's content type from metad yet".to_owned(),
         )),
         None => Some(Next::Refuse(
             Code::InvalidArgument,
-            "the volume is encrypted, and the call has no key; let the class name a Secret that has a passphrase \
+            "the volume is encrypted, and the call has no key; set the class to a Secret that has a passphrase \
              (csi.storage.k8s.io/node-stage-secret-name and node-publish-secret-name)"
                 .to_owned(),
         )),
@@ -294,12 +295,13 @@ fn mount(wanted: Fs, content: Content, seen: &Seen) -> Next<Deed, ()> {
 
 fn no_file_system(found: &str) -> String {
     let found = if found.is_empty() {
-        "nothing that is known".to_owned()
+        "no known signature".to_owned()
     } else {
         found.to_owned()
     };
     format!(
-        "{found} was found on the volume, and no file system of ours; it is not formatted, because somebody may have \
-         written to it: if it is of no use, attach it with ubsctl and make an ext4 or xfs by hand"
+        "{found} was found on the volume, instead of ext4 or xfs; it is not formatted, because an application may \
+         have written to it: if its data is not needed, attach it with ubsctl and create an ext4 or xfs file system \
+         manually"
     )
 }

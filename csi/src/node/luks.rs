@@ -41,7 +41,7 @@ impl Key {
             Some(key) => Ok(Some(Self(key))),
             None if secrets.is_empty() => Ok(None),
             None => Err(Status::invalid_argument(format!(
-                "the Secret has no {PASSPHRASE}; that is where the key of an encrypted volume is looked for"
+                "the Secret has no {PASSPHRASE} entry, which must hold the key of an encrypted volume"
             ))),
         }
     }
@@ -136,8 +136,8 @@ pub(super) async fn open(volume: &str, device: &Path, key: &Key) -> Result<(), S
     match ended.status.code() {
         Some(0) => Ok(()),
         Some(WRONG_KEY) => Err(Status::failed_precondition(format!(
-            "the {PASSPHRASE} of the Secret does not open volume {volume}; nothing was changed: put the one there that it \
-             was encrypted with"
+            "the {PASSPHRASE} of the Secret does not open volume {volume}; nothing was changed: set it to the \
+             passphrase that the volume was encrypted with"
         ))),
         _ => Err(failed("cryptsetup", &args, &ended)),
     }
@@ -150,7 +150,7 @@ pub(super) async fn close(name: &str) -> Result<(), Status> {
     match ended.status.code() {
         Some(0) => Ok(()),
         Some(BUSY) => Err(Status::failed_precondition(format!(
-            "something has /dev/mapper/{name} open; end what uses it"
+            "/dev/mapper/{name} is still open; stop the process that uses it"
         ))),
         _ => Err(failed("cryptsetup", &args, &ended)),
     }

@@ -22,7 +22,7 @@ pub(super) async fn run(program: &str, args: &[&OsStr], input: &str) -> Result<O
     let ended = ended.map_err(|error| Status::internal(error.to_string()))?;
     ended.map_err(|error| {
         Status::internal(format!(
-            "cannot run {program}: {error}; see that it is installed"
+            "cannot run {program}: {error}; check that it is installed"
         ))
     })
 }
@@ -142,7 +142,7 @@ pub(super) async fn unmount(path: &Path) -> Result<(), Status> {
     }
     let why = failed("umount", &args, &ended);
     Err(Status::failed_precondition(format!(
-        "{}; end what uses it",
+        "{}; stop the process that uses it",
         why.message()
     )))
 }

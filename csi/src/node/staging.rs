@@ -35,7 +35,7 @@ struct Subject<'a> {
 
 impl Subject<'_> {
     fn below(&self) -> &Path {
-        &self.below.as_ref().expect("the core has seen it").path
+        &self.below.as_ref().expect("this action is chosen only if the device exists").path
     }
 
     /// Returns the device that pods write to: the LUKS mapping if one is open.
@@ -46,7 +46,7 @@ impl Subject<'_> {
 
     fn key(&self) -> &Key {
         let key = self.staging.key.as_ref();
-        key.expect("the core knows that there is one")
+        key.expect("this action is chosen only if there is a key")
     }
 
     async fn close(&self) -> Result<(), Status> {
@@ -94,7 +94,7 @@ impl Work {
                 (Next::Wait(why), _) => why,
                 (Next::Do(deed), held) => {
                     let of = Subject {
-                        held: held.expect("without it nothing is done"),
+                        held: held.expect("an action is chosen only for a known volume"),
                         below,
                         mapped,
                         staging,
@@ -103,7 +103,7 @@ impl Work {
                     if is_done && (done.is_unrecorded() || !patience.is_over()) {
                         continue;
                     }
-                    format!("metad knows more of volume {volume} than clientd has heard")
+                    format!("clientd has not received the latest state of volume {volume} from metad yet")
                 }
             };
             if patience.is_over() {

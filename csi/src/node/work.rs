@@ -117,7 +117,7 @@ impl Work {
             return Ok(Turn(self, volume.to_owned()));
         }
         Err(Status::aborted(format!(
-            "another call for volume {volume} is under way"
+            "another call for volume {volume} is in progress"
         )))
     }
 
@@ -134,7 +134,7 @@ impl Work {
     pub(super) async fn host(&self) -> Result<HostState, Status> {
         let clientd = self.clientd().await?;
         let state = timeout(SILENCE, clientd.state(0)).await;
-        let state = state.map_err(|_| away(&self.host, "it is silent"))?;
+        let state = state.map_err(|_| away(&self.host, "the request timed out"))?;
         state.map_err(|error| away(&self.host, error))
     }
 
@@ -198,8 +198,8 @@ impl Work {
             let mounts = mounts()?;
             if is_bound && mounts.shows(target, &device) != publish::At::Volume {
                 return Err(Status::internal(format!(
-                    "volume {volume} was mounted at {}, and the table of mounts does not show it there; does a part of \
-                     that path point elsewhere?",
+                    "volume {volume} was mounted at {}, and the mount table does not show it there; is a part of \
+                     that path a symbolic link?",
                     target.display()
                 )));
             }
@@ -273,10 +273,10 @@ impl Work {
         let here = self.shown(&volume, &path).await?;
         let usage = if path.is_dir() {
             let found = rustix::fs::statvfs(&path);
-            usage_of(&found.map_err(|e| failed("look at", &path, &e.into()))?)
+            usage_of(&found.map_err(|e| failed("inspect", &path, &e.into()))?)
         } else {
             let size = here.device().size_bytes();
-            let size = size.map_err(|e| failed("look at", &path, &e))?;
+            let size = size.map_err(|e| failed("inspect", &path, &e))?;
             vec![amount(Unit::Bytes, (size, 0, 0))]
         };
         let abnormal = here.held.report.health.is_abnormal();
@@ -307,7 +307,7 @@ impl Work {
             };
             let device = here.below.path.as_path();
             let size = here.below.size_bytes();
-            let size = size.map_err(|e| failed("look at", device, &e))?;
+            let size = size.map_err(|e| failed("inspect", device, &e))?;
             if size >= least_bytes {
                 grow(here.mapped.as_ref(), &here.device().path, path).await?;
                 return Ok(size);
@@ -321,8 +321,8 @@ impl Work {
                     "; clientd says: "
                 };
                 return Err(Status::failed_precondition(format!(
-                    "{} has {size} bytes, and {least_bytes} are wanted: it grows when the volume is attached anew\
-                     {says}{note}",
+                    "{} has {size} bytes, but {least_bytes} are requested: it grows the next time the volume is \
+                     attached{says}{note}",
                     device.display(),
                 )));
             }

@@ -114,7 +114,7 @@ pub fn register_reactor(registry: &mut Registry, c: reactor::Counters) {
     ] {
         events.get_or_create(&[("kind", kind)]).inc_by(value);
     }
-    registry.register("reactor_events", "What the IO thread did", events);
+    registry.register("reactor_events", "Events of the IO thread's reactor, by kind", events);
 }
 
 async fn answer<F, G>(
@@ -127,7 +127,7 @@ where
     G: Future<Output = Registry>,
 {
     if request.method() != Method::GET {
-        let text = "only GET is understood\n";
+        let text = "only GET is supported\n";
         return respond(StatusCode::METHOD_NOT_ALLOWED, PLAIN, text);
     }
     match request.uri().path() {
@@ -138,7 +138,7 @@ where
             None => respond(
                 StatusCode::NOT_FOUND,
                 PLAIN,
-                "nothing is here; see /metrics\n",
+                "not found; see /metrics\n",
             ),
         },
     }

@@ -12,7 +12,7 @@ pub struct OwnDir {
 
 #[derive(Debug, thiserror::Error)]
 pub enum OwnDirError {
-    #[error("another process uses {0}; give each daemon directories of its own, or stop the other")]
+    #[error("another process uses {0}; give each daemon its own directories, or stop the other process")]
     Used(PathBuf),
     #[error("cannot lock {path}: {source}")]
     System { path: PathBuf, source: io::Error },

@@ -33,7 +33,7 @@ fn without_sdk_traces(subscriber: impl Subscriber) -> impl Subscriber {
 
 pub(crate) fn log_filter(text: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(text)
-        .map_err(|error| format!("the log filter \"{text}\" is not understood: {error}"))
+        .map_err(|error| format!("the log filter \"{text}\" is not valid: {error}"))
 }
 
 /// Makes a panic in any thread abort the process, because a daemon must not keep running after it has lost a thread or

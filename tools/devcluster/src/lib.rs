@@ -32,13 +32,12 @@ pub enum Fault {
     None { dir: PathBuf },
     /// The directory was copied or moved, so the daemons' configurations point to another directory.
     #[error(
-        "{dir} is a copy of {of}, or was moved from there, and its daemons would act on that directory; make a cluster \
-         of its own with `dev up --dir`"
+        "{dir} is a copy of {of}, or was moved from there, and its daemons would act on that directory; create a \
+         separate cluster with `dev up --dir`"
     )]
     Copied { dir: PathBuf, of: PathBuf },
     #[error(
-        "there is no program {program}; build all of them (`make build`), or say where they are \
-         with --programs"
+        "there is no program {program}; build all of them (`make build`), or give their directory with --programs"
     )]
     NoProgram { program: PathBuf },
     #[error(
@@ -58,15 +57,15 @@ pub enum Fault {
     SocketPathTooLong { socket: PathBuf },
     #[error("no daemon \"{name}\" here; there are {known}")]
     NoSuchDaemon { name: String, known: String },
-    #[error("{name} has ended ({log}); it said: {words}")]
+    #[error("{name} has exited ({log}); its last log line is: {words}")]
     Ended {
         name: String,
         log: PathBuf,
         words: String,
     },
-    #[error("{name} runs already as process {pid}")]
+    #[error("{name} is already running as process {pid}")]
     Running { name: String, pid: i32 },
-    #[error("{name} (process {pid}) did not end within {seconds} s of {signal}; see {log}")]
+    #[error("{name} (process {pid}) did not exit within {seconds} s of {signal}; see {log}")]
     Stuck {
         name: String,
         pid: i32,
@@ -323,7 +322,7 @@ const STATE_FILE: &str = "cluster.json";
 /// Checks that the directory's file system has enough free space for the stores of this many storageds.
 fn has_room(dir: &Path, plan: &Plan, storageds: u8) -> Result<(), Fault> {
     let room = trying(
-        format!("look for room in {}", dir.display()),
+        format!("check the free space in {}", dir.display()),
         rustix::fs::statvfs(dir).map_err(io::Error::from),
     )?;
     let free_bytes = room.f_bavail.saturating_mul(room.f_frsize);
@@ -397,7 +396,7 @@ mod test {
             ["storaged2", "storaged3"]
         );
         assert_eq!(cluster.add_storageds(&more).unwrap(), [""; 0]);
-        assert_eq!(cluster.add_storageds(&plan).unwrap(), [""; 0], "none goes");
+        assert_eq!(cluster.add_storageds(&plan).unwrap(), [""; 0], "no storaged is removed");
         let cluster = Cluster::open(&plan.dir).unwrap();
         let names: Vec<&str> = cluster.daemons().iter().map(|d| &*d.name).collect();
         assert_eq!(
@@ -448,7 +447,7 @@ mod test {
         process::signal(second, process::Signal::Kill).unwrap();
         assert!(process::wait_gone(second, Instant::now() + KILL_DEADLINE).unwrap());
         let fault = cluster.start_missing(&mut started).unwrap_err().to_string();
-        assert!(fault.contains("metad1 has ended"), "{fault}");
+        assert!(fault.contains("metad1 has exited"), "{fault}");
         assert!(cluster.kill("storaged1").unwrap());
     }
 

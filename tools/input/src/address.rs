@@ -20,7 +20,7 @@ impl FromStr for Address {
             return Ok(Self(text.to_owned()));
         }
         Err(format!(
-            "{text:?} is no address; use host:port, as meta1:7700 or [::1]:7700"
+            "{text:?} is not an address; use host:port, such as meta1:7700 or [::1]:7700"
         ))
     }
 }

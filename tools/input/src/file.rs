@@ -80,7 +80,7 @@ fn encoding(bytes: &[u8]) -> &'static str {
     if wide {
         "text in UTF-16"
     } else {
-        "no text in UTF-8"
+        "not text in UTF-8"
     }
 }
 
@@ -101,7 +101,7 @@ fn deceptive(text: &str, at: Option<Range<usize>>) -> String {
     let line = text[..first].lines().count() + 1;
     let code = u32::from(c);
     format!(
-        "from line {line} on there is U+{code:04X}, {what}: type it anew, as it is on the keyboard\n"
+        "from line {line} on there is U+{code:04X}, {what}: replace it with the plain ASCII character\n"
     )
 }
 
@@ -109,7 +109,8 @@ fn deceptive(text: &str, at: Option<Range<usize>>) -> String {
 /// and a machine's own name often resolves to 127.0.1.1 on that machine.
 fn numeric(message: &str) -> &'static str {
     if message.contains("socket address") {
-        "write IP:PORT here, as 192.0.2.1:4420: a name may mean 127.0.1.1 on this machine, and nobody else reaches that\n"
+        "write IP:PORT here, such as 192.0.2.1:4420: a host name may resolve to 127.0.1.1 on this machine, which \
+         other machines cannot reach\n"
     } else {
         ""
     }
@@ -118,9 +119,9 @@ fn numeric(message: &str) -> &'static str {
 fn looks_like(c: char) -> Option<&'static str> {
     match c {
         '\u{a0}' | '\u{202f}' => Some("a no-break space, which only looks like a space"),
-        '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => Some("which cannot be seen"),
-        '\u{2018}'..='\u{201f}' | '«' | '»' => Some("a typographic quote, which is none to TOML"),
-        '\u{2010}'..='\u{2015}' | '\u{2212}' => Some("a dash that is no minus"),
+        '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => Some("an invisible character"),
+        '\u{2018}'..='\u{201f}' | '«' | '»' => Some("a typographic quote, which TOML does not accept as a quote"),
+        '\u{2010}'..='\u{2015}' | '\u{2212}' => Some("a dash that is not a minus sign"),
         c if c.is_whitespace() && !c.is_ascii() => Some("which only looks like a space"),
         _ => None,
     }
@@ -161,7 +162,7 @@ mod test {
             );
         }
         let said = read(b"name = \"\xe4\"").unwrap_err();
-        assert!(said.contains("no text in UTF-8"), "{said}");
+        assert!(said.contains("not text in UTF-8"), "{said}");
     }
 
     #[test]

@@ -14,16 +14,16 @@ pub fn parse(text: &str) -> Result<u64, String> {
     let digits = word.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let (number, unit) = (digits.trim_end(), &word[digits.len()..]);
     if !number.starts_with(|c: char| c.is_ascii_digit()) || number.parse::<f64>().is_err() {
-        return wrong("is not a size; use a number and a unit, as 10GiB");
+        return wrong("is not a size; use a number and a unit, such as 10GiB");
     }
     if unit.is_empty() && number.contains('.') {
-        return wrong("is no number of whole bytes; use a unit, as 1.5GiB");
+        return wrong("is not a whole number of bytes; use a unit, such as 1.5GiB");
     }
     // The `bytesize` crate reads a single letter as a power of 1000, so append `i`.
     let binary = unit.len() == 1 && !unit.eq_ignore_ascii_case("b");
     let i = if binary { "i" } else { "" };
     let Ok(size) = format!("{number}{unit}{i}").parse::<ByteSize>() else {
-        return wrong("has no unit that is known; use bytes, or K M G T P, or KB MB GB …");
+        return wrong("has an unknown unit; use bytes, or K M G T P, or KB MB GB …");
     };
     match size.as_u64() {
         u64::MAX => wrong("is too large"),
@@ -52,7 +52,7 @@ impl Visitor<'_> for Bytes {
     type Value = u64;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a number of bytes, or a size as \"100GiB\"")
+        f.write_str("a number of bytes, or a size such as \"100GiB\"")
     }
 
     fn visit_u64<E: Error>(self, bytes: u64) -> Result<u64, E> {

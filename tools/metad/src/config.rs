@@ -139,8 +139,8 @@ impl Config for MetadConfig {
             return Err(Senseless::new(
                 "listen",
                 self.listen,
-                "other machines reach this address and the RPC is not encrypted; use a loopback \
-                 address, or set allow_plaintext_network = true on a network of the cluster's own",
+                "other machines can reach this address and the RPC is not encrypted; use a loopback address, or set \
+                 allow_plaintext_network = true on a network that is dedicated to the cluster",
             ));
         }
         if let Err(refusal) = check_name("cluster", &self.cluster_name)
@@ -219,7 +219,7 @@ impl MetadConfig {
             return Err(Senseless::new(
                 "raft.election_min_ms",
                 election_min_ms,
-                "use at least twice raft.heartbeat_ms, or followers stand up against a live leader",
+                "use at least twice raft.heartbeat_ms, or followers start elections while the leader is alive",
             ));
         }
         if election_max_ms <= election_min_ms {

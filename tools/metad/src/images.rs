@@ -113,12 +113,12 @@ impl Images {
             let why = match found {
                 Ok(None) => break,
                 Ok(Some(known)) => format!(
-                    "bucket {} has images of cluster {cluster} ({}): bring it back with `metad --restore {cluster}`, or \
-                     give a new cluster another cluster_name",
+                    "bucket {} has metadata backups of cluster {cluster} ({}): restore it with `metad --restore \
+                     {cluster}`, or give a new cluster another cluster_name",
                     self.name, known.cluster
                 ),
                 Err(fault) => format!(
-                    "cannot see whether bucket {} has images of cluster {cluster}: {fault}",
+                    "cannot check whether bucket {} has metadata backups of cluster {cluster}: {fault}",
                     self.name
                 ),
             };
@@ -193,7 +193,7 @@ impl Images {
         if ask == Ask::Send || last.is_none() {
             *last = Some(make(node, member).await?);
         }
-        let (image, cluster, object) = last.as_ref().expect("just made, or before");
+        let (image, cluster, object) = last.as_ref().expect("a backup was created above");
         self.with_bucket(async |bucket| match ask {
             Ask::Send | Ask::SendAgain => {
                 bucket.put(&image.object(*cluster), object.clone()).await?;
@@ -211,7 +211,7 @@ impl Images {
 
 async fn make(node: &Node, member: u64) -> Result<(ImageId, Uuid, Bytes), Fault> {
     let made = node.image().await;
-    let made = made.map_err(|e| Fault::refused(e.to_string(), "it is tried again"))?;
+    let made = made.map_err(|e| Fault::refused(e.to_string(), "it is retried automatically"))?;
     let image = ImageId {
         lineage: made.lineage,
         index: made.index,

@@ -127,9 +127,9 @@ fn usage(error: &dyn std::fmt::Display) -> ExitCode {
 async fn go_on_alone(config: &MetadConfig, cluster: &str, sure: bool) -> Result<(), Failure> {
     let old = control_node::recover(&config.node(), cluster, sure).await?;
     println!(
-        "member {} is all of cluster {cluster} now. Start it, then the other members with empty data directories: they are \
-         taken in within minutes, once no upgrade is unfinished (`ubsctl upgrade check`). `ubsctl doctor` lists all that is \
-         left to do then. What was there before is in {}",
+        "member {} is now the only member of cluster {cluster}. Start it, then start the other members with empty \
+         data directories: they are admitted within minutes, unless an upgrade is unfinished (`ubsctl upgrade \
+         check`). Then run `ubsctl doctor` to list the remaining steps. The previous data is in {}",
         config.node_id,
         old.display()
     );

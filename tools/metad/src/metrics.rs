@@ -27,7 +27,7 @@ pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
     let facts = [
         (
             "leader",
-            "Whether this member leads",
+            "Whether this member is the leader",
             u64::from(status.role == "leader"),
         ),
         (
@@ -61,7 +61,8 @@ pub(crate) fn gather(node: &Node, images: Option<&Images>) -> Registry {
     lag.set(images.map_or(0.0, Images::lag_s));
     registry.register(
         "bucket_lag_seconds",
-        "Age of the oldest change that no image in the bucket has; 0 without a bucket, and if this member does not lead",
+        "Age of the oldest change that is in no metadata backup; 0 without a bucket, or if this member is not the \
+         leader",
         lag,
     );
     if status.role == "leader" {
@@ -92,9 +93,10 @@ fn add_backups(registry: &mut Registry, all: &[(String, BackupView)], now_unix_m
         set(&age, backups.age_ms(now_unix_ms) / 1000);
         set(&every, backups.every_s);
     }
-    let help = "Since the last backup of the volume to the bucket, or since backups were scheduled; the leader says so";
+    let help = "Time since the last backup of the volume to the bucket, or since backups were scheduled; only on the \
+        leader";
     registry.register("backup_age_seconds", help, age);
-    let help = "From one backup of the volume to the next, as scheduled";
+    let help = "Scheduled interval between two backups of the volume";
     registry.register("backup_every_seconds", help, every);
 }
 

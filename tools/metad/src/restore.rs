@@ -36,17 +36,17 @@ pub(crate) enum Failure {
     Unusable(#[from] Unusable),
     #[error("bucket {bucket}: {fault}")]
     Bucket { bucket: String, fault: Fault },
-    #[error("bucket {bucket} has no images of cluster {asked}; it has those of {known}")]
+    #[error("bucket {bucket} has no metadata backups of cluster {asked}; it has those of {known}")]
     Unknown {
         bucket: String,
         asked: String,
         known: String,
     },
-    #[error("{0} clusters in the bucket have this name; say which one by its UUID: {1}")]
+    #[error("{0} clusters in the bucket have this name; select one by its UUID: {1}")]
     Several(usize, String),
     #[error("{0}")]
     Choice(#[from] Choice),
-    #[error("image {image} cannot be used: {why}; {remedy}")]
+    #[error("metadata backup {image} cannot be used: {why}; {remedy}")]
     Damaged {
         image: ImageId,
         why: String,
@@ -110,8 +110,8 @@ pub(crate) async fn run(
     };
     restore.begin(lineage).await?;
     println!(
-        "member {} is all of cluster {} now: {what}. Start it, then the other members with empty data directories: they are \
-         taken in within minutes. Then detach and attach again what is attached",
+        "member {} is now the only member of cluster {}: {what}. Start it, then start the other members with empty \
+         data directories: they are admitted within minutes. Then detach every attached volume and attach it again",
         config.id, known.name
     );
     Ok(())
@@ -179,7 +179,7 @@ async fn drill(
     let cannot = |source| Failure::Drill { at, source };
     if !at.ip().is_loopback() {
         return Err(cannot(io::Error::other(
-            "other machines reach this address",
+            "other machines can reach this address",
         )));
     }
     let listener = TcpListener::bind(at).await.map_err(cannot)?;
@@ -197,7 +197,7 @@ async fn drill(
     let lineage = restore.lineage(0)?;
     restore.begin(lineage).await?;
     let node = Node::start(config, listener).await?;
-    println!("{what}. Look at it with `ubsctl --metad {at} volume ls`; Ctrl-C ends the drill");
+    println!("{what}. Inspect it with `ubsctl --metad {at} volume ls`; Ctrl-C ends the drill");
     let ended = service::stop_requested().await;
     node.stop().await;
     ended.map(drop).map_err(cannot)

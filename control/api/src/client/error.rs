@@ -57,8 +57,8 @@ impl MetadError {
         match self {
             Self::Refused(refusal) => &refusal.remedy,
             Self::Unreachable { .. } => {
-                "check that a majority of the members runs (`systemctl status metad`) and that \
-                 the addresses are right"
+                "check that a majority of the members is running (`systemctl status metad`) and that the addresses \
+                 are correct"
             }
             Self::Unexpected { .. } => "upgrade the older of the two programs",
         }

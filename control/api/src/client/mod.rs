@@ -316,7 +316,7 @@ impl MetadClient {
                     last: left_out.unwrap_or(why),
                 });
             }
-            tracing::debug!(%why, ?pause, "metad did not answer");
+            tracing::debug!(why = %why, ?pause, "metad did not answer");
             tokio::time::sleep(pause).await;
         }
     }
@@ -343,12 +343,12 @@ impl MetadClient {
             },
         };
         match answer {
-            Ok(Answer::NotLeader { leader, heirs }) => {
+            Ok(Answer::NotLeader { leader, current_members }) => {
                 self.discard(&link);
                 let elsewhere = leader.map(|l| l.address).filter(|a| *a != link.address);
-                if !heirs.is_empty() {
-                    let heirs = heirs.into_iter().map(|m| m.address).collect();
-                    let why = self.on_left_out(&link.address, heirs);
+                if !current_members.is_empty() {
+                    let current_members = current_members.into_iter().map(|m| m.address).collect();
+                    let why = self.on_left_out(&link.address, current_members);
                     if elsewhere.is_none() {
                         return Err(Attempt::Broken(why));
                     }
@@ -454,14 +454,14 @@ impl MetadClient {
 
     /// Records that a member was removed from the cluster, and remembers the current members that it named. Returns the
     /// message for the operator.
-    fn on_left_out(&self, address: &str, heirs: Vec<String>) -> String {
+    fn on_left_out(&self, address: &str, current_members: Vec<String>) -> String {
         let why = format!(
-            "metad at {address} takes part in the cluster no more, which is at {} now",
-            heirs.join(", ")
+            "metad at {address} is no longer a member of the cluster; the current members are at {}",
+            current_members.join(", ")
         );
         // A removed member does not count as having reached the cluster.
         self.0.has_reached.set(false);
-        heirs.iter().for_each(|heir| self.remember(heir));
+        current_members.iter().for_each(|heir| self.remember(heir));
         if self.left_out().as_ref() != Some(&why) {
             tracing::warn!("{why}; correct the addresses of metad in the configuration");
             *self.0.left_out.borrow_mut() = Some(LeftOut {

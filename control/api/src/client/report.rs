@@ -87,8 +87,8 @@ async fn run(client: MetadClient, from: Reporter, shared: Rc<Shared>) {
                 known_turn = 0;
                 continue;
             }
-            Ok(other) => tracing::warn!(?other, "metad did not take a report"),
-            Err(error) => tracing::warn!(%error, "metad did not take a report"),
+            Ok(other) => tracing::warn!(?other, "metad did not accept a report"),
+            Err(error) => tracing::warn!(%error, "metad did not accept a report"),
         }
         let woken = tokio::time::timeout(heartbeat, async {
             tokio::select! {

@@ -111,7 +111,7 @@ impl MetadClient {
         loop {
             match self.run(command.clone()).await {
                 Err(MetadError::Refused(refusal)) if refusal.code == RefusalCode::StillUsed => {
-                    tracing::warn!(%refusal, "not registered; trying again");
+                    tracing::warn!(%refusal, "registration was refused; retrying");
                     tokio::time::sleep(TWIN_PAUSE).await;
                 }
                 registered => return registered,
@@ -151,17 +151,17 @@ impl MetadClient {
         } = news;
         let command = Command::from(news);
         let what = match step {
-            SnapshotStep::Held => "writes wait for other volumes",
+            SnapshotStep::Held => "writes are held until the other volumes of the group snapshot are ready",
             SnapshotStep::Complete { .. } => "a snapshot is complete",
-            SnapshotStep::Deleted => "had been deleted, and is again",
+            SnapshotStep::Deleted => "deleted a snapshot again that had been deleted before",
         };
         loop {
             match self.run::<bool>(command.clone()).await {
                 Err(error @ MetadError::Unreachable { .. }) => {
-                    tracing::warn!(%volume, %generation, %error, "cannot tell metad of a snapshot yet");
+                    tracing::warn!(%volume, %generation, %error, "cannot report a snapshot to metad; retrying");
                 }
                 Err(error) => {
-                    tracing::warn!(%volume, %generation, %error, "a snapshot is not recorded");
+                    tracing::warn!(%volume, %generation, %error, "metad did not record a snapshot");
                     return false;
                 }
                 Ok(ours) => {
@@ -173,7 +173,7 @@ impl MetadClient {
     }
 }
 
-/// Defines client methods. The syntax is `method(arguments) -> outcome = how(request);`.
+/// Defines client methods. The syntax is `method(arguments) -> outcome = helper(request);`.
 macro_rules! methods {
     ($(
         $(#[$doc:meta])*

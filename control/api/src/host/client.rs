@@ -51,7 +51,7 @@ impl HostClient {
         Ok(Self { host, task })
     }
 
-    /// Returns the host's state as soon as its version (`turn`) differs from `after`.
+    /// Returns the host's state as soon as its version differs from `after`.
     pub async fn state(&self, after: u64) -> io::Result<HostState> {
         let mut asked = self.host.state_request();
         asked.get().set_after(after);

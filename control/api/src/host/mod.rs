@@ -21,6 +21,7 @@ pub const SOCKET: &str = "host.sock";
 #[wire(schema = host)]
 pub struct HostState {
     /// The version of this state. It increases with every change.
+    #[wire(name = turn)]
     pub turn: u64,
     /// The host's name in metad.
     pub name: String,

@@ -54,7 +54,7 @@ async fn serve(server: HostServer, listener: UnixListener) {
                 tokio::task::spawn_local(connection(server.clone(), stream));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection of a program of this host");
+                tracing::warn!(%error, "cannot accept a connection on the host socket");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -66,7 +66,7 @@ async fn connection(server: HostServer, stream: UnixStream) {
     let network = twoparty::VatNetwork::new(reader, writer, Side::Server, ReaderOptions::new());
     let door: host::Client = capnp_rpc::new_client(server);
     if let Err(error) = RpcSystem::new(Box::new(network), Some(door.client)).await {
-        tracing::debug!(%error, "a program of this host has gone");
+        tracing::debug!(%error, "a connection on the host socket ended");
     }
 }
 

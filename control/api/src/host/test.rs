@@ -12,7 +12,7 @@ fn held(n: u8) -> HeldVolume {
             volume: VolumeId([n; 16]),
             health: VolumeHealth::Degraded,
             device: format!("/dev/ublkb{n}"),
-            note: "s2 is away".into(),
+            note: "s2 is offline".into(),
         },
         epoch: Epoch(u64::from(n)),
         wanted: n == 1,

@@ -16,7 +16,7 @@ pub fn may_come(
         return Err(Refusal::new(
             RefusalCode::Limit,
             format!(
-                "metad has {} members, which is the most it can have",
+                "metad has {} members, which is the maximum",
                 others.len()
             ),
             "remove one first (`ubsctl meta rm`)",
@@ -32,7 +32,7 @@ pub fn may_come(
     let seats = SEATS as u64;
     if let Some(other) = others.keys().find(|other| *other % seats == member % seats) {
         return Err(Refusal::invalid(
-            format!("member {member} of metad cannot be told from member {other} after a disaster"),
+            format!("member {member} of metad could not be distinguished from member {other} in a disaster recovery"),
             format!("use an id from 1 to {seats} that no other member has"),
         ));
     }
@@ -72,7 +72,7 @@ pub fn may_leave(seen: &Seen, member: u64) -> Result<(), Refusal> {
     Err(Refusal::new(
         RefusalCode::StillUsed,
         format!(
-            "without member {member} of metad, {there} of {} members would answer, and no majority",
+            "without member {member} of metad, {there} of {} members would be reachable, which is not a quorum",
             left.len()
         ),
         "start the others first, or add one (`ubsctl meta add`)",

@@ -1,4 +1,4 @@
-//! A member's Raft id combines its member id with its incarnation ("life"). A member that restarts with an empty
+//! A member's Raft id combines its member id with its incarnation. A member that restarts with an empty
 //! directory has forgotten its votes and acknowledgements, so it must return under a new Raft id.
 
 use uuid::Uuid;

@@ -64,16 +64,17 @@ impl fmt::Display for MemberState {
         match self {
             Self::Votes => Ok(()),
             Self::Unreachable => f.write_str("does not answer"),
-            Self::Learns(0) => f.write_str("learns what there is, and votes then"),
-            Self::Learns(entries) => write!(f, "votes when it has {entries} more entries"),
-            Self::Empty(0) => f.write_str("was empty, and is taken in now"),
-            Self::Empty(ms) => write!(f, "is empty, and is taken in after {} s", ms.div_ceil(1000)),
+            Self::Learns(0) => f.write_str("is catching up, and becomes a voter afterwards"),
+            Self::Learns(entries) => write!(f, "becomes a voter after {entries} more log entries"),
+            Self::Empty(0) => f.write_str("was empty, and is being admitted now"),
+            Self::Empty(ms) => write!(f, "is empty, and will be admitted in {} s", ms.div_ceil(1000)),
             Self::Awaited => {
-                f.write_str("is to take part: start metad there with an empty data directory")
+                f.write_str("was added, but is not running: start metad there with an empty data directory")
             }
             Self::Unfit(why) => f.write_str(why),
-            Self::Leaves => f.write_str("is to leave"),
-            Self::Needed => f.write_str("is to leave, and is needed as long as others are missing"),
+            Self::Leaves => f.write_str("is being removed"),
+            Self::Needed => f.write_str("is being removed, but is needed for the quorum while other members are \
+                offline"),
         }
     }
 }
@@ -262,7 +263,7 @@ impl Members {
             return (MemberState::Empty(left_ms), None);
         }
         let Some(life) = seen.newest_life().checked_add(1) else {
-            return (MemberState::Unfit("has begun anew too often".into()), None);
+            return (MemberState::Unfit("has used up all incarnation numbers".into()), None);
         };
         let at = MemberAddress {
             id: member,
@@ -287,21 +288,22 @@ impl Members {
         let member = member_of(id);
         let facts = seen.answers.get(&seen.nodes[&id]);
         let news = if others.is_empty() {
-            format!("member {member} of metad takes part now")
+            format!("member {member} of metad has joined as a voter")
         } else if facts.is_some_and(|facts| facts.doubt == Doubt::SetBack) {
             format!(
-                "member {member} of metad was set back to an older copy of its directory, has begun anew, and takes part now"
+                "member {member} of metad was reverted to an older copy of its directory, and has rejoined as a \
+                 voter with an empty one"
             )
         } else {
-            format!("member {member} of metad was empty, and takes part now")
+            format!("member {member} of metad was empty, and has rejoined as a voter")
         };
         let step = seen.can_go_on(&voters).then(|| vote(seen, voters, news));
         (MemberState::Learns(0), step)
     }
 }
 
-const OLD_DIRECTORY: &str = "has an old data directory, of before it was taken in anew or removed; move the directory away \
-    and start metad again";
+const OLD_DIRECTORY: &str = "has an old data directory, from before it was admitted again or removed; move the \
+    directory aside and start metad again";
 
 /// Returns why the process that answers cannot be this member, and the remedy.
 fn unfit(
@@ -311,20 +313,20 @@ fn unfit(
 ) -> Option<(String, &'static str)> {
     let empty = "start it with an empty data directory";
     if facts.id != member {
-        let why = format!("is called member {} there", facts.id);
+        let why = format!("is configured as member {} there", facts.id);
         return Some((why, "correct node_id in its metad.toml, or the address"));
     }
     if facts.lineage == 0 {
         return Some((
             "has an older release".into(),
-            "install the release there that the others have",
+            "install the same release there as on the other members",
         ));
     }
     if facts.stage == Stage::Blank {
         return None;
     }
     if facts.cluster != seen.place.cluster {
-        return Some((format!("takes part in cluster {}", facts.cluster), empty));
+        return Some((format!("belongs to cluster {}", facts.cluster), empty));
     }
     let (theirs, ours) = (facts.lineage, seen.place.lineage);
     if theirs != ours {
@@ -335,7 +337,7 @@ fn unfit(
         let why = "has committed entries that the others have lost: see the log of metad there";
         return Some((
             why.into(),
-            "to go on without them, start it with an empty data directory",
+            "to continue without those entries, start it with an empty data directory",
         ));
     }
     copied(seen, address, facts)
@@ -360,7 +362,7 @@ fn copied(seen: &Seen, address: &str, facts: &MemberFacts) -> Option<(String, &'
         );
         (
             why,
-            "bring the directory itself, or start it with an empty one",
+            "use its current directory, or start it with an empty one",
         )
     })
 }
@@ -375,7 +377,7 @@ fn dismiss(seen: &Seen, member: u64) -> Evaluation {
     if !seen.can_go_on(&voters) {
         return (MemberState::Needed, None);
     }
-    let news = format!("member {member} of metad takes part no more");
+    let news = format!("member {member} of metad was removed");
     (MemberState::Leaves, Some(vote(seen, voters, news)))
 }
 
@@ -383,7 +385,7 @@ fn dismiss(seen: &Seen, member: u64) -> Evaluation {
 fn drop_former(seen: &Seen, member: u64, others: BTreeSet<u64>) -> Option<Step> {
     if others.iter().any(|id| seen.votes(*id)) {
         let voters = seen.voters_without(&others);
-        let news = format!("member {member} of metad is elsewhere now");
+        let news = format!("member {member} of metad has moved to a new address");
         return seen.can_go_on(&voters).then(|| vote(seen, voters, news));
     }
     (!others.is_empty()).then_some(Step::Forget(others))

@@ -11,7 +11,7 @@ pub const SEATS: usize = 8;
 /// How many lineages a restore skips. Members may have started them after the backup, without any bucket recording it.
 pub const LINEAGES_SKIPPED: u16 = 64;
 
-/// Returns the first lineage after `after` that a member may start. Members with different seats, which are residues
+/// Returns the first lineage after `after` that a member may start. Members with different classes, which are residues
 /// modulo `SEATS`, never start the same one.
 pub fn lineage_after(after: u16, seat: usize) -> Option<u16> {
     let mut later = after.saturating_add(1)..=u16::MAX;
@@ -40,11 +40,11 @@ pub fn majority_left(
     Some((there(newest), newest.len()))
 }
 
-/// Returns a member's seat, which selects the lineages that it may start. The seat depends on the id alone, because
+/// Returns a member's class, which selects the lineages that it may start. The class depends on the id alone, because
 /// configurations differ after membership changes. Only if the initial ids collide does it depend on the position in
 /// the list.
 pub fn seat(us: u64, members: &[MemberAddress]) -> usize {
-    let of = |id: u64| usize::try_from((id - 1) % SEATS as u64).expect("less than that");
+    let of = |id: u64| usize::try_from((id - 1) % SEATS as u64).expect("the remainder is small");
     let seats: BTreeSet<usize> = members.iter().map(|m| of(m.id)).collect();
     if seats.len() == members.len() {
         return of(us);

@@ -115,7 +115,7 @@ fn an_emptied_member_is_admitted_as_a_new_incarnation_after_a_delay() {
     // The learner need not have the entries that were written since it was first seen.
     (seen.last_index, _) = (130, seen.matched.insert(id, 100));
     let Some(Step::Vote(voters, Some(news))) = members.poll(later, &seen).step else {
-        panic!("it has everything")
+        panic!("the learner has caught up")
     };
     assert_eq!(voters, [1, 2, id].into());
     assert!(news.contains("member 3"), "{news}");
@@ -281,8 +281,8 @@ fn a_process_with_the_wrong_id_or_cluster_is_reported() {
     seen.answers.insert(at(3), other);
     let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &seen);
     let why = |member| state(&look, member).to_string();
-    assert!(why(2).contains("is called member 3 there"), "{}", why(2));
-    assert!(why(3).contains("takes part in cluster"), "{}", why(3));
+    assert!(why(2).contains("is configured as member 3 there"), "{}", why(2));
+    assert!(why(3).contains("belongs to cluster"), "{}", why(3));
     assert_eq!(look.step, None);
 }
 
@@ -317,7 +317,7 @@ fn the_transfer_target_has_the_longest_log_and_enough_votes() {
     assert_eq!(
         transfer_target(&seen, None),
         Ok(3),
-        "the other one is to leave"
+        "the other member is being removed"
     );
     seen.answers.clear();
     assert!(transfer_target(&seen, None).is_err());

@@ -16,20 +16,20 @@ pub fn transfer_target(seen: &Seen, member: Option<u64>) -> Result<u64, Refusal>
         Refusal::new(
             RefusalCode::NotReady,
             why,
-            "try again when `ubsctl meta members` shows that it is over",
+            "try again when `ubsctl meta members` shows no problem and no pending change",
         )
     };
     let [voters] = &seen.voters[..] else {
-        return Err(later("the members of metad are being changed".into()));
+        return Err(later("a membership change of metad is in progress".into()));
     };
     if voters.len() > VOTERS_MAX {
         return Err(Refusal::new(
             RefusalCode::NotReady,
             format!(
-                "{} members of metad vote, and only an election finds another leader",
+                "metad has {} voters, so only an election can change the leader",
                 voters.len()
             ),
-            "stop metad where it leads: the others elect one of them within seconds",
+            "stop metad on the leader: the other members elect a new leader within seconds",
         ));
     }
     if let Some(member) = member

@@ -1,4 +1,4 @@
-//! Per-daemon watch channels (bells): a commit wakes only the daemons whose desired state it changed.
+//! Per-daemon watch channels: a commit wakes only the daemons whose desired state it changed.
 
 use control_api::Reporter;
 use control_state::Woken;

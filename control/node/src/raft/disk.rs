@@ -83,8 +83,8 @@ impl Disk {
         let poison = dir.join(POISON);
         if poison.exists() {
             return Err(io::Error::other(format!(
-                "{} says that the disk failed to write the log; what it holds cannot be trusted. \
-                 Replace the disk, empty the data directory and let the member join again",
+                "{} records that the disk failed to write the log, so the log cannot be trusted. Replace the disk, \
+                 empty the data directory and let the member join again",
                 poison.display()
             )));
         }
@@ -119,7 +119,7 @@ impl Disk {
     pub(super) fn send(&self, write: Write) -> io::Result<()> {
         self.to_writer
             .send(write)
-            .map_err(|_| io::Error::other("the log's writer has ended"))
+            .map_err(|_| io::Error::other("the log's writer thread has exited"))
     }
 
     pub(super) async fn send_and_wait(&self, make: impl FnOnce(Done) -> Write) -> io::Result<()> {
@@ -127,7 +127,7 @@ impl Disk {
         self.send(make(done))?;
         answer
             .await
-            .map_err(|_| io::Error::other("the log's writer has ended"))?
+            .map_err(|_| io::Error::other("the log's writer thread has exited"))?
     }
 
     /// Returns the gauge of how full the LMDB map is. Proposals are refused well before it is full, so that votes,

@@ -56,7 +56,7 @@ fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
     let room = rustix::fs::fstatvfs(&file)?;
     let free = room.f_bavail.saturating_mul(room.f_frsize);
     if free / RESERVED_SHARE < bytes {
-        tracing::warn!(path = %path.display(), free, "little room: nothing is reserved");
+        tracing::warn!(path = %path.display(), free, "little free space: nothing is preallocated");
         return Ok(());
     }
     match fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes) {
@@ -111,7 +111,7 @@ mod test {
         let dir = tempfile::TempDir::new().unwrap();
         let of = |errno: Errno| is_full(dir.path(), &errno.into());
         assert!(of(Errno::NOSPC) && of(Errno::DQUOT));
-        assert!(!of(Errno::IO), "there is room here");
+        assert!(!of(Errno::IO), "the directory has free space");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -44,28 +44,28 @@ impl History {
 
     /// Decodes and checks an image.
     pub(crate) fn open(image: &[u8]) -> io::Result<Self> {
-        let cut = || damaged("an image that was cut off");
+        let cut = || damaged("the metadata backup is truncated");
         let (length, rest) = image.split_first_chunk::<4>().ok_or_else(cut)?;
         let length = usize::try_from(u32::from_le_bytes(*length)).map_err(io::Error::other)?;
         let (meta, state) = rest.split_at_checked(length).ok_or_else(cut)?;
         let meta: Meta = record::open(Kind::SnapshotMeta, meta)?;
         let state = open_state(state)?;
         if state.cluster.is_none() {
-            return Err(damaged("an image of no cluster"));
+            return Err(damaged("the metadata backup contains no cluster"));
         }
         Ok(Self {
             state,
             last: meta
                 .last_log_id
-                .ok_or_else(|| damaged("an image of nothing"))?,
+                .ok_or_else(|| damaged("the metadata backup contains no log position"))?,
             membership: meta.last_membership,
         })
     }
 
-    /// Returns the first lineage that a member with this seat may start, above both the state's lineage and `after`.
+    /// Returns the first lineage that a member of this class may start, above both the state's lineage and `after`.
     pub(crate) fn next_lineage(&self, after: u16, seat: usize) -> io::Result<u16> {
         let ours = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
-        lineage_after(ours.max(after), seat).ok_or_else(|| io::Error::other("no lineage is left"))
+        lineage_after(ours.max(after), seat).ok_or_else(|| io::Error::other("all lineage numbers are used up"))
     }
 
     /// Writes the state to a new directory, as the start of a new lineage with this member as the only one.

@@ -64,7 +64,7 @@ fn last_index(meta: &Meta) -> u64 {
 }
 
 fn closed() -> io::Error {
-    io::Error::other("the snapshots are closed")
+    io::Error::other("the snapshot store is closed")
 }
 
 impl SnapshotStore {
@@ -141,7 +141,7 @@ impl SnapshotStore {
             (None, None) => Ok(None),
             (Some(_), None) | (None, Some(_)) => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "half a snapshot",
+                "the stored snapshot is incomplete",
             )),
         }
     }

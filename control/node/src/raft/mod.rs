@@ -6,9 +6,9 @@
 //! * `machine`: the applied state, in memory. It is rebuilt at startup from the last durable snapshot and the later log
 //!   entries, so that a commit costs one `fdatasync` and not two.
 //! * `history`: the state outside Raft, for metadata backups and new lineages.
-//! * `bells`: the watch channels that wake daemons after an entry is applied.
+//! * `watchers`: the watch channels that wake daemons after an entry is applied.
 //! * `network`: Raft messages to other members, over Cap'n Proto.
-//! * `progress`: the votes and entries that members have acknowledged to each other.
+//! * `acknowledgements`: the votes and entries that members have acknowledged to each other.
 
 pub(crate) mod bells;
 pub(crate) mod clock;

@@ -263,7 +263,7 @@ impl RaftNetwork<TypeConfig> for Peer {
             AppendEntriesResponse::Conflict => {
                 let known = promises.of(self.id);
                 if known.index > 0 && up_to(rpc.prev_log_id) <= known {
-                    let why = io::Error::other("it lacks entries that it has had");
+                    let why = io::Error::other("the member has lost entries that it had acknowledged");
                     return Err(RPCError::Unreachable(Unreachable::new(&why)));
                 }
             }

@@ -75,7 +75,7 @@ fn unframe(kind: Kind, record: &[u8]) -> io::Result<Framed<'_>> {
             "upgrade this program"
         };
         return Err(damaged(format!(
-            "a record of {level}, this program knows up to {}: {remedy}",
+            "a record of {level}, this program supports up to {}: {remedy}",
             Level::NEWEST
         )));
     }
@@ -94,7 +94,7 @@ pub(crate) fn seal<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
 }
 
 pub(crate) fn seal_at<T: Serialize>(level: Level, kind: Kind, value: &T) -> Vec<u8> {
-    let body = encode(level, value).expect("nothing has a value of a later level");
+    let body = encode(level, value).expect("no value needs a later level");
     frame(level, kind, &body)
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn seal_entry<T: Serialize>(
     body.extend_from_slice(&term.to_le_bytes());
     body.extend_from_slice(&index.to_le_bytes());
     let body = level::at(level, || postcard::to_extend(entry, body))
-        .expect("nothing has a value of a later level");
+        .expect("no value needs a later level");
     let record = frame(level, Kind::Entry, &body);
     let crc = u32::from_le_bytes([record[0], record[1], record[2], record[3]]);
     (crc, record)

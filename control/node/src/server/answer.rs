@@ -122,9 +122,9 @@ impl Node {
         let heard = left_out.as_ref().and_then(|out| out.leader.clone());
         Answer::NotLeader {
             leader: heard.or(leader),
-            heirs: left_out
+            current_members: left_out
                 .as_ref()
-                .map(|out| out.heirs.clone())
+                .map(|out| out.current_members.clone())
                 .unwrap_or_default(),
         }
     }
@@ -217,8 +217,8 @@ impl Node {
             }
             .into(),
             None => Answer::Refused(Refusal::invalid(
-                format!("nothing comes behind {:?}", of.after),
-                "ask for what an answer has named as next",
+                format!("{:?} is not a valid page cursor", of.after),
+                "use the `next` cursor of the previous page",
             )),
         };
         self.newer(&of.filter, listed).await
@@ -344,7 +344,7 @@ impl Node {
 
     fn cluster_view(&self, view: &LeaderView<'_>) -> Answer {
         let Some(cluster) = &view.state.cluster else {
-            return Answer::Unavailable("the cluster has no identity yet".into());
+            return Answer::Unavailable("the cluster is not initialized yet".into());
         };
         Answer::Cluster(ClusterView {
             uuid: cluster.uuid,
@@ -386,7 +386,7 @@ impl Node {
         }
         if self.machine.state().cluster.is_none() {
             // The leader is about to initialize the cluster. This answer makes the client retry instead of failing.
-            return Answer::Unavailable("the cluster has no identity yet".into());
+            return Answer::Unavailable("the cluster is not initialized yet".into());
         }
         let Ok(_permit) = self.proposals.try_acquire() else {
             return Answer::Unavailable("too many commands at once".into());

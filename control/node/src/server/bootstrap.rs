@@ -40,7 +40,7 @@ pub(super) async fn run(node: Rc<Node>) {
             say(
                 &node,
                 format!(
-                    "waits for member {} to begin the cluster",
+                    "waits for member {} to create the cluster",
                     lowest.unwrap_or(0)
                 ),
             );
@@ -95,8 +95,8 @@ async fn begin(node: &Node, own: &MemberFacts) -> Result<(), String> {
         .collect();
     raft.initialize(nodes)
         .await
-        .map_err(|e| format!("cannot begin the cluster: {e}"))?;
-    tracing::info!(%cluster, members = members.len(), "the cluster begins");
+        .map_err(|e| format!("cannot create the cluster: {e}"))?;
+    tracing::info!(%cluster, members = members.len(), "created the cluster");
     Ok(())
 }
 
@@ -110,9 +110,8 @@ fn check_peer(peer: &MemberAddress, facts: &MemberFacts) -> Result<(), String> {
     }
     if facts.stage == Stage::Running {
         return Err(format!(
-            "the data directory here is empty while member {} takes part in cluster {}: a member \
-             that lost its data must not vote; put its own directory back if it still exists, or wait \
-             until it is taken in again",
+            "the data directory here is empty while member {} is running in cluster {}: a member that lost its data \
+             must not vote; put its own directory back if it still exists, or wait until it is admitted again",
             peer.id, facts.cluster
         ));
     }

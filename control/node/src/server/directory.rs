@@ -125,7 +125,7 @@ mod test {
             // The member crashes after moving only the log.
             fs::rename(dir.join("log"), aside(dir, which).join("log")).unwrap();
             assert!(finish_aside(dir).unwrap());
-            fill("of the next life");
+            fill("of the next incarnation");
             assert!(finish_aside(dir).unwrap());
             for part in ["log", "state"] {
                 let kept = aside(dir, which).join(part).join("data");

@@ -71,7 +71,7 @@ async fn identify(node: &Rc<Node>) -> bool {
         return true;
     }
     let level = upgrade::first_level(&node.ask_members().await);
-    tracing::info!("the cluster begins at {level}, which all members know");
+    tracing::info!("initializing the cluster at {level}, which all members support");
     let begin = Command::InitCluster {
         uuid: node.cluster(),
         name: node.config.cluster_name.clone(),

@@ -23,7 +23,7 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Returns the progress that this member has acknowledged to others, if it is later than what the directory holds.
-pub(super) async fn forgotten(
+pub(super) async fn lost_progress(
     config: &NodeConfig,
     directory: &mut Directory,
 ) -> Result<Option<Progress>, StorageError<u64>> {
@@ -79,7 +79,7 @@ impl Node {
         let why = set_back(self.config.id, known);
         if !ends {
             if let Err(error) = put_aside(&self.config.data_dir) {
-                tracing::error!(%error, "the directory cannot be put aside");
+                tracing::error!(%error, "cannot move the reverted data directory aside");
             }
             self.warn_once(&why);
             self.has_forgotten.send_replace(true);
@@ -137,10 +137,10 @@ impl Node {
         };
         let leader = member_of(rpc.vote.leader_id.node_id);
         let why = format!(
-            "member {} has committed entries, up to {committed}, that the leader, member {leader}, lacks (entry {other} is \
-             another one there): a majority was set back to older copies of their directories. To keep what this member \
-             knows, stop the others, use `metad --recover` here, and start them with empty directories; to go on without \
-             it, start this one with an empty directory",
+            "member {} has committed entries, up to {committed}, that the leader, member {leader}, lacks (entry \
+             {other} differs there): a majority of the members was reverted to older copies of their directories. To \
+             keep this member's entries, stop the others, use `metad --recover` here, and start them with empty \
+             directories; to continue without those entries, start this member with an empty directory",
             self.config.id
         );
         self.doubt.set(Doubt::Parted);
@@ -152,8 +152,9 @@ impl Node {
 /// Returns the message for the operator about a reverted directory.
 pub(super) fn set_back(member: u64, known: Progress) -> String {
     format!(
-        "the data directory of member {member} is an older copy: it ends before entry {} of term {}, which this member has \
-         acknowledged or voted in; it is put aside, and the member is taken in again as if it were empty",
+        "the data directory of member {member} is an older copy: it ends before entry {} of term {}, which this \
+         member has acknowledged or voted in; the directory is moved aside, and the member is admitted again as if \
+         it were empty",
         known.index, known.term
     )
 }
@@ -185,9 +186,9 @@ mod test {
         let mut others = entries.clone();
         others.last_mut().unwrap().payload = EntryPayload::Normal(Batch(Vec::new()));
         let why = hear(&others).unwrap_err().to_string();
-        assert!(why.contains("is another one there"), "{why}");
+        assert!(why.contains("differs there"), "{why}");
         hear(&entries[..1]).unwrap();
-        assert_eq!(node.facts().doubt, Doubt::Parted, "it has not said enough");
+        assert_eq!(node.facts().doubt, Doubt::Parted, "the leader has not sent all committed entries");
         hear(&entries).unwrap();
         assert_eq!(node.facts().doubt, Doubt::None);
         assert_eq!(node.status().note, "");

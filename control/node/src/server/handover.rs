@@ -27,12 +27,13 @@ async fn until_it_has_all(raft: &Raft, heir: u64) -> Result<(), String> {
         let matched = m.replication.as_ref().and_then(|all| *all.get(&heir)?);
         matched >= Some(last)
     };
-    let learned = raft.wait(None).metrics(has_all, "it has everything").await;
+    let learned = raft.wait(None).metrics(has_all, "the transfer target has the whole log").await;
     learned.map(drop).map_err(|e| e.to_string())
 }
 
 fn failed(why: impl Into<String>) -> Refusal {
-    let remedy = "it leads on, or another one does soon: see `ubsctl meta members`, and try again";
+    let remedy = "the current leader continues, or another one is elected soon: see `ubsctl meta members`, and try \
+        again";
     Refusal::new(RefusalCode::NotReady, why.into(), remedy)
 }
 
@@ -56,13 +57,13 @@ impl Node {
         match outcome.await {
             Ok(Ok(next)) => Answer::HandedOver(next),
             Ok(Err(refusal)) => Answer::Refused(refusal),
-            Err(_) => Answer::Unavailable("this member stops".into()),
+            Err(_) => Answer::Unavailable("the member is stopping".into()),
         }
     }
 
     async fn hand_over(&self, raft: &Raft, member: Option<u64>) -> Result<MemberAddress, Refusal> {
         let alone = tokio::time::timeout(PATIENCE, self.changing.lock()).await;
-        let _alone = alone.map_err(|_| failed("the members of metad are being changed"))?;
+        let _alone = alone.map_err(|_| failed("a membership change of metad is in progress"))?;
         if let Some(leader) = self.leader().filter(|_| !self.is_leader()) {
             return Ok(leader); // an earlier request has already done it
         }
@@ -88,9 +89,9 @@ impl Node {
 
         // Block new commands until another member leads. Their clients then resend them there.
         let quiet = tokio::time::timeout(self.election(), self.writing.write()).await;
-        let _quiet = quiet.map_err(|_| failed("commands are not committed"))?;
+        let _quiet = quiet.map_err(|_| failed("pending commands were not committed in time"))?;
         let learned = tokio::time::timeout(self.election(), until_it_has_all(raft, heir));
-        let behind = |_| failed(format!("member {} of metad does not keep up", to.id));
+        let behind = |_| failed(format!("member {} of metad did not catch up with the log in time", to.id));
         learned.await.map_err(behind)?.map_err(failed)?;
 
         let asked = ask_lead(&self.config, &link, &to, (self.place(), heir)).await;
@@ -100,7 +101,7 @@ impl Node {
         };
         // If the target fails, the others elect another leader within this time.
         let wait = raft.wait(Some(2 * self.election()));
-        let elected = wait.metrics(leads, "somebody else leads").await;
+        let elected = wait.metrics(leads, "another member is the leader").await;
         elected.map_err(|_| failed(format!("member {} of metad was not elected", to.id)))?;
         Ok(self.leader().unwrap_or(to))
     }
@@ -133,9 +134,9 @@ impl Node {
             return;
         }
         match tokio::time::timeout(PATIENCE, self.hand_over(&raft, None)).await {
-            Ok(Ok(next)) => tracing::info!("member {} leads now", next.id),
-            Ok(Err(why)) => tracing::warn!(%why, "stops while it leads"),
-            Err(_) => tracing::warn!("stops while it leads: no other member does in time"),
+            Ok(Ok(next)) => tracing::info!("member {} is the leader now", next.id),
+            Ok(Err(why)) => tracing::warn!(why = %why, "stopping without a leadership transfer"),
+            Err(_) => tracing::warn!("stopping without a leadership transfer: it timed out"),
         }
     }
 }

@@ -25,7 +25,7 @@ impl Node {
     pub async fn image(&self) -> io::Result<Sealed> {
         let history = self.machine.history();
         let history = history.filter(|history| history.state.cluster.is_some());
-        let history = history.ok_or_else(|| io::Error::other("the cluster has not begun"))?;
+        let history = history.ok_or_else(|| io::Error::other("the cluster is not initialized yet"))?;
         let cluster = history.state.cluster.as_ref().expect("filtered");
         let (cluster, lineage, level) = (cluster.uuid, cluster.lineage, cluster.level.0);
         let index = history.last.index;
@@ -67,7 +67,7 @@ impl Node {
             })
             .await
         {
-            tracing::warn!("not in the event log: {text}");
+            tracing::warn!("cannot write to the event log: {text}");
         }
     }
 

@@ -27,7 +27,7 @@ pub(super) struct Marker {
     /// The member's id.
     pub(super) node_id: u64,
     /// The incarnation, which increases each time the member starts again with an empty directory.
-    #[serde(default, skip_serializing_if = "is_first")]
+    #[serde(default, rename = "life", skip_serializing_if = "is_first")]
     pub(super) life: u16,
     /// `voter` or `learner`.
     pub(super) role: String,
@@ -97,7 +97,7 @@ impl Marker {
         let marker: Self = toml::from_str(&text).map_err(|e| wrong(e.to_string()))?;
         if !FORMATS.contains(&marker.format) {
             return Err(wrong(format!(
-                "format {}; this program knows {FORMATS:?}: upgrade it",
+                "format {}; this program supports {FORMATS:?}: upgrade it",
                 marker.format
             )));
         }

@@ -34,7 +34,7 @@ pub(super) struct LeftOut {
     why: String,
     /// The cluster's current leader, if it is known.
     pub(super) leader: Option<MemberAddress>,
-    pub(super) heirs: Vec<MemberAddress>,
+    pub(super) current_members: Vec<MemberAddress>,
 }
 
 /// Runs for the lifetime of the member.
@@ -81,9 +81,9 @@ async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
     };
     let what = format!("{step:?}");
     match take(node, raft, &seen, step).await {
-        Ok(()) => tracing::info!(what, "the members of metad change"),
+        Ok(()) => tracing::info!(what, "performed a step of a membership change"),
         Err(why) => {
-            tracing::warn!(what, why, "the members of metad do not change yet");
+            tracing::warn!(what, why = why, "a step of a membership change failed; retrying");
             return false;
         }
     }
@@ -136,7 +136,7 @@ async fn take(node: &Rc<Node>, raft: &Raft, seen: &Seen, step: Step) -> Result<(
 /// Waits for a membership change, with a timeout. The change may still be committed later, which the next poll detects.
 async fn in_time<T, E: Display>(change: impl Future<Output = Result<T, E>>) -> Result<(), String> {
     let changed = tokio::time::timeout(PATIENCE, change).await;
-    let changed = changed.map_err(|_| "the members do not agree to it in time")?;
+    let changed = changed.map_err(|_| "the membership change was not committed in time")?;
     changed.map(drop).map_err(|e| e.to_string())
 }
 
@@ -149,12 +149,13 @@ pub(super) fn left_out(us: &MemberAddress, at: Place, other: &MemberStatus) -> O
     }
     match other.members.iter().find(|m| m.id == us.id) {
         None => Some(format!(
-            "metad goes on without member {}, which was removed: stop it (`systemctl disable --now metad`), or let it take \
-             part again with an empty data directory (`ubsctl meta add`)",
+            "metad continues without member {}, which was removed: stop it (`systemctl disable --now metad`), or add \
+             it again with an empty data directory (`ubsctl meta add`)",
             us.id
         )),
         Some(there) if there.address != us.address => Some(format!(
-            "member {} takes part at {}, and not at {}: stop it here, or say where it is (`ubsctl meta add`)",
+            "member {} is registered at {}, and not at {}: stop it here, or register its new address (`ubsctl meta \
+             add`)",
             us.id, there.address, us.address
         )),
         Some(_) => None,
@@ -199,11 +200,11 @@ impl Node {
         let answers: Vec<MemberStatus> = answers.into_iter().flatten().collect();
         let found = answers.iter().find_map(|other| {
             let why = left_out(us, self.place(), other)?;
-            let mut heirs = other.members.iter();
+            let mut current_members = other.members.iter();
             Some(LeftOut {
                 why,
-                leader: heirs.find(|m| m.id == other.leader).cloned(),
-                heirs: other.members.clone(),
+                leader: current_members.find(|m| m.id == other.leader).cloned(),
+                current_members: other.members.clone(),
             })
         });
         // The members that answered may be about to elect a leader, which will then remove this one.
@@ -224,10 +225,10 @@ impl Node {
         let wish = state.cluster.as_ref()?.members.get(&us)?;
         wish.address.is_empty().then(|| LeftOut {
             why: format!(
-                "member {us} was removed, and no other one answers: stop it (`systemctl disable --now metad`)"
+                "member {us} was removed, and no other member answers: stop it (`systemctl disable --now metad`)"
             ),
             leader: None,
-            heirs: others,
+            current_members: others,
         })
     }
 
@@ -297,14 +298,14 @@ impl Node {
             None => "waiting",
         };
         let note = if matches!(state, MemberState::Empty(_)) && self.level() < SINCE {
-            "is empty, and is taken in when the upgrade is finished".into()
+            "is empty, and will be admitted when the upgrade is finished".into()
         } else {
             state.to_string()
         };
         let facts = seen.answers.get(&at.address);
         let note = match facts.map(|facts| (facts.stage, facts.doubt)) {
             Some((Stage::Blank, Doubt::SetBack)) => {
-                format!("was set back to an older copy of its directory, {note}")
+                format!("was reverted to an older copy of its directory, {note}")
             }
             _ => note,
         };
@@ -374,8 +375,8 @@ mod test {
         };
         let others = [member(1, "a:1"), member(2, "b:1")];
         assert!(told(1, &others).contains("was removed"));
-        assert_eq!(told(0, &others), "", "nobody knows");
+        assert_eq!(told(0, &others), "", "a member without a leader may be out of date");
         assert_eq!(told(1, std::slice::from_ref(&us)), "");
-        assert!(told(1, &[member(3, "d:1")]).contains("takes part at d:1, and not at c:1"));
+        assert!(told(1, &[member(3, "d:1")]).contains("is registered at d:1, and not at c:1"));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::directory::{Directory, progress, put_aside};
 use super::election::{self, Elections};
-use super::forgotten::{forgotten, set_back};
+use super::forgotten::{lost_progress, set_back};
 use super::lists::Lists;
 use super::marker::Marker;
 use super::members::LeftOut;
@@ -118,19 +118,20 @@ pub enum StartError {
     OtherMember { dir: String, theirs: u64, ours: u64 },
     /// The directory has a log, but no marker that says which cluster it belongs to.
     #[error(
-        "data directory {dir} has a log and no member.toml: it was damaged or copied in part; \
-         restore member.toml, or empty the directory and let the member join again"
+        "data directory {dir} has a log and no member.toml: it was damaged or only partly copied; restore \
+         member.toml, or empty the directory and let the member join again"
     )]
     NoMarker { dir: String },
     /// The directory has a level that this release does not support.
-    #[error("data directory {dir} is at {found}, this program knows {} to {}; {}", known.start(), known.end(), remedy(*found, known))]
+    #[error("data directory {dir} is at {found}, this program supports {} to {}; \
+        {}", known.start(), known.end(), remedy(*found, known))]
     Level {
         dir: String,
         /// The directory's level, or that of a command that has yet to be applied.
         found: Level,
         known: RangeInclusive<Level>,
     },
-    #[error("consensus does not start: {0}")]
+    #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 
@@ -141,8 +142,8 @@ fn remedy(found: Level, known: &RangeInclusive<Level>) -> String {
     }
     let next = found.next();
     format!(
-        "install the release between, which knows {found} and {next} (docs/internals/formats.md names it), on all \
-         machines, run `ubsctl upgrade finish`, and then install this one"
+        "install the intermediate release, which supports {found} and {next} (docs/internals/formats.md names it), \
+         on all machines, run `ubsctl upgrade finish`, and then install this one"
     )
 }
 
@@ -154,7 +155,7 @@ pub struct Node {
     /// The leader's policy and memory. It is replaced whenever this member starts to lead.
     pub(super) policy: RefCell<Leader>,
     pub(super) history_check: RefCell<HistoryCheck>,
-    /// Places for connections that are not of daemons.
+    /// Permits for connections from programs other than daemons.
     pub(super) tools: Arc<Semaphore>,
     /// The desired states that the leader has sent to the daemons.
     pub(super) lists: RefCell<Lists>,
@@ -231,7 +232,7 @@ impl Node {
             note: RefCell::default(),
             left_out: RefCell::default(),
             may_begin: RefCell::new(if config.asks_before_it_begins {
-                Err("does not know yet whether the cluster has been before".into())
+                Err("is checking whether the cluster has existed before".into())
             } else {
                 Ok(())
             }),
@@ -382,7 +383,7 @@ impl Node {
         let is_in = now.cluster == at.cluster || self.facts().stage == Stage::Running;
         if is_in && now != at {
             return Err(StartError::Raft(format!(
-                "member {} takes part in cluster {} already, in lineage {}, life {}",
+                "member {} already belongs to cluster {}, in lineage {}, incarnation {}",
                 self.config.id, now.cluster, now.lineage, now.life
             )));
         }
@@ -529,7 +530,7 @@ impl Node {
                 Ok(_) = has_forgotten.wait_for(|has| *has) => return self.note.borrow().clone(),
             };
             if changed.is_err() {
-                return "consensus has ended".into();
+                return "Raft has stopped".into();
             }
         }
     }
@@ -556,7 +557,7 @@ impl Node {
         if let Some(RaftHandle(raft)) = raft
             && let Err(e) = raft.shutdown().await
         {
-            tracing::warn!(error = %e, "consensus did not end in order");
+            tracing::warn!(error = %e, "Raft did not shut down cleanly");
         }
         self.log.close();
         self.machine.close();
@@ -566,7 +567,7 @@ impl Node {
 /// Opens the data directory. If the other members show that it was reverted, moves it aside and opens an empty one.
 async fn open_remembered(config: &NodeConfig) -> Result<Directory, StartError> {
     let mut directory = Directory::open(config)?;
-    let known = forgotten(config, &mut directory).await;
+    let known = lost_progress(config, &mut directory).await;
     let Some(known) = known.map_err(|e| StartError::Raft(e.to_string()))? else {
         return Ok(directory);
     };

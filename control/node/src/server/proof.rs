@@ -32,7 +32,7 @@ impl Node {
             let node = Rc::clone(self);
             self.spawn(async move { node.prove_for_all().await });
         }
-        let stops = || Some(Answer::Unavailable("this member stops".into()));
+        let stops = || Some(Answer::Unavailable("the member is stopping".into()));
         proved.await.unwrap_or_else(|_| stops())
     }
 

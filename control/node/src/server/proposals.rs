@@ -59,7 +59,7 @@ impl Proposals {
             if !batch.is_empty() && !fits {
                 break;
             }
-            let next = waiting.pop_front().expect("seen just now");
+            let next = waiting.pop_front().expect("the queue is not empty");
             total_bytes += next.bytes;
             batch.push(next.envelope);
             callers.push(next.done);
@@ -88,7 +88,7 @@ impl Node {
             let node = Rc::clone(self);
             self.spawn(async move { node.write_entries(raft).await });
         }
-        let stopped = || Unproposed::Unavailable("this member stops".into());
+        let stopped = || Unproposed::Unavailable("the member is stopping".into());
         answer.await.unwrap_or_else(|_| Err(stopped()))
     }
 
@@ -114,7 +114,7 @@ impl Node {
             biased;
             written = raft.client_write(batch) => written,
             () = until_deposed(raft) => {
-                let why = "this member leads no more, and the next leader decides about the entry";
+                let why = "this member is no longer the leader; the next leader may or may not commit the command";
                 return Err(Unproposed::Unavailable(why.into()));
             }
         };
@@ -257,7 +257,7 @@ mod test {
         let test = async {
             let test =
                 tokio::time::timeout(Duration::from_secs(20), a_leader_is_cut_off_for_long());
-            test.await.expect("it waits for ever");
+            test.await.expect("the write must not hang");
         };
         tokio::task::LocalSet::new().block_on(&runtime, test);
     }

@@ -36,8 +36,9 @@ pub enum RecoverError {
     #[error("this is a member of cluster {found}, not of {asked}; nothing was changed")]
     OtherCluster { found: String, asked: String },
     #[error(
-        "{answering} of {voters} members have their data and can go on together: if they have lost what this one knows, stop them \
-         first, and give them empty directories afterwards; otherwise start them, and let them take the others in again"
+        "{answering} of {voters} members have their data and form a quorum: if they have lost entries that this \
+         member has, stop them first, and give them empty directories afterwards; otherwise start them, and let them \
+         admit the others again"
     )]
     Majority {
         /// The number of voters that have their data, including this one.
@@ -47,14 +48,14 @@ pub enum RecoverError {
     #[error("{0}; nothing was changed")]
     GoesOn(String),
     #[error(
-        "member {0} was to leave the cluster, and no other member answers: if they go on anywhere, this begins a second \
-         cluster beside them, with old data; nothing was changed. Choose a member that has stayed, or, if all of those are \
-         lost for good, add --yes"
+        "member {0} was removed from the cluster, and no other member answers: if the others are still running, a \
+         recovery creates a second cluster with old data; nothing was changed. Choose a member that was not removed, \
+         or, if all of those are permanently lost, add --yes"
     )]
     Removed(u64),
     #[error("{0}; nothing was changed")]
     Io(#[from] io::Error),
-    #[error("{0}; the new history is written, and takes effect when metad starts")]
+    #[error("{0}; the recovered state is written, and takes effect when metad starts")]
     Unfinished(io::Error),
 }
 
@@ -105,9 +106,9 @@ async fn begin(
         return Err(RecoverError::OtherCluster { found, asked });
     }
     let (_, membership) = machine.applied_state().await?;
-    let history = machine.history().expect("it names the cluster");
+    let history = machine.history().expect("the state has a cluster");
     let wishes = machine.state().cluster.as_ref().map(|c| c.members.clone());
-    let wishes = wishes.expect("just named");
+    let wishes = wishes.expect("the state has a cluster");
     let others = ask_others(config, &membership, &wishes).await;
     check_others(config, marker, &membership, &others)?;
     let is_unwanted = wishes.get(&config.id).is_some_and(|w| w.address.is_empty());
@@ -116,15 +117,15 @@ async fn begin(
     }
     if others.is_empty() && config.members.len() > 1 {
         tracing::warn!(
-            "no other member answers: if a majority of them goes on anywhere, there are two clusters from now on, and this \
-             one has old data"
+            "no other member answers: if a majority of them is still running, there are two clusters from now on, \
+             and this one has old data"
         );
     }
 
     let lineage = history.next_lineage(0, seat(config.id, &config.members))?;
     let old = config.data_dir.join(aside(lineage));
     if old.exists() {
-        let there = format!("{} is there already: move it away", old.display());
+        let there = format!("{} already exists: move it elsewhere", old.display());
         return Err(io::Error::other(there).into());
     }
     let at = Place {
@@ -195,8 +196,8 @@ fn check_others(
         let is_newer = theirs.cluster == marker.cluster && theirs.lineage > marker.lineage;
         let newer = || {
             format!(
-                "the cluster was recovered without this member, and member {} takes part there: start this one with an empty \
-                 data directory",
+                "the cluster was recovered without this member, and member {} is running in it: start this member \
+                 with an empty data directory",
                 theirs.id
             )
         };

@@ -35,13 +35,13 @@ pub struct ImageFacts {
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(
-        "{0} is not empty: a member that has its data goes on with `--recover`, which loses less; for an old image move \
-         the directory away"
+        "{0} is not empty: use `--recover` on a member that still has its data, which loses less; to restore a \
+         metadata backup instead, move the directory aside"
     )]
     OwnData(String),
     #[error(
-        "member {id} at {address} takes part in a cluster; nothing was changed. If it is the one to restore, stop it and use \
-         `--recover` there, which loses less; otherwise empty its directory"
+        "member {id} at {address} already belongs to a cluster; nothing was changed. If it is the one to restore, \
+         stop it and use `--recover` there, which loses less; otherwise empty its directory"
     )]
     NotBlank { id: u64, address: String },
     #[error(transparent)]

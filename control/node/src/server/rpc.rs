@@ -63,7 +63,7 @@ pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
             }
         };
         if open.get() >= CONNECTIONS_MAX {
-            tracing::warn!(%peer, "closed: {CONNECTIONS_MAX} connections are open");
+            tracing::warn!(%peer, "refused a connection: {CONNECTIONS_MAX} connections are open");
             continue;
         }
         next_id += 1;
@@ -109,7 +109,7 @@ impl Connection {
         if place.is_none() && !program.is_daemon() {
             let free = Arc::clone(&self.node.tools).try_acquire_owned();
             let full =
-                |_| format!("{TOOLS_MAX} connections are open that are not of daemons: end some");
+                |_| format!("{TOOLS_MAX} connections from programs other than daemons are open: close some");
             *place = Some(free.map_err(full).map_err(Error::overloaded)?);
         }
         Ok(())
@@ -135,7 +135,7 @@ fn check_level(node: &Node, protocol: u16) -> Result<Level, Error> {
         return Ok(level);
     }
     Err(Error::failed(format!(
-        "member {} knows {} to {}, the message is of {level}: upgrade the older one",
+        "member {} supports {} to {}, but the message is at {level}: upgrade the older one",
         node.config.id,
         known.start(),
         known.end()
@@ -208,7 +208,7 @@ impl metad::Server for Asked {
                 }
             }
             Err(_) => Answer::Unavailable(format!(
-                "{QUESTIONS_PER_CONNECTION_MAX} questions are open on this connection"
+                "{QUESTIONS_PER_CONNECTION_MAX} requests are open on this connection"
             )),
         };
         results.get().set_answer(answer.put())
@@ -230,7 +230,7 @@ impl Peer {
         let node = &self.node;
         if self.knows < node.level() {
             return Err(Error::failed(format!(
-                "the cluster is at {}, which this program does not know: upgrade it",
+                "the cluster is at {}, which this program does not support: upgrade it",
                 node.level()
             )));
         }
@@ -239,7 +239,7 @@ impl Peer {
             let lineage = lineage.max(1); // releases before level 12 send 0
             if lineage != facts.lineage {
                 return Err(Error::failed(format!(
-                    "member {} is in lineage {} of the cluster, the message is of lineage {lineage}",
+                    "member {} is in lineage {} of the cluster, but the message is for lineage {lineage}",
                     facts.id, facts.lineage
                 )));
             }
@@ -250,9 +250,9 @@ impl Peer {
         }
         if facts.cluster == Uuid::nil() {
             let note = format!(
-                "cluster {cluster} counts on this member, whose data directory is empty: a member \
-                 that lost its data must not vote; put its own directory back if it still exists, \
-                 or wait until it is taken in again"
+                "this member belongs to cluster {cluster}, but its data directory is empty: a member that lost its \
+                 data must not vote; put its own directory back if it still exists, or wait until it is admitted \
+                 again"
             );
             node.warn_once(&note);
         }
@@ -268,13 +268,13 @@ impl Peer {
         let (ours, meant) = (node.place().life, life_of(receiver));
         if meant > ours {
             node.warn_once(
-                "this data directory is an old one: the member was empty since, and was taken in again; move the \
-                 directory away and start metad again",
+                "this data directory is an old one: the member has since been admitted again with an empty one; move \
+                 the directory aside and start metad again",
             );
         }
         let id = node.config.id;
         Error::failed(format!(
-            "member {id} is in life {ours}, the message is for life {meant}"
+            "member {id} is incarnation {ours}, but the message is for incarnation {meant}"
         ))
     }
 }
@@ -438,6 +438,6 @@ mod test {
         let all = futures::future::try_join_all(all);
         // A connection that does not fit in the backlog would wait forever, because nothing accepts.
         let all = tokio::time::timeout(Duration::from_secs(20), all).await;
-        assert_eq!(all.expect("there is room").unwrap().len(), 400);
+        assert_eq!(all.expect("all connections fit in the backlog").unwrap().len(), 400);
     }
 }

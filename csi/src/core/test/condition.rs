@@ -21,7 +21,7 @@ fn a_volume_is_healthy_unless_its_host_or_its_replicas_report_a_problem() {
         (true, "replicas are out of sync: s2".into())
     );
     volume.slices[1].joining = true;
-    assert!(!condition(&volume).0, "it takes the place of another one");
+    assert!(!condition(&volume).0, "a joining replica is not a lost one");
     for (health, is_abnormal) in [
         (VolumeHealth::Online, false),
         (VolumeHealth::Degraded, true),

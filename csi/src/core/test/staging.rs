@@ -370,7 +370,7 @@ fn a_missing_key_or_a_wrong_class_is_refused_without_changes() {
         }
         for content in [Content::Ext4, Content::Raw] {
             (node.heard, node.encrypted, node.has_key) = (content, true, true);
-            assert!(refused(&mut node, fs).contains("not encrypted anew"));
+            assert!(refused(&mut node, fs).contains("holds unencrypted data"));
         }
     }
 }

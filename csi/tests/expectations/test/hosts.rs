@@ -28,7 +28,7 @@ fn a_volume_stays_on_one_host_until_that_host_releases_it() {
 
         lab.unpublish(&volume, "h1").await.unwrap();
         lab.publish(&volume, "h2").await.unwrap();
-        for late in ["h1", "nobody"] {
+        for late in ["h1", "unknown"] {
             lab.unpublish(&volume, late).await.unwrap();
         }
         let state = lab.list().await.remove(0).status.unwrap();
@@ -66,7 +66,7 @@ fn an_offline_host_is_force_detached_and_gets_no_new_volume() {
         lab.unpublish(&held, "h2").await.unwrap();
         assert!(
             begun.elapsed() > Duration::from_secs(1),
-            "it was heard just now"
+            "the host has reported recently"
         );
         lab.publish(&held, "h1").await.unwrap();
         let away = lab.publish(&other, "h2").await.unwrap_err();

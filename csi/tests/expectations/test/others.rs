@@ -5,7 +5,7 @@ use std::process::Command;
 
 /// Must run as root, in its own mount namespace.
 #[test]
-#[ignore = "wants root and UBS_CSI_SANITY=PATH"]
+#[ignore = "needs root and UBS_CSI_SANITY=PATH"]
 fn csi_sanity_passes() {
     let program = std::env::var_os("UBS_CSI_SANITY").expect("the path of csi-sanity");
     with_disks(async |lab| {

@@ -55,7 +55,7 @@ fn a_snapshot_is_complete_when_returned_and_is_found_by_every_filter() {
         assert_eq!(list(of(&one, "")).await.0.len(), 2);
         let alone = list(of("", &first.snapshot_id)).await.0;
         assert_eq!(alone, std::slice::from_ref(&first));
-        for nothing in [of("nobody", ""), of("", "nothing")] {
+        for nothing in [of("unknown", ""), of("", "nothing")] {
             assert_eq!(list(nothing).await.0, []);
         }
         let get = |id: &str| GetSnapshotRequest {

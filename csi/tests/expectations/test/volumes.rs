@@ -332,7 +332,7 @@ fn a_call_that_times_out_reports_what_it_was_waiting_for() {
         refused(
             lab.node.node_stage_volume(stage).await,
             Code::Aborted,
-            &["clientd has not heard"],
+            &["clientd has not been asked"],
         );
     });
 }

@@ -250,7 +250,7 @@ fn a_clone_must_match_the_encryption_of_its_source() {
         };
         let made = lab.controller.create_volume(encrypted("v")).await.unwrap();
         let made = made.into_inner().volume.unwrap();
-        assert_eq!(made.volume_context["encrypted"], "true", "nodes hear of it");
+        assert_eq!(made.volume_context["encrypted"], "true", "the nodes receive the encryption flag");
         let volume = made.volume_id;
         let plain = lab.create("plain").await;
         for (volume, content) in [(&volume, Content::LuksExt4), (&plain, Content::Ext4)] {
@@ -301,7 +301,7 @@ fn a_clone_must_match_the_encryption_of_its_source() {
 fn missing_objects_are_not_found_and_deleting_them_succeeds() {
     with_lab(async |lab| {
         let volume = lab.create("v").await;
-        for (volume, node) in [(NOBODY, "h1"), ("x", "h1"), (&volume, "nobody")] {
+        for (volume, node) in [(NOBODY, "h1"), ("x", "h1"), (&volume, "unknown")] {
             let status = lab.publish(volume, node).await.unwrap_err();
             assert_eq!(status.code(), Code::NotFound, "{}", status.message());
         }
@@ -438,13 +438,13 @@ fn calls_fail_as_unavailable_while_metad_or_clientd_is_down() {
             Code::Unavailable,
             &["127.0.0.1:1"],
         );
-        let services = ubs_csi::node::services(lab.dir.path().join("nobody.sock"));
+        let services = ubs_csi::node::services(lab.dir.path().join("missing.sock"));
         let channel = program(&lab.dir.path().join("node-alone.sock"), services).await;
         let mut alone = node_client::NodeClient::new(channel);
         refused(
             alone.node_get_info(NodeGetInfoRequest {}).await,
             Code::Unavailable,
-            &["clientd", "nobody.sock"],
+            &["clientd", "missing.sock"],
         );
     });
 }

@@ -244,7 +244,7 @@ impl World {
         };
         for voters in &self.voters {
             let lacking = voters.iter().filter(lacks).count();
-            assert!(lacking <= voters.len() / 2, "{voters:?} forget: {self:#?}");
+            assert!(lacking <= voters.len() / 2, "the voters {voters:?} lose a committed entry: {self:#?}");
             assert!(voters.iter().all(|id| self.nodes.contains_key(id)));
         }
     }
@@ -369,7 +369,7 @@ impl World {
     fn change_voters(&mut self, voters: BTreeSet<u64>, dies: bool) {
         if self.voters != [voters.clone()] && self.voters.len() == 1 {
             self.voters.push(voters.clone());
-            assert!(self.is_led(), "{voters:?} cannot go on: {self:#?}");
+            assert!(self.is_led(), "{voters:?} have no quorum: {self:#?}");
             self.commit_as("vote", &format!("v |-> {}, ", ids_named(&voters)));
             if dies {
                 return;
@@ -419,7 +419,7 @@ impl World {
             assert_eq!(
                 has(id),
                 self.last,
-                "{id} leads, and has forgotten something"
+                "{id} is the leader, and lacks a committed entry"
             );
             self.leader = self.nodes[&id].clone();
             self.leads = true;

@@ -125,7 +125,7 @@ fn the_level_is_raised_only_when_every_daemon_supports_it() {
         }
         let (code, why) = loop {
             let refused = raise(&client).await.unwrap_err();
-            if refused.1.contains("server s1 (test) knows level 11") {
+            if refused.1.contains("server s1 (test) supports level 11") {
                 break refused;
             }
             tokio::task::yield_now().await;
@@ -148,7 +148,7 @@ fn the_level_is_raised_only_when_every_daemon_supports_it() {
         let without = |id| client.set_level(Level(12), [id].into(), BTreeSet::new());
         let refused = without(s1).await.unwrap_err().to_string();
         assert!(
-            refused.contains("server s1 (test) knows level 13 and is there"),
+            refused.contains("server s1 (test) supports level 13 and is online"),
             "{refused}"
         );
         without(s2).await.unwrap();
@@ -263,7 +263,7 @@ fn skipping_a_release_is_refused_with_the_one_to_install_first() {
         cluster.stop(0).await;
         cluster.members[0].config.levels = NEXT_RELEASE;
         let refused = cluster.try_restart(0).await.unwrap_err().to_string();
-        assert!(refused.contains("knows level 11 and level 12"), "{refused}");
+        assert!(refused.contains("supports level 11 and level 12"), "{refused}");
         cluster.members[0].config.levels = THIS_RELEASE;
         cluster.restart(0).await;
         raise(&client).await.unwrap();
@@ -324,7 +324,7 @@ fn level_13_is_refused_until_no_member_is_of_release_0_2() {
         let reports = client.reporter(Reporter::Server(s1));
         let raise = || client.set_level(Level(13), BTreeSet::new(), BTreeSet::new());
         let refused = raise().await.unwrap_err().to_string();
-        assert!(refused.contains("knows level 12"), "{refused}");
+        assert!(refused.contains("supports level 12"), "{refused}");
         let refused = client.create_volume(small_sectors()).await.unwrap_err();
         assert!(
             refused.to_string().contains("`ubsctl upgrade finish`"),

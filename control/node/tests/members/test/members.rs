@@ -357,7 +357,7 @@ fn one_that_is_left_goes_on_alone_and_takes_the_others_in_again() {
         assert!(
             refused
                 .to_string()
-                .ends_with("let them take the others in again"),
+                .ends_with("let them admit the others again"),
             "{refused}"
         );
         let refused = recover(&config, "other", false).await.unwrap_err();
@@ -388,7 +388,7 @@ fn one_that_is_left_goes_on_alone_and_takes_the_others_in_again() {
         assert_eq!(
             client.cluster().await.unwrap().uuid,
             uuid,
-            "two of three go on"
+            "two of three are a quorum"
         );
         cluster.stop_all().await;
     });
@@ -438,7 +438,7 @@ fn a_removed_member_does_not_start_a_second_cluster() {
         cluster.stop(3).await;
         let refused = recover(&config, "ublkstor", true).await.unwrap_err();
         assert!(
-            refused.to_string().contains("goes on without member 4"),
+            refused.to_string().contains("continues without member 4"),
             "{refused}"
         );
         for other in 0..3 {
@@ -488,7 +488,7 @@ fn a_member_that_was_removed_says_where_the_cluster_is() {
         let error = later.cluster().await.unwrap_err().to_string();
         assert!(began.elapsed().as_secs() < 10, "{error}");
         assert!(
-            error.contains("takes part in the cluster no more, which is at")
+            error.contains("is no longer a member of the cluster; the current members are at")
                 && error.contains(&cluster.addresses[1]),
             "{error}"
         );
@@ -705,7 +705,7 @@ fn a_copy_of_a_machine_waits_until_the_original_is_gone() {
         let soon = Duration::from_millis(500);
         assert!(tokio::time::timeout(soon, host(&copy)).await.is_err());
         assert!(tokio::time::timeout(soon, server(&copy, 1)).await.is_err());
-        assert_eq!(host(&original).await, h, "it may say more of itself");
+        assert_eq!(host(&original).await, h, "a daemon may update its own registration");
         let events = watcher.events(0, false).await.unwrap();
         for who in ["host h", "server s1"] {
             let said = format!("{who}: a second process with its identity was refused");

@@ -88,7 +88,7 @@ fn a_member_that_was_set_back_begins_anew_and_the_leader_goes_on() {
         assert_eq!(it.client.cluster().await.unwrap().uuid, it.uuid);
         loop {
             let events = it.client.events(0, false).await.unwrap();
-            if events.iter().any(|e| e.text.contains("was set back")) {
+            if events.iter().any(|e| e.text.contains("was reverted")) {
                 break;
             }
             tokio::task::yield_now().await;
@@ -213,7 +213,7 @@ fn a_member_with_entries_that_the_others_have_lost_says_so_and_can_go_on_alone()
                 tokio::task::yield_now().await;
             }
             let uuid = it.client.cluster().await.unwrap().uuid;
-            assert_eq!(uuid, it.uuid, "the others go on");
+            assert_eq!(uuid, it.uuid, "the other members continue");
             it.cluster.stop(it.leader).await;
         }
         let config = it.cluster.members[it.leader].config.clone();

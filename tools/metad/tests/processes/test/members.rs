@@ -135,7 +135,7 @@ fn members_are_replaced_and_removed_under_load() {
         let replaced = start_another(&mut cluster, &text);
         client.set_member(3, new.clone()).await.unwrap();
         until(&client, |m| votes(m, 3, &new)).await;
-        says(&third, &format!("takes part at {new}")).await;
+        says(&third, &format!("is registered at {new}")).await;
         stop(&mut cluster, 2);
 
         // The replacement counts towards the quorum: with it, two of the three members are up.
@@ -181,7 +181,7 @@ async fn hand_over(cluster: &mut Cluster, client: &MetadClient, writer: &Writer)
         assert_ne!(next.id, from);
         assert_eq!(client.cluster().await.unwrap().leader, next);
         let longest = writer.longest().await;
-        assert!(longest < ELECTION, "nobody led for {longest:?}");
+        assert!(longest < ELECTION, "there was no leader for {longest:?}");
     }
     let from = client.cluster().await.unwrap().leader.id;
     let to = if from == 1 { 2 } else { 1 };
@@ -189,14 +189,14 @@ async fn hand_over(cluster: &mut Cluster, client: &MetadClient, writer: &Writer)
     assert_eq!(
         client.hand_over(from, to).await.unwrap().id,
         to,
-        "it does already"
+        "it is already the leader"
     );
 
     writer.longest().await;
     let leader = usize::try_from(to).unwrap() - 1;
     stop(cluster, leader);
     let longest = writer.longest().await;
-    assert!(longest < ELECTION, "nobody led for {longest:?}");
+    assert!(longest < ELECTION, "there was no leader for {longest:?}");
     cluster.start(leader);
     let address = cluster.addresses[leader].clone();
     until(client, |m| votes(m, to, &address)).await;

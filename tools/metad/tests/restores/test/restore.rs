@@ -103,7 +103,7 @@ fn one_command_restores_a_cluster_that_lost_all_members() {
         cluster.kill_9(0);
         let said = refused(&restore(&cluster, 0, &["--restore", "other"]));
         assert!(
-            said.contains("no images of cluster other; it has those of lab"),
+            said.contains("no metadata backups of cluster other; it has those of lab"),
             "{said}"
         );
 
@@ -118,7 +118,7 @@ fn one_command_restores_a_cluster_that_lost_all_members() {
         cluster.kill_9(1);
         let said = refused(&restore(&cluster, 1, &["--restore", "lab"]));
         assert!(
-            said.contains("member 1 at ") && said.contains("takes part"),
+            said.contains("member 1 at ") && said.contains("already belongs to a cluster"),
             "{said}"
         );
         cluster.kill_9(0);
