@@ -244,8 +244,11 @@ foreign! {
         size_blocks: _,
         shape: _,
         stores: _,
+        #[wire(name = layers)]
         layers: _,
+        #[wire(name = wanted)]
         wanted: _,
+        #[wire(name = widened)]
         widened: _,
     }
 
@@ -266,6 +269,7 @@ foreign! {
         subsystem_nqn: _,
         leaving: _,
         joining: _,
+        #[wire(name = layer)]
         layer: _,
         replicas: _,
         min_in_sync: _,
@@ -287,8 +291,9 @@ foreign! {
         view: _,
         #[wire(flat(to = rollback_to, before = rollback_before))]
         rollback: Option<Rollback>,
-        #[wire(by = lives)]
+        #[wire(name = lives, by = lives)]
         lives: _,
+        #[wire(name = given_up)]
         given_up: _,
         via: _,
         sector_size: _,
@@ -306,7 +311,8 @@ mod snapshots {
     pub(super) fn put(of: &VolumeGenerations, mut to: wire::volume_generations::Builder<'_>) {
         to.set_pending(of.pending().is_some());
         let snapshots: Vec<Generation> = of.snapshots.keys().copied().collect();
-        to.set_snapshots(snapshots.put()).expect("a message grows as needed");
+        to.set_snapshots(snapshots.put())
+            .expect("a message grows as needed");
     }
 
     pub(super) fn get(
@@ -347,7 +353,8 @@ mod lives {
             .iter()
             .map(|slice| life(slice).unwrap_or_default());
         let lives: Vec<Life> = lives.collect();
-        to.set_lives(lives.put()).expect("a message grows as needed");
+        to.set_lives(lives.put())
+            .expect("a message grows as needed");
     }
 
     pub(super) fn get(from: wire::attach_grant::Reader<'_>) -> Decoded<BTreeMap<StoreId, Life>> {

@@ -37,7 +37,8 @@ pub(crate) fn translate(input: &DeriveInput) -> syn::Result<TokenStream> {
                 input,
                 &named(snake(&input.ident)),
                 &options,
-                (put, get),
+                put,
+                get,
             ))
         }
         Data::Enum(data) if data.variants.iter().all(|v| v.fields.is_empty()) => {
@@ -53,7 +54,7 @@ pub(crate) fn translate(input: &DeriveInput) -> syn::Result<TokenStream> {
                 others.map(|(member, by)| quote!(#path::Which::#member(from) => #by(from)?));
             let put = quote!(match self { #(#puts),* });
             let get = quote!(match from.which()? { #(#gets,)* #(#others),* });
-            Ok(message(input, &path, &options, (put, get)))
+            Ok(message(input, &path, &options, put, get))
         }
         Data::Union(_) => Err(syn::Error::new_spanned(
             &input.ident,
@@ -66,7 +67,8 @@ fn message(
     input: &DeriveInput,
     path: &Path,
     options: &Options,
-    (put, get): (TokenStream, TokenStream),
+    put: TokenStream,
+    get: TokenStream,
 ) -> TokenStream {
     let of = &input.ident;
     let check = options.check.iter().map(|check| {

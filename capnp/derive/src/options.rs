@@ -49,7 +49,11 @@ impl Options {
                         inner.parse::<Token![=]>()?;
                         options.also.push((member, inner.parse()?));
                     }
-                    _ => return Err(meta.error("unknown option: see the documentation of this crate")),
+                    _ => {
+                        return Err(
+                            meta.error("unknown option: see the documentation of this crate")
+                        );
+                    }
                 }
                 Ok(())
             })?;

@@ -57,7 +57,9 @@ impl Leader {
         let (_, name) = daemon_name(state, daemon);
         Err(Refusal::new(
             RefusalCode::StillUsed,
-            format!("{name} is already running as another process, which last reported {silent_ms} ms ago"),
+            format!(
+                "{name} is already running as another process, which last reported {silent_ms} ms ago"
+            ),
             "if one of the two machines is a copy of the other, stop the daemon on the copy, empty its data_dir and \
              give it a different name; if the other process has just exited, wait",
         ))

@@ -54,7 +54,9 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
         }
         Event::Replaced(store) => {
             let name = state.store_name(*store);
-            let text = format!("{name} has been offline for too long: its replicas are being replaced on other stores");
+            let text = format!(
+                "{name} has been offline for too long: its replicas are being replaced on other stores"
+            );
             (Subject::Store(*store), text)
         }
         Event::ResilverBegan(r) => {
@@ -64,7 +66,9 @@ fn describe(state: &State, event: &Event) -> (Subject, String) {
         Event::ResilverEnded(r) => {
             let how = match r.outcome {
                 ResilverOutcome::Complete => "complete",
-                ResilverOutcome::Failed | ResilverOutcome::Running => "aborted (it will be retried)",
+                ResilverOutcome::Failed | ResilverOutcome::Running => {
+                    "aborted (it will be retried)"
+                }
             };
             let took_ms = r.ended_unix_ms.saturating_sub(r.started_unix_ms);
             let bytes = r.done_bytes;

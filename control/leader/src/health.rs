@@ -623,7 +623,11 @@ mod test {
     #[test]
     fn a_copy_of_a_daemon_is_refused_as_long_as_that_is_alive() {
         let mut health = Health::new(10, 30);
-        assert_eq!(health.admit(at_ms(0), A, SECOND), Ok(()), "it has not reported yet");
+        assert_eq!(
+            health.admit(at_ms(0), A, SECOND),
+            Ok(()),
+            "it has not reported yet"
+        );
         health.on_report(at_ms(0), 1, report(1, Some(ReportContents::default())));
         assert_eq!(health.admit(at_ms(1), A, FIRST), Ok(()));
         let noted = Some(Event::TwinRefused(A));
@@ -634,7 +638,11 @@ mod test {
             "logged once"
         );
         health.on_connection_lost(1);
-        assert_eq!(health.admit(at_ms(4), A, SECOND), Ok(()), "the original has disconnected");
+        assert_eq!(
+            health.admit(at_ms(4), A, SECOND),
+            Ok(()),
+            "the original has disconnected"
+        );
     }
 
     #[test]

@@ -217,7 +217,8 @@ impl LeaderView<'_> {
             Err(refusal) if volume.attachment.is_none() => {
                 let from = m.from.disk();
                 let is_awaited = volume.isr.contains(&m.from) && !self.is_available(m.from);
-                let cure = format!("; if it is permanently lost, run `ubsctl store give-up {from}`");
+                let cure =
+                    format!("; if it is permanently lost, run `ubsctl store give-up {from}`");
                 refusal.sentence + if is_awaited { &cure } else { "" }
             }
             _ if self.health.move_progress.is_stalled(self.now, m.volume) => {

@@ -178,7 +178,11 @@ mod test {
         };
         assert_eq!(in_s(5, AFTER_S), [3 * AFTER_S, 3 * AFTER_S + 5]);
         assert_eq!(in_s(AFTER_S, AFTER_S), [0, AFTER_S]);
-        assert_eq!(in_s(AFTER_S, 2 * AFTER_S), [0, 0], "a replacement that has begun continues");
+        assert_eq!(
+            in_s(AFTER_S, 2 * AFTER_S),
+            [0, 0],
+            "a replacement that has begun continues"
+        );
     }
 
     #[test]

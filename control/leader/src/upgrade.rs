@@ -44,7 +44,10 @@ pub fn check_program(level: Level, of: &Program, question: &Question) -> Result<
     }
     Err(Refusal::new(
         RefusalCode::Schema,
-        format!("{} supports only {}, but the cluster is at {level}", of.name, of.knows),
+        format!(
+            "{} supports only {}, but the cluster is at {level}",
+            of.name, of.knows
+        ),
         "install the release that metad runs",
     ))
 }

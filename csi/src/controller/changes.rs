@@ -51,7 +51,8 @@ impl Controller {
     /// Starts listing the ranges in the background, and returns the stream of messages.
     async fn changes<T: Send + 'static>(
         &self,
-        (asked, patience): (Asked, Patience),
+        asked: Asked,
+        patience: Patience,
         shown: fn(Part) -> T,
     ) -> Answer<futures::stream::BoxStream<'static, Result<T, Status>>> {
         let (parts, waiting) = mpsc::channel(WAITING_MAX);
@@ -91,7 +92,7 @@ impl SnapshotMetadata for Controller {
             volume_capacity_bytes: part.volume_bytes,
             block_metadata: part.ranges,
         };
-        self.changes((asked, patience), shown).await
+        self.changes(asked, patience, shown).await
     }
 
     async fn get_metadata_delta(
@@ -111,7 +112,7 @@ impl SnapshotMetadata for Controller {
             volume_capacity_bytes: part.volume_bytes,
             block_metadata: part.ranges,
         };
-        self.changes((asked, patience), shown).await
+        self.changes(asked, patience, shown).await
     }
 }
 
@@ -151,14 +152,16 @@ async fn read(
     };
     let opened = Reader::open(client, patience.left(), &volume, &target).await;
     let reader = opened.map_err(|fault| Status::unavailable(fault.to_string()))?;
-    tell(&reader, (after, from), (asked.most, size_bytes), parts).await
+    tell(&reader, after, from, asked.most, size_bytes, parts).await
 }
 
 /// Sends the changed ranges that end after byte offset `from`.
 async fn tell(
     reader: &Reader,
-    (after, from): (Generation, u64),
-    (most, size_bytes): (i32, u64),
+    after: Generation,
+    from: u64,
+    most: i32,
+    size_bytes: u64,
     parts: &Parts,
 ) -> Result<(), Status> {
     let unit = u64::from(BLOCK_BYTES);

@@ -90,7 +90,8 @@ impl GroupController for Controller {
             let members = members(&client, &group, &request.snapshot_ids).await;
             let members = members.map_err(status)?;
             if members.is_empty() || members.len() < request.snapshot_ids.len() {
-                let why = format!("there is no group {group}, or some of its snapshots are missing");
+                let why =
+                    format!("there is no group {group}, or some of its snapshots are missing");
                 return Err(Status::not_found(why));
             }
             show(&client, group, &members).await.map_err(status)

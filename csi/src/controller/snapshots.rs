@@ -57,8 +57,7 @@ pub(super) async fn create(
         let named_so = client.snapshots(named(format!("@{name}"))).await?.list;
         Ok((of, named_so))
     };
-    let decide =
-        |seen: &(Option<_>, Vec<_>)| snapshot::create(&name, (id, seen.0.as_ref()), &seen.1);
+    let decide = |seen: &(Option<_>, Vec<_>)| snapshot::create(&name, id, seen.0.as_ref(), &seen.1);
     let made = pursue(&client, patience, look, decide).await?;
     let size_bytes = size_of(&client, origin(&made)).await.map_err(status)?;
     Ok(shown(&made, size_bytes))

@@ -62,7 +62,11 @@ impl Class {
                 self.layout = Some(match value {
                     "ring" => Layout::Ring,
                     "block" => Layout::Block,
-                    _ => return Err(format!("{key}: {value:?} is not a layout; use ring or block")),
+                    _ => {
+                        return Err(format!(
+                            "{key}: {value:?} is not a layout; use ring or block"
+                        ));
+                    }
                 });
             }
             "domain" => self.domain = Some(domain(value)),
@@ -171,7 +175,11 @@ pub fn labels(parameters: &BTreeMap<String, String>) -> BTreeMap<String, String>
 
 fn number<N: std::str::FromStr>(key: &str, value: &str) -> Result<N, String> {
     let number = value.parse();
-    number.map_err(|_| format!("{key}: {value:?} is not a valid number for this parameter; use a number such as \"2\""))
+    number.map_err(|_| {
+        format!(
+            "{key}: {value:?} is not a valid number for this parameter; use a number such as \"2\""
+        )
+    })
 }
 
 /// Parses a failure domain in the form that `ubsctl` accepts and metad reports.

@@ -13,7 +13,8 @@ use shardmap::units::VolumeId;
 /// that froze a file system for the snapshot thaws it when the call returns.
 pub fn create(
     name: &str,
-    (asked, source): (VolumeId, Option<&VolumeView>),
+    asked: VolumeId,
+    source: Option<&VolumeView>,
     named: &[SnapshotView],
 ) -> Next<Command, SnapshotView> {
     if let Some(ours) = named.iter().find(|s| s.volume == asked) {

@@ -35,7 +35,11 @@ struct Subject<'a> {
 
 impl Subject<'_> {
     fn below(&self) -> &Path {
-        &self.below.as_ref().expect("this action is chosen only if the device exists").path
+        &self
+            .below
+            .as_ref()
+            .expect("this action is chosen only if the device exists")
+            .path
     }
 
     /// Returns the device that pods write to: the LUKS mapping if one is open.
@@ -103,7 +107,9 @@ impl Work {
                     if is_done && (done.is_unrecorded() || !patience.is_over()) {
                         continue;
                     }
-                    format!("clientd has not received the latest state of volume {volume} from metad yet")
+                    format!(
+                        "clientd has not received the latest state of volume {volume} from metad yet"
+                    )
                 }
             };
             if patience.is_over() {

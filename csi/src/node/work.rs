@@ -277,7 +277,7 @@ impl Work {
         } else {
             let size = here.device().size_bytes();
             let size = size.map_err(|e| failed("inspect", &path, &e))?;
-            vec![amount(Unit::Bytes, (size, 0, 0))]
+            vec![amount(Unit::Bytes, size, 0, 0)]
         };
         let abnormal = here.held.report.health.is_abnormal();
         Ok(NodeGetVolumeStatsResponse {
@@ -355,7 +355,7 @@ fn create_file(path: &Path) -> io::Result<()> {
     file.map(drop)
 }
 
-fn amount(unit: Unit, (total, used, available): (u64, u64, u64)) -> VolumeUsage {
+fn amount(unit: Unit, total: u64, used: u64, available: u64) -> VolumeUsage {
     let signed = |n| i64::try_from(n).unwrap_or(i64::MAX);
     VolumeUsage {
         available: signed(available),
@@ -372,8 +372,10 @@ fn usage_of(found: &rustix::fs::StatVfs) -> Vec<VolumeUsage> {
     vec![
         amount(
             Unit::Bytes,
-            (bytes(found.f_blocks), bytes(used), bytes(found.f_bavail)),
+            bytes(found.f_blocks),
+            bytes(used),
+            bytes(found.f_bavail),
         ),
-        amount(Unit::Inodes, (found.f_files, inodes, found.f_ffree)),
+        amount(Unit::Inodes, found.f_files, inodes, found.f_ffree),
     ]
 }

@@ -114,7 +114,11 @@ pub fn register_reactor(registry: &mut Registry, c: reactor::Counters) {
     ] {
         events.get_or_create(&[("kind", kind)]).inc_by(value);
     }
-    registry.register("reactor_events", "Events of the IO thread's reactor, by kind", events);
+    registry.register(
+        "reactor_events",
+        "Events of the IO thread's reactor, by kind",
+        events,
+    );
 }
 
 async fn answer<F, G>(
@@ -135,11 +139,7 @@ where
         path => match page(path).await {
             Some(page) if page.ok => respond(StatusCode::OK, page.kind, page.body),
             Some(page) => respond(StatusCode::SERVICE_UNAVAILABLE, page.kind, page.body),
-            None => respond(
-                StatusCode::NOT_FOUND,
-                PLAIN,
-                "not found; see /metrics\n",
-            ),
+            None => respond(StatusCode::NOT_FOUND, PLAIN, "not found; see /metrics\n"),
         },
     }
 }

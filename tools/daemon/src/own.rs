@@ -12,7 +12,9 @@ pub struct OwnDir {
 
 #[derive(Debug, thiserror::Error)]
 pub enum OwnDirError {
-    #[error("another process uses {0}; give each daemon its own directories, or stop the other process")]
+    #[error(
+        "another process uses {0}; give each daemon its own directories, or stop the other process"
+    )]
     Used(PathBuf),
     #[error("cannot lock {path}: {source}")]
     System { path: PathBuf, source: io::Error },

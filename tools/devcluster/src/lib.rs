@@ -396,7 +396,11 @@ mod test {
             ["storaged2", "storaged3"]
         );
         assert_eq!(cluster.add_storageds(&more).unwrap(), [""; 0]);
-        assert_eq!(cluster.add_storageds(&plan).unwrap(), [""; 0], "no storaged is removed");
+        assert_eq!(
+            cluster.add_storageds(&plan).unwrap(),
+            [""; 0],
+            "no storaged is removed"
+        );
         let cluster = Cluster::open(&plan.dir).unwrap();
         let names: Vec<&str> = cluster.daemons().iter().map(|d| &*d.name).collect();
         assert_eq!(

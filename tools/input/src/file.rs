@@ -120,7 +120,9 @@ fn looks_like(c: char) -> Option<&'static str> {
     match c {
         '\u{a0}' | '\u{202f}' => Some("a no-break space, which only looks like a space"),
         '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => Some("an invisible character"),
-        '\u{2018}'..='\u{201f}' | '«' | '»' => Some("a typographic quote, which TOML does not accept as a quote"),
+        '\u{2018}'..='\u{201f}' | '«' | '»' => {
+            Some("a typographic quote, which TOML does not accept as a quote")
+        }
         '\u{2010}'..='\u{2015}' | '\u{2212}' => Some("a dash that is not a minus sign"),
         c if c.is_whitespace() && !c.is_ascii() => Some("which only looks like a space"),
         _ => None,

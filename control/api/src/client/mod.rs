@@ -343,7 +343,10 @@ impl MetadClient {
             },
         };
         match answer {
-            Ok(Answer::NotLeader { leader, current_members }) => {
+            Ok(Answer::NotLeader {
+                leader,
+                current_members,
+            }) => {
                 self.discard(&link);
                 let elsewhere = leader.map(|l| l.address).filter(|a| *a != link.address);
                 if !current_members.is_empty() {

@@ -151,7 +151,9 @@ impl MetadClient {
         } = news;
         let command = Command::from(news);
         let what = match step {
-            SnapshotStep::Held => "writes are held until the other volumes of the group snapshot are ready",
+            SnapshotStep::Held => {
+                "writes are held until the other volumes of the group snapshot are ready"
+            }
             SnapshotStep::Complete { .. } => "a snapshot is complete",
             SnapshotStep::Deleted => "deleted a snapshot again that had been deleted before",
         };

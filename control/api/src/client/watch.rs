@@ -67,7 +67,8 @@ impl MetadClient {
         let question = ask(before.as_ref().map_or(0, |list| list.token()));
         let news: T = self.look(question.clone()).await?;
         let now = news.over(before.as_deref());
-        let unasked = || MetadError::unexpected(&question, &"an incremental update to an unknown list");
+        let unasked =
+            || MetadError::unexpected(&question, &"an incremental update to an unknown list");
         now.map(Rc::new).ok_or_else(unasked)
     }
 }

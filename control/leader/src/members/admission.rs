@@ -7,7 +7,8 @@ use control_state::{Refusal, RefusalCode, limits};
 /// Checks adding a member. `there` is the status of the process at its address.
 pub fn may_come(
     seen: &Seen,
-    (member, address): (u64, &str),
+    member: u64,
+    address: &str,
     there: Option<&MemberFacts>,
 ) -> Result<(), Refusal> {
     let mut others = seen.wanted();
@@ -15,10 +16,7 @@ pub fn may_come(
     if others.len() >= limits::MEMBERS_MAX {
         return Err(Refusal::new(
             RefusalCode::Limit,
-            format!(
-                "metad has {} members, which is the maximum",
-                others.len()
-            ),
+            format!("metad has {} members, which is the maximum", others.len()),
             "remove one first (`ubsctl meta rm`)",
         ));
     }
@@ -32,11 +30,13 @@ pub fn may_come(
     let seats = SEATS as u64;
     if let Some(other) = others.keys().find(|other| *other % seats == member % seats) {
         return Err(Refusal::invalid(
-            format!("member {member} of metad could not be distinguished from member {other} in a disaster recovery"),
+            format!(
+                "member {member} of metad could not be distinguished from member {other} in a disaster recovery"
+            ),
             format!("use an id from 1 to {seats} that no other member has"),
         ));
     }
-    match there.and_then(|facts| unfit(seen, (member, address), facts)) {
+    match there.and_then(|facts| unfit(seen, member, address, facts)) {
         None => Ok(()),
         Some((why, remedy)) => {
             let why = format!("member {member} at {address} {why}");

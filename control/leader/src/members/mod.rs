@@ -67,14 +67,20 @@ impl fmt::Display for MemberState {
             Self::Learns(0) => f.write_str("is catching up, and becomes a voter afterwards"),
             Self::Learns(entries) => write!(f, "becomes a voter after {entries} more log entries"),
             Self::Empty(0) => f.write_str("was empty, and is being admitted now"),
-            Self::Empty(ms) => write!(f, "is empty, and will be admitted in {} s", ms.div_ceil(1000)),
-            Self::Awaited => {
-                f.write_str("was added, but is not running: start metad there with an empty data directory")
-            }
+            Self::Empty(ms) => write!(
+                f,
+                "is empty, and will be admitted in {} s",
+                ms.div_ceil(1000)
+            ),
+            Self::Awaited => f.write_str(
+                "was added, but is not running: start metad there with an empty data directory",
+            ),
             Self::Unfit(why) => f.write_str(why),
             Self::Leaves => f.write_str("is being removed"),
-            Self::Needed => f.write_str("is being removed, but is needed for the quorum while other members are \
-                offline"),
+            Self::Needed => f.write_str(
+                "is being removed, but is needed for the quorum while other members are \
+                offline",
+            ),
         }
     }
 }
@@ -163,7 +169,7 @@ impl Members {
         }
         let mut members = BTreeMap::new();
         for (member, address) in &wanted {
-            let (state, step) = self.evaluate(now, seen, (*member, address));
+            let (state, step) = self.evaluate(now, seen, *member, address);
             members.insert(*member, (address.clone(), state));
             steps.extend(step);
         }
@@ -190,7 +196,7 @@ impl Members {
     }
 
     /// Evaluates a member that should take part at this address.
-    fn evaluate(&mut self, now: Moment, seen: &Seen, (member, address): (u64, &str)) -> Evaluation {
+    fn evaluate(&mut self, now: Moment, seen: &Seen, member: u64, address: &str) -> Evaluation {
         let facts = seen.answers.get(address);
         if facts.is_none_or(|facts| facts.stage != Stage::Blank) {
             self.empty_since.remove(&member);
@@ -207,11 +213,11 @@ impl Members {
                 None,
             );
         };
-        if let Some((why, remedy)) = unfit(seen, (member, address), facts) {
+        if let Some((why, remedy)) = unfit(seen, member, address, facts) {
             return (MemberState::Unfit(format!("{why}; {remedy}")), None);
         }
         if facts.stage == Stage::Blank {
-            return self.evaluate_empty(now, seen, (member, address));
+            return self.evaluate_empty(now, seen, member, address);
         }
         let id = id_of(member, facts.life);
         let others: BTreeSet<u64> = seen.ids_of(member).filter(|other| *other != id).collect();
@@ -238,7 +244,8 @@ impl Members {
         &mut self,
         now: Moment,
         seen: &Seen,
-        (member, address): (u64, &str),
+        member: u64,
+        address: &str,
     ) -> Evaluation {
         let since = *self.empty_since.entry(member).or_insert(now);
         // There is no reason to wait for a directory that was declared lost or never existed.
@@ -263,7 +270,10 @@ impl Members {
             return (MemberState::Empty(left_ms), None);
         }
         let Some(life) = seen.newest_life().checked_add(1) else {
-            return (MemberState::Unfit("has used up all incarnation numbers".into()), None);
+            return (
+                MemberState::Unfit("has used up all incarnation numbers".into()),
+                None,
+            );
         };
         let at = MemberAddress {
             id: member,
@@ -308,7 +318,8 @@ const OLD_DIRECTORY: &str = "has an old data directory, from before it was admit
 /// Returns why the process that answers cannot be this member, and the remedy.
 fn unfit(
     seen: &Seen,
-    (member, address): (u64, &str),
+    member: u64,
+    address: &str,
     facts: &MemberFacts,
 ) -> Option<(String, &'static str)> {
     let empty = "start it with an empty data directory";

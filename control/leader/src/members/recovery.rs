@@ -21,7 +21,8 @@ pub fn lineage_after(after: u16, seat: usize) -> Option<u16> {
 /// If a quorum still has its data, returns how many voters have it, and the total. `others` are the members that
 /// answer.
 pub fn majority_left(
-    (us, cluster): (u64, Uuid),
+    us: u64,
+    cluster: Uuid,
     voters: &[BTreeSet<u64>],
     others: &[MemberFacts],
 ) -> Option<(usize, usize)> {

@@ -184,7 +184,7 @@ fn a_directory_may_be_moved_but_not_copied() {
     assert_eq!(look.step, None, "it runs twice");
     let why = state(&look, 3).to_string();
     assert!(why.contains("also runs at m3:1"), "{why}");
-    let refused = may_come(&seen, (3, "new:1"), Some(&copy)).unwrap_err();
+    let refused = may_come(&seen, 3, "new:1", Some(&copy)).unwrap_err();
     assert!(refused.to_string().contains("also runs"), "{refused}");
 
     // The original is stopped, and the copy was made before that.
@@ -281,7 +281,11 @@ fn a_process_with_the_wrong_id_or_cluster_is_reported() {
     seen.answers.insert(at(3), other);
     let look = Members::new(REJOIN_AFTER_MS).poll(Moment(0), &seen);
     let why = |member| state(&look, member).to_string();
-    assert!(why(2).contains("is configured as member 3 there"), "{}", why(2));
+    assert!(
+        why(2).contains("is configured as member 3 there"),
+        "{}",
+        why(2)
+    );
     assert!(why(3).contains("belongs to cluster"), "{}", why(3));
     assert_eq!(look.step, None);
 }

@@ -65,15 +65,18 @@ impl History {
     /// Returns the first lineage that a member of this class may start, above both the state's lineage and `after`.
     pub(crate) fn next_lineage(&self, after: u16, seat: usize) -> io::Result<u16> {
         let ours = self.state.cluster.as_ref().map_or(0, |c| c.lineage);
-        lineage_after(ours.max(after), seat).ok_or_else(|| io::Error::other("all lineage numbers are used up"))
+        lineage_after(ours.max(after), seat)
+            .ok_or_else(|| io::Error::other("all lineage numbers are used up"))
     }
 
     /// Writes the state to a new directory, as the start of a new lineage with this member as the only one.
     pub(crate) fn begin(
         mut self,
         lineage: u16,
-        (dir, map_bytes): (&Path, usize),
-        (id, address): (u64, &str),
+        dir: &Path,
+        map_bytes: usize,
+        id: u64,
+        address: &str,
     ) -> io::Result<()> {
         let begin = Envelope {
             level: self.state.level(),
@@ -89,11 +92,11 @@ impl History {
         let node = BTreeMap::from([(id, BasicNode::new(address))]);
         let alone = Membership::new(vec![BTreeSet::from([id])], node);
         self.membership = StoredMembership::new(Some(last), alone);
-        self.put((dir, map_bytes), format!("{last}-lineage-{lineage}"))
+        self.put(dir, map_bytes, format!("{last}-lineage-{lineage}"))
     }
 
     /// Writes the state to a new directory, as a Raft snapshot.
-    pub(crate) fn put(&self, (dir, map_bytes): (&Path, usize), id: String) -> io::Result<()> {
+    pub(crate) fn put(&self, dir: &Path, map_bytes: usize, id: String) -> io::Result<()> {
         let meta = SnapshotMeta {
             last_log_id: Some(self.last),
             last_membership: self.membership.clone(),

@@ -111,7 +111,7 @@ impl Peer {
             return Err(RPCError::Unreachable(Unreachable::new(&why)));
         }
         let message = encode(level, ask).map_err(|e| network(&e))?;
-        let exchange = self.exchange(kind, (level, &message), within);
+        let exchange = self.exchange(kind, level, &message, within);
         let answer = match tokio::time::timeout(within, exchange).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(failure)) => {
@@ -156,7 +156,8 @@ impl Peer {
     async fn exchange<E: std::error::Error>(
         &self,
         kind: Kind,
-        (level, message): (Level, &[u8]),
+        level: Level,
+        message: &[u8],
         within: Duration,
     ) -> Result<Vec<u8>, Failed<E>> {
         let link = self.link(within).await;
@@ -263,7 +264,8 @@ impl RaftNetwork<TypeConfig> for Peer {
             AppendEntriesResponse::Conflict => {
                 let known = promises.of(self.id);
                 if known.index > 0 && up_to(rpc.prev_log_id) <= known {
-                    let why = io::Error::other("the member has lost entries that it had acknowledged");
+                    let why =
+                        io::Error::other("the member has lost entries that it had acknowledged");
                     return Err(RPCError::Unreachable(Unreachable::new(&why)));
                 }
             }
@@ -325,7 +327,8 @@ pub(crate) fn read_append(level: Level, message: &[u8]) -> Result<Append, postca
 
 /// Handles a received append request, and encodes the response at the request's level.
 pub(crate) async fn take_append(
-    (raft, promises): (&Raft, &Promises),
+    raft: &Raft,
+    promises: &Promises,
     level: Level,
     rpc: Append,
 ) -> Result<Vec<u8>, postcard::Error> {

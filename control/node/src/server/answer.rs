@@ -44,7 +44,8 @@ impl Node {
     /// Answers one request that a program sent over a connection.
     pub(super) async fn answer(
         self: &Rc<Self>,
-        (connection, program): (u64, &Rc<Program>),
+        connection: u64,
+        program: &Rc<Program>,
         question: Question,
     ) -> Answer {
         if question != Question::MemberStatus {
@@ -66,7 +67,7 @@ impl Node {
                 sequence,
                 command,
             } => self.carry_out(client, sequence, command).await,
-            Question::Report(report) => self.take_report((connection, program), report),
+            Question::Report(report) => self.take_report(connection, program, report),
             Question::Upgrade => self.answer_upgrade().await,
             Question::Members => self.answer_members().await,
             Question::HandOver { from, to } => self.answer_hand_over(from, to).await,
@@ -464,7 +465,7 @@ impl Node {
         }
     }
 
-    fn take_report(self: &Rc<Self>, (id, program): (u64, &Rc<Program>), report: Report) -> Answer {
+    fn take_report(self: &Rc<Self>, id: u64, program: &Rc<Program>, report: Report) -> Answer {
         let has_contents = report.contents.is_some();
         let connection = Connection { id, program };
         match self

@@ -162,7 +162,8 @@ pub(super) async fn ask_lead(
     config: &NodeConfig,
     link: &Link,
     peer: &MemberAddress,
-    (at, receiver): (Place, u64),
+    at: Place,
+    receiver: u64,
 ) -> Result<(), String> {
     let mut request = greet(config, link).lead_request();
     request.get().set_cluster(at.cluster.put()).done();

@@ -188,7 +188,11 @@ mod test {
         let why = hear(&others).unwrap_err().to_string();
         assert!(why.contains("differs there"), "{why}");
         hear(&entries[..1]).unwrap();
-        assert_eq!(node.facts().doubt, Doubt::Parted, "the leader has not sent all committed entries");
+        assert_eq!(
+            node.facts().doubt,
+            Doubt::Parted,
+            "the leader has not sent all committed entries"
+        );
         hear(&entries).unwrap();
         assert_eq!(node.facts().doubt, Doubt::None);
         assert_eq!(node.status().note, "");

@@ -27,7 +27,10 @@ async fn until_it_has_all(raft: &Raft, heir: u64) -> Result<(), String> {
         let matched = m.replication.as_ref().and_then(|all| *all.get(&heir)?);
         matched >= Some(last)
     };
-    let learned = raft.wait(None).metrics(has_all, "the transfer target has the whole log").await;
+    let learned = raft
+        .wait(None)
+        .metrics(has_all, "the transfer target has the whole log")
+        .await;
     learned.map(drop).map_err(|e| e.to_string())
 }
 
@@ -91,10 +94,15 @@ impl Node {
         let quiet = tokio::time::timeout(self.election(), self.writing.write()).await;
         let _quiet = quiet.map_err(|_| failed("pending commands were not committed in time"))?;
         let learned = tokio::time::timeout(self.election(), until_it_has_all(raft, heir));
-        let behind = |_| failed(format!("member {} of metad did not catch up with the log in time", to.id));
+        let behind = |_| {
+            failed(format!(
+                "member {} of metad did not catch up with the log in time",
+                to.id
+            ))
+        };
         learned.await.map_err(behind)?.map_err(failed)?;
 
-        let asked = ask_lead(&self.config, &link, &to, (self.place(), heir)).await;
+        let asked = ask_lead(&self.config, &link, &to, self.place(), heir).await;
         asked.map_err(failed)?;
         let leads = |m: &RaftMetrics<u64, BasicNode>| {
             m.state != ServerState::Leader && m.current_leader.is_some()

@@ -25,7 +25,8 @@ impl Node {
     pub async fn image(&self) -> io::Result<Sealed> {
         let history = self.machine.history();
         let history = history.filter(|history| history.state.cluster.is_some());
-        let history = history.ok_or_else(|| io::Error::other("the cluster is not initialized yet"))?;
+        let history =
+            history.ok_or_else(|| io::Error::other("the cluster is not initialized yet"))?;
         let cluster = history.state.cluster.as_ref().expect("filtered");
         let (cluster, lineage, level) = (cluster.uuid, cluster.lineage, cluster.level.0);
         let index = history.last.index;

@@ -83,7 +83,11 @@ async fn keep(node: &Rc<Node>, raft: &Raft) -> bool {
     match take(node, raft, &seen, step).await {
         Ok(()) => tracing::info!(what, "performed a step of a membership change"),
         Err(why) => {
-            tracing::warn!(what, why = why, "a step of a membership change failed; retrying");
+            tracing::warn!(
+                what,
+                why = why,
+                "a step of a membership change failed; retrying"
+            );
             return false;
         }
     }
@@ -337,7 +341,7 @@ impl Node {
             return may_leave(&seen, *member);
         }
         let there = self.facts_at(address.clone()).await;
-        may_come(&seen, (*member, address), there.as_ref())?;
+        may_come(&seen, *member, address, there.as_ref())?;
         self.policy
             .borrow_mut()
             .members()
@@ -375,7 +379,11 @@ mod test {
         };
         let others = [member(1, "a:1"), member(2, "b:1")];
         assert!(told(1, &others).contains("was removed"));
-        assert_eq!(told(0, &others), "", "a member without a leader may be out of date");
+        assert_eq!(
+            told(0, &others),
+            "",
+            "a member without a leader may be out of date"
+        );
         assert_eq!(told(1, std::slice::from_ref(&us)), "");
         assert!(told(1, &[member(3, "d:1")]).contains("is registered at d:1, and not at c:1"));
     }

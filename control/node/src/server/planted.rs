@@ -34,10 +34,7 @@ pub async fn plant(config: &NodeConfig, state: State) -> Result<(), RecoverError
         membership: StoredMembership::new(Some(last), membership),
     };
     let dir = &config.data_dir;
-    history.put(
-        (&dir.join("state"), config.state_map_bytes),
-        last.to_string(),
-    )?;
+    history.put(&dir.join("state"), config.state_map_bytes, last.to_string())?;
     let mut log = LogStore::open(&dir.join("log"), config.log_map_bytes)?;
     log.save_vote(&Vote::new(1, first)).await?;
     log.close();

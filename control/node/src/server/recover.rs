@@ -82,7 +82,7 @@ pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<Path
     let mut machine = Machine::open(&dir.join("state"), config.state_map_bytes).map_err(data)?;
     check_marker(Some(&marker), config, &log, dir)?;
     check_levels(config, &log, &machine, dir)?;
-    let begun = begin(config, (&marker, name, sure), (&mut log, &mut machine)).await;
+    let begun = begin(config, &marker, name, sure, &mut log, &mut machine).await;
     log.close();
     machine.close();
     let lineage = begun?;
@@ -93,8 +93,11 @@ pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<Path
 /// Writes the new lineage next to the old data.
 async fn begin(
     config: &NodeConfig,
-    (marker, name, sure): (&Marker, &str, bool),
-    (log, machine): (&mut LogStore, &mut Machine),
+    marker: &Marker,
+    name: &str,
+    sure: bool,
+    log: &mut LogStore,
+    machine: &mut Machine,
 ) -> Result<u16, RecoverError> {
     let (applied, _) = machine.applied_state().await?;
     // Apply all remaining entries, because it is no longer known which of them were committed.
@@ -151,8 +154,8 @@ pub(super) async fn write_alone(
     let id = id_of(config.id, at.life);
     let mut ours = config.members.iter().filter(|m| m.id == config.id);
     let ours = std::slice::from_ref(ours.next().expect("a member is among the members"));
-    let state = (&*fresh.join("state"), config.state_map_bytes);
-    history.begin(at.lineage, state, (id, &ours[0].address))?;
+    let (dir, map_bytes) = (fresh.join("state"), config.state_map_bytes);
+    history.begin(at.lineage, &dir, map_bytes, id, &ours[0].address)?;
     // Save a vote, so that the member does not look as if it had never run.
     let mut log = LogStore::open(&fresh.join("log"), config.log_map_bytes)?;
     log.save_vote(&Vote::new(term + 1, id)).await?;
@@ -210,7 +213,7 @@ fn check_others(
     }
     let voters = membership.membership().get_joint_config();
     let facts: Vec<MemberFacts> = others.iter().map(|other| other.facts.clone()).collect();
-    match majority_left((config.id, marker.cluster), voters, &facts) {
+    match majority_left(config.id, marker.cluster, voters, &facts) {
         Some((answering, voters)) => Err(RecoverError::Majority { answering, voters }),
         None => Ok(()),
     }

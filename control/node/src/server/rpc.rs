@@ -108,8 +108,11 @@ impl Connection {
         let mut place = self.place.borrow_mut();
         if place.is_none() && !program.is_daemon() {
             let free = Arc::clone(&self.node.tools).try_acquire_owned();
-            let full =
-                |_| format!("{TOOLS_MAX} connections from programs other than daemons are open: close some");
+            let full = |_| {
+                format!(
+                    "{TOOLS_MAX} connections from programs other than daemons are open: close some"
+                )
+            };
             *place = Some(free.map_err(full).map_err(Error::overloaded)?);
         }
         Ok(())
@@ -200,7 +203,7 @@ impl metad::Server for Asked {
             Ok(_open) => {
                 // A leadership transfer is answered after this member has stopped serving.
                 let is_transfer = matches!(question, Question::HandOver { .. });
-                let answer = node.answer((*id, &self.program), question);
+                let answer = node.answer(*id, &self.program, question);
                 if is_transfer {
                     answer.await
                 } else {
@@ -226,7 +229,7 @@ struct Peer {
 
 impl Peer {
     /// Returns the Raft instance, after checking that a message is for this member's cluster, lineage and incarnation.
-    fn raft_of(&self, cluster: Uuid, (receiver, lineage): (u64, u16)) -> Result<Raft, Error> {
+    fn raft_of(&self, cluster: Uuid, receiver: u64, lineage: u16) -> Result<Raft, Error> {
         let node = &self.node;
         if self.knows < node.level() {
             return Err(Error::failed(format!(
@@ -325,7 +328,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let stands = raft.trigger().elect().await;
         stands.map_err(|e| Error::failed(e.to_string()))
@@ -339,13 +343,14 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let rpc = read_append(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
         let node = &self.node;
         node.heed(Progress::get(params.get_known())?)?;
         node.agree(&rpc)?;
-        let answer = take_append((&raft, &node.promises), self.level, rpc).await;
+        let answer = take_append(&raft, &node.promises, self.level, rpc).await;
         let answer = answer.map_err(|e| malformed(&e))?;
         results.get().set_message(&answer);
         Ok(())
@@ -359,7 +364,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let rpc = read_vote(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
         let node = &self.node;
@@ -384,7 +390,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let state = self.node.elections.core.borrow().state(self.node.now());
         let hangs = || Error::failed(RAFT_HANGS.into());
@@ -416,7 +423,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let answer = take_snapshot(&raft, self.level, params.get_message()?)
             .await
@@ -438,6 +446,11 @@ mod test {
         let all = futures::future::try_join_all(all);
         // A connection that does not fit in the backlog would wait forever, because nothing accepts.
         let all = tokio::time::timeout(Duration::from_secs(20), all).await;
-        assert_eq!(all.expect("all connections fit in the backlog").unwrap().len(), 400);
+        assert_eq!(
+            all.expect("all connections fit in the backlog")
+                .unwrap()
+                .len(),
+            400
+        );
     }
 }

@@ -112,7 +112,10 @@ pub(super) async fn run(node: Rc<Node>) {
     loop {
         let now = *level.borrow_and_update();
         if let Err(why) = snapshot_of(&node, &raft, now).await {
-            tracing::warn!(why = why, "cannot take a Raft snapshot at {now}; the next regular snapshot will have that level");
+            tracing::warn!(
+                why = why,
+                "cannot take a Raft snapshot at {now}; the next regular snapshot will have that level"
+            );
         }
         if level.changed().await.is_err() {
             return;

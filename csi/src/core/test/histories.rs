@@ -234,7 +234,7 @@ impl Kubernetes {
         let mut named = self.world.snapshots();
         named.retain(|s| s.name == name);
         let source = self.world.volume(volume);
-        let next = snapshot::create(name, (volume, source.as_ref()), &named);
+        let next = snapshot::create(name, volume, source.as_ref(), &named);
         let (end, made) = self.follow(next);
         if let Some(made) = made {
             assert!(!made.pending);

@@ -250,7 +250,10 @@ fn a_clone_must_match_the_encryption_of_its_source() {
         };
         let made = lab.controller.create_volume(encrypted("v")).await.unwrap();
         let made = made.into_inner().volume.unwrap();
-        assert_eq!(made.volume_context["encrypted"], "true", "the nodes receive the encryption flag");
+        assert_eq!(
+            made.volume_context["encrypted"], "true",
+            "the nodes receive the encryption flag"
+        );
         let volume = made.volume_id;
         let plain = lab.create("plain").await;
         for (volume, content) in [(&volume, Content::LuksExt4), (&plain, Content::Ext4)] {

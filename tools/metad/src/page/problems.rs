@@ -63,41 +63,48 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
         names: cluster.volumes.late_names.clone(),
     };
     let problems = [
-        unavailable.are(Critical, ("volume", "unavailable"), explain),
+        unavailable.are(Critical, "volume", "unavailable", explain),
         faulted.are(
             Critical,
-            ("store", "faulted"),
+            "store",
+            "faulted",
             "If the disk is dead, run `ubsctl store replace STORE DEVICE`.",
         ),
         offline.are(
             Attention,
-            ("server", "not answering"),
+            "server",
+            "not answering",
             "Start storaged there, and check the network.",
         ),
         members.are(
             Attention,
-            ("metad member", "not answering"),
+            "metad member",
+            "not answering",
             "Start metad there.",
         ),
-        degraded.are(Attention, ("volume", "degraded"), explain),
+        degraded.are(Attention, "volume", "degraded", explain),
         filling.are(
             Attention,
-            ("store", "running out of space"),
+            "store",
+            "running out of space",
             "Add capacity, or delete snapshots or volumes.",
         ),
         noted.are(
             Attention,
-            ("store", "reporting a problem"),
+            "store",
+            "reporting a problem",
             "`ubsctl store show STORE` has the details.",
         ),
         late.are(
             Attention,
-            ("volume", "late for a scheduled backup or snapshot"),
+            "volume",
+            "late for a scheduled backup or snapshot",
             "`ubsctl doctor` shows the cause.",
         ),
         stuck.are(
             Attention,
-            ("move", "stuck"),
+            "move",
+            "stuck",
             "`ubsctl moves` shows the cause.",
         ),
     ];
@@ -153,7 +160,8 @@ impl Affected {
     fn are(
         mut self,
         level: Level,
-        (noun, state): (&str, &str),
+        noun: &str,
+        state: &str,
         remedy: &'static str,
     ) -> Option<Problem> {
         let subject = match self.count {

@@ -244,7 +244,10 @@ impl World {
         };
         for voters in &self.voters {
             let lacking = voters.iter().filter(lacks).count();
-            assert!(lacking <= voters.len() / 2, "the voters {voters:?} lose a committed entry: {self:#?}");
+            assert!(
+                lacking <= voters.len() / 2,
+                "the voters {voters:?} lose a committed entry: {self:#?}"
+            );
             assert!(voters.iter().all(|id| self.nodes.contains_key(id)));
         }
     }
@@ -533,7 +536,7 @@ impl World {
         // Its configuration file has the current addresses of the members.
         let asked: BTreeSet<&String> = knows.nodes.values().chain(self.nodes.values()).collect();
         let others: Vec<MemberFacts> = asked.iter().filter_map(|at| self.facts(at)).collect();
-        if majority_left((member, CLUSTER), &knows.voters, &others).is_none() {
+        if majority_left(member, CLUSTER, &knows.voters, &others).is_none() {
             let lineage = lineage_after(history.lineage, seat(member, &[]));
             self.begin_anew((member, at), history, (lineage, had.life), "recover");
         }

@@ -263,7 +263,10 @@ fn skipping_a_release_is_refused_with_the_one_to_install_first() {
         cluster.stop(0).await;
         cluster.members[0].config.levels = NEXT_RELEASE;
         let refused = cluster.try_restart(0).await.unwrap_err().to_string();
-        assert!(refused.contains("supports level 11 and level 12"), "{refused}");
+        assert!(
+            refused.contains("supports level 11 and level 12"),
+            "{refused}"
+        );
         cluster.members[0].config.levels = THIS_RELEASE;
         cluster.restart(0).await;
         raise(&client).await.unwrap();

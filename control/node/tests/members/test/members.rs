@@ -705,7 +705,11 @@ fn a_copy_of_a_machine_waits_until_the_original_is_gone() {
         let soon = Duration::from_millis(500);
         assert!(tokio::time::timeout(soon, host(&copy)).await.is_err());
         assert!(tokio::time::timeout(soon, server(&copy, 1)).await.is_err());
-        assert_eq!(host(&original).await, h, "a daemon may update its own registration");
+        assert_eq!(
+            host(&original).await,
+            h,
+            "a daemon may update its own registration"
+        );
         let events = watcher.events(0, false).await.unwrap();
         for who in ["host h", "server s1"] {
             let said = format!("{who}: a second process with its identity was refused");
