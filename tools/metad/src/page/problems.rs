@@ -58,10 +58,7 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
     let stuck = Affected::all(stuck.map(|m| m.volume_name.clone()));
     let unavailable = Affected::volumes(&cluster.volumes, Health::Unavailable);
     let degraded = Affected::volumes(&cluster.volumes, Health::Degraded);
-    let late = Affected {
-        count: cluster.volumes.late as usize,
-        names: cluster.volumes.late_names.clone(),
-    };
+    let late = Affected::late(&cluster.volumes);
     let problems = [
         unavailable.are(Critical, "volume", "unavailable", explain),
         faulted.are(
@@ -154,6 +151,13 @@ impl Affected {
                 .filter(has)
                 .map(|v| v.name.clone())
                 .collect(),
+        }
+    }
+
+    fn late(summary: &HealthSummary) -> Self {
+        Self {
+            count: summary.late as usize,
+            names: summary.late_names.clone(),
         }
     }
 
