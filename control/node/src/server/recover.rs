@@ -36,8 +36,9 @@ pub enum RecoverError {
     #[error("this is a member of cluster {found}, not of {asked}; nothing was changed")]
     OtherCluster { found: String, asked: String },
     #[error(
-        "{answering} of {voters} members have their data and can go on together: if they have lost what this one knows, stop them \
-         first, and give them empty directories afterwards; otherwise start them, and let them take the others in again"
+        "{answering} of {voters} members have their data and form a quorum: if they have lost entries that this \
+         member has, stop them first, and give them empty directories afterwards; otherwise start them, and let them \
+         admit the others again"
     )]
     Majority {
         /// The number of voters that have their data, including this one.
@@ -47,14 +48,14 @@ pub enum RecoverError {
     #[error("{0}; nothing was changed")]
     GoesOn(String),
     #[error(
-        "member {0} was to leave the cluster, and no other member answers: if they go on anywhere, this begins a second \
-         cluster beside them, with old data; nothing was changed. Choose a member that has stayed, or, if all of those are \
-         lost for good, add --yes"
+        "member {0} was removed from the cluster, and no other member answers: if the others are still running, a \
+         recovery creates a second cluster with old data; nothing was changed. Choose a member that was not removed, \
+         or, if all of those are permanently lost, add --yes"
     )]
     Removed(u64),
     #[error("{0}; nothing was changed")]
     Io(#[from] io::Error),
-    #[error("{0}; the new history is written, and takes effect when metad starts")]
+    #[error("{0}; the recovered state is written, and takes effect when metad starts")]
     Unfinished(io::Error),
 }
 
@@ -81,7 +82,7 @@ pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<Path
     let mut machine = Machine::open(&dir.join("state"), config.state_map_bytes).map_err(data)?;
     check_marker(Some(&marker), config, &log, dir)?;
     check_levels(config, &log, &machine, dir)?;
-    let begun = begin(config, (&marker, name, sure), (&mut log, &mut machine)).await;
+    let begun = begin(config, &marker, name, sure, &mut log, &mut machine).await;
     log.close();
     machine.close();
     let lineage = begun?;
@@ -92,8 +93,11 @@ pub async fn recover(config: &NodeConfig, name: &str, sure: bool) -> Result<Path
 /// Writes the new lineage next to the old data.
 async fn begin(
     config: &NodeConfig,
-    (marker, name, sure): (&Marker, &str, bool),
-    (log, machine): (&mut LogStore, &mut Machine),
+    marker: &Marker,
+    name: &str,
+    sure: bool,
+    log: &mut LogStore,
+    machine: &mut Machine,
 ) -> Result<u16, RecoverError> {
     let (applied, _) = machine.applied_state().await?;
     // Apply all remaining entries, because it is no longer known which of them were committed.
@@ -105,9 +109,9 @@ async fn begin(
         return Err(RecoverError::OtherCluster { found, asked });
     }
     let (_, membership) = machine.applied_state().await?;
-    let history = machine.history().expect("it names the cluster");
+    let history = machine.history().expect("the state has a cluster");
     let wishes = machine.state().cluster.as_ref().map(|c| c.members.clone());
-    let wishes = wishes.expect("just named");
+    let wishes = wishes.expect("the state has a cluster");
     let others = ask_others(config, &membership, &wishes).await;
     check_others(config, marker, &membership, &others)?;
     let is_unwanted = wishes.get(&config.id).is_some_and(|w| w.address.is_empty());
@@ -116,15 +120,15 @@ async fn begin(
     }
     if others.is_empty() && config.members.len() > 1 {
         tracing::warn!(
-            "no other member answers: if a majority of them goes on anywhere, there are two clusters from now on, and this \
-             one has old data"
+            "no other member answers: if a majority of them is still running, there are two clusters from now on, \
+             and this one has old data"
         );
     }
 
     let lineage = history.next_lineage(0, seat(config.id, &config.members))?;
     let old = config.data_dir.join(aside(lineage));
     if old.exists() {
-        let there = format!("{} is there already: move it away", old.display());
+        let there = format!("{} already exists: move it elsewhere", old.display());
         return Err(io::Error::other(there).into());
     }
     let at = Place {
@@ -150,8 +154,8 @@ pub(super) async fn write_alone(
     let id = id_of(config.id, at.life);
     let mut ours = config.members.iter().filter(|m| m.id == config.id);
     let ours = std::slice::from_ref(ours.next().expect("a member is among the members"));
-    let state = (&*fresh.join("state"), config.state_map_bytes);
-    history.begin(at.lineage, state, (id, &ours[0].address))?;
+    let (dir, map_bytes) = (fresh.join("state"), config.state_map_bytes);
+    history.begin(at.lineage, &dir, map_bytes, id, &ours[0].address)?;
     // Save a vote, so that the member does not look as if it had never run.
     let mut log = LogStore::open(&fresh.join("log"), config.log_map_bytes)?;
     log.save_vote(&Vote::new(term + 1, id)).await?;
@@ -195,8 +199,8 @@ fn check_others(
         let is_newer = theirs.cluster == marker.cluster && theirs.lineage > marker.lineage;
         let newer = || {
             format!(
-                "the cluster was recovered without this member, and member {} takes part there: start this one with an empty \
-                 data directory",
+                "the cluster was recovered without this member, and member {} is running in it: start this member \
+                 with an empty data directory",
                 theirs.id
             )
         };
@@ -209,7 +213,7 @@ fn check_others(
     }
     let voters = membership.membership().get_joint_config();
     let facts: Vec<MemberFacts> = others.iter().map(|other| other.facts.clone()).collect();
-    match majority_left((config.id, marker.cluster), voters, &facts) {
+    match majority_left(config.id, marker.cluster, voters, &facts) {
         Some((answering, voters)) => Err(RecoverError::Majority { answering, voters }),
         None => Ok(()),
     }
