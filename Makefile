@@ -56,6 +56,11 @@ fix: ## Format, and apply clippy's fixes
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
+.PHONY: reference
+reference: ## Regenerate the command and configuration reference in docs/reference
+	@tools/deps.sh --for build
+	UBS_REFERENCE=write $(CARGO) test -q --workspace --bins the_reference_
+
 .PHONY: vm
 vm: deps ## Boot a real kernel and run SCRIPT= in it
 	@$(RUN) vmtest run --script $(SCRIPT)

@@ -5,11 +5,14 @@
 //!
 //! An addition needs no entry until it is released. At that point,
 //! `UBS_INTERFACE=extend cargo nextest run --workspace interface` adds it.
+//!
+//! The module [`reference`](mod@reference) generates the manual's command and configuration reference.
 
 mod command_line;
 mod configuration;
 mod documents;
 mod metrics;
+pub mod reference;
 #[cfg(test)]
 mod schema;
 

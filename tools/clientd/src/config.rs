@@ -1,4 +1,6 @@
 //! The configuration file `clientd.toml`: its keys, defaults and validation.
+//!
+//! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use control_state::check_name;
 use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
@@ -14,33 +16,40 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClientdConfig {
-    /// The name of this host, unique in the cluster. The default is the machine's hostname.
+    /// The host's name for `volume attach --on`; unique in the cluster. Default: the hostname.
     #[serde(default = "machine_name")]
     pub(crate) name: String,
-    /// The directory that stores the host's identity.
+    /// The directory that holds `identity.toml` and `devices` (the device number of each volume).
     pub(crate) data_dir: PathBuf,
-    /// The directory for the state that the next clientd needs to take over devices. A reboot must empty it.
+    /// The directory for the state that the next clientd needs to take over the devices; without that state, they fail
+    /// when clientd restarts. It must survive a restart of clientd, be emptied by a reboot, and differ from `data_dir`.
     #[serde(default = "runtime_dir_default")]
     pub(crate) runtime_dir: PathBuf,
-    /// Addresses of the metad members.
+    /// The members of metad, as a list of `host:port`. Names are resolved again for each connection.
     pub(crate) metad: Vec<Address>,
-    /// The address that serves `/metrics`. By default metrics are not served.
+    /// The `ip:port` for `/metrics`. Without it, no metrics are served.
     #[serde(default)]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// The interval between heartbeats to metad, in milliseconds.
+    /// The interval of heartbeats and usage reports, 100 to 10 000. Keep it well below metad's `suspect_after_ms`.
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
-    /// How long to busy-poll for completions before sleeping while there is IO, in microseconds. Zero disables polling.
+    /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
+    /// The pool of IO buffers, as for storaged. Requests wait when all buffers are in use. Each attached volume
+    /// reserves one buffer of 128 KiB, and an attach that would leave none free is refused.
     #[serde(default)]
     pub(crate) arena: ArenaConfig,
+    /// The NVMe/TCP connections to the storage servers.
     #[serde(default)]
     pub(crate) paths: Paths,
+    /// The timeouts and limits of each attached volume.
     #[serde(default)]
     pub(crate) volume: VolumeKnobs,
+    /// The block devices.
     #[serde(default)]
     pub(crate) ublk: UblkKnobs,
+    /// The NBD server.
     #[serde(default)]
     pub(crate) nbd: NbdConfig,
 }
@@ -92,13 +101,14 @@ const fn report_interval_ms_default() -> u64 {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Paths {
-    /// The command timeout, in milliseconds. A command that takes longer breaks its connection.
+    /// The timeout of a command to a store, 100 to 600 000. A timeout closes the connection. If the server's other
+    /// stores have answered meanwhile, this store gets a separate connection.
     pub(crate) command_deadline_ms: u32,
-    /// The keep-alive timeout, in milliseconds. An idle connection sends a keep-alive after half of it.
+    /// The NVMe keep-alive timeout, 1000 to 600 000. An idle connection sends a keep-alive after half of it.
     pub(crate) keep_alive_ms: u32,
-    /// CRC32C over PDU headers.
+    /// Whether to protect PDU headers with CRC32C on the wire.
     pub(crate) header_digest: bool,
-    /// CRC32C over payloads.
+    /// Whether to protect data with CRC32C on the wire.
     pub(crate) data_digest: bool,
 }
 
@@ -116,17 +126,18 @@ impl Default for Paths {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct VolumeKnobs {
-    /// How long a store may be disconnected before it is removed from the in-sync set, in milliseconds.
+    /// How long a store may be disconnected before the volume continues without it, 0 to 600 000.
     pub(crate) degrade_grace_ms: u64,
-    /// How long an attach waits for stores to answer, in milliseconds.
+    /// How long an attach waits for stores, 100 to 600 000.
     pub(crate) attach_wait_ms: u64,
-    /// How long a store may take for a write that the other stores have completed before it is removed from the in-sync
-    /// set, in milliseconds. Zero disables the timeout.
+    /// How long a store may delay a write or flush that the others have completed, at most 600 000; 0 means no limit. A
+    /// slower store is excluded for 10 s, and for longer each time.
     pub(crate) slow_ms: u64,
-    /// The resilver speed limit in bytes per second. Zero means unlimited.
+    /// The resilver rate limit for each attached volume; 0 means no limit.
     #[serde(deserialize_with = "input::size::deserialize")]
     pub(crate) resilver_bytes_per_s_max: u64,
-    /// How long after a write the write-intent bits are cleared, in milliseconds. Zero disables periodic clearing.
+    /// How long after a write its write-intent bit is cleared. With 0 it is never cleared, and all data that was ever
+    /// written is compared after a crash.
     pub(crate) stable_period_ms: u64,
 }
 
@@ -160,9 +171,12 @@ impl VolumeKnobs {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct UblkKnobs {
-    /// If false, clientd needs no privileges and serves volumes by NBD only.
+    /// With `false`, clientd needs no privileges and serves only [NBD](../operating/nbd.md). Detach all volumes before
+    /// you change it.
     pub(crate) enabled: bool,
+    /// The number of queues of each device, 1 to 16.
     pub(crate) queue_count: u16,
+    /// The number of requests in each queue, 1 to 1024.
     pub(crate) queue_depth: u16,
 }
 
@@ -212,13 +226,14 @@ impl UblkKnobs {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct NbdConfig {
-    /// The path of the Unix socket. The default is `nbd.sock` in `runtime_dir`.
+    /// The path of the Unix socket, at most 107 bytes. Default: `nbd.sock` in `runtime_dir`.
     pub(crate) socket: Option<PathBuf>,
-    /// The group that may connect to the socket. The default is clientd's group.
+    /// The group that may connect to the socket. Default: clientd's group.
     pub(crate) group: Option<String>,
-    /// The TCP address for volumes that are attached with `--via nbd-tcp`. By default clientd does not listen on TCP.
+    /// The `ip:port` for `--via nbd-tcp`. Without it, clientd does not listen on TCP.
     pub(crate) listen: Option<SocketAddr>,
-    /// Allows an address other than loopback, although NBD has neither authentication nor encryption here.
+    /// Must be `true` if `listen` is not a loopback address, because the NBD server has neither authentication nor
+    /// encryption.
     pub(crate) allow_plaintext_network: bool,
 }
 
@@ -317,6 +332,11 @@ mod test {
             let config: ClientdConfig = daemon::config::load(path).map_err(|e| e.to_string())?;
             toml::to_string(&config).map_err(|e| e.to_string())
         });
+    }
+
+    #[test]
+    fn the_reference_describes_the_keys() {
+        interface::reference::check_keys::<ClientdConfig>("clientd", GOOD).unwrap();
     }
 
     #[test]

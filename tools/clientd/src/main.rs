@@ -218,3 +218,13 @@ async fn scrape(to_reactor: &Mailbox<ToReactor>) -> prometheus_client::registry:
     bridge::send(to_reactor, ToReactor::Metrics(answer)).await;
     answered.await.unwrap_or_default()
 }
+
+#[cfg(test)]
+mod test {
+    use clap::CommandFactory as _;
+
+    #[test]
+    fn the_reference_describes_the_options() {
+        interface::reference::check_daemon_options(super::Line::command(), super::Cli::command()).unwrap();
+    }
+}

@@ -126,10 +126,13 @@ pub fn load_or_exit<C: Config>(cli: &Cli) -> Result<C, ExitCode> {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ArenaConfig {
+    /// The number of 4 KiB buffers, at least 64.
     pub slots_4k: u32,
+    /// The number of 16 KiB buffers, at least 16.
     pub slots_16k: u32,
+    /// The number of 128 KiB buffers, at least 16.
     pub slots_128k: u32,
-    /// Whether to try huge pages first.
+    /// Whether to try 2 MiB pages first.
     pub huge_pages: bool,
 }
 

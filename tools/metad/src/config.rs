@@ -1,4 +1,6 @@
 //! The configuration file `metad.toml`: its keys, defaults and validation.
+//!
+//! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use control_api::MemberAddress;
 use control_node::NodeConfig;
@@ -15,32 +17,35 @@ const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MetadConfig {
-    /// The ID of this member.
+    /// The `id` of this member.
     pub(crate) node_id: u64,
-    /// This member's data directory, which holds the Raft log, snapshots and `member.toml`.
+    /// The directory that holds the Raft log, its snapshots and `member.toml`.
     #[serde(default = "default_data_dir")]
     pub(crate) data_dir: PathBuf,
-    /// The address on which this member listens for daemons, `ubsctl` and the other members.
+    /// The `ip:port` for daemons, `ubsctl` and the other members.
     pub(crate) listen: SocketAddr,
-    /// Allows a `listen` address that other machines can reach. The RPC has no encryption or authentication, so this is
+    /// Must be `true` if `listen` is not a loopback address. The RPC has no encryption or authentication, so this is
     /// safe only on a network that is dedicated to the cluster.
     #[serde(default)]
     pub(crate) allow_plaintext_network: bool,
     /// The name of the cluster, if this member creates it.
     #[serde(default = "default_cluster_name")]
     pub(crate) cluster_name: String,
-    /// The address for Prometheus metrics and the dashboard. Members on the same machine need different ports.
+    /// The `ip:port` for [metrics and the dashboard](../operating/monitoring.md), which cannot be disabled. Members on
+    /// the same machine need different ports.
     #[serde(default = "default_metrics_listen")]
     pub(crate) metrics_listen: SocketAddr,
-    /// The bucket for metadata backups: the name of a file in `buckets/`, next to the configuration file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The bucket for [metadata backups](../operating/metadata-backups.md): the name of a bucket file in `buckets/`,
+    /// next to the configuration file.
+    #[serde(default)]
     pub(crate) bucket: Option<String>,
+    /// The timeouts and the storage limits of Raft.
     #[serde(default)]
     pub(crate) raft: RaftConfig,
     /// The timeouts for daemons that stop reporting.
     #[serde(default)]
     pub(crate) liveness: LivenessConfig,
-    /// All members, including this one. There must be one, three or five.
+    /// One entry for each member, including this one. There must be 1, 3 or 5.
     pub(crate) member: Vec<MemberConfig>,
 }
 
@@ -48,7 +53,7 @@ pub(crate) struct MetadConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MemberConfig {
-    /// IDs start at 1. The member with the lowest ID creates the cluster.
+    /// A unique number from 1, below 2^48. The member with the lowest ID creates the cluster.
     pub(crate) id: u64,
     /// The `host:port` at which clients and the other members reach this member.
     pub(crate) address: String,
@@ -58,17 +63,18 @@ pub(crate) struct MemberConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct RaftConfig {
-    /// The interval between the leader's heartbeats.
+    /// The leader's heartbeat interval, 10 to 60 000.
     pub(crate) heartbeat_ms: u64,
-    /// The lower bound of the random election timeout.
+    /// The lower bound of the random election timeout, at least twice the heartbeat. The default rises with the
+    /// heartbeat.
     pub(crate) election_min_ms: u64,
-    /// The upper bound of the election timeout, after which a follower that has no leader starts an election.
+    /// The upper bound of the election timeout, more than the lower bound. The default rises to 4/3 of the lower bound.
     pub(crate) election_max_ms: u64,
-    /// The number of log entries between two Raft snapshots.
+    /// The number of log entries between Raft snapshots, at least 10.
     pub(crate) snapshot_entries: u64,
-    /// The maximum size of the log in MiB. The file is sparse. Commands are refused when it is three quarters full.
+    /// The maximum size of the log, 16 to 1 048 576. Commands are refused when it is 75 % full.
     pub(crate) log_map_mib: u32,
-    /// The maximum size of the Raft snapshots in MiB. The file is sparse.
+    /// The maximum size of the Raft snapshots, 16 to 1 048 576.
     pub(crate) state_map_mib: u32,
 }
 
@@ -106,9 +112,9 @@ impl Default for RaftConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct LivenessConfig {
-    /// A daemon that has not reported for this long is suspect, and nothing new is placed on it.
+    /// A daemon that is silent for this long, or whose connection has closed, is *suspect*, and receives no new work.
     pub(crate) suspect_after_ms: u64,
-    /// A daemon that has not reported for this long is offline.
+    /// A daemon that is silent for this long is *offline*. It must be more than `suspect_after_ms`.
     pub(crate) offline_after_ms: u64,
 }
 
@@ -306,6 +312,11 @@ mod test {
 
     const GOOD: &str = "node_id = 1\nlisten = \"127.0.0.1:7700\"\n\
         [[member]]\nid = 1\naddress = \"127.0.0.1:7700\"\n";
+
+    #[test]
+    fn the_reference_describes_the_keys() {
+        interface::reference::check_keys::<MetadConfig>("metad", GOOD).unwrap();
+    }
 
     #[test]
     fn a_minimal_configuration_is_valid() {

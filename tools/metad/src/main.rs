@@ -230,6 +230,11 @@ mod test {
     use clap::CommandFactory as _;
 
     #[test]
+    fn the_reference_describes_the_options() {
+        interface::reference::check_daemon_options(super::Line::command(), super::Cli::command()).unwrap();
+    }
+
+    #[test]
     fn the_interface_keeps_the_options() {
         let command = super::Line::command();
         interface::keep("metad.txt", &interface::command_line(&command));

@@ -1,4 +1,6 @@
 //! The configuration file `storaged.toml`: its keys, defaults and validation.
+//!
+//! `make reference` copies the doc comments of the fields to `docs/reference/configuration.md`.
 
 use control_state::{check_labels_of, check_name};
 use daemon::config::{ArenaConfig, Config, Senseless, check_metrics_listen, check_spin};
@@ -12,53 +14,58 @@ use store::core::format::geometry::DEVICE_BYTES_MIN;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoragedConfig {
-    /// Name of this server, unique in the cluster.
+    /// The server's name: unique in the cluster, at most 63 bytes.
     pub(crate) name: String,
-    /// The directory that holds the server's identity.
+    /// The directory that holds `identity.toml` (the UUIDs of the server and the cluster) and four files that storaged
+    /// reads after a restart: `hosts` (the admitted hosts), `stores` (the store at each path), `lives` (the last state
+    /// of each store, to detect a reverted disk) and `list-index` (to detect a reverted metad).
     pub(crate) data_dir: PathBuf,
+    /// The `ip:port` of the NVMe/TCP target.
     pub(crate) listen: SocketAddr,
-    /// The number of reactor threads over which the stores are distributed. Each has a target on its own port: that of
-    /// `listen`, and the following ones.
+    /// The number of IO threads, called *reactors*: at most 64, and at most the number of stores.
     #[serde(default = "reactors_default")]
     pub(crate) reactors: usize,
-    /// The address that clients connect to, if it differs from `listen`.
+    /// The `ip:port` that hosts connect to; required if `listen` is `0.0.0.0` or `[::]`. Port 0 means the port in use.
+    /// Default: `listen`.
     #[serde(default)]
     pub(crate) advertise: Option<SocketAddr>,
+    /// The members of metad, as a list of `host:port`. Names are resolved again for each connection.
     pub(crate) metad: Vec<Address>,
-    /// Failure-domain and other labels.
+    /// Up to 16 labels with string values. `volume create --domain KEY` uses one as the failure domain.
     #[serde(default)]
     pub(crate) labels: BTreeMap<String, String>,
-    /// The address at which `/metrics` is served. If absent, no metrics are served.
+    /// The `ip:port` for `/metrics`. Without it, no metrics are served.
     #[serde(default)]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// The interval between usage reports to metad, which also serve as heartbeats, in milliseconds.
+    /// The interval of heartbeats and usage reports, 100 to 10 000. Keep it well below metad's `suspect_after_ms`.
     #[serde(default = "report_interval_ms_default")]
     pub(crate) report_interval_ms: u64,
-    /// The rate limit of offline resilvers, in bytes per second. Zero means no limit.
+    /// This server's rate limit for resilvering detached volumes: at least 1 MiB, or 0 for no limit.
     #[serde(
         default = "resilver_bytes_per_s_max_default",
         deserialize_with = "input::size::deserialize"
     )]
     pub(crate) resilver_bytes_per_s_max: u64,
-    /// The period in which each store is read completely and verified against its checksums, in days. Fractions are
-    /// allowed, and zero disables the scrub.
+    /// The period in which each store verifies the checksums of all its data: up to 3650, fractions allowed. 0 disables
+    /// the scrub.
     #[serde(default = "scrub_days_default")]
     pub(crate) scrub_days: f64,
-    /// The rate limit of the scrub for each store, in bytes per second.
+    /// The scrub's rate limit for each store, at least 64 KiB. It takes precedence over `scrub_days`.
     #[serde(
         default = "scrub_bytes_per_s_max_default",
         deserialize_with = "input::size::deserialize"
     )]
     pub(crate) scrub_bytes_per_s_max: u64,
-    /// How long a reactor with active IO polls for completions before it sleeps, in microseconds. Zero disables
-    /// polling.
+    /// How long to poll for completions before sleeping while there is IO, at most 1000. 0 disables polling.
     #[serde(default)]
     pub(crate) spin_us: u32,
-    /// Whether stores on files return freed space to their file system.
+    /// Whether [stores on files](../operating/servers.md#stores-on-files) return freed space to their file system.
     #[serde(default = "trim_files_default")]
     pub(crate) trim_files: bool,
+    /// The *arena* is the pool of IO buffers, in locked memory. With the defaults it takes 64 MiB.
     #[serde(default)]
     pub(crate) arena: ArenaConfig,
+    /// One entry for each store. A server has 1 to 100 stores.
     #[serde(default, rename = "store")]
     pub(crate) stores: Vec<StoreConfig>,
 }
@@ -107,9 +114,9 @@ const RESILVER_BYTES_PER_S_MIN: u64 = 1 << 20;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoreConfig {
-    /// A block device prepared with `ubsctl store prepare`, or a regular file.
+    /// A block device or file that was prepared with `ubsctl store prepare`.
     pub(crate) path: PathBuf,
-    /// For a regular file that does not exist yet: create and prepare it with this size, in bytes.
+    /// If the path does not exist, create and prepare a file of this size: at least 32 MiB, rounded up to 4 KiB.
     #[serde(default, deserialize_with = "input::size::deserialize_some")]
     pub(crate) create_bytes: Option<u64>,
 }
@@ -305,6 +312,11 @@ mod test {
 
     fn parse(text: &str) -> StoragedConfig {
         toml::from_str(text).unwrap()
+    }
+
+    #[test]
+    fn the_reference_describes_the_keys() {
+        interface::reference::check_keys::<StoragedConfig>("storaged", GOOD).unwrap();
     }
 
     #[test]

@@ -231,6 +231,11 @@ mod test {
     }
 
     #[test]
+    fn the_reference_describes_the_commands() {
+        interface::reference::check_commands(Cli::command()).unwrap();
+    }
+
+    #[test]
     fn the_interface_keeps_verbs_and_options() {
         let there = interface::command_line(&Cli::command());
         interface::keep("ubsctl.txt", &there);
