@@ -231,7 +231,8 @@ mod test {
 
     #[test]
     fn the_reference_describes_the_options() {
-        interface::reference::check_daemon_options(super::Line::command(), super::Cli::command()).unwrap();
+        interface::reference::check_daemon_options(super::Line::command(), super::Cli::command())
+            .unwrap();
     }
 
     #[test]
