@@ -114,7 +114,11 @@ pub fn register_reactor(registry: &mut Registry, c: reactor::Counters) {
     ] {
         events.get_or_create(&[("kind", kind)]).inc_by(value);
     }
-    registry.register("reactor_events", "What the IO thread did", events);
+    registry.register(
+        "reactor_events",
+        "Events of the IO thread's reactor, by kind",
+        events,
+    );
 }
 
 async fn answer<F, G>(
@@ -127,7 +131,7 @@ where
     G: Future<Output = Registry>,
 {
     if request.method() != Method::GET {
-        let text = "only GET is understood\n";
+        let text = "only GET is supported\n";
         return respond(StatusCode::METHOD_NOT_ALLOWED, PLAIN, text);
     }
     match request.uri().path() {
@@ -135,11 +139,7 @@ where
         path => match page(path).await {
             Some(page) if page.ok => respond(StatusCode::OK, page.kind, page.body),
             Some(page) => respond(StatusCode::SERVICE_UNAVAILABLE, page.kind, page.body),
-            None => respond(
-                StatusCode::NOT_FOUND,
-                PLAIN,
-                "nothing is here; see /metrics\n",
-            ),
+            None => respond(StatusCode::NOT_FOUND, PLAIN, "not found; see /metrics\n"),
         },
     }
 }

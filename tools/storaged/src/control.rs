@@ -1,26 +1,27 @@
 //! The control thread. It runs the [`Server`] state machine and connects it to metad, the reactors and the device
 //! probes.
 
-use crate::bridge::{MaintenanceReceiver, NewsReceiver, Reactors};
+use crate::channels::{MaintenanceReceiver, NewsReceiver, Reactors};
 use crate::config::{StoragedConfig, address_of};
-use crate::holdings::Holdings;
 use crate::instant_restore::InstantRestores;
+use crate::offline_resilver::Upkeep;
 use crate::report::Reports;
-use crate::upkeep::Upkeep;
-use crate::{clerk, memory, probe};
+use crate::slice_usage::Holdings;
+use crate::{metad_client, probe, saved_state};
 use anyhow::{Context, Result, bail};
 use control_api::client::{ClientConfig, MetadClient, MetadError, ReportHandle};
 use control_api::{Filter, ReportContents, Reporter};
 use control_state::{Command, NewServer, Subject};
 use daemon::identity::Identity;
 use daemon::service;
-use server::{Effect, Event, Parts, Server};
 use shardmap::units::{Moment, ServerId, VolumeId};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use storaged::{Fill, News, Order, Replica, Replicas};
+use storaged_core::heal::{Replica, Replicas};
+use storaged_core::{Effect, Event, Parts, SavedListIndex, Server};
+use storaged_shell::{Fill, News, Order};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use uuid::Uuid;
 
@@ -47,9 +48,12 @@ struct Control {
 /// Runs until the reactor threads have exited. It must be called on a `LocalSet`. It fails only if retrying cannot
 /// help, for example if metad refuses this server or the data directory is unreadable.
 pub(crate) async fn run(
-    (config, mut identity, buckets): (StoragedConfig, Identity, PathBuf),
+    config: StoragedConfig,
+    mut identity: Identity,
+    buckets: PathBuf,
     reactors: Reactors,
-    (news, maintenance): (NewsReceiver, MaintenanceReceiver),
+    news: NewsReceiver,
+    maintenance: MaintenanceReceiver,
     fills: Arc<[Fill]>,
 ) -> Result<()> {
     let members = config.metad.iter().map(ToString::to_string).collect();
@@ -63,7 +67,7 @@ pub(crate) async fn run(
         paths: config.stores.iter().map(|s| s.path.clone()).collect(),
         reactors: reactors.count(),
     };
-    let memory = memory::load(&config.data_dir)?;
+    let memory = saved_state::load(&config.data_dir)?;
     let mut effects = Vec::new();
     let server = Server::begin(Moment::default(), parts, memory, &mut effects);
     let holdings = Holdings::new(fills.len());
@@ -108,7 +112,7 @@ async fn learn_cluster(
     if let Some(cluster) = identity.cluster {
         return Ok(cluster);
     }
-    service::notify_status("waiting for metad to say which cluster this is");
+    service::notify_status("waiting for the cluster's UUID from metad");
     loop {
         match client.cluster().await {
             Ok(view) => {
@@ -117,7 +121,7 @@ async fn learn_cluster(
                 identity.save(data_dir)?;
                 return Ok(view.uuid);
             }
-            Err(error) => tracing::warn!(%error, "cannot learn the cluster yet"),
+            Err(error) => tracing::warn!(%error, "cannot get the cluster's UUID from metad yet"),
         }
     }
 }
@@ -184,7 +188,7 @@ impl Control {
             uuid: self.identity.uuid,
             name: self.config.name.clone(),
             address,
-            subsystem_nqn: storaged::subsystem_nqn(self.identity.uuid),
+            subsystem_nqn: storaged_shell::subsystem_nqn(self.identity.uuid),
             labels: self.config.labels.clone(),
         }
     }
@@ -214,19 +218,20 @@ impl Control {
                 Effect::Ask(question) => {
                     let (client, ends) = (self.client.clone(), self.ends.0.clone());
                     tokio::task::spawn_local(async move {
-                        let answer = clerk::ask(&client, &question).await;
+                        let answer = metad_client::ask(&client, &question).await;
                         // The receiver is gone only when the program exits.
                         ends.send(Event::Answer(answer)).ok();
                     });
                 }
-                Effect::KeepStores(stores) => memory::keep_stores(data_dir, &stores),
-                Effect::KeepLives(lives) => memory::keep_lives(data_dir, &lives),
-                Effect::KeepHosts(nqns) => memory::keep_hosts(data_dir, &nqns),
+                Effect::KeepStores(stores) => saved_state::keep_stores(data_dir, &stores),
+                Effect::KeepLives(lives) => saved_state::keep_lives(data_dir, &lives),
+                Effect::KeepHosts(nqns) => saved_state::keep_hosts(data_dir, &nqns),
                 Effect::NotOpened(why) => {
-                    tracing::error!(why, "store not opened; it will be tried again");
+                    tracing::error!(why = why, "store not opened; it will be tried again");
                 }
                 Effect::SliceRefused(nsid, why) => {
-                    tracing::error!(%nsid, why, "the slice could not be made or removed; it will be tried again");
+                    tracing::error!(%nsid, why = why,
+                        "the slice could not be created or removed; it will be tried again");
                 }
                 Effect::Bring(bringing) => self.instant_restores.start(bringing)?,
                 Effect::End(why) => bail!(why),
@@ -258,22 +263,23 @@ impl Control {
             server,
             self.config.resilver_bytes_per_s_max,
             client.clone(),
-            (self.reactors.clone(), maintenance),
+            self.reactors.clone(),
+            maintenance,
         );
-        let seen_before = memory::load_list_index(&self.config.data_dir, self.cluster)?;
+        let saved = saved_state::load_list_index(&self.config.data_dir, self.cluster)?;
+        let saved = SavedListIndex(saved);
         let watch = client.watch_slices(server, self.server.seen());
         tokio::pin!(watch);
         loop {
             tokio::select! {
                 desire = &mut watch => {
                     let desire = desire.context("metad ended the watch")?;
-                    // The next watch shows a reverted metad what this server has seen.
-                    watch.set(client.watch_slices(server, desire.index.max(seen_before)));
-                    if desire.index < seen_before {
+                    watch.set(client.watch_slices(server, saved.next_watch(desire.index)));
+                    if saved.is_reverted(desire.index) {
                         tracing::error!("metad was reverted to an old copy, so its list is ignored; run `metad --recover`");
                         continue;
                     }
-                    memory::keep_list_index(&self.config.data_dir, self.cluster, desire.index);
+                    saved_state::keep_list_index(&self.config.data_dir, self.cluster, desire.index);
                     self.step(Event::Desired {
                         index: desire.index,
                         slices: desire.slices,
@@ -315,7 +321,7 @@ impl Control {
         let subject = Subject::Volume(volume);
         tokio::task::spawn_local(async move {
             if let Err(error) = client.command(Command::Note { subject, text }).await {
-                tracing::debug!(%volume, %error, "no event is made of that");
+                tracing::debug!(%volume, %error, "cannot add the message to the event log");
             }
         });
     }
@@ -326,7 +332,7 @@ impl Control {
         tokio::task::spawn_local(async move {
             let found = replicas(&client, volume).await;
             if let Err(error) = &found {
-                tracing::warn!(%volume, %error, "metad does not say who has the volume");
+                tracing::warn!(%volume, %error, "cannot get the volume's replicas from metad");
             }
             let found = found.ok().flatten();
             reactors.order(Order::Replicas(volume, found)).await;

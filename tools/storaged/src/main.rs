@@ -1,21 +1,21 @@
 //! storaged serves stores over NVMe/TCP. It has one control thread, and one or more reactor threads over which the
 //! stores are distributed.
 
-mod bridge;
-mod clerk;
+mod channels;
 mod config;
 mod control;
-mod holdings;
+mod device_monitor;
 mod instant_restore;
-mod integrity;
-mod memory;
+mod metad_client;
 mod metrics;
+mod offline_resilver;
 mod probe;
 mod report;
+mod saved_state;
 mod serial;
-mod upkeep;
+mod slice_usage;
 
-use crate::bridge::{Ears, ORDERS_MAX, Reactors, Voice};
+use crate::channels::{Ears, ORDERS_MAX, Reactors, Voice};
 use crate::config::{StoragedConfig, address_of};
 use crate::probe::{PREDECESSOR_STEP, PREDECESSOR_WAIT};
 use anyhow::{Context, Result};
@@ -31,8 +31,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
-use storaged::app::{CONTROL_TOKEN, ROOM_TARGET};
-use storaged::{Fill, Hosting, Order, Storaged, hosting};
+use storaged_shell::offline_resilver::COPY_SLOTS;
+use storaged_shell::{CONTROL_TOKEN, Fill, Hosting, Order, ROOM_TARGET, Storaged};
 use tokio::runtime;
 use tokio::task::LocalSet;
 use uuid::Uuid;
@@ -67,7 +67,9 @@ fn main() -> ExitCode {
 fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     // Set this before the first thread starts, so that all threads inherit it.
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
-        tracing::info!(%error, "PR_SET_IO_FLUSHER: memory for this storaged may have to wait for volumes of its own host; give it CAP_SYS_RESOURCE if the host uses volumes");
+        tracing::info!(%error,
+            "PR_SET_IO_FLUSHER: memory allocations of storaged may wait for IO on volumes of this host; \
+            give it CAP_SYS_RESOURCE if the host uses volumes");
     }
     let _own = OwnDir::take(&config.data_dir)?;
     config.listens().try_for_each(wait_for_port)?;
@@ -76,16 +78,16 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (voices, ears) = bridge::voices(config.reactors);
+    let (voices, ears) = channels::voices(config.reactors);
     let (mut mailboxes, mut threads) = (Vec::new(), Vec::new());
     for (reactor, voice) in voices.into_iter().enumerate() {
         let fills = Arc::clone(&fills);
-        let started = start_reactor(&config, (reactor, identity.uuid), fills, voice)?;
+        let started = start_reactor(&config, reactor, identity.uuid, fills, voice)?;
         mailboxes.push(started.mailbox);
         threads.push(started.thread);
     }
     let reactors = Reactors::new(mailboxes);
-    let control = run_control((config, identity, buckets), reactors, ears, fills);
+    let control = run_control(config, identity, buckets, reactors, ears, fills);
     let ended = LocalSet::new().block_on(&runtime, control);
     // However the control loop ended, the reactors were asked to stop and are closing their stores.
     for thread in threads {
@@ -98,7 +100,8 @@ fn serve(config: StoragedConfig, buckets: PathBuf) -> Result<()> {
 /// Starts a reactor, with a target for the stores that are assigned to it.
 fn start_reactor(
     config: &StoragedConfig,
-    (reactor, server): (usize, Uuid),
+    reactor: usize,
+    server: Uuid,
     fills: Arc<[Fill]>,
     voice: Voice,
 ) -> Result<ReactorThread<Order>> {
@@ -109,7 +112,7 @@ fn start_reactor(
     let (listen, scrub) = (address_of(config.listen, reactor), config.scrub());
     let trim_files = config.trim_files;
     let paths: Vec<PathBuf> = config.stores.iter().map(|s| s.path.clone()).collect();
-    let target = TargetConfig::new(ROOM_TARGET, storaged::subsystem(server));
+    let target = TargetConfig::new(ROOM_TARGET, storaged_shell::subsystem(server));
     let ports: Vec<u16> = config.listens().map(|listen| listen.port()).collect();
     let target = target.one_of(reactor, &ports);
     let make = move |driver: &UringDriver, orders| {
@@ -140,7 +143,7 @@ fn ring_for(config: &StoragedConfig, reactor: usize) -> Result<UringConfig> {
     if reactor == 0 {
         // The first reactor runs the offline resilvers.
         let [_, _, large] = &mut arena.slot_counts;
-        *large += u32::try_from(hosting::COPY_SLOTS)?;
+        *large += u32::try_from(COPY_SLOTS)?;
     }
     let usual = UringConfig::default();
     let of_stores = u32::try_from(stores * store::limits::DEVICE_OPS_MAX)?;
@@ -171,13 +174,15 @@ fn wait_for_port(listen: SocketAddr) -> Result<()> {
 
 /// Runs the control loop, the metrics server and the signal handler. Asks the reactors to stop when any of them ends.
 async fn run_control(
-    us: (StoragedConfig, Identity, PathBuf),
+    config: StoragedConfig,
+    identity: Identity,
+    buckets: PathBuf,
     reactors: Reactors,
     ears: Ears,
     fills: Arc<[Fill]>,
 ) -> Result<()> {
-    let metrics_listen = us.0.metrics_listen;
-    let paths = us.0.stores.iter().map(|s| s.path.display().to_string());
+    let metrics_listen = config.metrics_listen;
+    let paths = config.stores.iter().map(|s| s.path.display().to_string());
     let names: Arc<[String]> = paths.collect();
     let scraped = async {
         match metrics_listen {
@@ -192,7 +197,15 @@ async fn run_control(
         maintenance,
         mut gone,
     } = ears;
-    let run = control::run(us, reactors.clone(), (news, maintenance), fills);
+    let run = control::run(
+        config,
+        identity,
+        buckets,
+        reactors.clone(),
+        news,
+        maintenance,
+        fills,
+    );
     tokio::pin!(run);
     let ended = tokio::select! {
         ended = &mut run => Some(ended),

@@ -63,7 +63,7 @@ pub(super) async fn serve(node: Rc<Node>, listener: TcpListener) {
             }
         };
         if open.get() >= CONNECTIONS_MAX {
-            tracing::warn!(%peer, "closed: {CONNECTIONS_MAX} connections are open");
+            tracing::warn!(%peer, "refused a connection: {CONNECTIONS_MAX} connections are open");
             continue;
         }
         next_id += 1;
@@ -108,8 +108,11 @@ impl Connection {
         let mut place = self.place.borrow_mut();
         if place.is_none() && !program.is_daemon() {
             let free = Arc::clone(&self.node.tools).try_acquire_owned();
-            let full =
-                |_| format!("{TOOLS_MAX} connections are open that are not of daemons: end some");
+            let full = |_| {
+                format!(
+                    "{TOOLS_MAX} connections from programs other than daemons are open: close some"
+                )
+            };
             *place = Some(free.map_err(full).map_err(Error::overloaded)?);
         }
         Ok(())
@@ -135,7 +138,7 @@ fn check_level(node: &Node, protocol: u16) -> Result<Level, Error> {
         return Ok(level);
     }
     Err(Error::failed(format!(
-        "member {} knows {} to {}, the message is of {level}: upgrade the older one",
+        "member {} supports {} to {}, but the message is at {level}: upgrade the older one",
         node.config.id,
         known.start(),
         known.end()
@@ -200,7 +203,7 @@ impl metad::Server for Asked {
             Ok(_open) => {
                 // A leadership transfer is answered after this member has stopped serving.
                 let is_transfer = matches!(question, Question::HandOver { .. });
-                let answer = node.answer((*id, &self.program), question);
+                let answer = node.answer(*id, &self.program, question);
                 if is_transfer {
                     answer.await
                 } else {
@@ -208,7 +211,7 @@ impl metad::Server for Asked {
                 }
             }
             Err(_) => Answer::Unavailable(format!(
-                "{QUESTIONS_PER_CONNECTION_MAX} questions are open on this connection"
+                "{QUESTIONS_PER_CONNECTION_MAX} requests are open on this connection"
             )),
         };
         results.get().set_answer(answer.put())
@@ -226,11 +229,11 @@ struct Peer {
 
 impl Peer {
     /// Returns the Raft instance, after checking that a message is for this member's cluster, lineage and incarnation.
-    fn raft_of(&self, cluster: Uuid, (receiver, lineage): (u64, u16)) -> Result<Raft, Error> {
+    fn raft_of(&self, cluster: Uuid, receiver: u64, lineage: u16) -> Result<Raft, Error> {
         let node = &self.node;
         if self.knows < node.level() {
             return Err(Error::failed(format!(
-                "the cluster is at {}, which this program does not know: upgrade it",
+                "the cluster is at {}, which this program does not support: upgrade it",
                 node.level()
             )));
         }
@@ -239,7 +242,7 @@ impl Peer {
             let lineage = lineage.max(1); // releases before level 12 send 0
             if lineage != facts.lineage {
                 return Err(Error::failed(format!(
-                    "member {} is in lineage {} of the cluster, the message is of lineage {lineage}",
+                    "member {} is in lineage {} of the cluster, but the message is for lineage {lineage}",
                     facts.id, facts.lineage
                 )));
             }
@@ -250,9 +253,9 @@ impl Peer {
         }
         if facts.cluster == Uuid::nil() {
             let note = format!(
-                "cluster {cluster} counts on this member, whose data directory is empty: a member \
-                 that lost its data must not vote; put its own directory back if it still exists, \
-                 or wait until it is taken in again"
+                "this member belongs to cluster {cluster}, but its data directory is empty: a member that lost its \
+                 data must not vote; put its own directory back if it still exists, or wait until it is admitted \
+                 again"
             );
             node.warn_once(&note);
         }
@@ -268,13 +271,13 @@ impl Peer {
         let (ours, meant) = (node.place().life, life_of(receiver));
         if meant > ours {
             node.warn_once(
-                "this data directory is an old one: the member was empty since, and was taken in again; move the \
-                 directory away and start metad again",
+                "this data directory is an old one: the member has since been admitted again with an empty one; move \
+                 the directory aside and start metad again",
             );
         }
         let id = node.config.id;
         Error::failed(format!(
-            "member {id} is in life {ours}, the message is for life {meant}"
+            "member {id} is incarnation {ours}, but the message is for incarnation {meant}"
         ))
     }
 }
@@ -325,7 +328,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let stands = raft.trigger().elect().await;
         stands.map_err(|e| Error::failed(e.to_string()))
@@ -339,13 +343,14 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let rpc = read_append(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
         let node = &self.node;
         node.heed(Progress::get(params.get_known())?)?;
         node.agree(&rpc)?;
-        let answer = take_append((&raft, &node.promises), self.level, rpc).await;
+        let answer = take_append(&raft, &node.promises, self.level, rpc).await;
         let answer = answer.map_err(|e| malformed(&e))?;
         results.get().set_message(&answer);
         Ok(())
@@ -359,7 +364,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let rpc = read_vote(self.level, params.get_message()?).map_err(|e| malformed(&e))?;
         let node = &self.node;
@@ -384,7 +390,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let state = self.node.elections.core.borrow().state(self.node.now());
         let hangs = || Error::failed(RAFT_HANGS.into());
@@ -416,7 +423,8 @@ impl member::Server for Peer {
         let params = params.get()?;
         let raft = self.raft_of(
             Uuid::get(params.get_cluster())?,
-            (params.get_receiver(), params.get_lineage()),
+            params.get_receiver(),
+            params.get_lineage(),
         )?;
         let answer = take_snapshot(&raft, self.level, params.get_message()?)
             .await
@@ -438,6 +446,11 @@ mod test {
         let all = futures::future::try_join_all(all);
         // A connection that does not fit in the backlog would wait forever, because nothing accepts.
         let all = tokio::time::timeout(Duration::from_secs(20), all).await;
-        assert_eq!(all.expect("there is room").unwrap().len(), 400);
+        assert_eq!(
+            all.expect("all connections fit in the backlog")
+                .unwrap()
+                .len(),
+            400
+        );
     }
 }

@@ -58,46 +58,50 @@ pub(super) fn of(cluster: &Cluster) -> Vec<Problem> {
     let stuck = Affected::all(stuck.map(|m| m.volume_name.clone()));
     let unavailable = Affected::volumes(&cluster.volumes, Health::Unavailable);
     let degraded = Affected::volumes(&cluster.volumes, Health::Degraded);
-    let late = Affected {
-        count: cluster.volumes.late as usize,
-        names: cluster.volumes.late_names.clone(),
-    };
+    let late = Affected::late(&cluster.volumes);
     let problems = [
-        unavailable.are(Critical, ("volume", "unavailable"), explain),
+        unavailable.are(Critical, "volume", "unavailable", explain),
         faulted.are(
             Critical,
-            ("store", "faulted"),
+            "store",
+            "faulted",
             "If the disk is dead, run `ubsctl store replace STORE DEVICE`.",
         ),
         offline.are(
             Attention,
-            ("server", "not answering"),
+            "server",
+            "not answering",
             "Start storaged there, and check the network.",
         ),
         members.are(
             Attention,
-            ("metad member", "not answering"),
+            "metad member",
+            "not answering",
             "Start metad there.",
         ),
-        degraded.are(Attention, ("volume", "degraded"), explain),
+        degraded.are(Attention, "volume", "degraded", explain),
         filling.are(
             Attention,
-            ("store", "running out of space"),
+            "store",
+            "running out of space",
             "Add capacity, or delete snapshots or volumes.",
         ),
         noted.are(
             Attention,
-            ("store", "reporting a problem"),
+            "store",
+            "reporting a problem",
             "`ubsctl store show STORE` has the details.",
         ),
         late.are(
             Attention,
-            ("volume", "late for a scheduled backup or snapshot"),
+            "volume",
+            "late for a scheduled backup or snapshot",
             "`ubsctl doctor` shows the cause.",
         ),
         stuck.are(
             Attention,
-            ("move", "stuck"),
+            "move",
+            "stuck",
             "`ubsctl moves` shows the cause.",
         ),
     ];
@@ -150,10 +154,18 @@ impl Affected {
         }
     }
 
+    fn late(summary: &HealthSummary) -> Self {
+        Self {
+            count: summary.late as usize,
+            names: summary.late_names.clone(),
+        }
+    }
+
     fn are(
         mut self,
         level: Level,
-        (noun, state): (&str, &str),
+        noun: &str,
+        state: &str,
         remedy: &'static str,
     ) -> Option<Problem> {
         let subject = match self.count {
