@@ -169,7 +169,7 @@ fn choose_as_wide(
         any.then_some((new, stores))
     };
     let known = || {
-        let set = emptiest_known(&roomy, catalogue, (wish, shape, shares))?;
+        let set = emptiest_known(&roomy, catalogue, wish, shape, shares)?;
         Some((Some(set.id), set.stores.clone()))
     };
     let found = fresh(&mut untouched.into_iter())
@@ -333,7 +333,9 @@ fn fresh_set(
 fn emptiest_known<'a>(
     roomy: &[&Candidate],
     catalogue: &'a [KnownSet],
-    (wish, shape, shares): (Wish, Shape, bool),
+    wish: Wish,
+    shape: Shape,
+    shares: bool,
 ) -> Option<&'a KnownSet> {
     let by_store: BTreeMap<StoreId, &Candidate> = roomy.iter().map(|c| (c.store, *c)).collect();
     catalogue

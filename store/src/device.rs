@@ -134,7 +134,8 @@ impl Store {
         io: &mut dyn Driver,
         id: IoId,
         to_bytes: u64,
-        (mut whole, rest): (BufMut, BufMut),
+        mut whole: BufMut,
+        rest: BufMut,
     ) {
         let len_bytes = whole.len_bytes();
         whole.join(rest);
@@ -162,7 +163,8 @@ impl Store {
         &mut self,
         io: &mut dyn Driver,
         id: IoId,
-        (offset_bytes, bytes): (u64, &[u8]),
+        offset_bytes: u64,
+        bytes: &[u8],
     ) {
         let mut buffer = self.buffers.take_checksums();
         buffer.bytes_mut().copy_from_slice(bytes);

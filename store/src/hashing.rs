@@ -27,7 +27,8 @@ pub(crate) struct HashJob {
 impl HashJob {
     pub(crate) fn new(
         id: u64,
-        (nsid, association): (Nsid, u64),
+        nsid: Nsid,
+        association: u64,
         range: BlockRange,
         generation: Generation,
     ) -> Self {
@@ -119,9 +120,9 @@ impl Store {
             if piece.blocks().0 * BLOCK_BYTES < whole {
                 let into = rest.split_to(piece.blocks().0 * BLOCK_BYTES);
                 self.hash_rest = Some(rest);
-                self.submit_compare(io, who, (piece, generation), into, out);
+                self.submit_compare(io, who, piece, generation, into, out);
             } else {
-                self.submit_compare(io, who, (piece, generation), rest, out);
+                self.submit_compare(io, who, piece, generation, rest, out);
             }
         }
     }

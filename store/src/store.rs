@@ -248,12 +248,12 @@ impl Store {
     /// Returns the expected checksum of a block in a generation (zero means the head), if it is known and cached. For
     /// test checkers that corrupt blocks directly on the device.
     pub fn known_checksum(&self, nsid: Nsid, lba: Lba, generation: Generation) -> Option<u32> {
-        self.core.known_checksum(nsid, (lba, generation))
+        self.core.known_checksum(nsid, lba, generation)
     }
 
     /// Returns whether the last write to a block of a generation failed at the device. For test checkers.
     pub fn has_failed(&self, nsid: Nsid, lba: Lba, generation: Generation) -> bool {
-        self.core.has_failed(nsid, (lba, generation))
+        self.core.has_failed(nsid, lba, generation)
     }
 
     /// Returns whether the write-intent bit of a block's region is set. For test checkers.
@@ -345,7 +345,7 @@ impl Store {
             return out.push(StoreEvent::Reply { id, result });
         }
         if let StoreOp::Hash(range, generation) = op {
-            let job = HashJob::new(id, (slice, association), range, generation);
+            let job = HashJob::new(id, slice, association, range, generation);
             self.submit_hash(io, job, out);
             return;
         }
@@ -390,7 +390,8 @@ impl Store {
         &mut self,
         io: &mut dyn Driver,
         (nsid, association): (Nsid, u64),
-        (range, generation): (BlockRange, Generation),
+        range: BlockRange,
+        generation: Generation,
         into: BufMut,
         out: &mut Vec<StoreEvent>,
     ) {
@@ -455,7 +456,7 @@ impl Store {
             (Note::ReadPart { command, part }, Op::Read { into, .. }) => {
                 let sums = self.sums_of(result, into.bytes());
                 self.parts(command)[part] = Some(into);
-                self.moved(io, id, (result, sums), out);
+                self.moved(io, id, result, sums, out);
             }
             (Note::MetaRead { rest }, Op::Read { mut into, .. }) => {
                 match result {
@@ -476,10 +477,10 @@ impl Store {
             (Note::Data, Op::Write { from, .. }) => {
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
-                self.moved(io, id, (result, sums), out);
+                self.moved(io, id, result, sums, out);
             }
             (Note::CopyRead { to_bytes, rest }, Op::Read { mut into, .. }) => match result {
-                Ok(()) => self.write_copy(io, id, to_bytes, (into, rest)),
+                Ok(()) => self.write_copy(io, id, to_bytes, into, rest),
                 Err(_) => {
                     into.join(rest);
                     self.buffers.copy = Some(into);
@@ -491,7 +492,7 @@ impl Store {
                 drop(from);
                 let whole = whole.try_unfreeze();
                 self.buffers.copy = Some(whole.expect("the op has given back its window"));
-                self.moved(io, id, (result, sums), out);
+                self.moved(io, id, result, sums, out);
             }
             (Note::MetaWrite { whole }, Op::Write { from, .. }) => {
                 drop(from);
@@ -529,7 +530,8 @@ impl Store {
         &mut self,
         io: &mut dyn Driver,
         id: IoId,
-        (result, sums): (Result<(), i32>, Option<SmallVec<[u32; 32]>>),
+        result: Result<(), i32>,
+        sums: Option<SmallVec<[u32; 32]>>,
         out: &mut Vec<StoreEvent>,
     ) {
         match sums {
@@ -690,7 +692,7 @@ impl Store {
             bytes,
         } = effect
         {
-            self.write_checksums(io, *id, (*offset_bytes, bytes));
+            self.write_checksums(io, *id, *offset_bytes, bytes);
         }
     }
 

@@ -53,30 +53,30 @@ impl Core {
         match command {
             Command::Read {
                 range, generation, ..
-            } => self.admit_read(id, nsid, (range, generation), false, out),
+            } => self.admit_read(id, nsid, range, generation, false, out),
             Command::Hash(range, generation) => {
                 // A comparison of complete snapshots is not followed by a reconcile, so it must not set unknown
                 // checksums. Otherwise corrupt data could be accepted as valid (ADR 0009).
                 let learn = !self.slices[&nsid.0].has_complete(generation);
-                self.admit_read(id, nsid, (range, generation), learn, out)
+                self.admit_read(id, nsid, range, generation, learn, out)
             }
             Command::Write {
                 range,
                 fua,
                 generation,
                 ..
-            } => self.admit_write(id, nsid, (range, generation), (fua, false), out),
+            } => self.admit_write(id, nsid, range, generation, fua, false, out),
             Command::Lose(lba, generation) => {
                 let block = self.slices[&nsid.0].check_block(lba)?;
                 self.check_room_for_lost()?;
-                self.admit_write(id, nsid, (block, generation), (true, true), out)
+                self.admit_write(id, nsid, block, generation, true, true, out)
             }
             Command::Zero {
                 range,
                 deallocate,
                 fua,
                 generation,
-            } => self.admit_zero(id, nsid, (range, generation), (deallocate, fua), out),
+            } => self.admit_zero(id, nsid, range, generation, deallocate, fua, out),
             Command::Flush => {
                 self.activate(id, nsid.0, Kind::Flush);
                 self.join_flush(id, out);
@@ -93,7 +93,7 @@ impl Core {
                 tick,
                 idle_ticks,
                 keep_max,
-            } => self.stable(id, nsid, (tick, idle_ticks, keep_max), out),
+            } => self.stable(id, nsid, tick, idle_ticks, keep_max, out),
             Command::AddMarks(regions) => self.add_marks(id, nsid, &regions, out),
             Command::ReadMarks { from } => self.read_marks(id, nsid, from, out),
             Command::ReadPresence {
@@ -102,7 +102,7 @@ impl Core {
                 after,
                 upto,
                 shown,
-            } => self.read_presence(id, nsid, (after, upto, shown), (from, regions), out),
+            } => self.read_presence(id, nsid, after, upto, shown, (from, regions), out),
             Command::ReadGenerations => self.read_generations(id, nsid, out),
             Command::BeginGeneration(generation) => {
                 self.change_generations(id, nsid, Change::Begin(generation.0), out)
@@ -111,9 +111,9 @@ impl Core {
                 self.change_generations(id, nsid, Change::Complete(generation.0), out)
             }
             Command::ReadSpace { from } => self.read_space(id, nsid, from, out),
-            Command::ReadCost { from, to } => self.read_cost(id, nsid, (from, to), out),
+            Command::ReadCost { from, to } => self.read_cost(id, nsid, from, to, out),
             Command::ReadReplica(lba, generation) => {
-                self.read_replica(id, nsid, (lba, generation), out)
+                self.read_replica(id, nsid, lba, generation, out)
             }
             Command::Local(local) => self.admit_local(id, nsid, association, local, out),
         }
@@ -139,7 +139,7 @@ impl Core {
                 lba,
                 generation,
                 sum,
-            } => self.heal(id, nsid, (lba, generation, sum), out),
+            } => self.heal(id, nsid, lba, generation, sum, out),
             Local::Expect { range, blocks } => self.expect(id, nsid, range, &blocks, out),
             Local::Arrive(range) => self.arrive(id, nsid, range, out),
             Local::Arrived => self.end_arrival(id, nsid, out),
@@ -154,7 +154,8 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (range, generation): (BlockRange, Generation),
+        range: BlockRange,
+        generation: Generation,
         compare: bool,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
@@ -166,7 +167,7 @@ impl Core {
         let generation = slice.check_readable(generation)?;
         slice.check_arrived(range, generation)?;
         self.activate(id, nsid.0, Kind::Read { compare });
-        self.start_read(id, nsid.0, (range, generation), out);
+        self.start_read(id, nsid.0, range, generation, out);
         Ok(())
     }
 
@@ -174,8 +175,10 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (range, generation): (BlockRange, Generation),
-        (fua, loses): (bool, bool),
+        range: BlockRange,
+        generation: Generation,
+        fua: bool,
+        loses: bool,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = &self.slices[&nsid.0];

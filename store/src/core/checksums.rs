@@ -335,7 +335,8 @@ impl Checksums {
         &mut self,
         check: Check,
         sums: &[u32],
-        (learn, failed): (bool, u32),
+        learn: bool,
+        failed: u32,
     ) -> Verdict {
         let resident = self.resident.get_mut(&check.span.home());
         let resident = resident.expect("pinned and loaded");

@@ -207,7 +207,9 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (tick, idle_ticks, keep_max): (WriteTick, u32, u32),
+        tick: WriteTick,
+        idle_ticks: u32,
+        keep_max: u32,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = &self.slices[&nsid.0];
@@ -217,7 +219,7 @@ impl Core {
         }
         let idle_since = tick.0.saturating_sub(idle_ticks.into());
         let keep_max = if keep_max == 0 { u32::MAX } else { keep_max };
-        let regions = self.settled_regions(nsid.0, idle_since, (tick.0, keep_max));
+        let regions = self.settled_regions(nsid.0, idle_since, tick.0, keep_max);
         let tick = tick.0;
         self.activate(id, nsid.0, Kind::Stable { regions, tick });
         self.begin_stable(id, out);
@@ -314,7 +316,9 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (after, upto, shown): (Generation, Generation, bool),
+        after: Generation,
+        upto: Generation,
+        shown: bool,
         window: (RegionIndex, u32),
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {

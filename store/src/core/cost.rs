@@ -17,7 +17,8 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (from, to): (u64, Generation),
+        from: u64,
+        to: Generation,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = self.slices.get(&nsid.0).filter(|s| s.removing.is_none());

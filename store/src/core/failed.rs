@@ -157,7 +157,8 @@ impl Core {
         &mut self,
         id: CommandId,
         lba: Lba,
-        (span, began): (Span, u64),
+        span: Span,
+        began: u64,
         result: Result<(), i32>,
         out: &mut Outbox,
     ) {

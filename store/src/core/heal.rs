@@ -66,7 +66,8 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (lba, generation): (Lba, Generation),
+        lba: Lba,
+        generation: Generation,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = self.slice_of(nsid)?;
@@ -77,12 +78,12 @@ impl Core {
         let generation = slice.shown_in(generation);
         slice.check_arrived(range, generation)?;
         self.activate(id, nsid.0, Kind::Read { compare: false });
-        self.start_read(id, nsid.0, (range, generation), out);
+        self.start_read(id, nsid.0, range, generation, out);
         Ok(())
     }
 
     /// Returns the device offset of a block that is present in the slice itself, as of the given generation.
-    fn place_of(&self, nsid: Nsid, (lba, generation): (Lba, Generation)) -> Option<u64> {
+    fn place_of(&self, nsid: Nsid, lba: Lba, generation: Generation) -> Option<u64> {
         let slice = &self.slices[&nsid.0];
         let block = lba.0 % u64::from(EXTENT_BLOCKS);
         let within = usize::try_from(block).expect("below the extent");
@@ -97,19 +98,20 @@ impl Core {
     pub(crate) fn known_checksum(
         &self,
         nsid: Nsid,
-        (lba, generation): (Lba, Generation),
+        lba: Lba,
+        generation: Generation,
     ) -> Option<u32> {
         self.slice_of(nsid).ok()?.check_block(lba).ok()?;
-        let offset_bytes = self.place_of(nsid, (lba, generation))?;
+        let offset_bytes = self.place_of(nsid, lba, generation)?;
         self.checksums.as_ref()?.known(self.span(offset_bytes, 1))
     }
 
     /// Returns whether the last write to a block failed. For test checkers.
-    pub(crate) fn has_failed(&self, nsid: Nsid, (lba, generation): (Lba, Generation)) -> bool {
+    pub(crate) fn has_failed(&self, nsid: Nsid, lba: Lba, generation: Generation) -> bool {
         let block = self.slice_of(nsid).and_then(|slice| slice.check_block(lba));
         let place = block
             .ok()
-            .and_then(|_| self.place_of(nsid, (lba, generation)));
+            .and_then(|_| self.place_of(nsid, lba, generation));
         place.is_some_and(|offset_bytes| self.failed.mask(self.span(offset_bytes, 1)) != 0)
     }
 
@@ -138,11 +140,13 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (lba, generation, sum): (Lba, Generation, u32),
+        lba: Lba,
+        generation: Generation,
+        sum: u32,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         self.slice_of(nsid)?.check_block(lba)?;
-        let place = self.place_of(nsid, (lba, generation));
+        let place = self.place_of(nsid, lba, generation);
         let answer = |healed| Effect::answer(id, Ok(Answer::Local(LocalAnswer::Healed(healed))));
         let Some(offset_bytes) = place else {
             out.push(answer(Healed::Gone));
@@ -192,7 +196,7 @@ impl Core {
             ..
         } = healing;
         let range = BlockRange::new(lba, Blocks(1)).expect("checked");
-        let place = self.place_of(nsid, (lba, generation));
+        let place = self.place_of(nsid, lba, generation);
         let refused = if verdict.unknown > 0 {
             Some(Healed::Unknown)
         } else if verdict.bad > 0 && stands(Mechanism::HealCompare) {
@@ -217,7 +221,7 @@ impl Core {
             let checksums = self.checksums.as_mut().expect("compared");
             checksums.believe(span, healing.sum);
         }
-        let io = self.start_data(id, lba, (offset_bytes, 1));
+        let io = self.start_data(id, lba, offset_bytes, 1);
         out.push(Effect::WriteData {
             io,
             command: id,

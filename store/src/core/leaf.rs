@@ -250,7 +250,7 @@ impl Leaf {
 
     /// Loads a leaf from its layer page, given the physical extent (or [`NO_EXTENT`]) and the block states of each
     /// extent of the base.
-    pub(super) fn load(page: u32, base: u32, (physical, states): (&[U32], &[U32])) -> Self {
+    pub(super) fn load(page: u32, base: u32, physical: &[U32], states: &[U32]) -> Self {
         let mut leaf = Self::new(page, 0, base);
         // This is already correct for extents that are entirely present or entirely absent.
         leaf.entries = physical.iter().map(|physical| physical.get()).collect();
@@ -793,7 +793,7 @@ mod test {
             };
             let physical = words(|cell| cell.physical.unwrap_or(NO_EXTENT));
             let states = words(|cell| cell.states);
-            let mut again = Leaf::load(PAGE, 5, (&physical, &states));
+            let mut again = Leaf::load(PAGE, 5, &physical, &states);
             let pages = leaf.cells_pages().map(|page| (page, leaf.cells_of(page).to_vec()));
             let pages: Vec<_> = pages.filter(|(_, cells)| !cells.is_empty()).collect();
             prop_assert!(pages.iter().all(|(_, cells)| cells.len() <= PAGE_CELLS));

@@ -133,7 +133,8 @@ impl Core {
         &self,
         nsid: u32,
         before: u64,
-        (tick, keep_max): (u64, u32),
+        tick: u64,
+        keep_max: u32,
     ) -> Vec<u32> {
         let slice = &self.slices[&nsid];
         let (mut settled, hot): (Vec<u32>, Vec<u32>) = slice

@@ -235,7 +235,7 @@ impl Core {
                 continue;
             };
             for number in slice.merging.leaves.clone() {
-                match self.merge_leaf(nsid, number, (&mut freed, &mut steps), out) {
+                match self.merge_leaf(nsid, number, &mut freed, &mut steps, out) {
                     Outcome::Done => {
                         let slice = self.slices.get_mut(&nsid).expect("just seen");
                         slice.merging.leaves.remove(&number);
@@ -277,7 +277,8 @@ impl Core {
         &mut self,
         nsid: u32,
         number: u32,
-        (freed, steps): (&mut Vec<u32>, &mut usize),
+        freed: &mut Vec<u32>,
+        steps: &mut usize,
         out: &mut Outbox,
     ) -> Outcome {
         loop {
@@ -300,18 +301,18 @@ impl Core {
                     outcome = Outcome::Busy;
                     break;
                 }
-                match self.merge_extent(nsid, (number, index), (from, to), freed) {
+                match self.merge_extent(nsid, number, index, from, to, freed) {
                     Outcome::Done => *steps -= 1,
                     Outcome::Blocked => outcome = Outcome::Blocked,
                     Outcome::Busy => to_copy.push(index),
                 }
             }
             if !to_copy.is_empty() {
-                self.start_copying(nsid, (number, &to_copy), (from, to), out);
+                self.start_copying(nsid, number, &to_copy, from, to, out);
                 return Outcome::Busy;
             }
             if both.is_empty() {
-                outcome = self.merge_rest(nsid, number, (from, to), steps);
+                outcome = self.merge_rest(nsid, number, from, to, steps);
             }
             if !matches!(outcome, Outcome::Done) {
                 return outcome;
@@ -323,8 +324,10 @@ impl Core {
     fn merge_extent(
         &mut self,
         nsid: u32,
-        (number, index): (u32, u16),
-        (from, to): (u32, u32),
+        number: u32,
+        index: u16,
+        from: u32,
+        to: u32,
         freed: &mut Vec<u32>,
     ) -> Outcome {
         let extent = self.slices[&nsid].extent_number(number, index);
@@ -347,7 +350,7 @@ impl Core {
         let named = leaf.merge(index, from, to);
         freed.extend(named.expect("nothing is left to be copied"));
         self.counts.cells_moved += 1;
-        self.append_merge(nsid, (extent, 1), (from, to));
+        self.append_merge(nsid, extent, 1, from, to);
         Outcome::Done
     }
 
@@ -356,7 +359,8 @@ impl Core {
         &mut self,
         nsid: u32,
         number: u32,
-        (from, to): (u32, u32),
+        from: u32,
+        to: u32,
         steps: &mut usize,
     ) -> Outcome {
         if *steps == 0 {
@@ -373,13 +377,13 @@ impl Core {
         *steps -= 1;
         let count = leaf.extents().into();
         self.counts.cells_moved += leaf.extents_with(from).len() as u64;
-        self.move_cells(nsid, number, (from, to));
-        self.append_merge(nsid, (first, count), (from, to));
+        self.move_cells(nsid, number, from, to);
+        self.append_merge(nsid, first, count, from, to);
         Outcome::Done
     }
 
     /// Reassigns all cells of a generation in a leaf to the next generation. No extent may have a cell in both.
-    pub(super) fn move_cells(&mut self, nsid: u32, number: u32, (from, to): (u32, u32)) {
+    pub(super) fn move_cells(&mut self, nsid: u32, number: u32, from: u32, to: u32) {
         self.tidy(nsid, number);
         let slice = self.slices.get_mut(&nsid).expect("has the leaf");
         let leaf = slice.leaves.get_mut(&number).expect("is there");
@@ -388,7 +392,7 @@ impl Core {
         leaf.absorb(from, to);
     }
 
-    fn append_merge(&mut self, nsid: u32, (extent, count): (u64, u32), (from, to): (u32, u32)) {
+    fn append_merge(&mut self, nsid: u32, extent: u64, count: u32, from: u32, to: u32) {
         self.journal.append(&Entry::Merged(MergeEntry {
             nsid,
             from,
@@ -416,15 +420,17 @@ impl Core {
     fn start_copying(
         &mut self,
         nsid: u32,
-        (number, indexes): (u32, &[u16]),
-        (from, to): (u32, u32),
+        number: u32,
+        indexes: &[u16],
+        from: u32,
+        to: u32,
         out: &mut Outbox,
     ) {
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         let turn = slice.drain.enter();
         let (mut copies, mut ios) = (Vec::new(), 0);
         for index in indexes {
-            let copy = self.start_copy(nsid, (number, *index), (from, to), (&mut ios, out));
+            let copy = self.start_copy(nsid, number, *index, from, to, &mut ios, out);
             copies.push(copy);
         }
         self.merge.copying = Some(Copying {
@@ -438,9 +444,12 @@ impl Core {
     fn start_copy(
         &mut self,
         nsid: u32,
-        (number, index): (u32, u16),
-        (from, to): (u32, u32),
-        (ios, out): (&mut u32, &mut Outbox),
+        number: u32,
+        index: u16,
+        from: u32,
+        to: u32,
+        ios: &mut u32,
+        out: &mut Outbox,
     ) -> Copy {
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         let extent = slice.extent_number(number, index);
@@ -496,7 +505,8 @@ impl Core {
     /// Handles a finished copy. The copied blocks are used only if they match the checksums of their source.
     pub(super) fn on_copy_io(
         &mut self,
-        (from, to): (Span, Span),
+        from: Span,
+        to: Span,
         since: u64,
         result: Result<&[u32], i32>,
         out: &mut Outbox,

@@ -334,8 +334,8 @@ impl Core {
                 _,
             ) => {
                 self.data.leave(turn);
-                self.note_outcome(command, lba, (span, began), result, out);
-                self.on_data_io((command, lba), (span, since), sums, out);
+                self.note_outcome(command, lba, span, began, result, out);
+                self.on_data_io(command, lba, span, since, sums, out);
                 self.release_drained(out);
             }
             (
@@ -352,7 +352,7 @@ impl Core {
                 if result.is_ok() {
                     self.mend(to, began);
                 }
-                self.on_copy_io((from, to), since, sums, out);
+                self.on_copy_io(from, to, since, sums, out);
                 self.release_drained(out);
             }
             (IoKind::ChecksumsRead(home), Err(errno)) => {
@@ -536,12 +536,7 @@ impl Core {
     }
 
     /// Registers a device operation of a command. It covers `blocks` blocks, starting at block `lba` of the volume.
-    fn start_data(
-        &mut self,
-        command: CommandId,
-        lba: Lba,
-        (offset_bytes, blocks): (u64, u32),
-    ) -> IoId {
+    fn start_data(&mut self, command: CommandId, lba: Lba, offset_bytes: u64, blocks: u32) -> IoId {
         let turn = self.data.enter();
         let active = self.active_mut(command);
         active.ios += 1;

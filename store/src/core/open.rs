@@ -767,5 +767,5 @@ fn load_leaf(
     if !is_empty || here.iter().filter(strange).count() > 0 {
         return Err(Corrupt::Value);
     }
-    Ok(Leaf::load(page, view.head.generation, (here, states)))
+    Ok(Leaf::load(page, view.head.generation, here, states))
 }

@@ -90,7 +90,8 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: u32,
-        (range, generation): (BlockRange, u32),
+        range: BlockRange,
+        generation: u32,
         out: &mut Outbox,
     ) {
         let mut touches_device = false;
@@ -103,7 +104,7 @@ impl Core {
             if let Some(offset_bytes) = source {
                 touches_device = true;
                 let lba = Lba(range.start().0 + u64::from(at_blocks));
-                self.read_data((id, at_blocks), lba, (offset_bytes, blocks), out);
+                self.read_data(id, at_blocks, lba, offset_bytes, blocks, out);
             } else {
                 out.push(Effect::FillZero {
                     command: id,
@@ -120,12 +121,14 @@ impl Core {
     /// Reads a run from the device into a part of a command's buffer. `lba` is the run's first block in the volume.
     pub(super) fn read_data(
         &mut self,
-        (command, at_blocks): (CommandId, u32),
+        command: CommandId,
+        at_blocks: u32,
         lba: Lba,
-        (offset_bytes, blocks): (u64, u32),
+        offset_bytes: u64,
+        blocks: u32,
         out: &mut Outbox,
     ) {
-        let io = self.start_data(command, lba, (offset_bytes, blocks));
+        let io = self.start_data(command, lba, offset_bytes, blocks);
         out.push(Effect::ReadData {
             io,
             command,

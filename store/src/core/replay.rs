@@ -188,7 +188,7 @@ impl Core {
                 extent,
                 count,
             } => {
-                self.replay_zeroes((nsid.0, generation.0), extent, count)?;
+                self.replay_zeroes(nsid.0, generation.0, extent, count)?;
             }
             Entry::GenerationBegun(nsid, generation) => {
                 self.replay_change(nsid.0, Change::Begin(generation.0))?;
@@ -214,7 +214,8 @@ impl Core {
 
     fn replay_zeroes(
         &mut self,
-        (nsid, generation): (u32, u32),
+        nsid: u32,
+        generation: u32,
         first: u64,
         count: u32,
     ) -> Result<(), Corrupt> {
@@ -314,7 +315,7 @@ impl Core {
             if !leaf.layers_in(&(from + 1..=to - 1)).is_empty() {
                 return Err(Corrupt::Value);
             }
-            self.move_cells(nsid, number, (from, to));
+            self.move_cells(nsid, number, from, to);
             return Ok(());
         }
         let last = first + u16::try_from(merge.count - 1).expect("in the leaf");

@@ -45,7 +45,7 @@ impl Core {
             let within = u64::from(start) * u64::from(BLOCK_BYTES);
             let offset_bytes = self.sb.geometry.extent_offset(found.physical) + within;
             let lba = Lba(first + u64::from(start));
-            self.read_data((id, at_blocks), lba, (offset_bytes, blocks), out);
+            self.read_data(id, at_blocks, lba, offset_bytes, blocks, out);
             at_blocks += blocks;
         }
     }
@@ -54,7 +54,8 @@ impl Core {
     pub(super) fn on_scrubbed(
         &mut self,
         id: CommandId,
-        (lba, blocks): (Lba, u32),
+        lba: Lba,
+        blocks: u32,
         verdict: Option<&Verdict>,
     ) {
         let Kind::Scrub(scrubbing) = &mut self.active_mut(id).kind else {

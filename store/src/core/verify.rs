@@ -42,8 +42,10 @@ impl Core {
     /// Handles a finished device read or write of a command.
     pub(super) fn on_data_io(
         &mut self,
-        (id, lba): (CommandId, Lba),
-        (span, since): (Span, u64),
+        id: CommandId,
+        lba: Lba,
+        span: Span,
+        since: u64,
         result: Result<&[u32], i32>,
         out: &mut Outbox,
     ) {
@@ -72,7 +74,7 @@ impl Core {
                 unknown: span.blocks,
                 ..Verdict::default()
             });
-            self.on_scrubbed(id, (lba, span.blocks), read.as_ref());
+            self.on_scrubbed(id, lba, span.blocks, read.as_ref());
         }
         let outcome = result.map_err(|errno| StoreFault::Medium {
             what,
@@ -129,7 +131,7 @@ impl Core {
             Asker::Command { .. } | Asker::Copy => self.failed.mask(check.span),
         };
         let checksums = self.checksums.as_mut().expect("something is to be checked");
-        let verdict = checksums.judge(check, sums, (learn, failed));
+        let verdict = checksums.judge(check, sums, learn, failed);
         checksums.end(check.span);
         if let Asker::Command { id, .. } = check.asker
             && let Kind::Heal(healing) = self.active_mut(id).kind
@@ -141,7 +143,7 @@ impl Core {
             Asker::Command { id, lba, .. }
                 if matches!(self.active_mut(id).kind, Kind::Scrub(_)) =>
             {
-                self.on_scrubbed(id, (lba, check.span.blocks), Some(&verdict));
+                self.on_scrubbed(id, lba, check.span.blocks, Some(&verdict));
                 self.on_data_done(id, Ok(()), out);
             }
             Asker::Command { id, lba, .. } => {

@@ -63,7 +63,7 @@ impl Core {
                 generation,
                 fua,
                 ..
-            } => self.begin_write(id, (range, generation), fua, out),
+            } => self.begin_write(id, range, generation, fua, out),
             Kind::Zero { .. } => self.begin_zero(id, out),
             Kind::Read { .. }
             | Kind::Scrub(_)
@@ -124,7 +124,8 @@ impl Core {
     fn begin_write(
         &mut self,
         id: CommandId,
-        (range, generation): (BlockRange, u32),
+        range: BlockRange,
+        generation: u32,
         fua: bool,
         out: &mut Outbox,
     ) {
@@ -208,7 +209,7 @@ impl Core {
         out: &mut Outbox,
     ) {
         let lba = Lba(range.start().0 + u64::from(at_blocks));
-        let io = self.start_data(id, lba, (offset_bytes, blocks));
+        let io = self.start_data(id, lba, offset_bytes, blocks);
         out.push(Effect::WriteData {
             io,
             command: id,

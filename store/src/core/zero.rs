@@ -110,8 +110,10 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (range, generation): (BlockRange, Generation),
-        (deallocate, fua): (bool, bool),
+        range: BlockRange,
+        generation: Generation,
+        deallocate: bool,
+        fua: bool,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = &self.slices[&nsid.0];
@@ -180,7 +182,7 @@ impl Core {
             return self.finish(id, Err(StoreFault::NoPages { pages }), out);
         }
         for (leaf, index, piece) in pieces {
-            self.zero_extent(nsid, (leaf, index, generation), mask_of(piece), deallocate);
+            self.zero_extent(nsid, leaf, index, generation, mask_of(piece), deallocate);
         }
         if fua {
             self.join_flush(id, out);
@@ -192,7 +194,9 @@ impl Core {
     fn zero_extent(
         &mut self,
         nsid: u32,
-        (number, index, generation): (u32, u16, u32),
+        number: u32,
+        index: u16,
+        generation: u32,
         mask: u16,
         deallocate: bool,
     ) {

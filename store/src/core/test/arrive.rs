@@ -21,7 +21,8 @@ const ALL: Lba = Lba(u64::MAX);
 pub(super) fn content(
     nsid: u32,
     range: BlockRange,
-    (at, blocks): (u32, u32),
+    at: u32,
+    blocks: u32,
     first: u64,
 ) -> Vec<(u64, Content)> {
     let lbas = (at..at + blocks).map(|b| range.start().0 + u64::from(b));

@@ -120,7 +120,7 @@ fn history(seed: u64, tally: &Tally, wanted: u64) {
     }
     let mut point = 0;
     let mut changed = u64::MAX;
-    script(&mut world, (seed, STEPS), &mut |world| {
+    script(&mut world, seed, STEPS, &mut |world| {
         point += 1;
         // Skip this point if neither the device nor the acknowledged state has changed since the last one.
         if std::mem::replace(&mut changed, world.fingerprint()) == world.fingerprint() {
@@ -153,7 +153,7 @@ fn history(seed: u64, tally: &Tally, wanted: u64) {
             let counts = crashed.core.counts();
             tally.verified.fetch_add(counts.blocks_verified, Relaxed);
             if number.is_multiple_of(GO_ON_EVERY) {
-                script(&mut crashed, (seed + 1, 26), &mut |_| {});
+                script(&mut crashed, seed + 1, 26, &mut |_| {});
                 super::generations::read_all(&mut crashed);
             }
         }

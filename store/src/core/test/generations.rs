@@ -354,7 +354,7 @@ fn unmark(world: &mut World, nsid: u32, (tick, since): (WriteTick, u64)) {
 }
 
 /// Runs a seeded workload of writes, snapshots and deletions. Calls `look` before every device completion.
-pub(super) fn script(world: &mut World, (seed, steps): (u64, u64), look: &mut dyn FnMut(&World)) {
+pub(super) fn script(world: &mut World, seed: u64, steps: u64, look: &mut dyn FnMut(&World)) {
     let mut coin = Coin(seed | 1);
     let mut ticked = None;
     for i in 0..steps {
@@ -413,7 +413,7 @@ pub(super) fn script(world: &mut World, (seed, steps): (u64, u64), look: &mut dy
 fn crash_everywhere(seed: u64, steps: u64, every: u64) {
     let mut world = World::new(32 << 20, BLOCKS);
     let mut completions = 0;
-    script(&mut world, (seed, steps), &mut |world| {
+    script(&mut world, seed, steps, &mut |world| {
         completions += 1;
         if completions % every != 0 {
             return;
@@ -422,7 +422,7 @@ fn crash_everywhere(seed: u64, steps: u64, every: u64) {
         crashed.crash(completions % 5 == 0, 0x9e37_79b9 * completions);
         if completions % (every * 8) == 0 {
             // Continue the workload after the crash, so that interrupted operations resume.
-            script(&mut crashed, (seed + 1, 26), &mut |_| {});
+            script(&mut crashed, seed + 1, 26, &mut |_| {});
             read_all(&mut crashed);
             crashed.crash(completions % 3 == 0, completions + 7);
         }

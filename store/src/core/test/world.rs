@@ -400,7 +400,7 @@ impl World {
             return vec![(offset / BLOCK, out.buffer[0].clone())];
         }
         if let Command::Local(Local::Arrive(range)) = out.command {
-            return super::arrive::content(out.nsid, range, (at, blocks), offset / BLOCK);
+            return super::arrive::content(out.nsid, range, at, blocks, offset / BLOCK);
         }
         let Command::Write { range, .. } = out.command else {
             panic!("writes write")
