@@ -10,7 +10,7 @@ pub trait App {
     /// Handles one completion. The app submits new work through `io`.
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion);
 
-    /// Runs at the end of a turn (one iteration of the event loop), after all its completions. The
+    /// Runs at the end of each iteration of the event loop, after all its completions. The
     /// app sends the data queued for each socket here, in one `Op::Send` per socket, so that a
     /// batch of replies costs one call.
     fn on_turn_end(&mut self, io: &mut dyn Driver);

@@ -138,8 +138,8 @@ struct Inner {
     /// The number of windows of each slot. Zero means that the slot is on its free list.
     windows: Box<[Cell<u32>]>,
     in_use_bytes: Cell<u64>,
-    /// Per size class: the number of slots that guests may not use, and the number that guests hold. See
-    /// `Arena::take_as_guest`.
+    /// Per size class: the number of reserved slots, and the number of slots that are allocated with
+    /// `take_as_guest`.
     reserved: [Cell<u32>; SLOT_BYTES.len()],
     with_guests: [Cell<u32>; SLOT_BYTES.len()],
     is_guest: Box<[Cell<bool>]>,
@@ -184,7 +184,9 @@ impl Inner {
 
     fn count(&self, class: usize) -> u32 {
         let next = self.classes.get(class + 1).map(|next| next.first_slot);
-        let end = next.unwrap_or_else(|| u32::try_from(self.windows.len()).expect("cut from it"));
+        let end = next.unwrap_or_else(|| {
+            u32::try_from(self.windows.len()).expect("slots are numbered with u32")
+        });
         end - self.classes[class].first_slot
     }
 
@@ -196,7 +198,7 @@ impl Inner {
 /// Returns the smallest size class that holds `len_bytes`.
 fn class_for(len_bytes: u32) -> usize {
     let class = SLOT_BYTES.iter().position(|bytes| *bytes >= len_bytes);
-    class.expect("arena: no slot is so large")
+    class.expect("arena: the length exceeds the largest slot")
 }
 
 /// A reactor's buffer pool. Clones share the same pool.
@@ -275,7 +277,7 @@ impl Arena {
         let last = SLOT_BYTES.len() - 1;
         let wanted = reserved[last] + carried;
         if wanted >= self.0.count(last) {
-            return Err(wanted + 1); // guests need at least one
+            return Err(wanted + 1); // at least one slot must stay unreserved
         }
         for (cell, count) in self.0.reserved.iter().zip(reserved) {
             cell.set(count);
@@ -293,8 +295,8 @@ impl Arena {
 
     /// Allocates like `take`, but never uses the slots that [`Self::reserve`] has reserved.
     ///
-    /// A *guest*, such as a front end, holds its buffer while it waits for other work that also needs buffers. The
-    /// reservation keeps guests from starving that work.
+    /// This is for callers, such as a front end, that hold a buffer while they wait for other work that also needs
+    /// buffers. The reservation keeps them from starving that work.
     pub fn take_as_guest(&self, len_bytes: u32) -> Option<BufMut> {
         self.take_of(len_bytes, true)
     }
@@ -333,7 +335,7 @@ impl Arena {
         self.0.count(class_for(len_bytes))
     }
 
-    /// Returns how many slots of that size all guests together may hold.
+    /// Returns how many slots of that size are not reserved.
     ///
     /// Panics if `len_bytes` is larger than the largest slot.
     pub fn guest_slot_count(&self, len_bytes: u32) -> u32 {
@@ -558,12 +560,19 @@ mod test {
     fn guests_never_get_reserved_slots_in_any_allocation_order() {
         let arena = Arena::new(&ArenaConfig::of([1, 1, 4])).unwrap();
         assert_eq!(arena.reserve([1, 0, 4]), Err(5));
-        assert_eq!(arena.reserve([1, 2, 1]), Ok(()), "one of 16 KiB is carried");
+        assert_eq!(
+            arena.reserve([1, 2, 1]),
+            Ok(()),
+            "one 16 KiB slot is reserved in the next size"
+        );
         let held = arena.take(100_000).unwrap();
         let mut guests: Vec<_> = (0..2).map(|_| arena.take_as_guest(1).unwrap()).collect();
         assert!(arena.take_as_guest(1).is_none(), "one more is reserved");
         drop(held);
-        assert!(arena.take_as_guest(1).is_none(), "and so is what came back");
+        assert!(
+            arena.take_as_guest(1).is_none(),
+            "the freed slot is reserved too"
+        );
         guests.pop();
         assert!(arena.take_as_guest(1).is_some());
         let all: Vec<_> = std::iter::from_fn(|| arena.take(1)).collect();

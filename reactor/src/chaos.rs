@@ -250,7 +250,7 @@ impl App for Chaos {
                 }
                 self.close_all(io);
             }
-            Event::Rung => panic!("nobody rang"),
+            Event::Rung => panic!("the test has no doorbell"),
         }
     }
 

@@ -69,7 +69,9 @@ pub enum SetupError {
          io_uring_register there"
     )]
     Forbidden { errno: Errno },
-    #[error("the kernel is too old: {missing} needs Linux {needed}, this is {found}; upgrade it")]
+    #[error(
+        "the kernel is too old: {missing} needs Linux {needed}, but this host runs {found}; upgrade the kernel"
+    )]
     KernelTooOld {
         missing: &'static str,
         needed: &'static str,

@@ -3,8 +3,7 @@
 //!
 //! The reactor deals in bytes, descriptors and tokens; it knows nothing about blocks, shards or
 //! volumes. A shell [`submit`](Driver::submit)s an [`Op`] that owns every buffer the kernel may
-//! touch, and gets the same `Op` back in exactly one [`Completion`]. One iteration of the loop is
-//! called a *turn*.
+//! touch, and gets the same `Op` back in exactly one [`Completion`].
 //!
 //! There are two drivers: `uring` uses the kernel's io_uring, and `sim` is a deterministic
 //! simulation in virtual time. Both give the same guarantees:
@@ -16,7 +15,7 @@
 //! * an idle reactor does no work: there is no periodic tick and no polling.
 #![allow(
     unsafe_code,
-    reason = "it owns the memory that the kernel sees; nowhere else but in ublk's mapping"
+    reason = "this crate owns the memory that the kernel accesses"
 )]
 
 pub mod app;

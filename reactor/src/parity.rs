@@ -384,7 +384,7 @@ impl App for Script {
                     self.open_actors -= 1;
                 }
             }
-            (_, event) => panic!("{event:?} in room {room}"),
+            (_, event) => panic!("{event:?} for owner {room}"),
         }
     }
 

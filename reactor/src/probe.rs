@@ -41,14 +41,14 @@ impl Features {
     pub fn has(&self, name: &str) -> bool {
         let found = self.all.iter().find(|feature| feature.name == name);
         found
-            .unwrap_or_else(|| panic!("no feature is called {name:?}"))
+            .unwrap_or_else(|| panic!("unknown feature {name:?}"))
             .present
     }
 
     pub(crate) fn set(&mut self, name: &str, present: bool) {
         let found = self.all.iter_mut().find(|feature| feature.name == name);
         found
-            .unwrap_or_else(|| panic!("no feature is called {name:?}"))
+            .unwrap_or_else(|| panic!("unknown feature {name:?}"))
             .present = present;
     }
 
@@ -190,14 +190,14 @@ const ROWS: [(&str, &str, &str); 13] = [
     (
         REGISTERED_RING,
         "5.18",
-        "one descriptor lookup more per enter",
+        "one extra descriptor lookup per enter",
     ),
     (
         PROMPT_FILES,
         "6.15",
-        "files are not registered: closing would be late",
+        "files are not registered, because that would delay closing them",
     ),
-    (FIXED_FILES, "6.15", "one descriptor lookup more per op"),
+    (FIXED_FILES, "6.15", "one extra descriptor lookup per op"),
     (
         "sleep is not iowait",
         "6.15",
@@ -286,8 +286,8 @@ mod test {
     fn the_error_for_an_old_kernel_names_the_missing_feature() {
         assert_eq!(
             text(libc::EINVAL, None),
-            "the kernel is too old: deferred task work needs Linux 6.1, this is 5.15.0-test; \
-             upgrade it"
+            "the kernel is too old: deferred task work needs Linux 6.1, but this host runs 5.15.0-test; \
+             upgrade the kernel"
         );
         assert!(text(libc::ENOSYS, None).contains("io_uring needs Linux 6.1"));
     }

@@ -1,5 +1,5 @@
 //! A generational slab: a bounded table of ops, handles or timers, addressed by slot index and
-//! generation (`turn`).
+//! generation.
 //!
 //! A slot's generation increases each time the slot is emptied. A stale key, such as that of a late
 //! completion or of a cancel that raced with its completion, therefore finds nothing instead of the
@@ -22,7 +22,7 @@ impl Key {
     /// The inverse of [`Key::to_u64`].
     #[allow(
         clippy::cast_possible_truncation,
-        reason = "takes the two halves apart"
+        reason = "splits the value into its two halves"
     )]
     pub(crate) const fn from_u64(raw: u64) -> Self {
         Self {

@@ -56,7 +56,7 @@ impl<M: Send + 'static> ReactorThread<M> {
         })?;
         let mailbox = told
             .recv()
-            .unwrap_or_else(|_| panic!("{name} ended; see above"))?;
+            .unwrap_or_else(|_| panic!("thread {name} panicked during startup"))?;
         Ok(Self { mailbox, thread })
     }
 }

@@ -194,7 +194,7 @@ impl RegionSet {
         let mut bytes = Vec::with_capacity(self.0.serialized_size());
         self.0
             .serialize_into(&mut bytes)
-            .expect("a vector takes any number of bytes");
+            .expect("writing to a vector cannot fail");
         bytes
     }
 

@@ -4,9 +4,9 @@
 //! snapshot. The volume's owner (the host or storaged that has it attached) completes it.
 //!
 //! ```text
-//! created by metad's commit:  head g ──► snapshot g, pending + head g+1
-//! whoever has the volume:     pending ──► complete: the same on every in-sync replica, for ever
-//! deleted:                    complete ──► gone; the number is not used again
+//! metad creates it:        head g ──► snapshot g (pending) + head g+1
+//! the owner completes it:  pending ──► complete: immutable, and identical on every in-sync replica
+//! metad deletes it:        complete ──► deleted; the number is never reused
 //! ```
 
 use crate::units::{Epoch, Generation, VolumeId};

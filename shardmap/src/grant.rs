@@ -29,6 +29,7 @@ pub struct SliceAddress {
     pub joining: bool,
     /// The replica set that the slot belongs to.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "layer")]
     pub layer: Layer,
     /// The desired number of replicas of each shard. Zero means the number in the volume's shape.
     #[serde(with = "Since::<12>")]
@@ -68,9 +69,11 @@ pub struct AttachGrant {
     /// The last open ID that each store reported to metad. The owner passes it to the store, so that a store that was
     /// reverted to an older image can detect it.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "lives")]
     pub lives: BTreeMap<StoreId, Life>,
     /// Stores that the operator has declared lost. An unverified membership can be verified without their response.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "given_up")]
     pub given_up: BTreeSet<StoreId>,
     #[serde(with = "Since::<13>")]
     pub via: Via,

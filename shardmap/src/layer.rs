@@ -1,4 +1,4 @@
-//! Replica sets (`Layer`) of a volume. The number of a replica set also encodes its stride, which is the number of
+//! Replica sets of a volume. The number of a replica set also encodes its stride, which is the number of
 //! stores that it is spread over.
 
 use serde::{Deserialize, Serialize};

@@ -3,10 +3,10 @@
 //! A fixed rule distributes the shards of a volume over the stores of its *stride set*. The whole map is therefore a
 //! few numbers, identical in metad, clientd and storaged, and a slice can compute by itself which shards it holds.
 //!
-//! Each store occupies a *replica slot* (`seat` in the code). Slot `s` is at position `s mod stride`. A volume is
+//! Each store occupies a *replica slot*. Slot `s` is at position `s mod stride`. A volume is
 //! created with the first `stride` slots, and gets another slot when it moves to another store.
 //!
-//! Slots are grouped into *replica sets* (`Layer`). The first set holds as many replicas as the volume was created
+//! Slots are grouped into *replica sets*. The first set holds as many replicas as the volume was created
 //! with, distributed by its layout. To raise the replica count, metad adds sets that each hold one replica of every
 //! shard: position `p` holds every `stride`-th shard, starting with shard `p`. Existing data therefore never moves. To
 //! lower the replica count, metad permanently vacates some slots.
@@ -119,12 +119,13 @@ fn least_common_multiple(a: u32, b: u32) -> u32 {
     (a..)
         .step_by(a as usize)
         .find(|n| n.is_multiple_of(b))
-        .expect("a times b is one")
+        .expect("a times b is a common multiple")
 }
 
 /// A shard group, identified by a replica set and a position. Stores in the same group hold the same shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
+    #[serde(rename = "layer")]
     pub layer: Layer,
     /// The position, which is less than the stride of the replica set.
     pub position: u16,
@@ -140,12 +141,15 @@ pub struct VolumeMap {
     pub stores: Vec<StoreId>,
     /// The replica set of each slot. Slots past the end of this list belong to the first set.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "layers")]
     pub layers: Vec<Layer>,
     /// The desired number of replicas per shard, if the operator has changed it. Zero means the original number.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "wanted")]
     pub wanted: u8,
     /// The desired stride as a multiple of the original stride, if the operator has changed it. Zero means 1.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "widened")]
     pub widened: u8,
 }
 

@@ -21,7 +21,6 @@ mod shared;
 
 use crate::map::{Layout, Shape};
 use crate::units::{BLOCK_BYTES, ServerId, ShardIndex, StoreId, in_units};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of stores in one stride set.
@@ -80,14 +79,14 @@ pub struct Choice {
     pub slice_bytes: Vec<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoPlace {
     #[error("{needed} distinct failure domains are needed and {found} have a usable store")]
     TooFewDomains { needed: u16, found: u16 },
     /// There are fewer stores than the stride, or too many of them are in one failure domain.
     #[error(
-        "a stride of {stride} needs as many stores, of which those with one shard are in different failure domains, and \
-         {stores} can be used"
+        "a stride of {stride} needs that many stores, with the replicas of each shard in different failure domains; \
+         {stores} stores are usable"
     )]
     TooFewStores {
         stride: u16,
@@ -96,7 +95,7 @@ pub enum NoPlace {
         largest: u16,
     },
     #[error(
-        "each store would have to promise {}, and {found} of the {needed} that are needed have so much room", in_units(*needed_bytes)
+        "each store would have to provision {}, but only {found} of the {needed} required stores have that much free capacity", in_units(*needed_bytes)
     )]
     NoRoom {
         needed_bytes: u64,
@@ -431,7 +430,7 @@ pub fn forecast(choice: &Choice, servers: &[ServerId], servers_total: u32) -> Fo
 
 #[allow(
     clippy::cast_precision_loss,
-    reason = "a probability for people; 53 bits are plenty"
+    reason = "the probability is only displayed, so 53 bits are enough"
 )]
 fn ratio(part: u64, whole: u64) -> f64 {
     part as f64 / whole as f64

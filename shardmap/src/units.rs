@@ -114,7 +114,7 @@ number!(
     /// An open ID: identifies one opening or one clean stop of a store. The high 32 bits increase and the low 32 bits
     /// are random. Zero means unknown. metad and clients remember the last open ID, which lets them detect later that
     /// the store was reverted to an older image.
-    Life(u64), "life "
+    Life(u64), "open ID "
 );
 number!(
     /// A position in a volume's sequence of snapshots. The head generation receives writes.
@@ -203,7 +203,7 @@ impl TryFrom<(Lba, Blocks)> for BlockRange {
     type Error = &'static str;
 
     fn try_from((start, blocks): (Lba, Blocks)) -> Result<Self, Self::Error> {
-        Self::new(start, blocks).ok_or("no range of blocks")
+        Self::new(start, blocks).ok_or("the block range is empty or out of bounds")
     }
 }
 

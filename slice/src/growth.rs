@@ -29,22 +29,22 @@ pub enum GrowthFault {
     )]
     TooLittle { device_bytes: u64, used_bytes: u64 },
     #[error(
-        "the device has {device_bytes} bytes but the store uses {used_bytes}; it shrank: what was behind its end is lost, and the store will not open again before it has its size back"
+        "the device has {device_bytes} bytes but the store uses {used_bytes}; it shrank, so the data beyond its end is lost, and the store will not open again until the device has its original size"
     )]
     Shrank { device_bytes: u64, used_bytes: u64 },
     #[error(
-        "the store has grown {TIMES_MAX} times, more cannot be; prepare another one, or this one anew"
+        "the store has already grown {TIMES_MAX} times, which is the maximum; prepare an additional store, or wipe this one and prepare it again"
     )]
     TooOften,
     #[error(
-        "the device has {device_bytes} bytes; one store holds at most 256 TiB, make another one of the rest"
+        "the device has {device_bytes} bytes; one store holds at most 256 TiB, so prepare another store on the remaining space"
     )]
     TooLarge { device_bytes: u64 },
-    #[error("the store is growing already; wait for that")]
+    #[error("the store is already growing; wait until it has finished")]
     Running,
     /// The added part of the device cannot be written, or the size of the device cannot be determined.
     #[error(
-        "the device failed with errno {errno}; the store is as it was, see that the device is sound"
+        "the device failed with errno {errno}; the store is unchanged; check the health of the device"
     )]
     Device { errno: i32 },
 }

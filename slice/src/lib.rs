@@ -266,7 +266,7 @@ pub enum Fault {
     Transient,
     /// The volume is being restored from a backup, and the data has not been fetched yet. The store has already waited
     /// for it and timed out.
-    #[error("it has not come from the backup yet")]
+    #[error("the block has not been restored from the backup yet")]
     Awaited,
 }
 

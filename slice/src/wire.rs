@@ -39,9 +39,9 @@ pub struct Frame {
 pub enum Malformed {
     #[error("protocol version is not {PROTOCOL_VERSION}")]
     Version,
-    #[error("opcode not known")]
+    #[error("unknown opcode")]
     Opcode,
-    #[error("a field is wrong")]
+    #[error("a field has an invalid value")]
     Field,
     #[error("the data is too short")]
     Length,

@@ -1,6 +1,7 @@
 //! The interface between storaged and a store: requests, replies and events.
 
-use crate::core::facts::{OpenFacts, Rot, SliceSpec, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::{OpenFacts, Rot, SliceSpec};
 use crate::core::format::geometry::GROWTH_BYTES_MIN;
 use crate::core::io::Answer;
 use reactor::{Buf, BufMut};
@@ -52,8 +53,8 @@ pub enum LocalOp {
         /// One block.
         data: Buf,
     },
-    /// Tells a slice that is [arriving](SliceSpec::arriving), meaning that it is being restored, which blocks of a
-    /// range the backup contains. Ranges may be sent in any order, and more than once. The response is
+    /// Tells a slice that is being restored which blocks of a range the backup contains. Ranges may be sent in any
+    /// order, and more than once. The response is
     /// [`LocalAnswer::Awaited`](crate::LocalAnswer::Awaited).
     Expect {
         /// The range. It may reach beyond the end of the slice.

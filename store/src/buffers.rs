@@ -59,7 +59,7 @@ impl Buffers {
 
     pub(crate) fn take_checksums(&mut self) -> BufMut {
         let buffer = self.checksums.pop();
-        buffer.expect("the core moves no more than there are buffers")
+        buffer.expect("the core limits checksum IO to the number of buffers")
     }
 
     pub(crate) fn put(&mut self, buffer: BufMut) {
@@ -75,7 +75,7 @@ impl Buffers {
     pub(crate) fn put_shared(&mut self, buffer: Buf) {
         let whole = buffer
             .try_unfreeze()
-            .expect("the op has given back its window");
+            .expect("the op has returned its window");
         self.put(whole);
     }
 }

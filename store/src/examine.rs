@@ -1,7 +1,8 @@
 //! Read-only offline access to a store that is not in use, for `ubs-verify compare` and `ubsctl store fsck`.
 
 use crate::core::Core;
-use crate::core::facts::{OpenFacts, OpenFault, Rot, SliceState, StoreFault};
+use crate::core::errors::{OpenFault, StoreFault};
+use crate::core::facts::{OpenFacts, Rot, SliceState};
 use crate::core::format::checksums::{Checksums, UNKNOWN};
 use crate::core::survey::Spot;
 use crate::hash::block_checksum;

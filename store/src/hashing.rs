@@ -2,7 +2,7 @@
 //! through a single buffer. Comparing replicas is background work, so it must not take buffers from the data path.
 
 use crate::api::{StoreEvent, StoreReply};
-use crate::core::facts::StoreFault;
+use crate::core::errors::StoreFault;
 use crate::core::io::Answer;
 use crate::hash::content_hash;
 use crate::limits::{COMMANDS_MAX, HASH_BLOCKS_MAX, IO_BLOCKS_MAX};
@@ -129,7 +129,7 @@ impl Store {
 
     /// Hashes a piece that was read, or records its error, and takes the buffer back.
     pub(crate) fn on_compared(&mut self, result: Result<Answer, StoreFault>, mut buffer: BufMut) {
-        let job = self.hashes.front_mut().expect("it asked for the piece");
+        let job = self.hashes.front_mut().expect("the piece is in flight");
         match result {
             Ok(_) => {
                 let chunks = buffer.bytes().chunks(EXTENT_BYTES as usize);

@@ -5,19 +5,19 @@
 //! describes the on-disk format.
 //!
 //! ```text
-//! Store::open(io, (room, index), &Path, cluster: Uuid, &mut Vec<StoreEvent>) -> Result<Store, StoreFault>
+//! Store::open(io, (owner, index), &Path, cluster: Uuid, &mut Vec<StoreEvent>) -> Result<Store, StoreFault>
 //! store.submit(io, StoreRequest, &mut Vec<StoreEvent>)
 //! store.on_completion(io, Completion, &mut Vec<StoreEvent>)
-//! store.stop(io, &mut Vec<StoreEvent>)                   // drains, flushes, clean mark; Stopped
-//! store.scrub(io, ScrubPace)                             // from now on; StoreEvent::Rotten
+//! store.stop(io, &mut Vec<StoreEvent>)                   // stops cleanly, then reports Stopped
+//! store.scrub(io, ScrubPace)                             // starts the scrub; StoreEvent::Corrupt
 //! store.slices() -> impl Iterator<Item = SliceState>     // for namespace lists
 //! store.slice(Nsid) -> Option<SliceState>
 //! store.usage() -> StoreUsage        store.counters() -> Counters
 //! Store::prepare(&Path, &PrepareOptions) -> Result<StoreInfo, PrepareError>     // blocking
 //! Store::inspect(&Path) -> Result<StoreInfo, PrepareError>                     // blocking
-//! Examined::open(&Path) -> Result<Examined, StoreFault>                        // blocking, read-only
-//! examined.verify(&mut FnMut(u64)) -> Verified                                 // blocking, read-only
-//! Store::check(&Path) -> Result<OpenFacts, StoreFault>                         // blocking, fsck
+//! OfflineStore::open(&Path) -> Result<OfflineStore, StoreFault>                 // blocking, read-only
+//! offline.verify(&mut FnMut(u64)) -> Verified                                   // blocking, read-only
+//! Store::check(&Path) -> Result<OpenStatus, StoreFault>                         // blocking, fsck
 //! ```
 //! Every call that takes the event vector may append to it. The caller handles the events afterwards.
 
@@ -37,9 +37,9 @@ mod store;
 #[cfg(test)]
 mod test;
 
+pub use crate::core::errors::{OpenFault, StoreFault};
 pub use crate::core::facts::{
-    Growth, GrowthFault, Healed, OpenFacts, OpenFault, Parent, Rot, SliceSpec, SliceState, Stamp,
-    StoreFault, StoreUsage,
+    Growth, GrowthFault, Healed, OpenFacts, Parent, Rot, SliceSpec, SliceState, Stamp, StoreUsage,
 };
 pub use crate::core::format::lives::Kinship;
 pub use crate::core::io::{Answer, LocalAnswer};

@@ -2,7 +2,8 @@
 //! must never run on a reactor.
 
 use crate::api::{PrepareOptions, StoreInfo};
-use crate::core::facts::{OpenFacts, OpenFault, StoreFault, give_up};
+use crate::core::errors::{OpenFault, StoreFault, give_up};
+use crate::core::facts::OpenFacts;
 use crate::core::format::geometry::{
     DEVICE_BYTES_MIN, Geometry, JOURNAL_BYTES_RANGE, Misfit, SUPERBLOCK_OFFSETS,
 };
@@ -41,24 +42,26 @@ pub enum PrepareError {
     WrongKind { path: String },
     #[error("{path}: does not exist; name a block device, or give --size to create a file")]
     Missing { path: String },
-    #[error("{path}: does not exist; name a block device or a file that is there")]
+    #[error("{path}: does not exist; name a block device or an existing file")]
     Absent { path: String },
     #[error("{path}: holds {what}; give --wipe to overwrite it")]
     Occupied { path: String, what: &'static str },
     #[error(
-        "{path}: {found_bytes} bytes is too small; a store needs at least {DEVICE_BYTES_MIN} bytes, and room beside its journal ({journal_bytes} bytes)"
+        "{path}: {found_bytes} bytes is too small; a store needs at least {DEVICE_BYTES_MIN} bytes, and space for data in addition to its journal ({journal_bytes} bytes)"
     )]
     TooSmall {
         path: String,
         found_bytes: u64,
         journal_bytes: u64,
     },
-    #[error("{path}: {found_bytes} bytes; one store holds at most 256 TiB, make partitions")]
+    #[error(
+        "{path}: {found_bytes} bytes; one store holds at most 256 TiB, so partition the device"
+    )]
     TooLarge { path: String, found_bytes: u64 },
-    #[error("{path}: a journal of {found_bytes} bytes; choose whole blocks within {min} and {max} bytes", min = JOURNAL_BYTES_RANGE.start(), max = JOURNAL_BYTES_RANGE.end())]
+    #[error("{path}: a journal of {found_bytes} bytes is invalid; choose a multiple of 4096 between {min} and {max} bytes", min = JOURNAL_BYTES_RANGE.start(), max = JOURNAL_BYTES_RANGE.end())]
     Journal { path: String, found_bytes: u64 },
     #[error(
-        "{path}: {what} is {found_bytes} bytes, which does not fit blocks of 4096; use another device or size"
+        "{path}: {what} is {found_bytes} bytes, which is incompatible with 4096-byte blocks; use another device or size"
     )]
     Alignment {
         path: String,
@@ -70,15 +73,15 @@ pub enum PrepareError {
     )]
     NotAStore { path: String },
     #[error(
-        "{path}: format version {found}, this release knows {VERSION}; use the release that wrote it"
+        "{path}: format version {found} is not supported (this release writes version {VERSION}); use the release that wrote it"
     )]
     Version { path: String, found: u16 },
     #[error(
-        "{path}: the tract table is damaged ({why}); {}",
+        "{path}: the segment table is corrupt ({why}); {}",
         give_up(.path)
     )]
     TractsDamaged { path: String, why: &'static str },
-    #[error("{path}: both superblocks are damaged ({why})")]
+    #[error("{path}: both superblocks are corrupt ({why})")]
     Damaged { path: String, why: &'static str },
 }
 
@@ -318,7 +321,7 @@ fn open_target(
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
             return Err(PrepareError::Absent { path: name() });
         }
-        Err(e) => return Err(fail("look")(e)),
+        Err(e) => return Err(fail("stat")(e)),
     };
     if !kind.is_block_device() && !kind.is_file() {
         return Err(PrepareError::WrongKind { path: name() });
@@ -392,7 +395,7 @@ fn create_file(path: &Path, bytes: u64) -> Result<Target<'_>, PrepareError> {
         }
         Err(e) => {
             drop(file);
-            std::fs::remove_file(path).map_err(fail("remove the file again"))?;
+            std::fs::remove_file(path).map_err(fail("remove the incomplete file"))?;
             Err(fail("reserve the space")(e.into()))
         }
     }
@@ -408,11 +411,11 @@ fn check_alignment(target: &Target<'_>) -> Result<(), PrepareError> {
             found_bytes,
         });
     }
-    let metadata = target.io("look", target.file.metadata())?;
+    let metadata = target.io("stat", target.file.metadata())?;
     if !metadata.file_type().is_block_device() {
         return Ok(());
     }
-    let logical = target.io("ask for the block size", logical_block_bytes(&metadata))?;
+    let logical = target.io("read the block size", logical_block_bytes(&metadata))?;
     if logical > BLOCK_BYTES || !BLOCK_BYTES.is_multiple_of(logical) {
         let (what, found_bytes) = ("the logical block", u64::from(logical));
         return Err(PrepareError::Alignment {

@@ -2,7 +2,8 @@
 //! without exceeding the rate limit. An empty store causes no reads.
 
 use crate::api::StoreEvent;
-use crate::core::facts::{Scrubbed, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::Scrubbed;
 use crate::core::io::{Answer, Command, Event as CoreEvent, Local, LocalAnswer};
 use crate::counters::Sort;
 use crate::limits::{SCRUB_EXTENTS_AT_ONCE, SCRUB_PAUSE_MAX};

@@ -3,7 +3,8 @@
 
 use crate::api::{LocalOp, StoreEvent, StoreOp, StoreReply, StoreRequest};
 use crate::buffers::Buffers;
-use crate::core::facts::{OpenFacts, OpenFault, SliceState, StoreFault, StoreUsage};
+use crate::core::errors::{OpenFault, StoreFault};
+use crate::core::facts::{OpenFacts, SliceState, StoreUsage};
 use crate::core::format::lives::Kinship;
 use crate::core::io::{Answer, Command, CommandId, Effect, Event as CoreEvent, IoId, Local};
 use crate::core::lives::Witness;
@@ -129,7 +130,7 @@ pub struct Store {
 
 impl Store {
     /// Opens the device and starts opening the store on it. The result is reported by [`StoreEvent::Opened`] or
-    /// [`StoreEvent::OpenFailed`]. Completions carry the owner (`room`) and `index` given in `at` in their token.
+    /// [`StoreEvent::OpenFailed`]. Completions carry the owner and `index` given in `at` in their token.
     pub fn open(
         io: &mut dyn Driver,
         at: (u8, u32),
@@ -430,7 +431,7 @@ impl Store {
         CommandId(index)
     }
 
-    /// Handles one completion whose token has this store's owner (`room`) and `index`.
+    /// Handles one completion whose token has this store's owner and `index`.
     pub fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -491,7 +492,7 @@ impl Store {
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
                 let whole = whole.try_unfreeze();
-                self.buffers.copy = Some(whole.expect("the op has given back its window"));
+                self.buffers.copy = Some(whole.expect("the op has returned its window"));
                 self.moved(io, id, result, sums, out);
             }
             (Note::MetaWrite { whole }, Op::Write { from, .. }) => {

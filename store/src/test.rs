@@ -296,7 +296,7 @@ fn flushed_data_is_intact_after_a_stop_and_after_a_kill() {
     assert!(state.clean && state.incarnation == Incarnation(1) && state.lost_at == Incarnation(0));
     assert!(
         state.mark_count > 0,
-        "marks stay until the client says that all agree"
+        "write-intent bits stay set until the client clears them"
     );
     rig.check(4, &model);
     churn(&mut rig, 4, &mut model, 60);
@@ -521,7 +521,7 @@ fn a_check_reads_everything_and_changes_nothing() {
     std::fs::write(&path, damaged).unwrap();
     let fault = Store::check(&path).unwrap_err();
     assert!(
-        fault.to_string().contains("journal record 1 is damaged"),
+        fault.to_string().contains("journal record 1 is corrupt"),
         "{fault}"
     );
 }

@@ -167,7 +167,7 @@ impl SimWorld {
     pub fn on<R>(&mut self, node: NodeId, act: impl FnOnce(&mut dyn Driver) -> R) -> R {
         let process = self.processes[node.0]
             .as_mut()
-            .expect("sim: nothing is running there");
+            .expect("sim: the node runs no process");
         let result = act(&mut process.driver);
         process.app.borrow_mut().on_turn_end(&mut process.driver);
         self.end_if_finished(node);
@@ -198,7 +198,7 @@ impl SimWorld {
         let disk = Disk::new(kind, size_bytes, true);
         let mut state = self.state.borrow_mut();
         let old = state.nodes[node.0].disks.insert(path.to_owned(), disk);
-        assert!(old.is_none(), "sim: {} is taken", path.display());
+        assert!(old.is_none(), "sim: {} already exists", path.display());
     }
 
     /// Returns a disk or file of a machine, for inspection or fault injection. Panics if it does not exist.
@@ -286,7 +286,7 @@ impl SimWorld {
     pub fn set_clock(&mut self, node: NodeId, ahead_ns: u64, fast_ppm: u32) {
         assert!(
             !self.is_running(node),
-            "sim: node {} looks at its clock",
+            "sim: cannot set the clock while node {} is running",
             node.0
         );
         self.state.borrow_mut().nodes[node.0].clock = Clock {

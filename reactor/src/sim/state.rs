@@ -232,8 +232,8 @@ impl State {
         let op = it
             .ops
             .get_mut(key)
-            .expect("sim: undecided ops are in the slab");
-        assert!(!op.decided, "sim: an op is decided once");
+            .expect("sim: pending ops are in the slab");
+        assert!(!op.decided, "sim: an op gets only one result");
         op.decided = true;
         it.ready.push_back((key, result));
         self.wake(node);
@@ -330,7 +330,7 @@ impl State {
                 let disk = self.nodes[node]
                     .disks
                     .get_mut(&path)
-                    .expect("sim: disks stay");
+                    .expect("sim: disks are never removed");
                 disk.locked &= !open.exclusive;
             }
         }
@@ -403,7 +403,10 @@ impl State {
             let Some(Place::File(path)) = handles.get(slot(*file)).map(|h| &h.place) else {
                 continue;
             };
-            let disk = it.disks.get_mut(path).expect("sim: disks stay");
+            let disk = it
+                .disks
+                .get_mut(path)
+                .expect("sim: disks are never removed");
             if !op.decided {
                 disk.write_of_the_dead(*offset_bytes, from.bytes(), &mut self.prng);
             }
@@ -481,7 +484,10 @@ impl State {
         let Place::File(path) = &it.handles.get(slot(file)).expect("sim: open").place else {
             unreachable!("checked at submission")
         };
-        let disk = it.disks.get_mut(path).expect("sim: disks stay");
+        let disk = it
+            .disks
+            .get_mut(path)
+            .expect("sim: disks are never removed");
         if disk.stuck {
             return disk.waiting.push((life, key));
         }

@@ -16,7 +16,7 @@ struct Area {
     address: Option<SocketAddrAny>,
 }
 
-/// An area lent to one op. It is accessed only through a raw pointer, because the kernel reads it
+/// Scratch memory lent to one op. It is accessed only through a raw pointer, because the kernel reads it
 /// too.
 #[derive(Debug)]
 pub(super) struct AreaLoan(NonNull<Area>);
@@ -71,7 +71,7 @@ impl AreaLoan {
     }
 }
 
-/// A free list of areas, which later ops reuse.
+/// A free list of scratch allocations, which later ops reuse.
 pub(super) struct AreaPool {
     free: Vec<AreaLoan>,
 }
@@ -97,7 +97,7 @@ impl AreaPool {
         })
     }
 
-    /// Returns an area to the pool. The kernel must have finished using it.
+    /// Returns scratch memory to the pool. The kernel must have finished using it.
     pub(super) fn give_back(&mut self, loan: AreaLoan) {
         self.free.push(loan);
     }
@@ -107,8 +107,8 @@ impl Drop for AreaPool {
     fn drop(&mut self) {
         for loan in self.free.drain(..) {
             // SAFETY: the pointer came from `Box::leak` in `take`. A loan in the free list is the
-            // only one for its area, and no op uses it. Loans of ops in flight are not in the list:
-            // if the driver cannot drain those ops, their areas must leak.
+            // only one for its allocation, and no op uses it. Loans of ops in flight are not in the list:
+            // if the driver cannot drain those ops, their allocations must leak.
             drop(unsafe { Box::from_raw(loan.0.as_ptr()) });
         }
     }
@@ -125,7 +125,7 @@ mod test {
         let (a, b, c) = ([0u8; 10], [0u8; 5], [0u8; 7]);
         let parts = [(a.as_ptr(), 10), (b.as_ptr(), 5), (c.as_ptr(), 7)];
         let message = loan.fill(parts.into_iter(), 12);
-        // SAFETY: `fill` returned a pointer into the live area, which only this test uses.
+        // SAFETY: `fill` returned a pointer into the live allocation, which only this test uses.
         let message = unsafe { &*message };
         let (vectors, count) = (message.msg_iov, message.msg_iovlen);
         assert_eq!(count, 2);

@@ -20,7 +20,7 @@ pub(super) fn open(path: &Path, how: OpenFile) -> Result<(OwnedFd, FileFacts), S
         | FileType::Fifo
         | FileType::Socket
         | FileType::CharacterDevice
-        | FileType::Unknown => return Err(failed("use as a backing", Os::INVAL)),
+        | FileType::Unknown => return Err(failed("use as a backing file or device", Os::INVAL)),
     };
     if how.exclusive && kind == FileKind::File {
         let lock = || fs::flock(&fd, FlockOperation::NonBlockingLockExclusive);

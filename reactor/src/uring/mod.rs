@@ -1,6 +1,6 @@
 //! The `uring` driver, which performs ops with Linux io_uring.
 //!
-//! Each iteration of the event loop (a *turn*) calls `io_uring_enter` once. That call submits what the previous
+//! Each iteration of the event loop calls `io_uring_enter` once. That call submits what the previous
 //! iteration queued, sleeps until an op completes or the earliest timer is due, and runs the kernel's deferred work. An
 //! op stays in a slab from submission until its last CQE, and owns all memory that the kernel may access in that time.
 
@@ -151,7 +151,7 @@ impl UringDriver {
             arena_base,
             timers: Timers::new(config.timers_max),
             bells: Bells::new().map_err(|errno| SetupError::Call {
-                what: "make an eventfd for doorbells".to_owned(),
+                what: "create an eventfd for doorbells".to_owned(),
                 errno: errno.into(),
             })?,
             bell_armed: false,

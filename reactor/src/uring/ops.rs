@@ -52,7 +52,7 @@ impl UringDriver {
     fn connected(&mut self, key: Key) -> Result<Done, Errno> {
         let flight = self.ops.get_mut(key).expect("just found");
         let Op::Connect { to: peer } = flight.op else {
-            unreachable!("judged as connected")
+            unreachable!("only a connect completes as connected")
         };
         let fd = flight.connecting.take().expect("kept since submission");
         self.adopt_as(fd, Kind::Socket)
@@ -147,10 +147,7 @@ impl UringDriver {
     }
 
     pub(super) fn decide(&mut self, key: Key, result: Result<Done, Errno>) {
-        let flight = self
-            .ops
-            .get_mut(key)
-            .expect("undecided ops are in the slab");
+        let flight = self.ops.get_mut(key).expect("pending ops are in the slab");
         flight.place = Place::Ready;
         self.ready.push_back((key, result));
     }
@@ -216,7 +213,7 @@ impl UringDriver {
         let entry = flight
             .sqe(target, &mut self.areas, self.arena_base)
             .user_data(key.to_u64());
-        // SAFETY: the entry points into windows and an area that `flight` owns. The slab keeps
+        // SAFETY: the entry points into windows and scratch memory that `flight` owns. The slab keeps
         // `flight` until its final CQE has been handled, or leaks it (see `shutdown`). Windows stay
         // at the same address in the mapping when the slab moves its entries. A `BufMut` is the
         // only window over its bytes and a `Buf` is never written, so nothing aliases.

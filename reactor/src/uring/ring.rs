@@ -293,10 +293,14 @@ impl Drop for Ring {
     /// exclusive claims.
     fn drop(&mut self) {
         if self.fixed_files && self.ring.submitter().unregister_files().is_err() {
-            tracing::warn!("uring: files stay open until the kernel has taken the ring apart");
+            tracing::warn!(
+                "uring: cannot unregister files; they stay open until the kernel destroys the ring"
+            );
         }
         if self.buffers && self.ring.submitter().unregister_buffers().is_err() {
-            tracing::warn!("uring: memory stays locked until the kernel has taken the ring apart");
+            tracing::warn!(
+                "uring: cannot unregister buffers; they stay locked until the kernel destroys the ring"
+            );
         }
         if self.enter_flags & ENTER_REGISTERED_RING != 0 {
             let offset = u32::try_from(self.enter_fd).expect("it was an unsigned offset");

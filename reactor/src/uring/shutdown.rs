@@ -45,7 +45,7 @@ impl UringDriver {
         if self.ops.len() > 0 {
             tracing::error!(
                 ops = self.ops.len(),
-                "uring: ops did not end when cancelled"
+                "uring: cancelled ops did not complete"
             );
         }
         self.draining = false;
@@ -82,10 +82,10 @@ impl Drop for UringDriver {
         }
         if self.waits_for_kernel() {
             // If the ops were freed, the kernel could write into memory that has been reused. The
-            // leaked windows keep the arena mapped, and lent areas are never freed.
+            // leaked windows keep the arena mapped, and lent scratch memory is never freed.
             tracing::error!(
                 ops = self.ops.len(),
-                "uring: leaking ops that the kernel still has"
+                "uring: leaking ops that are still in flight in the kernel"
             );
             Box::leak(Box::new(std::mem::replace(&mut self.ops, Slab::new(0))));
         }

@@ -106,7 +106,7 @@ mod test {
         assert!(looks(&mut spin, 10_000, |_| (true, 3_000_000)) < 30);
         assert!(
             looks(&mut spin, 10_000, |_| (true, 9_000)) > 1_000,
-            "it pays again"
+            "polling resumes when it succeeds again"
         );
     }
 }

@@ -29,7 +29,7 @@ impl<R, W, L> Command<R, W, L> {
     /// Decodes the response to this command. The data may be followed by padding.
     #[allow(
         clippy::wildcard_enum_match_arm,
-        reason = "to most commands success is all that is answered"
+        reason = "the response to most commands is only success"
     )]
     pub fn answer<P: From<Presence>, M>(
         &self,
@@ -85,7 +85,7 @@ fn region(following: u64) -> Result<Option<RegionIndex>, Malformed> {
 impl Field for RoaringBitmap {
     fn put(&self, to: &mut Vec<u8>) {
         self.serialize_into(to)
-            .expect("a vector takes any number of bytes");
+            .expect("writing to a vector cannot fail");
     }
 
     fn take(from: &mut &[u8]) -> Result<Self, Malformed> {
@@ -176,7 +176,7 @@ impl Field for VolumeGenerations {
 /// The encoding omits `next`, which is sent as the NVMe result value.
 impl Field for SliceSpace {
     fn put(&self, to: &mut Vec<u8>) {
-        let count = u32::try_from(self.exclusive.len()).expect("as many as there are snapshots");
+        let count = u32::try_from(self.exclusive.len()).expect("at most one per snapshot");
         head(0, count).put(to);
         self.live_bytes.put(to);
         self.snapshots_bytes.put(to);

@@ -194,7 +194,7 @@ fn each_kind_of_malformed_command_has_its_own_error() {
 
 /// Checks the result value and the data of every response.
 #[test]
-#[allow(clippy::too_many_lines, reason = "one case per answer")]
+#[allow(clippy::too_many_lines, reason = "one case per response")]
 fn responses_encode_to_the_expected_bytes() {
     let facts = SliceFacts {
         clean: true,

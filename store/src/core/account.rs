@@ -9,7 +9,8 @@
 
 use super::Core;
 use super::cell::{Cell, inherited};
-use super::facts::{SliceSpace, StoreFault};
+use super::errors::StoreFault;
+use super::facts::SliceSpace;
 use super::generations::Generations;
 use super::io::{Answer, CommandId, Effect, Outbox};
 use super::leaf::Leaf;

@@ -1,6 +1,6 @@
 //! Command admission: checks the session, range and generation of each command, and dispatches it.
 
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::generations::Change;
 use super::io::{Command, CommandId, Effect, Local, Outbox};
 use super::{Core, Kind, Phase};

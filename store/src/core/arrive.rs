@@ -1,17 +1,17 @@
 //! Instant restore in the store: slices that serve IO while their data is still being fetched from a backup.
 //!
-//! Such a slice (`arriving`) starts with an empty complete snapshot and a head that receives writes. The snapshot's
+//! Such a slice starts with an empty complete snapshot and a head that receives writes. The snapshot's
 //! content never changes, so the order and the source of its blocks do not matter. Clients never write to the snapshot,
 //! so restoring a block needs no session and no write-intent bit. A block that is absent in all generations cannot be
 //! read until it has been restored, or until the store knows that the backup does not contain it.
 //!
 //! ```text
-//! Create ──► Expect: what the snapshot has ──► Arrive: its blocks, both in any order ──► Arrived: a slice like any other
+//! Create ──► DeclareBackupBlocks and RestoreBlocks, for all ranges in any order ──► FinishRestore
 //! ```
 
 use super::cell::{known_lanes, lanes};
 use super::checksums::Then;
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::generations::Generations;
 use super::io::{Answer, CommandId, Effect, LocalAnswer, Outbox};
@@ -306,7 +306,7 @@ impl Core {
     pub(super) fn land(&mut self, id: CommandId, out: &mut Outbox) {
         let active = self.active[id.0 as usize].as_ref().expect("it was written");
         let Kind::Write { first, .. } = &active.kind else {
-            unreachable!("only writes are written")
+            unreachable!("the command is a write")
         };
         let slice = &self.slices[&active.nsid];
         let places = first.iter().map(|write| {
@@ -327,7 +327,7 @@ impl Core {
         let active = self.active_mut(id);
         let nsid = active.nsid;
         let Kind::Write { first, .. } = &mut active.kind else {
-            unreachable!("only writes are written")
+            unreachable!("the command is a write")
         };
         let first = std::mem::take(first);
         if self.config.volatile_cache {

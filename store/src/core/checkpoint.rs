@@ -63,7 +63,7 @@ impl Core {
     }
 
     pub(super) fn on_checkpoint_io(&mut self, out: &mut Outbox) {
-        let checkpoint = self.checkpoint.as_mut().expect("it asked for the write");
+        let checkpoint = self.checkpoint.as_mut().expect("the write is in flight");
         checkpoint.in_flight -= 1;
         if matches!(self.phase, Phase::Serving | Phase::Stopping(_)) {
             self.continue_checkpoint(out);
@@ -232,7 +232,10 @@ impl Core {
     }
 
     pub(super) fn finish_checkpoint(&mut self, out: &mut Outbox) {
-        let checkpoint = self.checkpoint.take().expect("it wrote the superblock");
+        let checkpoint = self
+            .checkpoint
+            .take()
+            .expect("its superblock write was in flight");
         assert_eq!(checkpoint.stage, Stage::Superblock);
         for (page, place) in checkpoint.staged {
             self.pages.set_place(page, place);

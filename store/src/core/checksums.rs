@@ -301,7 +301,7 @@ impl Checksums {
     pub(super) fn believe(&mut self, span: Span, sum: u32) {
         self.clock += 1;
         let resident = self.resident.get_mut(&span.home());
-        let resident = resident.expect("just judged");
+        let resident = resident.expect("just verified");
         for (.., place) in span.each() {
             resident.values[place] = sum;
         }
@@ -344,7 +344,7 @@ impl Checksums {
         for (nth, extent, within, place) in check.span.each() {
             let busy = self.busy.at(extent);
             let (known, read) = (resident.values[place], sums[nth]);
-            assert_ne!(read, UNKNOWN, "no block has it");
+            assert_ne!(read, UNKNOWN, "no block has the checksum UNKNOWN");
             let beside = busy.writing[within] > 0 || busy.ended[within] > check.since;
             if failed >> nth & 1 == 1 && (beside || known != read) {
                 verdict.failed += 1;
@@ -490,7 +490,10 @@ impl Checksums {
     pub(super) fn on_written(&mut self, home: u32) {
         self.writes -= 1;
         self.completed += 1;
-        let resident = self.resident.get_mut(&home).expect("not while writing");
+        let resident = self
+            .resident
+            .get_mut(&home)
+            .expect("a block is not evicted while it is written");
         let written = resident.writing.take().expect("it was being written");
         resident.written = written;
         for batch in &mut self.batches {
@@ -559,7 +562,7 @@ impl Checksums {
     }
 
     pub(super) fn on_flushed(&mut self) {
-        self.flushed = self.flushing.take().expect("it asked for the flush");
+        self.flushed = self.flushing.take().expect("the flush is in flight");
     }
 
     /// Returns whether no IO, load or batch is in progress.

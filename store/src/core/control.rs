@@ -2,7 +2,8 @@
 
 use super::cell::known_lanes;
 use super::checksums::Then;
-use super::facts::{SliceSpec, Stamp, StoreFault};
+use super::errors::StoreFault;
+use super::facts::{SliceSpec, Stamp};
 use super::format::entry::{Entry, spec_error};
 use super::io::{Answer, CommandId, Effect, Outbox};
 use super::journal::Ticket;

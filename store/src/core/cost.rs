@@ -6,7 +6,8 @@
 
 use super::Core;
 use super::cell::{known_lanes, present_lanes};
-use super::facts::{RollbackCost, StoreFault};
+use super::errors::StoreFault;
+use super::facts::RollbackCost;
 use super::io::{Answer, CommandId, Effect, Outbox};
 use super::lineage::shown;
 use crate::limits::SPACE_CELLS_MAX;

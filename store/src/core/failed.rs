@@ -4,12 +4,11 @@
 //! store therefore lists the block in the superblock before it reports the failure. Reads of the block then fail with a
 //! medium error, unless its content still matches the checksum from before the write.
 //!
-//! In the diagram, "noted" means listed as failed, and "mended" means repaired.
-//!
 //! ```text
-//! shown ──write fails──► noted ──in the superblock──► answered
-//!   ▲                      │ written, healed, zeroed or freed: mended, for reads
-//!   └─in no superblock─────┴─that is durable: the next flush takes it off the list, before it is answered
+//! readable ──write fails──► listed ──superblock durable──► the store reports the failure
+//!    ▲                        │ rewritten, healed, zeroed or freed
+//!    │                        ▼
+//!    └──────next flush───── repaired: reads succeed, but the block stays listed until the repair is durable
 //! ```
 //!
 //! During a resilver, a store may be told that a block is lost, because its write failed on every possible source. The
@@ -21,7 +20,7 @@
 
 use super::cell::{lanes, present_lanes};
 use super::checksums::{Span, Then};
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::superblock::FAILED_EXTENTS_MAX;
 use super::io::{CommandId, Outbox};
 use super::{Core, Kind, Phase};
@@ -189,7 +188,7 @@ impl Core {
             self.active_mut(id).noted = true;
         }
         if self.failed.list().len() > FAILED_EXTENTS_MAX {
-            self.poison("a write beyond those that can be noted", errno, out);
+            self.poison("data write (with the failed-block list full)", errno, out);
         }
     }
 

@@ -199,7 +199,7 @@ impl Core {
             .flusher
             .run
             .as_ref()
-            .expect("it asked for the flush")
+            .expect("the flush is in flight")
             .covers;
         self.commit_run(out);
     }

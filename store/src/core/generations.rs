@@ -4,12 +4,12 @@
 //! others wait in a queue.
 //!
 //! ```text
-//! Begin g+1:   head g ──► snapshot g, pending (takes what was issued before) + head g+1
-//! Complete g:  pending ──► complete: exact and unchanging; answered when nothing of before is in flight
-//! Drop g:      ──► gone: what only g had is the next generation's (see `merge`)
+//! Begin g+1:   head g ──► snapshot g (pending: accepts writes that were issued earlier) + head g+1
+//! Complete g:  pending ──► complete (immutable); the store responds when all earlier commands have finished
+//! Drop g:      snapshot g ──► deleted; the next generation inherits its cells (see `merge`)
 //! ```
 
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::format::page::PAGE_SNAPSHOTS;
 use super::io::{Answer, Command, CommandId, Effect, Outbox};

@@ -4,14 +4,15 @@
 //! the new directory pages to unused locations, flushes the device, and commits with one superblock update.
 //!
 //! ```text
-//! Waiting ──no checkpoint──► Writing ──all there──► Flushing ──► Ready ──► Superblock ──► answered
-//!                               └──a write failed──► refused: nothing has changed
+//! Waiting ──no checkpoint──► Writing ──written──► Flushing ──► Ready ──► Superblock ──► response
+//!                               └──a write failed──► error response; the store is unchanged
 //! ```
 //! Checkpoints also write the superblock, so none starts during a growth. The failed-block list writes it too, so that
 //! update and the growth's commit wait for each other.
 
 use super::Core;
-use super::facts::{Growth, GrowthFault, StoreFault};
+use super::errors::StoreFault;
+use super::facts::{Growth, GrowthFault};
 use super::format::geometry::{Geometry, Misfit};
 use super::format::tracts::{self, GROWTHS_MAX};
 use super::format::{directory, directory::PagePlace};
@@ -190,7 +191,7 @@ impl Core {
         let facts = self
             .growing
             .as_ref()
-            .expect("it wrote the superblock")
+            .expect("its superblock write was in flight")
             .facts;
         self.end_growth(Ok(Answer::Local(LocalAnswer::Grown(facts))), out);
         self.retry_parked(out);

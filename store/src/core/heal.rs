@@ -13,7 +13,8 @@
 //!   fails. A concurrent read is therefore verified, and either returns the correct data or reports corruption.
 
 use super::checksums::{Asker, Check, Verdict};
-use super::facts::{Healed, StoreFault};
+use super::errors::StoreFault;
+use super::facts::Healed;
 use super::io::{Answer, CommandId, Effect, LocalAnswer, Outbox};
 use super::read::sources;
 use super::slice::Slice;

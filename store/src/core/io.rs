@@ -1,7 +1,8 @@
 //! The inputs and outputs of the store's core: commands, events and effects.
 
 use super::checksums::Span;
-use super::facts::{Growth, Healed, OpenFacts, Scrubbed, SliceSpec, StoreFault};
+use super::errors::StoreFault;
+use super::facts::{Growth, Healed, OpenFacts, Scrubbed, SliceSpec};
 use shardmap::dirty::BlockSet;
 use shardmap::units::{BlockRange, Generation, Lba, Nsid};
 use slice::Presence;
@@ -268,7 +269,7 @@ impl IoTable {
     }
 }
 
-/// Counts in-flight operations per interval (`turn`). A caller can wait for all operations that began before some
+/// Counts in-flight operations per interval. A caller can wait for all operations that began before some
 /// point, while new ones keep starting.
 #[derive(Debug, Default)]
 pub(super) struct Drain {

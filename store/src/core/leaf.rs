@@ -103,7 +103,10 @@ impl Chunk {
             Ok(at) => self.cells[at] = record,
             Err(_) if cell.is_nothing() => {}
             Err(at) => {
-                assert!(self.cells.len() < PAGE_CELLS, "no room was made");
+                assert!(
+                    self.cells.len() < PAGE_CELLS,
+                    "the caller did not make space for the cell"
+                );
                 if self.cells.len() == self.cells.capacity() {
                     self.cells.reserve_exact(CELLS_SPARE);
                 }
@@ -383,7 +386,10 @@ impl Leaf {
         } else if let Some((_, chunk)) = self.chunks.range_mut(..=key).next_back() {
             chunk.set(key, cell);
         } else {
-            assert!(cell.is_nothing(), "no room was made");
+            assert!(
+                cell.is_nothing(),
+                "the caller did not make space for the cell"
+            );
         }
     }
 

@@ -9,7 +9,8 @@
 
 use super::Core;
 use super::cell::{known_lanes, seen_through, uniform};
-use super::facts::{Parent, SliceSpec, StoreFault};
+use super::errors::StoreFault;
+use super::facts::{Parent, SliceSpec};
 use super::format::page::PRESENT;
 use super::generations::Change;
 use super::slice::Slice;
@@ -99,10 +100,12 @@ impl Core {
         };
         let bad = |why| Err(StoreFault::BadSpec { nsid, why });
         if !have_same_shards(spec, &found.spec) {
-            return bad("a clone has the shards of its parent, and is another volume");
+            return bad(
+                "a clone must have the same shards as its parent, and a different volume ID",
+            );
         }
         if self.lineage(parent.nsid.0, generation).len() > PARENTS_MAX {
-            return bad("a clone of a clone of a clone, too many times");
+            return bad("the clone's chain of parents is too long");
         }
         Ok(())
     }

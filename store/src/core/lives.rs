@@ -78,7 +78,7 @@ impl Core {
             if matches!(self.phase, Phase::Opening(_)) {
                 return self.open_io_failed(errno, out);
             }
-            return self.poison("write of the store's lives", errno, out);
+            return self.poison("open history write", errno, out);
         }
         if let Some(bytes) = self.lives_again.take() {
             return self.write_lives_at(LIVES_OFFSETS[1], bytes, out);
@@ -88,7 +88,8 @@ impl Core {
             Phase::Stopping(stop::Stage::Lives) => self.write_clean_superblock(out),
             Phase::Serving | Phase::Stopping(_) => {
                 let set_back = self.set_back.take();
-                let (_, facts) = set_back.expect("only a store that was set back has some");
+                let (_, facts) =
+                    set_back.expect("only a reverted store writes its open history while serving");
                 out.push(Effect::Opened(facts));
             }
             Phase::Poisoned(_) | Phase::Over => {}

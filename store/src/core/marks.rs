@@ -3,7 +3,7 @@
 //! A region's bit is durable before the first data write to the region (rule M1). It is cleared when the client reports
 //! that all replicas agree and the region has not been written since (rule M2).
 
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::entry::{Entry, runs_of};
 use super::format::page::MARK_REGIONS;
 use super::io::{CommandId, Outbox};

@@ -403,7 +403,10 @@ impl Core {
     }
 
     fn tidy(&mut self, nsid: u32, number: u32) {
-        assert!(self.checkpoint.is_none(), "pages must not move under it");
+        assert!(
+            self.checkpoint.is_none(),
+            "pages must not be compacted during a checkpoint"
+        );
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         let leaf = slice.leaves.get_mut(&number).expect("being merged");
         give_back(leaf, &mut self.pages);
@@ -533,7 +536,7 @@ impl Core {
     }
 
     pub(super) fn on_copied(&mut self, from: Span, good: bool, out: &mut Outbox) {
-        let copying = self.merge.copying.as_mut().expect("it asked for the copy");
+        let copying = self.merge.copying.as_mut().expect("the copy is in flight");
         copying.ios -= 1;
         let mut copies = copying.copies.iter_mut();
         let copy = copies.find(|copy| from.extents().contains(&copy.source));

@@ -13,10 +13,11 @@
 //!
 //! ```text
 //! Opening ──superblock durable──► Serving ──Stop──► Stopping ──clean superblock durable──► Stopped
-//!    │                               └──flush or metadata write failed──► Poisoned (to be opened anew)
+//!    │                               └──flush or metadata write failed──► Poisoned (must be reopened)
 //!    └──► Failed
 //! ```
 
+pub mod errors;
 pub mod facts;
 pub mod format;
 pub mod io;
@@ -61,7 +62,8 @@ mod zero;
 mod test;
 
 use self::checksums::Checksums;
-use self::facts::{SliceState, StoreFault, StoreUsage};
+use self::errors::StoreFault;
+use self::facts::{SliceState, StoreUsage};
 use self::failed::Failed;
 use self::flush::Flusher;
 use self::format::lives::Lives;
@@ -507,7 +509,10 @@ impl Core {
             .take()
             .expect("a command ends once");
         self.active_count -= 1;
-        assert_eq!(active.ios, 0, "answered with device operations in flight");
+        assert_eq!(
+            active.ios, 0,
+            "response sent with device operations in flight"
+        );
         let landed = result.is_ok();
         out.push(Effect::answer(id, result));
         let slice = self

@@ -5,7 +5,8 @@
 //! superblock that marks the store as in use. Nothing is served or written until all metadata has been checked. `fsck`
 //! runs the same code without the flush and the writes.
 
-use super::facts::{OpenFacts, OpenFault};
+use super::errors::OpenFault;
+use super::facts::OpenFacts;
 use super::format::directory::{self, PAGES_PER_DIRECTORY_PAGE, PagePlace};
 use super::format::geometry::{DEVICE_BYTES_MIN, Geometry, JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
 use super::format::lives::{LIVES_OFFSETS, Lives, number};
@@ -331,7 +332,7 @@ impl Core {
     fn load_tracts(&mut self, bytes: &[u8]) -> Result<(), OpenFault> {
         let growths = self.sb.growths.into();
         let complete = self.sb.complete(bytes);
-        complete.map_err(|corrupt| self.damaged("tract table of growth", growths, corrupt))
+        complete.map_err(|corrupt| self.damaged("segment table of growth", growths, corrupt))
     }
 
     /// Queues the reads of the directory, now that the full layout is known.
@@ -621,7 +622,7 @@ impl Core {
                 path: self.config.path.clone(),
                 what: "extent",
                 index: extent.into(),
-                why: "named twice or out of range",
+                why: "referenced twice or out of range",
             }),
         }
     }

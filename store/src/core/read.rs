@@ -2,7 +2,7 @@
 
 use super::Core;
 use super::cell::{known_lanes, lanes, present_lanes};
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::geometry::Geometry;
 use super::io::{Answer, CommandId, Effect, Outbox};
 use super::slice::Slice;

@@ -59,7 +59,7 @@ impl Core {
         verdict: Option<&Verdict>,
     ) {
         let Kind::Scrub(scrubbing) = &mut self.active_mut(id).kind else {
-            unreachable!("only a scrub is scrubbed")
+            unreachable!("the command is a scrub")
         };
         let tally = &mut scrubbing.tally;
         tally.blocks += u64::from(blocks);

@@ -1,7 +1,7 @@
 //! Sessions and fencing. Opening a session revokes the previous one, and waits until all commands that it had admitted
 //! have finished on the device. After that, the previous client cannot change anything (rule A1).
 
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::entry::Entry;
 use super::io::{Answer, CommandId, Effect, Outbox};
 use super::slice::{Opening, Session};

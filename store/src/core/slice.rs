@@ -1,7 +1,8 @@
 //! The in-memory state of a slice: extent map, generations, write-intent bits and session.
 
 use super::arrive::{self, Arrival};
-use super::facts::{SliceSpec, SliceState, Stamp, StoreFault};
+use super::errors::StoreFault;
+use super::facts::{SliceSpec, SliceState, Stamp};
 use super::format::page::{LEAF_BLOCKS, PageHead, PageKind};
 use super::format::superblock::Superblock;
 use super::generations::{Changes, Generations};

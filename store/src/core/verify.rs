@@ -3,7 +3,7 @@
 //! copied.
 
 use super::checksums::{Asker, Check, Checksums, Span, Then, Verdict};
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::checksums::{UNKNOWN, decode};
 use super::format::{Corrupt, geometry::Geometry};
 use super::io::{CommandId, Effect, IoKind, Outbox};
@@ -120,7 +120,7 @@ impl Core {
 
     /// Verifies a read, either now or when its checksum block has been loaded.
     pub(super) fn check(&mut self, check: Check, sums: &[u32], out: &mut Outbox) {
-        let checksums = self.checksums.as_mut().expect("something is to be checked");
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
         if !checksums.is_resident(check.span) {
             return checksums.wait(check, sums);
         }
@@ -130,7 +130,7 @@ impl Core {
             Asker::Command { id, .. } if self.is_heal(id) => 0,
             Asker::Command { .. } | Asker::Copy => self.failed.mask(check.span),
         };
-        let checksums = self.checksums.as_mut().expect("something is to be checked");
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
         let verdict = checksums.judge(check, sums, learn, failed);
         checksums.end(check.span);
         if let Asker::Command { id, .. } = check.asker
@@ -248,7 +248,7 @@ impl Core {
             }
         };
         self.counts.checksum_blocks_damaged += u64::from(damaged);
-        let checksums = self.checksums.as_mut().expect("it asked for the block");
+        let checksums = self.checksums.as_mut().expect("the block is in flight");
         let values = decoded.ok().and_then(Result::ok);
         for (check, sums) in checksums.on_read(home, values) {
             self.check(check, &sums, out);
@@ -261,7 +261,7 @@ impl Core {
         result: Result<(), i32>,
         out: &mut Outbox,
     ) {
-        let checksums = self.checksums.as_mut().expect("it asked for it");
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
         match (result, home) {
             (Ok(()), Some(home)) => checksums.on_written(home),
             (Ok(()), None) => checksums.on_flushed(),

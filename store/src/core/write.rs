@@ -6,7 +6,7 @@
 //! them.
 
 use super::cell::{Cell, lanes, present_lanes, with_state};
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::NO_EXTENT;
 use super::format::page::PRESENT;
 use super::io::{Answer, CommandId, Effect, Outbox};
@@ -71,7 +71,7 @@ impl Core {
             | Kind::Flush
             | Kind::Stable { .. }
             | Kind::Entry(_) => {
-                unreachable!("has nothing to begin")
+                unreachable!("only writes and zeroes wait to begin")
             }
         }
     }
@@ -322,7 +322,7 @@ impl Core {
             ..
         } = &mut active.kind
         else {
-            unreachable!("only writes are written")
+            unreachable!("the command is a write")
         };
         if *arrives && fault.is_none() {
             return self.land(id, out);
@@ -349,7 +349,10 @@ impl Core {
         let slice = self.slices.get_mut(&nsid).expect("outlives its commands");
         let extent = (nsid, slice.extent_number(leaf, key.0), key.1);
         let leaf_number = leaf;
-        let leaf = slice.leaves.get_mut(&leaf_number).expect("leaves stay");
+        let leaf = slice
+            .leaves
+            .get_mut(&leaf_number)
+            .expect("leaves are never removed");
         leaf.unpin(key);
         let Cell { physical, states } = leaf.get(key);
         let named = physical.expect("pinned until now");

@@ -2,7 +2,7 @@
 //! generations. A discard also frees extents that no longer hold data.
 
 use super::cell::{Cell, lanes, present_lanes, with_state};
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::NO_EXTENT;
 use super::format::page::ZERO;
 use super::io::{Answer, CommandId, Outbox};

@@ -39,7 +39,7 @@ impl Loop {
                 })
             }
             other => {
-                println!("skipped: no loop device to be had: {other:?}");
+                println!("skipped: cannot create a loop device: {other:?}");
                 None
             }
         }

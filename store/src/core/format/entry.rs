@@ -105,9 +105,9 @@ pub fn spec_error(spec: &SliceSpec) -> Option<&'static str> {
     let shape = &spec.shape;
     let shard_bytes = u64::from(shape.shard_blocks) << shardmap::units::BLOCK_SHIFT;
     if spec.nsid.0 == 0 || spec.nsid.0 == u32::MAX {
-        Some("the namespace id is not one")
+        Some("the namespace ID is invalid")
     } else if !shape.shard_blocks.is_power_of_two() || !SHARD_BYTES_RANGE.contains(&shard_bytes) {
-        Some("the shard size is not a power of two within 4 MiB and 1 GiB")
+        Some("the shard size is not a power of two between 4 MiB and 1 GiB")
     } else if shape.replicas == 0 || u16::from(shape.replicas) > shape.stride {
         Some("more replicas than stores")
     } else if shape.stride > 64 {
@@ -117,17 +117,17 @@ pub fn spec_error(spec: &SliceSpec) -> Option<&'static str> {
     {
         Some("a block layout needs a stride that is a multiple of the replicas")
     } else if spec.position >= SEATS_MAX {
-        Some("the seat is above the last one")
+        Some("the replica slot is out of range")
     } else if spec.size_blocks == 0 || spec.size_blocks > u64::from(REGION_BLOCKS) << 32 {
         Some("the size is zero or above 16 PiB")
     } else if let Some(parent) = spec.parent
         && !(1..spec.nsid.0).contains(&parent.nsid.0)
     {
-        Some("a parent was made before its clones and has a lower namespace id")
+        Some("a parent must have a lower namespace ID than its clones")
     } else if spec.parent.is_some_and(|p| p.generation.0 == 0) {
-        Some("a clone begins with a snapshot, not with the head")
+        Some("the parent of a clone must be a snapshot, not the head")
     } else if spec.arriving && (spec.parent.is_some() || spec.open_access) {
-        Some("what is restored is no clone, and not open to standard hosts")
+        Some("a slice that is being restored cannot be a clone or have open access")
     } else {
         None
     }

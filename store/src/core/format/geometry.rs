@@ -340,7 +340,7 @@ impl Geometry {
             }
             before += u64::from(tract.extents) * u64::from(EXTENT_BLOCKS);
         }
-        panic!("byte {offset_bytes} is behind the last extent")
+        panic!("byte {offset_bytes} is beyond the last extent")
     }
 
     /// Returns whether the data blocks on either side of a byte offset belong to different checksum blocks. No device

@@ -1,6 +1,6 @@
 //! The format of the open history, which detects that a store was reverted to an older image.
 //!
-//! The history lists an open ID (`Life`) for each opening and each clean stop of the store, oldest first. metad and
+//! The history lists an open ID for each opening and each clean stop of the store, oldest first. metad and
 //! clients remember the last ID that they received. If the store lacks that ID, it was reverted.
 //!
 //! An ID consists of an increasing number and random bits, which distinguish IDs with the same number. For an ID that
@@ -211,7 +211,7 @@ mod test {
         assert_eq!(
             lives.kinship(Life(5 << 32 | 8)),
             Unknown,
-            "of another branch"
+            "the ID belongs to another history"
         );
 
         lives.begin(7, &[life(8)]);
@@ -254,7 +254,11 @@ mod test {
         for at in (0..4096).step_by(31) {
             let mut torn = new.clone();
             torn[at] ^= 0x10;
-            assert_eq!(choose(&old, &torn).last(), life(300), "byte {at} passes");
+            assert_eq!(
+                choose(&old, &torn).last(),
+                life(300),
+                "corrupt byte {at} was not detected"
+            );
         }
         assert_eq!(choose(&[], &[0; 4096]), Lives::default());
         assert_eq!(Lives::choose(&[old, new], [4; 16]), Lives::default());

@@ -1,18 +1,16 @@
 //! The on-disk format of a store, to which `docs/internals/formats.md` refers. All integers are little-endian.
 //!
-//! In the diagram, "tract table" is the segment table, "lives" is the open history, and a "place" is one of two copies.
-//!
 //! ```text
 //! 0        superblock A (4 KiB)
 //! 64 KiB   superblock B (4 KiB)
-//! 128 KiB  tract table, of a store that has grown (4 KiB); 192 KiB: its other place
-//! 256 KiB  lives (4 KiB); 320 KiB: the same once more
+//! 128 KiB  segment table, if the store has grown (4 KiB); its other copy is at 192 KiB
+//! 256 KiB  open history (4 KiB); its second copy is at 320 KiB
 //! 1 MiB    journal ring
-//! …        directory: place A of every directory page, then place B
-//! …        metadata pages: place A of every page, then place B
+//! …        directory: copy A of every directory page, then copy B
+//! …        metadata pages: copy A of every page, then copy B
 //! …        checksum blocks, if the store has them
 //! …        data extents (aligned to 1 MiB)
-//! …        of every growth: directory, metadata pages, checksum blocks and extents, like these
+//! …        one segment per growth: directory, metadata pages, checksum blocks and data extents
 //! ```
 //! Every structure carries a CRC32C of all its bytes after the checksum field, the store's UUID and its own position. A
 //! misplaced block, or a block from another store, is therefore never accepted.

@@ -183,7 +183,10 @@ impl Superblock {
     }
 
     fn raw_failed(&self) -> [RawFailed; FAILED_EXTENTS_MAX] {
-        assert!(self.failed.len() <= FAILED_EXTENTS_MAX, "more than fit");
+        assert!(
+            self.failed.len() <= FAILED_EXTENTS_MAX,
+            "the failed-block list overflows"
+        );
         let mut raw = [NO_FAILED; FAILED_EXTENTS_MAX];
         for (raw, (extent, blocks)) in raw.iter_mut().zip(&self.failed) {
             (raw.extent, raw.blocks) = ((*extent).into(), (*blocks).into());

@@ -1,4 +1,4 @@
-//! The format of the segment table, which lists the segments (`Tract`) that growths have added to the layout.
+//! The format of the segment table, which lists the segments that growths have added to the layout.
 //!
 //! A store that has grown *n* times has a table of *n* segments in copy *n* mod 2. The next growth writes the other
 //! copy, so the current table stays valid until a superblock commits the new one.
@@ -53,8 +53,8 @@ pub const fn table_offset(growths: u32) -> u64 {
 
 pub fn encode(store: [u8; 16], tracts: &[Tract]) -> Vec<u8> {
     let growths = u32::try_from(tracts.len()).expect("bounded");
-    assert!(growths <= GROWTHS_MAX, "{growths} tracts");
-    let nothing = RawTract::read_from_bytes(&[0; 48]).expect("as long as one");
+    assert!(growths <= GROWTHS_MAX, "{growths} segments");
+    let nothing = RawTract::read_from_bytes(&[0; 48]).expect("the size of one entry");
     let mut raw = Raw {
         checksum: 0.into(),
         magic: MAGIC,
@@ -126,7 +126,7 @@ mod test {
             torn[at] ^= 0x10;
             assert!(
                 decode(&torn, [3; 16], GROWTHS_MAX).is_err(),
-                "byte {at} passes"
+                "corrupt byte {at} was not detected"
             );
         }
         assert_ne!(table_offset(6), table_offset(7));

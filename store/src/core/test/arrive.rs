@@ -4,7 +4,8 @@
 use super::device::Content;
 use super::model::{SEED, data};
 use super::world::{World, create, range, read, spec, write, zero};
-use crate::core::facts::{SliceSpec, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::SliceSpec;
 use crate::core::io::{Answer, Command, Local, LocalAnswer};
 use proptest::prelude::*;
 use shardmap::dirty::BlockSet;
@@ -155,7 +156,7 @@ fn a_block_that_is_not_fetched_yet_fails_instead_of_reading_as_zeroes() {
     };
     assert!(
         awaited.contains_all(range(0, 4)),
-        "also what was written since"
+        "blocks that the head has overwritten are still missing"
     );
     world.ok(SLICE, read(0, 7));
     assert_awaited(&world.run(SLICE, read(0, 8)), 7);

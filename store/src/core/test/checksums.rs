@@ -2,7 +2,8 @@
 
 use super::device::{BLOCK, Coin};
 use super::world::{Pending, World, range, read, stable, write, zero};
-use crate::core::facts::{Scrubbed, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::Scrubbed;
 use crate::core::io::{Answer, Command, Event, Local, LocalAnswer};
 use shardmap::units::{Generation, Lba, Nsid};
 
@@ -24,7 +25,7 @@ impl World {
 
 pub(super) fn rot(world: &mut World, lba: u64) {
     let block = world.place(lba, 0).expect("present");
-    world.device.write(block, b"rotten".to_vec(), true);
+    world.device.write(block, b"corrupt".to_vec(), true);
 }
 
 /// Takes a complete snapshot of the first slice, and makes `head` its new head.
@@ -354,7 +355,7 @@ fn overlapping_writes_make_a_checksum_unknown_and_a_failed_write_keeps_it() {
     assert_eq!(
         unknown(&world) - before,
         0,
-        "what was there is known, and is there"
+        "the block still matches its previous checksum"
     );
 }
 
@@ -454,7 +455,11 @@ fn one_corrupt_extent_does_not_fail_the_rest_of_its_batch() {
     rot(&mut world, 16 + 5);
     world.submit(1, Command::Local(Local::DropGeneration(Generation(1))));
     until_copying(&mut world);
-    assert_eq!(copies(&world), 6, "before and behind what is newer");
+    assert_eq!(
+        copies(&world),
+        6,
+        "two runs per extent, around the newer block"
+    );
     let late = world.submit(1, write(32 + 9, 1, false));
     assert_eq!(copies(&world), world.order.len(), "the write waits");
     world.settle();
@@ -621,7 +626,7 @@ fn a_scrub_sets_unknown_checksums_except_in_marked_regions() {
     assert_eq!(unknown_of(&mut world), 32);
     assert_eq!(unknown_of(&mut world), 32, "both regions are marked");
     unmark(&mut world).unwrap();
-    assert_eq!(unknown_of(&mut world), 32, "looked at for the first time");
+    assert_eq!(unknown_of(&mut world), 32, "this pass sets the checksums");
     assert_eq!(unknown_of(&mut world), 0);
     // Checksums that the scrub has set are guaranteed durable only after a clean stop, but a crash never makes them
     // wrong.

@@ -2,7 +2,8 @@
 
 use super::generations::read_all;
 use super::world::{World, clone_of, create, range, write, zero};
-use crate::core::facts::{SliceSpec, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::SliceSpec;
 use crate::core::io::{Answer, Command, Local};
 use crate::limits::PARENTS_MAX;
 use shardmap::units::{Generation, Nsid, RegionIndex};

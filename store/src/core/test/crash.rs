@@ -2,7 +2,8 @@
 
 use super::device::{BLOCK, coin_of};
 use super::world::{Pending, World, range, read, stable, write, zero};
-use crate::core::facts::{Stamp, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::Stamp;
 use crate::core::format::directory::{self, PagePlace};
 use crate::core::format::geometry::{JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
 use crate::core::format::superblock::Superblock;

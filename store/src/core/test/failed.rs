@@ -3,7 +3,8 @@
 use super::checksums::world;
 use super::device::{BLOCK, Content};
 use super::world::{Pending, World, read, write, zero};
-use crate::core::facts::{Healed, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::Healed;
 use crate::core::format::superblock::FAILED_EXTENTS_MAX;
 use crate::core::io::{Answer, Command, Event, Local, LocalAnswer};
 use crate::hash::block_checksum;
@@ -90,7 +91,7 @@ fn a_failed_block_is_unreadable_until_it_is_written_or_zeroed() {
         world.ok(1, zero(5, 1, false));
         world.ok(1, read(0, 6));
         assert_unreadable(&mut world, 6);
-        assert!(is_listed(&world), "not all is mended");
+        assert!(is_listed(&world), "one block is not repaired yet");
         world.ok(1, write(6, 1, true));
         assert!(!is_listed(&world), "durable with the write");
         world.ok(1, read(0, 16));
@@ -265,7 +266,7 @@ fn a_successful_heal_unlists_a_block_and_a_failed_heal_lists_it() {
         )
     };
     let block = world.place(4, 0).expect("present");
-    world.device.write(block, b"rotten".to_vec(), true);
+    world.device.write(block, b"corrupt".to_vec(), true);
     let id = heal(&mut world);
     assert!(world.fail(is_data));
     world.settle();
@@ -358,7 +359,11 @@ fn merge_beside_a_failed_block(mut world: World) {
     world.settle();
     assert_unreadable(&mut world, 4);
     world.ok(1, read(0, 4));
-    assert_eq!(extents(&world), 2, "what was not copied stays");
+    assert_eq!(
+        extents(&world),
+        2,
+        "the extent that was not copied stays allocated"
+    );
     world.ok(1, write(4, 1, true));
     world.ok(1, Command::Flush);
     world.ok(1, read(0, 16));

@@ -5,7 +5,8 @@ use super::account::{check_sums, exclusive};
 use super::crash::{clean, stop_and_start};
 use super::device::Coin;
 use super::world::{World, clone_of, create, range, read_of, stable, write_to, zero};
-use crate::core::facts::{Stamp, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::Stamp;
 use crate::core::io::{Answer, Command, Local};
 use proptest::prelude::*;
 use shardmap::units::{Generation, Nsid, RegionIndex, WriteTick};
@@ -174,7 +175,7 @@ fn apply_to(world: &mut World, op: Op, nsid: u32) {
         | Op::Read { .. }
         | Op::Complete { .. }
         | Op::Crash { .. }
-        | Op::Stop => unreachable!("of no slice as a whole"),
+        | Op::Stop => unreachable!("the operation does not address a whole slice"),
     }
 }
 
@@ -210,7 +211,7 @@ fn apply_at(world: &mut World, op: Op) {
         | Op::Remove { .. }
         | Op::Clean { .. }
         | Op::Crash { .. }
-        | Op::Stop => unreachable!("of no blocks"),
+        | Op::Stop => unreachable!("the operation does not address blocks"),
     };
     world.submit_if_free(at.nsid, command);
 }
@@ -703,7 +704,7 @@ fn an_incomplete_slice_drops_snapshots_and_gets_the_rest() {
     world.crash(false, 3);
     read_all(&mut world);
     let refused = world.run(1, write(30, 2));
-    assert!(refused.is_err(), "who gives it one that went is told");
+    assert!(refused.is_err(), "a write to a deleted generation fails");
 }
 
 #[test]

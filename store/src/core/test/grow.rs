@@ -1,7 +1,8 @@
 //! Tests of growing a store into an enlarged device, with concurrent IO, failures and crashes.
 
 use super::world::{Outstanding, Pending, World, create, range, read, spec, write, zero};
-use crate::core::facts::{GrowthFault, OpenFault, StoreFault};
+use crate::core::errors::{OpenFault, StoreFault};
+use crate::core::facts::GrowthFault;
 use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
 use crate::core::format::tracts::{GROWTHS_MAX, table_offset};
 use crate::core::io::{Answer, Command, Event, Local, LocalAnswer};
@@ -373,7 +374,7 @@ fn a_shrunk_device_and_a_corrupt_segment_table_are_refused() {
     world.reopen();
     let fault = world.failed.clone().expect("refused").to_string();
     assert!(
-        fault.contains("tract table of growth 1 is damaged"),
+        fault.contains("segment table of growth 1 is corrupt"),
         "{fault}"
     );
 }

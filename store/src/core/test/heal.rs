@@ -3,7 +3,8 @@
 use super::checksums::{copies, rot, snapshot, until_copying, world};
 use super::device::{Coin, Content};
 use super::world::{Answered, Pending, World, range, read, read_of, stable, write, zero};
-use crate::core::facts::{Healed, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::Healed;
 use crate::core::io::{Answer, Command, Event, IoId, Local, LocalAnswer};
 use crate::hash::block_checksum;
 use shardmap::units::{Generation, Lba};
@@ -60,7 +61,7 @@ fn only_what_was_written_there_heals_and_it_is_durable() {
     let content = right(&world, 7);
     rot(&mut world, 7);
     let before = world.device.read(world.place(7, 0).unwrap());
-    for wrong in [right(&world, 6), Vec::new(), b"rotten".to_vec()] {
+    for wrong in [right(&world, 6), Vec::new(), b"corrupt".to_vec()] {
         assert_eq!(heal(&mut world, 7, &wrong), Healed::Other);
         assert_eq!(world.device.read(world.place(7, 0).unwrap()), before);
     }
@@ -112,7 +113,7 @@ fn a_write_waits_for_a_heal_and_a_heal_skips_a_block_being_written() {
     let later = world.submit(1, write(6, 4, false));
     assert_eq!(writes(&world), 1, "the write waits");
     let beside = world.submit(1, write(12, 2, false));
-    assert_eq!(writes(&world), 2, "one beside it does not");
+    assert_eq!(writes(&world), 2, "a write to other blocks does not wait");
     world.complete(0);
     assert_eq!(world.answer(id), healed(Healed::Written));
     assert_eq!(writes(&world), 2);
@@ -121,7 +122,11 @@ fn a_write_waits_for_a_heal_and_a_heal_skips_a_block_being_written() {
         assert_eq!(world.answer(id), Ok(Answer::Done));
     }
     world.ok(1, read(0, 16));
-    assert_eq!(heal(&mut world, 7, &old), Healed::Other, "it is old now");
+    assert_eq!(
+        heal(&mut world, 7, &old),
+        Healed::Other,
+        "the offered data is outdated"
+    );
     // The opposite order: the write comes first.
     let new = right(&world, 8);
     let writing = world.submit(1, write(8, 1, false));
@@ -146,7 +151,7 @@ fn a_read_concurrent_with_a_heal_is_verified() {
         let io_of_read = world.order[0];
         let seen: Vec<u32> = (0..16)
             .map(|lba| match lba {
-                7 if read_sees_rot => block_checksum(b"rotten"),
+                7 if read_sees_rot => block_checksum(b"corrupt"),
                 _ => block_checksum(&right(&world, lba)),
             })
             .collect();
@@ -257,7 +262,7 @@ fn snapshot_blocks_can_be_healed_and_a_failed_merge_then_resumes() {
     assert_eq!(
         heal(&mut world, 9, &old),
         Healed::Other,
-        "that is the head's"
+        "generation 0 addresses the head's block"
     );
     let id = offer(&mut world, 9, 2, &old);
     world.settle();
@@ -337,7 +342,7 @@ fn a_bad_copy_never_heals_a_block_under_concurrent_operations() {
                     world.settle();
                     if let Some(block) = world.place(lba, 0) {
                         old.push((lba, 0, right(&world, lba)));
-                        world.device.write(block, b"rotten".to_vec(), true);
+                        world.device.write(block, b"corrupt".to_vec(), true);
                     }
                 }
                 7 => {

@@ -80,11 +80,11 @@ fn a_store_that_was_set_back_has_lost_what_others_can_give_it() {
     assert_eq!(
         slices,
         [(1, false), (2, false), (3, true)],
-        "clones are made anew"
+        "the clone is deleted, to be recreated later"
     );
     assert_eq!(world.core.kinship(after), Kinship::Foreign);
     let marks = [1, 2].map(|nsid| world.core.marked_regions(nsid).len());
-    assert_eq!(marks, [4, 4], "others may have written anywhere");
+    assert_eq!(marks, [4, 4], "any region may have been written");
     let first = facts.incarnation;
 
     // The revert is reported only once, and its effects survive a power cut.
@@ -107,8 +107,8 @@ fn a_reverted_store_opens_only_once_it_knows_which_slices_to_retain() {
     world.begin(&[TAKEN], None);
     world.settle();
     assert!(world.opened.is_none());
-    let refused = format!("{:?}", world.failed);
-    assert!(refused.contains("SetBack"), "{refused}");
+    let refused = world.failed.clone().expect("refused").to_string();
+    assert!(refused.contains("reverted to an older image"), "{refused}");
     world.begin(&[TAKEN], Some(&[1, 2, 3, 4]));
     world.settle();
     assert!(world.is_set_back());
@@ -156,14 +156,14 @@ fn unreadable_open_ids_are_not_mistaken_for_a_revert() {
         let at = LIVES_OFFSETS[place] / 4096;
         let is_it = |p: &Pending| matches!(p, Pending::MetaRead { first, .. } if *first == at);
         while !world.fail(is_it) {
-            assert!(world.complete(0), "place {place} is read");
+            assert!(world.complete(0), "copy {place} is read");
         }
     };
     for place in [0, 1] {
         world.begin(&[known], None);
         unread(&mut world, place);
         world.settle();
-        assert!(!world.is_set_back(), "one place is enough");
+        assert!(!world.is_set_back(), "one copy is enough");
         world.step(Event::Stop);
         world.settle();
     }

@@ -4,7 +4,8 @@ use super::checksums::snapshot;
 use super::crash::stop_and_start;
 use super::device::{BLOCK, coin_of};
 use super::world::{Pending, World, create, range, read, spec, stable, write, zero};
-use crate::core::facts::{OpenFault, Stamp, StoreFault};
+use crate::core::errors::{OpenFault, StoreFault};
+use crate::core::facts::Stamp;
 use crate::core::format::geometry::{JOURNAL_OFFSET, SUPERBLOCK_OFFSETS};
 use crate::core::io::{Answer, Command, Event, Local};
 use crate::limits::{KEPT_FOR_WHOLE_SHARE, SPACE_WAIT_MS, TRIM_SORTED_MAX};
@@ -227,7 +228,7 @@ fn stable_keeps_what_was_written_since_or_is_being_written() {
     let unknown = world.run(1, stable(t, 0, 0));
     assert!(
         matches!(unknown, Err(StoreFault::UnknownTick { .. })),
-        "a tick of another life"
+        "the tick is from before the restart"
     );
 }
 
@@ -480,7 +481,10 @@ fn the_wait_for_space_times_out_if_merges_free_nothing() {
     complete_until(&mut world, late);
     assert_eq!(world.answer(late), short());
     let moved = world.core.counts().cells_moved;
-    assert!(moved < capacity, "all {moved} before it was told");
+    assert!(
+        moved < capacity,
+        "all {moved} cells were merged before the write timed out"
+    );
 }
 
 #[test]
@@ -533,7 +537,11 @@ fn free_space_is_trimmed_after_an_open() {
         world.ok(2, write(0, 16, true));
         world.ok(1, write(0, 32, true));
         world.ok(1, Command::Local(Local::Remove));
-        assert_eq!(data_blocks(&world), 48, "not trimmed before the end");
+        assert_eq!(
+            data_blocks(&world),
+            48,
+            "not trimmed before the store stops"
+        );
         if kill {
             world.crash(true, 1);
         } else {
@@ -753,7 +761,10 @@ fn a_slice_that_replaces_a_lost_one_is_incomplete_until_it_is_completed() {
     world.ok(1, anew(1, 2 * SIZE));
     let incomplete = |world: &World, nsid| world.core.slice(Nsid(nsid)).unwrap().incomplete;
     assert!(incomplete(&world, 5));
-    assert!(!incomplete(&world, 1), "it is here, and only grows");
+    assert!(
+        !incomplete(&world, 1),
+        "the slice already exists, and only grows"
+    );
     world.crash(false, 3);
     assert!(incomplete(&world, 5) && !incomplete(&world, 1));
     world.open_session(5);
@@ -788,7 +799,7 @@ fn an_incomplete_slice_marks_what_is_zeroed_although_nothing_changes() {
     world.ok(1, zero(0, 8, false));
     assert!(
         world.core.marked_regions(1).is_empty(),
-        "a whole slice that does not change needs no mark"
+        "a complete slice that does not change needs no mark"
     );
 }
 
@@ -883,7 +894,7 @@ fn one_corrupt_superblock_is_survived_and_two_are_not() {
     world.reopen();
     let failed = world.failed.clone().expect("refused");
     assert!(
-        failed.to_string().contains("both superblocks are damaged"),
+        failed.to_string().contains("both superblocks are corrupt"),
         "{failed}"
     );
 }

@@ -1,0 +1,194 @@
+//! The errors of a store: why a command failed, or why the store did not open.
+
+use super::facts::{GrowthFault, Parent};
+use shardmap::units::{BlockRange, Epoch, Generation, Lba, Nsid, ShardIndex, WriteTick};
+
+/// The reason why a command, an open or the whole store failed. The message includes all relevant numbers.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreFault {
+    #[error("{nsid}: no such slice on this store")]
+    UnknownSlice { nsid: Nsid },
+    #[error("{nsid} already exists with a different description; remove it first")]
+    SliceExists { nsid: Nsid },
+    #[error(
+        "{nsid} is a clone of {} of {}, which is not complete on this store; the clone can be created once that snapshot is complete",
+        .parent.generation, .parent.nsid
+    )]
+    ParentNotComplete { nsid: Nsid, parent: Parent },
+    /// A clone on this store depends on the data that the command would remove.
+    #[error("{nsid} is the parent of the clone {clone} on this store; remove the clone first")]
+    HasClones { nsid: Nsid, clone: Nsid },
+    #[error("{nsid}: invalid slice description: {why}")]
+    BadSpec { nsid: Nsid, why: &'static str },
+    #[error("{nsid}: {theirs} is fenced, because {ours} has opened the slice")]
+    Fenced {
+        nsid: Nsid,
+        ours: Epoch,
+        theirs: Epoch,
+    },
+    #[error("{nsid}: the session was revoked by a newer one")]
+    SessionRevoked { nsid: Nsid },
+    #[error("{nsid}: this association has not opened the slice")]
+    NotOpen { nsid: Nsid },
+    #[error("{range} extends beyond the end of a volume of {size_blocks} blocks")]
+    OutOfRange { range: BlockRange, size_blocks: u64 },
+    #[error("{blocks} blocks in one command, at most {max} are allowed")]
+    TooLong { blocks: u32, max: u32 },
+    #[error("{nsid}: {shard} is not on this store")]
+    ShardNotHere { nsid: Nsid, shard: ShardIndex },
+    #[error("{nsid} is incomplete and must be resilvered before it is read")]
+    Incomplete { nsid: Nsid },
+    #[error("{lba} of {nsid} has not been restored from the backup yet")]
+    Awaited { nsid: Nsid, lba: Lba },
+    #[error("{nsid}: writes go to {head}, not {asked}")]
+    WrongGeneration {
+        nsid: Nsid,
+        head: Generation,
+        asked: Generation,
+    },
+    #[error("{nsid} has no {asked}")]
+    UnknownGeneration { nsid: Nsid, asked: Generation },
+    #[error("{nsid} has {max} snapshots, which is the maximum; delete a snapshot first")]
+    TooManySnapshots { nsid: Nsid, max: usize },
+    #[error("{nsid}: {asked} was not issued to this session")]
+    UnknownTick { nsid: Nsid, asked: WriteTick },
+    #[error(
+        "the store is full: {needed} extents of 64 KiB needed, {free} free; delete volumes or snapshots, add a store, or enlarge its device and run `ubsctl store grow`"
+    )]
+    NoSpace { needed: u32, free: u32 },
+    #[error(
+        "the store is nearly full: its last {free} extents of 64 KiB are reserved for in-sync replicas, and this replica \
+         is being resilvered or restored; delete volumes or snapshots on the store, or enlarge its device and run `ubsctl store grow`"
+    )]
+    KeptForWhole { free: u32 },
+    #[error(
+        "the store has used all {pages} metadata pages; delete snapshots or volumes, or grow it"
+    )]
+    NoPages { pages: u32 },
+    #[error("the device failed to {what} {lba} of {nsid}: errno {errno}")]
+    Medium {
+        what: &'static str,
+        nsid: Nsid,
+        lba: Lba,
+        errno: i32,
+    },
+    /// A write to the block failed, here or on the store from which it was copied, and the block has not been written
+    /// since.
+    #[error("{lba} of {nsid} was lost by a write that failed; write it again")]
+    Lost { nsid: Nsid, lba: Lba },
+    /// The failed-block list cannot take another block that was lost on other stores.
+    #[error(
+        "the failed-block list has {max} extents, so the store cannot record more blocks that were lost on other stores"
+    )]
+    TooManyLost { max: usize },
+    #[error(
+        "{lba} of {nsid} is corrupt on the device: its checksum is {read:08x}, but {written:08x} was written"
+    )]
+    Rotten {
+        nsid: Nsid,
+        lba: Lba,
+        written: u32,
+        read: u32,
+    },
+    #[error("no buffer is free for the command; try again")]
+    NoBuffer,
+    #[error("the store has {max} commands in flight; try again")]
+    Busy { max: usize },
+    #[error("the store is stopping")]
+    Stopping,
+    /// The store can no longer trust its volatile state. The failed operation is never retried, because a failed flush
+    /// may have dropped the data that it should have persisted. The store must be reopened, in a new incarnation.
+    #[error("{what} failed: {}", std::io::Error::from_raw_os_error(*errno))]
+    Poisoned { what: &'static str, errno: i32 },
+    #[error(transparent)]
+    Growth(#[from] GrowthFault),
+    #[error(transparent)]
+    Open(#[from] OpenFault),
+}
+
+/// Returns the remedy for a store that is too damaged to open: wipe it, if other replicas exist.
+pub(crate) fn give_up(path: &str) -> String {
+    format!(
+        "if each of its volumes has another replica in sync (`ubsctl volume explain`), erase the store with `ubsctl store prepare --wipe {path}`"
+    )
+}
+
+/// The reason why a store did not open. Except for `NoPages` and a failed write, the device is unchanged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OpenFault {
+    #[error(
+        "{path}: not a ublkstor store (no superblock); check the device path, or create a store on it with `ubsctl store prepare {path}`"
+    )]
+    NotAStore { path: String },
+    #[error(
+        "{path}: both superblocks are corrupt; {}",
+        give_up(.path)
+    )]
+    SuperblockDamaged { path: String },
+    /// The store was reverted to an older image. It opens only after metad has reported which of its slices cannot be
+    /// resilvered from other replicas.
+    #[error(
+        "{path}: reverted to an older image; the store opens once metad has reported which slices have other replicas"
+    )]
+    SetBack { path: String },
+    #[error(
+        "{path}: reverted to an older image, and none of its {pages} metadata pages is free for the write-intent bits of the retained slices"
+    )]
+    NoPages { path: String, pages: u32 },
+    #[error(
+        "{path}: format version {found} is not supported (this release writes version {known}); use a newer release"
+    )]
+    Version {
+        path: String,
+        found: u16,
+        known: u16,
+    },
+    #[error(
+        "{path}: belongs to cluster {found}, not to {wanted}, and was not changed; put it into a server of its own cluster, or erase it with `ubsctl store prepare --wipe {path}`"
+    )]
+    OtherCluster {
+        path: String,
+        found: uuid::Uuid,
+        wanted: uuid::Uuid,
+    },
+    #[error(
+        "{path}: the device has {now_bytes} bytes but the store uses {then_bytes}; it shrank, so the store cannot be opened; restore the original size of the device"
+    )]
+    Shrank {
+        path: String,
+        now_bytes: u64,
+        then_bytes: u64,
+    },
+    #[error(
+        "{path}: {what} {index} is corrupt ({why}); {}",
+        give_up(.path)
+    )]
+    Damaged {
+        path: String,
+        what: &'static str,
+        index: u64,
+        why: &'static str,
+    },
+    /// A journal record that was durable is no longer readable: an acknowledged change is lost.
+    #[error(
+        "{path}: journal record {sequence} is corrupt although record {proof} proves that it was \
+         durable; {}",
+        give_up(.path)
+    )]
+    JournalDamaged {
+        path: String,
+        sequence: u64,
+        proof: u64,
+    },
+    #[error("{path}: {what} at byte {offset_bytes} failed with errno {errno}")]
+    Device {
+        path: String,
+        what: &'static str,
+        offset_bytes: u64,
+        errno: i32,
+    },
+    #[error("{path}: {reason}; check that the device exists and that no other process uses it")]
+    Setup { path: String, reason: String },
+    #[error("{path}: the buffer arena is too small for the store's metadata buffers; enlarge it")]
+    NoBuffers { path: String },
+}

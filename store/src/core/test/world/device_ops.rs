@@ -1,0 +1,286 @@
+#![allow(clippy::too_many_lines, reason = "one arm per effect")]
+//! Device operations in the test harness: turns the core's effects into pending operations, and completes or fails
+//! them in the order that a test chooses.
+
+use super::{Pending, World};
+use crate::core::io::{Command, CommandId, Effect, Event, IoId, Local};
+use crate::core::test::arrive;
+use crate::core::test::device::{BLOCK, Content};
+use crate::core::test::model::data;
+use crate::hash::block_checksum;
+
+fn blocks_of(offset_bytes: u64, bytes: &[u8]) -> Vec<(u64, Content)> {
+    assert!(bytes.len().is_multiple_of(4096) && !bytes.is_empty());
+    (offset_bytes / BLOCK..)
+        .zip(bytes.chunks(4096).map(<[u8]>::to_vec))
+        .collect()
+}
+
+impl World {
+    pub(super) fn on_effect(&mut self, effect: Effect) {
+        match effect {
+            Effect::ReadData {
+                io,
+                command,
+                at_blocks,
+                blocks,
+                offset_bytes,
+            } => {
+                let first = offset_bytes / BLOCK;
+                let read = Pending::Read {
+                    command: command.0,
+                    at: at_blocks,
+                    blocks,
+                    first,
+                };
+                self.pend(io, read);
+            }
+            Effect::FillZero {
+                command,
+                at_blocks,
+                blocks,
+            } => {
+                let buffer = &mut self.outstanding.get_mut(&command.0).unwrap().buffer;
+                buffer[at_blocks as usize..(at_blocks + blocks) as usize].fill(Vec::new());
+            }
+            Effect::WriteData {
+                io,
+                command,
+                at_blocks,
+                blocks,
+                offset_bytes,
+                durable,
+            } => {
+                let write = self.data_write(command, at_blocks, blocks, offset_bytes);
+                if self.recorder.is_some() {
+                    let out = self.outstanding[&command.0].clone();
+                    self.record_write(io.0, &out, offset_bytes);
+                }
+                self.pend(
+                    io,
+                    Pending::Write {
+                        blocks: write,
+                        durable,
+                        data: true,
+                    },
+                );
+            }
+            Effect::ReadMeta {
+                io,
+                offset_bytes,
+                len_bytes,
+            } => {
+                let (first, blocks) = (offset_bytes / BLOCK, u64::from(len_bytes) / BLOCK);
+                self.pend(io, Pending::MetaRead { first, blocks });
+            }
+            Effect::WriteMeta {
+                io,
+                offset_bytes,
+                bytes,
+                durable,
+            } => {
+                let blocks = blocks_of(offset_bytes, &bytes);
+                self.record_meta(io.0, offset_bytes);
+                let data = false;
+                let write = Pending::Write {
+                    blocks,
+                    durable,
+                    data,
+                };
+                self.pend(io, write);
+            }
+            Effect::ReadChecksums { io, offset_bytes } => {
+                let (first, blocks) = (offset_bytes / BLOCK, 1);
+                self.pend(io, Pending::MetaRead { first, blocks });
+            }
+            Effect::WriteChecksums {
+                io,
+                offset_bytes,
+                bytes,
+            } => {
+                let write = Pending::Write {
+                    blocks: blocks_of(offset_bytes, &bytes),
+                    durable: false,
+                    data: false,
+                };
+                self.pend(io, write);
+            }
+            Effect::Copy {
+                io,
+                from_bytes,
+                to_bytes,
+                len_bytes,
+            } => {
+                let (from, to) = (from_bytes / BLOCK, to_bytes / BLOCK);
+                let blocks = u64::from(len_bytes) / BLOCK;
+                self.pend(io, Pending::Copy { from, to, blocks });
+            }
+            Effect::Flush { io } => {
+                let covers = self.device.completed();
+                self.record_flush(io.0);
+                self.pend(io, Pending::Flush { covers });
+            }
+            Effect::Discard {
+                io,
+                offset_bytes,
+                len_bytes,
+            } => {
+                let (first, blocks) = (offset_bytes / BLOCK, len_bytes / BLOCK);
+                self.pend(io, Pending::Discard { first, blocks });
+            }
+            Effect::Answer { command, result } => self.on_answer(command.0, result),
+            Effect::Opened(facts) => {
+                self.opened = Some(*facts);
+                self.record_opened();
+            }
+            Effect::OpenFailed(fault) => self.failed = Some(fault),
+            Effect::Poisoned(fault) => self.poisoned = Some(fault),
+            Effect::Stopped => self.stopped = true,
+        }
+    }
+
+    fn data_write(
+        &mut self,
+        command: CommandId,
+        at: u32,
+        blocks: u32,
+        offset: u64,
+    ) -> Vec<(u64, Content)> {
+        let out = &self.outstanding[&command.0];
+        if let Command::Local(Local::Heal { .. }) | Command::Lose(..) = out.command {
+            return vec![(offset / BLOCK, out.buffer[0].clone())];
+        }
+        if let Command::Local(Local::Arrive(range)) = out.command {
+            return arrive::content(out.nsid, range, at, blocks, offset / BLOCK);
+        }
+        let Command::Write { range, .. } = out.command else {
+            panic!("the command is not a write")
+        };
+        let piece = (at..at + blocks).map(|b| range.start().0 + u64::from(b));
+        for lba in piece.clone() {
+            let key = (out.nsid, u32::try_from(lba / 1024).unwrap());
+            self.must_mark.insert(key, out.version);
+        }
+        (offset / BLOCK..)
+            .zip(piece.map(|lba| data(out.nsid, lba, out.version)))
+            .collect()
+    }
+
+    fn pend(&mut self, io: IoId, pending: Pending) {
+        assert!(self.pending.insert(io.0, pending).is_none(), "io id in use");
+        self.order.push(io.0);
+    }
+
+    /// Completes the `nth` outstanding device operation. Returns false if there is none.
+    pub(in crate::core::test) fn complete(&mut self, nth: usize) -> bool {
+        if self.order.is_empty() {
+            return false;
+        }
+        let io = self.order.remove(nth % self.order.len());
+        self.record_ended(io);
+        match self.pending.remove(&io).unwrap() {
+            Pending::Read {
+                command,
+                at,
+                blocks,
+                first,
+            } => {
+                let mut sums = Vec::new();
+                for i in 0..blocks {
+                    let content = self.device.read(first + u64::from(i));
+                    sums.push(block_checksum(&content));
+                    let out = self.outstanding.get_mut(&command).unwrap();
+                    out.buffer[(at + i) as usize] = content;
+                }
+                self.moved(io, &sums);
+            }
+            Pending::Write {
+                blocks,
+                durable,
+                data,
+            } => {
+                let sums: Vec<u32> = blocks.iter().map(|(_, c)| block_checksum(c)).collect();
+                self.write_to_device(blocks, durable);
+                if data {
+                    self.moved(io, &sums);
+                } else {
+                    self.done(io);
+                }
+            }
+            Pending::MetaRead { first, blocks } => {
+                let mut bytes = Vec::new();
+                for block in first..first + blocks {
+                    let mut content = self.device.read(block);
+                    content.resize(4096, 0);
+                    bytes.extend(content);
+                }
+                self.step(Event::MetaRead {
+                    io: IoId(io),
+                    bytes: &bytes,
+                });
+            }
+            Pending::Copy { from, to, blocks } => {
+                let read = |i| (to + i, self.device.read(from + i));
+                let write = Pending::Write {
+                    blocks: (0..blocks).map(read).collect(),
+                    durable: false,
+                    data: true,
+                };
+                self.pend(IoId(io), write);
+            }
+            Pending::Flush { covers } => {
+                self.device.flush(covers);
+                self.done(io);
+            }
+            Pending::Discard { first, blocks } => {
+                self.device.discard(first, blocks);
+                self.done(io);
+            }
+        }
+        true
+    }
+
+    fn write_to_device(&mut self, blocks: Vec<(u64, Content)>, durable: bool) {
+        for (block, content) in blocks {
+            self.device.write(block, content, durable);
+        }
+    }
+
+    fn done(&mut self, io: u32) {
+        let (io, result) = (IoId(io), Ok(()));
+        self.step(Event::IoDone { io, result });
+    }
+
+    /// Reports a successful data transfer to the core.
+    fn moved(&mut self, io: u32, sums: &[u32]) {
+        if self.core.has_checksums() {
+            let io = IoId(io);
+            self.step(Event::DataDone { io, sums });
+        } else {
+            self.done(io);
+        }
+    }
+
+    /// Fails the first outstanding operation that matches `wanted`. Returns false if there is none.
+    pub(in crate::core::test) fn fail(&mut self, wanted: impl Fn(&Pending) -> bool) -> bool {
+        let Some(at) = self.order.iter().position(|io| wanted(&self.pending[io])) else {
+            return false;
+        };
+        let io = self.order.remove(at);
+        self.pending.remove(&io);
+        self.step(Event::IoDone {
+            io: IoId(io),
+            result: Err(5),
+        });
+        true
+    }
+
+    pub(in crate::core::test) fn settle(&mut self) {
+        while self.complete(0) {}
+        let waiting: Vec<_> = self.outstanding.values().map(|o| &o.command).collect();
+        assert!(
+            waiting.is_empty(),
+            "these commands will never complete: {waiting:?}"
+        );
+    }
+}

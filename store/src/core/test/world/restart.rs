@@ -1,0 +1,286 @@
+//! Crashes and power cuts in the test harness, and the checks of the store against the model after a restart.
+
+use super::{CLIENT, Outstanding, Pending, World, config, range, read_of};
+use crate::core::Core;
+use crate::core::format::geometry::SUPERBLOCK_OFFSETS;
+use crate::core::io::{Answer, Command, CommandId, Effect, Event, Local};
+use crate::core::test::device::{BLOCK, Content, coin_of};
+use crate::core::test::torn::Torn;
+use crate::core::test::{account, arrive};
+use crate::hash::block_checksum;
+use shardmap::units::{Generation, Nsid};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl World {
+    /// Copies the world without the state of its core, so that the copy can be crashed.
+    pub(in crate::core::test) fn fork(&self) -> Self {
+        Self {
+            device: self.device.clone(),
+            core: Core::new(config(
+                self.device_bytes,
+                self.can_trim,
+                self.volatile_cache,
+            )),
+            pending: self.pending.clone(),
+            order: self.order.clone(),
+            outstanding: self.outstanding.clone(),
+            model: self.model.clone(),
+            must_mark: self.must_mark.clone(),
+            answers: BTreeMap::new(),
+            opened: None,
+            failed: None,
+            poisoned: None,
+            recorder: None,
+            torn: self.torn.clone(),
+            offered: None,
+            ..*self
+        }
+    }
+
+    /// Cuts the power and reopens the store. With `kill`, only the process dies and the device keeps its cache.
+    pub(in crate::core::test) fn crash(&mut self, kill: bool, seed: u64) {
+        if kill {
+            for (block, content) in self.take_in_flight() {
+                self.device.write(block, content, false);
+            }
+            self.come_back();
+        } else {
+            self.cut(coin_of(seed));
+        }
+    }
+
+    /// Cuts the power and reopens the store. `survives` decides the outcome for each block that was not durable.
+    pub(in crate::core::test) fn cut(&mut self, survives: impl FnMut() -> bool) {
+        self.lose_power(survives);
+        self.come_back();
+    }
+
+    pub(in crate::core::test) fn lose_power(&mut self, survives: impl FnMut() -> bool) {
+        let in_flight = self.take_in_flight();
+        self.device.lose_power(in_flight, survives);
+    }
+
+    /// Opens the store after a power cut, cuts the power again after `completions` completions, and reopens it.
+    pub(in crate::core::test) fn crash_while_opening(&mut self, completions: u64, seed: u64) {
+        let doomed = std::mem::take(&mut self.outstanding);
+        self.start();
+        for nth in 0..completions {
+            self.complete(usize::try_from(seed >> nth & 3).expect("small"));
+        }
+        self.outstanding = doomed;
+        self.cut(coin_of(seed));
+    }
+
+    /// Removes all operations in flight, and returns the blocks that they were writing.
+    fn take_in_flight(&mut self) -> Vec<(u64, Content)> {
+        let order = std::mem::take(&mut self.order).into_iter();
+        let pending = order.map(|io| self.pending.remove(&io).expect("in order"));
+        let blocks = pending.filter_map(|pending| match pending {
+            Pending::Write { blocks, .. } => Some(blocks),
+            _ => None,
+        });
+        blocks.flatten().collect()
+    }
+
+    fn come_back(&mut self) {
+        let doomed = std::mem::take(&mut self.outstanding);
+        let before = self.opened.take().map(|facts| facts.incarnation);
+        // Either copy of the superblock may be lost too.
+        if let Some(offset) = SUPERBLOCK_OFFSETS.get((self.version % 4) as usize) {
+            self.device.corrupt(offset / BLOCK);
+        }
+        self.reopen();
+        let facts = self.opened.clone();
+        let facts = facts.unwrap_or_else(|| panic!("it opens after any crash: {:?}", self.failed));
+        assert!(!facts.clean && facts.lost_at == facts.incarnation);
+        assert!(before.is_none_or(|before| facts.incarnation > before));
+        self.adopt_changes(doomed.into_values());
+        // The check reads everything. With a small cache, evicting and reloading checksums would take most of the time.
+        self.core.limit_checksums(1000);
+        self.check_after_restart();
+        self.core.limit_checksums(self.checksum_limit);
+    }
+
+    /// Updates the model for generation changes and slice creations that were in flight and may have taken effect.
+    fn adopt_changes(&mut self, doomed: impl Iterator<Item = Outstanding>) {
+        for out in doomed {
+            let Some(found) = self.generations(out.nsid) else {
+                continue;
+            };
+            match out.command {
+                Command::BeginGeneration(g) if found.contains_key(&g.0) => {
+                    self.model.begin(out.nsid, g.0);
+                }
+                Command::CompleteGeneration(g) if found.get(&g.0) == Some(&false) => {
+                    self.model.complete(out.nsid, g.0);
+                }
+                Command::Local(Local::DropGeneration(g)) if !found.contains_key(&g.0) => {
+                    self.model.drop(out.nsid, g.0);
+                }
+                Command::Local(Local::Create { spec, .. }) => self.model.create(&spec),
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the generations of a slice and whether each is pending.
+    fn generations(&self, nsid: u32) -> Option<BTreeMap<u32, bool>> {
+        let mut core_generations = self.core.generations(nsid)?;
+        let head = self.core.slice(Nsid(nsid))?.head.0;
+        core_generations.insert(head, false);
+        Some(core_generations)
+    }
+
+    /// Checks that every block has a legal value in every generation, and makes that value the only legal one.
+    pub(in crate::core::test) fn check_after_restart(&mut self) {
+        let nsids: BTreeSet<u32> = self.core.slices().map(|s| s.spec.nsid.0).collect();
+        for nsid in &nsids {
+            self.check_marks(*nsid);
+            self.open_session(*nsid);
+        }
+        self.model.keep_slices(&nsids);
+        for nsid in nsids {
+            let found = self.generations(nsid).unwrap();
+            assert_eq!(found, self.model.generations(nsid), "nsid {nsid}");
+            for generation in found.into_keys() {
+                for lba in self.model.known_blocks(nsid) {
+                    match self.peek(nsid, lba, generation) {
+                        Some(content) => {
+                            self.model.pin(nsid, generation, lba, &content);
+                            // The block is intact, except perhaps in another generation. It may still be listed as
+                            // failed, because a flush covers no write from before the restart.
+                            let torn = self.torn.get_mut(&(nsid, lba));
+                            if let Some(torn) = torn.filter(|t| t.until <= self.version) {
+                                (torn.until, torn.noted) = (0, self.version + 1);
+                            }
+                        }
+                        // Reads may fail until the block is written again.
+                        None => {
+                            self.torn.insert((nsid, lba), Torn::until(self.version + 1));
+                        }
+                    }
+                }
+            }
+            if let Some(pending) = self.model.pending(nsid) {
+                self.ok(nsid, Command::CompleteGeneration(Generation(pending)));
+            }
+        }
+        self.settle();
+        self.check_space();
+    }
+
+    /// Checks that every extent is either free or used by a slice.
+    pub(in crate::core::test) fn check_space(&self) {
+        let usage = self.core.usage();
+        let used: u64 = self.core.slices().map(|s| s.used_blocks * BLOCK).sum();
+        assert_eq!(usage.free_bytes + used, usage.capacity_bytes);
+    }
+
+    /// Checks that all merges have finished, so that each slice has exactly the extents that its generations need.
+    pub(in crate::core::test) fn check_merged(&mut self) {
+        self.settle();
+        for slice in self.core.slices().collect::<Vec<_>>() {
+            let nsid = slice.spec.nsid.0;
+            assert!(self.core.is_merged(nsid), "nsid {nsid}");
+            let extents = self.model.extents_needed(nsid);
+            assert_eq!(slice.used_blocks, extents * 16, "nsid {nsid}");
+            account::check(self, nsid);
+        }
+        self.check_space();
+    }
+
+    /// Reads a block without comparing it with the model. Returns `None` if an earlier write of it has failed.
+    #[allow(clippy::too_many_lines, reason = "one arm per effect")]
+    fn peek(&mut self, nsid: u32, lba: u64, generation: u32) -> Option<Content> {
+        if arrive::awaits(self, nsid, lba, generation) {
+            return Some(self.model.content(nsid, 1, lba));
+        }
+        let mut whole = true;
+        let key = (nsid, generation);
+        let id = self.next_id;
+        self.next_id += 1;
+        let incomplete = self.core.slice(Nsid(nsid)).unwrap().incomplete;
+        // Alternate between hashing, which sets unknown checksums, and reading, which does not.
+        let command = if incomplete || (lba + self.version).is_multiple_of(2) {
+            Command::Hash(range(lba, 1), Generation(generation))
+        } else {
+            read_of(generation, lba, 1)
+        };
+        let buffer = vec![b"untouched".to_vec()];
+        let covers = BTreeMap::new();
+        let out = Outstanding {
+            nsid,
+            command: command.clone(),
+            version: 0,
+            buffer,
+            wanted: Vec::new(),
+            covers,
+        };
+        self.outstanding.insert(id, out);
+        let event = Event::Submitted {
+            id: CommandId(id),
+            nsid: Nsid(nsid),
+            association: CLIENT,
+            command,
+        };
+        let mut effects = Vec::new();
+        self.core.step(self.now, event, &mut effects);
+        let mut content = b"untouched".to_vec();
+        while let Some(effect) = effects.pop() {
+            match effect {
+                Effect::ReadData {
+                    io, offset_bytes, ..
+                } => {
+                    content = self.device.read(offset_bytes / BLOCK);
+                    let sums = [block_checksum(&content)];
+                    let event = if self.core.has_checksums() {
+                        Event::DataDone { io, sums: &sums }
+                    } else {
+                        Event::IoDone { io, result: Ok(()) }
+                    };
+                    self.core.step(self.now, event, &mut effects);
+                }
+                Effect::ReadChecksums { io, offset_bytes } => {
+                    let mut bytes = self.device.read(offset_bytes / BLOCK);
+                    bytes.resize(4096, 0);
+                    let bytes = &bytes;
+                    let event = Event::MetaRead { io, bytes };
+                    self.core.step(self.now, event, &mut effects);
+                }
+                Effect::WriteChecksums {
+                    io,
+                    offset_bytes,
+                    bytes,
+                } => {
+                    self.device.write(offset_bytes / BLOCK, bytes, false);
+                    let result = Ok(());
+                    self.core
+                        .step(self.now, Event::IoDone { io, result }, &mut effects);
+                }
+                Effect::FillZero { .. } => content = Vec::new(),
+                Effect::Answer { command, result } => {
+                    let what = |e| format!("nsid {nsid} lba {lba} of {generation}: {e}");
+                    whole = result.is_ok();
+                    if whole || !self.may_be_torn(key, lba, true) {
+                        assert_eq!(result.map_err(what), Ok(Answer::Done));
+                    }
+                    self.outstanding.remove(&command.0);
+                }
+                other => self.on_effect(other),
+            }
+        }
+        whole.then_some(content)
+    }
+
+    fn check_marks(&mut self, nsid: u32) {
+        let state = self.core.slice(Nsid(nsid)).unwrap();
+        assert_eq!(state.spec.nsid.0, nsid);
+        let marked = self.core.marked_regions(nsid);
+        for (n, region) in self.must_mark.keys().filter(|(n, _)| *n == nsid) {
+            assert!(
+                marked.contains(*region),
+                "nsid {n} region {region} was written unmarked"
+            );
+        }
+    }
+}
