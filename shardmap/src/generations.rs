@@ -157,7 +157,7 @@ impl VolumeGenerations {
         found
     }
 
-    /// Merges the generations that a restored metad has with those [`found`](Self::found) on the stores. The result is
+    /// Merges the generations that a restored metad has with those that were found on the stores. The result is
     /// what was found, plus any snapshot that no store had begun to create.
     #[must_use]
     pub fn adopt(&self, found: &Self) -> Self {

@@ -45,7 +45,7 @@ pub enum LocalOp {
     /// in the background.
     DropGeneration(Generation),
     /// Repairs a corrupt block with data from another replica. The block is durably overwritten in place if the data
-    /// matches its checksum. The response is [`LocalAnswer::Healed`](crate::LocalAnswer::Healed).
+    /// matches its checksum. The response is `LocalAnswer::Healed`.
     Heal {
         lba: Lba,
         /// The generation that wrote the block, or a later generation that reads the same block. Zero means the head.
@@ -55,7 +55,7 @@ pub enum LocalOp {
     },
     /// Tells a slice that is being restored which blocks of a range the backup contains. Ranges may be sent in any
     /// order, and more than once. The response is
-    /// [`LocalAnswer::Awaited`](crate::LocalAnswer::Awaited).
+    /// `LocalAnswer::Awaited`.
     Expect {
         /// The range. It may reach beyond the end of the slice.
         range: std::ops::Range<Lba>,
@@ -73,7 +73,7 @@ pub enum LocalOp {
     /// Ends the restore, after which the slice is an ordinary one. Fails until all blocks of the backup are durable.
     Arrived,
     /// Grows the store into the added space of an enlarged device. The request's slice is ignored. The growth is
-    /// durable when the store responds with [`LocalAnswer::Grown`](crate::LocalAnswer::Grown).
+    /// durable when the store responds with `LocalAnswer::Grown`.
     Grow,
 }
 

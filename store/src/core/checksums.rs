@@ -7,7 +7,7 @@
 //!   marked regions may be stale, so they are discarded after an unclean stop. All changed checksums of a region must
 //!   therefore be durable before its write-intent bit is cleared ([`Batch`]).
 //! - *In memory*, a checksum matches the last successful write to the block, or is unknown if writes overlapped. The
-//!   content after a failed write is undefined ([`super::failed`]). A read is verified only if no write to the block
+//!   content after a failed write is undefined (see the failed-block list). A read is verified only if no write to the block
 //!   was in flight during it.
 
 use super::busy::BusyExtents;

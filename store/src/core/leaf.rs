@@ -372,7 +372,7 @@ impl Leaf {
         states
     }
 
-    /// Sets a cell. There must be space for it: see [`has_room`](Self::has_room).
+    /// Sets a cell. There must be space for it: see [`Self::has_room`].
     pub(super) fn set(&mut self, key: CellKey, cell: Cell) {
         let Cell { physical, states } = cell;
         assert!(

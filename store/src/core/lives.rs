@@ -1,15 +1,13 @@
 //! Detects and handles a store that was reverted to an older image, alone or together with its machine.
 //!
 //! The device alone cannot reveal a revert, because an older image is fully consistent. The store therefore keeps a
-//! history of open IDs ([`Lives`]), and metad and clients remember the last ID that they received. A store whose
+//! history of open IDs (`Lives`), and metad and clients remember the last ID that they received. A store whose
 //! history lacks that ID was reverted.
 //!
 //! A reverted store opens only after the server has asked metad which of its slices cannot be resilvered from other
 //! replicas. Those slices keep their data. The store treats everything else as lost: it starts a new incarnation, and
 //! the other slices are incomplete until they are resilvered. A client that had one of the retained slices open learns
 //! of the revert through [`Core::kinship`].
-//!
-//! [`Lives`]: super::format::lives::Lives
 
 use super::format::entry::Entry;
 use super::format::lives::{Kinship, LIVES_OFFSETS};

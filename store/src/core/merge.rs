@@ -1,7 +1,7 @@
 //! Merges deleted snapshots into the next generation, to reclaim their space.
 //!
 //! When a snapshot is deleted, the next generation owns its cells immediately, because a lookup takes the newest cell
-//! regardless of which generation wrote it (see [`Generations::own`]). Only the space remains to be reclaimed. Where a
+//! regardless of which generation wrote it (see `Generations::own`). Only the space remains to be reclaimed. Where a
 //! generation owns two cells of one extent, the older is merged into the newer. This changes only the map if one
 //! physical extent is enough, and otherwise copies the blocks that the newer cell lacks. No step changes what any
 //! generation reads, so a crash between any two steps is safe.
@@ -9,8 +9,6 @@
 //! Merge steps and checkpoints exclude each other. A checkpoint page never includes the effect of a step that replay
 //! would apply again, so replay sees exactly the cells that the step saw. Steps are appended only while the journal has
 //! space for them, so a checkpoint never waits for a step that is itself waiting for the checkpoint.
-//!
-//! [`Generations::own`]: super::generations::Generations::own
 
 use super::cell::{Cell, known_lanes, present_lanes};
 use super::checksums::{Asker, Check, Span, Then};

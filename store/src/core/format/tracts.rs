@@ -36,7 +36,7 @@ struct Raw {
     magic: [u8; 4],
     version: U16,
     reserved_a: U16,
-    growths: U32, // number of valid entries in `tracts`
+    growths: U32, // number of valid entries in the table
     store: [u8; 16],
     reserved_b: [u8; 32],
     tracts: [RawTract; GROWTHS_MAX as usize],
