@@ -95,7 +95,9 @@ pub enum NoPlace {
         largest: u16,
     },
     #[error(
-        "each store would have to provision {}, but only {found} of the {needed} required stores have that much free capacity", in_units(*needed_bytes)
+        "each store would have to provision {}, but only {found} of the {needed} required stores have that much \
+         free capacity",
+        in_units(*needed_bytes)
     )]
     NoRoom {
         needed_bytes: u64,

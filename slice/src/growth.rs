@@ -25,19 +25,23 @@ pub struct Growth {
 pub enum GrowthFault {
     /// The device exceeds the size that the store uses by less than the minimum.
     #[error(
-        "the device has {device_bytes} bytes and the store uses {used_bytes} of them; enlarge it by at least {BYTES_MIN} bytes"
+        "the device has {device_bytes} bytes and the store uses {used_bytes} of them; enlarge it by at least \
+         {BYTES_MIN} bytes"
     )]
     TooLittle { device_bytes: u64, used_bytes: u64 },
     #[error(
-        "the device has {device_bytes} bytes but the store uses {used_bytes}; it shrank, so the data beyond its end is lost, and the store will not open again until the device has its original size"
+        "the device has {device_bytes} bytes but the store uses {used_bytes}; it shrank, so the data beyond its \
+         end is lost, and the store will not open again until the device has its original size"
     )]
     Shrank { device_bytes: u64, used_bytes: u64 },
     #[error(
-        "the store has already grown {TIMES_MAX} times, which is the maximum; prepare an additional store, or wipe this one and prepare it again"
+        "the store has already grown {TIMES_MAX} times, which is the maximum; prepare an additional store, or \
+         wipe this one and prepare it again"
     )]
     TooOften,
     #[error(
-        "the device has {device_bytes} bytes; one store holds at most 256 TiB, so prepare another store on the remaining space"
+        "the device has {device_bytes} bytes; one store holds at most 256 TiB, so prepare another store on the \
+         remaining space"
     )]
     TooLarge { device_bytes: u64 },
     #[error("the store is already growing; wait until it has finished")]

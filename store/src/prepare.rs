@@ -47,7 +47,8 @@ pub enum PrepareError {
     #[error("{path}: holds {what}; give --wipe to overwrite it")]
     Occupied { path: String, what: &'static str },
     #[error(
-        "{path}: {found_bytes} bytes is too small; a store needs at least {DEVICE_BYTES_MIN} bytes, and space for data in addition to its journal ({journal_bytes} bytes)"
+        "{path}: {found_bytes} bytes is too small; a store needs at least {DEVICE_BYTES_MIN} bytes, and space \
+         for data in addition to its journal ({journal_bytes} bytes)"
     )]
     TooSmall {
         path: String,
@@ -58,7 +59,11 @@ pub enum PrepareError {
         "{path}: {found_bytes} bytes; one store holds at most 256 TiB, so partition the device"
     )]
     TooLarge { path: String, found_bytes: u64 },
-    #[error("{path}: a journal of {found_bytes} bytes is invalid; choose a multiple of 4096 between {min} and {max} bytes", min = JOURNAL_BYTES_RANGE.start(), max = JOURNAL_BYTES_RANGE.end())]
+    #[error(
+        "{path}: a journal of {found_bytes} bytes is invalid; choose a multiple of 4096 between {min} and {max} bytes",
+        min = JOURNAL_BYTES_RANGE.start(),
+        max = JOURNAL_BYTES_RANGE.end()
+    )]
     Journal { path: String, found_bytes: u64 },
     #[error(
         "{path}: {what} is {found_bytes} bytes, which is incompatible with 4096-byte blocks; use another device or size"
@@ -69,11 +74,13 @@ pub enum PrepareError {
         found_bytes: u64,
     },
     #[error(
-        "{path}: not a ublkstor store; run `ubsctl store prepare {path}`, or `ubsctl store replace STORE {path}` if it replaces a lost disk"
+        "{path}: not a ublkstor store; run `ubsctl store prepare {path}`, or `ubsctl store replace STORE \
+         {path}` if it replaces a lost disk"
     )]
     NotAStore { path: String },
     #[error(
-        "{path}: format version {found} is not supported (this release writes version {VERSION}); use the release that wrote it"
+        "{path}: format version {found} is not supported (this release writes version {VERSION}); use the \
+         release that wrote it"
     )]
     Version { path: String, found: u16 },
     #[error(

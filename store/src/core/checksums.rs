@@ -7,8 +7,8 @@
 //!   marked regions may be stale, so they are discarded after an unclean stop. All changed checksums of a region must
 //!   therefore be durable before its write-intent bit is cleared ([`Batch`]).
 //! - *In memory*, a checksum matches the last successful write to the block, or is unknown if writes overlapped. The
-//!   content after a failed write is undefined (see the failed-block list). A read is verified only if no write to the block
-//!   was in flight during it.
+//!   content after a failed write is undefined (see the failed-block list). A read is verified only if no write to
+//!   the block was in flight during it.
 
 use super::busy::BusyExtents;
 use super::format::checksums::{CHECKSUM_EXTENTS, CHECKSUMS, Checksums as Values, UNKNOWN, encode};

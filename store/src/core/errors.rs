@@ -11,7 +11,8 @@ pub enum StoreFault {
     #[error("{nsid} already exists with a different description; remove it first")]
     SliceExists { nsid: Nsid },
     #[error(
-        "{nsid} is a clone of {} of {}, which is not complete on this store; the clone can be created once that snapshot is complete",
+        "{nsid} is a clone of {} of {}, which is not complete on this store; the clone can be created once that \
+         snapshot is complete",
         .parent.generation, .parent.nsid
     )]
     ParentNotComplete { nsid: Nsid, parent: Parent },
@@ -53,12 +54,15 @@ pub enum StoreFault {
     #[error("{nsid}: {asked} was not issued to this session")]
     UnknownTick { nsid: Nsid, asked: WriteTick },
     #[error(
-        "the store is full: {needed} extents of 64 KiB needed, {free} free; delete volumes or snapshots, add a store, or enlarge its device and run `ubsctl store grow`"
+        "the store is full: {needed} extents of 64 KiB needed, {free} free; delete volumes or snapshots, add a \
+         store, or enlarge its device and run `ubsctl store grow`"
     )]
     NoSpace { needed: u32, free: u32 },
     #[error(
-        "the store is nearly full: its last {free} extents of 64 KiB are reserved for in-sync replicas, and this replica \
-         is being resilvered or restored; delete volumes or snapshots on the store, or enlarge its device and run `ubsctl store grow`"
+        "the store is nearly full: its last {free} extents of 64 KiB are reserved for in-sync replicas, and \
+         this replica \
+         is being resilvered or restored; delete volumes or snapshots on the store, or enlarge its device and \
+         run `ubsctl store grow`"
     )]
     KeptForWhole { free: u32 },
     #[error(
@@ -109,7 +113,8 @@ pub enum StoreFault {
 /// Returns the remedy for a store that is too damaged to open: wipe it, if other replicas exist.
 pub(crate) fn give_up(path: &str) -> String {
     format!(
-        "if each of its volumes has another replica in sync (`ubsctl volume explain`), erase the store with `ubsctl store prepare --wipe {path}`"
+        "if each of its volumes has another replica in sync (`ubsctl volume explain`), erase the store with \
+         `ubsctl store prepare --wipe {path}`"
     )
 }
 
@@ -117,7 +122,8 @@ pub(crate) fn give_up(path: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenFault {
     #[error(
-        "{path}: not a ublkstor store (no superblock); check the device path, or create a store on it with `ubsctl store prepare {path}`"
+        "{path}: not a ublkstor store (no superblock); check the device path, or create a store on it with \
+         `ubsctl store prepare {path}`"
     )]
     NotAStore { path: String },
     #[error(
@@ -132,7 +138,8 @@ pub enum OpenFault {
     )]
     SetBack { path: String },
     #[error(
-        "{path}: reverted to an older image, and none of its {pages} metadata pages is free for the write-intent bits of the retained slices"
+        "{path}: reverted to an older image, and none of its {pages} metadata pages is free for the \
+         write-intent bits of the retained slices"
     )]
     NoPages { path: String, pages: u32 },
     #[error(
@@ -144,7 +151,8 @@ pub enum OpenFault {
         known: u16,
     },
     #[error(
-        "{path}: belongs to cluster {found}, not to {wanted}, and was not changed; put it into a server of its own cluster, or erase it with `ubsctl store prepare --wipe {path}`"
+        "{path}: belongs to cluster {found}, not to {wanted}, and was not changed; put it into a server of its \
+         own cluster, or erase it with `ubsctl store prepare --wipe {path}`"
     )]
     OtherCluster {
         path: String,
@@ -152,7 +160,8 @@ pub enum OpenFault {
         wanted: uuid::Uuid,
     },
     #[error(
-        "{path}: the device has {now_bytes} bytes but the store uses {then_bytes}; it shrank, so the store cannot be opened; restore the original size of the device"
+        "{path}: the device has {now_bytes} bytes but the store uses {then_bytes}; it shrank, so the store \
+         cannot be opened; restore the original size of the device"
     )]
     Shrank {
         path: String,
