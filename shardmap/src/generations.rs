@@ -4,9 +4,9 @@
 //! snapshot. The volume's owner (the host or storaged that has it attached) completes it.
 //!
 //! ```text
-//! created by metad's commit:  head g ──► snapshot g, pending + head g+1
-//! whoever has the volume:     pending ──► complete: the same on every in-sync replica, for ever
-//! deleted:                    complete ──► gone; the number is not used again
+//! metad creates it:        head g ──► snapshot g (pending) + head g+1
+//! the owner completes it:  pending ──► complete: immutable, and identical on every in-sync replica
+//! metad deletes it:        complete ──► deleted; the number is never reused
 //! ```
 
 use crate::units::{Epoch, Generation, VolumeId};
@@ -160,7 +160,7 @@ impl VolumeGenerations {
         found
     }
 
-    /// Merges the generations that a restored metad has with those [`found`](Self::found) on the stores. The result is
+    /// Merges the generations that a restored metad has with those that were found on the stores. The result is
     /// what was found, plus any snapshot that no store had begun to create.
     #[must_use]
     pub fn adopt(&self, found: &Self) -> Self {

@@ -1,6 +1,7 @@
 //! The interface between storaged and a store: requests, replies and events.
 
-use crate::core::facts::{OpenFacts, Rot, SliceSpec, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::{OpenFacts, Rot, SliceSpec};
 use crate::core::format::geometry::GROWTH_BYTES_MIN;
 use crate::core::io::Answer;
 use reactor::{Buf, BufMut};
@@ -44,7 +45,7 @@ pub enum LocalOp {
     /// in the background.
     DropGeneration(Generation),
     /// Repairs a corrupt block with data from another replica. The block is durably overwritten in place if the data
-    /// matches its checksum. The response is [`LocalAnswer::Healed`](crate::LocalAnswer::Healed).
+    /// matches its checksum. The response is `LocalAnswer::Healed`.
     Heal {
         lba: Lba,
         /// The generation that wrote the block, or a later generation that reads the same block. Zero means the head.
@@ -52,9 +53,9 @@ pub enum LocalOp {
         /// One block.
         data: Buf,
     },
-    /// Tells a slice that is [arriving](SliceSpec::arriving), meaning that it is being restored, which blocks of a
-    /// range the backup contains. Ranges may be sent in any order, and more than once. The response is
-    /// [`LocalAnswer::Awaited`](crate::LocalAnswer::Awaited).
+    /// Tells a slice that is being restored which blocks of a range the backup contains. Ranges may be sent in any
+    /// order, and more than once. The response is
+    /// `LocalAnswer::Awaited`.
     Expect {
         /// The range. It may reach beyond the end of the slice.
         range: std::ops::Range<Lba>,
@@ -72,7 +73,7 @@ pub enum LocalOp {
     /// Ends the restore, after which the slice is an ordinary one. Fails until all blocks of the backup are durable.
     Arrived,
     /// Grows the store into the added space of an enlarged device. The request's slice is ignored. The growth is
-    /// durable when the store responds with [`LocalAnswer::Grown`](crate::LocalAnswer::Grown).
+    /// durable when the store responds with `LocalAnswer::Grown`.
     Grow,
 }
 

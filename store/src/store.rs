@@ -3,7 +3,8 @@
 
 use crate::api::{LocalOp, StoreEvent, StoreOp, StoreReply, StoreRequest};
 use crate::buffers::Buffers;
-use crate::core::facts::{OpenFacts, OpenFault, SliceState, StoreFault, StoreUsage};
+use crate::core::errors::{OpenFault, StoreFault};
+use crate::core::facts::{OpenFacts, SliceState, StoreUsage};
 use crate::core::format::lives::Kinship;
 use crate::core::io::{Answer, Command, CommandId, Effect, Event as CoreEvent, IoId, Local};
 use crate::core::lives::Witness;
@@ -129,7 +130,7 @@ pub struct Store {
 
 impl Store {
     /// Opens the device and starts opening the store on it. The result is reported by [`StoreEvent::Opened`] or
-    /// [`StoreEvent::OpenFailed`]. Completions carry the owner (`room`) and `index` given in `at` in their token.
+    /// [`StoreEvent::OpenFailed`]. Completions carry the owner and `index` given in `at` in their token.
     pub fn open(
         io: &mut dyn Driver,
         at: (u8, u32),
@@ -248,12 +249,12 @@ impl Store {
     /// Returns the expected checksum of a block in a generation (zero means the head), if it is known and cached. For
     /// test checkers that corrupt blocks directly on the device.
     pub fn known_checksum(&self, nsid: Nsid, lba: Lba, generation: Generation) -> Option<u32> {
-        self.core.known_checksum(nsid, (lba, generation))
+        self.core.known_checksum(nsid, lba, generation)
     }
 
     /// Returns whether the last write to a block of a generation failed at the device. For test checkers.
     pub fn has_failed(&self, nsid: Nsid, lba: Lba, generation: Generation) -> bool {
-        self.core.has_failed(nsid, (lba, generation))
+        self.core.has_failed(nsid, lba, generation)
     }
 
     /// Returns whether the write-intent bit of a block's region is set. For test checkers.
@@ -345,7 +346,7 @@ impl Store {
             return out.push(StoreEvent::Reply { id, result });
         }
         if let StoreOp::Hash(range, generation) = op {
-            let job = HashJob::new(id, (slice, association), range, generation);
+            let job = HashJob::new(id, slice, association, range, generation);
             self.submit_hash(io, job, out);
             return;
         }
@@ -390,7 +391,8 @@ impl Store {
         &mut self,
         io: &mut dyn Driver,
         (nsid, association): (Nsid, u64),
-        (range, generation): (BlockRange, Generation),
+        range: BlockRange,
+        generation: Generation,
         into: BufMut,
         out: &mut Vec<StoreEvent>,
     ) {
@@ -429,7 +431,7 @@ impl Store {
         CommandId(index)
     }
 
-    /// Handles one completion whose token has this store's owner (`room`) and `index`.
+    /// Handles one completion whose token has this store's owner and `index`.
     pub fn on_completion(
         &mut self,
         io: &mut dyn Driver,
@@ -455,7 +457,7 @@ impl Store {
             (Note::ReadPart { command, part }, Op::Read { into, .. }) => {
                 let sums = self.sums_of(result, into.bytes());
                 self.parts(command)[part] = Some(into);
-                self.moved(io, id, (result, sums), out);
+                self.moved(io, id, result, sums, out);
             }
             (Note::MetaRead { rest }, Op::Read { mut into, .. }) => {
                 match result {
@@ -476,10 +478,10 @@ impl Store {
             (Note::Data, Op::Write { from, .. }) => {
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
-                self.moved(io, id, (result, sums), out);
+                self.moved(io, id, result, sums, out);
             }
             (Note::CopyRead { to_bytes, rest }, Op::Read { mut into, .. }) => match result {
-                Ok(()) => self.write_copy(io, id, to_bytes, (into, rest)),
+                Ok(()) => self.write_copy(io, id, to_bytes, into, rest),
                 Err(_) => {
                     into.join(rest);
                     self.buffers.copy = Some(into);
@@ -490,8 +492,8 @@ impl Store {
                 let sums = self.sums_of(result, from.bytes());
                 drop(from);
                 let whole = whole.try_unfreeze();
-                self.buffers.copy = Some(whole.expect("the op has given back its window"));
-                self.moved(io, id, (result, sums), out);
+                self.buffers.copy = Some(whole.expect("the op has returned its window"));
+                self.moved(io, id, result, sums, out);
             }
             (Note::MetaWrite { whole }, Op::Write { from, .. }) => {
                 drop(from);
@@ -529,7 +531,8 @@ impl Store {
         &mut self,
         io: &mut dyn Driver,
         id: IoId,
-        (result, sums): (Result<(), i32>, Option<SmallVec<[u32; 32]>>),
+        result: Result<(), i32>,
+        sums: Option<SmallVec<[u32; 32]>>,
         out: &mut Vec<StoreEvent>,
     ) {
         match sums {
@@ -690,7 +693,7 @@ impl Store {
             bytes,
         } = effect
         {
-            self.write_checksums(io, *id, (*offset_bytes, bytes));
+            self.write_checksums(io, *id, *offset_bytes, bytes);
         }
     }
 

@@ -2,7 +2,8 @@
 
 use super::cell::known_lanes;
 use super::checksums::Then;
-use super::facts::{SliceSpec, Stamp, StoreFault};
+use super::errors::StoreFault;
+use super::facts::{SliceSpec, Stamp};
 use super::format::entry::{Entry, spec_error};
 use super::io::{Answer, CommandId, Effect, Outbox};
 use super::journal::Ticket;
@@ -207,7 +208,9 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (tick, idle_ticks, keep_max): (WriteTick, u32, u32),
+        tick: WriteTick,
+        idle_ticks: u32,
+        keep_max: u32,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = &self.slices[&nsid.0];
@@ -217,7 +220,7 @@ impl Core {
         }
         let idle_since = tick.0.saturating_sub(idle_ticks.into());
         let keep_max = if keep_max == 0 { u32::MAX } else { keep_max };
-        let regions = self.settled_regions(nsid.0, idle_since, (tick.0, keep_max));
+        let regions = self.settled_regions(nsid.0, idle_since, tick.0, keep_max);
         let tick = tick.0;
         self.activate(id, nsid.0, Kind::Stable { regions, tick });
         self.begin_stable(id, out);
@@ -314,7 +317,9 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (after, upto, shown): (Generation, Generation, bool),
+        after: Generation,
+        upto: Generation,
+        shown: bool,
         window: (RegionIndex, u32),
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {

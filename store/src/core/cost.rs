@@ -6,7 +6,8 @@
 
 use super::Core;
 use super::cell::{known_lanes, present_lanes};
-use super::facts::{RollbackCost, StoreFault};
+use super::errors::StoreFault;
+use super::facts::RollbackCost;
 use super::io::{Answer, CommandId, Effect, Outbox};
 use super::lineage::shown;
 use crate::limits::SPACE_CELLS_MAX;
@@ -17,7 +18,8 @@ impl Core {
         &mut self,
         id: CommandId,
         nsid: Nsid,
-        (from, to): (u64, Generation),
+        from: u64,
+        to: Generation,
         out: &mut Outbox,
     ) -> Result<(), StoreFault> {
         let slice = self.slices.get(&nsid.0).filter(|s| s.removing.is_none());

@@ -103,7 +103,10 @@ impl Chunk {
             Ok(at) => self.cells[at] = record,
             Err(_) if cell.is_nothing() => {}
             Err(at) => {
-                assert!(self.cells.len() < PAGE_CELLS, "no room was made");
+                assert!(
+                    self.cells.len() < PAGE_CELLS,
+                    "the caller did not make space for the cell"
+                );
                 if self.cells.len() == self.cells.capacity() {
                     self.cells.reserve_exact(CELLS_SPARE);
                 }
@@ -250,7 +253,7 @@ impl Leaf {
 
     /// Loads a leaf from its layer page, given the physical extent (or [`NO_EXTENT`]) and the block states of each
     /// extent of the base.
-    pub(super) fn load(page: u32, base: u32, (physical, states): (&[U32], &[U32])) -> Self {
+    pub(super) fn load(page: u32, base: u32, physical: &[U32], states: &[U32]) -> Self {
         let mut leaf = Self::new(page, 0, base);
         // This is already correct for extents that are entirely present or entirely absent.
         leaf.entries = physical.iter().map(|physical| physical.get()).collect();
@@ -369,7 +372,7 @@ impl Leaf {
         states
     }
 
-    /// Sets a cell. There must be space for it: see [`has_room`](Self::has_room).
+    /// Sets a cell. There must be space for it: see [`Self::has_room`].
     pub(super) fn set(&mut self, key: CellKey, cell: Cell) {
         let Cell { physical, states } = cell;
         assert!(
@@ -383,7 +386,10 @@ impl Leaf {
         } else if let Some((_, chunk)) = self.chunks.range_mut(..=key).next_back() {
             chunk.set(key, cell);
         } else {
-            assert!(cell.is_nothing(), "no room was made");
+            assert!(
+                cell.is_nothing(),
+                "the caller did not make space for the cell"
+            );
         }
     }
 
@@ -793,7 +799,7 @@ mod test {
             };
             let physical = words(|cell| cell.physical.unwrap_or(NO_EXTENT));
             let states = words(|cell| cell.states);
-            let mut again = Leaf::load(PAGE, 5, (&physical, &states));
+            let mut again = Leaf::load(PAGE, 5, &physical, &states);
             let pages = leaf.cells_pages().map(|page| (page, leaf.cells_of(page).to_vec()));
             let pages: Vec<_> = pages.filter(|(_, cells)| !cells.is_empty()).collect();
             prop_assert!(pages.iter().all(|(_, cells)| cells.len() <= PAGE_CELLS));

@@ -1,15 +1,13 @@
 //! Detects and handles a store that was reverted to an older image, alone or together with its machine.
 //!
 //! The device alone cannot reveal a revert, because an older image is fully consistent. The store therefore keeps a
-//! history of open IDs ([`Lives`]), and metad and clients remember the last ID that they received. A store whose
+//! history of open IDs (`Lives`), and metad and clients remember the last ID that they received. A store whose
 //! history lacks that ID was reverted.
 //!
 //! A reverted store opens only after the server has asked metad which of its slices cannot be resilvered from other
 //! replicas. Those slices keep their data. The store treats everything else as lost: it starts a new incarnation, and
 //! the other slices are incomplete until they are resilvered. A client that had one of the retained slices open learns
 //! of the revert through [`Core::kinship`].
-//!
-//! [`Lives`]: super::format::lives::Lives
 
 use super::format::entry::Entry;
 use super::format::lives::{Kinship, LIVES_OFFSETS};
@@ -78,7 +76,7 @@ impl Core {
             if matches!(self.phase, Phase::Opening(_)) {
                 return self.open_io_failed(errno, out);
             }
-            return self.poison("write of the store's lives", errno, out);
+            return self.poison("open history write", errno, out);
         }
         if let Some(bytes) = self.lives_again.take() {
             return self.write_lives_at(LIVES_OFFSETS[1], bytes, out);
@@ -88,7 +86,8 @@ impl Core {
             Phase::Stopping(stop::Stage::Lives) => self.write_clean_superblock(out),
             Phase::Serving | Phase::Stopping(_) => {
                 let set_back = self.set_back.take();
-                let (_, facts) = set_back.expect("only a store that was set back has some");
+                let (_, facts) =
+                    set_back.expect("only a reverted store writes its open history while serving");
                 out.push(Effect::Opened(facts));
             }
             Phase::Poisoned(_) | Phase::Over => {}

@@ -1,7 +1,7 @@
 //! Merges deleted snapshots into the next generation, to reclaim their space.
 //!
 //! When a snapshot is deleted, the next generation owns its cells immediately, because a lookup takes the newest cell
-//! regardless of which generation wrote it (see [`Generations::own`]). Only the space remains to be reclaimed. Where a
+//! regardless of which generation wrote it (see `Generations::own`). Only the space remains to be reclaimed. Where a
 //! generation owns two cells of one extent, the older is merged into the newer. This changes only the map if one
 //! physical extent is enough, and otherwise copies the blocks that the newer cell lacks. No step changes what any
 //! generation reads, so a crash between any two steps is safe.
@@ -9,8 +9,6 @@
 //! Merge steps and checkpoints exclude each other. A checkpoint page never includes the effect of a step that replay
 //! would apply again, so replay sees exactly the cells that the step saw. Steps are appended only while the journal has
 //! space for them, so a checkpoint never waits for a step that is itself waiting for the checkpoint.
-//!
-//! [`Generations::own`]: super::generations::Generations::own
 
 use super::cell::{Cell, known_lanes, present_lanes};
 use super::checksums::{Asker, Check, Span, Then};
@@ -235,7 +233,7 @@ impl Core {
                 continue;
             };
             for number in slice.merging.leaves.clone() {
-                match self.merge_leaf(nsid, number, (&mut freed, &mut steps), out) {
+                match self.merge_leaf(nsid, number, &mut freed, &mut steps, out) {
                     Outcome::Done => {
                         let slice = self.slices.get_mut(&nsid).expect("just seen");
                         slice.merging.leaves.remove(&number);
@@ -277,7 +275,8 @@ impl Core {
         &mut self,
         nsid: u32,
         number: u32,
-        (freed, steps): (&mut Vec<u32>, &mut usize),
+        freed: &mut Vec<u32>,
+        steps: &mut usize,
         out: &mut Outbox,
     ) -> Outcome {
         loop {
@@ -300,18 +299,18 @@ impl Core {
                     outcome = Outcome::Busy;
                     break;
                 }
-                match self.merge_extent(nsid, (number, index), (from, to), freed) {
+                match self.merge_extent(nsid, number, index, from, to, freed) {
                     Outcome::Done => *steps -= 1,
                     Outcome::Blocked => outcome = Outcome::Blocked,
                     Outcome::Busy => to_copy.push(index),
                 }
             }
             if !to_copy.is_empty() {
-                self.start_copying(nsid, (number, &to_copy), (from, to), out);
+                self.start_copying(nsid, number, &to_copy, from, to, out);
                 return Outcome::Busy;
             }
             if both.is_empty() {
-                outcome = self.merge_rest(nsid, number, (from, to), steps);
+                outcome = self.merge_rest(nsid, number, from, to, steps);
             }
             if !matches!(outcome, Outcome::Done) {
                 return outcome;
@@ -323,8 +322,10 @@ impl Core {
     fn merge_extent(
         &mut self,
         nsid: u32,
-        (number, index): (u32, u16),
-        (from, to): (u32, u32),
+        number: u32,
+        index: u16,
+        from: u32,
+        to: u32,
         freed: &mut Vec<u32>,
     ) -> Outcome {
         let extent = self.slices[&nsid].extent_number(number, index);
@@ -347,7 +348,7 @@ impl Core {
         let named = leaf.merge(index, from, to);
         freed.extend(named.expect("nothing is left to be copied"));
         self.counts.cells_moved += 1;
-        self.append_merge(nsid, (extent, 1), (from, to));
+        self.append_merge(nsid, extent, 1, from, to);
         Outcome::Done
     }
 
@@ -356,7 +357,8 @@ impl Core {
         &mut self,
         nsid: u32,
         number: u32,
-        (from, to): (u32, u32),
+        from: u32,
+        to: u32,
         steps: &mut usize,
     ) -> Outcome {
         if *steps == 0 {
@@ -373,13 +375,13 @@ impl Core {
         *steps -= 1;
         let count = leaf.extents().into();
         self.counts.cells_moved += leaf.extents_with(from).len() as u64;
-        self.move_cells(nsid, number, (from, to));
-        self.append_merge(nsid, (first, count), (from, to));
+        self.move_cells(nsid, number, from, to);
+        self.append_merge(nsid, first, count, from, to);
         Outcome::Done
     }
 
     /// Reassigns all cells of a generation in a leaf to the next generation. No extent may have a cell in both.
-    pub(super) fn move_cells(&mut self, nsid: u32, number: u32, (from, to): (u32, u32)) {
+    pub(super) fn move_cells(&mut self, nsid: u32, number: u32, from: u32, to: u32) {
         self.tidy(nsid, number);
         let slice = self.slices.get_mut(&nsid).expect("has the leaf");
         let leaf = slice.leaves.get_mut(&number).expect("is there");
@@ -388,7 +390,7 @@ impl Core {
         leaf.absorb(from, to);
     }
 
-    fn append_merge(&mut self, nsid: u32, (extent, count): (u64, u32), (from, to): (u32, u32)) {
+    fn append_merge(&mut self, nsid: u32, extent: u64, count: u32, from: u32, to: u32) {
         self.journal.append(&Entry::Merged(MergeEntry {
             nsid,
             from,
@@ -399,7 +401,10 @@ impl Core {
     }
 
     fn tidy(&mut self, nsid: u32, number: u32) {
-        assert!(self.checkpoint.is_none(), "pages must not move under it");
+        assert!(
+            self.checkpoint.is_none(),
+            "pages must not be compacted during a checkpoint"
+        );
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         let leaf = slice.leaves.get_mut(&number).expect("being merged");
         give_back(leaf, &mut self.pages);
@@ -416,15 +421,17 @@ impl Core {
     fn start_copying(
         &mut self,
         nsid: u32,
-        (number, indexes): (u32, &[u16]),
-        (from, to): (u32, u32),
+        number: u32,
+        indexes: &[u16],
+        from: u32,
+        to: u32,
         out: &mut Outbox,
     ) {
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         let turn = slice.drain.enter();
         let (mut copies, mut ios) = (Vec::new(), 0);
         for index in indexes {
-            let copy = self.start_copy(nsid, (number, *index), (from, to), (&mut ios, out));
+            let copy = self.start_copy(nsid, number, *index, from, to, &mut ios, out);
             copies.push(copy);
         }
         self.merge.copying = Some(Copying {
@@ -438,9 +445,12 @@ impl Core {
     fn start_copy(
         &mut self,
         nsid: u32,
-        (number, index): (u32, u16),
-        (from, to): (u32, u32),
-        (ios, out): (&mut u32, &mut Outbox),
+        number: u32,
+        index: u16,
+        from: u32,
+        to: u32,
+        ios: &mut u32,
+        out: &mut Outbox,
     ) -> Copy {
         let slice = self.slices.get_mut(&nsid).expect("being merged");
         let extent = slice.extent_number(number, index);
@@ -496,7 +506,8 @@ impl Core {
     /// Handles a finished copy. The copied blocks are used only if they match the checksums of their source.
     pub(super) fn on_copy_io(
         &mut self,
-        (from, to): (Span, Span),
+        from: Span,
+        to: Span,
         since: u64,
         result: Result<&[u32], i32>,
         out: &mut Outbox,
@@ -523,7 +534,7 @@ impl Core {
     }
 
     pub(super) fn on_copied(&mut self, from: Span, good: bool, out: &mut Outbox) {
-        let copying = self.merge.copying.as_mut().expect("it asked for the copy");
+        let copying = self.merge.copying.as_mut().expect("the copy is in flight");
         copying.ios -= 1;
         let mut copies = copying.copies.iter_mut();
         let copy = copies.find(|copy| from.extents().contains(&copy.source));

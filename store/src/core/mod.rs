@@ -13,10 +13,11 @@
 //!
 //! ```text
 //! Opening ──superblock durable──► Serving ──Stop──► Stopping ──clean superblock durable──► Stopped
-//!    │                               └──flush or metadata write failed──► Poisoned (to be opened anew)
+//!    │                               └──flush or metadata write failed──► Poisoned (must be reopened)
 //!    └──► Failed
 //! ```
 
+pub mod errors;
 pub mod facts;
 pub mod format;
 pub mod io;
@@ -61,7 +62,8 @@ mod zero;
 mod test;
 
 use self::checksums::Checksums;
-use self::facts::{SliceState, StoreFault, StoreUsage};
+use self::errors::StoreFault;
+use self::facts::{SliceState, StoreUsage};
 use self::failed::Failed;
 use self::flush::Flusher;
 use self::format::lives::Lives;
@@ -334,8 +336,8 @@ impl Core {
                 _,
             ) => {
                 self.data.leave(turn);
-                self.note_outcome(command, lba, (span, began), result, out);
-                self.on_data_io((command, lba), (span, since), sums, out);
+                self.note_outcome(command, lba, span, began, result, out);
+                self.on_data_io(command, lba, span, since, sums, out);
                 self.release_drained(out);
             }
             (
@@ -352,7 +354,7 @@ impl Core {
                 if result.is_ok() {
                     self.mend(to, began);
                 }
-                self.on_copy_io((from, to), since, sums, out);
+                self.on_copy_io(from, to, since, sums, out);
                 self.release_drained(out);
             }
             (IoKind::ChecksumsRead(home), Err(errno)) => {
@@ -507,7 +509,10 @@ impl Core {
             .take()
             .expect("a command ends once");
         self.active_count -= 1;
-        assert_eq!(active.ios, 0, "answered with device operations in flight");
+        assert_eq!(
+            active.ios, 0,
+            "response sent with device operations in flight"
+        );
         let landed = result.is_ok();
         out.push(Effect::answer(id, result));
         let slice = self
@@ -536,12 +541,7 @@ impl Core {
     }
 
     /// Registers a device operation of a command. It covers `blocks` blocks, starting at block `lba` of the volume.
-    fn start_data(
-        &mut self,
-        command: CommandId,
-        lba: Lba,
-        (offset_bytes, blocks): (u64, u32),
-    ) -> IoId {
+    fn start_data(&mut self, command: CommandId, lba: Lba, offset_bytes: u64, blocks: u32) -> IoId {
         let turn = self.data.enter();
         let active = self.active_mut(command);
         active.ios += 1;

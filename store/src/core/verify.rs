@@ -3,7 +3,7 @@
 //! copied.
 
 use super::checksums::{Asker, Check, Checksums, Span, Then, Verdict};
-use super::facts::StoreFault;
+use super::errors::StoreFault;
 use super::format::checksums::{UNKNOWN, decode};
 use super::format::{Corrupt, geometry::Geometry};
 use super::io::{CommandId, Effect, IoKind, Outbox};
@@ -42,8 +42,10 @@ impl Core {
     /// Handles a finished device read or write of a command.
     pub(super) fn on_data_io(
         &mut self,
-        (id, lba): (CommandId, Lba),
-        (span, since): (Span, u64),
+        id: CommandId,
+        lba: Lba,
+        span: Span,
+        since: u64,
         result: Result<&[u32], i32>,
         out: &mut Outbox,
     ) {
@@ -72,7 +74,7 @@ impl Core {
                 unknown: span.blocks,
                 ..Verdict::default()
             });
-            self.on_scrubbed(id, (lba, span.blocks), read.as_ref());
+            self.on_scrubbed(id, lba, span.blocks, read.as_ref());
         }
         let outcome = result.map_err(|errno| StoreFault::Medium {
             what,
@@ -118,7 +120,7 @@ impl Core {
 
     /// Verifies a read, either now or when its checksum block has been loaded.
     pub(super) fn check(&mut self, check: Check, sums: &[u32], out: &mut Outbox) {
-        let checksums = self.checksums.as_mut().expect("something is to be checked");
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
         if !checksums.is_resident(check.span) {
             return checksums.wait(check, sums);
         }
@@ -128,8 +130,8 @@ impl Core {
             Asker::Command { id, .. } if self.is_heal(id) => 0,
             Asker::Command { .. } | Asker::Copy => self.failed.mask(check.span),
         };
-        let checksums = self.checksums.as_mut().expect("something is to be checked");
-        let verdict = checksums.judge(check, sums, (learn, failed));
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
+        let verdict = checksums.judge(check, sums, learn, failed);
         checksums.end(check.span);
         if let Asker::Command { id, .. } = check.asker
             && let Kind::Heal(healing) = self.active_mut(id).kind
@@ -141,7 +143,7 @@ impl Core {
             Asker::Command { id, lba, .. }
                 if matches!(self.active_mut(id).kind, Kind::Scrub(_)) =>
             {
-                self.on_scrubbed(id, (lba, check.span.blocks), Some(&verdict));
+                self.on_scrubbed(id, lba, check.span.blocks, Some(&verdict));
                 self.on_data_done(id, Ok(()), out);
             }
             Asker::Command { id, lba, .. } => {
@@ -246,7 +248,7 @@ impl Core {
             }
         };
         self.counts.checksum_blocks_damaged += u64::from(damaged);
-        let checksums = self.checksums.as_mut().expect("it asked for the block");
+        let checksums = self.checksums.as_mut().expect("the block is in flight");
         let values = decoded.ok().and_then(Result::ok);
         for (check, sums) in checksums.on_read(home, values) {
             self.check(check, &sums, out);
@@ -259,7 +261,7 @@ impl Core {
         result: Result<(), i32>,
         out: &mut Outbox,
     ) {
-        let checksums = self.checksums.as_mut().expect("it asked for it");
+        let checksums = self.checksums.as_mut().expect("the store has checksums");
         match (result, home) {
             (Ok(()), Some(home)) => checksums.on_written(home),
             (Ok(()), None) => checksums.on_flushed(),

@@ -4,7 +4,8 @@
 use super::device::Content;
 use super::model::{SEED, data};
 use super::world::{World, create, range, read, spec, write, zero};
-use crate::core::facts::{SliceSpec, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::SliceSpec;
 use crate::core::io::{Answer, Command, Local, LocalAnswer};
 use proptest::prelude::*;
 use shardmap::dirty::BlockSet;
@@ -21,7 +22,8 @@ const ALL: Lba = Lba(u64::MAX);
 pub(super) fn content(
     nsid: u32,
     range: BlockRange,
-    (at, blocks): (u32, u32),
+    at: u32,
+    blocks: u32,
     first: u64,
 ) -> Vec<(u64, Content)> {
     let lbas = (at..at + blocks).map(|b| range.start().0 + u64::from(b));
@@ -154,7 +156,7 @@ fn a_block_that_is_not_fetched_yet_fails_instead_of_reading_as_zeroes() {
     };
     assert!(
         awaited.contains_all(range(0, 4)),
-        "also what was written since"
+        "blocks that the head has overwritten are still missing"
     );
     world.ok(SLICE, read(0, 7));
     assert_awaited(&world.run(SLICE, read(0, 8)), 7);

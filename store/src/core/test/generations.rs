@@ -5,7 +5,8 @@ use super::account::{check_sums, exclusive};
 use super::crash::{clean, stop_and_start};
 use super::device::Coin;
 use super::world::{World, clone_of, create, range, read_of, stable, write_to, zero};
-use crate::core::facts::{Stamp, StoreFault};
+use crate::core::errors::StoreFault;
+use crate::core::facts::Stamp;
 use crate::core::io::{Answer, Command, Local};
 use proptest::prelude::*;
 use shardmap::units::{Generation, Nsid, RegionIndex, WriteTick};
@@ -174,7 +175,7 @@ fn apply_to(world: &mut World, op: Op, nsid: u32) {
         | Op::Read { .. }
         | Op::Complete { .. }
         | Op::Crash { .. }
-        | Op::Stop => unreachable!("of no slice as a whole"),
+        | Op::Stop => unreachable!("the operation does not address a whole slice"),
     }
 }
 
@@ -210,7 +211,7 @@ fn apply_at(world: &mut World, op: Op) {
         | Op::Remove { .. }
         | Op::Clean { .. }
         | Op::Crash { .. }
-        | Op::Stop => unreachable!("of no blocks"),
+        | Op::Stop => unreachable!("the operation does not address blocks"),
     };
     world.submit_if_free(at.nsid, command);
 }
@@ -354,7 +355,7 @@ fn unmark(world: &mut World, nsid: u32, (tick, since): (WriteTick, u64)) {
 }
 
 /// Runs a seeded workload of writes, snapshots and deletions. Calls `look` before every device completion.
-pub(super) fn script(world: &mut World, (seed, steps): (u64, u64), look: &mut dyn FnMut(&World)) {
+pub(super) fn script(world: &mut World, seed: u64, steps: u64, look: &mut dyn FnMut(&World)) {
     let mut coin = Coin(seed | 1);
     let mut ticked = None;
     for i in 0..steps {
@@ -413,7 +414,7 @@ pub(super) fn script(world: &mut World, (seed, steps): (u64, u64), look: &mut dy
 fn crash_everywhere(seed: u64, steps: u64, every: u64) {
     let mut world = World::new(32 << 20, BLOCKS);
     let mut completions = 0;
-    script(&mut world, (seed, steps), &mut |world| {
+    script(&mut world, seed, steps, &mut |world| {
         completions += 1;
         if completions % every != 0 {
             return;
@@ -422,7 +423,7 @@ fn crash_everywhere(seed: u64, steps: u64, every: u64) {
         crashed.crash(completions % 5 == 0, 0x9e37_79b9 * completions);
         if completions % (every * 8) == 0 {
             // Continue the workload after the crash, so that interrupted operations resume.
-            script(&mut crashed, (seed + 1, 26), &mut |_| {});
+            script(&mut crashed, seed + 1, 26, &mut |_| {});
             read_all(&mut crashed);
             crashed.crash(completions % 3 == 0, completions + 7);
         }
@@ -703,7 +704,7 @@ fn an_incomplete_slice_drops_snapshots_and_gets_the_rest() {
     world.crash(false, 3);
     read_all(&mut world);
     let refused = world.run(1, write(30, 2));
-    assert!(refused.is_err(), "who gives it one that went is told");
+    assert!(refused.is_err(), "a write to a deleted generation fails");
 }
 
 #[test]
