@@ -36,7 +36,7 @@ pub fn fsck(state: &State) -> Vec<Finding> {
     ];
     for (what, is_sound) in indexes {
         found.unless(is_sound, || {
-            format!("the index of {what} is not what follows from them")
+            format!("the index of {what} does not match the records")
         });
     }
     found.0
@@ -73,7 +73,7 @@ fn check_identities(state: &State, found: &mut Findings) {
     found.unique("volume names", living.map(|v| &v.name));
     let empty = state.servers.is_empty() && state.volumes.is_empty() && state.hosts.is_empty();
     found.unless(state.cluster.is_some() || empty, || {
-        "things without a cluster".into()
+        "the state has servers, hosts or volumes, but no cluster".into()
     });
 }
 
@@ -109,7 +109,7 @@ fn check_minted(state: &State, found: &mut Findings) {
     ];
     for (what, used, minted) in ids {
         found.unless(used <= minted, || {
-            format!("{what} {used} is used and {minted} were minted")
+            format!("{what} {used} is in use, but the last assigned ID is {minted}")
         });
     }
     for store in state.stores.values() {
@@ -140,10 +140,10 @@ fn check_seats(state: &State, volume: &Volume, found: &mut Findings) {
     });
     let mut on_their_way = volume.leaving.union(&volume.coming);
     found.unless(on_their_way.all(|s| map.seat_of(*s).is_some()), || {
-        format!("volume {name}: a store comes or goes that has no seat")
+        format!("volume {name}: a joining or leaving store has no replica slot")
     });
     found.unless(volume.coming.is_disjoint(&volume.isr), || {
-        format!("volume {name}: a store that is in sync is still to come")
+        format!("volume {name}: an in-sync store is still marked as joining")
     });
     found.unique(
         &format!("stores of volume {name}"),
@@ -160,7 +160,7 @@ fn check_seats(state: &State, volume: &Volume, found: &mut Findings) {
     );
     found.unless(
         volume.isr.iter().all(|s| volume.map.stores.contains(s)),
-        || format!("volume {name}: the in-sync set has a stranger"),
+        || format!("volume {name}: the in-sync set has a store that the volume does not use"),
     );
 }
 
@@ -174,16 +174,21 @@ fn check_volume(state: &State, id: VolumeId, volume: &Volume, found: &mut Findin
         volume.phase == Phase::Deleting
             || volume.origin.is_some()
             || volume.slices.len() == volume.map.seats().count(),
-        || format!("volume {name}: slices {:?} for other stores", volume.slices),
+        || {
+            format!(
+                "volume {name}: slices {:?} do not match its stores",
+                volume.slices
+            )
+        },
     );
     let used = volume.desired.is_some() || volume.attachment.is_some();
     found.unless(!volume.is_put_away() || !used, || {
-        format!("volume {name} was deleted, and somebody has it")
+        format!("volume {name} was deleted, but a host still uses it")
     });
     let shown = !volume.snapshots.is_empty() || !volume.kept.is_empty();
     found.unless(
         !volume.retired || shown || volume.phase == Phase::Deleting,
-        || format!("volume {name} was deleted, and is kept for no snapshot"),
+        || format!("volume {name} is retired, but has no snapshots"),
     );
     let parts = volume.parts().filter(|_| volume.phase != Phase::Deleting);
     for (seat, store, nsid) in parts {
@@ -235,8 +240,8 @@ fn check_maintenance(state: &State, (id, volume): (VolumeId, &Volume), found: &m
     found.unless(volume.maintenance.is_some() == now.is_some(), || {
         let is = volume
             .maintenance
-            .map_or("nobody".into(), |m| m.server.to_string());
-        format!("volume {name}: to be resilvered by {is}, which does not follow from its state")
+            .map_or("no server".into(), |m| m.server.to_string());
+        format!("volume {name}: its offline resilver is assigned to {is}, which does not match its state")
     });
     let Some(maintenance) = volume.maintenance else {
         return;
@@ -247,7 +252,7 @@ fn check_maintenance(state: &State, (id, volume): (VolumeId, &Volume), found: &m
     });
     found.unless(maintenance.epoch.is_none_or(|e| e == volume.epoch), || {
         let newest = volume.epoch;
-        format!("volume {name}: resilvered by {server} under another epoch than {newest}")
+        format!("volume {name}: resilvered by {server} under an epoch other than {newest}")
     });
 }
 
@@ -260,7 +265,7 @@ fn check_origin(state: &State, volume: &Volume, found: &mut Findings) {
     let snapshot = of.and_then(|v| v.snapshots.get(&origin.generation));
     let complete = snapshot.is_some_and(|s| s.state == SnapshotState::Complete);
     found.unless(complete, || {
-        format!("view {name}: what it shows is no complete snapshot")
+        format!("view {name}: its snapshot is missing or incomplete")
     });
     found.unless(
         volume.slices.is_empty() && volume.snapshots.is_empty(),
@@ -274,9 +279,7 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     };
     let name = &clone.name;
     let Some(of) = state.volumes.get(&origin.volume) else {
-        found.unless(false, || {
-            format!("clone {name}: the volume that it begins with is gone")
-        });
+        found.unless(false, || format!("clone {name}: its parent does not exist"));
         return;
     };
     let snapshot = of.snapshots.get(&origin.generation);
@@ -285,7 +288,7 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     // A restored metad may learn that the snapshot and its clones were deleted after the backup.
     let is_gone = snapshot.is_none() && clone.phase == Phase::Deleting;
     found.unless(complete || is_gone && state.level() >= Level(13), || {
-        format!("clone {name}: what it begins with is no complete snapshot")
+        format!("clone {name}: its parent's snapshot is missing or incomplete")
     });
     let beside = |(seat, store, nsid): (u16, StoreId, Nsid)| {
         let place = clone.map.place_of(seat);
@@ -297,7 +300,7 @@ fn check_clone(state: &State, clone: &Volume, found: &mut Findings) {
     let lies_there = clone.phase == Phase::Deleting || clone.parts().all(beside);
     found.unless(lies_there && clone.map.shape == of.map.shape, || {
         format!(
-            "clone {name}: its slices do not lie beside those of {}, which were made before",
+            "clone {name}: its slices are not on the same stores as those of {}, or are older",
             of.name
         )
     });
@@ -310,9 +313,7 @@ fn check_kept(state: &State, (id, volume): (VolumeId, &Volume), found: &mut Find
         let is_needed = clones.next().is_some() || state.level() >= Level(12); // by a resilver
         found.unless(is_needed && !named, || {
             let (of, name) = (&volume.name, &kept.name);
-            format!(
-                "snapshot {of}@{name} is kept although nothing can need it, or it is not deleted"
-            )
+            format!("snapshot {of}@{name} is retained, but is not needed or not deleted")
         });
     }
 }
@@ -328,25 +329,25 @@ fn check_groups(state: &State, found: &mut Findings) {
         });
         let parts: Vec<_> = parts.collect();
         found.unless(parts.len() > 1 && parts.iter().all(Option::is_some), || {
-            format!("group {group} of snapshots has one that is not a part of it")
+            format!("group snapshot {group} has too few parts, or one is missing")
         });
         let cut = |p: &Option<Part>| p.is_some_and(|p| p.step >= PartStep::Cut);
         let some_cut = parts.iter().any(cut);
         found.unless(!some_cut || parts.iter().all(cut), || {
-            format!("group {group} of snapshots is cut in some volumes only")
+            format!("group snapshot {group} is cut in some volumes only")
         });
     }
     for (id, volume) in state.volumes.iter() {
         for (generation, snapshot) in &volume.snapshots {
             let pending = snapshot.state == SnapshotState::Pending;
             found.unless(pending || !snapshot.abandoned, || {
-                format!("snapshot {generation} of volume {id} is complete and abandoned")
+                format!("snapshot {generation} of volume {id} is both complete and aborted")
             });
             let Some(part) = snapshot.part else { continue };
             let group = state.groups.get(&part.group);
             let listed = group.and_then(|members| members.get(id)) == Some(generation);
             found.unless(pending && listed && !snapshot.abandoned, || {
-                format!("snapshot {generation} of volume {id} is of a group without it")
+                format!("snapshot {generation} of volume {id} is not a pending part of its group")
             });
             let holder = volume.holder_epoch();
             let is_unused = part.step == PartStep::Held && volume.attachment.is_none();
@@ -362,14 +363,14 @@ fn check_groups(state: &State, found: &mut Findings) {
 fn check_growth(state: &State, volume: &Volume, found: &mut Findings) {
     let (name, size) = (&volume.name, volume.map.size_blocks);
     found.unless(volume.growing_to.is_none_or(|to| to > size), || {
-        format!("volume {name}: growing to less than it has, {size} blocks")
+        format!("volume {name}: its growth target does not exceed its {size} blocks")
     });
     let slices = volume.slices.iter().filter_map(|n| state.slices.get(n));
     let short = slices
         .filter(|s| s.confirmed && s.size_blocks < size)
         .count();
     found.unless(short == 0 || volume.phase == Phase::Creating, || {
-        format!("volume {name}: {short} slices are smaller than it")
+        format!("volume {name}: {short} slices are smaller than the volume")
     });
 }
 
@@ -388,11 +389,11 @@ fn check_snapshots(volume: &Volume, found: &mut Findings) {
     });
     let rolls = volume.phase == Phase::RollingBack;
     found.unless(rolls == volume.rollback.is_some(), || {
-        format!("volume {name}: rolled back without a snapshot, or not rolled back with one")
+        format!("volume {name}: its phase does not match its rollback record")
     });
     for generation in volume.rollback.iter().flat_map(|r| [r.to, r.before]) {
         found.unless(volume.snapshots.contains_key(&generation), || {
-            format!("volume {name}: rolled back without its snapshot {generation}")
+            format!("volume {name}: its rollback needs the missing snapshot {generation}")
         });
     }
 }
@@ -426,7 +427,7 @@ fn check_holder(state: &State, volume: &Volume, found: &mut Findings) {
     }
     let idle = volume.desired.is_none() && volume.attachment.is_none();
     found.unless(volume.phase != Phase::Deleting || idle, || {
-        format!("volume {name} is being deleted while somebody has it")
+        format!("volume {name} is being deleted while a host uses it")
     });
 }
 
@@ -473,7 +474,7 @@ fn check_bounds(state: &State, found: &mut Findings) {
         state.events.is_empty() || next == state.minted.event,
         || {
             format!(
-                "the last event is {next} and {} were minted",
+                "the last event is {next}, but the last assigned index is {}",
                 state.minted.event
             )
         },

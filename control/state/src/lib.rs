@@ -24,6 +24,7 @@ mod schedule;
 mod sequence;
 pub mod table;
 mod wire;
+mod wording;
 
 pub use apply::{Woken, apply, apply_and_wake, apply_restore, check_labels_of, check_name};
 pub use command::{

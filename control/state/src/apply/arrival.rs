@@ -14,6 +14,7 @@ use super::super::model::{Arriving, Content, Slice, Snapshot, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::SnapshotOwner;
 use super::Step;
+use crate::wording::text;
 use shardmap::generations::{FIRST_GENERATION, SnapshotState};
 use shardmap::level::Level;
 use shardmap::units::{Generation, Nsid, StoreId, VolumeId};
@@ -29,14 +30,20 @@ impl Step<'_> {
     ) -> Result<Reply, Refusal> {
         if !(1..=limits::BACKUP_BYTES_MAX).contains(&backup.len()) {
             return Err(Refusal::invalid(
-                format!("a backup that is called with {} bytes", backup.len()),
+                text!(
+                    "the backup location has {bytes} bytes",
+                    bytes = backup.len()
+                ),
                 format!("use 1 to {}", limits::BACKUP_BYTES_MAX),
             ));
         }
         if new.open_access {
             return Err(Refusal::invalid(
-                format!("volume {}: restored with open access", new.name),
-                "restore it for hosts with clientd",
+                text!(
+                    "volume {name} cannot be restored with open access",
+                    name = new.name
+                ),
+                text!("restore it without open access, and attach it with clientd"),
             ));
         }
         self.check_snapshot(NAME, 1)?;
@@ -112,7 +119,9 @@ pub(super) fn not_arriving(volume: &Volume, generation: Generation) -> Result<()
     Err(Refusal::new(
         RefusalCode::StillUsed,
         format!("volume {of} is still being restored, and needs its snapshot {NAME}"),
-        "it goes by itself when all is there (`ubsctl resilver ls --watch`)",
+        text!(
+            "the snapshot is deleted automatically when the restore completes (`ubsctl resilver ls --watch`)"
+        ),
     ))
 }
 

@@ -6,6 +6,7 @@ use super::super::model::{Attachment, HostId, Phase, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::{not_ready, shard_without};
+use crate::wording::text;
 use shardmap::units::{Epoch, Life, MembershipSeq, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -97,8 +98,16 @@ impl Step<'_> {
             let asker = self.state.host_name(host);
             return Err(Refusal::new(
                 RefusalCode::NotDesired,
-                format!("volume {name} is not wanted on {asker}"),
-                format!("ask for it with `ubsctl volume attach {name} --on {asker}`"),
+                text!(
+                    "volume {name} has no attach request for {host}",
+                    name,
+                    host = asker
+                ),
+                text!(
+                    "attach it with `ubsctl volume attach {name} --on {host}`",
+                    name,
+                    host = asker
+                ),
             ));
         }
         if volume.phase != Phase::Ready {
@@ -209,7 +218,7 @@ impl Step<'_> {
                     "the membership of volume {} was restored and is not verified",
                     volume.name
                 ),
-                "attach it again; that asks its stores",
+                text!("attach it again, which verifies it against its stores"),
             ));
         }
         if seq != volume.seq {
@@ -263,7 +272,11 @@ pub(super) fn no_stranger(volume: &Volume, isr: &BTreeSet<StoreId>) -> Result<()
     match isr.iter().find(|s| volume.map.seat_of(**s).is_none()) {
         None => Ok(()),
         Some(stranger) => Err(Refusal::invalid(
-            format!("{stranger} holds nothing of volume {}", volume.name),
+            text!(
+                "{store} is not a store of volume {name}",
+                store = stranger,
+                name = volume.name
+            ),
             "name stores of the volume's stride set only",
         )),
     }

@@ -7,6 +7,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::super::schedule::unnamed_schedule;
 use super::Step;
 use super::change::check_time;
+use crate::wording::text;
 use shardmap::units::VolumeId;
 
 impl Step<'_> {
@@ -17,10 +18,10 @@ impl Step<'_> {
         every_s: u64,
         keep: u32,
     ) -> Result<Reply, Refusal> {
-        check_time("a backup each", every_s)?;
+        check_time(text!("a backup interval of"), every_s)?;
         if (1..limits::BACKUP_EVERY_S_MIN).contains(&every_s) {
             return Err(Refusal::invalid(
-                format!("a backup each {every_s} s"),
+                text!("a backup interval of {every_s} s is too short", every_s),
                 format!("use {} s or more", limits::BACKUP_EVERY_S_MIN),
             ));
         }
@@ -67,7 +68,10 @@ impl Step<'_> {
         let name = &volume.name;
         if volume.origin.is_some() || volume.open_access {
             return Err(Refusal::invalid(
-                format!("backups of {name}, which has no snapshots of its own"),
+                text!(
+                    "volume {name} cannot be backed up, because it has no snapshots of its own",
+                    name
+                ),
                 "back up the volume that a view shows; back up a volume with open access where it is mounted",
             ));
         }

@@ -17,6 +17,7 @@ use super::cluster::check_labels_of;
 use super::snapshot_owner::has_needed_snapshots;
 use super::volume::{check_free_name, check_min_in_sync};
 use crate::query::not_ready;
+use crate::wording::text;
 use shardmap::units::VolumeId;
 use std::collections::BTreeMap;
 
@@ -145,7 +146,10 @@ impl Step<'_> {
             return Err(Refusal::new(
                 RefusalCode::NotReady,
                 format!("snapshot {of}@{name} is not complete yet"),
-                format!("wait until it is; `ubsctl volume explain {of}` says what it waits for"),
+                text!(
+                    "wait until it is complete; `ubsctl volume explain {name}` shows what it is waiting for",
+                    name = of
+                ),
             ));
         }
         volume.trash = Some(trash);
@@ -232,11 +236,14 @@ impl Step<'_> {
         if replicas > volume.min_in_sync && usize::from(replicas) > there {
             return Err(Refusal::new(
                 RefusalCode::NotReady,
-                format!(
-                    "volume {} has {there} replicas of some data so far, and would hold its IO below {replicas}",
-                    volume.name
+                text!(
+                    "volume {name} has only {count} replicas of some data, so requiring {replicas} would block its \
+                     IO",
+                    name = volume.name,
+                    count = there,
+                    replicas
                 ),
-                "wait until the others are there (`ubsctl moves`)",
+                text!("wait until the other replicas are in sync (`ubsctl moves`)"),
             ));
         }
         if std::mem::replace(&mut volume.min_in_sync, replicas) != replicas {
@@ -249,7 +256,7 @@ impl Step<'_> {
 
 /// Checks that a trash retention is in range.
 pub(super) fn check_keep(s: u64) -> Result<(), Refusal> {
-    check_time("deleted volumes kept for", s)
+    check_time(text!("a trash retention of"), s)
 }
 
 pub(super) fn check_time(what: &str, s: u64) -> Result<(), Refusal> {
@@ -257,7 +264,11 @@ pub(super) fn check_time(what: &str, s: u64) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::invalid(
-        format!("{what} {s} s"),
+        text!(
+            "{setting} {seconds} s is too long",
+            setting = what,
+            seconds = s
+        ),
         format!("use at most {} s, ten years", limits::TIME_S_MAX),
     ))
 }
@@ -304,9 +315,9 @@ pub(super) fn not_in_trash(state: &State, command: &Command) -> Result<(), Refus
         Some(volume) => Err(Refusal::new(
             RefusalCode::NotReady,
             format!("volume {} was deleted", volume.name),
-            format!(
-                "take it back first: `ubsctl volume restore {}`",
-                volume.name
+            text!(
+                "restore it first: `ubsctl volume restore {name}`",
+                name = volume.name
             ),
         )),
     }

@@ -18,6 +18,7 @@ use super::view::complete_snapshot;
 use super::volume::check_new_name;
 use super::{Step, check_room};
 use crate::query::{bytes_at, shard_without};
+use crate::wording::text;
 use shardmap::device::Via;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
@@ -146,11 +147,11 @@ fn not_leaving(of: &Volume, map: &VolumeMap) -> Result<(), Refusal> {
     }
     Err(Refusal::new(
         RefusalCode::NotReady,
-        format!(
-            "volume {} is just leaving a store that its clone would lie on",
-            of.name
+        text!(
+            "volume {name} is moving off a store on which its clone would be placed",
+            name = of.name
         ),
-        "try again when the store that takes its place is back (`ubsctl moves`)",
+        text!("try again when the replacement store is back online (`ubsctl moves`)"),
     ))
 }
 
@@ -173,9 +174,9 @@ fn in_sync_for_clone(
     }
     Err(Refusal::new(
         RefusalCode::NotReady,
-        format!(
-            "volume {} is just leaving its last store in sync, and its clone would lie on the others",
-            of.name
+        text!(
+            "volume {name} is moving off its last in-sync store, and its clone would be placed on the other stores",
+            name = of.name
         ),
         format!(
             "try again when they are in sync (`ubsctl volume explain {}`)",
@@ -193,12 +194,14 @@ fn check_depth(state: &State, of: &Volume, origin: Origin) -> Result<(), Refusal
     let max = limits::PARENTS_MAX;
     Err(Refusal::new(
         RefusalCode::Limit,
-        format!(
-            "a clone of {} would have {parents} volumes under it, each a clone of the next",
-            state.snapshot_name(origin)
+        text!(
+            "a clone of {snapshot} would have a chain of {parents} parent volumes",
+            snapshot = state.snapshot_name(origin),
+            parents
         ),
-        format!(
-            "there may be {max}; write a copy instead (`ubsctl snapshot export`, `import`), and clone that"
+        text!(
+            "the limit is {max}; make a full copy (`ubsctl snapshot export`, `import`), and clone the copy",
+            max
         ),
     ))
 }
@@ -264,7 +267,11 @@ pub(super) fn has_no_clones(
     }
     Err(Refusal::new(
         RefusalCode::StillUsed,
-        format!("volume {of} has clones, which show its snapshots: {names}"),
+        text!(
+            "volume {name} has clones that depend on its snapshots: {names}",
+            name = of,
+            names
+        ),
         remedy,
     ))
 }

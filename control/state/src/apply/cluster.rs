@@ -9,6 +9,7 @@ use super::super::model::{
 use super::super::refusal::{Refusal, RefusalCode};
 use super::change::{check_keep, check_time};
 use super::{Step, check_name, check_nqn, check_room};
+use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::units::{Life, ServerId, StoreId};
 use std::collections::BTreeMap;
@@ -73,7 +74,7 @@ impl Step<'_> {
             check_keep(s)?;
         }
         if let Some(s) = new.replace_after_s {
-            check_time("lost stores replaced after", s)?;
+            check_time(text!("a replacement timeout of"), s)?;
         }
         let now = self.state.space_limits();
         let wanted = SpaceLimits {
@@ -109,10 +110,10 @@ impl Step<'_> {
         {
             let mut taken = name_taken("server", &new.name);
             if self.state.level() >= Level(12) {
-                taken.remedy = format!(
-                    "choose another name; if this is that server, installed anew, it serves its stores under the \
-                     other name, and can have this one back after `ubsctl server rm {}`",
-                    new.name
+                taken.remedy = text!(
+                    "choose another name; if this is the same server after a reinstallation, start it under another \
+                     name, and rename it after `ubsctl server rm {name}`",
+                    name = new.name
                 );
             }
             return Err(taken);
@@ -258,20 +259,23 @@ impl Step<'_> {
         check_nqn(&new.host_nqn)?;
         if new.host_nqn.starts_with(CLIENTD_NQN_PREFIX) {
             return Err(Refusal::invalid(
-                format!("{} is the name of a clientd", new.host_nqn),
-                "start clientd on that host, it registers itself; of a standard host give what \
-                 /etc/nvme/hostnqn says",
+                text!("{nqn} is the NQN of a clientd", nqn = new.host_nqn),
+                text!(
+                    "start clientd on that host, and it registers itself; for a standard host, use the NQN in \
+                     /etc/nvme/hostnqn"
+                ),
             ));
         }
         let ours = [STORAGED_HOST_NQN_PREFIX, READER_HOST_NQN_PREFIX];
         if ours.iter().any(|prefix| new.host_nqn.starts_with(prefix)) {
             return Err(Refusal::invalid(
-                format!(
-                    "{} is the name of a storaged or a reader of snapshots",
-                    new.host_nqn
+                text!(
+                    "{nqn} is the NQN of a storaged or a snapshot reader",
+                    nqn = new.host_nqn
                 ),
-                "these are admitted by themselves; of a standard host give what \
-                 /etc/nvme/hostnqn says",
+                text!(
+                    "these NQNs are admitted automatically; for a standard host, use the NQN in /etc/nvme/hostnqn"
+                ),
             ));
         }
         let same = |h: &Host| h.name == new.name && h.host_nqn == new.host_nqn;
@@ -357,7 +361,7 @@ impl Step<'_> {
     pub(super) fn note(&mut self, subject: Subject, text: String) -> Result<Reply, Refusal> {
         if text.len() > limits::NOTE_BYTES_MAX {
             return Err(Refusal::invalid(
-                format!("a note of {} bytes", text.len()),
+                text!("a note of {bytes} bytes is too long", bytes = text.len()),
                 format!("use at most {} bytes", limits::NOTE_BYTES_MAX),
             ));
         }
@@ -381,7 +385,11 @@ fn check_percent(
 ) -> Result<(), Refusal> {
     match percent {
         Some(percent) if !range.contains(&percent) => Err(Refusal::invalid(
-            format!("{what} of {percent} %"),
+            text!(
+                "{setting} of {percent} % is out of range",
+                setting = what,
+                percent
+            ),
             format!("use {} to {}", range.start(), range.end()),
         )),
         Some(_) | None => Ok(()),

@@ -6,13 +6,14 @@ use super::super::command::{
 use super::super::limits;
 use super::super::model::{HostId, Origin, SpaceLimits, Standing, State};
 use super::super::schedule::SnapshotOwner;
+use crate::wording::{self, text};
 use shardmap::level::Level;
 use shardmap::units::{Epoch, MembershipSeq, ServerId, StoreId, VolumeId};
 
 /// Appends one event per change.
 pub(super) fn record(state: &mut State, at_unix_ms: u64, changes: &[Change]) {
     for change in changes {
-        let (subject, kind, text) = tell(state, change);
+        let (subject, kind, text) = wording::at(state.level(), || tell(state, change));
         state.minted.event += 1;
         let index = state.minted.event;
         state.events.push_back(EventRecord {
@@ -82,7 +83,7 @@ fn tell(state: &State, change: &Change) -> Told {
             (
                 Subject::Cluster,
                 "ClusterInitialised",
-                format!("cluster {name} begins"),
+                text!("cluster {name} was initialised", name),
             )
         }
         Change::ServerRegistered(id) => server(state, *id, "ServerRegistered", "joined"),
@@ -107,10 +108,10 @@ fn tell(state: &State, change: &Change) -> Told {
             state,
             *id,
             "AttachWanted",
-            &format!("is wanted on {}", state.host_name(*on)),
+            &text!("is to be attached on {host}", host = state.host_name(*on)),
         ),
         Change::DesiredAttachment(id, None) => {
-            volume(state, *id, "DetachWanted", "is wanted nowhere")
+            volume(state, *id, "DetachWanted", text!("is to be detached"))
         }
         Change::Attached(id, on, epoch) => {
             let what = format!("attached on {}, {epoch}", state.host_name(*on));
@@ -135,8 +136,10 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::Snapshot(id, name, fate) => snapshot(state, *id, name, *fate),
         Change::Rollback(id, to, fate) => rollback(state, *id, to, *fate),
         Change::ViewCreated(id) | Change::CloneCreated(id) => of_snapshot(state, *id),
-        Change::VolumeGrowing(id, to) => grown(state, *id, "VolumeGrowing", "is to have", *to),
-        Change::VolumeGrown(id, to) => grown(state, *id, "VolumeGrown", "has", *to),
+        Change::VolumeGrowing(id, to) => {
+            grown(state, *id, "VolumeGrowing", text!("is growing to"), *to)
+        }
+        Change::VolumeGrown(id, to) => grown(state, *id, "VolumeGrown", text!("has grown to"), *to),
         Change::SpaceLimits(space) => space_limits(*space),
         Change::LevelRaised(level) => level_raised(*level),
         Change::VolumeChanged(id, news) => changed(state, *id, news),
@@ -182,16 +185,19 @@ fn gone(id: VolumeId, was: &str) -> Told {
 }
 
 /// Returns the event kinds (for a server and for a store) and the text for a change of admin state.
-const fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
+fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
     match standing {
         Standing::Active => (
             ["ServerUncordoned", "StoreUncordoned"],
-            "takes new slices again",
+            text!("accepts new slices again"),
         ),
-        Standing::Cordoned => (["ServerCordoned", "StoreCordoned"], "takes nothing new"),
+        Standing::Cordoned => (
+            ["ServerCordoned", "StoreCordoned"],
+            text!("is cordoned and accepts no new slices"),
+        ),
         Standing::Draining => (
             ["ServerDraining", "StoreDraining"],
-            "is to be empty: volumes move away from it",
+            text!("is draining: its replicas are moving to other stores"),
         ),
     }
 }
@@ -206,15 +212,24 @@ fn placed_again(state: &State, from: StoreId, to: StoreId) -> (&'static str, Str
 
 fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
     let (kind, what) = match news {
-        VolumeNews::Renamed(was) => ("VolumeRenamed", format!("was called {was} before")),
+        VolumeNews::Renamed(was) => (
+            "VolumeRenamed",
+            text!("was renamed from {previous}", previous = was),
+        ),
         VolumeNews::SectorSize(size) => {
             ("VolumeSectorSize", format!("now has {size}-byte sectors"))
         }
         VolumeNews::SnapshotOwner(snapshot, owner) => new_owner(snapshot, owner),
         VolumeNews::RunFailed(schedule, machine, why) => run_failed(schedule, machine, why),
-        VolumeNews::Labelled => ("VolumeLabelled", "has other labels".into()),
-        VolumeNews::Trashed(s) => ("VolumeTrashed", format!("is deleted, and kept for {s} s")),
-        VolumeNews::Restored => ("VolumeRestored", "is there again".into()),
+        VolumeNews::Labelled => ("VolumeLabelled", text!("has new labels").into()),
+        VolumeNews::Trashed(s) => (
+            "VolumeTrashed",
+            text!("was moved to the trash for {seconds} s", seconds = s),
+        ),
+        VolumeNews::Restored => (
+            "VolumeRestored",
+            text!("was restored from the trash").into(),
+        ),
         VolumeNews::Retired => (
             "VolumeRetired",
             "is deleted, and its snapshots are kept".into(),
@@ -243,27 +258,40 @@ fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
         }
         VolumeNews::Spared(from) => {
             let from = state.store_name(*from);
-            ("VolumeSpared", format!("does not need {from} any more"))
+            (
+                "VolumeSpared",
+                text!("no longer needs its replica on {from}", from),
+            )
         }
         VolumeNews::Arrived => (
             "VolumeArrived",
-            "has all of the backup that it was restored from".into(),
+            text!("has been fully restored from its backup").into(),
         ),
         VolumeNews::Scheduled(bucket, true) => (
             "BackupScheduled",
-            format!("is backed up to bucket {bucket} by itself"),
+            text!("is now backed up to bucket {bucket} on a schedule", bucket),
         ),
         VolumeNews::Scheduled(bucket, false) => (
             "BackupUnscheduled",
-            format!("is not backed up to bucket {bucket} by itself any more"),
+            text!(
+                "is no longer backed up to bucket {bucket} on a schedule",
+                bucket
+            ),
         ),
         VolumeNews::BackedUp(bucket, point) => (
             "BackupMade",
-            format!("has point {point} in bucket {bucket}"),
+            text!(
+                "has backup {number} in bucket {bucket}",
+                number = point,
+                bucket
+            ),
         ),
         VolumeNews::MinInSync(n) => (
             "VolumeMinInSync",
-            format!("holds IO below {n} in-sync replicas"),
+            text!(
+                "now blocks IO when it has fewer than {count} in-sync replicas",
+                count = n
+            ),
         ),
     };
     volume(state, id, kind, &what)
@@ -287,12 +315,15 @@ fn isr(
 }
 
 fn forced(state: &State, id: VolumeId, from: HostId) -> Told {
-    let what = format!("taken from {} by force", state.host_name(from));
+    let what = text!(
+        "was force-detached from {host}",
+        host = state.host_name(from)
+    );
     volume(state, id, "ForceDetached", &what)
 }
 
 fn replica_lost(state: &State, id: VolumeId, on: StoreId) -> Told {
-    let what = format!("{} has lost what it had of it", state.store_name(on));
+    let what = text!("lost its replica on {store}", store = state.store_name(on));
     volume(state, id, "ReplicaLost", &what)
 }
 
@@ -301,10 +332,19 @@ fn maintained(state: &State, id: VolumeId, by: ServerId, epoch: Option<Epoch>) -
     let by = state.server_name(by);
     match epoch {
         Some(epoch) => {
-            let what = format!("is resilvered by {by}, nobody has it attached ({epoch})");
+            let what = text!(
+                "began an offline resilver on {server} ({epoch})",
+                server = by,
+                epoch
+            );
             volume(state, id, "MaintenanceBegan", &what)
         }
-        None => volume(state, id, "MaintenanceEnded", &format!("let go by {by}")),
+        None => volume(
+            state,
+            id,
+            "MaintenanceEnded",
+            &text!("ended its offline resilver on {server}", server = by),
+        ),
     }
 }
 
@@ -313,23 +353,26 @@ fn snapshot(state: &State, id: VolumeId, name: &str, fate: SnapshotFate) -> Told
         SnapshotFate::Begun => ("SnapshotBegun", "is pending"),
         SnapshotFate::Found => (
             "SnapshotFound",
-            "was found on its stores; its name was lost with the record of it",
+            text!("was found on its stores; the metadata backup does not have its name"),
         ),
         SnapshotFate::Completed => ("SnapshotCompleted", "is complete"),
         SnapshotFate::Deleted => ("SnapshotDeleted", "is deleted"),
         SnapshotFate::Kept => ("SnapshotKept", "is deleted, and kept for its clones"),
         SnapshotFate::Abandoned => (
             "SnapshotAbandoned",
-            "is given up: not all volumes could be cut at one moment",
+            text!("was aborted: its volumes could not all be cut at the same moment"),
         ),
-        SnapshotFate::Released => ("SnapshotReleased", "was kept for clones, which are gone"),
+        SnapshotFate::Released => (
+            "SnapshotReleased",
+            text!("is no longer retained, because its clones are gone"),
+        ),
         SnapshotFate::KeptForCopy => (
             "SnapshotKept",
-            "is deleted; its space comes back when a store that is being brought up to date has it",
+            text!("is deleted; its space is freed when a running resilver has copied it"),
         ),
         SnapshotFate::Copied => (
             "SnapshotReleased",
-            "was kept for a copy, which needs it no more",
+            text!("is no longer retained, because no resilver needs it"),
         ),
     };
     let of = state.volume_name(id);
@@ -341,17 +384,18 @@ fn rollback(state: &State, id: VolumeId, to: &str, fate: RollbackFate) -> Told {
     let (kind, what) = match fate {
         RollbackFate::Begun => (
             "RollbackBegun",
-            format!("is to show what its snapshot {to} shows"),
+            text!("is being rolled back to snapshot {to}", to),
         ),
         RollbackFate::Completed => (
             "RollbackCompleted",
-            format!("shows what its snapshot {to} shows"),
+            text!("was rolled back to snapshot {to}", to),
         ),
         RollbackFate::Abandoned => (
             "RollbackAbandoned",
-            format!(
-                "was being rolled back to {to} when the backup was made that metad was restored from; \
-                 if that was never completed, roll it back again before it is used"
+            text!(
+                "was being rolled back to {to} when the restored metadata backup was taken; if that rollback never \
+                 completed, roll the volume back again before using it",
+                to
             ),
         ),
     };
@@ -368,7 +412,10 @@ fn of_snapshot(state: &State, id: VolumeId) -> Told {
     let origin = made.and_then(|v| v.origin.or(v.clone_of));
     let of = origin.map_or(String::new(), |origin| state.snapshot_name(origin));
     if made.is_some_and(|v| v.clone_of.is_some()) {
-        let what = format!("waits for its slices, which begin with {of}");
+        let what = text!(
+            "is a clone of {snapshot}, and waits for its slices",
+            snapshot = of
+        );
         volume(state, id, "CloneCreated", &what)
     } else {
         volume(state, id, "ViewCreated", &format!("shows {of}"))
@@ -376,24 +423,34 @@ fn of_snapshot(state: &State, id: VolumeId) -> Told {
 }
 
 fn level_raised(level: Level) -> Told {
-    let text = format!("the cluster is at {level}: releases before that one cannot take part");
+    let text = text!(
+        "the cluster is at {level}: releases that do not support it can no longer join",
+        level
+    );
     (Subject::Cluster, "LevelRaised", text)
 }
 
 fn space_limits(space: SpaceLimits) -> Told {
-    let mut text = format!(
-        "stores may promise {} % of their size and are given nothing new from {} % on",
-        space.overcommit_percent, space.high_water_percent
+    let mut text = text!(
+        "stores may be provisioned to {overcommit} % of their size, and accept no new slices once {high_water} % \
+         full",
+        overcommit = space.overcommit_percent,
+        high_water = space.high_water_percent
     );
     if space.keep_deleted_s > 0 {
         text += &format!("; deleted volumes are kept for {} s", space.keep_deleted_s);
     }
     match space.replace_after_s {
         0 => {}
-        s => text += &format!("; others take the place of a store that is away for {s} s"),
+        s => {
+            text += &text!(
+                "; a store is replaced after it has been offline for {seconds} s",
+                seconds = s
+            )
+        }
     }
     if space.even_out {
-        text += "; volumes move until stores are filled evenly";
+        text += text!("; automatic rebalancing is enabled");
     }
     (Subject::Cluster, "SpaceLimits", text)
 }
@@ -413,7 +470,7 @@ fn verified(state: &State, id: VolumeId, seq: MembershipSeq, isr: &[StoreId]) ->
 
 /// Returns the event for the removal of an object. `was` is its kind and former name.
 fn forgotten(subject: Subject, kind: &'static str, was: &str) -> Told {
-    (subject, kind, format!("{was} is forgotten"))
+    (subject, kind, text!("{object} was removed", object = was))
 }
 
 fn server(state: &State, id: ServerId, kind: &'static str, what: &str) -> Told {

@@ -5,6 +5,7 @@ use super::super::marks::{SliceMark, VolumeMark};
 use super::super::model::{HostId, Phase, StrideSet};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::units::{Nsid, ServerId, StoreId};
 use std::cmp::Reverse;
@@ -44,11 +45,16 @@ impl Step<'_> {
             v.phase != Phase::Deleting && v.origin.is_none() && v.parts_on(id).next().is_some()
         };
         if let Some(volume) = self.state.volumes.values().find(living) {
-            let why = format!("{name} holds a part of volume {}", volume.name);
+            let why = text!(
+                "{store} holds a replica of volume {name}",
+                store = name,
+                name = volume.name
+            );
             let remedy = if self.state.level() >= Level(12) {
-                format!(
-                    "let its volumes move away: `ubsctl store evacuate {id}`. If its disk works, it can also be put into any \
-                     server of this cluster"
+                text!(
+                    "move its replicas to other stores: `ubsctl store evacuate {id}`. If its disk works, it can \
+                     also be put into any server of this cluster",
+                    id
                 )
             } else {
                 format!(

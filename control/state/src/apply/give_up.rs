@@ -5,6 +5,7 @@ use super::super::model::{Phase, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::shard_without;
+use crate::wording::text;
 use shardmap::units::{StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -26,7 +27,10 @@ impl Step<'_> {
         for volume in concerned {
             self.go_on_without(id, volume);
         }
-        let text = format!("{} was given up", self.state.store_name(id));
+        let text = text!(
+            "{store} was declared lost",
+            store = self.state.store_name(id)
+        );
         self.say(Change::Noted(Subject::Store(id), text));
         Ok(Reply::Done)
     }
@@ -38,13 +42,16 @@ impl Step<'_> {
         let name = volume.name.clone();
         if volume.verified {
             return Err(Refusal::invalid(
-                format!("volume {name} waits for no store that metad has forgotten"),
+                text!(
+                    "volume {name} is verified, so it is not waiting for a store that metad does not know",
+                    name
+                ),
                 format!("`ubsctl volume explain {name}` says what it waits for"),
             ));
         }
         if volume.map.seat_of(store).is_none() {
             return Err(Refusal::invalid(
-                format!("{store} has nothing of volume {name}"),
+                text!("{store} has no replica of volume {name}", store, name),
                 "name a store of the volume",
             ));
         }

@@ -15,6 +15,7 @@ use super::super::limits;
 use super::super::model::{Content, Part, PartStep, Snapshot};
 use super::super::refusal::Refusal;
 use super::Step;
+use crate::wording::text;
 use shardmap::generations::SnapshotState;
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, VolumeId};
@@ -115,9 +116,12 @@ impl Step<'_> {
             .behind_in_group(group, PartStep::Waiting)
             .collect();
         let mut text = if late.is_empty() {
-            "did not hear in time that all volumes of its snapshot were cut".into()
+            text!("timed out before it learned that its group snapshot was cut").into()
         } else {
-            format!("has held its writes in vain for {late:?}")
+            text!(
+                "timed out holding its writes for a group snapshot, waiting for {late}",
+                late = format!("{late:?}")
+            )
         };
         text.truncate(text.floor_char_boundary(limits::NOTE_BYTES_MAX));
         let named = format!("volume {} {text}", self.state.volume_name(id));

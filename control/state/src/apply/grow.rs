@@ -13,6 +13,7 @@ use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use super::volume::check_size;
 use crate::query::{bytes_at, not_a_view, not_ready, shard_without};
+use crate::wording::text;
 use shardmap::map::VolumeMap;
 use shardmap::units::{BLOCK_BYTES, Nsid, StoreId, VolumeId, in_units};
 
@@ -29,10 +30,10 @@ impl Step<'_> {
         }
         if size_blocks < now {
             return Err(Refusal::invalid(
-                format!(
-                    "volume {} has {} bytes, or is about to, and does not shrink",
-                    volume.name,
-                    now * u64::from(BLOCK_BYTES)
+                text!(
+                    "volume {name} has or is growing to {bytes} bytes, and cannot shrink",
+                    name = volume.name,
+                    bytes = now * u64::from(BLOCK_BYTES)
                 ),
                 "name a larger size",
             ));
@@ -77,11 +78,11 @@ impl Step<'_> {
         }
         Err(Refusal::new(
             RefusalCode::NoRoom,
-            format!(
-                "{} would have to promise {} more than the {} that it may",
-                self.state.store_name(store),
-                in_units(others.saturating_add(bytes) - may),
-                in_units(may)
+            text!(
+                "{store} would be provisioned {excess} beyond its limit of {limit}",
+                store = self.state.store_name(store),
+                excess = in_units(others.saturating_add(bytes) - may),
+                limit = in_units(may)
             ),
             format!(
                 "delete volumes there, ask for less, or allow more than {} % \

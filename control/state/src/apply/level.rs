@@ -5,6 +5,7 @@ use super::super::model::Phase;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::shard_without;
+use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -36,8 +37,9 @@ impl Step<'_> {
         if let Some(name) = self.depends_on(&without) {
             return Err(Refusal::new(
                 RefusalCode::LastReplica,
-                format!(
-                    "volume {name} has its only in-sync copy of some data on those that are to be left out"
+                text!(
+                    "volume {name} has its only in-sync replica of some data on the servers that would be left out",
+                    name
                 ),
                 "bring them back with the newer release, or delete the volume",
             ));

@@ -15,6 +15,7 @@ use super::super::model::Maintenance;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::{maintenance_of, resilver_candidates, wanted_maintenance};
+use crate::wording::text;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -153,11 +154,12 @@ impl Step<'_> {
             let name = volume.name.clone();
             return Err(Refusal::new(
                 RefusalCode::NotDesired,
-                format!(
-                    "volume {name} is not to be resilvered by {}",
-                    self.state.server_name(server)
+                text!(
+                    "the offline resilver of volume {name} is not assigned to {server}",
+                    name,
+                    server = self.state.server_name(server)
                 ),
-                "wait for the next change of what this server should do",
+                text!("wait for the next change of this server's desired state"),
             ));
         };
         let epoch = volume.next_epoch(lineage);

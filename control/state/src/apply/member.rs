@@ -5,6 +5,7 @@ use super::super::command::{Change, Reply, Subject};
 use super::super::limits;
 use super::super::refusal::Refusal;
 use super::{Step, check_room};
+use crate::wording::text;
 
 impl Step<'_> {
     pub(super) fn set_member(
@@ -17,7 +18,7 @@ impl Step<'_> {
             let (first, last) = limits::MEMBER_ID_RANGE.into_inner();
             let remedy = format!("use {first} to {last}");
             return Err(Refusal::invalid(
-                format!("a member {member} of metad"),
+                text!("{member} is not a valid ID for a metad member", member),
                 remedy,
             ));
         }
@@ -36,9 +37,13 @@ impl Step<'_> {
             return Ok(Reply::Done);
         }
         let text = if address.is_empty() {
-            format!("member {member} of metad is to leave")
+            text!("member {member} of metad is being removed", member)
         } else {
-            format!("member {member} of metad is to take part at {address}")
+            text!(
+                "member {member} of metad is to join at {address}",
+                member,
+                address
+            )
         };
         wish.address = address;
         self.say(Change::Noted(Subject::Cluster, text));

@@ -40,6 +40,7 @@ use super::desire::TURN_BITS;
 use super::limits;
 use super::model::{ClientMemory, HostId, State};
 use super::refusal::{Refusal, RefusalCode};
+use super::wording;
 use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -106,7 +107,7 @@ pub fn apply_and_wake(
         woken,
         touched: BTreeSet::new(),
     };
-    let outcome = step.carry_out(level, command);
+    let outcome = wording::at(step.state.level(), || step.carry_out(level, command));
     let changes = step.changes;
     let reply = outcome.unwrap_or_else(|refusal| {
         assert!(

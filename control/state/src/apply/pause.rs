@@ -8,6 +8,7 @@ use super::super::limits::PAUSE_S_MAX;
 use super::super::model::{Phase, State, Volume};
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
+use crate::wording::text;
 use shardmap::units::{Nsid, ServerId, StoreId};
 use std::collections::BTreeSet;
 
@@ -26,7 +27,11 @@ impl Step<'_> {
         if until_unix_ms > 0 {
             if until_unix_ms.saturating_sub(self.at_unix_ms) > PAUSE_S_MAX * 1_000 {
                 return Err(Refusal::invalid(
-                    format!("server {name} in maintenance for more than {PAUSE_S_MAX} s"),
+                    text!(
+                        "server {name} cannot be in maintenance mode for more than {max} s",
+                        name,
+                        max = PAUSE_S_MAX
+                    ),
                     "use a shorter time, or `ubsctl server drain`",
                 ));
             }
@@ -79,7 +84,10 @@ impl Step<'_> {
         let others: Vec<String> = gone.iter().map(|id| self.state.server_name(*id)).collect();
         let without = match &others[..] {
             [] => String::new(),
-            others => format!(", as {} may be off, too", others.join(", ")),
+            others => text!(
+                ", because {servers} may also be offline",
+                servers = others.join(", ")
+            ),
         };
         Err(Refusal::new(
             RefusalCode::LastReplica,

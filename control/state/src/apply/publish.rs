@@ -8,6 +8,7 @@ use super::super::command::{Change, Reply};
 use super::super::model::{Content, HostId, Snapshot};
 use super::super::refusal::Refusal;
 use super::Step;
+use crate::wording::text;
 use shardmap::units::{Epoch, VolumeId};
 
 impl Step<'_> {
@@ -50,11 +51,11 @@ impl Step<'_> {
         }
         if content == Content::Unmade {
             return Err(Refusal::invalid(
-                format!(
-                    "volume {} is attached: somebody may have written to it",
-                    volume.name
+                text!(
+                    "volume {name} is attached, so its host may have written to it",
+                    name = volume.name
                 ),
-                "say what it holds",
+                text!("specify what it contains"),
             ));
         }
         volume.content = content;

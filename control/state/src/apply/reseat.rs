@@ -28,6 +28,7 @@ use crate::query::{
     below_no_clone, clones_that_came_along, coming_for, free_seat, has_clones_on, is_replaced,
     is_turned, may_take, movable, no_seat, part_bytes, successor,
 };
+use crate::wording::text;
 use shardmap::map::{NOBODY, Place, VolumeMap};
 use shardmap::units::{StoreId, VolumeId};
 
@@ -41,8 +42,12 @@ impl Step<'_> {
         let volume = movable(self.state, id)?;
         let Some(place) = volume.map.place_of_store(from) else {
             return Err(Refusal::invalid(
-                format!("{from} has nothing of volume {}", volume.name),
-                "name the store that it is to leave",
+                text!(
+                    "{store} has no replica of volume {name}",
+                    store = from,
+                    name = volume.name
+                ),
+                text!("name the store that the replica should leave"),
             ));
         };
         let successor = successor(volume, from);
@@ -56,7 +61,11 @@ impl Step<'_> {
         } else {
             if from.disk() == to.disk() {
                 return Err(Refusal::invalid(
-                    format!("{from} has this part of volume {} already", volume.name),
+                    text!(
+                        "{store} already has this replica of volume {name}",
+                        store = from,
+                        name = volume.name
+                    ),
                     "name another store",
                 ));
             }
@@ -90,9 +99,11 @@ impl Step<'_> {
         let volume = &self.state.volumes[&id];
         if volume.min_in_sync > replicas {
             return Err(Refusal::invalid(
-                format!(
-                    "volume {} holds IO below {} in-sync replicas, and would have {replicas}",
-                    volume.name, volume.min_in_sync
+                text!(
+                    "volume {name} requires {min} in-sync replicas, and would have only {replicas}",
+                    name = volume.name,
+                    min = volume.min_in_sync,
+                    replicas
                 ),
                 format!("add --min-in-sync {replicas}, or less"),
             ));
@@ -191,11 +202,13 @@ impl Step<'_> {
         if let Some(heir) = coming_for(volume, store) {
             return Err(Refusal::new(
                 RefusalCode::NotReady,
-                format!(
-                    "{heir} is just taking the place of {store} in volume {}",
-                    volume.name
+                text!(
+                    "{replacement} is currently replacing {store} in volume {name}",
+                    replacement = heir,
+                    store,
+                    name = volume.name
                 ),
-                "let go of that one first",
+                text!("remove the replacement first"),
             ));
         }
         self.say(Change::VolumeChanged(id, VolumeNews::Spared(store)));

@@ -17,6 +17,7 @@ use super::Step;
 use super::snapshot::may_keep_another;
 use super::view::complete_snapshot;
 use crate::query::not_ready;
+use crate::wording::text;
 use shardmap::units::{Epoch, Generation, VolumeId};
 
 impl Step<'_> {
@@ -56,7 +57,12 @@ impl Step<'_> {
         let host = self.state.host_name(host);
         Refusal::new(
             RefusalCode::StillAttached,
-            format!("volume {name} {how} on {host}, and what it shows would change under its user"),
+            text!(
+                "volume {name} {how} on {host}, and a rollback would change its contents while it is in use",
+                name,
+                how,
+                host
+            ),
             format!("detach it first (`ubsctl volume detach {name}`)"),
         )
     }
@@ -124,7 +130,10 @@ pub(super) fn not_rolled_back_to(volume: &Volume, generation: Generation) -> Res
     Err(Refusal::new(
         RefusalCode::StillUsed,
         format!("volume {of} is being rolled back, which reads its snapshot {snapshot}"),
-        format!("wait until that is done; `ubsctl volume explain {of}` says how far it is"),
+        text!(
+            "wait until the rollback completes; `ubsctl volume explain {name}` shows its progress",
+            name = of
+        ),
     ))
 }
 

@@ -10,6 +10,7 @@ use super::arrival::not_arriving;
 use super::rollback::not_rolled_back_to;
 use super::snapshot::not_verified;
 use super::view::not_shown;
+use crate::wording::text;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
 use shardmap::units::{Generation, Life, StoreId, VolumeId};
@@ -136,11 +137,15 @@ impl Step<'_> {
         }
         Err(Refusal::new(
             RefusalCode::LastReplica,
-            format!(
-                "{id} was set back, and has the only in-sync copy of some data of volume {}, of which other data is newer elsewhere",
-                volume.name
+            text!(
+                "{id} was reverted to an old image, and has the only in-sync replica of some data of volume {name}, \
+                 while other stores have newer data of that volume",
+                id,
+                name = volume.name
             ),
-            "bring back the other stores of the volume, or delete it; if all were set back, restore metad too",
+            text!(
+                "bring back the other stores of the volume, or delete it; if all were reverted, restore metad too"
+            ),
         ))
     }
 
@@ -157,9 +162,12 @@ impl Step<'_> {
         };
         Err(Refusal::new(
             RefusalCode::LastReplica,
-            format!(
-                "{id} was set back, and has the only in-sync copy of volume {}, a clone of {}, of which others have newer data",
-                volume.name, self.state.volumes[&of.volume].name
+            text!(
+                "{id} was reverted to an old image, and has the only in-sync replica of clone {name}, while other \
+                 stores have newer data of its parent {parent}",
+                id,
+                name = volume.name,
+                parent = self.state.volumes[&of.volume].name
             ),
             "bring back another store of the clone, or delete the clone",
         ))

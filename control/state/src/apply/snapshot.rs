@@ -20,6 +20,7 @@ use super::rollback::not_rolled_back_to;
 use super::view::not_shown;
 use super::{Step, check_name};
 use crate::query::{not_a_view, not_ready};
+use crate::wording::text;
 use shardmap::generations::{SNAPSHOTS_MAX, SnapshotState};
 use shardmap::level::Level;
 use shardmap::units::{Epoch, Generation, VolumeId};
@@ -53,7 +54,7 @@ impl Step<'_> {
         check_name("snapshot", name)?;
         if !(1..=limits::SNAPSHOT_GROUP_MAX).contains(&volumes) {
             return Err(Refusal::invalid(
-                format!("a snapshot of {volumes} volumes"),
+                text!("a snapshot cannot cover {count} volumes", count = volumes),
                 format!("name 1 to {}", limits::SNAPSHOT_GROUP_MAX),
             ));
         }
@@ -105,7 +106,7 @@ impl Step<'_> {
             let (name, head) = (&volume.name, volume.head);
             return Err(Refusal::invalid(
                 format!("{generation} of volume {name} is not a snapshot, its head is {head}"),
-                "complete what is pending",
+                text!("complete the pending snapshot"),
             ));
         }
         volume.forsaken = false; // every store of the in-sync set is open under this epoch
@@ -240,7 +241,10 @@ pub(super) fn may_keep_another(state: &State, volume: &Volume, name: &str) -> Re
     not_a_view(volume, "has no snapshots of its own")?;
     if volume.open_access {
         return Err(Refusal::invalid(
-            format!("volume {of} is open to standard NVMe hosts, which know nothing of snapshots"),
+            text!(
+                "volume {name} is open to standard NVMe hosts, so it does not support snapshots",
+                name = of
+            ),
             "use a volume that is attached by clientd",
         ));
     }
@@ -289,7 +293,10 @@ pub(super) fn not_verified(state: &State, volume: &Volume) -> Refusal {
 /// Returns the remedy that tells the operator how a volume becomes verified.
 pub(super) fn until_verified(state: &State) -> &'static str {
     if state.level() >= Level(12) {
-        "wait until a storaged has asked its stores; `ubsctl volume explain` says what keeps it from that"
+        text!(
+            "wait until a storaged has verified it against its stores; `ubsctl volume explain` shows what prevents \
+             that"
+        )
     } else {
         "attach it; that asks its stores"
     }
@@ -300,7 +307,11 @@ fn still_pending(volume: &Volume, snapshot: &Snapshot) -> Refusal {
     if snapshot.abandoned {
         return Refusal::new(
             RefusalCode::NotReady,
-            format!("snapshot {of}@{name} was given up and is not gone yet"),
+            text!(
+                "snapshot {volume}@{name} was aborted and has not been deleted yet",
+                volume = of,
+                name
+            ),
             format!("try again; `ubsctl volume explain {of}` says what the volume waits for"),
         );
     }

@@ -13,6 +13,7 @@ use super::device::check_sector_size;
 use super::view::not_shown;
 use super::{Step, check_name, check_room};
 use crate::query::{bytes_at, domain_of, no_such_label};
+use crate::wording::text;
 use shardmap::device::Via;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
@@ -83,7 +84,7 @@ pub(super) fn check_free_name(state: &State, name: &str) -> Result<(), Refusal> 
         return Err(Refusal::new(
             RefusalCode::NameTaken,
             format!("{name} is the id of volume {}", other.name),
-            "choose another name: commands for one would reach the other",
+            text!("choose another name, because this one would be ambiguous"),
         ));
     }
     let mut same_name = state.volumes.with(VolumeMark::Name(name.to_owned()));
@@ -123,7 +124,11 @@ pub(super) fn check_min_in_sync(name: &str, wanted: u8, replicas: u8) -> Result<
         return Ok(());
     }
     Err(Refusal::invalid(
-        format!("volume {name}: at least {wanted} in-sync replicas"),
+        text!(
+            "volume {name}: a minimum of {min} in-sync replicas is out of range",
+            name,
+            min = wanted
+        ),
         format!("use 1 to {replicas}, the number of replicas"),
     ))
 }
@@ -133,7 +138,11 @@ fn check_numbers(new: &NewVolume) -> Result<(), Refusal> {
     check_size(name, new.size_bytes)?;
     if !(1..=placement::REPLICAS_MAX).contains(&new.replicas) {
         return Err(Refusal::invalid(
-            format!("volume {name}: {} replicas", new.replicas),
+            text!(
+                "volume {name} cannot have {replicas} replicas",
+                name,
+                replicas = new.replicas
+            ),
             format!("use 1 to {}", placement::REPLICAS_MAX),
         ));
     }
@@ -156,13 +165,42 @@ fn check_numbers(new: &NewVolume) -> Result<(), Refusal> {
 fn bad_shard(shard_bytes: u64) -> Refusal {
     let (low, high) = (SHARD_BYTES_RANGE.start(), SHARD_BYTES_RANGE.end());
     Refusal::invalid(
-        format!("a shard of {shard_bytes} bytes"),
+        text!("{shard_bytes} bytes is not a valid shard size", shard_bytes),
         format!(
             "use a power of two from {} to {}",
             in_units(*low),
             in_units(*high)
         ),
     )
+}
+
+/// Describes why a volume cannot be placed. The text is part of the replicated state, so it is defined in this crate.
+fn placement_problem(error: &NoPlace) -> String {
+    match *error {
+        NoPlace::TooFewDomains { needed, found } => {
+            format!("{needed} distinct failure domains are needed and {found} have a usable store")
+        }
+        NoPlace::TooFewStores { stride, stores, .. } => text!(
+            "a stride of {stride} needs that many stores, with the replicas of each shard in different failure \
+             domains, but only {stores} can be used",
+            stride,
+            stores
+        ),
+        NoPlace::NoRoom {
+            needed_bytes,
+            found,
+            needed,
+        } => text!(
+            "each store would have to provision {size}, and only {found} of the {needed} required stores have that \
+             much capacity",
+            size = in_units(needed_bytes),
+            found,
+            needed
+        ),
+        NoPlace::BadStride { stride, replicas } => {
+            format!("a stride of {stride} does not fit {replicas} replicas in this layout")
+        }
+    }
 }
 
 fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
@@ -173,29 +211,33 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
     let unused = match unused.count() {
         0 => String::new(),
         n => {
-            format!(
-                " (stores that take nothing new now, as they are full, away, cordoned or to be empty: {n})"
+            text!(
+                " (stores that accept no new slices because they are full, offline, cordoned or draining: {count})",
+                count = n
             )
         }
     };
-    let sentence = format!("volume {}: {no}{unused}", new.name);
+    let problem = placement_problem(no);
+    let sentence = format!("volume {}: {problem}{unused}", new.name);
     match no {
         NoPlace::TooFewDomains { .. } => {
             if let Some(refusal) = no_such_label(state, &new.domain, &sentence) {
                 return refusal;
             }
             let more = match &new.domain {
-                Domain::Store => "stores (or bring back those that are away)".to_owned(),
-                Domain::Server => "servers (or bring back those that are away)".to_owned(),
+                Domain::Store => text!("stores (or bring back those that are offline)").to_owned(),
+                Domain::Server => {
+                    text!("servers (or bring back those that are offline)").to_owned()
+                }
                 Domain::Label(key) => format!("servers with other values of `labels.{key}`"),
             };
             Refusal::new(
                 RefusalCode::TooFewServers,
                 sentence,
-                format!(
-                    "add {more}, uncordon some, ask for fewer --replicas, or choose another \
-                     --domain than {}",
-                    new.domain
+                text!(
+                    "add {more}, uncordon some, use fewer --replicas, or choose a --domain other than {domain}",
+                    more,
+                    domain = new.domain
                 ),
             )
         }
@@ -205,9 +247,10 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
             largest,
         } => {
             let later = match stores >= stride && stride % u16::from(new.replicas) == 0 {
-                true => format!(
-                    ", or make it on {} and spread it then (`ubsctl volume set --stride {stride}`)",
-                    new.replicas
+                true => text!(
+                    ", or create it on {count} stores and widen it later (`ubsctl volume set --stride {stride}`)",
+                    count = new.replicas,
+                    stride
                 ),
                 false => String::new(),
             };
@@ -220,11 +263,13 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
         NoPlace::NoRoom { .. } => Refusal::new(
             RefusalCode::NoRoom,
             sentence,
-            "add stores, delete volumes, make the volume smaller, or allow more promises \
-             (`ubsctl cluster limits`)",
+            text!(
+                "add stores, delete volumes, make the volume smaller, or raise the overcommit limit (`ubsctl \
+                 cluster limits`)"
+            ),
         ),
         NoPlace::BadStride { .. } => Refusal::invalid(
-            format!("volume {}: {no}", new.name),
+            format!("volume {}: {problem}", new.name),
             format!(
                 "use a stride from the number of replicas to {}; with layout block a multiple of it",
                 placement::STRIDE_MAX
@@ -446,10 +491,15 @@ impl Step<'_> {
             let name = &volume.name;
             return Err(Refusal::new(
                 RefusalCode::StillUsed,
-                format!("volume {name} has {count} snapshots, which would go with it"),
-                format!(
-                    "delete them first (`ubsctl snapshot rm {name}@NAME`), or say \
-                     `ubsctl volume delete {name} --with-snapshots`"
+                text!(
+                    "volume {name} has {count} snapshots, which would be deleted with it",
+                    name,
+                    count
+                ),
+                text!(
+                    "delete them first (`ubsctl snapshot rm {name}@NAME`), or run `ubsctl volume delete {name} \
+                     --with-snapshots`",
+                    name
                 ),
             ));
         }
@@ -506,7 +556,11 @@ impl Step<'_> {
         let unwanted = slice.dropped || self.state.is_to_go(id);
         if slice.store.disk() != store.disk() || !unwanted {
             return Err(Refusal::invalid(
-                format!("{nsid} on {store} is wanted, so it must not be removed"),
+                text!(
+                    "{nsid} on {store} is still needed, so it must not be removed",
+                    nsid,
+                    store
+                ),
                 "restore the store from the other replicas",
             ));
         }

@@ -8,6 +8,7 @@ use crate::marks::VolumeMark;
 use crate::model::{Domain, Phase, Standing, State, Volume};
 use crate::query::{domain_of, may_move, no_such_label};
 use crate::refusal::{Refusal, RefusalCode};
+use crate::wording::text;
 use shardmap::layer::Layer;
 use shardmap::level::Level;
 use shardmap::map::Place;
@@ -245,7 +246,11 @@ pub fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
     let (name, replicas) = (&volume.name, copies.replicas);
     if !(1..=REPLICAS_MAX).contains(&replicas) {
         return Err(Refusal::invalid(
-            format!("volume {name}: {replicas} replicas"),
+            text!(
+                "volume {name} cannot have {replicas} replicas",
+                name,
+                replicas
+            ),
             format!("use 1 to {REPLICAS_MAX}"),
         ));
     }
@@ -304,9 +309,10 @@ fn check_family(state: &State, volume: &Volume, copies: &Copies) -> Result<(), R
         let is_spread_otherwise = copies.stride_of(volume) != of.map.stride();
         if is_spread_otherwise || state.domain_of(volume) != Some(&copies.domain) {
             return still_used(
-                format!(
-                    "volume {name} is a clone of {}, and lies where that does",
-                    of.name
+                text!(
+                    "volume {name} is a clone of {parent}, and is placed on the same stores",
+                    name,
+                    parent = of.name
                 ),
                 format!("change {} instead: its clones follow", of.name),
             );

@@ -4,6 +4,7 @@ use super::successor;
 use crate::marks::VolumeMark;
 use crate::model::{Phase, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
+use crate::wording::text;
 use shardmap::units::{StoreId, VolumeId};
 
 /// Returns whether the volume has clones on the store, which must leave it first. Clones that are being deleted do not
@@ -60,7 +61,11 @@ pub(crate) fn below_no_clone(state: &State, id: VolumeId, store: StoreId) -> Res
     let (name, store) = (state.volume_name(id), state.store_name(store));
     Err(Refusal::new(
         RefusalCode::StillUsed,
-        format!("a clone of volume {name} looks through to {store}"),
-        "wait until the clone has moved; that happens by itself",
+        text!(
+            "a clone of volume {name} still reads from its replica on {store}",
+            name,
+            store
+        ),
+        text!("wait until the clone has moved, which happens automatically"),
     ))
 }

@@ -3,6 +3,7 @@
 use super::{beside, has_clones_on, shard_without};
 use crate::model::{Domain, Phase, Standing, State, Volume};
 use crate::refusal::{Refusal, RefusalCode};
+use crate::wording::text;
 use shardmap::level::Level;
 use shardmap::map::Place;
 use shardmap::units::{StoreId, VolumeId};
@@ -56,7 +57,7 @@ pub(crate) fn may_take(
         && volume.map.stores_at(place).all(|s| s.disk() != to.disk());
     if standing != Standing::Active && !gathers {
         return Err(Refusal::invalid(
-            format!("{name} takes nothing new"),
+            text!("{store} accepts no new slices", store = name),
             "uncordon it, or name another store",
         ));
     }
@@ -65,12 +66,13 @@ pub(crate) fn may_take(
             return Ok(());
         }
         return Err(Refusal::invalid(
-            format!(
-                "{name} does not have what volume {of_name} begins with, of {}",
-                of.name,
-                of_name = volume.name
+            text!(
+                "{store} has no in-sync replica of {parent}, the parent of volume {name}",
+                store = name,
+                name = volume.name,
+                parent = of.name
             ),
-            format!("let {} move there first", of.name),
+            text!("move {parent} there first", parent = of.name),
         ));
     }
     let domain = state.domain_of(volume);
@@ -92,7 +94,7 @@ pub(crate) fn may_take(
                 "{name} and {} would be in one failure domain of volume {of} ({domain})",
                 state.store_name(other)
             ),
-            "name a store of another one",
+            text!("name a store in another failure domain"),
         )),
     }
 }
@@ -124,15 +126,15 @@ pub(crate) fn no_seat(volume: &Volume) -> Refusal {
     });
     Refusal::new(
         RefusalCode::Limit,
-        format!(
-            "volume {} lies on {} stores, and has no seat for another one now",
-            volume.name,
-            volume.map.stride()
+        text!(
+            "volume {name} is spread over {stride} stores, and has no free replica slot for another one",
+            name = volume.name,
+            stride = volume.map.stride()
         ),
-        format!(
-            "wait until stores that it has left have removed what they had of it, or remove those that are gone for good \
-             (`ubsctl store rm`){}",
-            back.unwrap_or_default()
+        text!(
+            "wait until its previous stores have deleted their slices, or remove those that are permanently lost \
+             (`ubsctl store rm`){alternative}",
+            alternative = back.unwrap_or_default()
         ),
     )
 }
@@ -190,8 +192,11 @@ pub(crate) fn not_ready(volume: &Volume) -> Refusal {
     let of = &volume.name;
     let (why, remedy) = match volume.phase {
         Phase::Creating => ("still waits for slices", "says which stores are missing"),
-        Phase::RollingBack => ("is being rolled back", "says how far it is"),
-        Phase::Deleting => ("is being deleted", "says what that waits for"),
+        Phase::RollingBack => ("is being rolled back", text!("shows its progress")),
+        Phase::Deleting => (
+            "is being deleted",
+            text!("shows what the deletion is waiting for"),
+        ),
         Phase::Ready => unreachable!("volume {of} is ready"),
     };
     Refusal::new(
@@ -208,6 +213,6 @@ pub(crate) fn not_a_view(volume: &Volume, what: &str) -> Result<(), Refusal> {
     }
     Err(Refusal::invalid(
         format!("{} is a view of a snapshot and {what}", volume.name),
-        "name the volume that the snapshot is of",
+        text!("name the volume that the snapshot belongs to"),
     ))
 }

@@ -5,6 +5,7 @@ use crate::command::Copies;
 use crate::model::{Standing, State, Volume};
 use crate::query::domain_of;
 use crate::refusal::{Refusal, RefusalCode};
+use crate::wording::text;
 use shardmap::map::SEATS_MAX;
 use shardmap::placement::STRIDE_MAX;
 use std::collections::BTreeSet;
@@ -42,27 +43,46 @@ pub(super) fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
     let stores = stores.count();
     let most = u16::try_from(stores).unwrap_or(u16::MAX).min(STRIDE_MAX);
     let (code, sentence) = if is_new && !stride.is_multiple_of(first) {
-        let sentence = format!(
-            "volume {name} was made on {first} stores, and {stride} is no multiple of that"
+        let sentence = text!(
+            "volume {name} was created on {first} stores, and {stride} is not a multiple of that",
+            name,
+            first,
+            stride
         );
         (RefusalCode::Invalid, sentence)
     } else if is_new && stride > most.max(first) && !volume.strides().contains(&stride) {
-        let sentence = format!(
-            "volume {name}: --stride {stride}, and there are {stores} stores; the most is {STRIDE_MAX}"
+        let sentence = text!(
+            "volume {name}: --stride {stride} is too large: there are {stores} stores, and the maximum is {max}",
+            name,
+            stride,
+            stores,
+            max = STRIDE_MAX
         );
         (RefusalCode::TooFewServers, sentence)
     } else if is_new && let Some((from, to)) = changes_already(volume, stride) {
         return Err(Refusal::new(
             RefusalCode::NotReady,
-            format!("volume {name} is just changing from {from} stores to {to}"),
-            format!("wait until it has (`ubsctl moves`), or go back with --stride {from}"),
+            text!(
+                "volume {name} is currently changing from {from} stores to {to}",
+                name,
+                from,
+                to
+            ),
+            text!(
+                "wait until that completes (`ubsctl moves`), or revert it with --stride {from}",
+                from
+            ),
         ));
     } else if let Some((narrow, replicas)) = without_seats(state, copies, stride) {
         let of = &narrow.name;
-        let sentence = format!(
-            "volume {of} with {replicas} replicas, each on {stride} stores, would have no seat left for a store that takes \
-             the place of another: there are {SEATS_MAX}, and {} are taken",
-            narrow.map.seats().count()
+        let sentence = text!(
+            "volume {name} with {replicas} replicas, each on {stride} stores, would have no replica slot left for a \
+             replacement store: there are {max} slots, and {taken} are taken",
+            name = of,
+            replicas,
+            stride,
+            max = SEATS_MAX,
+            taken = narrow.map.seats().count()
         );
         (RefusalCode::Limit, sentence)
     } else {

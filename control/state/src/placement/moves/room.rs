@@ -7,8 +7,8 @@ use shardmap::units::{StoreId, VolumeId, in_units};
 use std::iter::Sum;
 use std::ops::Add;
 
-const REMEDY: &str = "add a server or a store, uncordon one, or allow more promises (`ubsctl cluster limits`) if it is not \
-                      space that lacks";
+const REMEDY: &str = "add a server or a store, uncordon one, or raise the overcommit limit (`ubsctl cluster limits`) \
+                      if there is enough free space";
 /// The remedy when no store is in a suitable failure domain, so that more capacity would not help.
 const NO_DOMAIN: &str = "add a server or a store in another failure domain, bring back or uncordon one, or ask for \
                          fewer replicas (`ubsctl volume set --replicas`)";
@@ -137,8 +137,11 @@ impl Lacks {
     fn told(&self, state: &State) -> String {
         let store = state.store_name(self.store);
         match (self.space, self.promises) {
-            (0, 0) => format!("; {store} had no room for it lately"),
-            (0, bytes) => format!("; {store} may not promise {} more", in_units(bytes)),
+            (0, 0) => format!("; {store} recently ran out of space for it"),
+            (0, bytes) => format!(
+                "; {store} would exceed its overcommit limit by {}",
+                in_units(bytes)
+            ),
             (bytes, _) => format!("; {store} lacks {} of space", in_units(bytes)),
         }
     }
@@ -149,11 +152,12 @@ pub(super) fn no_room_beside(state: &State, clone: &Volume, lacks: &Lacks) -> Re
     Refusal::new(
         RefusalCode::NoRoom,
         format!(
-            "volume {} follows what it is a clone of{}",
+            "volume {} is a clone and must follow its parent{}",
             clone.name,
             lacks.told(state)
         ),
-        "delete volumes or snapshots there, or allow more promises (`ubsctl cluster limits`) if it is not space that lacks",
+        "delete volumes or snapshots there, or raise the overcommit limit (`ubsctl cluster limits`) if there is \
+         enough free space",
     )
 }
 
@@ -167,21 +171,21 @@ pub(super) fn no_place(
 ) -> Refusal {
     const NAMED_MAX: usize = 4;
     let what = match leaves {
-        None => "have one more replica".to_owned(),
-        Some(from) => format!("take the place of {}", state.store_name(from)),
+        None => "hold another replica".to_owned(),
+        Some(from) => format!("replace {}", state.store_name(from)),
     };
     let named = full.iter().take(NAMED_MAX).map(|store| store.told(state));
     let named: String = named.collect();
     let others = match full.len().saturating_sub(NAMED_MAX) {
         0 => String::new(),
-        others => format!(", and {others} others have no room"),
+        others => format!(", and {others} other stores lack capacity"),
     };
     let clones = if own == all { "" } else { " with its clones" };
     Refusal::new(
         RefusalCode::NoRoom,
         format!(
-            "volume {}: no store can {what}: that takes {} of space{clones}, and {} of promises, in a failure domain that \
-             has no other replica of it{named}{others}",
+            "volume {}: no store can {what}: it needs {} of free space{clones} and {} of provisioned space, in a \
+             failure domain that has no other replica of it{named}{others}",
             state.volume_name(id),
             in_units(all.space),
             in_units(all.promises),
