@@ -208,9 +208,13 @@ pub enum Command {
         nsid: Nsid,
     },
     /// Set a server's admin state: active, cordoned or draining.
+    #[serde(rename = "SetServerStanding")]
+    #[wire(name = SetServerStanding)]
     SetServerStanding {
         server: ServerId,
         /// The new admin state.
+        #[serde(rename = "standing")]
+        #[wire(name = standing)]
         standing: Standing,
     },
     /// Add an event to the event log for something outside the replicated state, such as liveness or a resilver.
@@ -252,6 +256,8 @@ pub enum Command {
         isr: BTreeSet<StoreId>,
     },
     /// Attach a detached volume to a storaged for an offline resilver. This issues a new epoch.
+    #[serde(rename = "Maintain")]
+    #[wire(name = Maintain)]
     Maintain {
         volume: VolumeId,
         /// The storaged's server.
@@ -261,6 +267,8 @@ pub enum Command {
         without: BTreeSet<StoreId>,
     },
     /// Reassign a volume's offline resilver, because the assigned server is offline.
+    #[serde(rename = "AssignMaintenance")]
+    #[wire(name = AssignMaintenance)]
     AssignMaintenance {
         volume: VolumeId,
         /// The new server, which must have an in-sync store of the volume.
@@ -346,12 +354,18 @@ pub enum Command {
         without_members: BTreeSet<u64>,
     },
     /// Record a store's current open ID. A store that later returns without that ID in its history was reverted.
+    #[serde(rename = "WitnessStore")]
+    #[wire(name = WitnessStore)]
     WitnessStore {
         store: StoreId,
+        #[serde(rename = "life")]
+        #[wire(name = life)]
         life: Life,
     },
     /// Report that a store was reverted to an old image. Its slices count as lost, except those that are the last
     /// in-sync replica.
+    #[serde(rename = "ReportSetBack")]
+    #[wire(name = ReportSetBack)]
     ReportSetBack {
         store: StoreId,
     },
@@ -361,12 +375,18 @@ pub enum Command {
         change: VolumeChange,
     },
     /// Declare a store permanently lost, so that volumes no longer wait for it.
+    #[serde(rename = "GiveUpStore")]
+    #[wire(name = GiveUpStore)]
     GiveUpStore {
         store: StoreId,
     },
+    #[serde(rename = "SetStoreStanding")]
+    #[wire(name = SetStoreStanding)]
     SetStoreStanding {
         store: StoreId,
         /// The new admin state.
+        #[serde(rename = "standing")]
+        #[wire(name = standing)]
         standing: Standing,
     },
     /// Add a metad member, change its address, or remove it.
@@ -375,9 +395,13 @@ pub enum Command {
         /// The member's `host:port`, or empty to remove it.
         address: String,
         /// The member's latest incarnation. The leader fills this in.
+        #[serde(rename = "over")]
+        #[wire(name = over)]
         over: u16,
     },
     /// Put a server in maintenance mode, or take it out.
+    #[serde(rename = "PauseServer")]
+    #[wire(name = PauseServer)]
     PauseServer {
         server: ServerId,
         /// When maintenance mode expires, in milliseconds since 1970. 0 ends it now.
@@ -398,6 +422,8 @@ pub enum Command {
     },
     /// Report that a store needs no more data for an instant restore. Either it has fetched everything, or its slice
     /// was created again and will be resilvered.
+    #[serde(rename = "SliceArrived")]
+    #[wire(name = SliceArrived)]
     SliceArrived {
         /// The reporting store.
         store: StoreId,
@@ -460,6 +486,8 @@ pub enum VolumeChange {
         to: StoreId,
     },
     /// Set the number of replicas, their failure domain and the stride.
+    #[serde(rename = "Copies")]
+    #[wire(name = Copies)]
     Copies {
         /// The number of replicas of each shard.
         replicas: u8,
@@ -469,15 +497,21 @@ pub enum VolumeChange {
         stride: u16,
     },
     /// Add a missing replica.
+    #[serde(rename = "Fill")]
+    #[wire(name = Fill)]
     Fill {
         /// A shard group that has no store.
         #[wire(flat(layer, position))]
+        #[serde(rename = "place")]
+        #[wire(name = place)]
         place: Place,
         /// The store that receives the replica.
         to: StoreId,
     },
     /// Remove a replica whose shards all have enough other replicas. A volume that is being created only stops waiting
     /// for the store.
+    #[serde(rename = "Spare")]
+    #[wire(name = Spare)]
     Spare(StoreId),
     /// Schedule automatic backups to a bucket.
     Schedule {
@@ -499,10 +533,16 @@ pub enum VolumeChange {
     },
     /// For an unverified volume: stop waiting for this store, and for stores that joined its shard group after the
     /// metadata backup and that the restored metad therefore does not know.
+    #[serde(rename = "GiveUp")]
+    #[wire(name = GiveUp)]
     GiveUp(StoreId),
     /// Delete this snapshot, but retain its data because a resilver is copying it.
+    #[serde(rename = "DeleteLater")]
+    #[wire(name = DeleteLater)]
     DeleteLater(Generation),
     /// Drop a retained snapshot that no resilver needs any more.
+    #[serde(rename = "DropKept")]
+    #[wire(name = DropKept)]
     DropKept(Generation),
     /// Move some of a store's shards to another store, because no single store can take all of them.
     Split {
@@ -510,6 +550,8 @@ pub enum VolumeChange {
         from: StoreId,
         /// A shard group that has no store.
         #[wire(flat(layer, position))]
+        #[serde(rename = "place")]
+        #[wire(name = place)]
         place: Place,
         /// A store that has no replica of these shards.
         to: StoreId,
@@ -640,7 +682,7 @@ pub enum Subject {
 }
 
 /// A change of the state. Each one produces one event and one log line.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     ClusterInitialised,
     ServerRegistered(ServerId),
@@ -716,7 +758,7 @@ pub enum Change {
 }
 
 /// What happened to a named schedule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScheduleEvent {
     Created,
     Changed,
@@ -724,7 +766,7 @@ pub enum ScheduleEvent {
 }
 
 /// An event about a change to a volume's record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeNews {
     /// The volume was renamed. This is its previous name.
     Renamed(String),
@@ -766,7 +808,7 @@ pub enum VolumeNews {
 }
 
 /// A stage of a rollback.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackFate {
     /// The rollback began. No host can attach the volume until it ends.
     Begun,
@@ -777,7 +819,7 @@ pub enum RollbackFate {
 }
 
 /// A stage in the lifetime of a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotFate {
     /// The snapshot was requested and is pending.
     Begun,

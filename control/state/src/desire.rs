@@ -217,6 +217,7 @@ fn parent_of(state: &State, volume: &Volume, store: StoreId) -> Option<SlicePare
 
 /// A detached volume on which a storaged should run an offline resilver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Wire)]
+#[wire(name = desired_maintenance)]
 pub struct DesiredMaintenance {
     pub volume: VolumeId,
     /// Its name, for logs.

@@ -170,7 +170,7 @@ impl Cluster0 {
         change: impl FnOnce(&mut BTreeSet<StoreId>) -> T,
     ) {
         let wanted = self.state.volumes[&volume].maintenance;
-        let server = wanted.expect("it is not whole").server;
+        let server = wanted.expect("the volume needs an offline resilver").server;
         let without = BTreeSet::new();
         self.run(Command::Maintain {
             volume,

@@ -1,4 +1,4 @@
-//! The secondary index keys (marks) of volumes and slices, and how IDs are grouped into table chunks.
+//! The secondary index keys of volumes and slices, and how IDs are grouped into table chunks.
 
 use super::command::ClientId;
 use super::model::{ClientMemory, HostId, Slice, State, Volume};

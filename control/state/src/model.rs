@@ -60,6 +60,7 @@ pub struct State {
     pub volumes: Table<VolumeId, Volume>,
     pub slices: Table<Nsid, Slice>,
     /// The last ID that was assigned of each kind.
+    #[serde(rename = "minted")]
     pub minted: Minted,
     /// The pending group snapshots, by group number.
     pub groups: BTreeMap<u64, BTreeMap<VolumeId, Generation>>,
@@ -100,6 +101,7 @@ pub struct MemberWish {
     pub address: String,
     /// Its incarnations up to this one may have ended. A data directory of such an incarnation cannot rejoin once the
     /// Raft membership no longer lists it.
+    #[serde(rename = "over")]
     pub over: u16,
 }
 
@@ -161,6 +163,7 @@ pub struct Minted {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Wire,
 )]
+#[wire(name = Standing)]
 pub enum Standing {
     /// Accepts new slices.
     #[default]
@@ -181,6 +184,7 @@ pub struct Server {
     pub subsystem_nqn: String,
     /// Failure-domain and other labels.
     pub labels: BTreeMap<String, String>,
+    #[serde(rename = "standing")]
     pub standing: Standing,
     /// When the desired state of its storaged last changed: the log index, with the lineage in the high bits.
     pub desired_index: u64,
@@ -190,6 +194,7 @@ pub struct Server {
     pub left_out: bool,
     /// When its maintenance mode expires, in milliseconds since 1970. 0 means that it is not in maintenance mode.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "paused_until_unix_ms")]
     pub paused_until_unix_ms: u64,
 }
 
@@ -217,9 +222,11 @@ pub struct Store {
     pub size_bytes: u64,
     /// The last open ID that the store reported, or zero if it has reported none.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "life")]
     pub life: Life,
     /// The store's own admin state. That of its server also applies.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "standing")]
     pub standing: Standing,
     /// The store's own address, if it differs from its server's because the server has several reactors.
     #[serde(with = "Since::<12>")]
@@ -334,6 +341,8 @@ pub enum Content {
     #[default]
     Unknown,
     /// No host has ever been allowed to write to the volume.
+    #[serde(rename = "Unmade")]
+    #[wire(name = Unmade)]
     Unmade,
     /// An ext4 file system.
     Ext4,
@@ -360,6 +369,7 @@ pub struct Snapshot {
     /// Its progress in a group snapshot, while the group is pending.
     pub part: Option<Part>,
     /// Its group snapshot was aborted, so it is deleted as soon as it completes.
+    #[serde(rename = "abandoned")]
     pub abandoned: bool,
     #[serde(with = "Since::<12>")]
     pub content: Content,
@@ -390,6 +400,7 @@ pub enum PartStep {
     /// All volumes were held at once. Writes resume, and do not belong to the snapshot.
     Cut,
     /// Complete on the stores.
+    #[serde(rename = "Whole")]
     Whole,
 }
 
@@ -438,6 +449,7 @@ pub struct Volume {
     pub verified: bool,
     /// The offline resilver that the volume needs. `None` while a host has or should have the volume, and when all
     /// replicas are in sync and no snapshot is pending.
+    #[serde(rename = "maintenance")]
     pub maintenance: Option<Maintenance>,
     /// The generation that receives writes. It only increases.
     pub head: Generation,
@@ -448,17 +460,21 @@ pub struct Volume {
     /// For a clone, the snapshot of its parent that it started from.
     pub clone_of: Option<Origin>,
     /// Retained snapshots: deleted, but still needed by a clone or a resilver.
+    #[serde(rename = "kept")]
     pub kept: BTreeMap<Generation, Snapshot>,
     /// The volume is unfenced: its previous host may still be writing until another holder opens the stores. Cleared
     /// when a snapshot completes, which shows that this has happened.
+    #[serde(rename = "forsaken")]
     pub forsaken: bool,
     /// The rollback that is in progress.
     pub rollback: Option<Rollback>,
     /// Stores that were reverted to an old image and have not left the in-sync set yet.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "set_back")]
     pub set_back: BTreeSet<StoreId>,
     /// Stores that were declared lost while the volume is unverified.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "given_up")]
     pub given_up: BTreeSet<StoreId>,
     /// Labels by which operators and schedules select the volume.
     #[serde(with = "Since::<12>")]
@@ -480,13 +496,16 @@ pub struct Volume {
     pub leaving: BTreeSet<StoreId>,
     /// Stores that are receiving missing replicas and have never been in sync.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "coming")]
     pub coming: BTreeSet<StoreId>,
     /// The last alias of each store that the volume has added or left. A new replica on the store gets a later alias,
     /// because the holder may not know of the change yet and may still refer to the old replica.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "left")]
     pub left: BTreeMap<StoreId, StoreId>,
     /// The instant restore that is in progress.
     #[serde(with = "Since::<12>")]
+    #[serde(rename = "arriving")]
     pub arriving: Option<Arriving>,
     /// The volume's backups, by bucket name.
     #[serde(with = "Since::<12>")]
@@ -515,6 +534,7 @@ pub struct Backups {
     /// When the schedule was created, by the leader's wall clock, in milliseconds since 1970.
     pub since_unix_ms: u64,
     /// The number of the latest backup, or 0 if there is none.
+    #[serde(rename = "last_point")]
     pub last_point: u32,
     /// When the snapshot of the latest backup was taken.
     pub last_unix_ms: u64,
@@ -702,6 +722,7 @@ pub struct Slice {
     /// The replica slot.
     pub position: u16,
     /// The provisioned size: the number of bytes that the slice can grow to.
+    #[serde(rename = "promised_bytes")]
     pub promised_bytes: u64,
     /// The slice exists: its storaged confirmed it, or a holder added it to the in-sync set.
     pub confirmed: bool,

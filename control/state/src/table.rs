@@ -1,4 +1,4 @@
-//! A table of records with lookup by ID and by secondary index keys (marks).
+//! A table of records with lookup by ID and by secondary index keys.
 //!
 //! Records are stored in copy-on-write chunks, so a Raft snapshot of a large table costs the request thread almost
 //! nothing. The index is derived from the records. It is not stored, copies for snapshots omit it, and queries return

@@ -300,7 +300,10 @@ fn a_host_learns_of_a_forced_detach_even_if_it_should_attach_again() {
     assert!(then.wanted && then.has_ended(first));
     let second = it.attach(1).epoch;
     assert!(told(&it).has_ended(first) && !told(&it).has_ended(second));
-    assert!(!then.has_ended(second), "an older word says nothing of it");
+    assert!(
+        !then.has_ended(second),
+        "an older desired state does not end it"
+    );
 }
 
 #[test]
@@ -463,7 +466,7 @@ fn a_moved_server_wakes_the_holders_of_its_volumes() {
     assert_eq!(
         it.state.hosts[&HostId(1)].desired_index,
         woken,
-        "nothing new, nobody woken"
+        "nothing changed, so no daemon is woken"
     );
 }
 
@@ -648,7 +651,7 @@ fn a_repeated_attach_by_the_same_host_keeps_held_since() {
     let back = it.attach(1);
     assert_eq!(
         back.held_since, back.epoch,
-        "somebody else had it in between"
+        "another host had it in between"
     );
 }
 

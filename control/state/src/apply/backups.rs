@@ -50,7 +50,8 @@ impl Step<'_> {
         &mut self,
         id: VolumeId,
         bucket: String,
-        (point, at_unix_ms): (u32, u64),
+        point: u32,
+        at_unix_ms: u64,
     ) -> Result<Reply, Refusal> {
         self.may_have_backups(id, &bucket)?;
         let backups = self.volume(id)?.backups.entry(bucket.clone()).or_default();

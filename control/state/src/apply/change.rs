@@ -74,7 +74,7 @@ impl Step<'_> {
                 bucket,
                 point,
                 at_unix_ms,
-            } => self.backed_up(id, bucket, (point, at_unix_ms)),
+            } => self.backed_up(id, bucket, point, at_unix_ms),
             VolumeChange::OwnedSnapshot { name, owner } => {
                 self.create_owned_snapshot(id, &name, owner)
             }

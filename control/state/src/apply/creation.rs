@@ -35,9 +35,9 @@ impl Step<'_> {
             ));
         };
         may_place_again(self.state, id, from)?;
-        may_take(self.state, volume, (place, &[from]), to)?;
+        may_take(self.state, volume, place, &[from], to)?;
         let seat = self.seat_for(id, place, to)?;
-        let to = self.take_seat(id, (seat, place), to);
+        let to = self.take_seat(id, seat, place, to);
         let volume = self.volume(id)?;
         volume.isr.insert(to);
         if let Some(arriving) = &mut volume.arriving {

@@ -78,14 +78,7 @@ type Told = (Subject, &'static str, String);
 
 fn tell(state: &State, change: &Change) -> Told {
     match change {
-        Change::ClusterInitialised => {
-            let name = state.cluster.as_ref().map_or("", |c| c.name.as_str());
-            (
-                Subject::Cluster,
-                "ClusterInitialised",
-                text!("cluster {name} was initialised", name),
-            )
-        }
+        Change::ClusterInitialised => cluster_initialised(state),
         Change::ServerRegistered(id) => server(state, *id, "ServerRegistered", "joined"),
         Change::ServerChanged(id) => server(state, *id, "ServerChanged", "changed"),
         Change::ServerStanding(id, standing) => {
@@ -104,15 +97,7 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::VolumeReady(id) => volume(state, *id, "VolumeReady", "is ready"),
         Change::VolumeDeleting(id) => volume(state, *id, "VolumeDeleting", "is being deleted"),
         Change::VolumeGone(id, was) => gone(*id, was),
-        Change::DesiredAttachment(id, Some(on)) => volume(
-            state,
-            *id,
-            "AttachWanted",
-            &text!("is to be attached on {host}", host = state.host_name(*on)),
-        ),
-        Change::DesiredAttachment(id, None) => {
-            volume(state, *id, "DetachWanted", text!("is to be detached"))
-        }
+        Change::DesiredAttachment(id, on) => desired_attachment(state, *id, *on),
         Change::Attached(id, on, epoch) => {
             let what = format!("attached on {}, {epoch}", state.host_name(*on));
             volume(state, *id, "Attached", &what)
@@ -148,6 +133,22 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::HostRemoved(id, was) => forgotten(Subject::Host(*id), "HostRemoved", was),
         Change::StoreRemoved(id, was) => forgotten(Subject::Store(*id), "StoreRemoved", was),
         Change::ServerRemoved(id, was) => forgotten(Subject::Server(*id), "ServerRemoved", was),
+    }
+}
+
+fn cluster_initialised(state: &State) -> Told {
+    let name = state.cluster.as_ref().map_or("", |c| c.name.as_str());
+    let text = text!("cluster {name} was initialised", name);
+    (Subject::Cluster, "ClusterInitialised", text)
+}
+
+fn desired_attachment(state: &State, id: VolumeId, on: Option<HostId>) -> Told {
+    match on {
+        Some(on) => {
+            let what = text!("is to be attached on {host}", host = state.host_name(on));
+            volume(state, id, "AttachWanted", &what)
+        }
+        None => volume(state, id, "DetachWanted", text!("is to be detached")),
     }
 }
 
@@ -210,6 +211,38 @@ fn placed_again(state: &State, from: StoreId, to: StoreId) -> (&'static str, Str
     )
 }
 
+fn removing_replica(state: &State, from: StoreId) -> (&'static str, String) {
+    let from = state.store_name(from);
+    let what = text!("no longer needs its replica on {from}", from);
+    ("VolumeSpared", what)
+}
+
+fn backup_schedule(bucket: &str, is_enabled: bool) -> (&'static str, String) {
+    if is_enabled {
+        let what = text!("is now backed up to bucket {bucket} on a schedule", bucket);
+        ("BackupScheduled", what)
+    } else {
+        let what = text!(
+            "is no longer backed up to bucket {bucket} on a schedule",
+            bucket
+        );
+        ("BackupUnscheduled", what)
+    }
+}
+
+fn backed_up(bucket: &str, number: u32) -> (&'static str, String) {
+    let what = text!("has backup {number} in bucket {bucket}", number, bucket);
+    ("BackupMade", what)
+}
+
+fn min_in_sync(count: u8) -> (&'static str, String) {
+    let what = text!(
+        "now blocks IO when it has fewer than {count} in-sync replicas",
+        count
+    );
+    ("VolumeMinInSync", what)
+}
+
 fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
     let (kind, what) = match news {
         VolumeNews::Renamed(was) => (
@@ -256,43 +289,14 @@ fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
             let to = state.store_name(*to);
             ("VolumeFilling", format!("gets a replica on {to}"))
         }
-        VolumeNews::Spared(from) => {
-            let from = state.store_name(*from);
-            (
-                "VolumeSpared",
-                text!("no longer needs its replica on {from}", from),
-            )
-        }
+        VolumeNews::Spared(from) => removing_replica(state, *from),
         VolumeNews::Arrived => (
             "VolumeArrived",
             text!("has been fully restored from its backup").into(),
         ),
-        VolumeNews::Scheduled(bucket, true) => (
-            "BackupScheduled",
-            text!("is now backed up to bucket {bucket} on a schedule", bucket),
-        ),
-        VolumeNews::Scheduled(bucket, false) => (
-            "BackupUnscheduled",
-            text!(
-                "is no longer backed up to bucket {bucket} on a schedule",
-                bucket
-            ),
-        ),
-        VolumeNews::BackedUp(bucket, point) => (
-            "BackupMade",
-            text!(
-                "has backup {number} in bucket {bucket}",
-                number = point,
-                bucket
-            ),
-        ),
-        VolumeNews::MinInSync(n) => (
-            "VolumeMinInSync",
-            text!(
-                "now blocks IO when it has fewer than {count} in-sync replicas",
-                count = n
-            ),
-        ),
+        VolumeNews::Scheduled(bucket, is_enabled) => backup_schedule(bucket, *is_enabled),
+        VolumeNews::BackedUp(bucket, number) => backed_up(bucket, *number),
+        VolumeNews::MinInSync(count) => min_in_sync(*count),
     };
     volume(state, id, kind, &what)
 }

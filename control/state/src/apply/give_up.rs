@@ -128,7 +128,7 @@ mod test {
             let volume = &it.state.volumes[&VOL];
             assert_eq!(volume.isr, stores(&[1, 3]), "{again} more to come");
             assert_eq!(volume.seq, MembershipSeq(before.0 + 1));
-            assert!(volume.maintenance.is_some(), "it is not whole");
+            assert!(volume.maintenance.is_some(), "it is degraded");
         }
         it.run(give_up(1));
         assert_eq!(it.refused(give_up(3)), RefusalCode::LastReplica);

@@ -82,7 +82,8 @@ impl Step<'_> {
     /// until the cut.
     pub(super) fn complete_part(
         &mut self,
-        (id, generation): (VolumeId, Generation),
+        id: VolumeId,
+        generation: Generation,
         epoch: Epoch,
         held: bool,
     ) {

@@ -1,5 +1,5 @@
-//! Offline resilver: a storaged attaches a detached volume to repair it (ADR 0006). The identifiers call this
-//! "maintenance", which is unrelated to the maintenance mode of a server.
+//! Offline resilver: a storaged attaches a detached volume to repair it (ADR 0006). The schema and the event
+//! kinds call this "maintenance", which is unrelated to the maintenance mode of a server.
 //!
 //! A volume needs one if a replica is stale, a snapshot is pending or a rollback is in progress. It also needs one if a
 //! store has lost its slice, because only a holder that opens the stores can remove that store from the in-sync set. An

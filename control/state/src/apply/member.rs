@@ -94,8 +94,8 @@ mod test {
         assert_eq!(members[&4], wish);
         let told = it.state.events.iter().rev().take(2).map(|e| &*e.text);
         let told: Vec<&str> = told.collect();
-        assert!(told[0].ends_with("take part at [::1]:7700"), "{told:?}");
-        assert!(told[1].ends_with("is to leave"), "{told:?}");
+        assert!(told[0].ends_with("is to join at [::1]:7700"), "{told:?}");
+        assert!(told[1].ends_with("is being removed"), "{told:?}");
     }
 
     #[test]

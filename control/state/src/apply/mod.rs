@@ -246,7 +246,7 @@ impl Step<'_> {
                 epoch,
                 generation,
                 held,
-            } => self.complete_snapshot((volume, generation), epoch, held),
+            } => self.complete_snapshot(volume, generation, epoch, held),
             Command::HoldSnapshot {
                 volume,
                 epoch,
@@ -286,7 +286,7 @@ impl Step<'_> {
                 seq,
                 found,
                 isr,
-            } => self.verify_membership(volume, epoch, seq, (found, isr)),
+            } => self.verify_membership(volume, epoch, seq, found, isr),
             Command::SetLevel { level, without, .. } => self.set_level(level, without),
             Command::WitnessStore { store, life } => self.witness_store(store, life),
             Command::ReportSetBack { store } => self.report_set_back(store),

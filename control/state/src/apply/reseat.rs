@@ -70,7 +70,7 @@ impl Step<'_> {
                 ));
             }
             let gone: Vec<StoreId> = successor.into_iter().chain([from]).collect();
-            may_take(self.state, volume, (place, &gone), to)?;
+            may_take(self.state, volume, place, &gone, to)?;
             let goes = successor.and_then(|successor| {
                 let clones = clones_that_came_along(self.state, id, successor)?;
                 Some((successor, clones))
@@ -84,7 +84,7 @@ impl Step<'_> {
                 }
                 self.free_seat_of(id, successor);
             }
-            let to = self.take_seat(id, (seat, place), to);
+            let to = self.take_seat(id, seat, place, to);
             self.say(Change::VolumeChanged(id, VolumeNews::Moving(from, to)));
         }
         self.wake_holders(id);
@@ -166,9 +166,9 @@ impl Step<'_> {
     }
 
     fn let_come(&mut self, id: VolumeId, place: Place, to: StoreId) -> Result<Reply, Refusal> {
-        may_take(self.state, &self.state.volumes[&id], (place, &[]), to)?;
+        may_take(self.state, &self.state.volumes[&id], place, &[], to)?;
         let seat = self.seat_for(id, place, to)?;
-        let to = self.take_seat(id, (seat, place), to);
+        let to = self.take_seat(id, seat, place, to);
         self.volume(id)?.coming.insert(to);
         self.settle(id);
         self.say(Change::VolumeChanged(id, VolumeNews::Filling(to)));
@@ -234,7 +234,8 @@ impl Step<'_> {
     pub(super) fn take_seat(
         &mut self,
         id: VolumeId,
-        (seat, place): (u16, Place),
+        seat: u16,
+        place: Place,
         to: StoreId,
     ) -> StoreId {
         let volume = &self.state.volumes[&id];
@@ -242,9 +243,11 @@ impl Step<'_> {
         let last = volume.left.get(&to.disk());
         let newer = to.parts().filter(|name| Some(name) > last);
         let mut names = newer.chain(to.parts()).filter(is_free);
-        let store = names.next().expect("fewer seats than names");
+        let store = names
+            .next()
+            .expect("there are more aliases than replica slots");
         let promised_bytes = part_bytes(volume, place);
-        let nsid = self.mint_slice(id, (seat, store), promised_bytes);
+        let nsid = self.mint_slice(id, seat, store, promised_bytes);
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.map.seat(seat, store, place.layer);
         volume.left.insert(store.disk(), store);
@@ -308,7 +311,9 @@ impl Step<'_> {
         volume.coming.remove(&store);
         volume.left.entry(store.disk()).or_insert(store);
         let part = volume.parts().position(|(_, other, _)| other == store);
-        let nsid = volume.slices.remove(part.expect("it has a seat"));
+        let nsid = volume
+            .slices
+            .remove(part.expect("the store has a replica slot"));
         let seat = volume.map.seat_of(store).expect("just seen");
         volume.map.free(seat);
         volume.map.trim();

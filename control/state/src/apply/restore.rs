@@ -128,7 +128,8 @@ impl Step<'_> {
         id: VolumeId,
         epoch: Epoch,
         seq: MembershipSeq,
-        (found, isr): (Found, BTreeSet<StoreId>),
+        found: Found,
+        isr: BTreeSet<StoreId>,
     ) -> Result<Reply, Refusal> {
         let found_seq = found.seq;
         let lineage = self.state.cluster.as_ref().map_or(0, |c| c.lineage);

@@ -199,7 +199,7 @@ mod test {
     fn kept(it: &mut Cluster0, store: u32) -> usize {
         let store = StoreId(store);
         let Reply::Kept(kept) = it.run(Command::ReportSetBack { store }) else {
-            panic!("no ruling")
+            panic!("the reply does not list the kept slices")
         };
         assert!(kept.iter().all(|nsid| it.state.slices[nsid].store == store));
         kept.len()
@@ -213,7 +213,7 @@ mod test {
         assert_eq!(
             told,
             [0, 0, 0, 1, 0, 1],
-            "whoever asks again hears the same"
+            "a repeated report gets the same reply"
         );
     }
 
@@ -244,7 +244,7 @@ mod test {
         let store = StoreId(1);
         let refused = it.refused(Command::ReportSetBack { store });
         assert_eq!(refused, RefusalCode::LastReplica);
-        assert_eq!(kept(&mut it, 3), 0, "it is brought up to date anyway");
+        assert_eq!(kept(&mut it, 3), 0, "it is resilvered anyway");
 
         // Follow the remedy in the refusal.
         it.run(Command::ForceDetach { volume: VOL });

@@ -93,7 +93,8 @@ impl Step<'_> {
 
     pub(super) fn complete_snapshot(
         &mut self,
-        (id, generation): (VolumeId, Generation),
+        id: VolumeId,
+        generation: Generation,
         epoch: Epoch,
         held: bool,
     ) -> Result<Reply, Refusal> {
@@ -119,7 +120,7 @@ impl Step<'_> {
         if snapshot.abandoned {
             self.drop_snapshot(id, generation);
         } else if snapshot.part.is_some() {
-            self.complete_part((id, generation), epoch, held);
+            self.complete_part(id, generation, epoch, held);
         } else {
             self.set_complete(id, generation);
         }

@@ -220,27 +220,7 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
     let problem = placement_problem(no);
     let sentence = format!("volume {}: {problem}{unused}", new.name);
     match no {
-        NoPlace::TooFewDomains { .. } => {
-            if let Some(refusal) = no_such_label(state, &new.domain, &sentence) {
-                return refusal;
-            }
-            let more = match &new.domain {
-                Domain::Store => text!("stores (or bring back those that are offline)").to_owned(),
-                Domain::Server => {
-                    text!("servers (or bring back those that are offline)").to_owned()
-                }
-                Domain::Label(key) => format!("servers with other values of `labels.{key}`"),
-            };
-            Refusal::new(
-                RefusalCode::TooFewServers,
-                sentence,
-                text!(
-                    "add {more}, uncordon some, use fewer --replicas, or choose a --domain other than {domain}",
-                    more,
-                    domain = new.domain
-                ),
-            )
-        }
+        NoPlace::TooFewDomains { .. } => too_few_domains(state, new, sentence),
         NoPlace::TooFewStores {
             stride,
             stores,
@@ -276,6 +256,26 @@ fn no_place(state: &State, new: &NewVolume, no: &NoPlace) -> Refusal {
             ),
         ),
     }
+}
+
+fn too_few_domains(state: &State, new: &NewVolume, sentence: String) -> Refusal {
+    if let Some(refusal) = no_such_label(state, &new.domain, &sentence) {
+        return refusal;
+    }
+    let more = match &new.domain {
+        Domain::Store => text!("stores (or bring back those that are offline)").to_owned(),
+        Domain::Server => text!("servers (or bring back those that are offline)").to_owned(),
+        Domain::Label(key) => format!("servers with other values of `labels.{key}`"),
+    };
+    Refusal::new(
+        RefusalCode::TooFewServers,
+        sentence,
+        text!(
+            "add {more}, uncordon some, use fewer --replicas, or choose a --domain other than {domain}",
+            more,
+            domain = new.domain
+        ),
+    )
 }
 
 fn candidates(state: &State, domain: &Domain, avoid: &BTreeSet<StoreId>) -> Vec<Candidate> {
@@ -390,7 +390,7 @@ impl Step<'_> {
     pub(super) fn mint_slices(&mut self, volume: VolumeId, map: &VolumeMap) -> Vec<Nsid> {
         let mint = |(seat, store)| {
             let promised_bytes = bytes_at(map, map.size_blocks, seat);
-            self.mint_slice(volume, (seat, store), promised_bytes)
+            self.mint_slice(volume, seat, store, promised_bytes)
         };
         map.seats().map(mint).collect()
     }
@@ -398,7 +398,8 @@ impl Step<'_> {
     pub(super) fn mint_slice(
         &mut self,
         volume: VolumeId,
-        (position, store): (u16, StoreId),
+        position: u16,
+        store: StoreId,
         promised_bytes: u64,
     ) -> Nsid {
         self.state.minted.nsid += 1;

@@ -211,7 +211,7 @@ pub fn moves(state: &State, seen: &Seen) -> Vec<Move> {
             all.extend(blocking.into_iter().map(|s| (*id, Part::BlocksCreation(s))));
             continue;
         }
-        let mut parts = || parts_to_move(&mut spare, &mut awaited, (*id, volume), (even, &gone));
+        let mut parts = || parts_to_move(&mut spare, &mut awaited, (*id, volume), even, &gone);
         if is_at_rest(state, seen, &drained, (*id, volume)) {
             debug_assert!(parts().is_empty(), "volume {} moves", volume.name);
             continue;
@@ -274,7 +274,8 @@ fn parts_to_move(
     spare: &mut Spare<'_>,
     awaited: &mut Awaited<'_>,
     (id, volume): (VolumeId, &Volume),
-    (even, gone): (bool, &BTreeSet<StoreId>),
+    even: bool,
+    gone: &BTreeSet<StoreId>,
 ) -> Vec<Part> {
     let (state, seen, drained) = (spare.state, spare.seen, spare.drained);
     let misplaced = misplaced(state, seen, (id, volume));
@@ -381,7 +382,12 @@ fn changed(
             .unwrap_or(NOBODY)
     };
     let comes = |to| {
-        let piece_of = whole(volume.map.place_of_store(to).expect("it has a seat"));
+        let piece_of = whole(
+            volume
+                .map
+                .place_of_store(to)
+                .expect("the store has a replica slot"),
+        );
         Part::Comes { to, piece_of }
     };
     let lacks = lacks.into_iter().map(|place| Part::Lacks {

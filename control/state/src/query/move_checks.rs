@@ -41,7 +41,8 @@ pub(crate) fn movable(state: &State, id: VolumeId) -> Result<&Volume, Refusal> {
 pub(crate) fn may_take(
     state: &State,
     volume: &Volume,
-    (place, gone): (Place, &[StoreId]),
+    place: Place,
+    gone: &[StoreId],
     to: StoreId,
 ) -> Result<(), Refusal> {
     let Some(store) = state.store(to) else {

@@ -1,6 +1,7 @@
 //! The wording that events and refusals have at levels 11 and 12.
 //!
 //! The second template of each pair is replicated state of released versions. Never change it, not even to correct it.
+//! A message that is not listed here has the same wording at all levels, and is just as frozen.
 
 /// Pairs of the current template, exactly as it is passed to `text!`, and the template of levels 11 and 12.
 pub(super) const TEMPLATES: &[(&str, &str)] = &[

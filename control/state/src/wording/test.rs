@@ -4,7 +4,9 @@ use super::frozen::TEMPLATES;
 use super::substitute;
 use crate::test::{Cluster0, VOL, asks};
 use crate::{Command, Reply};
+use shardmap::generations::{SnapshotState, VolumeGenerations};
 use shardmap::level::Level;
+use shardmap::units::Generation;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -67,6 +69,25 @@ fn every_frozen_template_is_in_use() {
 fn placeholders_are_replaced_by_name_and_values_are_not_expanded() {
     let result = substitute("{b} and {a}, {b}.", &[("a", &1), ("b", &"{a}")]);
     assert_eq!(result, "{a} and 1, {a}.");
+}
+
+/// The refusal of `VerifyMembership` contains this `Debug` output, so the names in it are frozen too.
+#[test]
+fn the_debug_output_of_generations_is_unchanged() {
+    let snapshots = [
+        (Generation(1), SnapshotState::Complete),
+        (Generation(2), SnapshotState::Pending),
+    ];
+    let generations = VolumeGenerations {
+        head: Generation(3),
+        snapshots: snapshots.into(),
+        hold: false,
+    };
+    assert_eq!(
+        format!("{generations:?}"),
+        "VolumeGenerations { head: Generation(3), snapshots: {Generation(1): Complete, Generation(2): Pending}, \
+         hold: false }"
+    );
 }
 
 /// Returns the text of one refusal and one event.

@@ -76,7 +76,7 @@ fn a_clone_has_its_slices_on_the_stores_of_its_parent() {
             generation: Generation(1),
         };
         assert_eq!((slice.parent, slice.store), (Some(parent), beside.store));
-        assert!(!slice.confirmed, "one that is made now is whole");
+        assert!(!slice.confirmed, "a new clone is fully replicated");
     }
     it.confirm_all();
     assert_eq!(it.state.volumes[&CLONE].phase, Phase::Ready);
@@ -97,7 +97,7 @@ fn a_store_that_is_behind_is_not_waited_for_and_gets_an_incomplete_slice() {
     it.confirm(slices[1].nsid);
     let clone = &it.state.volumes[&CLONE];
     assert_eq!(clone.phase, Phase::Ready);
-    let before = clone.maintenance.expect("a storaged brings it up to date");
+    let before = clone.maintenance.expect("a storaged resilvers it");
     it.confirm(slices[2].nsid);
     let after = it.state.volumes[&CLONE].maintenance.unwrap();
     assert!(after.due_index > before.due_index, "now it may succeed");

@@ -128,7 +128,10 @@ fn a_group_ends_with_the_holding_of_a_volume_that_is_not_whole() {
         it.run(hold(SECOND, second));
         it.run(complete(VOL, first, true));
         it.run(end(first));
-        assert!(!is_abandoned(&it, SECOND), "{what}, but it was whole");
+        assert!(
+            !is_abandoned(&it, SECOND),
+            "{what}, but its part was complete"
+        );
     }
 }
 

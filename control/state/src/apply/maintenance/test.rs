@@ -105,7 +105,7 @@ fn a_blank_slice_triggers_an_offline_resilver_although_all_stores_are_in_sync() 
     let mut it = Cluster0::with_servers(3);
     it.ready_volume();
     report(&mut it);
-    let wanted = maintenance(&it).expect("somebody has to look");
+    let wanted = maintenance(&it).expect("a storaged must check the stores");
     assert!(wanted.blank && wanted.epoch.is_none());
     assert_eq!(woken(&it, wanted.server), it.state.applied_index);
     report(&mut it);
@@ -115,7 +115,10 @@ fn a_blank_slice_triggers_an_offline_resilver_although_all_stores_are_in_sync() 
         server: ServerId(1 + wanted.server.0 % 3),
     };
     it.run(assign);
-    assert!(maintenance(&it).unwrap().blank, "for whoever does it");
+    assert!(
+        maintenance(&it).unwrap().blank,
+        "for the next assigned server"
+    );
     let (_, epoch) = begun(&mut it);
     it.run(isr(epoch, 1, &[1, 3]));
     it.run(isr(epoch, 2, &[1, 2, 3]));
@@ -229,7 +232,7 @@ fn restored(mut it: Cluster0) -> Cluster0 {
     it.run(asks::complete(VOL, epoch, 1));
     it.run(Command::ClearDesiredAttachment { volume: VOL });
     it.run(Command::Detach { volume: VOL, epoch });
-    assert_eq!(maintenance(&it), None, "it is whole");
+    assert_eq!(maintenance(&it), None, "it is fully replicated");
     it.run(Command::BeginLineage { lineage: 2 });
     it
 }
@@ -263,7 +266,7 @@ fn after_a_restore_a_storaged_verifies_detached_volumes() {
     assert_eq!(
         it.refused(isr(epoch, 1, &[1, 2])),
         RefusalCode::NotReady,
-        "it removes nobody before the stores have said who is in sync"
+        "no store is removed until the in-sync set is verified"
     );
     assert!(matches!(verify(&mut it, epoch), Reply::IsrSet(_)));
     it.run(Command::Detach { volume: VOL, epoch });

@@ -77,14 +77,14 @@ fn the_newcomer_joins_before_the_old_one_goes() {
     let slice = slices_of_server(&it.state, ServerId(4)).remove(0);
     assert!(
         slice.confirmed && slice.position == 4,
-        "made anew it is incomplete"
+        "a recreated slice is incomplete"
     );
     it.confirm(slice.nsid);
     set_isr(&mut it, epoch, &[1, 3]);
     assert_eq!(
         seats(&it),
         [1, 2, 3, 0, 4],
-        "who is out for a moment comes back"
+        "a store that is briefly out of sync rejoins"
     );
 
     set_isr(&mut it, epoch, &[1, 2, 3, 4]);
@@ -95,7 +95,7 @@ fn the_newcomer_joins_before_the_old_one_goes() {
     let leaves: Vec<bool> = addresses.iter().map(|s| s.leaving).collect();
     assert_eq!(leaves, [false, true, false, false]);
     set_isr(&mut it, epoch, &[1, 3]);
-    assert_eq!(seats(&it), [1, 2, 3, 0, 4], "both are away");
+    assert_eq!(seats(&it), [1, 2, 3, 0, 4], "both are offline");
     set_isr(&mut it, epoch, &[1, 3, 4]);
     assert_eq!(seats(&it), [1, 0, 3, 0, 4]);
     let volume = &it.state.volumes[&VOL];
@@ -255,7 +255,7 @@ fn a_view_follows_the_placement_of_its_volume() {
     });
     moved(&mut it, epoch, 2, 4);
     assert_eq!(it.state.volumes[&view].map, it.state.volumes[&VOL].map);
-    assert_eq!(it.state.sets.len(), 1, "nobody needs the one before");
+    assert_eq!(it.state.sets.len(), 1, "the previous slice is not needed");
     assert_eq!(
         it.run(Command::RemoveStore { store: StoreId(2) }),
         Reply::Done
@@ -629,7 +629,7 @@ fn a_clone_can_be_made_while_its_volume_moves() {
     assert_eq!(
         it.refused(late),
         RefusalCode::NotReady,
-        "it would lie on store 2"
+        "it would be placed on store 2"
     );
 }
 

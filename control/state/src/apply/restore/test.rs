@@ -50,7 +50,10 @@ fn after_a_restore_epochs_exceed_all_earlier_ones_and_no_volume_is_attached() {
     let again = Command::BeginLineage { lineage: 2 };
     assert_eq!(it.refused(again), RefusalCode::Invalid);
     for slice in slices_of_server(&it.state, ServerId(1)) {
-        assert!(slice.confirmed, "one made anew must not look whole");
+        assert!(
+            slice.confirmed,
+            "a recreated slice must not appear complete"
+        );
     }
 }
 

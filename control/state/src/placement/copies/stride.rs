@@ -88,9 +88,15 @@ pub(super) fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
     } else {
         return Ok(());
     };
+    let remedy = remedy(state, copies, first, most);
+    Err(Refusal::new(code, sentence, remedy))
+}
+
+/// Returns the remedy for a refused stride. Valid strides are the multiples of `first` up to `most`.
+fn remedy(state: &State, copies: &Copies, first: u16, most: u16) -> String {
     let strides = (first..=most.max(first)).step_by(first.into());
     let mut works = strides.filter(|stride| without_seats(state, copies, *stride).is_none());
-    let remedy = match works.next_back() {
+    match works.next_back() {
         Some(largest) => {
             let more = largest + first;
             let is_lacking = more > most && more <= STRIDE_MAX;
@@ -98,11 +104,10 @@ pub(super) fn check(state: &State, copies: &Copies) -> Result<(), Refusal> {
             what_works(first, largest, can_have.then_some(more))
         }
         None => "ask for fewer --replicas, or copy it to a volume with a smaller --stride".into(),
-    };
-    Err(Refusal::new(code, sentence, remedy))
+    }
 }
 
-/// Builds the remedy of a refusal. `more` is a stride that would work with more stores.
+/// Suggests the largest stride that works. `more` is a stride that would work with more stores.
 fn what_works(first: u16, largest: u16, more: Option<u16>) -> String {
     let smaller = match largest > first {
         true => format!(", or a smaller multiple of {first}"),

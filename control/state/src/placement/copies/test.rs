@@ -680,7 +680,7 @@ fn a_clone_that_cannot_follow_its_parent_reports_the_missing_capacity() {
     let planned = moves(&it.state, &Seen::default());
     let ours = planned.into_iter().find(|m| m.volume == clone);
     let Step::Stuck(why) = ours.expect("it is to leave").step else {
-        panic!("it would be refused at every look")
+        panic!("it would be refused at every poll")
     };
     assert_eq!(why.code, RefusalCode::NoRoom);
     assert!(why.sentence.contains("s4"), "{why:?}");
@@ -723,10 +723,7 @@ fn a_thorough_plan_reports_missing_capacity_for_queued_moves() {
         let stuck = planned.filter(|m| m.volume == large && matches!(m.step, Step::Stuck(_)));
         stuck.count()
     };
-    assert!(
-        stuck(false) < 3,
-        "nobody looks for places that are not needed yet"
-    );
+    assert!(stuck(false) < 3, "no target is chosen before it is needed");
     assert_eq!(stuck(true), 3);
 }
 
@@ -741,7 +738,7 @@ fn the_refusal_of_an_unknown_label_lists_the_existing_labels() {
     };
     for command in [copies(2, misspelt()), Command::CreateVolume(created)] {
         let Reply::Refused(refusal) = it.run(command) else {
-            panic!("nobody has it")
+            panic!("no server has the label")
         };
         assert!(refusal.sentence.contains("the label `rakc`"), "{refusal}");
         assert!(refusal.remedy.contains("`server`, `rack`"), "{refusal}");

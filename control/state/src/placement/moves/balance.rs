@@ -239,7 +239,7 @@ impl<'a> Loads<'a> {
                 && volume.parts_on(to).next().is_none()
                 && is_improvement(measure, (gives, takes), *candidate, used_range)
                 && takes.takes(bytes, self.held.of(volume, place, bytes))
-                && may_take(self.state, volume, (place, &[part]), to).is_ok()
+                && may_take(self.state, volume, place, &[part], to).is_ok()
             {
                 let is_certain = !gives.is_uncertain && !takes.is_uncertain;
                 let shift = Shift {
@@ -263,7 +263,10 @@ impl<'a> Loads<'a> {
 
     fn carry_out(&mut self, shift: Shift, used_bytes: u64) {
         self.moving.insert(shift.volume);
-        let gives = self.stores.get_mut(&shift.from.disk()).expect("it gives");
+        let gives = self
+            .stores
+            .get_mut(&shift.from.disk())
+            .expect("the source has a load");
         gives.promised_bytes -= shift.bytes;
         gives.used_bytes -= used_bytes;
         gives.is_uncertain |= !shift.is_certain;
@@ -271,9 +274,12 @@ impl<'a> Loads<'a> {
         let place = volume
             .map
             .place_of_store(shift.from)
-            .expect("it has a seat");
+            .expect("the store has a replica slot");
         let held_bytes = self.held.of(volume, place, shift.bytes);
-        let takes = self.stores.get_mut(&shift.to).expect("it takes");
+        let takes = self
+            .stores
+            .get_mut(&shift.to)
+            .expect("the target has a load");
         takes.promised_bytes += shift.bytes;
         takes.used_bytes += used_bytes;
         takes.free_bytes = takes.free_bytes.saturating_sub(held_bytes);

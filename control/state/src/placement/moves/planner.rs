@@ -100,7 +100,10 @@ impl<'a> Planner<'a> {
         // Moves to a lost store do not count either: they would prevent each other from getting a new target.
         let (seen, drained) = (self.seen, self.drained);
         for store in newcomers(volume).filter(|to| seen.may_come(*to, drained)) {
-            let at = volume.map.place_of_store(store).expect("it has a seat");
+            let at = volume
+                .map
+                .place_of_store(store)
+                .expect("the store has a replica slot");
             if let Some(from) = successor(volume, store).or_else(|| source(volume, at)) {
                 *self.gives.entry(from.disk()).or_default() += 1;
             }
@@ -169,7 +172,12 @@ impl<'a> Planner<'a> {
 
     pub(super) fn part(&mut self, id: VolumeId, part: Part) -> Move {
         let volume = &self.state.volumes[&id];
-        let at = |store| volume.map.place_of_store(store).expect("it has a seat");
+        let at = |store| {
+            volume
+                .map
+                .place_of_store(store)
+                .expect("the store has a replica slot")
+        };
         let from = part.from();
         let place = match part {
             Part::Leaves(_) | Part::Spared(_) | Part::Stays(_) | Part::BlocksCreation(_) => {
@@ -212,7 +220,7 @@ impl<'a> Planner<'a> {
         };
         let target = may_place_again(state, id, from)
             .and_then(|()| free_seat(state, id, place).ok_or_else(|| no_seat(volume)))
-            .and_then(|_| self.choose_target(id, from, (place, &[from]), (need, need)));
+            .and_then(|_| self.choose_target(id, from, place, &[from], need, need));
         match target {
             Ok((to, _)) => Step::Next(to),
             Err(_) if has_failed(self.seen, from) && may_start_without(volume, from).is_ok() => {
@@ -225,7 +233,10 @@ impl<'a> Planner<'a> {
     fn leave(&mut self, id: VolumeId, from: StoreId) -> Step {
         let state = self.state;
         let volume = &state.volumes[&id];
-        let place = volume.map.place_of_store(from).expect("it has a seat");
+        let place = volume
+            .map
+            .place_of_store(from)
+            .expect("the store has a replica slot");
         if volume.leaving.contains(&from) && volume.is_left(place) {
             return Step::Running(NOBODY);
         }
@@ -256,11 +267,11 @@ impl<'a> Planner<'a> {
                     let below = below.filter(|to| {
                         !self.drained.contains(&to.disk()) || self.gathers_on(id, from, *to)
                     });
-                    self.follow((id, from), below, (place, &gone))
+                    self.follow(id, from, below, place, &gone)
                 }
             };
         }
-        self.settle(id, from, (place, &gone))
+        self.settle(id, from, place, &gone)
     }
 
     /// Plans the last step of a move, when `to` is in sync in the shard group of `from`.
@@ -316,7 +327,7 @@ impl<'a> Planner<'a> {
             return Step::Waits;
         }
         let Some(of) = volume.clone_of.and_then(|of| state.volumes.get(&of.volume)) else {
-            return self.settle(id, from, (place, &[]));
+            return self.settle(id, from, place, &[]);
         };
         if piece_of == NOBODY && self.seen.copies.is_none() && !volume.can_fill(place) {
             return Step::Waits; // it leaves another store first
@@ -324,7 +335,7 @@ impl<'a> Planner<'a> {
         let mut below = of.map.stores_at(place);
         let stays = |to: &StoreId| !of.leaving.contains(to) && !self.drained.contains(&to.disk());
         let below = below.find(|to| of.isr.contains(to) && stays(to));
-        self.follow((id, from), below, (place, &[]))
+        self.follow(id, from, below, place, &[])
     }
 
     /// Returns whether this store may send another move, and some store may receive one.
@@ -336,22 +347,24 @@ impl<'a> Planner<'a> {
     /// Moves a clone to `below`, a store that has its parent.
     fn follow(
         &mut self,
-        (id, from): (VolumeId, StoreId),
+        id: VolumeId,
+        from: StoreId,
         below: Option<StoreId>,
-        place: (Place, &[StoreId]),
+        place: Place,
+        gone: &[StoreId],
     ) -> Step {
         let Some(to) = below else {
             return Step::Waits;
         };
         let clone = &self.state.volumes[&id];
-        if clone.map.stores_at(place.0).any(|s| s.disk() == to.disk()) {
+        if clone.map.stores_at(place).any(|s| s.disk() == to.disk()) {
             return Step::Waits; // it is just leaving that store
         }
-        if let Err(refusal) = may_take(self.state, clone, place, to) {
+        if let Err(refusal) = may_take(self.state, clone, place, gone, to) {
             return Step::Stuck(refusal);
         }
-        let need = self.need(clone, place.0);
-        let kept = self.kept.remove(&(id, place.0, to.disk()));
+        let need = self.need(clone, place);
+        let kept = self.kept.remove(&(id, place, to.disk()));
         let mut draining = self.room_on_draining(to);
         if let Some(there) = draining.as_mut().or_else(|| self.room_on(to))
             && let Err(lacks) = there.take_for_clone(need, kept.unwrap_or_default())
@@ -363,7 +376,7 @@ impl<'a> Planner<'a> {
 
     /// Chooses a target for a replica, ignoring the volume's replicas on the stores in `gone`. The target must also
     /// have capacity for the clones that follow.
-    fn settle(&mut self, id: VolumeId, from: StoreId, (place, gone): (Place, &[StoreId])) -> Step {
+    fn settle(&mut self, id: VolumeId, from: StoreId, place: Place, gone: &[StoreId]) -> Step {
         let state = self.state;
         let volume = &state.volumes[&id];
         let leaves = (!gone.is_empty()).then_some(from);
@@ -371,7 +384,7 @@ impl<'a> Planner<'a> {
         let clones = clones.iter().map(|clone| &state.volumes[clone]);
         let own = self.need(volume, place);
         let all = own + clones.map(|clone| self.need(clone, place)).sum();
-        match self.choose_target(id, from, (place, gone), (own, all)) {
+        match self.choose_target(id, from, place, gone, own, all) {
             Err(refusal) => Step::Stuck(refusal),
             Ok((_, false)) => Step::Waits,
             Ok(_) if free_seat(state, id, place).is_none() => Step::Stuck(no_seat(volume)),
@@ -385,8 +398,10 @@ impl<'a> Planner<'a> {
         &mut self,
         id: VolumeId,
         from: StoreId,
-        (place, gone): (Place, &[StoreId]),
-        (own, all): (Need, Need),
+        place: Place,
+        gone: &[StoreId],
+        own: Need,
+        all: Need,
     ) -> Result<(StoreId, bool), Refusal> {
         let state = self.state;
         let volume = &state.volumes[&id];
@@ -398,21 +413,21 @@ impl<'a> Planner<'a> {
         let stays = |(_, store): &(u16, StoreId)| !gone.contains(store);
         let ours = volume.map.seats().filter(stays);
         let ours: BTreeSet<_> = ours.filter_map(|(_, s)| domains.get(&s.disk())).collect();
-        let is_gone = |place: &Room| gone.iter().any(|s| s.disk() == place.store);
-        let usable = |place: &&mut Room| is_free(&place.store) && !is_gone(place);
+        let is_gone = |target: &Room| gone.iter().any(|s| s.disk() == target.store);
+        let usable = |target: &&mut Room| is_free(&target.store) && !is_gone(target);
         let mut places: Vec<&mut Room> = self.places.iter_mut().filter(usable).collect();
-        let fits = |place: &Room, need| {
-            place.has(need) && !self.seen.too_small.contains(&(id, place.store))
+        let fits = |target: &Room, need| {
+            target.has(need) && !self.seen.too_small.contains(&(id, target.store))
         };
         // Prefer the store with the fewest slices of the volume, then one in a failure domain without any, then an idle
         // one, then the one with the most free capacity.
         let best_for = |places: &[&mut Room], need| {
             let fitting = places.iter().enumerate().filter(|(_, p)| fits(p, need));
-            let best = fitting.max_by_key(|(_, place)| {
-                let parts = Reverse(parts.get(&place.store).copied().unwrap_or_default());
-                let is_apart = !domains.get(&place.store).is_some_and(|d| ours.contains(d));
-                let is_idle = place.takes < AT_A_TIME;
-                (parts, is_apart, is_idle, place.share_left(), place.store)
+            let best = fitting.max_by_key(|(_, target)| {
+                let parts = Reverse(parts.get(&target.store).copied().unwrap_or_default());
+                let is_apart = !domains.get(&target.store).is_some_and(|d| ours.contains(d));
+                let is_idle = target.takes < AT_A_TIME;
+                (parts, is_apart, is_idle, target.share_left(), target.store)
             });
             best.map(|(at, _)| (at, need))
         };
@@ -420,8 +435,8 @@ impl<'a> Planner<'a> {
         let is_lost = !volume.isr.contains(&from);
         let alone = || is_lost.then(|| best_for(&places, own)).flatten();
         let Some((at, need)) = best_for(&places, all).or_else(alone) else {
-            let full: Vec<_> = places.iter().map(|place| place.lacks(all)).collect();
-            return Err(no_place(state, (id, leaves), (own, all), &full));
+            let full: Vec<_> = places.iter().map(|target| target.lacks(all)).collect();
+            return Err(no_place(state, id, leaves, own, all, &full));
         };
         let best = &mut places[at];
         best.take(need);
@@ -486,7 +501,10 @@ impl<'a> Planner<'a> {
             is_certain,
         } = shift;
         let of = &self.state.volumes[&volume];
-        let place = of.map.place_of_store(from).expect("it has a seat");
+        let place = of
+            .map
+            .place_of_store(from)
+            .expect("the store has a replica slot");
         let need = self.need(of, place);
         let there = self.room_on(to);
         let takes = there.is_some_and(|there| {

@@ -165,8 +165,10 @@ pub(super) fn no_room_beside(state: &State, clone: &Volume, lacks: &Lacks) -> Re
 /// lack only capacity.
 pub(super) fn no_place(
     state: &State,
-    (id, leaves): (VolumeId, Option<StoreId>),
-    (own, all): (Need, Need),
+    id: VolumeId,
+    leaves: Option<StoreId>,
+    own: Need,
+    all: Need,
     full: &[Lacks],
 ) -> Refusal {
     const NAMED_MAX: usize = 4;

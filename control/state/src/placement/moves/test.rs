@@ -79,7 +79,7 @@ fn even_out(it: &mut Cluster0) -> usize {
 #[test]
 fn a_new_server_gets_its_share_and_then_rebalancing_stops() {
     let mut it = lab_of(4 << 30);
-    assert_eq!(all(&it), [], "nobody has asked for it");
+    assert_eq!(all(&it), [], "rebalancing is not enabled");
     assert!(even_out(&mut it) < 9, "each part moves once at most");
     let slices = it.state.slices.values().filter(|s| !s.dropped);
     let mut promised = BTreeMap::<StoreId, u64>::new();
@@ -362,12 +362,12 @@ fn a_lost_target_is_replaced_or_the_move_is_reported_as_stuck() {
         let ours = planned.into_iter().find(|m| m.volume == volume);
         ours.expect("it moves").step
     };
-    assert_eq!(step(&it, &lost), Step::Next(from), "nobody wants it moved");
+    assert_eq!(step(&it, &lost), Step::Next(from), "no move is requested");
     drain(&mut it, 2);
     assert_eq!(step(&it, &lost), Step::Next(StoreId(5)));
     let lost = BTreeSet::from([to, StoreId(5)]);
     let Step::Stuck(why) = step(&it, &lost) else {
-        panic!("it has no place")
+        panic!("no store can take it")
     };
     assert_eq!(why.code, RefusalCode::NoRoom);
 }
@@ -513,7 +513,7 @@ fn the_usage_of_a_volume_decides_where_it_fits() {
     };
     assert_eq!(volume, large);
     assert!(
-        why.contains("takes 4.0 GiB of space, and 1.0 GiB of promises"),
+        why.contains("needs 4.0 GiB of free space and 1.0 GiB of provisioned space"),
         "{why}"
     );
     assert!(why.contains("lacks 1.0 GiB of space"), "{why}");

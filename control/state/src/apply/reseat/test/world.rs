@@ -162,7 +162,7 @@ impl World {
             return false;
         };
         let VolumeChange::Move { from, to } = change else {
-            panic!("nobody wants {change:?}")
+            panic!("unexpected change: {change:?}")
         };
         let slices = self.slices(volume).into_iter();
         let leaves = slices.filter(|(store, _)| *store == from);

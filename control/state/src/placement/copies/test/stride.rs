@@ -274,7 +274,7 @@ fn a_volume_that_runs_out_of_slots_suggests_its_previous_stride() {
         }
         Err(why) => Some(why),
     });
-    let why = stuck.expect("there are 64 seats");
+    let why = stuck.expect("there are 64 replica slots");
     assert_eq!(why.code, RefusalCode::Limit);
     assert!(why.remedy.contains("volume set v --stride 3"), "{why:?}");
     assert_eq!(it.run(spread(VOL, 3)), Reply::Done);

@@ -222,7 +222,7 @@ impl Years {
         }
         let now = self.copies();
         let has_kept = now.iter().zip(&before).all(|(now, before)| now >= before);
-        assert!(has_kept, "a copy less{self}");
+        assert!(has_kept, "a replica was lost{self}");
         true
     }
 
@@ -289,7 +289,7 @@ impl Years {
             self.rest();
         }
         let volumes = &self.it.state.volumes;
-        assert!(self.plan().is_empty(), "something has no place{self}");
+        assert!(self.plan().is_empty(), "a replica has no target{self}");
         for volume in volumes.values() {
             let replicas = usize::from(volume.map.replicas());
             let mut shards = volume.map.round();
