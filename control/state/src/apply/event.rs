@@ -6,13 +6,14 @@ use super::super::command::{
 use super::super::limits;
 use super::super::model::{HostId, Origin, SpaceLimits, Standing, State};
 use super::super::schedule::SnapshotOwner;
+use crate::wording::{self, text};
 use shardmap::level::Level;
 use shardmap::units::{Epoch, MembershipSeq, ServerId, StoreId, VolumeId};
 
 /// Appends one event per change.
 pub(super) fn record(state: &mut State, at_unix_ms: u64, changes: &[Change]) {
     for change in changes {
-        let (subject, kind, text) = tell(state, change);
+        let (subject, kind, text) = wording::at(state.level(), || tell(state, change));
         state.minted.event += 1;
         let index = state.minted.event;
         state.events.push_back(EventRecord {
@@ -77,14 +78,7 @@ type Told = (Subject, &'static str, String);
 
 fn tell(state: &State, change: &Change) -> Told {
     match change {
-        Change::ClusterInitialised => {
-            let name = state.cluster.as_ref().map_or("", |c| c.name.as_str());
-            (
-                Subject::Cluster,
-                "ClusterInitialised",
-                format!("cluster {name} begins"),
-            )
-        }
+        Change::ClusterInitialised => cluster_initialised(state),
         Change::ServerRegistered(id) => server(state, *id, "ServerRegistered", "joined"),
         Change::ServerChanged(id) => server(state, *id, "ServerChanged", "changed"),
         Change::ServerStanding(id, standing) => {
@@ -103,15 +97,7 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::VolumeReady(id) => volume(state, *id, "VolumeReady", "is ready"),
         Change::VolumeDeleting(id) => volume(state, *id, "VolumeDeleting", "is being deleted"),
         Change::VolumeGone(id, was) => gone(*id, was),
-        Change::DesiredAttachment(id, Some(on)) => volume(
-            state,
-            *id,
-            "AttachWanted",
-            &format!("is wanted on {}", state.host_name(*on)),
-        ),
-        Change::DesiredAttachment(id, None) => {
-            volume(state, *id, "DetachWanted", "is wanted nowhere")
-        }
+        Change::DesiredAttachment(id, on) => desired_attachment(state, *id, *on),
         Change::Attached(id, on, epoch) => {
             let what = format!("attached on {}, {epoch}", state.host_name(*on));
             volume(state, *id, "Attached", &what)
@@ -135,8 +121,10 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::Snapshot(id, name, fate) => snapshot(state, *id, name, *fate),
         Change::Rollback(id, to, fate) => rollback(state, *id, to, *fate),
         Change::ViewCreated(id) | Change::CloneCreated(id) => of_snapshot(state, *id),
-        Change::VolumeGrowing(id, to) => grown(state, *id, "VolumeGrowing", "is to have", *to),
-        Change::VolumeGrown(id, to) => grown(state, *id, "VolumeGrown", "has", *to),
+        Change::VolumeGrowing(id, to) => {
+            grown(state, *id, "VolumeGrowing", text!("is growing to"), *to)
+        }
+        Change::VolumeGrown(id, to) => grown(state, *id, "VolumeGrown", text!("has grown to"), *to),
         Change::SpaceLimits(space) => space_limits(*space),
         Change::LevelRaised(level) => level_raised(*level),
         Change::VolumeChanged(id, news) => changed(state, *id, news),
@@ -145,6 +133,22 @@ fn tell(state: &State, change: &Change) -> Told {
         Change::HostRemoved(id, was) => forgotten(Subject::Host(*id), "HostRemoved", was),
         Change::StoreRemoved(id, was) => forgotten(Subject::Store(*id), "StoreRemoved", was),
         Change::ServerRemoved(id, was) => forgotten(Subject::Server(*id), "ServerRemoved", was),
+    }
+}
+
+fn cluster_initialised(state: &State) -> Told {
+    let name = state.cluster.as_ref().map_or("", |c| c.name.as_str());
+    let text = text!("cluster {name} was initialised", name);
+    (Subject::Cluster, "ClusterInitialised", text)
+}
+
+fn desired_attachment(state: &State, id: VolumeId, on: Option<HostId>) -> Told {
+    match on {
+        Some(on) => {
+            let what = text!("is to be attached on {host}", host = state.host_name(on));
+            volume(state, id, "AttachWanted", &what)
+        }
+        None => volume(state, id, "DetachWanted", text!("is to be detached")),
     }
 }
 
@@ -182,16 +186,19 @@ fn gone(id: VolumeId, was: &str) -> Told {
 }
 
 /// Returns the event kinds (for a server and for a store) and the text for a change of admin state.
-const fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
+fn stands(standing: Standing) -> ([&'static str; 2], &'static str) {
     match standing {
         Standing::Active => (
             ["ServerUncordoned", "StoreUncordoned"],
-            "takes new slices again",
+            text!("accepts new slices again"),
         ),
-        Standing::Cordoned => (["ServerCordoned", "StoreCordoned"], "takes nothing new"),
+        Standing::Cordoned => (
+            ["ServerCordoned", "StoreCordoned"],
+            text!("is cordoned and accepts no new slices"),
+        ),
         Standing::Draining => (
             ["ServerDraining", "StoreDraining"],
-            "is to be empty: volumes move away from it",
+            text!("is draining: its replicas are moving to other stores"),
         ),
     }
 }
@@ -204,17 +211,58 @@ fn placed_again(state: &State, from: StoreId, to: StoreId) -> (&'static str, Str
     )
 }
 
+fn removing_replica(state: &State, from: StoreId) -> (&'static str, String) {
+    let from = state.store_name(from);
+    let what = text!("no longer needs its replica on {from}", from);
+    ("VolumeSpared", what)
+}
+
+fn backup_schedule(bucket: &str, is_enabled: bool) -> (&'static str, String) {
+    if is_enabled {
+        let what = text!("is now backed up to bucket {bucket} on a schedule", bucket);
+        ("BackupScheduled", what)
+    } else {
+        let what = text!(
+            "is no longer backed up to bucket {bucket} on a schedule",
+            bucket
+        );
+        ("BackupUnscheduled", what)
+    }
+}
+
+fn backed_up(bucket: &str, number: u32) -> (&'static str, String) {
+    let what = text!("has backup {number} in bucket {bucket}", number, bucket);
+    ("BackupMade", what)
+}
+
+fn min_in_sync(count: u8) -> (&'static str, String) {
+    let what = text!(
+        "now blocks IO when it has fewer than {count} in-sync replicas",
+        count
+    );
+    ("VolumeMinInSync", what)
+}
+
 fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
     let (kind, what) = match news {
-        VolumeNews::Renamed(was) => ("VolumeRenamed", format!("was called {was} before")),
+        VolumeNews::Renamed(was) => (
+            "VolumeRenamed",
+            text!("was renamed from {previous}", previous = was),
+        ),
         VolumeNews::SectorSize(size) => {
             ("VolumeSectorSize", format!("now has {size}-byte sectors"))
         }
         VolumeNews::SnapshotOwner(snapshot, owner) => new_owner(snapshot, owner),
         VolumeNews::RunFailed(schedule, machine, why) => run_failed(schedule, machine, why),
-        VolumeNews::Labelled => ("VolumeLabelled", "has other labels".into()),
-        VolumeNews::Trashed(s) => ("VolumeTrashed", format!("is deleted, and kept for {s} s")),
-        VolumeNews::Restored => ("VolumeRestored", "is there again".into()),
+        VolumeNews::Labelled => ("VolumeLabelled", text!("has new labels").into()),
+        VolumeNews::Trashed(s) => (
+            "VolumeTrashed",
+            text!("was moved to the trash for {seconds} s", seconds = s),
+        ),
+        VolumeNews::Restored => (
+            "VolumeRestored",
+            text!("was restored from the trash").into(),
+        ),
         VolumeNews::Retired => (
             "VolumeRetired",
             "is deleted, and its snapshots are kept".into(),
@@ -241,30 +289,14 @@ fn changed(state: &State, id: VolumeId, news: &VolumeNews) -> Told {
             let to = state.store_name(*to);
             ("VolumeFilling", format!("gets a replica on {to}"))
         }
-        VolumeNews::Spared(from) => {
-            let from = state.store_name(*from);
-            ("VolumeSpared", format!("does not need {from} any more"))
-        }
+        VolumeNews::Spared(from) => removing_replica(state, *from),
         VolumeNews::Arrived => (
             "VolumeArrived",
-            "has all of the backup that it was restored from".into(),
+            text!("has been fully restored from its backup").into(),
         ),
-        VolumeNews::Scheduled(bucket, true) => (
-            "BackupScheduled",
-            format!("is backed up to bucket {bucket} by itself"),
-        ),
-        VolumeNews::Scheduled(bucket, false) => (
-            "BackupUnscheduled",
-            format!("is not backed up to bucket {bucket} by itself any more"),
-        ),
-        VolumeNews::BackedUp(bucket, point) => (
-            "BackupMade",
-            format!("has point {point} in bucket {bucket}"),
-        ),
-        VolumeNews::MinInSync(n) => (
-            "VolumeMinInSync",
-            format!("holds IO below {n} in-sync replicas"),
-        ),
+        VolumeNews::Scheduled(bucket, is_enabled) => backup_schedule(bucket, *is_enabled),
+        VolumeNews::BackedUp(bucket, number) => backed_up(bucket, *number),
+        VolumeNews::MinInSync(count) => min_in_sync(*count),
     };
     volume(state, id, kind, &what)
 }
@@ -287,12 +319,15 @@ fn isr(
 }
 
 fn forced(state: &State, id: VolumeId, from: HostId) -> Told {
-    let what = format!("taken from {} by force", state.host_name(from));
+    let what = text!(
+        "was force-detached from {host}",
+        host = state.host_name(from)
+    );
     volume(state, id, "ForceDetached", &what)
 }
 
 fn replica_lost(state: &State, id: VolumeId, on: StoreId) -> Told {
-    let what = format!("{} has lost what it had of it", state.store_name(on));
+    let what = text!("lost its replica on {store}", store = state.store_name(on));
     volume(state, id, "ReplicaLost", &what)
 }
 
@@ -301,10 +336,19 @@ fn maintained(state: &State, id: VolumeId, by: ServerId, epoch: Option<Epoch>) -
     let by = state.server_name(by);
     match epoch {
         Some(epoch) => {
-            let what = format!("is resilvered by {by}, nobody has it attached ({epoch})");
+            let what = text!(
+                "began an offline resilver on {server} ({epoch})",
+                server = by,
+                epoch
+            );
             volume(state, id, "MaintenanceBegan", &what)
         }
-        None => volume(state, id, "MaintenanceEnded", &format!("let go by {by}")),
+        None => volume(
+            state,
+            id,
+            "MaintenanceEnded",
+            &text!("ended its offline resilver on {server}", server = by),
+        ),
     }
 }
 
@@ -313,23 +357,26 @@ fn snapshot(state: &State, id: VolumeId, name: &str, fate: SnapshotFate) -> Told
         SnapshotFate::Begun => ("SnapshotBegun", "is pending"),
         SnapshotFate::Found => (
             "SnapshotFound",
-            "was found on its stores; its name was lost with the record of it",
+            text!("was found on its stores; the metadata backup does not have its name"),
         ),
         SnapshotFate::Completed => ("SnapshotCompleted", "is complete"),
         SnapshotFate::Deleted => ("SnapshotDeleted", "is deleted"),
         SnapshotFate::Kept => ("SnapshotKept", "is deleted, and kept for its clones"),
         SnapshotFate::Abandoned => (
             "SnapshotAbandoned",
-            "is given up: not all volumes could be cut at one moment",
+            text!("was aborted: its volumes could not all be cut at the same moment"),
         ),
-        SnapshotFate::Released => ("SnapshotReleased", "was kept for clones, which are gone"),
+        SnapshotFate::Released => (
+            "SnapshotReleased",
+            text!("is no longer retained, because its clones are gone"),
+        ),
         SnapshotFate::KeptForCopy => (
             "SnapshotKept",
-            "is deleted; its space comes back when a store that is being brought up to date has it",
+            text!("is deleted; its space is freed when a running resilver has copied it"),
         ),
         SnapshotFate::Copied => (
             "SnapshotReleased",
-            "was kept for a copy, which needs it no more",
+            text!("is no longer retained, because no resilver needs it"),
         ),
     };
     let of = state.volume_name(id);
@@ -341,17 +388,18 @@ fn rollback(state: &State, id: VolumeId, to: &str, fate: RollbackFate) -> Told {
     let (kind, what) = match fate {
         RollbackFate::Begun => (
             "RollbackBegun",
-            format!("is to show what its snapshot {to} shows"),
+            text!("is being rolled back to snapshot {to}", to),
         ),
         RollbackFate::Completed => (
             "RollbackCompleted",
-            format!("shows what its snapshot {to} shows"),
+            text!("was rolled back to snapshot {to}", to),
         ),
         RollbackFate::Abandoned => (
             "RollbackAbandoned",
-            format!(
-                "was being rolled back to {to} when the backup was made that metad was restored from; \
-                 if that was never completed, roll it back again before it is used"
+            text!(
+                "was being rolled back to {to} when the restored metadata backup was taken; if that rollback never \
+                 completed, roll the volume back again before using it",
+                to
             ),
         ),
     };
@@ -368,7 +416,10 @@ fn of_snapshot(state: &State, id: VolumeId) -> Told {
     let origin = made.and_then(|v| v.origin.or(v.clone_of));
     let of = origin.map_or(String::new(), |origin| state.snapshot_name(origin));
     if made.is_some_and(|v| v.clone_of.is_some()) {
-        let what = format!("waits for its slices, which begin with {of}");
+        let what = text!(
+            "is a clone of {snapshot}, and waits for its slices",
+            snapshot = of
+        );
         volume(state, id, "CloneCreated", &what)
     } else {
         volume(state, id, "ViewCreated", &format!("shows {of}"))
@@ -376,24 +427,34 @@ fn of_snapshot(state: &State, id: VolumeId) -> Told {
 }
 
 fn level_raised(level: Level) -> Told {
-    let text = format!("the cluster is at {level}: releases before that one cannot take part");
+    let text = text!(
+        "the cluster is at {level}: releases that do not support it can no longer join",
+        level
+    );
     (Subject::Cluster, "LevelRaised", text)
 }
 
 fn space_limits(space: SpaceLimits) -> Told {
-    let mut text = format!(
-        "stores may promise {} % of their size and are given nothing new from {} % on",
-        space.overcommit_percent, space.high_water_percent
+    let mut text = text!(
+        "stores may be provisioned to {overcommit} % of their size, and accept no new slices once {high_water} % \
+         full",
+        overcommit = space.overcommit_percent,
+        high_water = space.high_water_percent
     );
     if space.keep_deleted_s > 0 {
         text += &format!("; deleted volumes are kept for {} s", space.keep_deleted_s);
     }
     match space.replace_after_s {
         0 => {}
-        s => text += &format!("; others take the place of a store that is away for {s} s"),
+        s => {
+            text += &text!(
+                "; a store is replaced after it has been offline for {seconds} s",
+                seconds = s
+            )
+        }
     }
     if space.even_out {
-        text += "; volumes move until stores are filled evenly";
+        text += text!("; automatic rebalancing is enabled");
     }
     (Subject::Cluster, "SpaceLimits", text)
 }
@@ -413,7 +474,7 @@ fn verified(state: &State, id: VolumeId, seq: MembershipSeq, isr: &[StoreId]) ->
 
 /// Returns the event for the removal of an object. `was` is its kind and former name.
 fn forgotten(subject: Subject, kind: &'static str, was: &str) -> Told {
-    (subject, kind, format!("{was} is forgotten"))
+    (subject, kind, text!("{object} was removed", object = was))
 }
 
 fn server(state: &State, id: ServerId, kind: &'static str, what: &str) -> Told {

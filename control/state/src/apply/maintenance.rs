@@ -1,5 +1,5 @@
-//! Offline resilver: a storaged attaches a detached volume to repair it (ADR 0006). The identifiers call this
-//! "maintenance", which is unrelated to the maintenance mode of a server.
+//! Offline resilver: a storaged attaches a detached volume to repair it (ADR 0006). The schema and the event
+//! kinds call this "maintenance", which is unrelated to the maintenance mode of a server.
 //!
 //! A volume needs one if a replica is stale, a snapshot is pending or a rollback is in progress. It also needs one if a
 //! store has lost its slice, because only a holder that opens the stores can remove that store from the in-sync set. An
@@ -15,6 +15,7 @@ use super::super::model::Maintenance;
 use super::super::refusal::{Refusal, RefusalCode};
 use super::Step;
 use crate::query::{maintenance_of, resilver_candidates, wanted_maintenance};
+use crate::wording::text;
 use shardmap::units::{Nsid, ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -153,11 +154,12 @@ impl Step<'_> {
             let name = volume.name.clone();
             return Err(Refusal::new(
                 RefusalCode::NotDesired,
-                format!(
-                    "volume {name} is not to be resilvered by {}",
-                    self.state.server_name(server)
+                text!(
+                    "the offline resilver of volume {name} is not assigned to {server}",
+                    name,
+                    server = self.state.server_name(server)
                 ),
-                "wait for the next change of what this server should do",
+                text!("wait for the next change of this server's desired state"),
             ));
         };
         let epoch = volume.next_epoch(lineage);

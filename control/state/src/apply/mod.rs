@@ -40,6 +40,7 @@ use super::desire::TURN_BITS;
 use super::limits;
 use super::model::{ClientMemory, HostId, State};
 use super::refusal::{Refusal, RefusalCode};
+use super::wording;
 use shardmap::level::Level;
 use shardmap::units::{ServerId, StoreId, VolumeId};
 use std::collections::BTreeSet;
@@ -106,7 +107,7 @@ pub fn apply_and_wake(
         woken,
         touched: BTreeSet::new(),
     };
-    let outcome = step.carry_out(level, command);
+    let outcome = wording::at(step.state.level(), || step.carry_out(level, command));
     let changes = step.changes;
     let reply = outcome.unwrap_or_else(|refusal| {
         assert!(
@@ -245,7 +246,7 @@ impl Step<'_> {
                 epoch,
                 generation,
                 held,
-            } => self.complete_snapshot((volume, generation), epoch, held),
+            } => self.complete_snapshot(volume, generation, epoch, held),
             Command::HoldSnapshot {
                 volume,
                 epoch,
@@ -285,7 +286,7 @@ impl Step<'_> {
                 seq,
                 found,
                 isr,
-            } => self.verify_membership(volume, epoch, seq, (found, isr)),
+            } => self.verify_membership(volume, epoch, seq, found, isr),
             Command::SetLevel { level, without, .. } => self.set_level(level, without),
             Command::WitnessStore { store, life } => self.witness_store(store, life),
             Command::ReportSetBack { store } => self.report_set_back(store),

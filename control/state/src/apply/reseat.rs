@@ -28,6 +28,7 @@ use crate::query::{
     below_no_clone, clones_that_came_along, coming_for, free_seat, has_clones_on, is_replaced,
     is_turned, may_take, movable, no_seat, part_bytes, successor,
 };
+use crate::wording::text;
 use shardmap::map::{NOBODY, Place, VolumeMap};
 use shardmap::units::{StoreId, VolumeId};
 
@@ -41,8 +42,12 @@ impl Step<'_> {
         let volume = movable(self.state, id)?;
         let Some(place) = volume.map.place_of_store(from) else {
             return Err(Refusal::invalid(
-                format!("{from} has nothing of volume {}", volume.name),
-                "name the store that it is to leave",
+                text!(
+                    "{store} has no replica of volume {name}",
+                    store = from,
+                    name = volume.name
+                ),
+                text!("name the store that the replica should leave"),
             ));
         };
         let successor = successor(volume, from);
@@ -56,12 +61,16 @@ impl Step<'_> {
         } else {
             if from.disk() == to.disk() {
                 return Err(Refusal::invalid(
-                    format!("{from} has this part of volume {} already", volume.name),
+                    text!(
+                        "{store} already has this replica of volume {name}",
+                        store = from,
+                        name = volume.name
+                    ),
                     "name another store",
                 ));
             }
             let gone: Vec<StoreId> = successor.into_iter().chain([from]).collect();
-            may_take(self.state, volume, (place, &gone), to)?;
+            may_take(self.state, volume, place, &gone, to)?;
             let goes = successor.and_then(|successor| {
                 let clones = clones_that_came_along(self.state, id, successor)?;
                 Some((successor, clones))
@@ -75,7 +84,7 @@ impl Step<'_> {
                 }
                 self.free_seat_of(id, successor);
             }
-            let to = self.take_seat(id, (seat, place), to);
+            let to = self.take_seat(id, seat, place, to);
             self.say(Change::VolumeChanged(id, VolumeNews::Moving(from, to)));
         }
         self.wake_holders(id);
@@ -90,9 +99,11 @@ impl Step<'_> {
         let volume = &self.state.volumes[&id];
         if volume.min_in_sync > replicas {
             return Err(Refusal::invalid(
-                format!(
-                    "volume {} holds IO below {} in-sync replicas, and would have {replicas}",
-                    volume.name, volume.min_in_sync
+                text!(
+                    "volume {name} requires {min} in-sync replicas, and would have only {replicas}",
+                    name = volume.name,
+                    min = volume.min_in_sync,
+                    replicas
                 ),
                 format!("add --min-in-sync {replicas}, or less"),
             ));
@@ -155,9 +166,9 @@ impl Step<'_> {
     }
 
     fn let_come(&mut self, id: VolumeId, place: Place, to: StoreId) -> Result<Reply, Refusal> {
-        may_take(self.state, &self.state.volumes[&id], (place, &[]), to)?;
+        may_take(self.state, &self.state.volumes[&id], place, &[], to)?;
         let seat = self.seat_for(id, place, to)?;
-        let to = self.take_seat(id, (seat, place), to);
+        let to = self.take_seat(id, seat, place, to);
         self.volume(id)?.coming.insert(to);
         self.settle(id);
         self.say(Change::VolumeChanged(id, VolumeNews::Filling(to)));
@@ -191,11 +202,13 @@ impl Step<'_> {
         if let Some(heir) = coming_for(volume, store) {
             return Err(Refusal::new(
                 RefusalCode::NotReady,
-                format!(
-                    "{heir} is just taking the place of {store} in volume {}",
-                    volume.name
+                text!(
+                    "{replacement} is currently replacing {store} in volume {name}",
+                    replacement = heir,
+                    store,
+                    name = volume.name
                 ),
-                "let go of that one first",
+                text!("remove the replacement first"),
             ));
         }
         self.say(Change::VolumeChanged(id, VolumeNews::Spared(store)));
@@ -221,7 +234,8 @@ impl Step<'_> {
     pub(super) fn take_seat(
         &mut self,
         id: VolumeId,
-        (seat, place): (u16, Place),
+        seat: u16,
+        place: Place,
         to: StoreId,
     ) -> StoreId {
         let volume = &self.state.volumes[&id];
@@ -229,9 +243,11 @@ impl Step<'_> {
         let last = volume.left.get(&to.disk());
         let newer = to.parts().filter(|name| Some(name) > last);
         let mut names = newer.chain(to.parts()).filter(is_free);
-        let store = names.next().expect("fewer seats than names");
+        let store = names
+            .next()
+            .expect("there are more aliases than replica slots");
         let promised_bytes = part_bytes(self.state.level(), volume, place);
-        let nsid = self.mint_slice(id, (seat, store), promised_bytes);
+        let nsid = self.mint_slice(id, seat, store, promised_bytes);
         let volume = self.state.volumes.get_mut(&id).expect("just read");
         volume.map.seat(seat, store, place.layer);
         volume.left.insert(store.disk(), store);
@@ -295,7 +311,9 @@ impl Step<'_> {
         volume.coming.remove(&store);
         volume.left.entry(store.disk()).or_insert(store);
         let part = volume.parts().position(|(_, other, _)| other == store);
-        let nsid = volume.slices.remove(part.expect("it has a seat"));
+        let nsid = volume
+            .slices
+            .remove(part.expect("the store has a replica slot"));
         let seat = volume.map.seat_of(store).expect("just seen");
         volume.map.free(seat);
         volume.map.trim();

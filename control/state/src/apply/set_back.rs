@@ -10,6 +10,7 @@ use super::arrival::not_arriving;
 use super::rollback::not_rolled_back_to;
 use super::snapshot::not_verified;
 use super::view::not_shown;
+use crate::wording::text;
 use shardmap::generations::FIRST_GENERATION;
 use shardmap::level::Level;
 use shardmap::units::{Generation, Life, StoreId, VolumeId};
@@ -136,11 +137,15 @@ impl Step<'_> {
         }
         Err(Refusal::new(
             RefusalCode::LastReplica,
-            format!(
-                "{id} was set back, and has the only in-sync copy of some data of volume {}, of which other data is newer elsewhere",
-                volume.name
+            text!(
+                "{id} was reverted to an old image, and has the only in-sync replica of some data of volume {name}, \
+                 while other stores have newer data of that volume",
+                id,
+                name = volume.name
             ),
-            "bring back the other stores of the volume, or delete it; if all were set back, restore metad too",
+            text!(
+                "bring back the other stores of the volume, or delete it; if all were reverted, restore metad too"
+            ),
         ))
     }
 
@@ -157,9 +162,12 @@ impl Step<'_> {
         };
         Err(Refusal::new(
             RefusalCode::LastReplica,
-            format!(
-                "{id} was set back, and has the only in-sync copy of volume {}, a clone of {}, of which others have newer data",
-                volume.name, self.state.volumes[&of.volume].name
+            text!(
+                "{id} was reverted to an old image, and has the only in-sync replica of clone {name}, while other \
+                 stores have newer data of its parent {parent}",
+                id,
+                name = volume.name,
+                parent = self.state.volumes[&of.volume].name
             ),
             "bring back another store of the clone, or delete the clone",
         ))
@@ -191,7 +199,7 @@ mod test {
     fn kept(it: &mut Cluster0, store: u32) -> usize {
         let store = StoreId(store);
         let Reply::Kept(kept) = it.run(Command::ReportSetBack { store }) else {
-            panic!("no ruling")
+            panic!("the reply does not list the kept slices")
         };
         assert!(kept.iter().all(|nsid| it.state.slices[nsid].store == store));
         kept.len()
@@ -205,7 +213,7 @@ mod test {
         assert_eq!(
             told,
             [0, 0, 0, 1, 0, 1],
-            "whoever asks again hears the same"
+            "a repeated report gets the same reply"
         );
     }
 
@@ -236,7 +244,7 @@ mod test {
         let store = StoreId(1);
         let refused = it.refused(Command::ReportSetBack { store });
         assert_eq!(refused, RefusalCode::LastReplica);
-        assert_eq!(kept(&mut it, 3), 0, "it is brought up to date anyway");
+        assert_eq!(kept(&mut it, 3), 0, "it is resilvered anyway");
 
         // Follow the remedy in the refusal.
         it.run(Command::ForceDetach { volume: VOL });
