@@ -1,7 +1,8 @@
 //! Full and incremental backups of volumes to an S3 bucket, and restores from them.
 //!
-//! [`mod@format`] reads and writes the objects of a backup. [`reader`] reads snapshots, and their changes, from the
-//! storage servers. [`jobs`] creates, finds and deletes backups. [`restore`] restores, exports and verifies them, and
+//! [`mod@format`] reads and writes the objects of a backup. [`snapshot_reader`] reads snapshots from the storage
+//! servers, and computes the incremental set of a backup (`snapshot_reader/incremental_set.rs`).
+//! [`jobs`] creates, finds and deletes backups. [`restore`] restores, exports and verifies them, and
 //! [`instant_restore`] is the storage server's part of a restore. `schedule` runs scheduled backups and snapshots and
 //! applies their retention.
 

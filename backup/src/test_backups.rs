@@ -200,7 +200,7 @@ impl Chain {
             life: String::new(),
             began_unix_ms: 0,
         };
-        let lease = Lease::take(&self.memory, PLACE, (&claim, 0), clock);
+        let lease = Lease::take(&self.memory, PLACE, &claim, 0, clock);
         let lease = lease.await.unwrap();
         let base = self.newest.as_ref().map(|(_, point)| point);
         let writer = Writer::begin(&lease, &self.cipher, self.sizes, base);

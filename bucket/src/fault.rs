@@ -1,6 +1,6 @@
 //! The ways in which a request to a bucket can fail, grouped by what the caller does next.
 
-/// Why a request failed. After a transient fault, the server may have carried it out nevertheless.
+/// Why a request failed. After a transient fault, the server may have executed it anyway.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// The server is busy, or the connection broke or stalled. The caller retries.
@@ -30,7 +30,7 @@ pub enum Fault {
     #[error("{0} is not in the bucket")]
     NotThere(String),
     /// An object of this name already exists. An earlier attempt of the same request may have created it.
-    #[error("{0} is in the bucket already")]
+    #[error("{0} already exists in the bucket")]
     AlreadyThere(String),
 }
 

@@ -2,12 +2,12 @@
 //! checksum.
 //!
 //! ```text
-//! header   magic "UBSBUCKT" | version u16 | kind u16 | reserved u32 | cluster [16] | salt [32]   64 bytes
+//! header   magic "UBSBUCKT" | version u16 | kind u16 | reserved u32 | cluster [16] | key ID [32] 64 bytes
 //! content
-//! end      length of the object u64 | crc32c u32 of all before                                  12 bytes
+//! trailer  length of the object u64 | crc32c u32 of all before                                  12 bytes
 //! ```
 //!
-//! All numbers are little-endian. A writer reads back the trailer (`end`) to confirm that the whole object was stored.
+//! All numbers are little-endian. A writer reads back the trailer to confirm that the whole object was stored.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -52,11 +52,13 @@ pub enum Damage {
         "it has {found} bytes instead of {expected}: it is truncated, or was not written by ublkstor"
     )]
     Length { found: u64, expected: u64 },
-    #[error("it is no object of ublkstor")]
+    #[error("it is not a ublkstor object")]
     Foreign,
-    #[error("it has version {0}, this program knows {VERSION}: upgrade it")]
+    #[error(
+        "it has format version {0}, but this program supports only up to {VERSION}; upgrade the program"
+    )]
     Version(u16),
-    #[error("it holds {found} where {expected} should be")]
+    #[error("it contains {found} instead of {expected}")]
     Other { found: String, expected: String },
     #[error("its checksum is wrong")]
     Checksum,
@@ -109,7 +111,7 @@ impl Header {
             Kind::Claim,
         ];
         let Some(kind) = kinds.into_iter().find(|kind| *kind as u16 == number) else {
-            let (found, expected) = (format!("kind {number}"), "one that is known".into());
+            let (found, expected) = (format!("kind {number}"), "a known kind".into());
             return Err(Damage::Other { found, expected });
         };
         Ok(Self {
@@ -145,8 +147,12 @@ pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes)
         let (found, expected) = (length, shortest as u64);
         return Err(Damage::Length { found, expected });
     };
-    let (before, crc) = object.split_last_chunk::<4>().expect("longer than its end");
-    let (_, said) = before.split_last_chunk::<8>().expect("longer than its end");
+    let (before, crc) = object
+        .split_last_chunk::<4>()
+        .expect("the length was checked");
+    let (_, said) = before
+        .split_last_chunk::<8>()
+        .expect("the length was checked");
     let expected = u64::from_le_bytes(*said);
     if crc_fast::crc32_iscsi(before) != u32::from_le_bytes(*crc) {
         // The last bytes of a truncated object are not a trailer, so the length in them cannot be reported.
@@ -161,8 +167,8 @@ pub fn open(object: &Bytes, kind: Kind, cluster: Uuid) -> Result<(Header, Bytes)
         return Err(Damage::Other { found, expected });
     }
     if header.cluster != cluster {
-        let found = format!("something of cluster {}", header.cluster);
-        let expected = format!("something of cluster {cluster}");
+        let found = format!("data of cluster {}", header.cluster);
+        let expected = format!("data of cluster {cluster}");
         return Err(Damage::Other { found, expected });
     }
     let content = object.slice(HEADER_BYTES..HEADER_BYTES + content);
@@ -216,7 +222,7 @@ mod test {
     #[test]
     fn errors_name_a_wrong_kind_or_cluster() {
         let of = |kind, cluster| open(&object(), kind, cluster).unwrap_err().to_string();
-        assert!(of(Kind::Map, CLUSTER).contains("holds Pack where Map"));
+        assert!(of(Kind::Map, CLUSTER).contains("contains Pack instead of Map"));
         let other = Uuid::from_u128(8);
         assert!(of(Kind::Pack, other).contains(&other.to_string()));
     }

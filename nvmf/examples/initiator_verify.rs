@@ -394,7 +394,7 @@ impl Verify {
             };
             self.busy.insert(cell, version);
             let taken = self.initiator.submit(io, association, cell, request);
-            taken.expect("room was asked for");
+            taken.expect("the queue has a free slot");
         }
     }
 

@@ -284,7 +284,7 @@ impl Initiator {
         };
         let Some(association) = find(&mut self.places, id) else {
             // An association is removed only after its sockets are closed and its timer is disarmed.
-            unreachable!("initiator: {event:?} for association {id}, which is over");
+            unreachable!("initiator: {event:?} for association {id}, which has ended");
         };
         let was_dirty = association.dirty;
         let mut world = World {
@@ -294,7 +294,7 @@ impl Initiator {
         };
         match event {
             Event::Op { op, result } => {
-                association.on_op(io, (queue, purpose), (op, result), &mut world);
+                association.on_op(io, queue, purpose, op, result, &mut world);
             }
             Event::Timer(_) => {
                 assert_eq!(purpose, Purpose::Timer);

@@ -70,7 +70,10 @@ mod test {
         pair.world.run_for(11 * SECOND_NS);
         let server = pair.server.borrow();
         assert_eq!(server.target.population(), (0, 0));
-        assert!(server.ram.associations.is_empty(), "the backend was told");
+        assert!(
+            server.ram.associations.is_empty(),
+            "the backend was notified"
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The backup catalog: lists the backups in a bucket and reads their `point` records.
+//! The backup catalog: lists the backups in a bucket and reads their records.
 
 use super::inventory::Inventory;
 use super::job_states::{Jobs, State};
@@ -79,25 +79,25 @@ pub async fn stored(
     cipher: &Cipher,
 ) -> Result<Option<Stored>, BackupError> {
     let name = place.name(job, Object::Point);
-    let record = match get_listed(bucket, &name).await {
+    let decoded = match get_listed(bucket, &name).await {
         Ok(None) => return Ok(None),
-        Ok(Some(object)) => point::read(Kind::Point, place.cluster, (&name, cipher), &object),
+        Ok(Some(object)) => point::read(Kind::Point, place.cluster, &name, cipher, &object),
         Err(why @ (BackupError::Damaged { .. } | BackupError::Bucket(Fault::Archived(_)))) => {
             Err(why)
         }
         Err(why) => return Err(why),
     };
-    let encryption = match &record {
+    let encryption = match &decoded {
         Ok((_, used)) if used.has_key() => Some(Encryption::ThisKey),
         Ok(_) => Some(Encryption::None),
         Err(BackupError::Key { .. }) => Some(Encryption::OtherKey),
         Err(_) => None,
     };
-    let same_key = record.as_ref();
+    let same_key = decoded.as_ref();
     Ok(Some(Stored {
         job,
         same_key: same_key.is_ok_and(|(_, used)| used.mark() == cipher.mark()),
-        point: record.map(|(point, _)| point),
+        point: decoded.map(|(point, _)| point),
         encryption,
     }))
 }
@@ -139,7 +139,10 @@ impl<B: Bucket> Lease<'_, B> {
     }
 
     pub(super) fn missing(&self, job: Job, object: Object) -> BackupError {
-        BackupError::damaged(&self.place.name(job, object), "it has disappeared")
+        BackupError::damaged(
+            &self.place.name(job, object),
+            "it was deleted after it was listed",
+        )
     }
 
     /// Returns the reason why a backup cannot be restored, if a listing of the bucket reveals one.

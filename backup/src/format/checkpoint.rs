@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Checkpoint {
+    #[serde(rename = "point")]
     pub point: Point,
     /// The layers cover the blocks below this one. It is a multiple of the size of a map page.
     pub end_block: u64,
@@ -63,7 +64,7 @@ impl<B: Bucket> Lease<'_, B> {
         };
         let name = |number| self.place.name(self.job, Object::Checkpoint(number));
         let cluster = self.place.cluster;
-        let object = point::write(Kind::Point, cluster, (&name(number), cipher), checkpoint);
+        let object = point::write(Kind::Point, cluster, &name(number), cipher, checkpoint);
         self.bucket.put(&name(number), object).await?;
         self.state().is_resumable = checkpoint.end_block > 0;
         if let Some(previous) = number.checked_sub(1) {
@@ -121,7 +122,7 @@ impl<B: Bucket> Lease<'_, B> {
         let name = self.place.name(job, Object::Checkpoint(number));
         let object = get_listed(self.bucket, &name).await?;
         let object = object.ok_or_else(|| self.missing(job, Object::Checkpoint(number)))?;
-        point::read(Kind::Point, self.place.cluster, (&name, cipher), &object)
+        point::read(Kind::Point, self.place.cluster, &name, cipher, &object)
     }
 
     /// Returns the numbers of a job's checkpoints, in ascending order.

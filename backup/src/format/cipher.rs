@@ -45,13 +45,16 @@ impl Cipher {
             .read_to_end(&mut key)?;
         if !KEY_BYTES.contains(&key.len()) {
             let (least, most) = KEY_BYTES.into_inner();
-            let why = format!("a key has {least} to {most} bytes: head -c 32 /dev/urandom > FILE");
+            let why = format!(
+                "a key must have {least} to {most} bytes; create one with `head -c 32 /dev/urandom > FILE`"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(Self::with_key(&key))
     }
 
     pub fn with_key(key: &[u8]) -> Self {
+        // Both strings are part of the stored format. Changing one makes all encrypted backups unreadable.
         let prk = Salt::new(HKDF_SHA256, b"ublkstor backups").extract(key);
         let mut mark = [0; 32];
         expand(&prk, b"mark", &mut mark);
@@ -67,7 +70,7 @@ impl Cipher {
         self.0.is_some()
     }
 
-    /// Returns the header for a new object. Release 0.2 cannot read sealed frame headers, so encrypted objects have
+    /// Returns the header for a new object. Release 0.2 cannot read encrypted frame headers, so encrypted objects have
     /// version 2.
     pub(super) fn header(&self, kind: Kind, cluster: Uuid) -> Header {
         Header {
@@ -79,14 +82,14 @@ impl Cipher {
 
     /// Returns the cipher for an existing object and for all objects that it refers to: `self`, or no encryption.
     pub(super) fn of(&self, name: &str, header: &Header) -> Result<Self, BackupError> {
-        let why = match &self.0 {
+        let problem = match &self.0 {
             _ if header.salt == [0; 32] => return Ok(Self(None)),
             Some(key) if header.salt == key.mark => return Ok(self.clone()),
             None => "and the bucket file names no key; set `key_file`",
             Some(_) => "but not with the key in `key_file`; set the right key in the bucket file",
         };
         let object = name.to_owned();
-        Err(BackupError::Key { object, why })
+        Err(BackupError::Key { object, problem })
     }
 
     /// Derives the key for one object.
@@ -103,8 +106,8 @@ fn expand(prk: &Prk, what: &[u8], into: &mut [u8; 32]) {
     let what = [what];
     let okm = prk
         .expand(&what, HKDF_SHA256)
-        .expect("as long as the digest");
-    okm.fill(into).expect("as long as the digest");
+        .expect("the output is as long as the digest");
+    okm.fill(into).expect("the output is as long as the digest");
 }
 
 /// Encrypts and decrypts the pieces of one object. See [`Cipher::seal`].
@@ -119,7 +122,7 @@ impl Seal {
     pub(super) fn close(&self, at: u64, piece: &mut Vec<u8>) {
         if let Some(key) = &self.0 {
             let sealed = key.seal_in_place_append_tag(nonce(at), Aad::empty(), piece);
-            sealed.expect("shorter than 64 GiB");
+            sealed.expect("an object is smaller than 64 GiB");
         }
     }
 
@@ -128,7 +131,7 @@ impl Seal {
         if let Some(key) = &self.0 {
             let tag =
                 key.seal_in_place_separate_tag(nonce(at as u64), Aad::empty(), &mut object[at..]);
-            object.extend_from_slice(tag.expect("shorter than 64 GiB").as_ref());
+            object.extend_from_slice(tag.expect("an object is smaller than 64 GiB").as_ref());
         }
     }
 

@@ -122,7 +122,10 @@ impl Survey {
         match self.locate(piece) {
             Ok(_) if is_scattered => self.resent_bytes += share,
             Ok((index, _)) => {
-                let all = self.live_bytes.get_mut(&piece.job).expect("it is listed");
+                let all = self
+                    .live_bytes
+                    .get_mut(&piece.job)
+                    .expect("the job is in the inventory");
                 all[index] = all[index].saturating_add(u32::try_from(share).unwrap_or(u32::MAX));
             }
             Err(kind) => {

@@ -7,16 +7,16 @@ use bucket::Fault;
 pub enum BackupError {
     #[error(transparent)]
     Bucket(#[from] Fault),
-    /// An object is corrupt: it differs from what was written.
+    /// An object is missing, or differs from what was written.
     #[error(
-        "{object} in the bucket is damaged: {what}; backups that do not need it are not affected"
+        "{object} in the bucket is corrupt or missing: {what}; backups that do not need it are not affected"
     )]
     Damaged { object: String, what: String },
-    #[error("{object} in the bucket is encrypted, {why}")]
+    #[error("{object} in the bucket is encrypted, {problem}")]
     Key {
         object: String,
         /// What is wrong with the key, and the remedy.
-        why: &'static str,
+        problem: &'static str,
     },
     #[error("the backups of this volume are being changed by {0}; wait until it has finished")]
     Busy(Box<Claim>),

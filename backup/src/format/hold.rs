@@ -108,9 +108,10 @@ impl<'a, B: Bucket> Hold<'a, B> {
         bucket: &'a B,
         place: Place,
         job: Job,
-        (reader, who): (Claim, u64),
+        reader: Claim,
+        who: u64,
     ) -> Result<Self, BackupError> {
-        let before = list_all(bucket, &Self::prefix((&place, job), who)).await?;
+        let before = list_all(bucket, &Self::prefix(&place, job, who)).await?;
         let number = |found: &Found| match place.parse(&found.name)? {
             (_, Object::Reader(_, number)) => Some(number),
             (_, Object::Beat(_) | Object::Claim | Object::Map(_) | Object::Pack(_))
@@ -169,7 +170,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
     }
 
     /// Returns the prefix of one reader's hold objects.
-    fn prefix((place, job): (&Place, Job), who: u64) -> String {
+    fn prefix(place: &Place, job: Job, who: u64) -> String {
         format!("{}{who:016x}-", place.readers(job))
     }
 
@@ -193,7 +194,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
             reader: self.reader.clone(),
             until_unix_ms: until.unwrap_or(0),
         };
-        point::write(Kind::Claim, self.place.cluster, (name, &none), &held)
+        point::write(Kind::Claim, self.place.cluster, name, &none, &held)
     }
 
     /// Releases the hold.
@@ -210,7 +211,7 @@ impl<'a, B: Bucket> Hold<'a, B> {
         who: u64,
     ) -> Result<(), BackupError> {
         // The listing also finds objects whose PUT was not acknowledged.
-        for found in list_all(bucket, &Self::prefix((&place, job), who)).await? {
+        for found in list_all(bucket, &Self::prefix(&place, job, who)).await? {
             bucket.delete(&found.name).await?;
         }
         Ok(())
@@ -228,8 +229,9 @@ async fn durable_until(
         let Some(object) = get_listed(bucket, &found.name).await? else {
             continue;
         };
-        let name = (&*found.name, &Cipher::default());
-        if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, &object) {
+        let (name, plain) = (&found.name, &Cipher::default());
+        if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, plain, &object)
+        {
             until = until.max(held.until_unix_ms);
         }
     }
@@ -257,10 +259,10 @@ pub(super) async fn reading(
     job: Job,
     waiting: &impl Waiting,
 ) -> Result<Option<Reading>, BackupError> {
-    let prefix = place.readers(job);
+    let holds = place.readers(job);
     let now = unix_ms(waiting.now().1);
     let mut may_live = None;
-    for found in list_all(bucket, &prefix).await? {
+    for found in list_all(bucket, &holds).await? {
         let mut reading = Reading::by_unknown_reader(job);
         let object = match get_listed(bucket, &found.name).await {
             Ok(Some(object)) => object,
@@ -269,9 +271,10 @@ pub(super) async fn reading(
             Err(BackupError::Bucket(Fault::Archived(_))) => Bytes::new(),
             Err(error) => return Err(error),
         };
-        let name = (&*found.name, &Cipher::default());
+        let (name, plain) = (&found.name, &Cipher::default());
         // An unreadable hold object still shows that there is a reader.
-        if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, &object) {
+        if let Ok((held, _)) = point::read::<Held>(Kind::Claim, place.cluster, name, plain, &object)
+        {
             if held.until_unix_ms <= now && waiting.is_dead(&held.reader) {
                 continue;
             }
@@ -290,6 +293,6 @@ pub(super) async fn reading(
         waiting.watches(reader);
     }
     let lives =
-        shows_life(bucket, &prefix, waiting).await? && !list_all(bucket, &prefix).await?.is_empty();
+        shows_life(bucket, &holds, waiting).await? && !list_all(bucket, &holds).await?.is_empty();
     Ok(lives.then_some(reading))
 }

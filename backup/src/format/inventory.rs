@@ -69,9 +69,9 @@ impl Inventory {
     pub(super) async fn list(bucket: &impl Bucket, place: &Place) -> Result<Self, Fault> {
         let mut objects: BTreeMap<Job, Vec<Listed>> = BTreeMap::new();
         let mut jobs = Jobs::default();
-        let (prefix, mut after) = (place.prefix(), String::new());
+        let (path, mut after) = (place.prefix(), String::new());
         loop {
-            let mut page = next_page(bucket, &prefix, &after).await?;
+            let mut page = next_page(bucket, &path, &after).await?;
             for found in &page.found {
                 let Some((job, object)) = place.parse(&found.name) else {
                     continue;

@@ -29,7 +29,7 @@ pub(super) enum State {
 
 /// The jobs of a volume.
 ///
-/// A backup exists while its job has a `claim`, a `point` and no `void`. Each is a single object, so a backup appears
+/// A backup exists while its job has a claim, a record and no void marker. Each is a single object, so a backup appears
 /// and disappears atomically, and a job that has lost its lease cannot create one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Jobs(BTreeMap<Job, Seen>);
@@ -37,10 +37,10 @@ pub(super) struct Jobs(BTreeMap<Job, Seen>);
 impl Jobs {
     /// Lists the jobs of a volume, skipping over their maps and packs.
     pub(super) async fn list(bucket: &impl Bucket, place: &Place) -> Result<Self, Fault> {
-        let (mut jobs, prefix) = (Self::default(), place.prefix());
+        let (mut jobs, path) = (Self::default(), place.prefix());
         let mut after = String::new();
         loop {
-            let page = next_page(bucket, &prefix, &after).await?;
+            let page = next_page(bucket, &path, &after).await?;
             let Some(last) = page.found.last() else {
                 return Ok(jobs);
             };
@@ -84,7 +84,7 @@ impl Jobs {
         }
     }
 
-    /// Adds the claims and points of another listing, so that one incomplete listing cannot cause a deletion.
+    /// Adds the claims and records of another listing, so that one incomplete listing cannot cause a deletion.
     pub(super) fn add_live(&mut self, other: &Self) {
         for (job, other) in other.0.iter().filter(|(_, other)| !other.void) {
             let seen = self.0.entry(*job).or_default();
@@ -109,7 +109,7 @@ impl Jobs {
         jobs.filter_map(|(job, seen)| seen.checkpoint.then_some(*job))
     }
 
-    /// Returns whether some job has failed before it wrote its `point`.
+    /// Returns whether some job has failed before it wrote its record.
     pub(super) fn has_failed(&self) -> bool {
         self.in_state(State::Void).any(|job| !self.0[&job].point)
     }

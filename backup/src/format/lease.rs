@@ -96,14 +96,16 @@ impl<'a, B: Bucket> Lease<'a, B> {
     pub async fn take(
         bucket: &'a B,
         place: Place,
-        (claim, above): (&Claim, u32),
+        claim: &Claim,
+        above: u32,
         waiting: &'a impl Waiting,
     ) -> Result<Self, BackupError> {
         let (claim, schedule) = (claim.clone(), None);
         Self::take_with(
             bucket,
             place,
-            (&ClaimRecord { claim, schedule }, above),
+            &ClaimRecord { claim, schedule },
+            above,
             waiting,
         )
         .await
@@ -113,7 +115,8 @@ impl<'a, B: Bucket> Lease<'a, B> {
     pub async fn take_with(
         bucket: &'a B,
         place: Place,
-        (claim, above): (&ClaimRecord, u32),
+        claim: &ClaimRecord,
+        above: u32,
         waiting: &'a impl Waiting,
     ) -> Result<Self, BackupError> {
         for _ in 0..ATTEMPTS_MAX {
@@ -125,7 +128,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
             let began = waiting.now();
             let name = place.name(job, Object::Claim);
             let plain = Cipher::default();
-            let object = point::write(Kind::Claim, place.cluster, (&name, &plain), claim);
+            let object = point::write(Kind::Claim, place.cluster, &name, &plain, claim);
             bucket.put(&name, object).await?;
             let jobs = Jobs::list(bucket, &place).await?;
             if jobs.state(job) != State::Open {
@@ -159,7 +162,7 @@ impl<'a, B: Bucket> Lease<'a, B> {
         claim: &Claim,
         waiting: &'a impl Waiting,
     ) -> Result<Self, BackupError> {
-        match Self::take(bucket, place, (claim, 0), waiting).await {
+        match Self::take(bucket, place, claim, 0, waiting).await {
             Err(BackupError::Bucket(Fault::Full(_))) if enabled(Mechanism::DeleteWhenFull) => {}
             taken => return taken,
         }
@@ -378,7 +381,7 @@ pub async fn with_heartbeats<T, E: From<BackupError>>(
 
 /// Returns whether a job has a claim and is not void.
 pub(super) async fn counts(bucket: &impl Bucket, place: &Place, job: Job) -> Result<bool, Fault> {
-    // A sweep deletes the claim before the `void`, so this order cannot miss both changes.
+    // A sweep deletes the claim before the void marker, so this order cannot miss both changes.
     Ok(!exists(bucket, &place.name(job, Object::Void)).await?
         && exists(bucket, &place.name(job, Object::Claim)).await?)
 }
@@ -418,7 +421,7 @@ async fn read_claim(
         result => result?,
     };
     let plain = Cipher::default();
-    let read = |object| point::read(Kind::Claim, place.cluster, (&name, &plain), &object).ok();
+    let read = |object| point::read(Kind::Claim, place.cluster, &name, &plain, &object).ok();
     Ok(object.and_then(read).map(|(claim, _)| claim))
 }
 

@@ -61,7 +61,7 @@ pub(super) async fn get_listed(
         Err(Fault::NotThere(_))
             if enabled(Mechanism::ConfirmNotFound) && exists(bucket, name).await? =>
         {
-            let what = "it is listed, but the server does not find it";
+            let what = "it is listed, but reading it returns \"not found\"";
             Err(BackupError::damaged(name, what))
         }
         Err(Fault::NotThere(_)) => Ok(None),

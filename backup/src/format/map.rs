@@ -224,7 +224,7 @@ impl MapWriter {
 }
 
 fn short(length: usize) -> u32 {
-    u32::try_from(length).expect("a map is cut before")
+    u32::try_from(length).expect("a map is smaller than 4 GiB")
 }
 
 /// The index of a map's pages.
@@ -262,11 +262,11 @@ impl Map {
         let ends = pages.first().zip(pages.last());
         let ends = ends.map(|(first, last)| (first.page.get(), last.page.get()));
         if !ascending || ends != Some((self.first_page, self.last_page)) {
-            return Err("its directory is not in order");
+            return Err("its directory is not sorted");
         }
         let count: usize = self.packs.iter().map(|packs| packs.count as usize).sum();
         if count > PACKS_MAX {
-            return Err("it names too many packs");
+            return Err("it refers to too many packs");
         }
         let each = |packs: &Packs| {
             let (job, first) = (packs.job, packs.first);
@@ -308,11 +308,11 @@ impl Directory {
         }
         let count = record.entries.get() as usize;
         let codec = Codec::read(record.codec.get()).filter(|_| count <= PAGE_ENTRIES_MAX);
-        let codec = codec.ok_or("a page is compressed in an unknown way, or too long")?;
+        let codec = codec.ok_or("a page has an unknown compression or is too long")?;
         let bytes = seal.open(record.offset.get().into(), bytes);
         let bytes = bytes.ok_or("a page fails authentication")?;
         let bytes =
-            expand(codec, &bytes, count * ENTRY_BYTES).ok_or("a page does not decompress")?;
+            expand(codec, &bytes, count * ENTRY_BYTES).ok_or("a page cannot be decompressed")?;
         let records = <[EntryRecord]>::ref_from_bytes(&bytes).map_err(|_| "a page is truncated")?;
         let mut entries: Vec<Entry> = Vec::with_capacity(count);
         // The blocks that earlier entries of the same extent cover.
@@ -323,7 +323,7 @@ impl Directory {
                 .ok_or("an entry is invalid, or a later release wrote it")?;
             match entries.last() {
                 Some(last) if last.extent == entry.extent => {}
-                Some(last) if last.extent > entry.extent => return Err("a page is not in order"),
+                Some(last) if last.extent > entry.extent => return Err("a page is not sorted"),
                 _ => known = 0,
             }
             if page_of(entry.extent) != record.page.get() || known & entry.known() != 0 {

@@ -58,7 +58,7 @@ impl FromStr for Job {
     }
 }
 
-/// An object of a job. The variants are in the order of their names.
+/// An object of a job. The variants are in the order of their object names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Object {
     /// A heartbeat.
@@ -201,7 +201,7 @@ impl Place {
         format!("{}s", self.of_job(job))
     }
 
-    /// Returns a name that sorts after all maps and packs of a job, and before its `point`.
+    /// Returns a name that sorts after all maps and packs of a job, and before its record.
     pub(super) fn after_packs(&self, job: Job) -> String {
         format!("{}p:", self.of_job(job))
     }

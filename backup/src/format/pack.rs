@@ -133,8 +133,8 @@ pub(super) fn append(
     Frame {
         extent,
         blocks,
-        offset: u32::try_from(offset).expect("a pack is short"),
-        length: u32::try_from(pack.len() - offset).expect("a frame is short"),
+        offset: u32::try_from(offset).expect("a pack is smaller than 4 GiB"),
+        length: u32::try_from(pack.len() - offset).expect("a frame fits in a pack"),
         digest: digest(data),
     }
 }
@@ -180,17 +180,17 @@ pub(super) fn read<'a>(
         }
     };
     if (head.extent.get(), head.blocks.get()) != (expected.extent, expected.blocks) {
-        return Err("a frame holds other blocks than its map says");
+        return Err("the block numbers of a frame do not match its map");
     }
-    let codec = Codec::read(head.codec.get()).ok_or("a frame is compressed in an unknown way")?;
+    let codec = Codec::read(head.codec.get()).ok_or("a frame has an unknown compression")?;
     let length = bytes_of(expected.blocks);
     let data = if codec == Codec::Raw && !seal.has_key() && body.len() == length {
         Cow::Borrowed(&bytes[HEAD_BYTES..])
     } else {
-        Cow::Owned(expand(codec, body, length).ok_or("a frame does not decompress")?)
+        Cow::Owned(expand(codec, body, length).ok_or("a frame cannot be decompressed")?)
     };
     if digest(&data) != expected.digest {
-        return Err("a frame holds other data than its map says");
+        return Err("the data of a frame does not match the checksum in its map");
     }
     Ok(data)
 }
@@ -266,13 +266,13 @@ mod test {
         let mut other = Vec::new();
         append(&mut other, &seal, 7, 1, &blocks(&[2]));
         let said = read(&other, &seal, &frame).unwrap_err();
-        assert!(said.contains("other data"), "{said}");
+        assert!(said.contains("the data of a frame"), "{said}");
         append(&mut other, &seal, 8, 1, &blocks(&[1]));
         let second = &other[frame.length as usize..];
         assert!(
             read(second, &seal, &frame)
                 .unwrap_err()
-                .contains("other blocks")
+                .contains("the block numbers")
         );
     }
 

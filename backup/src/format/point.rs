@@ -1,4 +1,5 @@
-//! The JSON records of a job. The `point` record describes a backup: its volume, its snapshot, and its layers of maps.
+//! The JSON records of a job. A backup record (the object "point") describes a backup:
+//! its volume, its snapshot, and its layers of maps.
 
 use super::cipher::Cipher;
 use super::map::Map;
@@ -127,17 +128,19 @@ pub struct Layer {
 #[serde(rename_all = "camelCase")]
 pub struct Claim {
     /// The command, such as `backup create`.
+    #[serde(rename = "what")]
     pub what: String,
     pub machine: String,
     /// The process ID on that machine.
     pub pid: u32,
     /// The boot, the PID namespace and the start time, which distinguish processes with the same ID.
+    #[serde(rename = "life")]
     pub life: String,
     /// When the job began, by its own clock.
     pub began_unix_ms: u64,
 }
 
-/// The content of a `claim` object. It is not encrypted, so retention can read it if it cannot read the `point` record.
+/// The content of a `claim` object. It is not encrypted, so retention can read it if it cannot read the backup record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRecord {
     #[serde(flatten)]
@@ -174,11 +177,12 @@ impl fmt::Display for Claim {
 pub(super) fn write(
     kind: Kind,
     cluster: Uuid,
-    (name, cipher): (&str, &Cipher),
+    name: &str,
+    cipher: &Cipher,
     value: &impl Serialize,
 ) -> Bytes {
     let header = cipher.header(kind, cluster);
-    let json = serde_json::to_vec(value).expect("strings, numbers and lists");
+    let json = serde_json::to_vec(value).expect("a record is always valid JSON");
     let length = u32::try_from(json.len()).expect("shorter than 4 GiB");
     let (codec, mut body) = squeeze(&json);
     cipher
@@ -195,7 +199,8 @@ pub(super) fn write(
 pub(super) fn read<T: DeserializeOwned>(
     kind: Kind,
     cluster: Uuid,
-    (name, cipher): (&str, &Cipher),
+    name: &str,
+    cipher: &Cipher,
     object: &Bytes,
 ) -> Result<(T, Cipher), BackupError> {
     let damaged = |what: &str| BackupError::damaged(name, what);
@@ -213,10 +218,10 @@ pub(super) fn read<T: DeserializeOwned>(
         .ok()
         .and_then(Codec::read);
     let codec = codec.filter(|_| length <= RECORD_BYTES_MAX);
-    let codec = codec.ok_or_else(|| damaged("it is compressed in an unknown way, or too long"))?;
+    let codec = codec.ok_or_else(|| damaged("it has an unknown compression or is too long"))?;
     let body = cipher.seal(name).open(frame::HEADER_BYTES as u64, body);
     let body = body.ok_or_else(|| damaged("it fails authentication"))?;
-    let json = expand(codec, &body, length).ok_or_else(|| damaged("it does not decompress"))?;
+    let json = expand(codec, &body, length).ok_or_else(|| damaged("it cannot be decompressed"))?;
     let value = serde_json::from_slice(&json);
     Ok((value.map_err(|e| BackupError::damaged(name, e))?, cipher))
 }

@@ -54,7 +54,7 @@ pub(super) async fn read_point(
 ) -> Result<(Point, Cipher), BackupError> {
     let name = place.name(job, Object::Point);
     let object = bucket.get(&name, Part::All).await?;
-    point::read(Kind::Point, place.cluster, (&name, cipher), &object)
+    point::read(Kind::Point, place.cluster, &name, cipher, &object)
 }
 
 impl<'a, B: Bucket> Reader<'a, B> {
@@ -109,16 +109,16 @@ impl<'a, B: Bucket> Reader<'a, B> {
         self.place.name(map.job, Object::Map(map.number))
     }
 
-    /// Reads part of an object that the backup depends on. If it is short or missing, the backup is damaged.
+    /// Reads part of an object that the backup depends on. A truncated or missing object is an error.
     async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, BackupError> {
         match self.bucket.get(name, Part::Range(range)).await {
             Err(Fault::TooShort(what)) => Err(BackupError::damaged(name, what)),
-            Err(Fault::NotThere(_)) => Err(BackupError::damaged(name, "it is not there")),
+            Err(Fault::NotThere(_)) => Err(BackupError::damaged(name, "it does not exist")),
             result => Ok(result?),
         }
     }
 
-    /// Fetches and decodes a batch. Damage to some frames does not keep the others from being returned.
+    /// Fetches and decodes a batch. If some frames are corrupt, the others are still returned.
     ///
     /// # Errors
     /// A failure of the bucket.
@@ -148,7 +148,7 @@ impl<'a, B: Bucket> Reader<'a, B> {
         }
     }
 
-    /// Returns all batches, in ascending order. A damaged page yields an error, and the stream continues.
+    /// Returns all batches, in ascending order. A corrupt page yields an error, and the stream continues.
     fn batches(&self) -> impl Stream<Item = Result<Batch, BackupError>> {
         // No `buffered` here: a request that is started and then not polled would keep its connection.
         let groups = self.page_groups();
@@ -167,7 +167,7 @@ impl<'a, B: Bucket> Reader<'a, B> {
         })
     }
 
-    /// Returns all blocks that are not zero, in ascending order. After damage the stream continues with the next batch.
+    /// Returns all blocks that are not zero, in ascending order. The stream continues after a corrupt batch.
     ///
     /// Requests make progress only while the stream is polled. A consumer that waits uses [`Self::read_all`].
     pub fn blocks(&self) -> impl Stream<Item = BatchResult> {
@@ -184,7 +184,10 @@ impl<'a, B: Bucket> Reader<'a, B> {
     ) -> Result<(), E> {
         let slots = &Semaphore::new(BATCHES_MAX);
         let admitted = self.batches().then(|batch| async move {
-            let slot = slots.acquire().await.expect("it is never closed");
+            let slot = slots
+                .acquire()
+                .await
+                .expect("the semaphore is never closed");
             (slot, batch)
         });
         let fetched = admitted.map(|(slot, batch)| async move {

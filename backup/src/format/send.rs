@@ -95,8 +95,8 @@ pub(super) async fn put(
     {
         return Ok(());
     }
-    let why = format!("{name} is not in the bucket as it was written");
-    let remedy = "run it again; if that does not help, the server loses data: use another one";
+    let why = format!("{name} was uploaded, but reading it back returned different data");
+    let remedy = "run the command again; if the error repeats, the S3 server is losing data and must be replaced";
     Err(Fault::refused(why, remedy).into())
 }
 

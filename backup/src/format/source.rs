@@ -1,4 +1,4 @@
-//! The snapshot that a backup reads.
+//! The snapshot that a backup reads. [`crate::jobs::SnapshotSource`] implements it for a real cluster.
 
 use super::BackupError;
 use futures::stream::Stream;

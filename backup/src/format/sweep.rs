@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 /// The maximum number of concurrent deletions.
 const REQUESTS_MAX: usize = 8;
-/// The maximum number of concurrent reads of `point` records, each of which can take megabytes.
+/// The maximum number of concurrent reads of backup records, each of which can take megabytes.
 const RECORDS_MAX: usize = 4;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

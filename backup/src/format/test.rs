@@ -134,7 +134,7 @@ impl World {
     /// Runs a backup that dies after this many requests.
     async fn back_up(&mut self, requests: u64) -> Result<(), BackupError> {
         let line = Line::new(&self.memory, requests);
-        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now).await?;
+        let lease = Lease::take(&line, PLACE, &claim(), 0, &Now).await?;
         if self.random.u8(..4) == 0 {
             lease.heartbeat().await?;
         }
@@ -147,7 +147,7 @@ impl World {
 
     async fn prune(&mut self, requests: u64) -> Result<(), BackupError> {
         let line = Line::new(&self.memory, requests);
-        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now).await?;
+        let lease = Lease::take(&line, PLACE, &claim(), 0, &Now).await?;
         let points = lease.summaries(&self.cipher).await?;
         let chosen = points.iter().filter(|_| self.random.u8(..3) == 0);
         lease.mark_deleted(chosen.map(|stored| stored.job)).await?;
@@ -164,7 +164,7 @@ impl World {
                 .unwrap();
             let read = contents(&reader).await.unwrap();
             let shown = self.disk.shown(generation(stored));
-            assert!(read == shown, "{:?} shows something else", stored.job);
+            assert!(read == shown, "{:?} has the wrong contents", stored.job);
         }
         all
     }
@@ -219,9 +219,7 @@ fn backups_read_back_after_killed_jobs_and_deleting_all_leaves_no_objects() {
                 most = most.max(world.check().await.len());
             }
             let line = Line::new(&world.memory, u64::MAX);
-            let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-                .await
-                .unwrap();
+            let lease = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
             let all = lease.summaries(&world.cipher).await.unwrap();
             lease
                 .mark_deleted(all.iter().map(|stored| stored.job))
@@ -311,19 +309,15 @@ fn a_live_job_keeps_its_lease_and_a_job_that_lost_it_cannot_commit() {
         let memory = Memory::default();
         let line = Line::new(&memory, u64::MAX);
         let cipher = Cipher::default();
-        let first = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-            .await
-            .unwrap();
+        let first = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
         let watched = Watched(&first);
-        let busy = Lease::take(&line, PLACE, (&claim(), 0), &watched).await;
+        let busy = Lease::take(&line, PLACE, &claim(), 0, &watched).await;
         let said = busy.unwrap_err().to_string();
         assert!(said.contains("`backup create` on m, process 7"), "{said}");
 
         let mut writer = Writer::begin(&first, &cipher, SMALL, None).await.unwrap();
         writer.add(0, 1, &block(1)).await.unwrap();
-        let second = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-            .await
-            .unwrap();
+        let second = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
         let (volume, snapshot) = facts(1);
         let late = writer.finish(volume, snapshot).await;
         assert!(matches!(late, Err(BackupError::TakenOver)), "{late:?}");
@@ -377,9 +371,7 @@ fn a_damaged_record_stops_the_sweep_until_its_backup_is_deleted() {
         let good: Vec<_> = harmed.iter().map(|stored| stored.point.is_ok()).collect();
         assert_eq!(good, [true, false, true]);
 
-        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-            .await
-            .unwrap();
+        let lease = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
         let before = world.memory.objects();
         let said = lease
             .sweep(&world.cipher, &Now)
@@ -407,14 +399,10 @@ fn backups_succeed_in_a_bucket_that_forbids_deletion() {
         });
         let line = Line::new(&world.memory, u64::MAX);
         // This job is killed before its commit.
-        Lease::take(&line, PLACE, (&claim(), 0), &Now)
-            .await
-            .unwrap();
+        Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
         for points in [2, 3] {
             world.disk.write();
-            let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-                .await
-                .unwrap();
+            let lease = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
             for _ in 0..3 {
                 lease.heartbeat().await.unwrap();
             }
@@ -423,9 +411,7 @@ fn backups_succeed_in_a_bucket_that_forbids_deletion() {
             let said = lease.sweep(&world.cipher, &Now).await.unwrap_err();
             assert!(said.to_string().contains("allow this key"), "{said}");
             // The next job must not have to wait for this one.
-            let prune = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-                .await
-                .unwrap();
+            let prune = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
             prune.release().await.unwrap_err();
         }
     });
@@ -476,7 +462,7 @@ fn two_backups_never_have_the_same_number() {
             line: Line::new(&Memory::default(), u64::MAX),
             by: std::sync::Mutex::default(),
         };
-        let lease = Lease::take(&overtaken, PLACE, (&claim(), 13), &Now).await;
+        let lease = Lease::take(&overtaken, PLACE, &claim(), 13, &Now).await;
         let number = lease.unwrap().number();
         let other = overtaken.by.lock().unwrap().unwrap();
         assert_eq!((other.number, number), (14, 15));

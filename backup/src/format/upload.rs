@@ -1,4 +1,4 @@
-//! Uploads a snapshot, and makes sure that the bucket has every object that the new backup needs.
+//! Uploads a full or incremental backup of a snapshot, and checks that the bucket has every object that it needs.
 
 use super::checkpoint::Checkpoint;
 use super::compact::Survey;
@@ -69,7 +69,7 @@ impl<B: Bucket> Uploaded<'_, B> {
         self
     }
 
-    /// Writes the `point` record. The caller then calls [`Lease::finish`].
+    /// Writes the backup record. The caller then calls [`Lease::finish`].
     pub async fn commit(self) -> Result<Point, BackupError> {
         self.writer.finish(self.volume, self.snapshot).await
     }
@@ -189,7 +189,7 @@ impl<B: Bucket, S: Source> Upload<'_, '_, B, S> {
             }
         }
         let loss = self.report.loss.as_ref();
-        let loss = loss.map_or("packs change their size".into(), ToString::to_string);
+        let loss = loss.map_or("the sizes of packs change".into(), ToString::to_string);
         let why = format!("the bucket keeps losing objects while the backup runs: {loss}");
         let remedy = "check its lifecycle rules and the server's disks, and run the backup again";
         Err(BackupError::from(Fault::refused(why, remedy)).into())

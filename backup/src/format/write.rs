@@ -1,4 +1,4 @@
-//! Writes the objects of a backup: packs and maps first, and the `point` record last.
+//! Writes the objects of a backup: packs and maps first, and the backup record last.
 
 use super::checkpoint::Checkpoint;
 use super::map::{Entry, Piece};
@@ -228,7 +228,7 @@ impl<'a, B: Bucket> Writer<'a, B> {
         lease.confirm().await?;
         let name = lease.place.name(lease.job, Object::Point);
         let cluster = lease.place.cluster;
-        let object = point::write(Kind::Point, cluster, (&name, &self.cipher), &point);
+        let object = point::write(Kind::Point, cluster, &name, &self.cipher, &point);
         // Once the record is written the lease has ended, and another job may delete the backup.
         lease.state().may_have_committed = true;
         let written = put(lease.bucket, name, object).await;

@@ -59,7 +59,10 @@ impl Drop for InFlight<'_> {
 }
 
 async fn acquire(semaphore: &Semaphore) -> SemaphorePermit<'_> {
-    semaphore.acquire().await.expect("it is never closed")
+    semaphore
+        .acquire()
+        .await
+        .expect("the semaphore is never closed")
 }
 
 impl Share {

@@ -50,7 +50,7 @@ pub(super) struct Fetcher<'a, B, T> {
     status: &'a Status,
     /// Pages that are declared to the slice. The most recently used one comes first.
     pages: RefCell<VecDeque<(u32, CachedPage)>>,
-    /// The first damage that the background fetch has skipped.
+    /// The first corrupt or missing object that the background fetch has skipped.
     damage: RefCell<Option<BackupError>>,
     /// Held for reading while blocks are written. The slice cannot finish during a write.
     writing: RwLock<()>,
@@ -203,7 +203,7 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
         self.damage.borrow_mut().get_or_insert(damage);
     }
 
-    /// Declares the whole backup to the slice, except for damaged pages. Returns the pages of which data is missing.
+    /// Declares the whole backup to the slice, except for corrupt pages. Returns the pages of which data is missing.
     async fn declare_all(&self) -> Result<Vec<u32>, Error> {
         let failed = |error| self.error(error);
         let (mut incomplete, mut next) = (Vec::new(), Lba(0));
@@ -258,7 +258,7 @@ impl<'a, B: Bucket, T: Target> Fetcher<'a, B, T> {
         Ok(Batch::concat(batches.into_iter()).split(BATCH_BYTES))
     }
 
-    /// Copies the readable part of a batch to the slice. Returns the damage, if there is any.
+    /// Copies the readable part of a batch to the slice. Returns the error of the unreadable part, if any.
     async fn copy(
         &self,
         reader: &Reader<'_, B>,

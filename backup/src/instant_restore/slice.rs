@@ -89,7 +89,7 @@ impl<C: Connector, W: Waiting> Restorer<C, W> {
             }
         }
         if let Err(why) = restore.release_backup().await {
-            tracing::info!(%why, "cannot release the backup; it stays protected from deletion for three days");
+            tracing::info!(why = %why, "cannot release the backup; it stays protected from deletion for three days");
         }
     }
 }
@@ -160,7 +160,7 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
             if let Some(hold) = &hold
                 && let Err(why) = hold.heartbeat().await
             {
-                tracing::debug!(%why, "cannot renew the protection of the backup");
+                tracing::debug!(why = %why, "cannot renew the protection of the backup");
             }
             Ok(())
         };
@@ -181,8 +181,8 @@ impl<C: Connector, W: Waiting, T: Target> SliceRestore<'_, C, W, T> {
             life: String::new(),
             began_unix_ms: unix_ms(),
         };
-        let reader = (claim, reader_id(self.slice));
-        match Hold::take_durable(bucket, address.place, address.job, reader).await {
+        let id = reader_id(self.slice);
+        match Hold::take_durable(bucket, address.place, address.job, claim, id).await {
             // A read-only key or a full bucket must not prevent a restore.
             Err(BackupError::Bucket(Fault::Refused { .. } | Fault::Full(_))) => Ok(None),
             hold => hold.map(Some),

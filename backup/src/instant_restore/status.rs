@@ -200,7 +200,7 @@ impl Status {
             let (why, problem) = (error.to_string(), state.problem.as_ref());
             if problem.is_none_or(|p| p.is_retrying || p.message != why) {
                 let (volume, nsid) = (state.volume, self.nsid);
-                tracing::warn!(%volume, %nsid, why, "instant restore failed, and will be retried");
+                tracing::warn!(%volume, %nsid, why = why, "instant restore failed, and will be retried");
             }
             state.set_problem(error, false);
         });

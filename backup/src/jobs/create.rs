@@ -111,7 +111,7 @@ pub async fn create<B: Bucket>(
         claim: runtime.claim("backup create"),
         schedule: options.schedule.clone(),
     };
-    let lease = match Lease::take_with(&repository.bucket, place, (&claim, above), runtime).await {
+    let lease = match Lease::take_with(&repository.bucket, place, &claim, above, runtime).await {
         Err(BackupError::Busy(holder)) => return Ok(Outcome::Busy(holder)),
         lease => lease.map_err(|why| with_remedy(why.into(), repository, &volume.record))?,
     };
@@ -275,7 +275,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }))
     }
 
-    /// Chooses what the backup starts from, and deletes the snapshots that earlier jobs left behind.
+    /// Chooses the base of an incremental or resumed backup, and deletes the snapshots that earlier jobs left behind.
     async fn prepare(&self, backups: &[Stored], full: bool) -> Result<Previous, JobError> {
         let Repository { name, cipher, .. } = self.repository;
         let checkpoints = self.lease.checkpoints(cipher).await?;

@@ -19,7 +19,7 @@ pub(super) async fn check(
     let problem = match (latest, has_key) {
         (Some(Encryption::None | Encryption::ThisKey), _) | (None, true) => return Ok(()),
         (Some(Encryption::OtherKey), true) => {
-            "the backups of this volume are encrypted with another key than `key_file`"
+            "the backups of this volume are encrypted with a different key than `key_file`"
         }
         (Some(Encryption::OtherKey), false) => {
             "the backups of this volume are encrypted, but `key_file` is not set"

@@ -351,7 +351,7 @@ fn resolve(
         return match found.len() {
             1 => Ok(found.remove(0)),
             _ => Err(JobError::Usage(format!(
-                "bucket {bucket} has backups of several volumes that were called {wanted}; name one by its UUID: {}",
+                "bucket {bucket} has backups of several volumes that were named {wanted}; name one by its UUID: {}",
                 list_uuids(found)
             ))),
         };

@@ -298,7 +298,10 @@ fn still_read(volume: &str, reading: &Reading) -> String {
     let reader = reader.map_or_else(|| "another process".into(), ToString::to_string);
     let until = match reading.until_unix_ms {
         0 => String::new(),
-        ms => format!(", or after {} if the reader stays silent", time(ms)),
+        ms => format!(
+            ", or after {} if the reader does not renew its hold",
+            time(ms)
+        ),
     };
     format!(
         "{reader} still reads the deleted backup {volume}@{}; a later backup or prune frees its data when the reader has \

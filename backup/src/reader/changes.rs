@@ -1,5 +1,7 @@
-//! Lists the blocks that differ between two snapshots, as an incremental backup needs, without visiting the empty
-//! ranges of the volume.
+//! Computes the incremental set of a backup: the blocks that differ between its snapshot and the snapshot of its base.
+//! The stores report these blocks, and unchanged ranges of the volume cost no requests.
+//!
+//! [`crate::jobs::create()`] chooses the base, and [`crate::format::upload()`] reads and uploads the blocks.
 
 use futures::future::try_join_all;
 use futures::stream::{Stream, TryStreamExt as _, iter, try_unfold};

@@ -27,7 +27,9 @@ pub(super) enum Request {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpenError {
-    #[error("no store of some shard has it; one of these is needed: {0}")]
+    #[error(
+        "at least one shard has no reachable store with the snapshot; one of these stores is needed: {0}"
+    )]
     StoresOffline(String),
     #[error("{0}")]
     Other(String),
@@ -108,8 +110,10 @@ fn run(grant: &ViewGrant, host_nqn: String, opened: Opened) {
         last_id: 0,
     };
     volume_thread::serve(
-        (host_nqn, *Uuid::new_v4().as_bytes()),
-        ([64, 32, 48], QUEUE_LENGTH),
+        host_nqn,
+        *Uuid::new_v4().as_bytes(),
+        [64, 32, 48],
+        QUEUE_LENGTH,
         |volumes, io| volumes.open_view(io, grant),
         started,
         worker,
@@ -201,7 +205,10 @@ impl Handler for Worker<'_> {
             let Some(into) = io.arena().take(range.blocks().0 * BLOCK_BYTES) else {
                 return;
             };
-            let (range, reply) = self.waiting_for_buffer.pop_front().expect("just seen");
+            let (range, reply) = self
+                .waiting_for_buffer
+                .pop_front()
+                .expect("the queue is not empty");
             let op = HostOp::Read { range, into };
             self.submit(state, io, op, Outstanding::Read(reply));
         }

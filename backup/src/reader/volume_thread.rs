@@ -36,8 +36,10 @@ pub type Started<R> = oneshot::Sender<Result<Mailbox<R>, String>>;
 /// Runs the reactor thread. Calls `open` to start attaching the volume, and serves requests until the handler has
 /// finished. `slots` is the number of buffers of each size, and `requests_max` is the capacity of the queue.
 pub fn serve<H: Handler>(
-    (host_nqn, host_id): (String, [u8; 16]),
-    (slots, requests_max): ([u32; 3], usize),
+    host_nqn: String,
+    host_id: [u8; 16],
+    slots: [u32; 3],
+    requests_max: usize,
     open: impl FnOnce(&mut Volumes, &mut dyn Driver) -> Result<(), GrantFault>,
     started: Started<H::Request>,
     handler: H,

@@ -39,7 +39,7 @@ impl Footprint {
         &mut self.bytes[index]
     }
 
-    /// Computes the exact footprint from all maps. Damaged pages are left out, because they cannot be restored.
+    /// Computes the exact footprint from all maps. Corrupt pages are left out, because they cannot be restored.
     pub(super) async fn exact(
         reader: &Reader<'_, impl Bucket>,
         shape: Shape,

@@ -85,10 +85,10 @@ fn a_sample_is_bounded_and_finds_the_loss_of_what_an_earlier_backup_uploaded() {
     chain.back_up((0..2000).map(|page| (page * Page::BLOCKS, 2)));
     chain.back_up([(5, 1)]);
     let sample = |seed| {
-        let at = (PLACE, chain.job());
         block_on(verify_sample(
             &chain.memory,
-            at,
+            PLACE,
+            chain.job(),
             &chain.cipher,
             SAMPLE_EXTENTS,
             seed,
@@ -112,7 +112,7 @@ fn a_sample_is_bounded_and_finds_the_loss_of_what_an_earlier_backup_uploaded() {
 fn a_sample_of_an_empty_backup_reads_nothing() {
     let mut chain = Chain::new(Memory::default(), 1024);
     chain.back_up([]);
-    let sample = verify_sample(&chain.memory, (PLACE, chain.job()), &chain.cipher, 64, 0);
+    let sample = verify_sample(&chain.memory, PLACE, chain.job(), &chain.cipher, 64, 0);
     assert_eq!(block_on(sample).unwrap(), Verified::default());
 }
 

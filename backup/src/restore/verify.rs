@@ -28,7 +28,8 @@ pub struct Verified {
 /// The first object that is corrupt or missing ([`BackupError::Damaged`]), or a failure of the bucket.
 pub async fn verify_sample(
     bucket: &impl Bucket,
-    (place, job): (Place, Job),
+    place: Place,
+    job: Job,
     cipher: &Cipher,
     extents: usize,
     seed: u64,
@@ -54,7 +55,7 @@ pub async fn verify_sample(
     Ok(verified)
 }
 
-/// Reads the whole backup. Damage does not stop the verification: each damaged part is passed to `on_damage`.
+/// Reads the whole backup. Each unreadable part is passed to `on_damage`, and the verification continues.
 ///
 /// # Errors
 /// A failure of the bucket.

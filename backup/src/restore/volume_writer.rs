@@ -23,7 +23,8 @@ const ORDERS_MAX: usize = 64;
 const ATTEMPTS_MAX: u32 = 50;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
 
-const ENDED: &str = "the thread that writes to the volume ended; see above";
+const ENDED: &str =
+    "the thread that writes to the volume has ended unexpectedly; see the error above";
 
 type Reply = oneshot::Sender<Result<(), String>>;
 
@@ -93,8 +94,7 @@ impl VolumeWriter {
             volume,
             epoch: None,
         };
-        let identity = (host.nqn.clone(), host.uuid.into_bytes());
-        match Thread::start(&mut attachment, identity, timeout).await {
+        match Thread::start(&mut attachment, host, timeout).await {
             Ok(thread) => Ok(Self { attachment, thread }),
             Err(why) => match attachment.release().await {
                 Ok(()) => Err(why),
@@ -130,7 +130,7 @@ struct Thread {
 impl Thread {
     async fn start(
         attachment: &mut Attachment,
-        host: (String, [u8; 16]),
+        host: &HostIdentity,
         timeout: Duration,
     ) -> Result<Self, JobError> {
         let options = VolumeOptions {
@@ -141,7 +141,8 @@ impl Thread {
         let (ask, asked) = mpsc::unbounded_channel();
         let (started, orders) = oneshot::channel();
         let (reply, attached) = oneshot::channel();
-        std::thread::spawn(move || run(&grant, host, (ask, reply), started));
+        let (host_nqn, host_id) = (host.nqn.clone(), host.uuid.into_bytes());
+        std::thread::spawn(move || run(&grant, host_nqn, host_id, ask, reply, started));
         let broken = |_| JobError::Failed(ENDED.into());
         let orders = orders.await.map_err(broken)?.map_err(JobError::Failed)?;
         let answers = answer(attachment.client.clone(), asked, orders.clone());
@@ -217,8 +218,10 @@ type Asks = mpsc::UnboundedSender<MembershipRequest>;
 /// Runs the reactor thread until the volume is detached.
 fn run(
     grant: &AttachGrant,
-    host: (String, [u8; 16]),
-    (ask, attached): (Asks, Reply),
+    host_nqn: String,
+    host_id: [u8; 16],
+    ask: Asks,
+    attached: Reply,
     started: Started<Order>,
 ) {
     let handler = Writing {
@@ -231,7 +234,15 @@ fn run(
         next_id: 0,
     };
     let open = |volumes: &mut Volumes, io: &mut dyn Driver| volumes.attach(io, grant);
-    volume_thread::serve(host, ([64, 48, 32], ORDERS_MAX), open, started, handler);
+    volume_thread::serve(
+        host_nqn,
+        host_id,
+        [64, 48, 32],
+        ORDERS_MAX,
+        open,
+        started,
+        handler,
+    );
 }
 
 struct Writing {
@@ -289,7 +300,10 @@ impl Handler for Writing {
             let Some(mut data) = io.arena().take(length) else {
                 return;
             };
-            let (range, bytes, reply) = self.waiting_for_buffer.pop_front().expect("just seen");
+            let (range, bytes, reply) = self
+                .waiting_for_buffer
+                .pop_front()
+                .expect("the queue is not empty");
             data.bytes_mut().copy_from_slice(&bytes);
             let (data, fua) = (data.freeze(), false);
             self.begin(state, io, HostOp::Write { range, data, fua }, reply);
@@ -304,7 +318,10 @@ impl Handler for Writing {
                 }
             }
             VolumeEvent::HostDone { id, result, .. } => {
-                let reply = self.in_flight.remove(&id).expect("it ends once");
+                let reply = self
+                    .in_flight
+                    .remove(&id)
+                    .expect("a request completes once");
                 drop(reply.send(result.map_err(describe)));
             }
             VolumeEvent::AttachFailed { why, .. } => self.end(state, Err(why.to_string())),

@@ -92,7 +92,7 @@ pub trait Environment {
         job: &Job,
     ) -> impl Future<Output = Result<(Self::Backup, u32, u64), RunError>>;
 
-    /// Reads a sample of the data that the backup depends on. Damage is an error with [`Ending::Corrupt`].
+    /// Reads a sample of the data that the backup depends on. A corrupt object is an error with [`Ending::Corrupt`].
     fn verify(&self, backup: &Self::Backup) -> impl Future<Output = Result<(), RunError>>;
 
     /// Deletes the task's expired backups if there is a policy, and reports the verified backup to the program.

@@ -200,10 +200,11 @@ impl<R: Runtime, L: Listener> Environment for Live<R, L> {
     }
 
     async fn verify(&self, (repository, created): &Self::Backup) -> Result<(), RunError> {
-        let (backup, seed) = ((created.place, created.job), fastrand::u64(..));
+        let seed = fastrand::u64(..);
         match verify_sample(
             &repository.bucket,
-            backup,
+            created.place,
+            created.job,
             &repository.cipher,
             SAMPLE_EXTENTS,
             seed,

@@ -1,6 +1,6 @@
 //! The scheduler for backups and snapshots, which `ubsctl backup run` calls.
 //!
-//! [`core`] makes the decisions without IO. The [`Runner`] carries them out in an [`Environment`]: programs use
+//! [`core`] makes the decisions without IO. The [`Runner`] performs them in an [`Environment`]: programs use
 //! [`Live`], and the tests use a model in virtual time. Any number of runners may work on one cluster, because metad
 //! grants each run to one of them.
 

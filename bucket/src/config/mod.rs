@@ -114,13 +114,14 @@ impl fmt::Debug for Secret {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error(
-        "a bucket cannot be called {0:?}; use up to {NAME_BYTES_MAX} of a-z, 0-9, - and _, as its file in {DIRECTORY}"
+        "invalid bucket name {0:?}; use the name of a file in {DIRECTORY} without .toml: up to {NAME_BYTES_MAX} \
+         characters from a-z, 0-9, - and _"
     )]
     Name(String),
     #[error("cannot read {path}: {source}")]
     Unreadable { path: PathBuf, source: io::Error },
     #[error(
-        "{path} has mode {mode:04o}, and holds a secret: chmod 0600 {path} (or 0640, if its group must read it)"
+        "{path} contains a secret but has mode {mode:04o}; run chmod 0600 {path} (or 0640, if its group must read it)"
     )]
     Open { path: PathBuf, mode: u32 },
     /// Invalid TOML, an unknown or missing key, or a value of the wrong type.

@@ -97,7 +97,7 @@ pub async fn rehearse_lineage(bucket: &impl Bucket, cluster: Uuid) -> Result<(),
     }
     // A restore deletes nothing, so the drill does not depend on this.
     if let Err(fault) = bucket.delete(&name).await {
-        tracing::warn!("the drill leaves {name} in the bucket: {fault}");
+        tracing::warn!("the drill cannot delete its test object {name} from the bucket: {fault}");
     }
     Ok(())
 }

@@ -348,12 +348,12 @@ fn a_failure_and_its_recovery_are_each_reported_once() {
     let away = || Err(Fault::Away("x".into()));
     let said = shipper.done(at(65), Ask::Send, away()).unwrap();
     assert!(
-        said.contains("no image") && said.contains("unreachable"),
+        said.contains("cannot upload") && said.contains("unreachable"),
         "{said}"
     );
     assert_eq!(shipper.next(at(65)), Ok(Ask::SendAgain));
     assert_eq!(shipper.done(at(125), Ask::SendAgain, away()), None);
-    let refused = Err(Fault::refused("403", "mend it"));
+    let refused = Err(Fault::refused("403", "correct the key"));
     assert_eq!(shipper.done(at(126), Ask::SendAgain, refused), None);
     assert_eq!(shipper.next(at(126)), Err(Some(at(186))), "each minute");
     assert_eq!(shipper.next(at(186)), Ok(Ask::SendAgain));

@@ -149,7 +149,7 @@ impl Association {
             }
             Effect::Complete { slot, outcome } => self.complete(slot, outcome, world),
             Effect::Ready(facts) => {
-                tracing::info!(association = %self.id, to = %self.to, ?facts, "ready");
+                tracing::info!(association = %self.id, to = %self.to, facts = ?facts, "ready");
                 world.counters.associations_ready += 1;
                 world.events.push(InitiatorEvent::Ready {
                     association: self.id,
@@ -211,14 +211,17 @@ impl Association {
         };
         let mut outbox = std::mem::take(&mut self.outbox);
         let index = self.host.admit(io.now_ns(), command, &mut outbox);
-        let index = usize::from(index.expect("initiator: room was asked for"));
+        let index = usize::from(index.expect("initiator: the queue has a free slot"));
         let connection = &mut self.connections[queue.index()];
         connection.due.add(&request);
         let pending = &mut connection.pending;
         if pending.len() <= index {
             pending.resize_with(index + 1, || None);
         }
-        assert!(pending[index].is_none(), "initiator: slot {index} is taken");
+        assert!(
+            pending[index].is_none(),
+            "initiator: slot {index} is in use"
+        );
         pending[index] = Some(Pending {
             user,
             request,
@@ -227,7 +230,7 @@ impl Association {
         self.perform_all(io, outbox, world);
         let inline_bytes = self.host.inline_bytes(queue);
         let staged = &mut self.connections[queue.index()].pending[index];
-        let staged = &mut staged.as_mut().expect("just put there").staged;
+        let staged = &mut staged.as_mut().expect("the slot was just filled").staged;
         // In-capsule data is already queued and no R2T will ask for it. Drop this reference, so
         // that the buffer is freed once it is sent.
         *staged = staged.take().filter(|data| data.len_bytes() > inline_bytes);
@@ -239,7 +242,8 @@ impl Association {
         let connection = &mut self.connections[slot.queue.index()];
         let index = usize::from(slot.index);
         let pending = connection.pending[index].take();
-        let Pending { user, request, .. } = pending.expect("initiator: completion out of nothing");
+        let Pending { user, request, .. } =
+            pending.expect("initiator: completion of a command that is not in flight");
         connection.due.remove(&request);
         let mut data = Vec::new();
         if slot.queue == QueueId::Admin && outcome.received_bytes > 0 {
@@ -294,8 +298,10 @@ impl Association {
     pub(super) fn on_op(
         &mut self,
         io: &mut dyn Driver,
-        (queue, purpose): (QueueId, Purpose),
-        (op, result): (Op, Result<Done, Errno>),
+        queue: QueueId,
+        purpose: Purpose,
+        op: Op,
+        result: Result<Done, Errno>,
         world: &mut World<'_>,
     ) {
         match (purpose, op) {
@@ -630,7 +636,7 @@ impl Association {
                 });
             }
         }
-        let reason = self.ending.take().expect("looked at above").reason;
+        let reason = self.ending.take().expect("checked above").reason;
         world.events.push(InitiatorEvent::Lost {
             association,
             reason,

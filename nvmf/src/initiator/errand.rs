@@ -1,5 +1,5 @@
-//! A one-shot NVMe/TCP client (`Errand`): it connects to a target, sends one command and disconnects. It is for
-//! programs that do nothing else in the meantime.
+//! A one-shot NVMe/TCP client: it connects to a target, sends one command and disconnects. It is for programs
+//! that do nothing else in the meantime.
 
 use super::{AssociationId, Config, Failure, Initiator, InitiatorEvent, Reply, Request};
 use crate::proto::host::LostReason;
@@ -49,7 +49,8 @@ impl Errand {
 
     /// Returns the command's result. Panics if the reactor has not finished.
     pub fn answer(self) -> Result<Reply, ErrandFault> {
-        self.answer.expect("the reactor runs until it is there")
+        self.answer
+            .expect("the reactor runs until there is a result")
     }
 
     fn on_event(&mut self, io: &mut dyn Driver, event: InitiatorEvent) {
@@ -57,7 +58,7 @@ impl Errand {
             InitiatorEvent::Ready { association, .. } => {
                 if let Some(request) = self.request.take() {
                     let taken = self.initiator.submit(io, association, 0, request);
-                    assert!(taken.is_ok(), "a new association has room for one command");
+                    assert!(taken.is_ok(), "a new association accepts one command");
                 }
             }
             InitiatorEvent::Done { result, .. } => {
@@ -79,7 +80,10 @@ impl Errand {
 
 impl App for Errand {
     fn on_completion(&mut self, io: &mut dyn Driver, completion: Completion) {
-        assert_eq!(completion.token.room, self.room, "there is no other");
+        assert_eq!(
+            completion.token.room, self.room,
+            "the completion belongs to another owner"
+        );
         let mut events = std::mem::take(&mut self.events);
         self.initiator.on_completion(io, completion, &mut events);
         for event in events.drain(..) {

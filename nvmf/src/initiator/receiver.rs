@@ -160,7 +160,7 @@ impl Loans {
         let wanted = due.large == 0 && due.small > STAGING_BYTES;
         if receiver.own.is_some() {
             if !wanted || self.0 > most {
-                let own = receiver.own.take().expect("just seen");
+                let own = receiver.own.take().expect("checked above");
                 receiver.move_to(own);
                 self.0 -= 1;
             }

@@ -243,7 +243,7 @@ fn vendor_transfer(frame: &Frame) -> Transfer {
     let (opcode, reply_len_bytes) = (frame.opcode, frame.reply_len_bytes);
     assert!(
         opcode >= admin::VENDOR_FIRST,
-        "opcode {opcode:#x} is not a vendor's"
+        "opcode {opcode:#x} is not vendor specific"
     );
     let limit = crate::proto::host::ADMIN_BYTES_MAX;
     match (Direction::of_opcode(opcode), &frame.data) {

@@ -10,9 +10,9 @@
 //! effect follows `Lose`.
 //!
 //! ```text
-//! Idle ─► Opening ─► Greeting ─► Connecting ─► ReadingCapabilities ─► Enabling ─► AwaitingReady
-//!            ▲        (admin, then again for the IO queue)                              │
-//!            └── SettingEvents ◄── SettingQueues ◄── Identifying ◄──────────────────────┘
+//! Idle ─► Opening ─► Initializing ─► Connecting ─► ReadingCapabilities ─► Enabling ─► AwaitingReady
+//!            ▲        (admin, then again for the IO queue)                                  │
+//!            └── SettingEvents ◄── SettingQueues ◄── Identifying ◄──────────────────────────┘
 //! Connecting (IO) ─► Ready;   every state ─► Lost
 //! ```
 //!
@@ -261,13 +261,13 @@ pub enum LostReason {
     PeerClosed { queue: QueueId },
     #[error("the controller terminated the connection: status {fes}, information {fei:#x}")]
     PeerTerminated { fes: u16, fei: u32 },
-    #[error("the controller broke the protocol on the {queue:?} queue: {fatal}")]
+    #[error("the controller violated the protocol on the {queue:?} queue: {fatal}")]
     Breach { queue: QueueId, fatal: Fatal },
     /// A data digest was wrong and the stream cannot be trusted without header digests.
     #[error("wrong data digest on the {queue:?} queue")]
     DataDigest { queue: QueueId },
     /// The controller rejected a setup command.
-    #[error("refused while {phase:?}: {status}")]
+    #[error("the controller rejected a setup command in phase {phase:?}: {status}")]
     Refused {
         phase: Phase,
         /// The command's status. DNR says whether a retry can help.
@@ -275,10 +275,10 @@ pub enum LostReason {
     },
     #[error("unsuitable controller: {0}")]
     Unsuitable(#[from] Unsuitable),
-    #[error("not ready in time, still {phase:?}")]
+    #[error("connection setup timed out in phase {phase:?}")]
     ConnectTimeout { phase: Phase },
     #[error(
-        "no answer to opcode {opcode:#04x} for namespace {nsid} on the {queue:?} queue before its deadline"
+        "timeout: no response to opcode {opcode:#04x} for namespace {nsid} on the {queue:?} queue"
     )]
     Deadline {
         queue: QueueId,
@@ -292,7 +292,7 @@ pub enum LostReason {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unsuitable {
-    #[error("digests agreed are {0:?}")]
+    #[error("the negotiated digests are {0:?}")]
     Digests(Digests),
     #[error("controller id {identify} in Identify, {connect} in Connect")]
     ControllerId { connect: u16, identify: u16 },

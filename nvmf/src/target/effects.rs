@@ -37,7 +37,7 @@ impl Target {
                 data,
             } = effect
             else {
-                unreachable!("an answer leads to {effect:?}");
+                unreachable!("a reply caused {effect:?} instead of a send");
             };
             self.send(connection, pdu, data);
         }
@@ -101,7 +101,7 @@ impl Target {
                 why,
             } => {
                 let id = association.0;
-                tracing::info!(association = id, host = %host_nqn, ?why, "association gone");
+                tracing::info!(association = id, host = %host_nqn, why = ?why, "association gone");
                 namespaces.on_association_gone(io, association);
             }
         }
@@ -127,7 +127,7 @@ impl Target {
                 let host = self
                     .core
                     .host_of(connection)
-                    .expect("inquiries need an association");
+                    .expect("Identify needs an association");
                 let answer = inquire(namespaces, host, inquiry, nsid, len_bytes_max);
                 self.step(io, connection, Event::Replied { slot, answer });
             }
@@ -164,7 +164,7 @@ impl Target {
             | Effect::ReleaseBuffer { .. }
             | Effect::Close { .. }
             | Effect::Began { .. }
-            | Effect::Gone { .. } => unreachable!("the backend has no part in {effect:?}"),
+            | Effect::Gone { .. } => unreachable!("{effect:?} is not a call to the backend"),
         }
     }
 
@@ -178,7 +178,7 @@ impl Target {
     fn close_because(&mut self, io: &mut dyn Driver, on: u32, reset: bool, why: CloseReason) {
         if why != CloseReason::PeerGone {
             let peer = self.link_mut(on).peer;
-            tracing::info!(%peer, ?why, "connection closed");
+            tracing::info!(%peer, why = ?why, "connection closed");
         }
         self.close(io, on, reset);
     }

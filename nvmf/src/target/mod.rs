@@ -68,7 +68,7 @@ impl TargetConfig {
     #[must_use]
     pub fn one_of(mut self, nth: usize, ports: &[u16]) -> Self {
         let of_each = usize::from(CNTLID_MAX) / ports.len();
-        let id = |n: usize| u16::try_from(n).expect("at most the last one");
+        let id = |n: usize| u16::try_from(n).expect("at most CNTLID_MAX");
         self.cntlids = id(1 + nth * of_each)..=id((nth + 1) * of_each);
         let others = ports
             .iter()
@@ -210,7 +210,7 @@ impl Target {
         let Completion { token, event } = completion;
         match (Purpose::of(token), event) {
             (purpose, reactor::Event::Op { op, result }) => {
-                self.on_op(io, namespaces, token.index, purpose, (op, result));
+                self.on_op(io, namespaces, token.index, purpose, op, result);
             }
             (Purpose::Deadline, reactor::Event::Timer(_)) => {
                 self.timer = None;
@@ -335,7 +335,8 @@ impl Target {
         namespaces: &mut dyn Namespaces,
         connection: u32,
         purpose: Purpose,
-        (op, result): (Op, Result<Done, Errno>),
+        op: Op,
+        result: Result<Done, Errno>,
     ) {
         match (purpose, op) {
             (Purpose::Receive, Op::Recv { into, .. }) => {

@@ -81,7 +81,9 @@ impl Receiver {
         let len = staged.len();
         slot.bytes_mut()[..len].copy_from_slice(staged);
         (self.start, self.end) = (0, len);
-        self.staging.replace(slot).expect("at home")
+        self.staging
+            .replace(slot)
+            .expect("the staging slot is present")
     }
 
     /// Returns the bytes that were received and not yet consumed, or nothing while a receive is in flight.
@@ -89,7 +91,11 @@ impl Receiver {
         if self.in_flight {
             return &[];
         }
-        &self.staging.as_ref().expect("at home").bytes()[self.start..self.end]
+        &self
+            .staging
+            .as_ref()
+            .expect("the staging slot is present")
+            .bytes()[self.start..self.end]
     }
 
     pub(super) fn consume(&mut self, len: usize) {
@@ -110,8 +116,10 @@ impl Receiver {
     pub(super) fn receive_aimed(
         &mut self,
         socket: Handle,
-        (slot, mut buffer): (u16, BufMut),
-        (offset_bytes, len_bytes): (u32, u32),
+        slot: u16,
+        mut buffer: BufMut,
+        offset_bytes: u32,
+        len_bytes: u32,
         busy: bool,
     ) -> Op {
         let before = buffer.split_to(offset_bytes);
@@ -132,7 +140,7 @@ impl Receiver {
     fn open_window(&mut self, busy: bool) -> BufMut {
         assert!(!self.in_flight);
         self.in_flight = true;
-        let mut staging = self.staging.take().expect("at home");
+        let mut staging = self.staging.take().expect("the staging slot is present");
         let kept = self.end - self.start;
         staging.bytes_mut().copy_within(self.start..self.end, 0);
         (self.start, self.end) = (0, kept);
@@ -167,12 +175,12 @@ impl Receiver {
                 let filled = len_bytes.min(first.len_bytes());
                 buffer.join(first);
                 buffer.join(after);
-                let window = second.expect("aimed receives have a staging window too");
+                let window = second.expect("direct receives have a staging window too");
                 (Some((slot, buffer, filled)), window, len_bytes - filled)
             }
         };
-        let staging = self.staging.as_mut().expect("what was kept");
-        let behind = self.behind.take().expect("what was behind");
+        let staging = self.staging.as_mut().expect("the part before the window");
+        let behind = self.behind.take().expect("the part after the window");
         self.short |= behind.is_empty() && staged_bytes >= window.len_bytes().min(STAGING_BYTES);
         staging.join(window);
         staging.join(behind);
@@ -203,7 +211,7 @@ mod test {
         assert_eq!(receiver.staged(), b"789");
 
         let buffer = arena.take(4096).unwrap();
-        let op = receiver.receive_aimed(SOCKET, (5, buffer), (100, 1000), true);
+        let op = receiver.receive_aimed(SOCKET, 5, buffer, 100, 1000, true);
         let Op::Recv {
             into: (mut first, Some(mut second)),
             ..
@@ -243,7 +251,7 @@ mod test {
         assert!(!receiver.take_short());
         receiver.consume(own - 10);
         hear(&mut receiver, STAGING_BYTES_BUSY as usize, true);
-        assert!(!receiver.take_short(), "it was told to take little");
+        assert!(!receiver.take_short(), "a limited window does not count");
         receiver.consume(9 + STAGING_BYTES_BUSY as usize);
         hear(&mut receiver, own, false);
         assert!(receiver.take_short() && !receiver.take_short());

@@ -112,7 +112,7 @@ impl Sender {
         let page = self
             .page
             .take()
-            .expect("at home while nothing is in flight");
+            .expect("the page is present while no send is in flight");
         let mut run = Run {
             rest: page,
             fill_bytes: 0,
@@ -125,7 +125,7 @@ impl Sender {
             if !make_sendable(item, arena) {
                 break;
             }
-            let item = self.queue.pop_front().expect("looked at");
+            let item = self.queue.pop_front().expect("the queue is not empty");
             let len_bytes = item.len_bytes();
             self.queued_bytes -= len_bytes;
             self.in_flight_bytes += len_bytes;

@@ -82,9 +82,9 @@ impl Target {
                 offset_bytes,
                 len_bytes,
             } => {
-                let into = (slot, link.held.lend(slot));
-                let range = (offset_bytes, len_bytes);
-                link.receiver.receive_aimed(socket, into, range, busy)
+                let buffer = link.held.lend(slot);
+                link.receiver
+                    .receive_aimed(socket, slot, buffer, offset_bytes, len_bytes, busy)
             }
             Need::Header { .. }
             | Need::Payload { slot: None, .. }

@@ -26,5 +26,8 @@ fn targets_of_one_subsystem_have_disjoint_controller_ids() {
     }
     assert_eq!(config.clone().one_of(0, &[4420]), config);
     let free = config.one_of(0, &[0, 0]);
-    assert!(free.more_ports.is_empty(), "nobody knows them yet");
+    assert!(
+        free.more_ports.is_empty(),
+        "ports that are chosen at startup are not listed"
+    );
 }

@@ -88,7 +88,7 @@ impl<B: Bucket> Reader<'_, B> {
                     let listed = directory.entry_counts(from).map(|(number, _)| number);
                     numbers.extend(listed.take(GROUP_PAGES));
                 }
-                // The map may have any page in its range. Opening the page reports the damage.
+                // The map may have any page in its range. Opening the page reports the error.
                 Err(error) if error.is_damage() => {
                     numbers.extend((map.first_page.max(from)..=map.last_page).take(GROUP_PAGES));
                 }

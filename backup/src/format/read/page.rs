@@ -92,7 +92,7 @@ impl<B: Bucket> Reader<'_, B> {
         Ok(self.open_group(&[number]).await?.remove(0))
     }
 
-    /// Reads a group of pages, given in ascending order. The result for a damaged page is an error of its own.
+    /// Reads a group of pages, given in ascending order. The result for a corrupt page is an error of its own.
     ///
     /// # Errors
     /// A failure of the bucket.
@@ -129,7 +129,7 @@ impl<B: Bucket> Reader<'_, B> {
             let range = map.first_page..=map.last_page;
             numbers.iter().any(|number| range.contains(number))
         };
-        // Directories first: if one is damaged, no request is spent on the other layers.
+        // Directories first: if one is corrupt, no request is spent on the other layers.
         let maps: Vec<_> = self.maps().filter(covers_any).collect();
         let directories = try_join_all(maps.iter().map(|map| self.directory(map))).await?;
         let reads: Vec<_> = (maps.iter().zip(&directories))

@@ -33,9 +33,7 @@ impl Waiting for Later {
 /// Keeps only the newest backup, as a schedule does.
 async fn prune(world: &World, clock: &Later) -> usize {
     let line = Line::new(&world.memory, u64::MAX);
-    let lease = Lease::take(&line, PLACE, (&claim(), 0), clock)
-        .await
-        .unwrap();
+    let lease = Lease::take(&line, PLACE, &claim(), 0, clock).await.unwrap();
     let all = lease.complete();
     lease
         .mark_deleted(all[..all.len() - 1].iter().copied())
@@ -83,9 +81,7 @@ fn a_durable_hold_protects_a_backup_for_days_without_heartbeats() {
         assert_eq!(prune(&world, &day).await, 1);
         assert_eq!(prune(&world, &days).await, 0);
         let line = Line::new(&world.memory, u64::MAX);
-        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-            .await
-            .unwrap();
+        let lease = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
         assert!(!lease.has_leftovers());
         lease.release().await.unwrap();
     });
@@ -111,9 +107,7 @@ fn a_restore_cannot_start_from_a_backup_that_is_being_deleted() {
         let line = Line::new(&world.memory, u64::MAX);
         let insist = async |who| Hold::take_durable(&line, PLACE, first, (claim(), who)).await;
         let others = insist(WHO).await.unwrap();
-        let lease = Lease::take(&line, PLACE, (&claim(), 0), &Now)
-            .await
-            .unwrap();
+        let lease = Lease::take(&line, PLACE, &claim(), 0, &Now).await.unwrap();
         lease.mark_deleted([first]).await.unwrap();
         let kept = insist(WHO + 1).await.expect("it stays for the other one");
         others.release().await.unwrap();
@@ -179,7 +173,7 @@ fn a_hold_that_is_renewed_during_a_sweep_protects_the_whole_backup() {
             listings: AtomicU32::new(0),
         };
         let late = Later(Duration::from_secs(4 * 86_400));
-        let lease = Lease::take(&bucket, PLACE, (&claim(), 0), &late).await;
+        let lease = Lease::take(&bucket, PLACE, &claim(), 0, &late).await;
         let lease = lease.unwrap();
         lease.mark_deleted([first]).await.unwrap();
         // The sweep's first listing finds the jobs, and its second builds the inventory.

@@ -58,7 +58,7 @@ struct World {
     seen: Seen,
     /// Backups that have been read and found correct.
     read: Mutex<BTreeSet<Job>>,
-    /// The `point` objects of jobs that had already lost their lease when they wrote them.
+    /// The backup records of jobs that had already lost their lease when they wrote them.
     too_late: Mutex<BTreeSet<String>>,
     /// The first violation.
     broken: Mutex<Option<String>>,
@@ -147,7 +147,7 @@ impl World {
     async fn delete_all(&self) -> Result<Vec<String>, BackupError> {
         self.memory.set_faults(Faults::default());
         let line = Line::new(&self.memory, u64::MAX);
-        let lease = Lease::take(&line, PLACE, (&super::claim(), 0), &Now).await?;
+        let lease = Lease::take(&line, PLACE, &super::claim(), 0, &Now).await?;
         lease.mark_deleted(lease.complete()).await?;
         lease.sweep(&self.cipher, &Now).await?;
         lease.release().await?;
@@ -190,7 +190,7 @@ impl World {
             };
             let read = read.await.map_err(|e| format!("{job}: {e}"))?;
             if read != self.disk.shown(generation(&stored)) {
-                return Err(format!("{job} shows something else"));
+                return Err(format!("{job} has the wrong contents"));
             }
         }
         Ok(())
@@ -324,7 +324,7 @@ impl Machine {
     }
 
     async fn lease(&self) -> Result<Lease<'_, Self>, BackupError> {
-        Lease::take(self, PLACE, (&self.claim(), 0), self).await
+        Lease::take(self, PLACE, &self.claim(), 0, self).await
     }
 
     async fn back_up(&self) -> Result<(), BackupError> {
@@ -375,7 +375,7 @@ impl Machine {
         hold.release().await?;
         if read? != self.world.disk.shown(generation(stored)) {
             self.world
-                .find(format!("{} was read as something else", stored.job));
+                .find(format!("{} was read with the wrong contents", stored.job));
         }
         count(&self.world.seen.read);
         Ok(())
@@ -523,7 +523,7 @@ fn the_canaries_of_the_lease_fail() {
         let caught = (0..10 * SEEDS).find_map(|seed| run(seed, Some(missing)).err());
         println!(
             "{missing:?}: {}",
-            caught.expect("nothing breaks without it")
+            caught.expect("no seed fails without the mechanism")
         );
     }
 }

@@ -404,7 +404,7 @@ fn canary(mechanism: Mechanism, symptom: &str) {
 #[test]
 fn the_canaries_of_restorable_backups_fail() {
     canary(Mechanism::InventoryCheck, ": backup ");
-    canary(Mechanism::SizeCheck, "is damaged");
+    canary(Mechanism::SizeCheck, "is corrupt or missing");
     canary(Mechanism::ArchiveCheck, "archive storage class");
     canary(Mechanism::SnapshotCheck, "differs from its snapshot");
     canary(Mechanism::KeyCheck, "is not encrypted");

@@ -372,7 +372,7 @@ impl Environment for Machine<'_> {
     async fn verify(&self, backup: &Backup) -> Result<(), RunError> {
         self.sleep(Duration::from_secs(2)).await;
         if backup.corrupt {
-            return Err(RunError::new(Ending::Corrupt, "a pack is damaged"));
+            return Err(RunError::new(Ending::Corrupt, "a pack is corrupt"));
         }
         Ok(())
     }

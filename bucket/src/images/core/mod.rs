@@ -58,7 +58,7 @@ impl fmt::Display for ImageId {
 
 /// The text is not the name of a metadata backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an image is called as `ubsctl meta images` shows it")]
+#[error("not the name of a metadata backup; `ubsctl meta images` lists the names")]
 pub struct NoImage;
 
 impl FromStr for ImageId {
@@ -85,13 +85,13 @@ impl FromStr for ImageId {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Choice {
-    #[error("the bucket has no image of this cluster")]
+    #[error("the bucket has no metadata backup of this cluster")]
     None,
-    #[error("the bucket has no image {0}; `ubsctl meta images` lists those that it has")]
+    #[error("the bucket has no metadata backup {0}; `ubsctl meta images` lists the available ones")]
     NotThere(ImageId),
     /// Several lineages of the cluster were active at about the same time.
     #[error(
-        "{} lineages of this cluster have sent images within a day: say with --image which one is to go on: {}",
+        "{} lineages of this cluster have uploaded metadata backups within a day; choose one with --image: {}",
         .0.len(), .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Several(Vec<ImageId>),

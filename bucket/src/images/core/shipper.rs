@@ -51,8 +51,9 @@ pub struct Shipper {
     known: Option<BTreeSet<ImageId>>,
     /// Whether a backup was uploaded since the last deletion.
     may_delete: bool,
-    /// The earliest time for the next upload. `tidy_from` is the earliest time for the next listing or deletion.
+    /// The earliest time for the next upload.
     send_from: Moment,
+    /// The earliest time for the next listing or deletion.
     tidy_from: Moment,
     troubles: BTreeSet<Duty>,
 }
@@ -125,8 +126,8 @@ impl Shipper {
             Ok(done) => {
                 self.succeeded(now, ask, done);
                 let said = match duty {
-                    Duty::Send => "images of metad are sent again",
-                    Duty::Tidy => "old images of metad are deleted again",
+                    Duty::Send => "metadata backups are being uploaded again",
+                    Duty::Tidy => "expired metadata backups are being deleted again",
                 };
                 return self.troubles.remove(&duty).then(|| said.to_owned());
             }
@@ -145,11 +146,11 @@ impl Shipper {
         let what = match duty {
             Duty::Send => {
                 self.send_from = from;
-                "no image of metad is sent"
+                "cannot upload a metadata backup"
             }
             Duty::Tidy => {
                 self.tidy_from = now.plus_ms(MENDING_MS);
-                "old images of metad are not deleted"
+                "cannot delete expired metadata backups"
             }
         };
         self.troubles

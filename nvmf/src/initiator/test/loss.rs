@@ -68,7 +68,7 @@ fn collect_any(world: &mut World, count: u64) -> (LostReason, Vec<Failure>) {
     assert_eq!(
         back.len() as u64,
         count,
-        "all requests are back before the end is told"
+        "all requests are returned before the loss is reported"
     );
     assert!(world.inbox.events.is_empty() && world.inbox.initiator.is_idle());
     assert_eq!(world.io.arena().in_use_bytes(), 0, "windows were kept");

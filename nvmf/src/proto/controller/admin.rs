@@ -92,7 +92,7 @@ impl Core {
         out: &mut Vec<Effect>,
     ) {
         let Stage::Live { association, qid } = self.connection(connection).stage else {
-            unreachable!("only Connect before Connect");
+            unreachable!("an unconnected queue accepts only Connect");
         };
         if qid != 0 {
             // The only IO command answered here is a Dataset Management hint.
@@ -148,7 +148,7 @@ impl Core {
             admin::GET_FEATURES => self.get_feature(association, sqe),
             admin::ABORT => Ok((NOT_ABORTED, None)),
             admin::KEEP_ALIVE => Ok((0, None)),
-            _ => unreachable!("judged before"),
+            _ => unreachable!("the opcode was validated"),
         }
     }
 

@@ -300,7 +300,7 @@ impl Core {
         let entry = this
             .slots
             .get_mut(slot)
-            .expect("data lands in slots in use");
+            .expect("data is received only for slots in use");
         entry.received_bytes += len_bytes;
         entry.damaged |= !intact;
         assert!(entry.received_bytes <= entry.len_bytes);
@@ -366,7 +366,7 @@ impl Core {
         assert_eq!(entry.waiting, Waiting::Reply, "a command is answered once");
         assert!(
             answer.data.len_bytes() <= entry.len_bytes,
-            "more data than the host takes"
+            "more data than the host requested"
         );
         let short = entry.plan == Plan::Work(super::Work::Read)
             && answer.status.is_success()

@@ -118,7 +118,10 @@ impl Core {
     /// Creates a target that assigns controller IDs from `cntlids`. Targets of the same subsystem
     /// must use disjoint ranges.
     pub fn with_cntlids(identity: Identity, cntlids: RangeInclusive<u16>) -> Self {
-        assert!(cntlids.len() > limits::ASSOCIATIONS_MAX, "an id for each");
+        assert!(
+            cntlids.len() > limits::ASSOCIATIONS_MAX,
+            "each association needs a controller ID"
+        );
         Self {
             identity,
             connections: Vec::new(),

@@ -51,7 +51,7 @@ impl Host {
                 last,
                 success,
             } => {
-                self.on_c2h_data(queue, extent, &data, (last, success), out);
+                self.on_c2h_data(queue, extent, &data, last, success, out);
             }
             Header::R2t(r2t) => self.on_r2t(queue, &r2t, out),
             Header::IcResp(_) => self.breach(queue, sequence, out),
@@ -67,7 +67,8 @@ impl Host {
         queue_id: QueueId,
         extent: &Extent,
         data: &C2hData,
-        (last, success): (bool, bool),
+        last: bool,
+        success: bool,
         out: &mut Outbox,
     ) {
         let queue = self.queue(queue_id);
@@ -151,7 +152,8 @@ impl Host {
                     queue: queue_id,
                     index,
                 },
-                (Status::SUCCESS, 0),
+                Status::SUCCESS,
+                0,
                 out,
             );
         }
@@ -172,16 +174,10 @@ impl Host {
             queue: queue_id,
             index,
         };
-        self.finish(now_ns, slot, (status, cqe.result.get()), out);
+        self.finish(now_ns, slot, status, cqe.result.get(), out);
     }
 
-    fn finish(
-        &mut self,
-        now_ns: u64,
-        slot: SlotId,
-        (status, result): (Status, u64),
-        out: &mut Outbox,
-    ) {
+    fn finish(&mut self, now_ns: u64, slot: SlotId, status: Status, result: u64, out: &mut Outbox) {
         let command = self.queue(slot.queue).slots.remove(slot.index);
         let spoilt = command.corrupt && status.is_success();
         let status = if spoilt {

@@ -53,7 +53,7 @@ impl Host {
         assert_eq!(
             self.phase,
             Phase::Opening(queue),
-            "host: a socket nobody asked for"
+            "host: a socket was opened without a request"
         );
         self.phase = Phase::Greeting(queue);
         let header = Header::IcReq(IcReq::new(self.config.digests));

@@ -1,6 +1,6 @@
 //! The commands in flight on one host queue, looked up by cid.
 //!
-//! A cid is `turn << 8 | index`, where `turn` is the slot's generation. This distinguishes a
+//! A cid is `generation << 8 | index`, with the slot's generation. This distinguishes a
 //! response to an earlier use of a slot from one to its current use. Generation FFh is skipped, so
 //! no cid is FFFFh, which error logs reserve.
 

@@ -198,7 +198,11 @@ fn zeroes_and_deallocation_reach_the_backend() {
     let admitted = bench.admitted.len();
     bench.feed(1, &capsule(dsm(0), &page));
     assert_eq!(bench.completion(1).status(), Status::SUCCESS);
-    assert_eq!(bench.admitted.len(), admitted, "a hint is no command");
+    assert_eq!(
+        bench.admitted.len(),
+        admitted,
+        "a hint does not reach the backend"
+    );
     bench.feed(1, &capsule(read(4, 0, 4), &[]));
     let data = bench.take(1).unwrap().data;
     let all = pattern(4);
@@ -234,7 +238,7 @@ fn a_wrong_data_digest_fails_the_command_and_nothing_else() {
     assert_eq!(
         bench.admitted.len(),
         before,
-        "damaged data never reaches the backend"
+        "corrupt data never reaches the backend"
     );
     bench.feed(
         2,
@@ -310,7 +314,11 @@ fn a_host_is_notified_of_changed_namespaces_once_until_it_reads_the_log() {
     assert_eq!((event.cid.get(), event.result.get()), (31, 0x0004_0002));
     assert_eq!(bench.completion(0).cid.get(), 3);
     bench.feed(0, &capsule(Sqe::new(sqe::admin::ASYNC_EVENT, 31, 0), &[]));
-    assert_eq!(bench.take(0), None, "told and not read");
+    assert_eq!(
+        bench.take(0),
+        None,
+        "the host was notified and has not read the log"
+    );
     let log = LogRequest {
         lid: lid::CHANGED_NAMESPACES,
         retain_event: false,

@@ -260,7 +260,7 @@ impl Witness {
     fn see(&mut self, effects: &[Effect]) {
         assert!(
             !self.over || effects.is_empty(),
-            "said after the end: {effects:?}"
+            "effects after the association was lost: {effects:?}"
         );
         for effect in effects {
             match effect {

@@ -9,7 +9,7 @@ fn setup_sends_exactly_the_expected_commands() {
         for effect in &effects {
             if let Effect::Send { queue, header, .. } = effect {
                 let note = match header {
-                    Header::IcReq(_) => "greet".into(),
+                    Header::IcReq(_) => "icreq".into(),
                     Header::CapsuleCmd(sqe) if sqe.opcode == admin::FABRICS => {
                         format!("fabrics {:02x} {:x}", fabrics::fctype(sqe), sqe.cdw(11))
                     }
@@ -27,7 +27,7 @@ fn setup_sends_exactly_the_expected_commands() {
         }
     }
     let expected = [
-        "0 greet",
+        "0 icreq",
         "0 fabrics 01 4001f", // Connect: SQSIZE 31, no flow control
         "0 fabrics 04 0",     // CAP
         "0 fabrics 00 14",    // CC
@@ -35,7 +35,7 @@ fn setup_sends_exactly_the_expected_commands() {
         "0 06 1 0",           // Identify Controller
         "0 09 7 0",           // one IO queue
         "0 09 b 100",         // enable namespace change events
-        "1 greet",
+        "1 icreq",
         "1 fabrics 01 4007f", // Connect: SQSIZE 127
         "0 0c 0 0",           // the first event request
     ];
