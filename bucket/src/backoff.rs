@@ -43,8 +43,8 @@ struct Retries {
 }
 
 impl Retries {
-    /// Returns the pause after an attempt that failed after `took`, or `None` at the timeout. The first failure is always
-    /// retried.
+    /// Returns the pause after an attempt that failed after `took`, or `None` at the timeout. The first failure is
+    /// always retried.
     fn failed(&mut self, took: Duration) -> Option<Duration> {
         let pause = self.backoff.pause();
         let spent = self.spent.unwrap_or_default() + took.min(ATTEMPT_COUNTED_MAX) + pause;

@@ -21,7 +21,8 @@ pub enum Fault {
     Full(String),
     /// The named object is in an archive storage class and cannot be read.
     #[error(
-        "{0} is in an archive storage class; restore it with the provider's tools, and exclude the prefix from lifecycle rules"
+        "{0} is in an archive storage class; restore it with the provider's tools, and exclude the prefix from \
+         lifecycle rules"
     )]
     Archived(String),
     /// The object is shorter than the requested range.

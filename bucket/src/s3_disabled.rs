@@ -15,8 +15,8 @@ impl S3 {
     pub fn new(_: &BucketConfig) -> io::Result<Self> {
         Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "this program was built without S3 support (cargo feature `s3`); use the programs of `make build` or of the \
-             packages",
+            "this program was built without S3 support (cargo feature `s3`); use the programs of `make build` or \
+             of the packages",
         ))
     }
 }

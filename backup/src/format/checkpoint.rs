@@ -1,7 +1,8 @@
 //! Checkpoints, from which a later job resumes an interrupted full backup.
 //!
-//! A checkpoint is a backup of the beginning of a volume. The next job takes a new snapshot, sends what has changed in that
-//! beginning since the checkpoint's snapshot, and then sends the rest. A sweep deletes the checkpoints of all other jobs.
+//! A checkpoint is a backup of the beginning of a volume. The next job takes a new snapshot, sends what has changed in
+//! that beginning since the checkpoint's snapshot, and then sends the rest. A sweep deletes the checkpoints of all
+//! other jobs.
 
 use super::lease::delete_if_allowed;
 use super::listing::get_listed;

@@ -1,7 +1,8 @@
-//! Compaction merges the layers of a backup into one. Blocks in lost or sparse packs are read from the snapshot and sent
-//! again, so that the backup no longer needs those packs.
+//! Compaction merges the layers of a backup into one. Blocks in lost or sparse packs are read from the snapshot and
+//! sent again, so that the backup no longer needs those packs.
 //!
-//! It makes two passes over the maps. The first measures how much of each pack is live, and the second writes the layer.
+//! It makes two passes over the maps. The first measures how much of each pack is live, and the second writes the
+//! layer.
 
 use super::inventory::{Inventory, Loss};
 use super::map::{Entry, Piece};

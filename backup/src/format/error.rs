@@ -23,8 +23,8 @@ pub enum BackupError {
     #[error("this backup has just been deleted; `ubsctl backup ls` shows the remaining ones")]
     Deleted,
     #[error(
-        "another job has taken over the lease on this volume's backups, because this job sent no heartbeat for a minute; \
-         run the command again"
+        "another job has taken over the lease on this volume's backups, because this job sent no heartbeat for a \
+         minute; run the command again"
     )]
     TakenOver,
 }

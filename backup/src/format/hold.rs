@@ -1,11 +1,11 @@
 //! A hold keeps the data of a backup while a process reads it, even if the backup is deleted meanwhile.
 //!
-//! A reader writes a hold object and then checks that the backup still exists. A deleting job marks the backup as void and
-//! then looks for holds. At least one of them sees the other, and a later sweep deletes the data. A reader renews its hold
-//! with heartbeats, as a job renews its lease.
+//! A reader writes a hold object and then checks that the backup still exists. A deleting job marks the backup as void
+//! and then looks for holds. At least one of them sees the other, and a later sweep deletes the data. A reader renews
+//! its hold with heartbeats, as a job renews its lease.
 //!
-//! An instant restore needs its backup even while its servers cannot reach the bucket. Its hold is durable: it names a time
-//! until which it is valid without heartbeats.
+//! An instant restore needs its backup even while its servers cannot reach the bucket. Its hold is durable: it names a
+//! time until which it is valid without heartbeats.
 
 use super::lease::{counts, delete_if_allowed, shows_life, system_random};
 use super::listing::{exists, get_listed};
@@ -99,8 +99,8 @@ impl<'a, B: Bucket> Hold<'a, B> {
         Err(hold.end().await)
     }
 
-    /// Takes or renews a durable hold for an instant restore. The backup may have been deleted since the first call; its data
-    /// stays until [`Self::release_durable`], which the caller calls when the volume is complete or deleted.
+    /// Takes or renews a durable hold for an instant restore. The backup may have been deleted since the first call;
+    /// its data stays until [`Self::release_durable`], which the caller calls when the volume is complete or deleted.
     /// `who` identifies the reader, and must be the same in each call.
     ///
     /// At the first call the backup must exist or have another durable hold. Otherwise a sweep may be deleting it.

@@ -1,8 +1,8 @@
 //! A lease on a volume's backup prefix: at most one job writes or deletes there.
 //!
 //! A job writes a claim and then lists the claims of other jobs. Of two jobs that start together at least one sees the
-//! other, and a job that sees another withdraws its claim. The holder writes a new heartbeat object at intervals, and is
-//! considered dead after a minute without one. The protocol compares no clocks and needs no conditional writes.
+//! other, and a job that sees another withdraws its claim. The holder writes a new heartbeat object at intervals, and
+//! is considered dead after a minute without one. The protocol compares no clocks and needs no conditional writes.
 //!
 //! A full bucket accepts no claim. A job that only deletes then works without one: it removes backups by deleting their
 //! claims, and frees their data only if a later listing shows no running job. A job that starts after that listing

@@ -1,5 +1,5 @@
-//! A map records which blocks of a volume are in which frame. It is divided into pages that cover 64 MiB of the volume, so
-//! that a reader can fetch one page with one request.
+//! A map records which blocks of a volume are in which frame. It is divided into pages that cover 64 MiB of the volume,
+//! so that a reader can fetch one page with one request.
 
 use super::Job;
 use super::cipher::Seal;

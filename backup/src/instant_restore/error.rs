@@ -27,8 +27,9 @@ pub(super) enum Error {
     #[error("bucket {0}: {1}")]
     Backup(String, BackupError),
     #[error(
-        "the backup was deleted from bucket {0} before this store had fetched all of it; if another replica is complete \
-         (`ubsctl volume explain`), run `ubsctl store evacuate` for this store; otherwise restore another backup"
+        "the backup was deleted from bucket {0} before this store had fetched all of it; if another replica is \
+         complete (`ubsctl volume explain`), run `ubsctl store evacuate` for this store; otherwise restore \
+         another backup"
     )]
     Deleted(String),
     #[error(transparent)]

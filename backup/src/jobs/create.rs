@@ -135,8 +135,8 @@ fn with_remedy<B>(error: JobError, repository: &Repository<B>, volume: &Volume) 
     };
     let bucket = &repository.name;
     JobError::Failed(format!(
-        "bucket {bucket} is full ({what}); raise its quota, or free space with `ubsctl backup prune {} --bucket {bucket} \
-         --keep NUMBER`",
+        "bucket {bucket} is full ({what}); raise its quota, or free space with `ubsctl backup prune {} --bucket \
+         {bucket} --keep NUMBER`",
         volume.name
     ))
 }
@@ -222,7 +222,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }
         if backups.last().map_or(0, |newest| newest.job.number) < self.last_recorded {
             self.runtime.warning(&format!(
-                "the previous backup, {}@{}, is no longer in bucket {}; unless you deleted it, check the bucket's lifecycle rules",
+                "the previous backup, {}@{}, is no longer in bucket {}; unless you deleted it, check the \
+                 bucket's lifecycle rules",
                 self.volume.name, self.last_recorded, self.repository.name
             ));
         }

@@ -37,8 +37,8 @@ pub(super) async fn check(
         false => "without encryption",
     };
     Err(JobError::Unsafe(format!(
-        "{problem} in bucket file {}.toml; correct the file, or run `ubsctl backup create` once with --allow-key-change to \
-         make a full backup {result}",
+        "{problem} in bucket file {}.toml; correct the file, or run `ubsctl backup create` once with \
+         --allow-key-change to make a full backup {result}",
         repository.name
     )))
 }

@@ -1,7 +1,7 @@
 //! Finds backups by the names that operators use.
 //!
-//! A name means the cluster's volume of that name, if there is one. Otherwise it means the one volume in the bucket that
-//! had the name at its latest backup. Jobs that delete never resolve a name to another cluster's volume.
+//! A name means the cluster's volume of that name, if there is one. Otherwise it means the one volume in the bucket
+//! that had the name at its latest backup. Jobs that delete never resolve a name to another cluster's volume.
 
 use super::{Cluster, JobError, Repository, VolumeInfo};
 use crate::format::{
@@ -110,8 +110,8 @@ impl BackupName {
             _ => {
                 let names = matching.iter().map(|job| format!("{}@{job}", self.volume));
                 Err(JobError::Usage(format!(
-                    "bucket {bucket} has several backups named {self}, because two machines made one at the same time; use \
-                     one of these names: {} (`ubsctl backup show` prints their times)",
+                    "bucket {bucket} has several backups named {self}, because two machines made one at the same \
+                     time; use one of these names: {} (`ubsctl backup show` prints their times)",
                     names.collect::<Vec<_>>().join(", ")
                 )))
             }
@@ -158,8 +158,8 @@ impl StoredVolume {
     pub fn ambiguity(&self) -> Option<String> {
         (!self.namesakes.is_empty()).then(|| {
             format!(
-                "{} is the current volume, {}; the bucket also has backups of other volumes that had this name, which need \
-                 their UUID: {}",
+                "{} is the current volume, {}; the bucket also has backups of other volumes that had this name, \
+                 which need their UUID: {}",
                 self.name,
                 self.place.volume,
                 list_uuids(self.namesakes.clone())
@@ -333,8 +333,8 @@ fn resolve_to_change(
         None => "and the bucket also has backups of other clusters",
     };
     Err(JobError::Unsafe(format!(
-        "the backups of {wanted} in bucket {bucket} belong to cluster {}, {doubt}; to delete them, name the volume by its \
-         UUID, {}",
+        "the backups of {wanted} in bucket {bucket} belong to cluster {}, {doubt}; to delete them, name the \
+         volume by its UUID, {}",
         found.place.cluster, found.place.volume
     )))
 }
@@ -365,8 +365,8 @@ fn resolve(
     }
     let others = named(all, wanted, bucket)?;
     Err(JobError::NotFound(format!(
-        "bucket {bucket} has no backup of the current volume {wanted}, only of other volumes that had this name; name one of \
-         them by its UUID: {}",
+        "bucket {bucket} has no backup of the current volume {wanted}, only of other volumes that had this name; \
+         name one of them by its UUID: {}",
         list_uuids(others)
     )))
 }
@@ -381,7 +381,8 @@ fn named(
     all.retain(|volume| volume.name == wanted || Some(volume.place.volume) == uuid);
     if all.is_empty() {
         let but = unreadable.map_or(String::new(), |why| {
-            format!(" under that name, but the names of some volumes cannot be read ({why}); check key_file, or use the UUID")
+            format!(" under that name, but the names of some volumes cannot be read ({why}); check key_file, or \
+             use the UUID")
         });
         return Err(JobError::NotFound(format!(
             "bucket {bucket} has no backup of a volume {wanted}{but}; see `ubsctl backup ls --bucket {bucket}`"

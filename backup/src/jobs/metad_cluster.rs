@@ -176,9 +176,9 @@ impl Source for SnapshotSource {
         self.0.read(range).await.map_err(|why| {
             let (offset, bytes) = (range.offset_bytes(), range.blocks().0 * BLOCK_BYTES);
             JobError::Failed(format!(
-                "no backup was made, because {bytes} bytes at offset {offset} of the volume cannot be read: {why}; run the \
-                 backup again. A permanent medium error is cleared by overwriting the blocks, and earlier backups may \
-                 have their data"
+                "no backup was made, because {bytes} bytes at offset {offset} of the volume cannot be read: \
+                 {why}; run the backup again. A permanent medium error is cleared by overwriting the blocks, and \
+                 earlier backups may have their data"
             ))
         })
     }

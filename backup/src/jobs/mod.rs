@@ -1,7 +1,7 @@
 //! The jobs that create, find and delete backups.
 //!
-//! A job works on a [`Repository`], talks to the cluster through [`Cluster`], and gets its clock and its identity from a
-//! [`Runtime`]. It prints nothing: progress and warnings go to an [`Observer`].
+//! A job works on a [`Repository`], talks to the cluster through [`Cluster`], and gets its clock and its identity from
+//! a [`Runtime`]. It prints nothing: progress and warnings go to an [`Observer`].
 //! Programs use [`Repository::open`], [`MetadCluster`] and [`Process`]; tests use models.
 
 mod cluster;

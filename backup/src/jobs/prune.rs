@@ -135,8 +135,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         let swept = match lease.sweep(cipher, self.runtime).await {
             Err(why @ BackupError::Damaged { .. }) => {
                 return Err(JobError::Failed(format!(
-                    "no space was freed, because a remaining backup cannot be read: {why}; find it with `ubsctl backup ls` \
-                     and remove it with `ubsctl backup delete`"
+                    "no space was freed, because a remaining backup cannot be read: {why}; find it with `ubsctl \
+                     backup ls` and remove it with `ubsctl backup delete`"
                 )));
             }
             swept => swept?,
@@ -169,8 +169,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         for job in &jobs {
             if let Some(restored) = self.restored_volume(*job) {
                 return Err(JobError::Unsafe(format!(
-                    "volume {restored} is being restored from {}@{}, and would lose the data that it has not fetched yet; \
-                     `ubsctl resilver ls` shows the progress",
+                    "volume {restored} is being restored from {}@{}, and would lose the data that it has not \
+                     fetched yet; `ubsctl resilver ls` shows the progress",
                     self.volume.name, job.number
                 )));
             }
@@ -201,8 +201,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         };
         problem.map_or(Ok(expired), |problem| {
             Err(JobError::Unsafe(format!(
-                "nothing was deleted, because the newest backup, {}@{}, cannot be restored: {problem}; make a new backup \
-                 first, or delete single backups with `ubsctl backup delete`",
+                "nothing was deleted, because the newest backup, {}@{}, cannot be restored: {problem}; make a \
+                 new backup first, or delete single backups with `ubsctl backup delete`",
                 self.volume.name, newest.job.number
             )))
         })
@@ -252,8 +252,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> DeleteJob<'_, B, C, R> {
         }
         if let Some(job) = swept.other_key {
             self.runtime.warning(&format!(
-                "{name}@{} is encrypted with a key that this machine does not use, so the data of all older backups stays \
-                 until it is deleted",
+                "{name}@{} is encrypted with a key that this machine does not use, so the data of all older \
+                 backups stays until it is deleted",
                 job.number
             ));
         }
@@ -304,8 +304,8 @@ fn still_read(volume: &str, reading: &Reading) -> String {
         ),
     };
     format!(
-        "{reader} still reads the deleted backup {volume}@{}; a later backup or prune frees its data when the reader has \
-         finished{until}",
+        "{reader} still reads the deleted backup {volume}@{}; a later backup or prune frees its data when the \
+         reader has finished{until}",
         reading.job.number
     )
 }

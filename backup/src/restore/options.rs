@@ -58,7 +58,8 @@ impl Overrides {
         let size_bytes = self.size_bytes.unwrap_or(stored_bytes);
         if size_bytes < stored_bytes {
             return Err(JobError::Usage(format!(
-                "--size is {size_bytes} bytes, but the backup is of a volume of {stored_bytes}; omit --size, or raise it"
+                "--size is {size_bytes} bytes, but the backup is of a volume of {stored_bytes}; omit --size, or \
+                 raise it"
             )));
         }
         let (default, options) = (NewVolume::new(id, name, size_bytes), &stored.options);

@@ -28,7 +28,8 @@ impl BucketConfig {
         {
             return Err((
                 "proxy",
-                "write an http or https URL such as http://proxy.example:3128; a login (USER:PASSWORD@) may precede the host"
+                "write an http or https URL such as http://proxy.example:3128; a login (USER:PASSWORD@) may \
+                 precede the host"
                     .into(),
             ));
         }
@@ -172,7 +173,8 @@ impl BucketConfig {
         match scheme {
             "https" => Ok(()),
             "http" if is_loopback || self.allow_plaintext => Ok(()),
-            "http" => Err("http:// is not encrypted: use https://, or set allow_plaintext = true on a trusted network".into()),
+            "http" => Err("http:// is not encrypted: use https://, or set allow_plaintext = true on a trusted \
+             network".into()),
             other => Err(format!("{other}:// is not supported; use https://")),
         }
     }

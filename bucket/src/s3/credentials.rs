@@ -134,7 +134,10 @@ impl WebIdentity {
         let response = response.map_err(|error| without_response(&what, &error))?;
         if response.status().is_success() {
             return session(&response, now).ok_or_else(|| {
-                Fault::Again(format!("{what}: the response has no credentials; check `sts_endpoint` in the bucket file"))
+                Fault::Again(format!(
+                    "{what}: the response has no credentials; check `sts_endpoint` in the \
+                 bucket file"
+                ))
             });
         }
         let error = ErrorResponse::read(&response);

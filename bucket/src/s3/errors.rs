@@ -242,8 +242,8 @@ impl ErrorResponse {
             }
             (407, _) => PROXY_REMEDY,
             (401 | 403, _) => {
-                "allow this key to read, write, list and delete below `prefix`, or correct `bucket`, `access_key_id` or \
-                 `secret_access_key` in the bucket file"
+                "allow this key to read, write, list and delete below `prefix`, or correct `bucket`, \
+                 `access_key_id` or `secret_access_key` in the bucket file"
             }
             _ => {
                 "the server does not accept this request; check that `endpoint` in the bucket file is an S3 server"

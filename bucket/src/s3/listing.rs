@@ -118,7 +118,8 @@ impl<'a> Listing<'a> {
     }
 }
 
-/// Fails a listing whose XML is cut off or malformed. The SDK's parser returns the objects before the error as a success.
+/// Fails a listing whose XML is cut off or malformed. The SDK's parser returns the objects before the error as a
+/// success.
 #[derive(Debug)]
 pub(super) struct CompleteDocument;
 

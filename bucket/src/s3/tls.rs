@@ -26,8 +26,8 @@ pub(super) fn context(config: &BucketConfig) -> io::Result<TlsContext> {
         let has_system_roots = has_system_roots();
         if !has_system_roots && config.ca_file.is_none() {
             return Err(io::Error::other(
-                "this machine has no trusted certificates; install the package ca-certificates, or set `ca_file` in the \
-                 bucket file",
+                "this machine has no trusted certificates; install the package ca-certificates, or set `ca_file` \
+                 in the bucket file",
             ));
         }
         trusted = trusted.with_native_roots(has_system_roots);

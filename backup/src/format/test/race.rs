@@ -1,5 +1,6 @@
-//! Several machines create, delete and read the backups of one volume at the same time. The bucket is busy, loses responses,
-//! and executes some requests late. Machines are suspended for minutes, and their processes are killed at any point.
+//! Several machines create, delete and read the backups of one volume at the same time. The bucket is busy, loses
+//! responses, and executes some requests late. Machines are suspended for minutes, and their processes are killed at
+//! any point.
 //! Time is virtual, so a seed repeats exactly.
 
 use super::disk::Disk;

@@ -19,7 +19,8 @@ pub struct Policy {
     pub retention: Retention,
     /// Days, weeks, months and years begin at midnight in this zone.
     pub zone: TimeZone,
-    /// Items dated after this time were made while a clock was wrong. They are kept, and use no slot of a calendar tier.
+    /// Items dated after this time were made while a clock was wrong. They are kept, and use no slot of a calendar
+    /// tier.
     pub now_unix_ms: u64,
     /// Items dated before this time are kept; see [`Task::keep_before_unix_ms`](super::Task::keep_before_unix_ms).
     pub keep_before_unix_ms: u64,

@@ -147,7 +147,8 @@ fn requests_are_signed_with_the_keys_of_the_bucket_file() {
     );
 }
 
-/// Runs the previous test in a process whose environment has other keys, and points to a server that expects no request.
+/// Runs the previous test in a process whose environment has other keys, and points to a server that expects no
+/// request.
 #[test]
 fn the_environment_is_ignored() {
     let other = Server::start([]);

@@ -46,7 +46,8 @@ fn an_upload_has_a_signed_md5_and_no_other_checksum() {
 #[test]
 fn the_options_of_the_bucket_file_become_headers() {
     let server = Server::start([Reply::ok()]);
-    let options = "session_token = 'token'\nserver_side_encryption = 'aws:kms'\nkms_key_id = 'key'\nstorage_class = 'NEARLINE'";
+    let options = "session_token = 'token'\nserver_side_encryption = 'aws:kms'\nkms_key_id = \
+     'key'\nstorage_class = 'NEARLINE'";
     let client = S3::new(&config(&server.url(), &format!("{KEYS}{options}"))).unwrap();
     run(client.put("a", CONTENT)).unwrap();
     let headers = &server.finish()[0].headers;
@@ -120,7 +121,8 @@ fn a_wrong_clock_is_reported_with_the_difference() {
 
 #[test]
 fn quota_errors_mean_that_the_bucket_is_full() {
-    let denied = "<Error><Code>AccessDenied</Code><Message>Cannot upload files, storage cap exceeded.</Message></Error>";
+    let denied = "<Error><Code>AccessDenied</Code><Message>Cannot upload files, storage cap \
+     exceeded.</Message></Error>";
     for reply in [
         Reply::error(403, "QuotaExceeded"),
         Reply::error(400, "XMinioAdminBucketQuotaExceeded"),
