@@ -1,7 +1,8 @@
-//! Compaction merges the layers of a backup into one. Blocks in lost or sparse packs are read from the snapshot and sent
-//! again, so that the backup no longer needs those packs.
+//! Compaction merges the layers of a backup into one. Blocks in lost or sparse packs are read from the snapshot and
+//! sent again, so that the backup no longer needs those packs.
 //!
-//! It makes two passes over the maps. The first measures how much of each pack is live, and the second writes the layer.
+//! It makes two passes over the maps. The first measures how much of each pack is live, and the second writes the
+//! layer.
 
 use super::inventory::{Inventory, Loss};
 use super::map::{Entry, Piece};
@@ -122,7 +123,10 @@ impl Survey {
         match self.locate(piece) {
             Ok(_) if is_scattered => self.resent_bytes += share,
             Ok((index, _)) => {
-                let all = self.live_bytes.get_mut(&piece.job).expect("it is listed");
+                let all = self
+                    .live_bytes
+                    .get_mut(&piece.job)
+                    .expect("the job is in the inventory");
                 all[index] = all[index].saturating_add(u32::try_from(share).unwrap_or(u32::MAX));
             }
             Err(kind) => {

@@ -111,7 +111,7 @@ pub async fn create<B: Bucket>(
         claim: runtime.claim("backup create"),
         schedule: options.schedule.clone(),
     };
-    let lease = match Lease::take_with(&repository.bucket, place, (&claim, above), runtime).await {
+    let lease = match Lease::take_with(&repository.bucket, place, &claim, above, runtime).await {
         Err(BackupError::Busy(holder)) => return Ok(Outcome::Busy(holder)),
         lease => lease.map_err(|why| with_remedy(why.into(), repository, &volume.record))?,
     };
@@ -135,8 +135,8 @@ fn with_remedy<B>(error: JobError, repository: &Repository<B>, volume: &Volume) 
     };
     let bucket = &repository.name;
     JobError::Failed(format!(
-        "bucket {bucket} is full ({what}); raise its quota, or free space with `ubsctl backup prune {} --bucket {bucket} \
-         --keep NUMBER`",
+        "bucket {bucket} is full ({what}); raise its quota, or free space with `ubsctl backup prune {} --bucket \
+         {bucket} --keep NUMBER`",
         volume.name
     ))
 }
@@ -222,7 +222,8 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }
         if backups.last().map_or(0, |newest| newest.job.number) < self.last_recorded {
             self.runtime.warning(&format!(
-                "the previous backup, {}@{}, is no longer in bucket {}; unless you deleted it, check the bucket's lifecycle rules",
+                "the previous backup, {}@{}, is no longer in bucket {}; unless you deleted it, check the \
+                 bucket's lifecycle rules",
                 self.volume.name, self.last_recorded, self.repository.name
             ));
         }
@@ -275,7 +276,7 @@ impl<B: Bucket, C: Cluster, R: Runtime> CreateJob<'_, B, C, R> {
         }))
     }
 
-    /// Chooses what the backup starts from, and deletes the snapshots that earlier jobs left behind.
+    /// Chooses the base of an incremental or resumed backup, and deletes the snapshots that earlier jobs left behind.
     async fn prepare(&self, backups: &[Stored], full: bool) -> Result<Previous, JobError> {
         let Repository { name, cipher, .. } = self.repository;
         let checkpoints = self.lease.checkpoints(cipher).await?;
