@@ -47,7 +47,7 @@ pub(crate) enum Verb {
     /// Show the details of a backup. Needs only the bucket, not the cluster.
     Show {
         /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
-        #[arg(value_name = "VOLUME[@POINT]")]
+        #[arg(value_name = "VOLUME[@BACKUP]")]
         point: BackupName,
         #[command(flatten)]
         bucket: Choice,
@@ -55,7 +55,7 @@ pub(crate) enum Verb {
     /// Read all blocks of a backup and check their checksums. Needs only the bucket.
     Verify {
         /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
-        #[arg(value_name = "VOLUME[@POINT]")]
+        #[arg(value_name = "VOLUME[@BACKUP]")]
         point: BackupName,
         #[command(flatten)]
         bucket: Choice,
@@ -67,7 +67,7 @@ pub(crate) enum Verb {
     )]
     Export {
         /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
-        #[arg(value_name = "VOLUME[@POINT]")]
+        #[arg(value_name = "VOLUME[@BACKUP]")]
         point: BackupName,
         /// Write to this file, pipe or unused block device, which must be large enough. Use `-` for standard output.
         #[arg(long, value_name = "PATH")]
@@ -121,7 +121,7 @@ pub(crate) enum Verb {
     #[command(visible_alias = "rm")]
     Delete {
         /// The backups to delete, each as a volume and a backup number, such as data@12.
-        #[arg(required = true, value_name = "VOLUME@POINT")]
+        #[arg(required = true, value_name = "VOLUME@BACKUP")]
         points: Vec<BackupName>,
         /// Confirm the deletion.
         #[arg(long)]
@@ -206,7 +206,7 @@ pub(crate) async fn run(verb: Verb, globals: &Globals) -> Result<(), Failure> {
             to,
             overwrite,
             bucket,
-        } => export::run(&open(&bucket)?, &point, (&to, overwrite), format).await,
+        } => export::run(&open(&bucket)?, &point, &to, overwrite, format).await,
         Verb::Restore(args) => {
             restore::run(&Context::new(globals)?, &open(&args.bucket)?, &args).await
         }

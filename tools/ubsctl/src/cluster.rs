@@ -102,10 +102,11 @@ async fn status(context: &Context) -> Result<(), Failure> {
     match standing {
         Standing::Led => Ok(()),
         Standing::Leaderless => Err(Failure::error(
-            "no member knows a leader; a majority of the members must run and reach each other",
+            "metad has no leader; a quorum (a majority of the members) must be running and able to reach each other",
         )),
         Standing::Minority { answering, voters } => Err(Failure::error(format!(
-            "{answering} of {voters} members answer; a majority must run and reach each other"
+            "{answering} of {voters} members answer, so metad has no quorum; a majority must be running and \
+             able to reach each other"
         ))),
     }
 }

@@ -13,7 +13,14 @@ enum Tone {
 }
 
 /// Columns and keys whose values are states.
-const STATES: [&str; 6] = ["STATE", "SERVER IS", "SLICE", "REPLICAS", "ROLE", "HEALTH"];
+const STATES: [&str; 6] = [
+    "STATE",
+    "SERVER STATE",
+    "SLICE",
+    "REPLICAS",
+    "ROLE",
+    "HEALTH",
+];
 
 fn tone(text: &str) -> Option<Tone> {
     if let Some((have, all)) = text.split_once('/') {
@@ -23,7 +30,7 @@ fn tone(text: &str) -> Option<Tone> {
         "failed" | "stalled" | "faulted" | "offline" | "problem" | "unavailable" | "critical" => {
             Some(Tone::Bad)
         }
-        "degraded" | "suspect" | "unknown" | "cordoned" | "out of sync" | "not made yet"
+        "degraded" | "suspect" | "unknown" | "cordoned" | "out of sync" | "not created yet"
         | "attention" | "warning" | "rolling-back" => Some(Tone::Warning),
         _ => None,
     };

@@ -30,7 +30,8 @@ pub(crate) const VARIABLE: &str = "UBSCTL_COMPLETE";
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let (shells, name) = (Shells::builtins(), args.shell.to_string());
     let shell = shells.completer(&name);
-    let shell = shell.ok_or_else(|| Failure::error(format!("no completions for {name}")))?;
+    let shell =
+        shell.ok_or_else(|| Failure::error(format!("completion is not supported for {name}")))?;
     let mut script = Vec::new();
     let written = shell.write_registration(VARIABLE, "ubsctl", "ubsctl", "ubsctl", &mut script);
     written.map_err(|error| Failure::error(error.to_string()))?;
@@ -42,7 +43,7 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<(), Failure>
     clap_mangen::generate_to(command, &args.dir).map_err(|error| {
         let dir = args.dir.display();
         Failure::error(format!(
-            "cannot write manual pages to {dir}: {error}; name a directory that is there"
+            "cannot write manual pages to {dir}: {error}; name an existing directory"
         ))
     })
 }

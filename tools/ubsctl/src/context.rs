@@ -18,7 +18,7 @@ const REACH_MS: u64 = 5_000;
 const SILENCE: Duration = Duration::from_secs(3);
 
 /// The help heading of the global options. With a separate heading, a command's own options are listed first.
-const COMMON: &str = "Options of every command";
+const COMMON: &str = "Global options";
 
 /// The options that every command accepts.
 #[derive(clap::Args)]
@@ -74,12 +74,12 @@ impl Globals {
     /// Describes where the addresses of metad came from, so that the operator can correct them if no member answers.
     pub(crate) fn who_named(&self) -> String {
         if self.metad.iter().any(|m| !m.is_empty()) {
-            return format!("they were named by --metad or {METAD_VARIABLE}");
+            return format!("the addresses come from --metad or {METAD_VARIABLE}");
         }
         let path = self.config_path().display();
         let named = Context::members(self);
         if matches!(named, Ok(Some(_))) {
-            return format!("{path} names them");
+            return format!("the addresses come from {path}");
         }
         let has_variable = std::env::var_os(METAD_VARIABLE).is_some();
         why_default_address(has_variable, self.config_path())
@@ -94,12 +94,12 @@ fn why_default_address(has_variable: bool, config: &Path) -> String {
         "is not set"
     };
     let file = if config.exists() {
-        "names none"
+        "lists no addresses"
     } else {
-        "is not there"
+        "does not exist"
     };
     let path = config.display();
-    format!("nobody has named it: {METAD_VARIABLE} {variable}, and {path} {file}")
+    format!("this is the default address, because {METAD_VARIABLE} {variable}, and {path} {file}")
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -180,7 +180,7 @@ async fn break_silence(client: MetadClient) {
 async fn tell_outdated(client: MetadClient, who_named: String) {
     let why = client.outdated().await;
     remark(&format!(
-        "ubsctl: {why}; correct the addresses: {who_named}"
+        "ubsctl: {why}; update the list of members ({who_named})"
     ));
 }
 
@@ -191,9 +191,9 @@ mod test {
     #[test]
     fn the_default_address_is_explained_by_the_variable_and_the_file() {
         let empty = why_default_address(true, Path::new("/dev/null"));
-        assert!(empty.ends_with("UBS_METAD is empty, and /dev/null names none"));
+        assert!(empty.ends_with("UBS_METAD is empty, and /dev/null lists no addresses"));
         let absent = why_default_address(false, Path::new("/dev/null/x"));
-        assert!(absent.ends_with("UBS_METAD is not set, and /dev/null/x is not there"));
+        assert!(absent.ends_with("UBS_METAD is not set, and /dev/null/x does not exist"));
     }
 
     #[test]

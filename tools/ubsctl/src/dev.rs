@@ -22,9 +22,11 @@ const DEFAULT_HEARTBEAT_MS: u64 = 250;
 pub(crate) enum Verb {
     /// Create or start the cluster in a directory, and wait until it is ready. For an existing cluster, --storageds can
     /// add servers; other options that differ are reported and ignored.
-    #[command(after_help = "Examples:\n  ubsctl dev up --dir /tmp/ubs\n  \
-        ubsctl dev up --dir /tmp/ubs --storageds 5  # two more, like those that are there\n  \
-        ubsctl dev up --dir /tmp/ubs --no-clientd   # servers only; volumes cannot be attached")]
+    #[command(
+        after_help = "Examples:\n  ubsctl dev up --dir /tmp/ubs\n  ubsctl dev up --dir /tmp/ubs --storageds \
+         5  # add two servers like the existing ones\n  ubsctl dev up --dir /tmp/ubs --no-clientd   # servers \
+         only; volumes cannot be attached"
+    )]
     Up(Up),
     /// Stop all daemons cleanly. Detach all volumes first.
     Down(Down),
@@ -106,7 +108,7 @@ pub(crate) async fn run(verb: Verb, format: Format, patience: Duration) -> Resul
         }
         Verb::Start(one) => {
             let pid = open(&one.at)?.start(&one.name).map_err(failure)?;
-            say(&format!("{} runs as process {pid}", one.name));
+            say(&format!("{} is running as process {pid}", one.name));
             Ok(())
         }
         Verb::Stop(one) => {
@@ -123,7 +125,7 @@ pub(crate) async fn run(verb: Verb, format: Format, patience: Duration) -> Resul
 fn report_end(name: &str, ran: bool, how: &str) -> Result<(), Failure> {
     if !ran {
         return Err(Failure::error(format!(
-            "{name} does not run; nothing was done"
+            "{name} is not running; nothing was changed"
         )));
     }
     say(&format!("{name} {how}"));
@@ -279,7 +281,7 @@ fn enlarge(up: &Up, plan: &Plan, cluster: &mut Cluster) -> Result<(), Failure> {
     if !new.is_empty() {
         let dir = cluster.dir().display();
         remark(&format!(
-            "ubsctl: the cluster in {dir} gets {}",
+            "ubsctl: extending the cluster in {dir} with {}",
             new.join(", ")
         ));
     }
@@ -342,8 +344,8 @@ fn tell_differences(up: &Up, plan: &Plan, cluster: &Cluster) {
     }
     if !told.is_empty() {
         remark(&format!(
-            "ubsctl: {} holds a cluster already, which does not follow {}; for another one choose another --dir, \
-             or `dev down --wipe` first",
+            "ubsctl: {} already contains a cluster, so these options are ignored: {}; to create a new \
+             cluster, choose another --dir, or run `ubsctl dev down --wipe` first",
             cluster.dir().display(),
             told.join(", ")
         ));
@@ -406,8 +408,8 @@ async fn everybody_serves(
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(listed) = tokio::time::timeout(left, listed).await else {
                 return Err(Failure::StillGoing(format!(
-                    "{seen} of {wanted} {what}s serve after {} s; the logs that `ubsctl dev \
-                     status` names say why",
+                    "{seen} of {wanted} {what}s are online after {} s; check the log files that `ubsctl dev \
+                     status` lists",
                     patience.as_secs()
                 )));
             };

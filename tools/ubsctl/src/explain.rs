@@ -85,7 +85,7 @@ pub(crate) fn headline(v: &VolumeView) -> String {
 fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
     let mut lines = vec![headline(v)];
     if !v.shows.is_empty() {
-        lines.push(format!("it shows snapshot {}, for reading only", v.shows));
+        lines.push(format!("it is a read-only view of snapshot {}", v.shows));
     }
     if v.growing_to > 0 {
         lines.push(growth(v));
@@ -95,12 +95,12 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
     }
     if let Some((bucket, _)) = v.restores_from.split_once(':') {
         lines.push(format!(
-            "it is being restored from bucket {bucket}: what is read comes first, and reads wait for it \
-             (`ubsctl resilver ls` says how far it is)"
+            "it is being restored from bucket {bucket}: a read of missing data waits until that data is \
+             fetched, which has priority (`ubsctl resilver ls` shows the progress)"
         ));
     }
     if is_idle(v) {
-        lines.push("nobody has it attached, and nobody is asked to".into());
+        lines.push("it is detached, and no attach is pending".into());
     }
     if attachment(v).is_none() {
         lines.extend(import(v).map(|m| format!("{}; {}", m.what, m.cure)));
@@ -115,7 +115,7 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
     }
     if v.slices.iter().any(|s| s.joining || s.leaving) {
         lines.push(
-            "parts of it come to stores or leave them; `ubsctl moves` says how far they are".into(),
+            "replicas are being added, moved or removed; `ubsctl moves` shows the progress".into(),
         );
     }
     let matters = matters(v, around).into_iter();
@@ -127,7 +127,7 @@ fn lines(v: &VolumeView, around: Around<'_>) -> Vec<String> {
         } else {
             &v.maintained_by
         };
-        lines.push(format!("{who} says: {note}"));
+        lines.push(format!("{who} reports: {note}"));
     }
     lines.extend(deletion(v));
     if v.phase == Phase::Ready && v.shows.is_empty() && v.doubt.is_none() {
@@ -148,7 +148,7 @@ fn deletion(v: &VolumeView) -> Option<String> {
     }
     if let Some(trash) = v.trash.filter(|_| !v.retired) {
         return Some(format!(
-            "it was deleted, and can be had back until {} (`ubsctl volume restore {}`)",
+            "it is in the trash, and can be restored until {} (`ubsctl volume restore {}`)",
             time(trash.until_unix_ms),
             v.name
         ));
@@ -158,8 +158,8 @@ fn deletion(v: &VolumeView) -> Option<String> {
             format!(", not before {}", time(trash.until_unix_ms))
         });
         return Some(format!(
-            "it was deleted, and goes with its last snapshot (`ubsctl snapshot ls {0}`){kept}; `ubsctl volume restore \
-             {0}` takes it back",
+            "it was deleted, and is removed together with its last snapshot (`ubsctl snapshot ls {0}`){kept}; \
+             `ubsctl volume restore {0}` restores it",
             v.name
         ));
     }
@@ -171,8 +171,10 @@ fn maintenance(v: &VolumeView) -> String {
     let mut there = v.slices.iter().filter(|s| s.server_name == *by).peekable();
     let is_away = there.peek().is_some() && there.all(|s| s.liveness >= Liveness::Suspect);
     match is_away {
-        true => format!("storaged on {by} is to bring it up to date, and does not serve it now"),
-        false => format!("storaged on {by} brings it up to date meanwhile"),
+        true => {
+            format!("storaged on {by} is assigned to its offline resilver, but is not responding")
+        }
+        false => format!("storaged on {by} is responsible for its offline resilver"),
     }
 }
 
@@ -183,10 +185,12 @@ fn growth(v: &VolumeView) -> String {
         .map(|s| format!("{} on {}", s.store.disk(), s.server_name))
         .collect();
     if waits.is_empty() {
-        return format!("it grows to {to} when each of its new shards has an in-sync replica");
+        return format!(
+            "it grows to {to} as soon as each of its new shards has an in-sync replica"
+        );
     }
     format!(
-        "it grows to {to} when all its stores have; missing: {}",
+        "it grows to {to} as soon as all its replicas have grown; waiting for: {}",
         waits.join(", ")
     )
 }
@@ -208,8 +212,8 @@ pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
                 "it keeps its old size until {id} on {server}, which does not answer, has grown its replica"
             ),
             format!(
-                "bring {id} back, or replace its disk (`ubsctl store replace {id} DEVICE`), or move its replicas to a \
-                 spare store (`ubsctl store evacuate {id}`){fewer}"
+                "bring {id} back online, or replace its disk (`ubsctl store replace {id} DEVICE`), or move \
+                 its replicas to a spare store (`ubsctl store evacuate {id}`){fewer}"
             ),
         )
     };
@@ -219,28 +223,37 @@ pub(crate) fn blocked_growth(v: &VolumeView) -> Vec<Matter> {
 /// Describes a running rollback: which server performs it, and which host waits for it.
 pub(crate) fn rollback(v: &VolumeView) -> String {
     let (to, by) = (&v.rolls_back_to, &v.maintained_by);
-    let what = format!("it is being rolled back to {to}; storaged on {by} does it");
+    let what = format!("it is being rolled back to {to} by storaged on {by}");
     match v.desired_on.as_str() {
-        "" => format!("{what}; until then nobody can attach it"),
-        host => format!("{what}; until then nobody can attach it, and {host} waits for it"),
+        "" => format!("{what}; it cannot be attached until that is complete"),
+        host => format!(
+            "{what}; it cannot be attached until that is complete, and {host} is waiting to attach it"
+        ),
     }
 }
 
 fn pending_snapshot(v: &VolumeView) -> String {
     let who = match (v.held_by.as_str(), v.maintained_by.as_str()) {
-        ("", "") => format!("{} does it when it has attached the volume", v.desired_on),
+        ("", "") => format!(
+            "{} will complete it after attaching the volume",
+            v.desired_on
+        ),
         ("", by) if v.phase == Phase::RollingBack => {
-            format!("storaged on {by} does it before it rolls back")
+            format!("storaged on {by} will complete it before the rollback")
         }
-        ("", by) => format!("storaged on {by} does it, once enough in-sync stores are online"),
-        (host, _) => format!("clientd on {host} does it"),
+        ("", by) => {
+            format!("storaged on {by} will complete it once enough in-sync stores are online")
+        }
+        (host, _) => format!("clientd on {host} will complete it"),
     };
     let name = &v.pending_snapshot;
     if v.pending_for.is_empty() {
         return format!("snapshot {name} is not complete yet; {who}");
     }
     let others = &v.pending_for;
-    format!("snapshot {name} is to be of one moment with others and waits for {others}; {who} here")
+    format!(
+        "snapshot {name} is part of a group snapshot and is waiting for {others}; {who} for this volume"
+    )
 }
 
 fn is_idle(v: &VolumeView) -> bool {
@@ -285,15 +298,15 @@ pub(crate) fn not_restored(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     let ours = troubles.filter(|(_, trouble)| trouble.volume == v.id);
     let matters = ours.map(|(store, trouble)| {
         let why = trouble.why.split_once("; ");
-        let (why, cure) = why.unwrap_or((&trouble.why, "mend that"));
+        let (why, cure) = why.unwrap_or((&trouble.why, "correct this problem"));
         Matter::new(
             format!(
-                "since {} no backup comes to {} on {}: {why}",
+                "the instant restore is blocked: since {} no backup comes to {} on {}: {why}",
                 time(trouble.since_unix_ms),
                 store.id,
                 store.server_name
             ),
-            format!("{cure}; it goes on by itself then"),
+            format!("{cure}; the restore then continues automatically"),
         )
     });
     matters.collect()
@@ -302,7 +315,7 @@ pub(crate) fn not_restored(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
 fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     let waits = |s: &SliceView, what: &str| {
         let who = format!(
-            "waits for {} on {} to {what}",
+            "it is waiting for {} on {} to {what}",
             s.store.disk(),
             s.server_name
         );
@@ -314,14 +327,14 @@ fn matters_of_parts(v: &VolumeView, around: Around<'_>) -> Vec<Matter> {
     match v.phase {
         Phase::Creating => {
             let missing = v.slices.iter().filter(|s| !s.confirmed);
-            missing.map(|s| waits(s, "make its slice")).collect()
+            missing.map(|s| waits(s, "create its slice")).collect()
         }
         Phase::Deleting => {
             let left = v.slices.iter().map(|s| {
-                let mut matter = waits(s, "let its slice go");
+                let mut matter = waits(s, "delete its slice");
                 if s.liveness >= Liveness::Suspect {
                     matter.cure += &format!(
-                        ", or, if that store is gone for good, `ubsctl store rm {}`",
+                        ", or, if that store is permanently lost, run `ubsctl store rm {}`",
                         s.store.disk()
                     );
                 }
@@ -354,7 +367,12 @@ fn not_served(v: &VolumeView, around: Around<'_>) -> impl Iterator<Item = Matter
         .slices
         .iter()
         .filter(|s| s.in_sync && s.liveness >= Liveness::Suspect);
-    offline.map(move |s| Matter::new(format!("{} is not served", s.store.disk()), cure(s, around)))
+    offline.map(move |s| {
+        Matter::new(
+            format!("{} is unavailable", s.store.disk()),
+            cure(s, around),
+        )
+    })
 }
 
 /// Lists the replicas that are in sync, but whose stores cannot take writes that need space.
@@ -416,21 +434,21 @@ fn attachment(v: &VolumeView) -> Option<Matter> {
     match (v.desired_on.as_str(), v.held_by.as_str()) {
         ("", "") => None,
         (wanted, "") => Some(Matter::new(
-            format!("{wanted} is asked to attach it and has not"),
-            format!("see that clientd runs on {wanted}, and its log"),
+            format!("{wanted} was asked to attach it, but has not done so yet"),
+            format!("make sure that clientd is running on {wanted}, and check its log"),
         )),
         ("", held) if is_online => Some(Matter::new(
-            format!("{held} is asked to detach it and has not yet"),
-            format!(
-                "{}: clientd tries again every 2 to 30 s",
-                how_to_stop_users(v)
-            ),
+            format!("{held} was asked to detach it, but has not done so yet"),
+            format!("{}: clientd retries every 2 to 30 s", how_to_stop_users(v)),
         )),
         (_, held) if !is_online => Some(Matter::new(
-            format!("{held} has it and does not report; IO there goes on without metad"),
             format!(
-                "see that clientd runs on {held}; if {held} is gone for good, `ubsctl volume \
-                 force-detach {}`",
+                "{held} has it attached, but is not reporting to metad; IO on that host can continue without \
+                 metad"
+            ),
+            format!(
+                "make sure that clientd is running on {held}; if {held} is permanently lost, run `ubsctl \
+                 volume force-detach {}`",
                 v.name
             ),
         )),
@@ -468,8 +486,9 @@ pub(crate) fn how_to_give_up(v: &VolumeView, around: Around<'_>) -> Option<Strin
     let (name, to) = (&v.name, &v.rolls_back_to);
     is_full.then(|| {
         format!(
-            "the rollback goes on when there is room: delete what you do not need of `ubsctl snapshot ls {name}`; if that \
-             is {to} itself, roll back to the newest one first, which keeps what {name} showed"
+            "the rollback continues when there is free space: delete snapshots that you do not need (`ubsctl \
+             snapshot ls {name}`); to delete {to} itself, first roll back to the newest snapshot, which holds \
+             the previous contents of {name}"
         )
     })
 }
@@ -477,7 +496,7 @@ pub(crate) fn how_to_give_up(v: &VolumeView, around: Around<'_>) -> Option<Strin
 fn cure(s: &SliceView, around: Around<'_>) -> String {
     let server = &s.server_name;
     match s.liveness {
-        Liveness::Online => format!("{server} is online, so it should come soon"),
+        Liveness::Online => format!("{server} is online, so this should complete soon"),
         Liveness::Unknown => format!("{server} has not reported yet"),
         Liveness::Suspect | Liveness::Offline => {
             format!("{server} does not serve it: {}", how_to_serve(s, around))
@@ -492,7 +511,8 @@ fn how_to_serve(s: &SliceView, around: Around<'_>) -> String {
     let heard = store.filter(|store| store.liveness == Liveness::Online);
     match heard.and_then(|store| store.report.as_ref()) {
         Some(report) if report.health == StoreHealth::Faulted => format!(
-            "see why with `ubsctl store show {id}`, and if its disk is dead, `ubsctl store replace {id} DEVICE`"
+            "see the cause with `ubsctl store show {id}`, and if the disk has failed, run `ubsctl store \
+             replace {id} DEVICE`"
         ),
         _ => format!("start storaged there, or see `ubsctl store show {id}`"),
     }
@@ -568,7 +588,7 @@ pub(crate) fn out_of_sync(v: &VolumeView, s: &SliceView, around: Around<'_>) -> 
         Liveness::Suspect | Liveness::Offline => Matter::new(
             format!("{who} because {} does not serve it", s.server_name),
             format!(
-                "{}; it is then resilvered by itself",
+                "{}; it is then resilvered automatically",
                 how_to_serve(s, around)
             ),
         ),
@@ -597,13 +617,13 @@ fn safe_to_stop(v: &VolumeView) -> Vec<String> {
     }
     if !unsafe_.is_empty() {
         lines.push(format!(
-            "not safe to stop: {} (some shard would have less than {} in-sync replicas)",
+            "not safe to stop: {} (a shard would have fewer than {} in-sync replicas)",
             unsafe_.join(", "),
             v.min_in_sync
         ));
     }
     if !away.is_empty() {
-        lines.push(format!("not served by {} now", away.join(", ")));
+        lines.push(format!("currently not served by: {}", away.join(", ")));
     }
     lines
 }

@@ -166,7 +166,7 @@ async fn find<V>(
     let none = || Failure::not_found(kind, name);
     if name.is_empty() {
         return Err(Failure::usage(format!(
-            "\"\" is no {kind}; see `ubsctl {kind} ls`"
+            "the {kind} name is empty; see `ubsctl {kind} ls`"
         )));
     }
     if let Some(found) = look(named(name)).await?.list.into_iter().next() {
@@ -180,7 +180,7 @@ async fn find<V>(
     if all.len() > 1 {
         let called: Vec<String> = all.iter().map(|v| uuid(v).1).collect();
         return Err(Failure::usage(format!(
-            "the UUIDs of {} begin with {name}; write more of it",
+            "the UUIDs of {} begin with {name}; give a longer prefix",
             called.join(", ")
         )));
     }

@@ -33,7 +33,8 @@ pub(crate) fn run(context: &Context, path: &Path, data: bool) -> Result<(), Fail
     tell(context, path, facts, verified.as_ref());
     match verified {
         Some(v) if !v.found.is_empty() => Err(Failure::Error(format!(
-            "{}: {} blocks are not what was written, {} cannot be read; what reads them from a replica writes them again",
+            "{}: {} blocks are corrupt and {} cannot be read; once the store is in service, storaged repairs \
+             them from another replica when a read or the scrub finds them",
             path.display(),
             v.rotten,
             v.unreadable
@@ -61,7 +62,7 @@ fn tell(context: &Context, path: &Path, facts: &OpenFacts, verified: Option<&Ver
         pairs.push(("data read", size(v.blocks * BLOCK)));
         pairs.push(("no checksum known", size(v.unknown * BLOCK)));
         pairs.push(("unreadable blocks", v.unreadable.to_string()));
-        pairs.push(("rotten blocks", v.rotten.to_string()));
+        pairs.push(("corrupt blocks", v.rotten.to_string()));
     }
     let json = json!({
         "sound": verified.is_none_or(|v| v.found.is_empty()),

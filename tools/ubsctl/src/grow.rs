@@ -52,8 +52,8 @@ async fn one(context: &Context, store: &StoreView) -> Result<Growth, Failure> {
     let id = store.id.to_string();
     if context.follow_store(&id, known).await?.is_none() {
         return Err(Failure::StillGoing(format!(
-            "{} on {} has grown to {}, and metad does not know yet: it learns of it when {} \
-             reaches it",
+            "{} on {} has grown to {}, but metad does not have the new size yet; it is updated when {} \
+             reports to metad",
             store.id,
             store.server_name,
             size(grown.capacity_bytes),
@@ -87,7 +87,7 @@ fn print_one(format: Format, of: &(&StoreView, Growth)) {
     let (store, grown) = of;
     match format {
         Format::Table => say(&format!(
-            "{} on {}: {} for data, before {}; device {}, before {} used",
+            "{} on {}: {} for data (previously {}); uses {} of its device (previously {})",
             store.id,
             store.server_name,
             size(grown.capacity_bytes),
@@ -114,7 +114,7 @@ async fn ask(
     });
     let answer = told
         .await
-        .map_err(|_| "the thread that asks ended; see above".into());
+        .map_err(|_| "the request thread panicked; see the message above".into());
     drop(thread.join());
     answer.and_then(|answer| answer)
 }
@@ -145,7 +145,7 @@ fn ask_now(
     })?;
     let outcome = growth::read(&reply.data).map_err(|_| {
         format!(
-            "storaged at {} gives an answer that makes no sense; see its version",
+            "storaged at {} sent an invalid answer; check its version",
             server.address
         )
     })?;

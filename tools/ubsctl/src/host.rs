@@ -87,13 +87,13 @@ async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
         let host = context.host(name).await?;
         if !host.standard && host.liveness == Liveness::Online {
             return Err(Failure::Unsafe(format!(
-                "clientd runs on {name} and would register again; stop it first (`systemctl disable \
-                 --now clientd` there)"
+                "clientd runs on {name} and would register again; stop it first (`systemctl disable --now \
+                 clientd` on that host)"
             )));
         }
         steps.push((
             Command::RemoveHost { host: host.id },
-            format!("host {} is forgotten", host.name),
+            format!("host {} was removed", host.name),
         ));
     }
     context.run_all(steps).await

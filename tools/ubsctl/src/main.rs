@@ -150,8 +150,12 @@ fn main() -> ExitCode {
     if matches!(failure, Failure::Unreachable(_)) {
         message = format!("{message}; {}", globals.who_named());
     }
-    let kind = (failure.code(), failure.exit_code());
-    output::complain(globals.output, kind, &message);
+    output::complain(
+        globals.output,
+        failure.code(),
+        failure.exit_code(),
+        &message,
+    );
     ExitCode::from(failure.exit_code())
 }
 
@@ -161,11 +165,7 @@ fn refuse(error: &clap::Error) -> ExitCode {
         error.exit()
     };
     let usage = Failure::usage(error.to_string().trim().trim_start_matches("error: "));
-    output::complain(
-        output,
-        (usage.code(), usage.exit_code()),
-        &usage.to_string(),
-    );
+    output::complain(output, usage.code(), usage.exit_code(), &usage.to_string());
     ExitCode::from(usage.exit_code())
 }
 

@@ -70,7 +70,7 @@ async fn fsck(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::error(format!(
-        "the state contradicts itself in {} places; keep the data directories and report it",
+        "the metadata has {} inconsistencies; keep the data directories of metad, and report this as a bug",
         found.len()
     )))
 }

@@ -51,9 +51,9 @@ impl HowToMove {
             return Ok(false);
         }
         Err(Failure::Unsafe(format!(
-            "there is no place elsewhere for {stuck} of {} of volumes; nothing was changed. Make room, or say --partly \
-             to move the others",
-            count_of(planned.len(), "part")
+            "no other store can take {stuck} of {}; nothing was changed. Add or free capacity, or use \
+             --partly to move the others",
+            count_of(planned.len(), "replica")
         )))
     }
 }
@@ -106,7 +106,10 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
     };
     client.set_space_limits(limits).await?;
     if how.stop {
-        done(context.format, "no more volumes begin to move");
+        done(
+            context.format,
+            "the rebalance is stopped; moves that have started continue",
+        );
     } else if how.wait {
         let even = async {
             let mut progress = Progress::default();
@@ -126,7 +129,7 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
     } else {
         done(
             context.format,
-            "volumes move until stores are filled evenly; `ubsctl moves` says how far they are",
+            "replicas will move until the stores are filled evenly; `ubsctl moves` shows the progress",
         );
     }
     Ok(())
@@ -136,7 +139,7 @@ pub(crate) async fn rebalance(context: &Context, how: &HowToRebalance) -> Result
 /// a later write or report can make a new move possible at any time. `events` are those since the rebalance started.
 fn check_not_stopped(remaining: &[MoveView], events: &[EventRecord]) -> Result<(), Failure> {
     let is_completion = |e: &EventRecord| {
-        e.subject == Subject::Cluster && e.text.starts_with("stores are filled as evenly")
+        e.subject == Subject::Cluster && e.text.contains("stores are filled as evenly")
     };
     if remaining.iter().all(|m| m.stage == MoveStage::Stuck) || events.iter().any(is_completion) {
         return Ok(());
@@ -151,10 +154,11 @@ fn check_not_stopped(remaining: &[MoveView], events: &[EventRecord]) -> Result<(
 fn how_even(stores: &[StoreView]) -> String {
     let used = |s: &StoreView| Some(s.report.as_ref()?.used_bytes);
     let uneven = extremes(stores, "used", used)
-        .or_else(|| extremes(stores, "promised", |s| Some(s.promised_bytes)));
+        .or_else(|| extremes(stores, "provisioned", |s| Some(s.promised_bytes)));
     match uneven {
         Some(extremes) => format!(
-            "nothing more can move: {extremes}; the remaining replicas are too large, have no other place, or are clones or have clones"
+            "nothing more can move: {extremes}; the remaining replicas are too large, have no other suitable \
+             store, or belong to clones or their origins"
         ),
         None => "stores are filled evenly".to_owned(),
     }
@@ -212,8 +216,8 @@ pub(crate) async fn wait(
     match in_time(context, follow).await? {
         0 => Ok(()),
         stuck => Err(Failure::Unsafe(format!(
-            "there is no place elsewhere for {} of volumes; `ubsctl moves` says what stays",
-            count_of(stuck, "part")
+            "no other store can take {}; `ubsctl moves` shows the reasons",
+            count_of(stuck, "replica")
         ))),
     }
 }
@@ -227,8 +231,8 @@ async fn in_time<T>(
     match context.interrupts.during(in_time).await {
         Some(Ok(done)) => done,
         Some(Err(_)) | None => Err(Failure::StillGoing(
-            "it is not over yet: `ubsctl moves` says how far volumes are, and `ubsctl resilver ls` what is brought up to \
-             date first"
+            "the moves continue in the background; `ubsctl moves` shows their progress, and `ubsctl resilver \
+             ls` shows resilvers that must finish first"
                 .into(),
         )),
     }

@@ -124,7 +124,7 @@ fn written(document: &Value) -> String {
 }
 
 /// Prints an error on standard error. If the output format is JSON or YAML, the error is a document too.
-pub(crate) fn complain(output: Output, (code, exit_code): (&str, u8), message: &str) {
+pub(crate) fn complain(output: Output, code: &str, exit_code: u8, message: &str) {
     if Format::from(output) != Format::Json {
         return remark(&format!("ubsctl: {message}"));
     }
@@ -258,7 +258,7 @@ pub(crate) fn whole_blocks(bytes: u64) -> u64 {
     let whole = input::size::whole_blocks(bytes);
     if whole != bytes {
         remark(&format!(
-            "ubsctl: {bytes} bytes are rounded up to {whole}: whole blocks of 4 KiB"
+            "ubsctl: {bytes} bytes are rounded up to {whole}, a multiple of 4 KiB"
         ));
     }
     whole

@@ -46,8 +46,8 @@ pub(crate) async fn ask<S: Subject>(
         let in_time = timeout_at(until, ask_all).await.is_ok();
         storageds.let_go(&storaged);
         let left = slices.iter().skip(answers.len());
-        assert!(!in_time || left.len() == 0, "all were asked");
-        let late = || Err(format!("{} has not answered in time", storaged.address));
+        assert!(!in_time || left.len() == 0, "every slice was queried");
+        let late = || Err(format!("{} did not answer in time", storaged.address));
         let late: Vec<_> = left.map(|(place, _)| (*place, late())).collect();
         iter(answers.into_iter().chain(late))
     });
@@ -71,7 +71,7 @@ async fn parts<S: Subject>(
             ErrandFault::Lost(_) => format!("{} {fault}", storaged.address),
             ErrandFault::Refused(Status::INVALID_OPCODE) => {
                 format!(
-                    "the storaged at {} is of an earlier release",
+                    "the storaged at {} runs an earlier release",
                     storaged.address
                 )
             }
@@ -81,7 +81,7 @@ async fn parts<S: Subject>(
         let (part, next) = match told.and_then(|told| subject.part(told)) {
             Some((part, next)) if next.is_none_or(|next| next > from) => (part, next),
             Some(_) | None => {
-                return Err("an answer that makes no sense; see its version".into());
+                return Err("the storaged sent an invalid answer; check its version".into());
             }
         };
         parts.push(part);

@@ -22,14 +22,14 @@ pub(crate) fn waits(member: &&MemberView) -> bool {
 
 fn for_store(store: StoreId, server: &str) -> String {
     format!(
-        "start storaged on {server}, or, if {store} is lost for good, `ubsctl store give-up {store}`"
+        "start storaged on {server}, or, if {store} is permanently lost, run `ubsctl store give-up {store}`"
     )
 }
 
 fn for_host(host: &str) -> String {
     format!(
-        "see that clientd runs on {host}, end what uses it there, and attach it again; if {host} is gone for good, \
-         `ubsctl host rm {host}`"
+        "make sure that clientd is running on {host}, stop the programs that use the volume there, and attach \
+         it again; if {host} is permanently lost, run `ubsctl host rm {host}`"
     )
 }
 
@@ -38,14 +38,14 @@ pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
     let Some(doubt) = &v.doubt else {
         return Vec::new();
     };
-    let what = "its replicas are not verified since metad was restored";
+    let what = "its replicas have not been verified since metad was restored";
     let stores = doubt.awaited.iter().map(|store| {
         let server = server_of(v, *store);
         let what = format!("{what}, which needs {store} on {server}");
         Matter::new(what, for_store(*store, server))
     });
     let hosts = doubt.users.iter().map(|host| {
-        let what = format!("{what}, and {host} may have it in use since before");
+        let what = format!("{what}, and {host} may still be using it from before the restore");
         Matter::new(what, for_host(host))
     });
     let mut matters: Vec<Matter> = stores.chain(hosts).collect();
@@ -54,7 +54,8 @@ pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
     }
     if matters.is_empty() {
         let remedy = format!(
-            "that is being done, but never finishes if the volume was deleted after the metadata backup; in that case run {}",
+            "the verification is in progress, but never finishes if the volume was deleted after the metadata \
+             backup; in that case run {}",
             how_to_delete(v)
         );
         matters.push(Matter::new(what, remedy));
@@ -65,9 +66,9 @@ pub(crate) fn doubts(v: &VolumeView) -> Vec<Matter> {
 /// The remedy for an unverified volume that could not be opened. The daemon's message names the stores concerned.
 fn after_failed_verification(v: &VolumeView, why: &str) -> String {
     format!(
-        "opening it failed ({why}). If its stores are online and that names no command, the volume was moved off them or \
-         deleted after the metadata backup: restore metad from a newer metadata backup, or restore the volume with \
-         `ubsctl backup restore` and delete this one with {}",
+        "opening it failed ({why}). If its stores are online and that error suggests no command, the volume \
+         was moved off them or deleted after the metadata backup: restore metad from a newer metadata backup, \
+         or restore the volume with `ubsctl backup restore` and delete this one with {}",
         how_to_delete(v)
     )
 }
@@ -106,18 +107,19 @@ pub(crate) fn finding(seen: &Survey) -> Option<Finding> {
         1 => Some(format!("1 {one}")),
         _ => Some(format!("{count} {one}s")),
     };
-    let members = count(waiting.len(), "member").map(|n| format!("{n} of metad not taking part"));
+    let members = count(waiting.len(), "member").map(|n| format!("{n} of metad waiting to join"));
     let volumes = count(doubtful.len(), "volume").map(|n| format!("{n} not verified"));
     let missing: Vec<String> = members.into_iter().chain(volumes).collect();
     let since = match seen.cluster.lineage > FIRST_LINEAGE {
-        true => "metad was restored, and not all is back: ",
+        true => "metad was restored, and the recovery is incomplete: ",
         false => "",
     };
     let numbered = (1..).zip(steps).map(|(i, step)| format!("{i}. {step}"));
     let mut numbered: Vec<String> = numbered.collect();
     let level = match numbered.is_empty() {
         true => {
-            numbered.push("nothing: volumes are verified one after the other".into());
+            numbered
+                .push("no action is needed: the volumes are being verified one at a time".into());
             Level::Hint
         }
         false => Level::Warning,
@@ -280,7 +282,7 @@ mod test {
         assert!(
             found
                 .found
-                .ends_with("1 member of metad not taking part, 3 volumes not verified")
+                .ends_with("1 member of metad waiting to join, 3 volumes not verified")
         );
         let steps: Vec<&str> = found.remedy.lines().collect();
         assert_eq!(steps.len(), 3, "{steps:?}");

@@ -82,9 +82,9 @@ pub(crate) async fn run(
     }
     if context.format == Format::Table {
         say(&format!(
-            "It takes the place of {}. Name it in storaged.toml instead of the old device, on {}, and \
-             restart storaged there (at the path of the old one it is found without that); then it is filled from the \
-             other replicas: `ubsctl resilver ls --watch`",
+            "The device replaces {}. On {}, put its path into storaged.toml instead of the old one, and \
+             restart storaged; neither step is needed if the path is the same. It is then resilvered from the \
+             other replicas; see `ubsctl resilver ls --watch`",
             old.id,
             targets
                 .first()
@@ -138,7 +138,10 @@ pub(crate) async fn give_up(
         }
         steps.push((
             Command::GiveUpStore { store: store.id },
-            format!("{} is not waited for any more", store.id),
+            format!(
+                "{} is declared lost; volumes no longer wait for it",
+                store.id
+            ),
         ));
     }
     context.run_all(steps).await
@@ -160,7 +163,7 @@ pub(crate) async fn give_up_places(
         if places.is_empty() {
             let (store, name) = (store.id, &volume.name);
             let why = format!(
-                "{store} has nothing of volume {name}; name those that `ubsctl volume explain {name}` does"
+                "{store} has no replica of volume {name}; name the stores that `ubsctl volume explain {name}` lists"
             );
             return Err(Failure::usage(why));
         }
@@ -192,11 +195,11 @@ fn is_lost(old: &StoreView) -> Result<(), Failure> {
     let why = match (old.liveness, faulted) {
         (Liveness::Offline, _) | (Liveness::Online, Some(true)) => return Ok(()),
         (Liveness::Online, _) => {
-            format!("{server} serves it; take it out of storaged.toml there first")
+            format!("{server} serves it; remove it from storaged.toml on that server first")
         }
         (Liveness::Suspect | Liveness::Unknown, _) => {
             format!(
-                "{server} may come back at any moment; try again when `ubsctl server ls` says offline"
+                "{server} may come back at any moment; try again when `ubsctl server ls` shows it as offline"
             )
         }
     };
@@ -214,8 +217,8 @@ fn is_spared(old: &StoreView, volumes: &[VolumeView]) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::Unsafe(format!(
-        "{} has the only in-sync copy of data of {}; bring the old disk back, or delete what is lost (`ubsctl volume \
-         delete --now`) and try again",
+        "{} has the only in-sync replica of some data of {}; reconnect the old disk, or delete the affected \
+         volumes (`ubsctl volume delete --now`) and try again",
         old.id,
         lost.join(", ")
     )))
@@ -239,8 +242,9 @@ fn others_answer(store: StoreId, volumes: &[VolumeView]) -> Result<(), Failure> 
         return Ok(());
     }
     Err(Failure::Unsafe(format!(
-        "no other copy answers of some data of {}, and that of {store} would count for nothing if it came back; bring the \
-         other stores back first, or say --yes if it is {store} that is lost for good",
+        "some data of {} has no other reachable replica; if you continue, the replica on {store} is discarded \
+         even if it returns; bring the other stores back online first, or add --yes if {store} is permanently \
+         lost",
         some_names(&at_stake)
     )))
 }

@@ -84,7 +84,7 @@ async fn watch(context: &Context) -> Result<(), Failure> {
     let mut seen = Seen::new(context.format);
     let watched = context.interrupts.during(seen.follow(context)).await;
     watched.unwrap_or_else(|| {
-        let text = "resilvers go on without being watched; see `ubsctl resilver ls`";
+        let text = "the resilvers continue in the background; see `ubsctl resilver ls`";
         Err(Failure::StillGoing(text.into()))
     })?;
     if context.format != Format::Table {
@@ -288,7 +288,7 @@ fn restore(v: &VolumeView, around: Around<'_>) -> String {
         text += &format!(": {}; {}", matter.what, matter.cure);
     }
     if troubles.is_empty() {
-        text += ": what it is restored from is about to come";
+        text += ": its restore from the backup is about to start";
     }
     text
 }
@@ -303,7 +303,9 @@ fn end_finished(shown: &mut BTreeMap<Key, Shown>, all: &Resilvers) {
                 shown.update(r);
                 shown.end(&verdict(r));
             }
-            None => shown.end("ended; who did it does not report"),
+            None => shown.end(
+                "ended with an unknown result, because the daemon that ran it is not reporting",
+            ),
         }
     }
 }
@@ -317,7 +319,7 @@ fn verdict(r: &ResilverView) -> String {
         ResilverOutcome::Complete => {
             format!("complete: {} in {} ms", size(r.report.done_bytes), took_ms)
         }
-        ResilverOutcome::Failed | ResilverOutcome::Running => "given up for now".into(),
+        ResilverOutcome::Failed | ResilverOutcome::Running => "aborted; it will be retried".into(),
     }
 }
 
@@ -393,7 +395,7 @@ mod test {
     #[test]
     fn an_instant_restore_without_errors_is_expected_to_start() {
         let text = restore(&volume([true; 3]), AROUND);
-        assert!(text.contains("about to come"), "{text}");
+        assert!(text.contains("about to start"), "{text}");
     }
 
     #[test]

@@ -20,23 +20,23 @@ pub(crate) fn lacks_room(v: &VolumeView, s: &SliceView, around: Around<'_>) -> O
     let free = report.size_bytes.saturating_sub(report.used_bytes);
     let kept = report.size_bytes / u64::from(KEPT_FOR_WHOLE_SHARE);
     let why = if u64::from(report.metadata_percent) >= FULL_PERCENT {
-        "has no metadata pages left, of which every slice takes some".to_owned()
+        "has no metadata pages left, and every slice needs some".to_owned()
     } else if free.saturating_sub(kept + LARGEST_WRITE_BYTES) <= missing(v, s, around) {
-        full(report, (free, kept))
+        full(report, free, kept)
     } else {
         return None;
     };
     let id = s.store.disk();
     Some(format!(
-        "{id} {why}: enlarge its device on {} and run `ubsctl store grow {id}`, or delete snapshots or volumes \
-         that are there",
+        "{id} {why}: enlarge its device on {} and run `ubsctl store grow {id}`, or delete snapshots or \
+         volumes that are on it",
         s.server_name
     ))
 }
 
-fn full(report: &StoreReport, (free, kept): (u64, u64)) -> String {
+fn full(report: &StoreReport, free: u64, kept: u64) -> String {
     format!(
-        "is {} % full, with {} left of {}, and the last {} are for replicas that are in sync",
+        "is {} % full, with {} left of {}, and the last {} are reserved for in-sync replicas",
         report.data_percent(),
         size(free),
         size(report.size_bytes),
@@ -136,7 +136,7 @@ pub(crate) mod test {
         // The store has free space, but it is reserved for in-sync replicas.
         resilvers.history[0].report.total_bytes = 2 << 20;
         let said = cure(&v, store(98, 0), &resilvers);
-        assert!(said.contains("are for replicas that are in sync"), "{said}");
+        assert!(said.contains("are reserved for in-sync replicas"), "{said}");
     }
 
     /// The advice matters, because no host can attach the volume during a rollback.
@@ -156,7 +156,7 @@ pub(crate) mod test {
         };
         let said = way_out(99).unwrap();
         assert!(
-            said.contains("snapshot ls v") && said.contains("is good itself"),
+            said.contains("snapshot ls v") && said.contains("to delete good itself"),
             "{said}"
         );
         assert_eq!(way_out(50), None);
@@ -169,7 +169,7 @@ pub(crate) mod test {
         v.slices[2].confirmed = false;
         let resilvers = Resilvers::default();
         let said = cure(&v, store(50, 10), &resilvers);
-        assert!(said.contains("it should come soon"), "{said}");
+        assert!(said.contains("this should complete soon"), "{said}");
         let said = cure(&v, store(50, 100), &resilvers);
         assert!(
             said.contains("store-3 has no metadata pages left"),

@@ -20,12 +20,12 @@ pub(crate) enum Verb {
         group = ArgGroup::new("destination").required(true).args(["bucket", "snapshots"]),
         group = ArgGroup::new("which-volumes").required(true).multiple(true).args(["volume", "selector", "all_volumes"]),
         group = ArgGroup::new("when").required(true).multiple(true).args(["every", "at"]),
-        after_help = "Examples:\n  \
-        ubsctl schedule create nightly --selector tier=gold --bucket site --at 02:30 --keep-daily 7 --keep-weekly 4\n  \
-        ubsctl schedule create hourly --volume data --snapshots --every 1h --keep-hourly 24\n  \
-        ubsctl schedule create weekend --all-volumes --bucket site --at 01:00 --days sat,sun --time-zone Europe/Berlin\n\
-        Schedules run where ubs-backups.service runs. A backup or snapshot is kept if any --keep option keeps it. \
-        A schedule deletes only what it has made itself."
+        after_help = "Examples:\n  ubsctl schedule create nightly --selector tier=gold --bucket site --at 02:30 \
+             --keep-daily 7 --keep-weekly 4\n  ubsctl schedule create hourly --volume data --snapshots --every \
+             1h --keep-hourly 24\n  ubsctl schedule create weekend --all-volumes --bucket site --at 01:00 \
+             --days sat,sun --time-zone Europe/Berlin\nSchedules run where ubs-backups.service runs. A backup \
+             or snapshot is kept if any --keep option keeps it. A schedule deletes only the backups and \
+             snapshots that it has created."
     )]
     Create {
         /// Name of the schedule. The names of its snapshots begin with it.

@@ -152,13 +152,13 @@ async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
         let server = context.server(name).await?;
         if server.liveness == Liveness::Online {
             return Err(Failure::Unsafe(format!(
-                "storaged runs on {name} and would register again; stop it first (`systemctl disable \
-                 --now storaged` there)"
+                "storaged runs on {name} and would register again; stop it first (`systemctl disable --now \
+                 storaged` on that server)"
             )));
         }
         steps.push((
             Command::RemoveServer { server: server.id },
-            format!("server {} is forgotten", server.name),
+            format!("server {} was removed", server.name),
         ));
     }
     context.run_all(steps).await

@@ -288,8 +288,8 @@ fn volumes_and_name(words: &[String]) -> Result<(Vec<&str>, &str), Failure> {
     match named.iter().find(|(_, other)| *other != name) {
         None => Ok((named.iter().map(|(volume, _)| *volume).collect(), name)),
         Some((_, other)) => Err(Failure::usage(format!(
-            "snapshots of one moment have one name, these are called {name} and {other}; use one name, \
-             or make them one after the other"
+            "the snapshots of a group must have the same name, but {name} and {other} differ; use one name, \
+             or create them separately"
         ))),
     }
 }
@@ -340,8 +340,9 @@ async fn until_complete(
             "snapshot {shown} or its volume was deleted while this command waited; see `ubsctl events`"
         ))),
         None => Err(Failure::error(format!(
-            "snapshot {shown} and those with it were given up: not all volumes could be cut at one moment; \
-             try again, `ubsctl events` says which volume changed hands or was late"
+            "snapshot {shown} and the rest of its group were aborted, because the volumes could not all be \
+             paused at the same moment; try again; `ubsctl events` shows which volume changed its host or \
+             timed out"
         ))),
         Some(s) => Ok(Some(s.clone()).filter(|s| !s.pending)),
     };
@@ -351,7 +352,7 @@ async fn until_complete(
     ended.ok_or_else(|| {
         let (volume, _) = shown.split_once('@').unwrap_or((shown, ""));
         Failure::StillGoing(format!(
-            "snapshot {shown} is still pending and completes when it can; see `ubsctl volume \
+            "snapshot {shown} is still pending and will complete in the background; see `ubsctl volume \
              explain {volume}`"
         ))
     })

@@ -42,9 +42,9 @@ pub(crate) async fn set(
     standing: Standing,
 ) -> Result<(), Failure> {
     let what = match standing {
-        Standing::Active => "takes new slices again",
-        Standing::Cordoned => "keeps what it has and takes nothing new",
-        Standing::Draining => "is being emptied; `ubsctl moves` says how far it is",
+        Standing::Active => "accepts new replicas again",
+        Standing::Cordoned => "is cordoned: it keeps its replicas and receives no new ones",
+        Standing::Draining => "is being drained; `ubsctl moves` shows the progress",
     };
     let steps = all.iter().map(|one| {
         let command = match *one {

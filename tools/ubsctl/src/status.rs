@@ -194,7 +194,7 @@ fn print(seen: &Seen) {
     let used: u64 = reports.map(|r| r.used_bytes).sum();
     let promised: u64 = s.stores.iter().map(|s| s.promised_bytes).sum();
     say(&format!(
-        "stores    {}: {} used of {}, {} promised",
+        "stores    {}: {} used of {}, {} provisioned",
         s.stores.len(),
         size(used),
         size(total),

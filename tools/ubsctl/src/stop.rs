@@ -52,8 +52,11 @@ pub(crate) async fn maintain(context: &Context, args: &Maintenance) -> Result<()
         }
     }
     let what = match until_unix_ms {
-        0 => "is in use again".into(),
-        until => format!("may be stopped until {}", time(until)),
+        0 => "is no longer in maintenance mode".into(),
+        until => format!(
+            "is in maintenance mode and may be stopped until {}",
+            time(until)
+        ),
     };
     let steps = all.iter().map(|server| {
         // The leader fills in `silent` and `unreadable`.
@@ -97,9 +100,11 @@ pub(crate) async fn ask(context: &Context, names: &[String]) -> Result<(), Failu
         let single: Vec<&VolumeView> = concerned.filter(|v| keeps_one_copy(v, &gone)).collect();
         let names: Vec<&str> = single.iter().map(|v| v.name.as_str()).collect();
         match context.format {
-            Format::Table if single.is_empty() => say("yes: every volume and metad go on"),
+            Format::Table if single.is_empty() => {
+                say("yes: all volumes and metad would stay available")
+            }
             Format::Table => say(&format!(
-                "yes: every volume and metad go on, but only one copy would remain of some data of {}",
+                "yes: all volumes and metad would stay available, but some data of {} would have only one replica",
                 some_names(&single)
             )),
             Format::Json => document("CanStop", json!({ "canStop": true, "oneCopyLeft": names })),
@@ -165,7 +170,8 @@ fn metad_needs(members: &[MemberStatus], stopped: &[IpAddr]) -> Option<String> {
         votes && address.is_none_or(|a| !stopped.contains(&a.ip()))
     };
     let left = members.iter().filter(stays).count();
-    (left < voters / 2 + 1).then(|| format!("{left} of {voters} members of metad would be left"))
+    (left < voters / 2 + 1)
+        .then(|| format!("metad would lose its quorum, with only {left} of {voters} members left"))
 }
 
 #[cfg(test)]
@@ -187,7 +193,11 @@ mod test {
         let last = volume([true, false, false]);
         assert!(volume_needs(&last, &servers(&[1])).is_some());
         assert_eq!(volume_needs(&last, &servers(&[2, 3])), None);
-        assert_eq!(volume_needs(&last, &servers(&[9])), None, "not concerned");
+        assert_eq!(
+            volume_needs(&last, &servers(&[9])),
+            None,
+            "the server has no replica"
+        );
     }
 
     #[test]
@@ -222,7 +232,7 @@ mod test {
         let three = [1, 2, 3].map(member);
         assert_eq!(metad_needs(&three, &[ip(1)]), None);
         assert_eq!(metad_needs(&three, &[ip(9)]), None);
-        let why = "1 of 3 members of metad would be left";
+        let why = "metad would lose its quorum, with only 1 of 3 members left";
         assert_eq!(metad_needs(&three, &[ip(1), ip(2)]).unwrap(), why);
         let mut empty = three.clone();
         empty[2].leader = 0;
@@ -230,7 +240,7 @@ mod test {
         assert_eq!(
             metad_needs(&three[..2], &[ip(1)]).unwrap(),
             why,
-            "one is away already"
+            "one member is already offline"
         );
     }
 }

@@ -134,7 +134,7 @@ impl Storageds {
     ) -> Result<Reply, ErrandFault> {
         let (tell, told) = oneshot::channel();
         self.order(Order::Ask(storaged.clone(), question, tell));
-        told.await.expect("the thread answers all it is asked")
+        told.await.expect("the thread answers every request")
     }
 
     /// Closes the association with a storaged. A later request connects again.
@@ -144,13 +144,13 @@ impl Storageds {
 
     fn order(&self, order: Order) {
         if self.orders.send(order).is_err() {
-            unreachable!("at most {QUESTIONS_MAX} questions are under way");
+            unreachable!("at most {QUESTIONS_MAX} requests are in flight");
         }
     }
 }
 
 fn ended() -> String {
-    "the thread that asks storageds ended; see above".into()
+    "the request thread panicked; see the message above".into()
 }
 
 impl Drop for Storageds {
@@ -252,7 +252,7 @@ impl Shell {
                     break;
                 }
                 self.next_id += 1;
-                let (_, tell) = link.waiting.pop_front().expect("just seen");
+                let (_, tell) = link.waiting.pop_front().expect("the queue is not empty");
                 self.under_way.insert(id, tell);
             }
         }
@@ -278,7 +278,10 @@ impl Shell {
                 result,
                 ..
             } => {
-                let tell = self.under_way.remove(&user).expect("it ends once");
+                let tell = self
+                    .under_way
+                    .remove(&user)
+                    .expect("a request completes only once");
                 match result {
                     Ok(reply) => drop(tell.send(Ok(reply))),
                     Err(initiator::Failure::Status(status)) => {

@@ -251,7 +251,14 @@ async fn ls(context: &Context) -> Result<(), Failure> {
         }
     };
     let mut columns = vec![
-        "STORE", "SERVER", "STATE", "SIZE", "USED", "PROMISED", "SLICES", "DEVICE",
+        "STORE",
+        "SERVER",
+        "STATE",
+        "SIZE",
+        "USED",
+        "PROVISIONED",
+        "SLICES",
+        "DEVICE",
     ];
     columns.extend(has_serials.then_some("SERIAL"));
     columns.extend(has_notes.then_some("NOTE"));
@@ -282,12 +289,12 @@ async fn rm(context: &Context, names: &[String]) -> Result<(), Failure> {
             .is_some_and(|r| r.health != StoreHealth::Faulted);
         if s.liveness == Liveness::Online && serves {
             return Err(Failure::Unsafe(format!(
-                "{} is served by {} and would register again; take it out of storaged.toml there and \
+                "{} is served by {} and would register again; remove it from storaged.toml on that server and \
                  restart storaged first",
                 s.id, s.server_name
             )));
         }
-        let sentence = format!("{} on {} is forgotten", s.id, s.server_name);
+        let sentence = format!("{} on {} was removed", s.id, s.server_name);
         steps.push((Command::RemoveStore { store: s.id }, sentence));
     }
     context.run_all(steps).await
@@ -325,7 +332,7 @@ fn detail(s: &StoreView) -> Detail {
                 |r| format!("{} % in use", r.metadata_percent),
             ),
         ),
-        ("promised", size(s.promised_bytes)),
+        ("provisioned", size(s.promised_bytes)),
         ("slices", s.slices.to_string()),
         ("scrub", s.report.as_ref().map_or_else(|| "-".into(), scrub)),
         ("note", or_dash(s.report.as_ref().map_or("", |r| &r.note))),
@@ -341,13 +348,13 @@ fn detail(s: &StoreView) -> Detail {
 fn scrub(report: &StoreReport) -> String {
     let scrub = report.scrub;
     let last = match scrub.passed_unix_ms {
-        0 => "none has ended since the storaged started".into(),
-        at => format!("the last one ended {}", time(at)),
+        0 => "no pass has finished since storaged started".into(),
+        at => format!("the last pass finished at {}", time(at)),
     };
     let bad = match scrub.bad_blocks {
-        0 => "nothing is spoiled".into(),
-        1 => "1 block was spoiled".into(),
-        n => format!("{n} blocks were spoiled"),
+        0 => "no corrupt blocks found".into(),
+        1 => "1 corrupt block found".into(),
+        n => format!("{n} corrupt blocks found"),
     };
     let read = size(scrub.pass_bytes);
     format!("{read} read in this pass; {last}; {bad}")
@@ -380,7 +387,7 @@ fn device(info: &StoreInfo) -> String {
     match info.unused_bytes() {
         0 => size(info.device_bytes_now),
         unused => format!(
-            "{}, {} of it not used: see `ubsctl store grow`",
+            "{}, {} of it unused: see `ubsctl store grow`",
             size(info.device_bytes_now),
             size(unused)
         ),

@@ -32,7 +32,7 @@ pub(crate) fn on_one_server(v: &VolumeView) -> Option<Matter> {
     Some(Matter::new(
         what,
         format!(
-            "`ubsctl volume set {} --domain {domain}` moves one elsewhere",
+            "run `ubsctl volume set {} --domain {domain}` to move one of them",
             v.name
         ),
     ))

@@ -104,32 +104,32 @@ impl Standing {
             return if behind.is_empty() {
                 "nothing to do".into()
             } else {
-                "install there the release that the others have, or they cannot take part".into()
+                "upgrade the listed programs to the cluster's release; they cannot rejoin until then".into()
             };
         }
         if self.members_only {
-            return "install the newer release on the members of metad, one after the other; then \
-                    this says more of servers and hosts"
+            return "install the newer release on the members of metad, one at a time; then run this command \
+                 again to check the servers and hosts"
                 .into();
         }
         if behind.is_empty() {
-            return "`ubsctl upgrade finish`; there is no way back to an earlier release after it"
+            return "`ubsctl upgrade finish`; you cannot downgrade to an earlier release afterwards"
                 .into();
         }
-        let mut next = "install the newer release there, one program after the other; then \
-                        `ubsctl upgrade finish`"
-            .to_owned();
+        let mut next =
+            "upgrade the listed programs, one at a time; then run `ubsctl upgrade finish`"
+                .to_owned();
         for gone in behind.iter().filter(|p| p.knows.is_none()) {
             let (id, name) = (gone.id, &gone.name);
             next.push_str(&match gone.kind {
                 ProgramKind::Member => format!(
-                    "\n      if member {id} is gone for good: `ubsctl upgrade finish --without-member {id}`"
+                    "\n      if member {id} is permanently lost: `ubsctl upgrade finish --without-member {id}`"
                 ),
                 ProgramKind::Server => format!(
-                    "\n      if server {name} is gone for good: `ubsctl upgrade finish --without {name}`"
+                    "\n      if server {name} is permanently lost: `ubsctl upgrade finish --without {name}`"
                 ),
                 ProgramKind::Host => {
-                    format!("\n      if host {name} is gone for good: `ubsctl host rm {name}`")
+                    format!("\n      if host {name} is permanently lost: `ubsctl host rm {name}`")
                 }
             });
         }
@@ -145,9 +145,11 @@ async fn check(context: &Context) -> Result<(), Failure> {
         Format::Name => behind.iter().for_each(|p| say(&p.name)),
         Format::Table => {
             if behind.is_empty() {
-                say(&format!("{level}; all programs know {goal}"));
+                say(&format!("{level}; all programs support {goal}"));
             } else {
-                say(&format!("{level}; all programs know {goal}, but"));
+                say(&format!(
+                    "{level}; these programs have not reported support for {goal}:"
+                ));
             }
             for program in &behind {
                 say(&format!("      {program}"));
@@ -189,7 +191,7 @@ async fn finish(
     if goal > level {
         if standing.members_only {
             return Err(Failure::Unsafe(format!(
-                "the leading member of metad does not know {goal}; {}",
+                "the leader of metad does not know {goal}; {}",
                 standing.next()
             )));
         }

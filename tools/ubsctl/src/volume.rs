@@ -232,7 +232,9 @@ fn parse_sector_size(text: &str) -> Result<SectorSize, String> {
 fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is no label; use KEY=VALUE, as app=web")),
+        _ => Err(format!(
+            "{text:?} is not a label; use KEY=VALUE, such as app=web"
+        )),
     }
 }
 
@@ -274,7 +276,7 @@ async fn rename(context: &Context, volume: &str, name: String) -> Result<(), Fai
     let was = volume.name;
     done(
         context.format,
-        &format!("volume {was} is called {name} now"),
+        &format!("volume {was} was renamed to {name}"),
     );
     Ok(())
 }
@@ -310,7 +312,7 @@ async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), 
         remark(&format!("ubsctl: volume {}: {what}; {cure}", volume.name));
     }
     if !wait {
-        let sentence = format!("volume {} grows to {}", volume.name, size(to));
+        let sentence = format!("volume {} is growing to {}", volume.name, size(to));
         done(context.format, &sentence);
         return Ok(());
     }
@@ -323,7 +325,7 @@ async fn grow(context: &Context, name: &str, to: u64, wait: bool) -> Result<(), 
     })?;
     done(
         context.format,
-        &format!("volume {} has {} now", volume.name, size(to)),
+        &format!("volume {} has grown to {}", volume.name, size(to)),
     );
     Ok(())
 }

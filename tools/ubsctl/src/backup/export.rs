@@ -66,7 +66,7 @@ pub(super) async fn verify(
     let mut json = to_json(&volume, job.number, &point);
     json["readBytes"] = verified.read_bytes.into();
     let pairs = [
-        ("point", name.clone()),
+        ("backup", name.clone()),
         ("created", time(point.snapshot.created_unix_ms)),
         ("volume id", place.volume.to_string()),
         ("read", size(verified.read_bytes)),
@@ -79,7 +79,8 @@ pub(super) async fn verify(
 pub(super) async fn run(
     repository: &Repository,
     wanted: &BackupName,
-    (to, overwrite): (&Path, bool),
+    to: &Path,
+    overwrite: bool,
     format: Format,
 ) -> Result<(), Failure> {
     let (volume, stored) = find::backup(repository, wanted, &[]).await?;
@@ -116,7 +117,7 @@ pub(super) async fn run(
     }
     let to = to.display().to_string();
     let pairs = [
-        ("point", name.clone()),
+        ("backup", name.clone()),
         ("data", size(data_bytes)),
         ("target", to.clone()),
     ];

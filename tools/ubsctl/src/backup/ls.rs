@@ -26,13 +26,13 @@ pub(super) async fn run(
         let all = points(&repository.bucket, &volume.place, &repository.cipher).await?;
         for stored in &all {
             let point = BackupId::unique(stored.job, all.iter().map(|stored| stored.job));
-            rows.push(row(volume, (&name, point), stored));
+            rows.push(row(volume, &name, point, stored));
         }
     }
     rows.sort_by(|a: &Row, b: &Row| a.cells[0].cmp(&b.cells[0]));
     let mut columns = vec![
         "VOLUME",
-        "POINT",
+        "BACKUP",
         "CREATED",
         "SIZE",
         "SENT",
@@ -70,7 +70,7 @@ pub(super) async fn show(
     let shown = point?;
     let name = full_name(&shown, job.number);
     let pairs = [
-        ("point", name.clone()),
+        ("backup", name.clone()),
         ("created", time(shown.snapshot.created_unix_ms)),
         ("snapshot", shown.snapshot.name.clone()),
         ("size", size(size_bytes(&shown))),
@@ -89,7 +89,7 @@ pub(super) async fn show(
     Ok(())
 }
 
-fn row(volume: &StoredVolume, (volume_name, id): (&str, BackupId), stored: &Stored) -> Row {
+fn row(volume: &StoredVolume, volume_name: &str, id: BackupId, stored: &Stored) -> Row {
     let number = stored.job.number;
     let name = format!("{volume_name}@{id}");
     let encrypted = is_encrypted(stored.encryption);

@@ -31,7 +31,7 @@ pub(super) async fn delete(
     if !yes {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         return Err(Failure::Unsafe(format!(
-            "data that exists only in {} will be lost; to confirm, say --yes",
+            "data that exists only in {} will be lost; add --yes to confirm",
             names.join(", ")
         )));
     }
@@ -102,7 +102,7 @@ pub(super) async fn run(
             )));
         }
         None if !makers.is_empty() => remark(&format!(
-            "ubsctl: the backups of named schedules ({}) were left alone; prune them with --schedule NAME",
+            "ubsctl: the backups of named schedules ({}) were not pruned; prune them with --schedule NAME",
             makers.join(", ")
         )),
         Some(_) | None => {}
@@ -115,7 +115,7 @@ async fn policy(context: &Context, args: &Args) -> Result<Policy, Failure> {
     let retention = args.keep.over(Retention::default());
     if retention.keeps_all() {
         return Err(Failure::usage(
-            "say what to keep, with a count of at least 1, such as --keep 3 or --keep-daily 7",
+            "specify the retention, with a count of at least 1, such as --keep 3 or --keep-daily 7",
         ));
     }
     let schedules = context.client.schedules().await?;

@@ -34,7 +34,7 @@ use serde_json::json;
 )]
 pub(crate) struct Restore {
     /// The backup: a volume and a backup number, such as data@12. Without a number, the newest backup.
-    #[arg(value_name = "VOLUME[@POINT]")]
+    #[arg(value_name = "VOLUME[@BACKUP]")]
     point: BackupName,
     /// Give the new volume this name [default: as in the backup]
     #[arg(long, value_name = "NAME")]
@@ -113,7 +113,7 @@ pub(super) async fn run(
 fn protection(plan: &Plan) -> String {
     let new = &plan.volume;
     format!(
-        "{} (failure domain {}, IO held below {})",
+        "{} (failure domain {}, min in sync {})",
         new.replicas, new.domain, new.min_in_sync
     )
 }

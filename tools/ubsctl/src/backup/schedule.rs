@@ -25,7 +25,9 @@ pub(super) async fn run(
         (None, Some(_)) => Err(Failure::usage(
             "name the volume, and its bucket with --bucket",
         )),
-        (Some(_), None) => Err(Failure::usage("say --every TIME, as 1h, or --off")),
+        (Some(_), None) => Err(Failure::usage(
+            "specify --every TIME, such as --every 1h, or --off",
+        )),
         (Some((volume, bucket)), Some(wish)) => set(context, &volume, &bucket, wish).await,
     }
 }
@@ -56,7 +58,7 @@ async fn set(
     let volume = context.volume(&id.to_string()).await?;
     let backups = volume.backups.iter().find(|b| b.bucket == bucket);
     let backups = backups
-        .ok_or_else(|| Failure::error("another command has changed the schedule meanwhile"))?;
+        .ok_or_else(|| Failure::error("another command changed the schedule at the same time"))?;
     let pairs = [
         ("volume", volume.name.clone()),
         ("bucket", bucket.to_owned()),
@@ -133,7 +135,7 @@ fn keeps(backups: &BackupView) -> String {
 fn last(backups: &BackupView) -> String {
     match backups.last_point {
         0 => "-".into(),
-        point => format!("{} (point {point})", time(backups.last_unix_ms)),
+        point => format!("{} (backup {point})", time(backups.last_unix_ms)),
     }
 }
 

@@ -37,22 +37,28 @@ pub(crate) fn members(asked: &[Asked], seen: &[MemberView]) -> Vec<Finding> {
             Level::Problem,
             CHECK,
             format!("no member answers ({})", addresses.join(", ")),
-            "start them (`systemctl start metad` on each) and check the addresses; attached \
-             volumes go on meanwhile",
+            "start the members (`systemctl start metad` on each) and check the addresses; attached volumes \
+             keep working in the meantime",
         ));
         return found;
     };
-    let majority = |voters: usize| format!("{} members that reach each other", voters / 2 + 1);
-    let meanwhile = "start the others and see that they reach each other; attached volumes go on \
-                     meanwhile, and nothing can be attached, made or degraded";
+    let majority = |voters: usize| {
+        format!(
+            "{} members that can reach each other (a quorum)",
+            voters / 2 + 1
+        )
+    };
+    let meanwhile = "start the other members and check that they can reach each other; until then, attached volumes \
+         keep working, but volumes cannot be created or attached, and writes wait if a replica fails";
     match Standing::of(asked) {
         Standing::Led => found.push(agreement(&answers, newest)),
         Standing::Leaderless => {
-            let text = format!("{} members answer and none knows a leader", answers.len());
+            let text = format!("{} members answer, but there is no leader", answers.len());
             found.push(Finding::new(Level::Problem, CHECK, text, meanwhile));
         }
         Standing::Minority { answering, voters } => {
-            let text = format!("only {answering} of {voters} members answers");
+            let text =
+                format!("only {answering} of {voters} members answer, so metad has no quorum");
             let problem = Finding::new(Level::Problem, CHECK, text, meanwhile);
             found.push(problem.needs(majority(voters)));
         }
@@ -81,7 +87,7 @@ fn agreement(answers: &[&MemberStatus], newest: &MemberStatus) -> Finding {
             .iter()
             .map(|s| {
                 format!(
-                    "member {} knows leader {} of term {}",
+                    "member {} reports leader {} in term {}",
                     s.facts.id, s.leader, s.term
                 )
             })
@@ -90,10 +96,9 @@ fn agreement(answers: &[&MemberStatus], newest: &MemberStatus) -> Finding {
             Level::Warning,
             CHECK,
             views.join(", "),
-            "look again in some seconds; if it stays, a member is cut off: check the network \
-             between the members",
+            "check again in a few seconds; if the members still disagree, check the network between them",
         )
-        .needs("all to know the same leader")
+        .needs("the same leader on all members")
     }
 }
 
@@ -103,7 +108,7 @@ fn silent((address, status): &Asked) -> Option<Finding> {
         Level::Warning,
         "metad",
         format!("metad at {address} does not answer: {}", error.last()),
-        "start it there (`systemctl start metad`), or mend the address",
+        "start metad on that machine (`systemctl start metad`), or correct the address",
     ))
 }
 
@@ -126,10 +131,10 @@ fn member(s: &MemberStatus) -> Vec<Finding> {
                 level,
                 "metad log",
                 format!("the log of member {id} is {fill} % full"),
-                "raise log_map_mib in metad.toml on every member and restart them one by one",
+                "raise log_map_mib in metad.toml on every member and restart them one at a time",
             )
             .needs(format!(
-                "less than {LOG_PERCENT_MAX} %; commands are refused from there"
+                "less than {LOG_PERCENT_MAX} %; at that point metad refuses changes"
             )),
         );
     }
@@ -140,12 +145,12 @@ fn member(s: &MemberStatus) -> Vec<Finding> {
                 Level::Warning,
                 "version",
                 format!(
-                    "member {id} is of version {}, this ubsctl of {ours}",
+                    "member {id} runs version {}, but this ubsctl is version {ours}",
                     s.version
                 ),
                 "upgrade the older one",
             )
-            .needs("one release everywhere, but for the time of an upgrade"),
+            .needs("the same release everywhere, except during an upgrade"),
         );
     }
     found
@@ -177,7 +182,7 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
             "host",
             format!("host {} is {}", h.name, liveness(h.liveness)),
             format!(
-                "start clientd there; if it is gone for good, `ubsctl host rm {}`",
+                "start clientd on that host; if the host is permanently lost, run `ubsctl host rm {}`",
                 h.name
             ),
         ));
@@ -194,7 +199,7 @@ pub(crate) fn survey(seen: &Survey) -> Vec<Finding> {
     if volumes.is_empty() {
         let text = match seen.volumes.len() {
             0 => "there are no volumes".to_owned(),
-            count => format!("no volume of {count} needs attention"),
+            count => format!("no volume needs attention ({count} checked)"),
         };
         found.push(Finding::ok("volume", text));
     }
@@ -209,8 +214,8 @@ fn unfinished_upgrade(level: ClusterLevel) -> Option<Finding> {
         Finding::new(
             Level::Hint,
             "upgrade",
-            format!("the cluster is at {level}, this release has {newest}"),
-            "`ubsctl upgrade check` says what is missing",
+            format!("the cluster is at {level}, but this release supports {newest}"),
+            "run `ubsctl upgrade check` to see the next step",
         )
     })
 }
@@ -242,46 +247,47 @@ fn server(s: &ServerView, is_empty: bool) -> Option<Finding> {
         (Liveness::Offline, Wanted::Draining) if is_empty => Some(Finding::new(
             Level::Warning,
             "server",
-            format!("server {name} is offline, and empty"),
-            format!("`ubsctl store rm` its stores, then `ubsctl server rm {name}`"),
+            format!("server {name} is offline and holds no replicas"),
+            format!("remove its stores with `ubsctl store rm`, then run `ubsctl server rm {name}`"),
         )),
         (Liveness::Suspect | Liveness::Offline, _) => Some(Finding::new(
             Level::Warning,
             "server",
             format!("server {name} is {}", liveness(s.liveness)),
             format!(
-                "start storaged on {name} and see its log; if it is gone for good, its volumes go elsewhere by \
-                 themselves after a while (`ubsctl cluster limits`), or at once: `ubsctl store give-up` its stores, then \
-                 `ubsctl server drain {name}`"
+                "start storaged on {name} and check its log; if the server is permanently lost, its replicas \
+                 are rebuilt elsewhere after the replacement timeout (`ubsctl cluster limits`); to start now, \
+                 run `ubsctl store give-up` for its stores, then `ubsctl server drain {name}`"
             ),
         )),
         (Liveness::Online | Liveness::Unknown, Wanted::Cordoned) => Some(Finding::new(
             Level::Hint,
             "server",
-            format!("server {name} is cordoned: it takes nothing new"),
-            format!("`ubsctl server uncordon {name}`"),
+            format!("server {name} is cordoned and receives no new replicas"),
+            format!("to use it again, run `ubsctl server uncordon {name}`"),
         )),
         (Liveness::Online | Liveness::Unknown, Wanted::Draining) if is_empty => Some(Finding::new(
             Level::Hint,
             "server",
-            format!("server {name} is empty, and takes nothing new"),
+            format!("server {name} is drained and receives no new replicas"),
             format!(
-                "stop its storaged, then `ubsctl store rm` its stores and `ubsctl server rm {name}`; or `ubsctl server uncordon {name}`"
+                "to remove it, stop its storaged, then run `ubsctl store rm` for its stores and `ubsctl \
+                 server rm {name}`; to use it again, run `ubsctl server uncordon {name}`"
             ),
         )),
         (Liveness::Online | Liveness::Unknown, Wanted::Draining) => Some(Finding::new(
             Level::Hint,
             "server",
-            format!("server {name} is being emptied"),
+            format!("server {name} is being drained"),
             format!(
-                "`ubsctl moves` says how far it is; `ubsctl server uncordon {name}` takes it back"
+                "`ubsctl moves` shows the progress; `ubsctl server uncordon {name}` cancels the drain"
             ),
         )),
         (Liveness::Unknown, Wanted::Active) => Some(Finding::new(
             Level::Hint,
             "server",
             format!("server {name} has not reported to this leader yet"),
-            "look again in half a minute",
+            "check again in 30 seconds",
         )),
         (Liveness::Online, Wanted::Active) => None,
     }
@@ -292,19 +298,20 @@ fn store(s: &StoreView, mark: u32) -> Option<Finding> {
     const CHECK: &str = "store";
     let report = s.report.as_ref()?;
     let who = format!("{} on {}", s.id, s.server_name);
-    let room = "make room before writes fail there: enlarge its device and `ubsctl store grow`, discard, or delete snapshots and volumes";
+    let room = "free space before writes fail: enlarge its device and run `ubsctl store grow`, discard unused \
+         blocks (fstrim), or delete snapshots and volumes";
     match report.health {
         StoreHealth::Faulted => Some(Finding::new(
             Level::Problem,
             CHECK,
             format!(
-                "{who} is faulted, with {} of volumes: {}",
-                count_of(s.slices as usize, "part"),
+                "{who} is faulted and holds {}: {}",
+                count_of(s.slices as usize, "replica"),
                 report.note
             ),
             format!(
-                "put the right device there and restart storaged on {}; if it is dead, \
-                 `ubsctl store replace {} DEVICE`",
+                "make sure that the right device is present and restart storaged on {}; if the disk has \
+                 failed, run `ubsctl store replace {} DEVICE`",
                 s.server_name, s.id
             ),
         )),
@@ -312,24 +319,25 @@ fn store(s: &StoreView, mark: u32) -> Option<Finding> {
             Level::Hint,
             CHECK,
             format!("{who} is being opened"),
-            "look again in some seconds",
+            "check again in a few seconds",
         )),
         StoreHealth::Online => {
             let percent = report.used_percent();
             let mut text = format!(
-                "{who} is {percent} % full ({} of {}) and is given nothing new from {mark} % on",
+                "{who} is {percent} % full ({} of {}) and receives no new replicas at {mark} % or more",
                 size(report.used_bytes),
                 size(report.size_bytes)
             );
             if percent > report.data_percent() {
                 text = format!(
-                    "{who} has {percent} % of its metadata pages in use and is given nothing new from {mark} % on"
+                    "{who} has {percent} % of its metadata pages in use and receives no new replicas at \
+                     {mark} % or more"
                 );
             }
             if percent >= u64::from(mark) {
                 return Some(Finding::new(Level::Warning, CHECK, text, room));
             }
-            let remedy = "the log of its storaged and `ubsctl events` have more";
+            let remedy = "for details, see the log of its storaged and `ubsctl events`";
             let found = || {
                 Finding::new(
                     Level::Warning,
@@ -365,15 +373,15 @@ fn volume(v: &VolumeView, around: Around<'_>) -> Option<Finding> {
     let mut found = explain::headline(v);
     if held {
         let min = v.min_in_sync;
-        found += &format!("; IO is held: some shard has {least} in-sync replicas and needs {min}");
+        found += &format!("; IO is blocked: a shard has {least} in-sync replicas and needs {min}");
     } else if alone {
-        found += "; some shard has one in-sync replica left";
+        found += "; a shard has only one in-sync replica left";
     }
     let mut cures = Vec::new();
     if v.phase == Phase::RollingBack {
         found += &format!("; {}", explain::rollback(v));
         cures.push(format!(
-            "`ubsctl volume explain {}` says how far it is",
+            "`ubsctl volume explain {}` shows the progress",
             v.name
         ));
     }
@@ -393,14 +401,14 @@ pub(super) fn stuck(resilvers: &[ResilverView]) -> Vec<Finding> {
             Level::Warning,
             "resilver",
             format!(
-                "the resilver of volume {} to {} does not get on: {} of {}",
+                "the resilver of volume {} to {} is making no progress: {} of {}",
                 r.volume_name,
                 r.store_name,
                 size(r.report.done_bytes),
                 size(r.report.total_bytes)
             ),
             format!(
-                "`ubsctl volume explain {}` and the log of the store's server say more",
+                "for details, see `ubsctl volume explain {}` and the log of the store's server",
                 r.volume_name
             ),
         )
@@ -410,9 +418,9 @@ pub(super) fn stuck(resilvers: &[ResilverView]) -> Vec<Finding> {
 
 pub(super) fn fsck(wrong: &[String]) -> Vec<Finding> {
     if wrong.is_empty() {
-        return vec![Finding::ok("fsck", "the replicated state is sound")];
+        return vec![Finding::ok("fsck", "the metadata is consistent")];
     }
-    let remedy = "keep the data directories of metad and report it";
+    let remedy = "keep the data directories of metad, and report this as a bug";
     wrong
         .iter()
         .map(|text| Finding::new(Level::Problem, "fsck", text.clone(), remedy))
@@ -506,12 +514,12 @@ mod test {
         assert!(
             members(&none, &[])
                 .iter()
-                .any(|f| f.found.contains("none knows a leader"))
+                .any(|f| f.found.contains("there is no leader"))
         );
         assert!(
             members(&split, &[])
                 .iter()
-                .any(|f| f.found.contains("leader 3 of term 5"))
+                .any(|f| f.found.contains("leader 3 in term 5"))
         );
         let mut full = status(1, 1, 1);
         let inside = full.1.as_mut().unwrap();

@@ -113,20 +113,26 @@ impl Configs {
                 let (level, remedy) = if error.kind() == ErrorKind::NotFound {
                     (
                         Level::Hint,
-                        "write them there if this host shall run a daemon",
+                        "if this host should run a daemon, create its configuration file there",
                     )
                 } else {
-                    (Level::Hint, "run the doctor as root to have them looked at")
+                    (
+                        Level::Hint,
+                        "run the doctor as root to check the configuration files",
+                    )
                 };
-                let text = format!("no configurations in {}: {error}", dir.display());
+                let text = format!(
+                    "cannot read configuration files in {}: {error}",
+                    dir.display()
+                );
                 it.findings
                     .push(Finding::new(level, "configuration", text, remedy));
                 return it;
             }
         };
         if files.is_empty() {
-            let text = format!("no configuration of a daemon in {}", dir.display());
-            let remedy = "write one there if this host shall run a daemon";
+            let text = format!("no daemon configuration file in {}", dir.display());
+            let remedy = "if this host should run a daemon, create its configuration file there";
             it.findings
                 .push(Finding::new(Level::Hint, "configuration", text, remedy));
         }
@@ -213,7 +219,7 @@ fn examine(program: Program, path: &Path) -> (Option<Settings>, Finding) {
     let output = match asked {
         Ok(output) => output,
         Err(error) => {
-            let text = format!("{shown} is there and {name} cannot be run: {error}");
+            let text = format!("{shown} exists, but {name} cannot be run: {error}");
             let remedy = format!("install {name} beside ubsctl or in PATH, or remove the file");
             return (None, Finding::new(Level::Problem, CHECK, text, remedy));
         }
@@ -223,17 +229,17 @@ fn examine(program: Program, path: &Path) -> (Option<Settings>, Finding) {
         let said = said.trim().trim_start_matches("error: ");
         let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
         let remedy =
-            format!("mend it; `{name} --config {shown} --check-config` tells when it is good");
+            format!("correct the file, and check it with `{name} --config {shown} --check-config`");
         return (None, Finding::new(Level::Problem, CHECK, said, remedy));
     }
     match toml::from_str(&String::from_utf8_lossy(&output.stdout)) {
         Ok(settings) => (
             Some(settings),
-            Finding::ok(CHECK, format!("{shown} is good")),
+            Finding::ok(CHECK, format!("{shown} is valid")),
         ),
         Err(error) => {
-            let text = format!("what {name} says of {shown} is not understood: {error}");
-            let remedy = "install ubsctl and the daemons from one release";
+            let text = format!("cannot parse the output of {name} for {shown}: {error}");
+            let remedy = "install ubsctl and the daemons from the same release";
             (None, Finding::new(Level::Warning, CHECK, text, remedy))
         }
     }

@@ -92,10 +92,10 @@ fn ring(configs: &Configs) -> Vec<Finding> {
         .map(|f| format!("{} ({}, Linux {})", f.name, f.when_absent, f.since))
         .collect();
     let told = if absent.is_empty() {
-        "works, with every feature that is used".to_owned()
+        "works, with all optional features".to_owned()
     } else {
         format!(
-            "works, slower where the kernel has no: {}",
+            "works, but more slowly, because the kernel lacks: {}",
             absent.join("; ")
         )
     };
@@ -130,7 +130,10 @@ fn huge_pages(configs: &Configs) -> Finding {
     let wanted = arena.len_bytes().div_ceil(HUGE_PAGE_BYTES);
     let table = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let Some(free) = meminfo(&table, "HugePages_Free") else {
-        return Finding::ok(CHECK, "none in this kernel: arenas use normal pages");
+        return Finding::ok(
+            CHECK,
+            "not supported by this kernel: arenas use normal pages",
+        );
     };
     if free >= wanted || !arena.huge_pages {
         return Finding::ok(CHECK, format!("{free} free"));
@@ -138,8 +141,8 @@ fn huge_pages(configs: &Configs) -> Finding {
     Finding::new(
         Level::Hint,
         CHECK,
-        format!("{free} free: the arena uses normal pages, which costs a little speed"),
-        format!("`sysctl -w vm.nr_hugepages={wanted}` before the daemons start"),
+        format!("{free} free: the arena uses normal pages, which is slightly slower"),
+        format!("run `sysctl -w vm.nr_hugepages={wanted}` before the daemons start"),
     )
     .needs(format!(
         "{wanted} pages of 2 MiB for an arena of {}",
@@ -193,7 +196,7 @@ fn lists_module(table: &str, name: &str) -> bool {
 fn nvme_tcp() -> Finding {
     const CHECK: &str = "nvme_tcp";
     match module("nvme_tcp") {
-        Module::Present => Finding::ok(CHECK, "the kernel's NVMe/TCP host is there"),
+        Module::Present => Finding::ok(CHECK, "the kernel's NVMe/TCP host is available"),
         Module::Loadable => Finding::ok(CHECK, "the kernel's NVMe/TCP host is not loaded"),
         Module::Absent => Finding::new(
             Level::Hint,
@@ -225,7 +228,7 @@ mod test {
         assert!(lists_module(dep, "nvme_tcp") && lists_module(dep, "ublk_drv"));
         assert!(
             !lists_module(dep, "nvme_core"),
-            "a dependency is not a module of its own line"
+            "a module that is only listed as a dependency does not count"
         );
     }
 

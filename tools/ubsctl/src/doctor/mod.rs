@@ -105,8 +105,8 @@ async fn examine_cluster(
         let hint = Finding::new(
             Level::Hint,
             "metad",
-            "no metad is named and none answers on this host, so no cluster was looked at",
-            "name its members with --metad, UBS_METAD or /etc/ublkstor/ubsctl.toml",
+            "no metad address is configured and no metad answers on this host, so the cluster was not checked",
+            "give the addresses of metad with --metad, UBS_METAD or /etc/ublkstor/ubsctl.toml",
         );
         return (vec![hint], None);
     }
@@ -182,7 +182,7 @@ fn report(diagnosis: &Diagnosis, format: Format) -> Result<(), Failure> {
     }
     let problems = count_of(problems, "problem");
     Err(Failure::error(format!(
-        "{problems} found; what to do is said above"
+        "{problems} found; see the remedies above"
     )))
 }
 

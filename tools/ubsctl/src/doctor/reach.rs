@@ -41,8 +41,8 @@ pub(super) async fn servers(all: &[ServerView], stores: &[StoreView]) -> Vec<Fin
                     "server {} at {address} cannot be reached from here: {why}",
                     server.name
                 ),
-                "hosts that use volumes must reach it: check routes, firewalls, and `listen` and \
-             `advertise` in its storaged.toml",
+                "hosts that use volumes must be able to reach it: check routes, firewalls, and `listen` and \
+                 `advertise` in its storaged.toml",
             ))
         });
     futures::future::join_all(asked)

@@ -36,9 +36,12 @@ pub(crate) fn without_place(moves: &[MoveView]) -> Option<Finding> {
     let mut stuck = moves.iter().filter(|m| m.stage == MoveStage::Stuck);
     let first = stuck.next()?;
     let text = format!(
-        "parts of volumes that are to move and cannot: {}",
+        "replicas that need to move but cannot: {}",
         1 + stuck.count()
     );
-    let remedy = format!("`ubsctl moves` lists them; the first: {}", first.note);
+    let remedy = format!(
+        "`ubsctl moves` lists them; the reason for the first one: {}",
+        first.note
+    );
     Some(Finding::new(Level::Warning, "move", text, remedy))
 }

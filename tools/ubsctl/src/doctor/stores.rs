@@ -20,11 +20,11 @@ pub(super) fn identity(configured: &Configured, cluster: Option<Uuid>) -> Option
         Level::Problem,
         "identity",
         format!(
-            "{} ({dir}) has joined cluster {ours}, and metad answers for {theirs}",
+            "{} ({dir}) has joined cluster {ours}, but metad belongs to cluster {theirs}",
             configured.program.name()
         ),
-        "name the members of its own cluster in `metad`, or give it an empty data_dir and other \
-         stores to join this one",
+        "set `metad` to the members of its own cluster, or, to join this cluster, give it an empty data_dir \
+         and new stores",
     ))
 }
 
@@ -35,13 +35,16 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
         return match configured.create_bytes {
             Some(bytes) => Finding::ok(
                 CHECK,
-                format!("{path} is created with {} at the first start", size(bytes)),
+                format!(
+                    "{path} will be created with {} at the first start",
+                    size(bytes)
+                ),
             ),
             None => Finding::new(
                 Level::Problem,
                 CHECK,
                 format!("{path} does not exist"),
-                "put the device back or mend the path in storaged.toml; a new one is made with \
+                "reconnect the device or correct the path in storaged.toml; to create a new store, run \
                  `ubsctl store prepare`",
             ),
         };
@@ -55,8 +58,8 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
             Level::Problem,
             CHECK,
             format!("{path} is a store of cluster {}", info.cluster),
-            "put it into a server of its own cluster; if its data may be lost, `ubsctl store \
-             prepare --wipe` makes it a store of this one",
+            "move it to a server of its own cluster, or erase it and use it in this cluster with `ubsctl \
+             store prepare --wipe`",
         )
         .needs(format!("a store of cluster {cluster}"));
     }
@@ -64,9 +67,13 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
         return Finding::new(
             Level::Problem,
             CHECK,
-            format!("{path} has only {}, so store {} has lost data", size(info.device_bytes_now), info.store),
             format!(
-                "put the complete device back, or refill another one with `ubsctl store replace {} DEVICE`",
+                "{path} has only {}, so store {} has lost data",
+                size(info.device_bytes_now),
+                info.store
+            ),
+            format!(
+                "put the complete device back, or replace it with `ubsctl store replace {} DEVICE`",
                 info.store
             ),
         )
@@ -87,7 +94,7 @@ pub(super) fn store(configured: &StorePath, cluster: Option<Uuid>) -> Finding {
             Level::Hint,
             CHECK,
             format!("{found}; its device has {} more than it uses", size(unused)),
-            format!("`ubsctl store grow {}` takes them in", info.store),
+            format!("run `ubsctl store grow {}` to use that space", info.store),
         ),
     }
 }
@@ -102,7 +109,7 @@ fn why_not(configured: &StorePath, error: &PrepareError) -> Finding {
     let denied = matches!(error, PrepareError::Io { source, .. }
         if source.kind() == std::io::ErrorKind::PermissionDenied);
     if denied && !is_root() {
-        let text = format!("{} may not be read by this user", configured.path.display());
+        let text = format!("{} is not readable by this user", configured.path.display());
         return Finding::new(Level::Hint, CHECK, text, "run the doctor as root");
     }
     let not_a_store = matches!(error, PrepareError::NotAStore { .. });

@@ -17,7 +17,7 @@ const OPTIONAL: [(u64, &str); 2] = [
     ),
     (
         uapi::F_SAFE_STOP_DEV,
-        "SAFE_STOP_DEV (a device that a program has open is not known to be in use, Linux 7.0)",
+        "SAFE_STOP_DEV (clientd cannot detect that a program has a device open, Linux 7.0)",
     ),
 ];
 
@@ -69,7 +69,7 @@ fn why_not(error: &ControlError, level: Level) -> Finding {
         ControlError::NotPermitted { .. } if !is_root() => Finding::new(
             Level::Hint,
             CHECK,
-            "/dev/ublk-control may not be opened by this user, so the driver was not looked at",
+            "/dev/ublk-control cannot be opened by this user, so the driver was not checked",
             "run the doctor as root",
         ),
         ControlError::ModuleMissing
@@ -92,9 +92,9 @@ fn why_not(error: &ControlError, level: Level) -> Finding {
 fn left_behind(device: &DeviceInfo) -> Option<Finding> {
     let what = match device.state {
         DeviceState::Live => return None,
-        DeviceState::Dead => "was stopped and is still in the driver",
-        DeviceState::Waiting => "has no daemon any more: whoever uses it waits",
-        DeviceState::Failing => "has no daemon any more: whoever uses it gets errors",
+        DeviceState::Dead => "was stopped, but not removed from the driver",
+        DeviceState::Waiting => "has no daemon any more: its IO is blocked",
+        DeviceState::Failing => "has no daemon any more: its IO fails",
     };
     let pid = device.daemon_pid;
     let served = pid.map_or_else(String::new, |pid| format!(" (process {pid} served it)"));
@@ -102,8 +102,8 @@ fn left_behind(device: &DeviceInfo) -> Option<Finding> {
         Level::Warning,
         "ublk devices",
         format!("ublk device {}{served} {what}", device.id),
-        "start clientd: it takes devices of its volumes over, or removes those that are not wanted \
-         here any more; a device of another program is for that one to remove",
+        "start clientd: it takes over the devices of its volumes, and removes those that are no longer \
+         attached to this host; a device that another program created must be removed with that program",
     ))
 }
 

@@ -99,7 +99,7 @@ fn an_unreachable_bucket_is_reported_with_the_time_and_the_remedy() {
         "{said}"
     );
     assert!(
-        said.contains("; see that its server runs; it goes on by itself"),
+        said.contains("; see that its server runs; the restore then continues automatically"),
         "{said}"
     );
 }
@@ -113,7 +113,7 @@ fn a_lost_server_is_named_and_the_last_replica_is_not_safe_to_stop() {
     );
     assert!(!text.contains("one at a time"), "{text}");
     assert!(text.contains("not safe to stop: s1 "), "{text}");
-    assert!(text.contains("not served by s2, s3 now"), "{text}");
+    assert!(text.contains("currently not served by: s2, s3"), "{text}");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn a_detached_volume_whose_servers_are_offline_is_unavailable() {
         "volume v is unavailable (state: detached), 0/3 replicas available: some data has no";
     assert!(text.starts_with(first), "{text}");
     assert!(
-        text.contains("store-2 is not served; s2 does not serve it: start storaged"),
+        text.contains("store-2 is unavailable; s2 does not serve it: start storaged"),
         "{text}"
     );
 }
@@ -219,15 +219,19 @@ fn a_pending_snapshot_names_the_daemon_that_completes_it() {
     let mut v = volume([true; 3]);
     v.pending_snapshot = "nightly".into();
     let said = |v: &VolumeView| lines(v, AROUND).join("\n");
-    let by_host = "snapshot nightly is not complete yet; clientd on h does it";
+    let by_host = "snapshot nightly is not complete yet; clientd on h will complete it";
     assert!(said(&v).contains(by_host), "{}", said(&v));
     v.pending_for = "w, x".into();
-    let of_group = "snapshot nightly is to be of one moment with others and waits for w, x; \
-                    clientd on h does it here";
+    let of_group = "snapshot nightly is part of a group snapshot and is waiting for w, x; clientd on h will \
+         complete it for this volume";
     assert!(said(&v).contains(of_group), "{}", said(&v));
     v.pending_for.clear();
     (v.held_by, v.desired_on, v.maintained_by) = (String::new(), String::new(), "s1".into());
-    assert!(said(&v).contains("storaged on s1 does it"), "{}", said(&v));
+    assert!(
+        said(&v).contains("storaged on s1 will complete it"),
+        "{}",
+        said(&v)
+    );
 }
 
 /// Returns the detached volume `v`, which a storaged is rolling back.
@@ -246,13 +250,13 @@ fn a_rollback_names_its_server_its_progress_and_the_waiting_host() {
     v.report.as_mut().unwrap().note = "rolling back, 40 %".into();
     let first = [
         "volume v is healthy (state: rolling-back), 3/3 replicas available",
-        "it is being rolled back to good; storaged on s1 does it; until then nobody can attach it",
-        "s1 says: rolling back, 40 %",
+        "it is being rolled back to good by storaged on s1; it cannot be attached until that is complete",
+        "s1 reports: rolling back, 40 %",
     ];
     assert_eq!(lines(&v, AROUND), first);
     v.desired_on = "h".into();
     assert_eq!(matters(&v, AROUND), []);
-    let second = format!("{}, and h waits for it", first[1]);
+    let second = format!("{}, and h is waiting to attach it", first[1]);
     assert_eq!(lines(&v, AROUND), [first[0], &second, first[2]]);
 }
 
@@ -262,7 +266,8 @@ fn a_rollback_first_completes_its_snapshot_and_continues_without_an_offline_stor
     v.slices[1].liveness = Liveness::Offline;
     v.pending_snapshot = "bad".into();
     let text = lines(&v, AROUND).join("\n");
-    let first = "snapshot bad is not complete yet; storaged on s1 does it before it rolls back";
+    let first =
+        "snapshot bad is not complete yet; storaged on s1 will complete it before the rollback";
     assert!(text.contains(first), "{text}");
     let found: Vec<String> = matters(&v, AROUND).into_iter().map(|m| m.what).collect();
     let out = "store-3 on s3 is out of sync because s3 does not serve it";
@@ -290,9 +295,9 @@ fn a_detached_volume_names_the_server_that_resilvers_it_and_what_blocks_that() {
     v.report.as_mut().unwrap().note = "in-sync store-2 does not report".into();
     let text = lines(&v, AROUND).join("\n");
     for part in [
-        "storaged on s1 brings it up to date meanwhile",
+        "storaged on s1 is responsible for its offline resilver",
         "s1 should resilver it soon, without an attach",
-        "s1 says: in-sync store-2 does not report",
+        "s1 reports: in-sync store-2 does not report",
     ] {
         assert!(text.contains(part), "{text}");
     }
@@ -310,7 +315,7 @@ fn an_offline_server_does_not_make_another_one_safe_to_stop() {
     v.slices[2].liveness = Liveness::Online;
     let told = [
         "safe to stop, one at a time: s1, s3",
-        "not served by s2 now",
+        "currently not served by: s2",
     ];
     assert_eq!(safe_to_stop(&v), told);
 }

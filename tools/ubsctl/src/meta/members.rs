@@ -49,7 +49,7 @@ pub(crate) struct Transfer {
 
 pub(crate) async fn ls(context: &Context) -> Result<(), Failure> {
     let members = context.client.members().await?;
-    let columns = &["MEMBER", "ADDRESS", "LIFE", "ROLE", "NOTE"];
+    let columns = &["MEMBER", "ADDRESS", "INCARNATION", "ROLE", "NOTE"];
     print_list(
         context.format,
         "MetadMemberList",
@@ -85,14 +85,14 @@ pub(crate) async fn add(context: &Context, args: &Add) -> Result<(), Failure> {
     context.client.set_member(*id, address.clone()).await?;
     if !wait {
         let said = format!(
-            "member {id} is taken in as soon as metad runs at {address} with an empty data directory; `ubsctl meta \
-             members` says how far it is"
+            "member {id} joins as soon as metad runs at {address} with an empty data directory; `ubsctl meta \
+             members` shows the progress"
         );
         done(context.format, &said);
         return Ok(());
     }
     until(context, |members| has_joined(members, *id, &address)).await?;
-    done(context.format, &format!("member {id} takes part"));
+    done(context.format, &format!("member {id} has joined"));
     Ok(())
 }
 
@@ -109,8 +109,14 @@ pub(crate) async fn rm(context: &Context, args: &Rm) -> Result<(), Failure> {
         if args.wait {
             until(context, |members| has_left(members, *id)).await?;
         }
-        let when = if args.wait { "has left" } else { "leaves" };
-        let said = format!("member {id} {when}; then `systemctl disable --now metad` there");
+        let when = if args.wait {
+            "was removed"
+        } else {
+            "is being removed"
+        };
+        let said = format!(
+            "member {id} {when}; afterwards, run `systemctl disable --now metad` on its machine"
+        );
         done(context.format, &said);
     }
     Ok(())
@@ -152,7 +158,7 @@ async fn until(
     match context.interrupts.during(in_time).await {
         Some(Ok(done)) => done,
         Some(Err(_)) | None => Err(Failure::StillGoing(
-            "it goes on without this command; `ubsctl meta members` says how far it is".into(),
+            "the membership change continues in the background; `ubsctl meta members` shows the progress".into(),
         )),
     }
 }

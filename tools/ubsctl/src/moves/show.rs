@@ -43,7 +43,9 @@ fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
             Liveness::Online => "faulted",
             Liveness::Unknown | Liveness::Suspect | Liveness::Offline => "offline",
         };
-        format!("{id} on {server} is {state}: other stores take its place in {left}")
+        format!(
+            "{id} on {server} is {state}: its replicas will be rebuilt on other stores in {left}"
+        )
     };
     let mut lines: Vec<String> = away.iter().take(NAMED_MAX).map(told).collect();
     if away.len() > NAMED_MAX {
@@ -56,8 +58,8 @@ fn waited_for(stores: &[StoreView], after_s: u64) -> Vec<String> {
         );
     } else if let [(only, _)] = away[..] {
         lines.push(format!(
-            "if it is lost for good: put in a disk and `ubsctl store replace {0} DEVICE`, or `ubsctl store give-up {0} && \
-             ubsctl store evacuate {0}`",
+            "if it is permanently lost, install a new disk and run `ubsctl store replace {0} DEVICE`, or run \
+             `ubsctl store give-up {0} && ubsctl store evacuate {0}`",
             only.id
         ));
     }
@@ -84,7 +86,7 @@ impl Progress {
 /// Returns a progress line with the number of remaining moves and the details of one, preferably the largest running
 /// move.
 fn how_far(left: &[MoveView]) -> String {
-    let count = format!("parts of volumes left: {}", left.len());
+    let count = format!("moves remaining: {}", left.len());
     let rank = |m: &&MoveView| (m.stage == MoveStage::Running, m.total_bytes);
     let Some(m) = left.iter().rev().max_by_key(rank) else {
         return count;
@@ -148,7 +150,7 @@ mod test {
         let nobody = [away(None, 1), away(Some(0), 1), away(Some(60), 0)];
         assert_eq!(waited_for(&nobody, 3_600), [""; 0]);
         let one = waited_for(&[away(Some(185), 1)], 3_600).join("\n");
-        assert!(one.contains("take its place in 3 min 5 s"), "{one}");
+        assert!(one.contains("on other stores in 3 min 5 s"), "{one}");
         assert!(
             one.contains("store evacuate") && !one.contains("several"),
             "{one}"
@@ -159,7 +161,10 @@ mod test {
             "{many}"
         );
         assert!(many.starts_with("store-3 on s3 is faulted: "), "{many}");
-        assert!(!many.contains("give-up"), "nobody knows which one is lost");
+        assert!(
+            !many.contains("give-up"),
+            "it is not known which store is lost"
+        );
     }
 
     #[test]
@@ -189,11 +194,11 @@ mod test {
         };
         assert_eq!(
             how_far(&[waits.clone(), runs]),
-            "parts of volumes left: 2; db to store-4 on s4: running, 25 %, 30 s left at 1.0 MiB/s"
+            "moves remaining: 2; db to store-4 on s4: running, 25 %, 30 s left at 1.0 MiB/s"
         );
         assert_eq!(
             how_far(&[waits]),
-            "parts of volumes left: 1; mail: waits, after others"
+            "moves remaining: 1; mail: waits, after others"
         );
     }
 }

@@ -64,15 +64,15 @@ fn verdict(name: &str, findings: &Findings, replicas: &Replicas<'_>) -> Result<(
     let mut why = Vec::new();
     if findings.differing_blocks > 0 {
         why.push(format!(
-            "stores hold different data in {}, and which is read depends on the store: stop the storaged of \
-             the one that differs, export what the others have, and see its disk",
+            "the replicas differ in {}, so the result of a read depends on the store: stop the storaged of \
+             the store that differs, export the data from the other replicas, and check that store's disk",
             size(bytes(findings.differing_blocks))
         ));
     }
     if findings.unreadable_blocks > 0 {
         why.push(format!(
-            "{} cannot be read on some store: its storaged writes that again from another one if it can; \
-             compare again in a minute, and see its log",
+            "{} cannot be read on some store: its storaged repairs the data from another replica if possible; \
+             compare again in a minute, and check the storaged's log",
             size(bytes(findings.unreadable_blocks))
         ));
     }
@@ -82,7 +82,7 @@ fn verdict(name: &str, findings: &Findings, replicas: &Replicas<'_>) -> Result<(
         .collect();
     if !missing.is_empty() {
         why.push(format!(
-            "not all stores in sync were compared: {}; see `ubsctl doctor`",
+            "not all in-sync stores were compared: {}; see `ubsctl doctor`",
             missing.join("; ")
         ));
     } else if findings.alone_blocks > 0 {
@@ -114,8 +114,8 @@ fn print(format: Format, name: &str, findings: &Findings, replicas: &Replicas<'_
     let pairs = [
         ("snapshot", name.to_owned()),
         ("compared", size(bytes(findings.compared_blocks))),
-        ("on", or_dash(&Vec::from_iter(compared).join(", "))),
-        ("not on", or_dash(&left.collect::<Vec<_>>().join("; "))),
+        ("stores", or_dash(&Vec::from_iter(compared).join(", "))),
+        ("skipped", or_dash(&left.collect::<Vec<_>>().join("; "))),
         ("different", size(bytes(findings.differing_blocks))),
         ("unreadable", size(bytes(findings.unreadable_blocks))),
     ];

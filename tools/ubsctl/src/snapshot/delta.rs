@@ -147,7 +147,7 @@ impl<W: Write> Sink<W> {
         header[4..6].copy_from_slice(&kind.to_le_bytes());
         header[6..8].copy_from_slice(&VERSION.to_le_bytes());
         header[8..12].copy_from_slice(&self.number.to_le_bytes());
-        let len = u32::try_from(len).expect("bounded");
+        let len = u32::try_from(len).expect("the length was checked above");
         header[12..16].copy_from_slice(&len.to_le_bytes());
         let checksum = body.iter().fold(crc32c::crc32c(&header[4..]), |sum, part| {
             crc32c::crc32c_append(sum, part)
@@ -171,7 +171,7 @@ pub(super) struct Source<R> {
 
 fn damaged(what: impl std::fmt::Display) -> Failure {
     Failure::error(format!(
-        "the stream is damaged: {what}; nothing after that was written, export it again"
+        "the stream is corrupt: {what}; nothing after that point was written; export the snapshot again"
     ))
 }
 
@@ -187,7 +187,7 @@ impl<R: Read> Source<R> {
         };
         let Frame::Begin(begin) = source.next()? else {
             return Err(Failure::error(
-                "this is not a stream of `ubsctl snapshot export`",
+                "the input is not a stream from `ubsctl snapshot export`",
             ));
         };
         source.size_blocks = begin.size_blocks;
@@ -198,12 +198,18 @@ impl<R: Read> Source<R> {
     pub(super) fn next(&mut self) -> Result<Frame, Failure> {
         let mut header = [0; HEADER_BYTES];
         self.fill(&mut header)?;
-        let word = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four"));
+        let word = |at: usize| {
+            u32::from_le_bytes(
+                header[at..at + 4]
+                    .try_into()
+                    .expect("a range of four bytes"),
+            )
+        };
         let half = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
         let (kind, version, number, len) = (half(4), half(6), word(8), word(12) as usize);
         if self.number == 0 && (kind != BEGIN || number != 0 || len > BODY_BYTES_MAX) {
             return Err(Failure::error(
-                "this is not a stream of `ubsctl snapshot export`",
+                "the input is not a stream from `ubsctl snapshot export`",
             ));
         }
         if len > BODY_BYTES_MAX {
@@ -223,24 +229,24 @@ impl<R: Read> Source<R> {
         }
         if number != self.number {
             return Err(damaged(format!(
-                "frame {number} comes instead of {}",
+                "frame {number} was found instead of frame {}",
                 self.number
             )));
         }
         if version != VERSION {
             return Err(Failure::error(format!(
-                "the stream has version {version}, this program knows {VERSION}; use a newer ubsctl"
+                "the stream has version {version}, but this ubsctl supports version {VERSION}; use a newer ubsctl"
             )));
         }
         let frame = self.parse(kind, &body);
         self.number = self.number.wrapping_add(1);
-        frame.ok_or_else(|| damaged(format!("frame {number} makes no sense")))
+        frame.ok_or_else(|| damaged(format!("frame {number} is invalid")))
     }
 
     fn fill(&mut self, into: &mut [u8]) -> Result<(), Failure> {
         self.input.read_exact(into).map_err(|error| {
             if error.kind() == std::io::ErrorKind::UnexpectedEof {
-                damaged("it ends too early")
+                damaged("it is truncated")
             } else {
                 Failure::error(format!("cannot read the stream: {error}"))
             }
@@ -302,8 +308,16 @@ fn parse_begin(body: &[u8]) -> Option<Begin> {
     if fixed[..8] != MAGIC {
         return None;
     }
-    let long = |at: usize| u64::from_le_bytes(fixed[at..at + 8].try_into().expect("eight"));
-    let word = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("four"));
+    let long = |at: usize| {
+        u64::from_le_bytes(
+            fixed[at..at + 8]
+                .try_into()
+                .expect("a range of eight bytes"),
+        )
+    };
+    let word = |at: usize| {
+        u32::from_le_bytes(fixed[at..at + 4].try_into().expect("a range of four bytes"))
+    };
     let mut text = || {
         let (len, rest) = texts.split_first_chunk::<2>()?;
         let (text, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;

@@ -44,7 +44,7 @@ impl Pair {
                 let since = complete(snapshot(context, &which).await?)?;
                 if since.generation >= of.generation {
                     return Err(Failure::usage(format!(
-                        "{} is not earlier than {}; exchange them",
+                        "{} is not earlier than {}; swap the two snapshots",
                         full_name(&since),
                         full_name(&of)
                     )));
@@ -75,7 +75,7 @@ impl Pair {
 pub(super) fn complete(snapshot: SnapshotView) -> Result<SnapshotView, Failure> {
     if snapshot.pending {
         return Err(Failure::error(format!(
-            "{} is pending and may still change; wait until `ubsctl snapshot show` says complete",
+            "{} is pending and may still change; wait until `ubsctl snapshot show` reports it as complete",
             full_name(&snapshot)
         )));
     }

@@ -116,7 +116,7 @@ impl Findings {
         for (store, blocks) in unreadable {
             for nth in (0..chunk.blocks().0).filter(|nth| blocks >> nth & 1 == 1) {
                 let lba = Lba(chunk.start().0 + u64::from(nth));
-                let block = BlockRange::new(lba, Blocks(1)).expect("of the chunk");
+                let block = BlockRange::new(lba, Blocks(1)).expect("the block is within the chunk");
                 self.unreadable_blocks += 1;
                 self.note(block, Finding::Unreadable(store));
             }

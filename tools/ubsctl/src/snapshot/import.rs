@@ -39,7 +39,7 @@ pub(super) fn run(from: &Path, to: &Path, overwrite: bool, format: Format) -> Re
     let bar = super::progress(to.display().to_string(), begin.size_blocks);
     let totals = loop {
         match source.next()? {
-            Frame::Begin(_) => unreachable!("only the first frame is one"),
+            Frame::Begin(_) => unreachable!("only the first frame is a header"),
             Frame::Data(lba, bytes) => {
                 target.write(&bytes, lba.0 * u64::from(BLOCK_BYTES))?;
                 bar.set_position(lba.0);
@@ -117,7 +117,7 @@ impl<'a> Target<'a> {
         let exists = path.exists();
         if !exists && !whole {
             return Err(Failure::usage(format!(
-                "{} does not exist, and the stream has only what changed since {}; import that first",
+                "{} does not exist, and the stream contains only the changes since {}; import that snapshot first",
                 path.display(),
                 begin.since_name
             )));
@@ -128,14 +128,14 @@ impl<'a> Target<'a> {
         if device {
             // With `O_EXCL`, the open fails if the device is mounted or is part of another device.
             let excl = rustix::fs::OFlags::EXCL.bits();
-            options.custom_flags(i32::try_from(excl).expect("a flag"));
+            options.custom_flags(i32::try_from(excl).expect("O_EXCL fits into an i32"));
         }
         let file = options.open(path).map_err(|e| cannot("open", path, &e))?;
         let target = Self { file, path };
         let have = target.len_bytes()?;
         if device && have < needed {
             return Err(Failure::usage(format!(
-                "{} has {have} bytes and the volume {needed}; give it a larger one",
+                "{} has {have} bytes, but the volume has {needed}; use a larger device",
                 path.display()
             )));
         }
@@ -149,7 +149,7 @@ impl<'a> Target<'a> {
             target.zero(0, have.min(needed))?;
         } else if have == 0 {
             return Err(Failure::usage(format!(
-                "{} is empty and does not hold {}@{}; import that first",
+                "{} is empty and does not hold {}@{}; import that snapshot first",
                 path.display(),
                 begin.volume_name,
                 begin.since_name
@@ -165,7 +165,7 @@ impl<'a> Target<'a> {
 
     fn len_bytes(&self) -> Result<u64, Failure> {
         let end = (&self.file).seek(SeekFrom::End(0));
-        end.map_err(|e| cannot("look at", self.path, &e))
+        end.map_err(|e| cannot("examine", self.path, &e))
     }
 
     /// Returns whether a whole file, or the start of a device, contains only zeroes.
@@ -221,7 +221,7 @@ impl<'a> Target<'a> {
 }
 
 fn is_device(path: &Path) -> Result<bool, Failure> {
-    let meta = std::fs::metadata(path).map_err(|e| cannot("look at", path, &e))?;
+    let meta = std::fs::metadata(path).map_err(|e| cannot("examine", path, &e))?;
     let kind = meta.file_type();
     if kind.is_block_device() || kind.is_file() {
         Ok(kind.is_block_device())
@@ -271,10 +271,7 @@ mod test {
         let to = dir.path().join("disk");
         let whole = stream(dir.path(), "a", 0, &[(0, 1), (7, 2), (599, 3)]);
         let changes = stream(dir.path(), "b", 1, &[(7, 0), (8, 5)]);
-        assert!(
-            import(&changes, &to, false).is_err(),
-            "there is nothing to change"
-        );
+        assert!(import(&changes, &to, false).is_err(), "the base is missing");
         import(&whole, &to, false).unwrap();
         import(&changes, &to, false).unwrap();
         let mut expected = vec![0; 600 * 4096];
@@ -285,14 +282,14 @@ mod test {
         let refused = import(&whole, &to, false);
         assert!(
             matches!(refused, Err(Failure::Unsafe(_))),
-            "it holds something"
+            "the target contains data"
         );
         import(&whole, &to, true).unwrap();
         expected[8 * 4096..][..4096].fill(0);
         expected[7 * 4096..][..4096].fill(2);
         assert!(
             std::fs::read(&to).unwrap() == expected,
-            "what was there is gone"
+            "the old contents are erased"
         );
     }
 
@@ -311,7 +308,7 @@ mod test {
         std::fs::write(&to, []).unwrap();
         let refused = import(&changes, &to, false).unwrap_err();
         assert!(
-            refused.to_string().contains("import that first"),
+            refused.to_string().contains("import that snapshot first"),
             "{refused}"
         );
     }
@@ -323,7 +320,7 @@ mod test {
         let bytes = std::fs::read(&whole).unwrap();
         std::fs::write(&whole, &bytes[..bytes.len() - 1]).unwrap();
         let error = import(&whole, &dir.path().join("disk"), false).unwrap_err();
-        assert!(error.to_string().contains("ends too early"), "{error}");
+        assert!(error.to_string().contains("is truncated"), "{error}");
         std::fs::write(&whole, b"not a stream of anything, but long enough").unwrap();
         let error = import(&whole, &dir.path().join("disk"), false).unwrap_err();
         assert!(error.to_string().contains("not a stream"), "{error}");

@@ -37,7 +37,7 @@ const TRIES_MAX: u32 = 3;
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 const BUSY: ErrandFault = ErrandFault::Refused(Status::COMMAND_INTERRUPTED);
 
-const SENSELESS: &str = "gives an answer that makes no sense; see its version";
+const SENSELESS: &str = "sent an invalid answer; check its version";
 
 pub(super) struct Replica<'a> {
     pub(super) slice: &'a SliceView,
@@ -176,7 +176,11 @@ impl<'a> Replicas<'a> {
             shape.holds(r.slice.position, shard)
         });
         let asked = holders.map(async |replica| {
-            let _turn = replica.turns.acquire().await.expect("never closed");
+            let _turn = replica
+                .turns
+                .acquire()
+                .await
+                .expect("the semaphore is never closed");
             if replica.left.get().is_some() {
                 return None;
             }
@@ -302,8 +306,8 @@ fn readable<T>(answer: Result<T, ErrandFault>) -> Result<Option<T>, String> {
 
 fn why(fault: ErrandFault) -> String {
     if fault == ErrandFault::Refused(Status::NOT_OPEN) {
-        let whole = "does not have all of the snapshot, or not any more";
-        return format!("{whole}, or its storaged is of an earlier release");
+        let whole = "does not have the complete snapshot";
+        return format!("{whole}, or its storaged runs an earlier release");
     }
     if fault == BUSY {
         return "was still busy when --timeout expired".into();

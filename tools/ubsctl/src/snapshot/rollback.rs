@@ -46,10 +46,10 @@ pub(super) async fn run(
     // Print this before waiting, so that an operator who interrupts the wait knows how to undo the rollback.
     tell(context, &to, &kept);
     if wait {
-        until_done(context, (&to, newest), &kept).await?;
+        until_done(context, &to, newest, &kept).await?;
         if context.format == Format::Table {
             let (volume, to) = (&to.volume_name, full_name(&to));
-            say(&format!("volume {volume} shows again what {to} shows"));
+            say(&format!("volume {volume} was rolled back to {to}"));
         }
     }
     Ok(())
@@ -62,8 +62,8 @@ fn confirm(to: &SnapshotView, yes: bool) -> Result<(), Failure> {
     }
     let (volume, made) = (&to.volume_name, time(to.created_unix_ms));
     Err(Failure::Unsafe(format!(
-        "rolling volume {volume} back to {} takes from it what was written since {made}, which a \
-         snapshot keeps, and nobody can attach it until that is done; say --yes",
+        "rolling volume {volume} back to {} undoes all writes since {made}; the current contents are saved as \
+         a snapshot, and the volume cannot be attached until the rollback is complete; add --yes to confirm",
         full_name(to)
     )))
 }
@@ -84,7 +84,7 @@ fn tell(context: &Context, to: &SnapshotView, kept: &str) {
         ("volume", volume.clone()),
         ("rolls back to", back_to.clone()),
         ("kept as", kept.to_owned()),
-        ("how far it is", format!("ubsctl volume explain {volume}")),
+        ("progress", format!("ubsctl volume explain {volume}")),
         ("undo", format!("ubsctl snapshot rollback {kept} --yes")),
     ];
     let json = json!({
@@ -100,7 +100,8 @@ fn tell(context: &Context, to: &SnapshotView, kept: &str) {
 /// last event before the rollback began.
 async fn until_done(
     context: &Context,
-    (to, newest): (&SnapshotView, u64),
+    to: &SnapshotView,
+    newest: u64,
     kept: &str,
 ) -> Result<(), Failure> {
     let (volume, back_to) = (&to.volume_name, full_name(to));
@@ -118,19 +119,19 @@ async fn until_done(
     progress.finish_and_clear();
     if ended?.is_none() {
         return Err(Failure::StillGoing(format!(
-            "volume {volume} is still being rolled back to {back_to}, what it showed before is kept as \
+            "volume {volume} is still being rolled back to {back_to}; its previous contents are kept as \
              {kept}; see `ubsctl volume explain {volume}`"
         )));
     }
     match fate(to, &context.client.events(newest, false).await?) {
         Fate::Completed => Ok(()),
         Fate::Replaced => Err(Failure::error(format!(
-            "somebody asked meanwhile for another rollback of volume {volume}, which took the place of the one \
-             to {back_to}; see `ubsctl events`"
+            "another command started a new rollback of volume {volume}, which replaced the rollback to \
+             {back_to}; see `ubsctl events`"
         ))),
         Fate::Abandoned => Err(Failure::error(format!(
-            "the rollback of volume {volume} to {back_to} was abandoned, and may be half done: metad was \
-             restored from a backup; roll it back again before it is used"
+            "the rollback of volume {volume} to {back_to} was aborted because metad was restored from a \
+             backup, and may be incomplete; roll the volume back again before you use it"
         ))),
     }
 }

@@ -124,7 +124,8 @@ impl<'a> Asked<'a> {
             return Ok(());
         };
         Err(Failure::Error(format!(
-            "{} of {} slices are not counted (`ubsctl volume space` has which); the first is {first}; see `ubsctl doctor`",
+            "{} of {} slices are not counted (`ubsctl volume space` shows the affected volumes); the first is \
+             {first}; see `ubsctl doctor`",
             why.len(),
             self.slices.len()
         )))
@@ -210,7 +211,7 @@ async fn volume(context: &Context, name: &str) -> Result<(), Failure> {
     if !volume.shows.is_empty() {
         let shown = volume.shows.split('@').next().unwrap_or_default();
         return Err(Failure::error(format!(
-            "{name} shows snapshot {} and has no space of its own; see `ubsctl volume space {shown}`",
+            "{name} is a view of snapshot {} and has no space of its own; see `ubsctl volume space {shown}`",
             volume.shows
         )));
     }
@@ -302,7 +303,7 @@ pub(crate) async fn stores(context: &Context, name: Option<&str>) -> Result<(), 
         "SNAPSHOTS",
         "RECLAIMABLE",
         "ALLOCATED",
-        "PROMISED",
+        "PROVISIONED",
         "MISSING",
     ];
     print_list(context.format, "StoreSpaceList", columns, rows);

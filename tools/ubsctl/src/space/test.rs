@@ -13,7 +13,7 @@ use shardmap::units::Nsid;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-const NQN: &str = "nqn.2026-01.io.ublkstor:storaged:played";
+const NQN: &str = "nqn.2026-01.io.ublkstor:storaged:mock";
 
 /// The mock's answers. Each maps a slice and a first extent to the three totals, the usage of one snapshot, and the
 /// next extent.
@@ -120,7 +120,7 @@ fn play(script: Script) -> (SocketAddr, std::thread::JoinHandle<()>) {
         let mut driver = backup::reader::ring::driver([64, 32, 48]).unwrap();
         let identity = Identity {
             subnqn: NQN.into(),
-            serial: "played".into(),
+            serial: "mock".into(),
             firmware: "0.1".into(),
         };
         let mut program = Program {
@@ -191,7 +191,7 @@ fn parts_are_summed_and_errors_are_reported_for_each_slice() {
         "{refused:?}"
     );
     assert!(
-        senseless.as_ref().unwrap_err().contains("makes no sense"),
+        senseless.as_ref().unwrap_err().contains("invalid answer"),
         "{senseless:?}"
     );
     assert!(

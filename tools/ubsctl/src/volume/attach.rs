@@ -76,7 +76,7 @@ pub(super) async fn attach(
         if wait {
             earlier_reports.push(EarlierReport::fetch(context, volume, on).await?);
         } else {
-            let sentence = format!("{on} is asked to attach volume {}", volume.name);
+            let sentence = format!("{on} was asked to attach volume {}", volume.name);
             done(context.format, &sentence);
         }
     }
@@ -294,7 +294,7 @@ pub(super) async fn detach(context: &Context, names: &[String], wait: bool) -> R
         } else {
             done(
                 context.format,
-                &format!("{held_by} is asked to detach volume {name}"),
+                &format!("{held_by} was asked to detach volume {name}"),
             );
         }
     }
@@ -329,7 +329,7 @@ async fn until_detached(
         )
     };
     Err(Failure::StillGoing(format!(
-        "volume {name} is still attached and goes when it can: {why}"
+        "volume {name} is still attached, and will be detached as soon as possible: {why}"
     )))
 }
 
@@ -341,8 +341,8 @@ pub(super) async fn force_detach(
     let volumes = context.volumes(names).await?;
     if let Some(held) = volumes.iter().find(|v| !yes && !v.held_by.is_empty()) {
         return Err(Failure::Unsafe(format!(
-            "taking volume {} from {} loses what it has not flushed; say --yes if that host \
-             is gone for good",
+            "force-detaching volume {} from {} discards the host's unflushed writes; add --yes if that host \
+             is permanently lost",
             held.name, held.held_by
         )));
     }
@@ -352,9 +352,11 @@ pub(super) async fn force_detach(
         let what = match (volume.held_by.as_str(), volume.desired_on.as_str()) {
             ("", "") => format!("volume {name} was not attached"),
             ("", host) => {
-                format!("volume {name} was not attached, and {host} is not to have it any more")
+                format!(
+                    "volume {name} was not attached, and its pending attach on {host} is cancelled"
+                )
             }
-            (host, _) => format!("volume {name} is taken from {host}"),
+            (host, _) => format!("volume {name} was force-detached from {host}"),
         };
         steps.push((Command::ForceDetach { volume: volume.id }, what));
     }

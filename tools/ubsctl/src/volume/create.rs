@@ -175,9 +175,9 @@ pub(super) async fn run(context: &Context, create: Create) -> Result<(), Failure
         until_ready(context, id, name).await?;
     }
     let what = if there.is_some() {
-        "is there already"
+        "already exists"
     } else {
-        "made"
+        "created"
     };
     match context.format {
         Format::Table => say(&format!("volume {name} {what} ({id})")),
@@ -200,8 +200,8 @@ pub(super) async fn the_same(
     let has_bytes = there.map.size_bytes();
     if has_bytes != size_bytes {
         return Err(Failure::error(format!(
-            "volume {name} is there already, with {} and not {}; choose another name, or see \
-             `ubsctl volume grow`",
+            "volume {name} already exists with a size of {}, not {}; choose another name, or see `ubsctl \
+             volume grow`",
             size(has_bytes),
             size(size_bytes)
         )));
@@ -229,8 +229,7 @@ pub(crate) async fn until_ready(
     // By ID, because the volume may be renamed, and another one may take its name.
     still_going(context.follow_volume(&id.to_string(), ready).await?, || {
         format!(
-            "volume {name} is not ready yet; its servers are still making it, see `ubsctl \
-             volume explain {name}`"
+            "volume {name} is not ready yet; its servers are still creating it; see `ubsctl volume explain {name}`"
         )
     })
 }
@@ -266,15 +265,15 @@ pub(crate) fn print_plan(context: &Context, name: &str, plan: &PlanView) {
     say(&table(&["STORE", "SERVER", "SLICE"], rows.iter()));
     let set = match plan.reused_set {
         0 => "a new stride set".to_owned(),
-        set => format!("set-{set} of the catalogue"),
+        set => format!("the existing stride set set-{set}"),
     };
     say(&format!(
-        "volume {name} would take {set}, {} copysets",
+        "volume {name} would use {set}, with {} copysets",
         plan.copysets
     ));
     for (lost, p) in (1..).zip(&plan.loss_probability) {
         say(&format!(
-            "{lost} lost servers at once: data lost with probability {p:.4}"
+            "probability of data loss if {lost} of the servers fail at once: {p:.4}"
         ));
     }
     say(&format!(

@@ -44,7 +44,7 @@ pub(crate) struct Delete {
 
 /// Parses a duration such as `7d`, `12h` or `1w 2d` into seconds. A day has 24 hours.
 pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is no length of time; use 12h, 7d or 4w");
+    let wrong = || format!("{text:?} is not a duration; use a value such as 12h, 7d or 4w");
     let span: Span = text.parse().map_err(|_| wrong())?;
     let length = span.to_duration(SpanRelativeTo::days_are_24_hours());
     let s = length.map(|length| u64::try_from(length.as_secs()));
@@ -101,10 +101,13 @@ pub(super) async fn run(context: &Context, args: &Delete) -> Result<(), Failure>
         let gone = |v: Option<&VolumeView>| Ok(v.is_none().then_some(()));
         still_going(context.follow_volume(&id.to_string(), gone).await?, || {
             format!(
-                "volume {name} is being deleted; a server that is away lets it go when it is back"
+                "volume {name} is being deleted; an offline server deletes its replica when it returns"
             )
         })?;
-        done(context.format, &format!("volume {name} is gone"));
+        done(
+            context.format,
+            &format!("volume {name} was permanently deleted"),
+        );
     }
     Ok(())
 }
@@ -115,10 +118,10 @@ fn plan(args: &Delete, volume: &VolumeView, keep_s: u64) -> (Option<Command>, St
     let change = |change| Some(Command::ChangeVolume { volume: id, change });
     let by_uuid = args.volumes.iter().any(|wanted| is_uuid(wanted, id));
     if in_trash && !(args.now && by_uuid) {
-        let rest = format!("`ubsctl volume delete {id} --now --yes` removes it for good");
+        let rest = format!("`ubsctl volume delete {id} --now --yes` deletes it permanently");
         (
             None,
-            format!("volume {name} is deleted already, and kept; {rest}"),
+            format!("volume {name} is already in the trash; {rest}"),
         )
     } else if args.keep_snapshots {
         (
@@ -128,8 +131,9 @@ fn plan(args: &Delete, volume: &VolumeView, keep_s: u64) -> (Option<Command>, St
     } else if keep_s > 0 && !in_trash {
         let with_snapshots = args.with_snapshots;
         let kept = seconds(keep_s);
-        let undo = format!("`ubsctl volume restore {name}` takes it back");
-        let sentence = format!("volume {name} is deleted, and kept for {kept}: {undo}");
+        let undo = format!("`ubsctl volume restore {name}` restores it");
+        let sentence =
+            format!("volume {name} was moved to the trash and is kept for {kept}; {undo}");
         (
             change(VolumeChange::Trash {
                 with_snapshots,
@@ -175,7 +179,7 @@ fn is_named_whole(wanted: &str, volumes: &[VolumeView]) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::Unsafe(format!(
-        "{wanted} is only the beginning of a UUID; say the name or the whole UUID of what is to be deleted"
+        "{wanted} is only a UUID prefix; to delete a volume, give its name or its complete UUID"
     )))
 }
 
@@ -192,7 +196,7 @@ fn confirm(volumes: &[VolumeView], yes: bool) -> Result<(), Failure> {
         ("s", "their")
     };
     Err(Failure::Unsafe(format!(
-        "deleting volume{s} {} loses {whose} {}; say --yes",
+        "deleting volume{s} {} destroys {whose} data ({}); add --yes to confirm",
         names.join(", "),
         size(bytes)
     )))
@@ -204,7 +208,7 @@ pub(super) async fn restore(
     name: Option<String>,
 ) -> Result<(), Failure> {
     if volumes.len() > 1 && name.is_some() {
-        let text = "--as is the name of one volume; restore them one after the other";
+        let text = "--as needs a single volume; restore the volumes one at a time";
         return Err(Failure::usage(text));
     }
     let mut deleted = Vec::new();
@@ -217,7 +221,7 @@ pub(super) async fn restore(
         .rev()
         .map(|volume| {
             let name = name.clone().unwrap_or(volume.name);
-            let sentence = format!("volume {name} is there again");
+            let sentence = format!("volume {name} was restored");
             (
                 Command::ChangeVolume {
                     volume: volume.id,
@@ -243,7 +247,7 @@ async fn find_deleted(context: &Context, wanted: &str) -> Result<VolumeView, Fai
         });
         let which: Vec<String> = which.collect();
         return Err(Failure::usage(format!(
-            "several deleted volumes were called {wanted}; name one by its uuid: {}",
+            "several deleted volumes have the name {wanted}; select one by its UUID: {}",
             which.join(", ")
         )));
     }

@@ -62,7 +62,7 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     let held_below = less.unwrap_or(volume.min_in_sync);
     if set.how.dry_run && copies.replicas < held_below {
         return Err(Failure::usage(format!(
-            "volume {} holds IO below {held_below} in-sync replicas; add --min-in-sync {}, or less",
+            "volume {} needs {held_below} in-sync replicas for IO; add --min-in-sync {} or less",
             volume.name, copies.replicas
         )));
     }
@@ -95,7 +95,9 @@ pub(super) async fn run(context: &Context, set: &Set) -> Result<(), Failure> {
     let sentence = if planned.is_empty() || set.how.wait {
         format!("volume {name} has {replicas}{spread}")
     } else {
-        format!("volume {name} gets {replicas}{spread}; `ubsctl moves` says how far it is")
+        format!(
+            "volume {name} is changing to {replicas}{spread}; `ubsctl moves` shows the progress"
+        )
     };
     done(context.format, &sentence);
     Ok(())

@@ -81,10 +81,10 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
             format!("{layout:?} over {stride} stores (set-{})", v.set),
         ),
         ("failure domain", or_dash(&v.domain)),
-        ("wanted on", or_dash(&v.desired_on)),
+        ("requested on", or_dash(&v.desired_on)),
         ("attached on", or_dash(&v.held_by)),
         ("via", v.via.to_string()),
-        ("brought up to date by", or_dash(&v.maintained_by)),
+        ("offline resilver on", or_dash(&v.maintained_by)),
         (
             "device",
             or_dash(v.report.as_ref().map_or("", |r| &r.device)),
@@ -92,7 +92,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         ("snapshots", snapshots(v)),
         ("rolls back to", or_dash(&v.rolls_back_to)),
         ("restored from", or_dash(&v.restores_from)),
-        ("shows", or_dash(&v.shows)),
+        ("view of", or_dash(&v.shows)),
         ("clone of", or_dash(&v.clone_of)),
         ("labels", labels(&v.labels)),
         ("deleted", deleted(v)),
@@ -111,7 +111,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
                     (false, _, true) => "joining",
                     (false, _, false) => "out of sync",
                 };
-                let made = if s.confirmed { sync } else { "not made yet" };
+                let made = if s.confirmed { sync } else { "not created yet" };
                 let (server, nsid) = (s.server_name.clone(), s.nsid.0.to_string());
                 vec![s.store.to_string(), server, live, nsid, made.into()]
             })
@@ -119,7 +119,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
         say(&format!(
             "\n{}",
             table(
-                &["STORE", "SERVER", "SERVER IS", "NSID", "SLICE"],
+                &["STORE", "SERVER", "SERVER STATE", "NSID", "SLICE"],
                 rows.iter()
             )
         ));
@@ -127,7 +127,7 @@ async fn one_volume(context: &Context, v: &VolumeView) -> Result<(), Failure> {
             let server = context.server(&slice.server.to_string()).await?;
             let (ip, port) = (slice.address.ip(), slice.address.port());
             let nqn = server.subsystem_nqn;
-            say("\non a host that was added (`ubsctl host add`), as root:");
+            say("\nto connect, run this as root on a host that was added with `ubsctl host add`:");
             say(&format!("nvme connect -t tcp -a {ip} -s {port} -n {nqn}"));
         }
     }

@@ -41,7 +41,7 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
         Ok(costs) => costs,
         Err(why) => {
             remark(&format!(
-                "ubsctl: whether there is room for the rollback is not known: {why}"
+                "ubsctl: cannot check the free space for the rollback: {why}"
             ));
             return Ok(());
         }
@@ -61,7 +61,7 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
     }
     if !unknown.is_empty() {
         remark(&format!(
-            "ubsctl: whether there is room for the rollback is not known of {}",
+            "ubsctl: cannot check the free space for the rollback on {}",
             unknown.join(", ")
         ));
     }
@@ -69,14 +69,18 @@ pub(super) async fn check(context: &Context, to: &SnapshotView) -> Result<(), Fa
         return Ok(());
     };
     let (name, back_to) = (&to.volume_name, full_name(to));
-    let sentence = format!("volume {name} has no room to be rolled back to {back_to}: {lacking}");
+    let sentence = format!(
+        "volume {name} does not have enough free space to be rolled back to {back_to}: {lacking}"
+    );
     if volume.phase == Phase::RollingBack {
-        remark(&format!("ubsctl: {sentence}; it waits until there is"));
+        remark(&format!(
+            "ubsctl: {sentence}; the rollback waits until space is freed"
+        ));
         return Ok(());
     }
     Err(Failure::Unsafe(format!(
-        "{sentence}; delete snapshots or volumes that are there, or enlarge the stores (`ubsctl store grow`), or take a \
-         clone, which needs no room (`ubsctl snapshot clone {back_to} NAME`)"
+        "{sentence}; delete snapshots or volumes on those stores, or enlarge the stores (`ubsctl store \
+         grow`), or create a clone, which needs no additional space (`ubsctl snapshot clone {back_to} NAME`)"
     )))
 }
 
@@ -98,7 +102,7 @@ fn lacking(stores: &BTreeMap<StoreId, (&str, RollbackCost)>) -> Option<String> {
             return None;
         };
         Some(format!(
-            "{store} on {server} needs up to {needed} for it and has {free} left"
+            "{store} on {server} needs up to {needed} and has {free} free"
         ))
     });
     let lacks: Vec<String> = lacks.collect();
@@ -124,14 +128,13 @@ mod test {
             lacking(&[(StoreId(2), ("s2", sum))].into())
         };
         assert_eq!(found(&[part; 2]), None);
-        let data = "store-2 on s2 needs up to 9.0 MiB for it and has 6.0 MiB left";
+        let data = "store-2 on s2 needs up to 9.0 MiB and has 6.0 MiB free";
         assert_eq!(found(&[part; 3]).as_deref(), Some(data));
         let more_pages = RollbackCost {
             needed_pages: 5,
             ..part
         };
-        let pages =
-            "store-2 on s2 needs up to 9 metadata pages for it and has 8 metadata pages left";
+        let pages = "store-2 on s2 needs up to 9 metadata pages and has 8 metadata pages free";
         assert_eq!(found(&[part, more_pages]).as_deref(), Some(pages));
     }
 }

@@ -13,7 +13,7 @@ fn the_heartbeat_applies_to_a_new_cluster_and_a_different_one_is_reported() {
         let output = cluster.run(&format!("dev up --dir cluster --heartbeat-ms {ms}"));
         let said = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{said}");
-        let remark = format!("does not follow --heartbeat-ms {ms} (it has 300)");
+        let remark = format!("are ignored: --heartbeat-ms {ms} (it has 300)");
         assert_eq!(said.contains(&remark), is_reported, "{said}");
     }
 }

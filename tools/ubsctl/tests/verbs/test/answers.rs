@@ -25,7 +25,7 @@ fn without_metad_a_command_fails_in_seconds_and_lists_the_addresses_tried() {
         "{took:?}"
     );
     let said = said(&ended);
-    for part in ["still trying", &address, "named by --metad or UBS_METAD"] {
+    for part in ["still trying", &address, "come from --metad or UBS_METAD"] {
         assert!(said.contains(part), "{said} lacks {part}");
     }
 }
@@ -90,7 +90,8 @@ fn an_empty_variable_falls_back_to_the_configuration_file() {
         said(&run.args(["--timeout", "1", "status"]).output().unwrap())
     };
     let text = run(&format!("metad = [\"{}\"]", nobody()));
-    assert!(text.contains("ubsctl.toml names them"), "{text}");
+    let source = format!("the addresses come from {}", config.display());
+    assert!(text.contains(&source), "{text}");
     let text = run("metad\u{a0}= []");
     assert!(text.contains("U+00A0, a no-break space"), "{text}");
 }
@@ -148,9 +149,12 @@ fn commands_accept_several_volumes_and_report_each_result() {
     let shown = lab.json(&["volume", "show", "a", "b"]);
     assert_eq!(shown["items"][1]["name"], "b");
     let said = lab.ok(&["volume", "resize", "a", "--size", "2Gi"]);
-    assert!(said.contains("grows to 2.0 GiB"), "{said}");
+    assert!(said.contains("is growing to 2.0 GiB"), "{said}");
     let said = lab.ok(&["volume", "rm", "a", "b", "--yes", "--wait"]);
-    assert_eq!(said, "volume a is gone\nvolume b is gone\n");
+    assert_eq!(
+        said,
+        "volume a was permanently deleted\nvolume b was permanently deleted\n"
+    );
 }
 
 #[test]
@@ -180,11 +184,11 @@ fn commands_that_take_a_name_accept_several_names() {
     let said = lab.ok(&["volume", "force-detach", "a", "b"]);
     assert_eq!(
         said,
-        "volume a was not attached, and absent is not to have it any more\nvolume b was not attached\n"
+        "volume a was not attached, and its pending attach on absent is cancelled\nvolume b was not attached\n"
     );
     lab.ok(&["volume", "rm", "a", "b", "--yes", "--keep-for", "7d"]);
     let (code, said) = lab.fails(&["volume", "restore", "a", "b", "--as", "c"]);
     assert!(code == 2 && said.contains("--as"), "{said}");
     let said = lab.ok(&["volume", "restore", "a", "b"]);
-    assert_eq!(said, "volume a is there again\nvolume b is there again\n");
+    assert_eq!(said, "volume a was restored\nvolume b was restored\n");
 }

@@ -58,7 +58,7 @@ fn volumes_that_cannot_be() {
 const NAMES: [Case<'_>; 21] = [
     ("volume create a/b --size 1G", 2, "\"a/b\"", "letters, digits"),
     ("volume create v --size 1G", 1, "a volume v already", "another name"),
-    ("volume attach v --on nobody", 5, "no host nobody", "ubsctl host ls"),
+    ("volume attach v --on missing", 5, "no host missing", "ubsctl host ls"),
     ("volume attach x --on h1", 5, "no volume x", "ubsctl volume ls"),
     ("volume set v --stride 0", 2, "'0'", "1.."),
     ("server show s9", 5, "no server s9", "ubsctl server ls"),
@@ -70,7 +70,7 @@ const NAMES: [Case<'_>; 21] = [
     ("snapshot create v,v a", 2, "named twice", "name it once"),
     ("snapshot create v,x a", 5, "no volume x", "ubsctl volume ls"),
     ("snapshot create v@a v@a", 2, "named twice", "name it once"),
-    ("snapshot create v@a x@b", 2, "called a and b", "one name"),
+    ("snapshot create v@a x@b", 2, "a and b differ", "one name"),
     ("snapshot create v@a x b", 2, "\"x\"", "VOLUME@NAME"),
     ("snapshot ls x", 5, "no volume x", "ubsctl volume ls"),
     ("snapshot show v", 2, "\"v\"", "VOLUME@NAME"),

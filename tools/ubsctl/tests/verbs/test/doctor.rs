@@ -39,7 +39,7 @@ fn a_host_is_checked_without_a_cluster_and_without_configurations() {
         "nvme_tcp",
         "configuration",
     ] {
-        assert!(!find(&items, check).is_empty(), "{check} was not looked at");
+        assert!(!find(&items, check).is_empty(), "{check} was not checked");
     }
     assert!(items.iter().all(|i| i["scope"] == "host"));
     let ublk = find(&items, "ublk driver")[0];
@@ -113,7 +113,7 @@ fn configurations_and_stores_are_judged() {
             .find(|i| i["level"] == wanted)
             .unwrap()
     };
-    assert!(text(level("ok"), "found").contains("storaged-1.toml is good"));
+    assert!(text(level("ok"), "found").contains("storaged-1.toml is valid"));
     assert!(text(level("problem"), "found").contains("queue_count = 99: use 1 to 16"));
     assert!(text(level("problem"), "remedy").contains("--check-config"));
     let stores = find(&items, "store");

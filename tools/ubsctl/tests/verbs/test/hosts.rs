@@ -103,7 +103,7 @@ fn no_server_is_let_go_that_is_missed_while_others_are_worked_on() {
     lab.ok(&["server", "maintenance", "s1", "--end"]);
     let said = lab.ok(&["server", "can-stop", "s3"]);
     assert!(
-        said.contains("only one copy would remain of some data of v"),
+        said.contains("some data of v would have only one replica"),
         "{said}"
     );
     assert_eq!(

@@ -7,12 +7,12 @@ use shardmap::level::Level;
 /// The volume has a replica on each of the three servers.
 #[rustfmt::skip]
 const NO_PLACE: [Case<'_>; 8] = [
-    ("server drain s1", 3, "no place elsewhere for 1 of 1 part of", "--partly"),
-    ("server drain s1 --dry-run", 3, "no place elsewhere for 1 of 1 part of", "--partly"),
-    ("store evacuate store-1", 3, "no place elsewhere for 1 of 1 part of", "--partly"),
+    ("server drain s1", 3, "no other store can take 1 of 1 replica;", "--partly"),
+    ("server drain s1 --dry-run", 3, "no other store can take 1 of 1 replica;", "--partly"),
+    ("store evacuate store-1", 3, "no other store can take 1 of 1 replica;", "--partly"),
     ("volume set v --replicas 4", 1, "4 replicas need", "add servers"),
     ("volume set v --stride 99", 1, "--stride 99", "use --stride 3"),
-    ("store replace store-1 /dev/null", 3, "s1 serves it", "take it out of storaged.toml"),
+    ("store replace store-1 /dev/null", 3, "s1 serves it", "remove it from storaged.toml"),
     ("store rm store-1", 3, "holds a part of volume v", "evacuate"),
     ("server rm s1", 3, "storaged runs on s1", "stop it first"),
 ];
@@ -61,7 +61,7 @@ fn the_same_wish_twice_is_one_and_who_waits_is_told_how_far_it_is() {
     let stores = create(&lab, "v", "2");
     for _ in 0..2 {
         let said = lab.ok(&["store", "evacuate", &stores[0]]);
-        assert!(said.contains("`ubsctl moves` says how far"), "{said}");
+        assert!(said.contains("`ubsctl moves` shows the progress"), "{said}");
         assert_eq!(lab.json(&["moves"])["items"].as_array().unwrap().len(), 1);
     }
     let waits: [&[&str]; 2] = [
@@ -72,7 +72,7 @@ fn the_same_wish_twice_is_one_and_who_waits_is_told_how_far_it_is() {
         let (code, said) = lab.fails(&[args, &["--timeout", "2"]].concat());
         assert_eq!(code, 4, "{said}");
         assert!(
-            said.starts_with("parts of volumes left: 1; v to store-"),
+            said.starts_with("moves remaining: 1; v to store-"),
             "{said}"
         );
     }
@@ -86,9 +86,9 @@ fn watching_moves_ends_if_a_replica_cannot_be_placed() {
     lab.ok(&["server", "drain", "s1", "--partly"]);
     let (code, said) = lab.fails(&["moves", "--watch"]);
     assert!(
-        code == 3 && said.contains("no place elsewhere"),
+        code == 3 && said.contains("no other store can take"),
         "{code}: {said}"
     );
     let found = String::from_utf8(lab.ctl(&["doctor", "--cluster-only"]).stdout).unwrap();
-    assert!(found.contains("are to move and cannot: 1"), "{found}");
+    assert!(found.contains("need to move but cannot: 1"), "{found}");
 }

@@ -44,7 +44,7 @@ fn volumes_are_renamed_labelled_and_selected_by_label() {
         ]);
     }
     let said = lab.ok(&["volume", "rename", "a", "c"]);
-    assert_eq!(said, "volume a is called c now\n");
+    assert_eq!(said, "volume a was renamed to c\n");
     let (code, said) = lab.fails(&["volume", "rename", "c", "b"]);
     assert!(code == 1 && said.contains("a volume b already"), "{said}");
     let said = lab.ok(&["volume", "label", "c", "app=db", "tier=gold"]);
@@ -75,12 +75,9 @@ fn if_not_exists_accepts_an_existing_volume_of_the_same_size() {
     ];
     let made = lab.json(&create);
     assert_eq!(lab.json(&create)["id"], made["id"]);
-    assert!(lab.ok(&create).contains("is there already"));
+    assert!(lab.ok(&create).contains("already exists"));
     let (code, said) = lab.fails(&["volume", "create", "v", "--size", "2G", "--if-not-exists"]);
-    assert!(
-        code == 1 && said.contains("1.0 GiB and not 2.0 GiB"),
-        "{said}"
-    );
+    assert!(code == 1 && said.contains("1.0 GiB, not 2.0 GiB"), "{said}");
 }
 
 #[test]
@@ -97,7 +94,7 @@ fn a_deleted_volume_can_be_restored_until_its_retention_expires() {
     assert_eq!(lab.ok(&["volume", "ls", "--deleted", "-o", "name"]), "v\n");
     // An operator may repeat the command, for example after it was refused for another volume.
     let said = lab.ok(&["volume", "rm", "v", "--yes", "--keep-for", "7d"]);
-    assert!(said.contains("deleted already, and kept"), "{said}");
+    assert!(said.contains("already in the trash"), "{said}");
     assert_eq!(lab.ok(&["volume", "ls", "--deleted", "-o", "name"]), "v\n");
     let (code, said) = lab.fails(&["volume", "attach", "v", "--on", "h1"]);
     assert!(
@@ -109,7 +106,7 @@ fn a_deleted_volume_can_be_restored_until_its_retention_expires() {
     assert_eq!(
         lab.fails(&["volume", "restore", "v"]).0,
         1,
-        "another one has the name"
+        "another volume has the name"
     );
     lab.ok(&["volume", "restore", "v", "--as", "old"]);
     assert_eq!(lab.json(&["volume", "show", "old"])["id"], id);

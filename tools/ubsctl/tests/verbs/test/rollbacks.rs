@@ -38,7 +38,7 @@ fn a_rollback_shows_the_saved_snapshot_its_progress_and_how_to_undo_it() {
     until_under_way(&lab);
     lab.until(|| {
         let why = lab.ok(&["volume", "explain", "v"]);
-        why.contains("says: rolling back, 40 %")
+        why.contains("reports: rolling back, 40 %")
     });
     let why = lab.ok(&["volume", "explain", "v"]);
     assert!(
@@ -46,11 +46,11 @@ fn a_rollback_shows_the_saved_snapshot_its_progress_and_how_to_undo_it() {
         "{why}"
     );
     assert!(
-        why.contains("it is being rolled back to good; storaged on s"),
+        why.contains("it is being rolled back to good by storaged on s"),
         "{why}"
     );
     assert!(
-        why.contains("nobody can attach it, and h1 waits for it"),
+        why.contains("until that is complete, and h1 is waiting to attach it"),
         "{why}"
     );
     assert!(!why.contains("has not"), "{why}");
@@ -160,7 +160,7 @@ fn waiting_for_a_rollback_times_out_or_reports_its_completion() {
         told.join().unwrap()
     });
     assert!(
-        told.contains("volume v shows again what v@good shows"),
+        told.contains("volume v was rolled back to v@good"),
         "{told}"
     );
     lab.until(|| lab.json(&["volume", "show", "v"])["state"] == "detached");

@@ -40,7 +40,7 @@ fn snapshots_are_created_listed_and_deleted() {
     );
     assert!(
         lab.ok(&["volume", "show", "w"])
-            .contains("snapshots              1")
+            .contains("snapshots            1")
     );
     lab.ok(&["snapshot", "rm", "v@a"]);
     assert_eq!(names(&lab, &[]), ["v@b", "w@b"]);
@@ -87,7 +87,7 @@ fn a_clone_outlives_its_snapshot_and_blocks_the_deletion_of_its_origin() {
         (&"Clone".into(), &"v@a".into())
     );
     let shown = lab.ok(&["volume", "show", "w"]);
-    assert!(shown.contains("clone of               v@a"), "{shown}");
+    assert!(shown.contains("clone of             v@a"), "{shown}");
     let why = lab.ok(&["volume", "explain", "w"]);
     assert!(why.contains("it is a clone of snapshot v@a"), "{why}");
     let (code, said) = lab.fails(&["snapshot", "clone", "v@b", "x"]);
@@ -123,7 +123,7 @@ fn a_group_snapshot_exists_for_all_volumes_or_for_none() {
     assert_eq!([state(&lab, "v@a"), state(&lab, "w@a")], ["pending"; 2]);
     let why = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("of one moment with others and waits for w"),
+        why.contains("part of a group snapshot and is waiting for w"),
         "{why}"
     );
     // Deleting one pending snapshot aborts the whole group and frees its names.
@@ -148,7 +148,7 @@ fn a_snapshot_that_cannot_complete_times_out_and_is_reported_as_pending() {
     assert_eq!(state(&lab, "v@a"), "pending");
     let why = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("snapshot a is not complete yet; absent does it"),
+        why.contains("snapshot a is not complete yet; absent will complete it"),
         "{why}"
     );
     let (code, said) = lab.fails(&["snapshot", "create", "v", "b", "--no-wait"]);
@@ -178,7 +178,7 @@ fn a_comparison_reports_the_replicas_that_cannot_be_compared() {
     let said = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{said}");
     assert!(
-        said.contains("v@a: not all stores in sync were compared: store-1 on s1 does not answer"),
+        said.contains("v@a: not all in-sync stores were compared: store-1 on s1 does not answer"),
         "{said}"
     );
     let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();

@@ -59,7 +59,7 @@ fn finish_from(level: Level) {
     let said = || lab.ok(&["upgrade", "check"]);
     lab.until(|| said().matches("has not reported").count() == 1);
     assert!(
-        said().contains("if host absent is gone for good: `ubsctl host rm absent`"),
+        said().contains("if host absent is permanently lost: `ubsctl host rm absent`"),
         "{}",
         said()
     );
@@ -68,7 +68,7 @@ fn finish_from(level: Level) {
     assert_eq!(code, 3, "{why}");
     assert!(why.contains("host absent has not reported"), "{why}");
     assert_eq!(
-        lab.fails(&["upgrade", "finish", "--without", "nobody"]).0,
+        lab.fails(&["upgrade", "finish", "--without", "missing"]).0,
         5
     );
     assert_eq!(lab.state(), before);
@@ -93,7 +93,7 @@ fn finish_from(level: Level) {
     );
     assert_eq!(
         said(),
-        "level 13; all programs know level 13\nnext: nothing to do\n"
+        "level 13; all programs support level 13\nnext: nothing to do\n"
     );
     assert!(lab.ok(&["events"]).contains("the cluster is at level 13"));
 }

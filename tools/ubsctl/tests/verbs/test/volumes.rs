@@ -78,7 +78,7 @@ fn a_wait_that_times_out_reports_that_the_work_continues() {
     assert!(said.contains("ubsctl volume explain v"), "{said}");
     let why = lab.ok(&["volume", "explain", "v"]);
     assert!(
-        why.contains("absent is asked to attach it and has not"),
+        why.contains("absent was asked to attach it, but has not done so yet"),
         "{why}"
     );
     let (code, said) = lab.fails(&["volume", "attach", "v", "--on", "h1"]);
