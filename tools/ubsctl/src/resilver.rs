@@ -270,7 +270,8 @@ impl Missing {
                 text += &format!(": {}; {}", matter.what, matter.cure);
             }
             let note = v.report.as_ref().map_or("", |r| &r.note);
-            if note.starts_with("comparing") {
+            // A storaged, and a clientd of release 0.2, begin this note with "comparing".
+            if note.starts_with("reconciling") || note.starts_with("comparing") {
                 text += &format!("; {note}");
                 it.comparisons.push(note.to_owned());
             }
