@@ -80,7 +80,7 @@ async fn measure(options: &CommitOptions) -> Result<Commits> {
     }
     let seconds = begin.elapsed().as_secs_f64();
     if histogram.is_empty() {
-        bail!("nothing was committed in {seconds:.1} s: ask for a longer --runtime");
+        bail!("nothing was committed in {seconds:.1} s; use a longer --runtime");
     }
     let us = |percentile| float(histogram.value_at_percentile(percentile)) / 1e3;
     Ok(Commits {

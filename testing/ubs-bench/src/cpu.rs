@@ -46,7 +46,7 @@ fn parse_switches(text: &str) -> Result<u64> {
     let mut lines = text.lines();
     let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
     let count = count.context("a task's status has no voluntary switches")?;
-    count.trim().parse().context("status is not as expected")
+    count.trim().parse().context("cannot parse the task's status file")
 }
 
 pub(crate) fn machine_busy_ns() -> Result<u64> {
@@ -66,7 +66,7 @@ pub(crate) fn pin(cpu: usize) -> Result<()> {
     anyhow::ensure!(cpu < rustix::thread::CpuSet::MAX_CPU, "no processor {cpu}");
     set.set(cpu);
     rustix::thread::sched_setaffinity(None, &set)
-        .with_context(|| format!("cannot run on processor {cpu} only"))
+        .with_context(|| format!("cannot pin the process to CPU {cpu}"))
 }
 
 /// Runs `what` pinned to one CPU. Threads and processes that it starts stay pinned.
@@ -81,7 +81,7 @@ pub(crate) fn pinned<T>(cpu: usize, what: impl FnOnce() -> T) -> Result<T> {
 /// Parses the first field of a `schedstat` file, which is the CPU time in nanoseconds.
 fn parse_schedstat(text: &str) -> Result<u64> {
     let first = text.split_whitespace().next().unwrap_or_default();
-    first.parse().context("schedstat is not as expected")
+    first.parse().context("cannot parse schedstat")
 }
 
 /// Returns the sum of user, nice, system, irq, softirq and steal in the `cpu` line, in nanoseconds. Linux reports them

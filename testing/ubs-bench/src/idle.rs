@@ -159,7 +159,7 @@ struct Holder {
 
 impl Holder {
     fn take(options: &IdleOptions, driver: &mut UringDriver) -> Result<Self> {
-        let bell = driver.doorbell(token(1)).context("no doorbell")?;
+        let bell = driver.doorbell(token(1)).context("cannot create a doorbell")?;
         let words = Mailbox::new(WORDS_MAX, bell);
         let mut held = BTreeMap::new();
         let (mut identity, mut registered) = (None, None);
@@ -171,7 +171,7 @@ impl Holder {
                 snapshot_every: None,
             };
             let (metad, taken) = Metad::take(&one, registered, words.clone())
-                .with_context(|| format!("cannot take volume {name}"))?;
+                .with_context(|| format!("cannot attach volume {name}"))?;
             registered.get_or_insert(taken.host);
             identity.get_or_insert((taken.host_nqn, taken.host_id));
             held.insert(taken.grant.volume, (taken.grant, metad));
@@ -227,7 +227,7 @@ impl Holder {
             metad.let_go(grant.epoch);
         }
         if self.detached < held {
-            bail!("{} of {held} volumes were not let go", held - self.detached);
+            bail!("{} of {held} volumes did not detach", held - self.detached);
         }
         Ok(())
     }

@@ -35,8 +35,9 @@ impl Ledger {
             versions = words.collect();
             if was != io_blocks || versions.len() != places_count {
                 bail!(
-                    "{} is of {} places of {was} blocks, not of {places_count} of {io_blocks}: use the same \
-                     --bs and --size, or another file for another volume",
+                    "{} records {} ranges of {was} blocks, but this run has {places_count} ranges \
+                     of {io_blocks} blocks; use the same --bs and --size, or another file for \
+                     another volume",
                     path.display(),
                     versions.len()
                 );
@@ -51,7 +52,7 @@ impl Ledger {
     }
 
     fn place(&self, lba: u64) -> usize {
-        usize::try_from(lba / u64::from(self.io_blocks)).expect("a place of the volume")
+        usize::try_from(lba / u64::from(self.io_blocks)).expect("the range is within the volume")
     }
 
     /// Reserves a place for one request. Returns false if it already has a request in flight.
@@ -123,7 +124,7 @@ fn judge_unsure(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
     }
     let at = known.iter().position(|known| !known)?;
     Some(format!(
-        "wrong data at block {lba}, byte {}: nothing that was written there, up to write {newest}, which failed",
+        "wrong data at block {lba}, byte {}: it matches no write up to write {newest}, which failed",
         at * BLOCK_BYTES
     ))
 }

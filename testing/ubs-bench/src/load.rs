@@ -110,7 +110,7 @@ pub(crate) fn run<E: Engine>(
     // Save the ledger even after a failure, because the earlier writes have reached the device.
     let saved = load.ledger.map_or(Ok(()), |ledger| ledger.save());
     if let Some(problem) = load.problem {
-        let unsaved = saved.err().map(|why| format!("; not saved: {why:#}"));
+        let unsaved = saved.err().map(|why| format!("; cannot save the --verify file: {why:#}"));
         bail!("{problem}{}", unsaved.unwrap_or_default());
     }
     saved?;
@@ -242,7 +242,7 @@ impl<E: Engine> Load<E> {
             .size
             .map_or(size_blocks, |bytes| bytes / u64::from(BLOCK_BYTES));
         if wanted > size_blocks {
-            let why = format!("--size wants {wanted} blocks, there are {size_blocks}");
+            let why = format!("--size needs {wanted} blocks, but the device has only {size_blocks}");
             return self.fail(io, why);
         }
         let io_blocks = options.bs / BLOCK_BYTES;
@@ -254,14 +254,15 @@ impl<E: Engine> Load<E> {
             options.seed,
         );
         let Some(pattern) = pattern else {
-            let why = format!("{wanted} blocks have no room for a request of {io_blocks}");
+            let why = format!("a request of {io_blocks} blocks does not fit into {wanted} blocks");
             return self.fail(io, why);
         };
         let places_count = pattern.places_count();
         if let Some(path) = &options.verify {
             if places_count <= u64::from(options.iodepth) {
                 let why =
-                    format!("--verify wants more than {places_count} places; use a smaller --bs");
+                    format!("--verify needs more ranges than --iodepth, but there are only \
+                         {places_count}; use a smaller --bs");
                 return self.fail(io, why);
             }
             match Ledger::open(path, io_blocks, places_count) {
@@ -330,7 +331,7 @@ impl<E: Engine> Load<E> {
             }
             *left -= 1;
         }
-        let pattern = self.pattern.as_mut().expect("made when ready");
+        let pattern = self.pattern.as_mut().expect("the pattern is created when the engine is ready");
         let (way, lba) = match &mut self.ledger {
             None => pattern.next(),
             Some(ledger) => loop {
@@ -350,7 +351,7 @@ impl<E: Engine> Load<E> {
             let mut data = io
                 .arena()
                 .take(self.options.bs)
-                .expect("the room of the last one");
+                .expect("the previous buffer was just freed");
             ledger.fill(lba, data.bytes_mut());
             body = Some(Body::Write(data.freeze()));
         }
@@ -359,7 +360,7 @@ impl<E: Engine> Load<E> {
             slot,
             lba,
             blocks: self.options.bs / BLOCK_BYTES,
-            body: body.expect("a free slot has its bodies"),
+            body: body.expect("a free slot has its buffers"),
         };
         self.submit(io, ask);
     }
@@ -440,11 +441,11 @@ impl<E: Engine> Load<E> {
             }
             (TIMER_MEASURED, Stage::Measuring) => self.stage = Stage::Draining,
             (TIMER_READY, Stage::Starting) => {
-                self.fail(io, format!("the {} did not get ready in 30 s", E::NAME));
+                self.fail(io, format!("the {} did not become ready within 30 s", E::NAME));
             }
             (TIMER_LET_GO, Stage::Stopping) => {
                 self.problem
-                    .get_or_insert_with(|| format!("the {} did not let go in 30 s", E::NAME));
+                    .get_or_insert_with(|| format!("the {} did not stop within 30 s", E::NAME));
                 self.stage = Stage::Over;
             }
             _ => {}

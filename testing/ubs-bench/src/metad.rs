@@ -93,7 +93,7 @@ impl Metad {
     /// Queues a request for the thread. If the queue is full, the request is dropped and its sender has to retry.
     pub(crate) fn send(&self, request: Request) {
         if let Err(why) = self.requests.try_send(request) {
-            tracing::warn!(%why, "request to metad lost");
+            tracing::warn!(%why, "dropped a request to metad");
         }
     }
 
@@ -142,7 +142,7 @@ async fn serve(
         tokio::task::spawn_local(async move {
             let every = Duration::from_secs_f64(every);
             if let Err(why) = make_snapshots(&client, (volume, host), every, &words).await {
-                tracing::warn!(%why, "no more snapshots");
+                tracing::warn!(%why, "stopped taking snapshots");
             }
         });
     }
@@ -177,7 +177,7 @@ async fn follow_slices(
     loop {
         let desire = match client.watch_attachments(host, after).await {
             Ok(desire) => desire,
-            Err(why) => return tracing::warn!(%why, "stores that move are not followed any more"),
+            Err(why) => return tracing::warn!(%why, "stopped following the addresses of stores"),
         };
         after = desire.index;
         let ours = desire.volumes.into_iter().find(|v| v.volume == volume);
@@ -228,10 +228,10 @@ async fn make_snapshots(
 
 async fn detach(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
     if let Err(why) = client.want_detached(volume).await {
-        tracing::warn!(%why, "metad still wants the volume here");
+        tracing::warn!(%why, "cannot request the detach from metad");
     }
     if let Err(why) = client.detach(volume, epoch).await {
-        tracing::warn!(%why, "metad still thinks that we hold the volume");
+        tracing::warn!(%why, "cannot report the detach to metad");
     }
 }
 
@@ -253,7 +253,7 @@ async fn attach(
         None => client
             .register_host(new)
             .await
-            .context("metad refused to register us")?,
+            .context("cannot register the host with metad")?,
     };
     let filter = Filter {
         name: options.volume.clone(),
@@ -267,7 +267,7 @@ async fn attach(
     let grant = loop {
         match client.attach(volume, host).await {
             Ok(grant) => break grant,
-            Err(why) if attempts >= ATTEMPTS_MAX => return Err(why).context("not attached"),
+            Err(why) if attempts >= ATTEMPTS_MAX => return Err(why).context("cannot attach the volume"),
             Err(_) => attempts += 1,
         }
         tokio::time::sleep(ATTEMPT_PAUSE).await;

@@ -58,7 +58,7 @@ pub(crate) struct LoadOptions {
 /// Parses a non-zero size in the syntax of `ubsctl`.
 pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     match input::size::parse(text)? {
-        0 => Err(format!("\"{text}\" is nothing")),
+        0 => Err(format!("the size \"{text}\" must not be zero")),
         bytes => Ok(bytes),
     }
 }
@@ -68,7 +68,7 @@ fn parse_io_bytes(text: &str) -> Result<u32, String> {
     u32::try_from(bytes)
         .ok()
         .filter(|bytes| bytes % 4096 == 0 && *bytes <= 128 * 1024)
-        .ok_or_else(|| format!("{bytes} bytes; a request has a multiple of 4096, at most 131072"))
+        .ok_or_else(|| format!("{bytes} bytes: the request size must be a multiple of 4096, and at most 131072"))
 }
 
 pub(crate) fn parse_seconds(text: &str) -> Result<f64, String> {
@@ -76,7 +76,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<f64, String> {
         .parse()
         .ok()
         .filter(|seconds: &f64| (0.0..=86_400.0).contains(seconds))
-        .ok_or_else(|| format!("\"{text}\" is no number of seconds from 0 to 86400"))
+        .ok_or_else(|| format!("\"{text}\" is not a number of seconds from 0 to 86400"))
 }
 
 #[cfg(test)]

@@ -363,8 +363,8 @@ pub(crate) fn table(outcome: &Outcome) -> String {
         .map_or_else(String::new, |s| format!(", peer {s:.2}"));
     let snapshots = outcome.snapshots.map_or_else(String::new, |s| {
         format!(
-            "\n{} snapshots: p50 {:.2} ms, max {:.2} ms; p99 of requests meanwhile {:.1} µs, max {:.1} µs; \
-             beside {:.1} µs",
+            "\n{} snapshots: p50 {:.2} ms, max {:.2} ms; p99 of requests meanwhile {:.1} µs, max \
+             {:.1} µs; p99 outside snapshots {:.1} µs",
             s.count, s.p50_ms, s.max_ms, s.p99_us_during, s.max_us_during, s.p99_us_beside
         )
     });

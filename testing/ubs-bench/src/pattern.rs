@@ -123,7 +123,7 @@ mod test {
     use super::*;
 
     fn first(rw: Rw, seed: u64, count: usize) -> Vec<(Way, u64)> {
-        let mut pattern = Pattern::new(rw, 70, 4, 403, seed).expect("room for one");
+        let mut pattern = Pattern::new(rw, 70, 4, 403, seed).expect("one request fits");
         (0..count).map(|_| pattern.next()).collect()
     }
 

@@ -383,7 +383,7 @@ impl Served {
 
     fn ask(&mut self, io: &mut dyn Driver, id: u64, association: u64, op: StoreOp) {
         let Disk::Store(store) = &mut self.disk else {
-            unreachable!("asked a store")
+            unreachable!("the namespace is backed by a store")
         };
         let request = StoreRequest {
             id,
@@ -416,7 +416,7 @@ impl Served {
 
     fn execute(&mut self, kind: CommandKind) -> Result<ReplyData, Status> {
         let Disk::Ram(memory) = &mut self.disk else {
-            unreachable!("asked memory")
+            unreachable!("the namespace is backed by memory")
         };
         let block = BLOCK_BYTES as usize;
         let range = |slba: u64, blocks: u32| {

@@ -159,7 +159,7 @@ mod test {
         for (options, word) in [
             (
                 &["--size", "9M"][..],
-                "--size wants 2304 blocks, there are 2048",
+                "--size needs 2304 blocks, but the device has only 2048",
             ),
             (&["--nsid", "7"], "there is no namespace 7"),
             (&["--peer-pid", "4194305"], "no process 4194305"),

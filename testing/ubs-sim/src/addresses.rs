@@ -33,7 +33,7 @@ impl Sim {
             it.port += 1;
             let port = it.port;
             self.say(format_args!(
-                "server {server}: listens at port {port} from now on"
+                "server {server}: now listens on port {port}"
             ));
             self.rare.note(Rare::ServerReaddressed);
         }
@@ -57,7 +57,7 @@ impl Sim {
         let [one, two] = both.expect("two servers");
         one.trade_identities(two);
         self.say(format_args!(
-            "servers {server} and {other}: each has the disk of the other"
+            "servers {server} and {other}: disks swapped"
         ));
         self.rare.note(Rare::DiskMoved);
     }

@@ -56,7 +56,7 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
     };
     if chosen.is_empty() {
         let names: Vec<_> = Mechanism::ALL.iter().map(|m| m.name()).collect();
-        bail!("name one of: {}; or give --all", names.join(", "));
+        bail!("specify --all or one of these canaries: {}", names.join(", "));
     }
     if let (Some(seed), [one]) = (canary.seed, &chosen[..]) {
         switch_off(Some(*one));
@@ -84,15 +84,16 @@ fn known_of(path: &std::path::Path, seeds: &Range<u64>) -> Result<BTreeMap<Strin
             let mut words = line.split_whitespace();
             let name = words.next().unwrap_or_default();
             if !Mechanism::ALL.iter().any(|m| m.name() == name) {
-                bail!("{}: {name:?} is no canary", path.display());
+                bail!("{}: {name:?} is not a known canary", path.display());
             }
             let seed = |word: &str| {
                 let number = word.parse();
-                let number = number.with_context(|| format!("{}: {word:?} is no seed", path.display()));
+                let number = number.with_context(|| format!("{}: {word:?} is not a valid seed", path.display()));
                 let seed: u64 = number?;
                 if !seeds.contains(&seed) {
                     bail!(
-                        "{}: {name}: seed {seed} is none of the {} from {} on that each may take; name one that is",
+                        "{}: {name}: seed {seed} is outside the {} seeds that start at {}; choose \
+                         a seed in that range",
                         path.display(),
                         seeds.end - seeds.start,
                         seeds.start
@@ -115,7 +116,7 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
         for _ in 0..jobs.unwrap_or(cores).max(1) {
             scope.spawn(|| {
                 switch_off(Some(mechanism));
-                while caught.lock().expect("nobody panics with it").is_none()
+                while caught.lock().expect("no thread panics while it holds the lock").is_none()
                     && let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
                 {
                     let outcome = run(*seed, false);
@@ -123,7 +124,7 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
                         continue;
                     };
                     if outcome.kind == Finding::Broken {
-                        let mut caught = caught.lock().expect("nobody panics with it");
+                        let mut caught = caught.lock().expect("no thread panics while it holds the lock");
                         caught.get_or_insert((*seed, found));
                     } else {
                         others.fetch_add(1, Ordering::Relaxed);
@@ -132,7 +133,7 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
             });
         }
     });
-    match caught.into_inner().expect("nobody panics with it") {
+    match caught.into_inner().expect("no thread panics while it holds the lock") {
         Some((seed, found)) => {
             let found = found.lines().next().unwrap_or_default();
             println!("caught     {name:16} seed {seed}: {found}");

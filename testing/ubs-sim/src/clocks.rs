@@ -43,7 +43,7 @@ impl Sim {
         if self.calm || self.recorder.is_some() {
             return;
         }
-        let prng = self.jumps.0.as_mut().expect("clocks jump");
+        let prng = self.jumps.0.as_mut().expect("this seed has clock jumps");
         let all = self.servers.len() + self.hosts.len();
         let (nth, sort) = (index(prng, all), index(prng, JUMPS_NS.len()));
         let by_ns = prng.within(JUMPS_NS[sort].0, JUMPS_NS[sort].1);

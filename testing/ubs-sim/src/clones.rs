@@ -66,12 +66,12 @@ impl Clones {
 
     /// Returns the oracle of an existing clone.
     pub(crate) fn oracle_of(&mut self, id: VolumeId) -> &mut Oracle {
-        &mut self.all.get_mut(&id).expect("it is attached").oracle
+        &mut self.all.get_mut(&id).expect("the clone exists").oracle
     }
 
     /// Returns the write log of an existing clone.
     pub(crate) fn log_of(&mut self, id: VolumeId) -> &mut Log {
-        &mut self.all.get_mut(&id).expect("it is attached").log
+        &mut self.all.get_mut(&id).expect("the clone exists").log
     }
 
     fn attached(&self) -> Option<VolumeId> {
@@ -122,7 +122,7 @@ impl Sim {
         if self.clones.lines.is_some() {
             return self.use_lines();
         }
-        self.check_clones("while it is used");
+        self.check_clones("while in use");
         let complete = self.deletable_snapshots();
         let attached = self.clones.attached().is_some();
         let user = &mut self.clones.user;
@@ -183,9 +183,9 @@ impl Sim {
         let moves = |r: &Refusal| self.has_moves() && r.code == RefusalCode::NotReady;
         let deep = |r: &Refusal| r.code == RefusalCode::Limit && self.is_deepest(origin.volume);
         if matches!(&reply, Reply::Refused(r) if full(r) || moves(r) || deep(r)) {
-            return self.say(format_args!("no clone of {origin:?}: {reply:?}"));
+            return self.say(format_args!("cannot clone {origin:?}: {reply:?}"));
         }
-        self.find(format!("no clone of {origin:?}: {reply:?}"));
+        self.find(format!("cannot clone {origin:?}: {reply:?}"));
     }
 
     /// Deletes a clone. It is no longer checked, even if its slices are removed only later.
@@ -198,7 +198,7 @@ impl Sim {
             with_snapshots: self.clones.lines.is_some() || self.backups.is_some(),
         });
         if reply != Reply::Done {
-            return self.find(format!("a clone is not deleted: {reply:?}"));
+            return self.find(format!("cannot delete a clone: {reply:?}"));
         }
         self.clones.all.remove(&id);
     }
@@ -245,7 +245,7 @@ impl Sim {
             let theirs = above.beside(ours, of);
             let mut parts = of.parts().map(|(_, store, nsid)| (store, nsid));
             let beside = parts.find(|(store, _)| Some(*store) == theirs);
-            let (theirs, parent) = beside.ok_or_else(|| format!("{nsid} on {store} is alone"))?;
+            let (theirs, parent) = beside.ok_or_else(|| format!("{nsid} on {store} has no parent slice on the same store"))?;
             failed |= self.has_failed(theirs, parent, block, origin.generation);
             (above, ours) = (of, theirs);
         }
@@ -297,7 +297,7 @@ impl Sim {
             return;
         }
         let seconds = WHOLE_S + self.plan.copies_s() * self.clones.count();
-        self.must(seconds, "clones are whole", |sim| {
+        self.must(seconds, "the clones are fully replicated", |sim| {
             let volumes = &sim.metad.state.volumes;
             let mut clones = sim.clones.all.keys();
             clones.all(|id| {
@@ -315,12 +315,12 @@ impl Sim {
         {
             self.delete_line(id);
         }
-        self.must_soon("clones are gone", |sim| sim.metad.state.volumes.len() == 1);
+        self.must_soon("the clones are deleted", |sim| sim.metad.state.volumes.len() == 1);
     }
 
     /// Attaches a clone and reads all of it, then checks that its replicas are equal.
     fn prove_clone(&mut self, id: VolumeId) {
-        self.must_soon("nobody has a clone", |sim| sim.clones.attached().is_none());
+        self.must_soon("all clones are detached", |sim| sim.clones.attached().is_none());
         if self.found.is_some() {
             return;
         }

@@ -66,7 +66,7 @@ impl Sim {
             self.wiped = Some(self.recorded().seq);
         }
         self.unspoil_all();
-        self.trouble(format_args!("server {bay}: its disk dies, then {then:?}"));
+        self.trouble(format_args!("server {bay}: its disk fails, then {then:?}"));
         self.rare.note(Rare::DiskDied);
         for kind in [FaultKind::Read, FaultKind::Write, FaultKind::Flush] {
             let fault = Fault {
@@ -121,7 +121,7 @@ impl Sim {
             }
             Then::Replaced if self.is_spare(bay) => {
                 self.say(format_args!(
-                    "server {bay}: a blank disk replaces a dead one"
+                    "server {bay}: a blank disk replaces the failed one"
                 ));
                 self.rare.add(Rare::DiskReplaced, others_serve);
                 self.give_blank_store(bay);
@@ -169,7 +169,7 @@ impl Sim {
         }
         self.revive(bay);
         self.say(format_args!(
-            "the disks of servers {bay} and {other} change places"
+            "the disks of servers {bay} and {other} are swapped"
         ));
         self.rare.add(Rare::OneDiskMoved, others_serve);
         self.forget_image(bay);

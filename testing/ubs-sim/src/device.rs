@@ -67,7 +67,7 @@ impl FrontEnd for Front {
     }
 
     fn on_completion(&mut self, _: &mut dyn Driver, _: &mut Gate, completion: Completion) {
-        unreachable!("{completion:?}: it has asked for nothing")
+        unreachable!("{completion:?}: the front end submits no operations")
     }
 
     fn on_turn_end(&mut self, _: &mut dyn Driver, _: &mut Gate) {}
@@ -89,7 +89,8 @@ impl Sim {
             self.rare.note(Rare::DeviceTakenOver);
             if era != current || self.upkept.superseded.contains_key(&era) {
                 self.find(format!(
-                    "host {index}: took over a device, and the volume was elsewhere meanwhile"
+                    "host {index}: took over a device although the volume was attached elsewhere \
+                     meanwhile"
                 ));
             }
             let life = self.hosts[index].life;
@@ -163,10 +164,10 @@ impl Sim {
                 let life = self.hosts[index].life;
                 return self.schedule(AGAIN_NS, Task::Reissue(Party::Host(index), life));
             }
-            self.say(format_args!("host {index}: #{id} again"));
+            self.say(format_args!("host {index}: #{id} reissued"));
             self.log.issued_again(id);
             self.rare.note(Rare::Reissued);
-            let device = self.hosts[index].device.as_mut().expect("just seen");
+            let device = self.hosts[index].device.as_mut().expect("checked above");
             device.to_reissue.swap_remove(nth);
         }
     }

@@ -222,7 +222,7 @@ impl Sim {
     }
 
     pub(crate) fn bay_of(&self, store: StoreId) -> Bay {
-        self.find_bay(store).expect("stores have servers")
+        self.find_bay(store).expect("every store is in a bay")
     }
 
     /// Returns whether any server holds several replicas of a shard.

@@ -288,7 +288,7 @@ impl Sim {
         let index = self.any_server();
         let server = &self.servers[index];
         if server.listening && !server.stopping {
-            self.trouble(format_args!("server {index}: is to stop in order"));
+            self.trouble(format_args!("server {index}: clean stop requested"));
             self.stop_server(index);
             let after = self.duration_ns(10);
             self.schedule(after, Task::Boot(Party::Server(index)));
@@ -342,7 +342,7 @@ impl Sim {
         let Some(index) = self.the_client() else {
             return;
         };
-        self.trouble(format_args!("host {index}: stopped for a while"));
+        self.trouble(format_args!("host {index}: suspended"));
         self.stop_host(index);
         self.ease_later(20, Ease::GoOn(index));
     }
@@ -360,7 +360,7 @@ impl Sim {
         }
         let how = self.fate.below(3);
         self.trouble(format_args!(
-            "nobody wants the volume for a while, how {how}"
+            "the volume is detached for a while, variant {how}"
         ));
         let volume = crate::metad::VOLUME;
         let command = match how {
@@ -468,7 +468,7 @@ impl Sim {
     fn partition(&mut self) {
         let (a, b) = self.any_pair();
         let way = self.fate.below(3);
-        self.trouble(format_args!("nodes {a} and {b} are cut off, ways {way}"));
+        self.trouble(format_args!("nodes {a} and {b} are partitioned, direction {way}"));
         for (a, b) in self.between(a, b) {
             match way {
                 0 => self.world.partition(a, b),
@@ -568,7 +568,7 @@ impl Sim {
     }
 
     fn lose_answers(&mut self) {
-        self.trouble(format_args!("metad's answers get lost"));
+        self.trouble(format_args!("metad's replies are lost"));
         self.metad.lossy = true;
         self.ease_later(30, Ease::Answers);
     }
@@ -607,7 +607,7 @@ impl Sim {
         }
         let other = others[index(&mut self.fate, others.len())];
         if self.servers[other].is_up() {
-            self.trouble(format_args!("server {other}: kill -9 beside it"));
+            self.trouble(format_args!("server {other}: kill -9 before the disk loss is detected"));
             self.rare.note(Rare::StoreKilled);
             self.crash_server(other);
             let after = self.duration_ns(20);
@@ -685,7 +685,7 @@ impl Sim {
     }
 
     pub(crate) fn on_ease(&mut self, ease: Ease) {
-        self.say(format_args!("ease {ease:?}"));
+        self.say(format_args!("fault ends: {ease:?}"));
         match ease {
             Ease::Net => self.world.set_net_delay(NET_NS),
             Ease::Heal(a, b) => {
@@ -718,7 +718,7 @@ impl Sim {
 
     pub(crate) fn ease_all(&mut self) {
         self.calm = true;
-        self.say(format_args!("all trouble ends"));
+        self.say(format_args!("all faults end"));
         self.end_script();
         for ease in [Ease::Net, Ease::Metad, Ease::Answers] {
             self.on_ease(ease);

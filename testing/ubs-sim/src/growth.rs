@@ -94,7 +94,7 @@ impl Sim {
     fn ask_to_grow(&mut self, bay: Bay) {
         let store = self.disk(bay).uuid;
         let (address, uuid) = self.target_of(bay);
-        let growths = self.growths.as_mut().expect("the operator asks");
+        let growths = self.growths.as_mut().expect("this seed grows stores");
         let config = Config::new(ROOM, reader_host_nqn(CLUSTER), *Uuid::nil().as_bytes());
         let request = Request::Vendor {
             nsid: 0,
@@ -118,7 +118,7 @@ impl Sim {
         if growths.asked.is_none() || self.world.is_running(growths.node) {
             return;
         }
-        let (bay, errand) = growths.asked.take().expect("just seen");
+        let (bay, errand) = growths.asked.take().expect("checked above");
         let errand = Rc::into_inner(errand).expect("its process has ended");
         let answer = errand.into_inner().answer();
         let pause_ns = if answer.is_ok() { PAUSE_NS } else { AGAIN_NS };
@@ -150,7 +150,7 @@ impl Sim {
 
     /// Checks that metad learns the capacity of every store.
     pub(crate) fn prove_capacities(&mut self) {
-        self.must_soon("metad knows what stores hold", |sim| {
+        self.must_soon("metad knows the capacity of every store", |sim| {
             let mut disks = sim.servers.iter().flat_map(|server| &server.disks);
             disks.all(|disk| {
                 let known = disk.store.and_then(|id| sim.metad.state.stores.get(&id));
@@ -164,7 +164,7 @@ fn told(answer: &Result<Reply, ErrandFault>) -> String {
     match answer {
         Ok(reply) => match growth::read(&reply.data) {
             Ok(Ok(_)) => "has grown".into(),
-            Ok(Err(fault)) => format!("does not grow: {fault}"),
+            Ok(Err(fault)) => format!("did not grow: {fault}"),
             Err(malformed) => malformed.to_string(),
         },
         Err(fault) => fault.to_string(),

@@ -77,14 +77,14 @@ impl Sim {
     /// Handles metad's reply to an attach or a detach.
     pub(crate) fn on_holding_reply(&mut self, index: usize, ask: &Ask, reply: Reply) {
         let (Command::Attach { volume, .. } | Command::Detach { volume, .. }) = ask.command else {
-            unreachable!("asked for a volume, or told of its end")
+            unreachable!("the request is an attach or a detach")
         };
         let event = match (ask.why, reply) {
             (Why::Attach, Reply::Granted(grant)) => {
                 if volume == VOLUME && self.hosts[index].has_ended(grant.epoch) {
                     let epoch = grant.epoch;
                     self.say(format_args!(
-                        "host {index}: granted {epoch:?}, which is over"
+                        "host {index}: granted {epoch:?}, which has already ended"
                     ));
                     self.rare.note(Rare::GrantLate);
                 }
@@ -138,7 +138,7 @@ impl Sim {
         let attaches = matches!(&request, Request::Attach(_));
         let is_here = self.request(index, (volume, request), survived);
         if attaches && !is_here && self.hosts[index].is_up() {
-            self.find(format!("host {index}: {volume} is not taken"));
+            self.find(format!("host {index}: the client did not accept {volume}"));
         }
     }
 
@@ -180,7 +180,7 @@ impl Sim {
         if host.left_at_ns.is_none() {
             host.left_at_ns = Some(now_ns);
             let replug = Task::Replug(Party::Host(index), host.life);
-            self.say(format_args!("host {index}: is to detach"));
+            self.say(format_args!("host {index}: detach requested"));
             self.schedule(STUCK_NS, replug);
         }
     }

@@ -389,7 +389,7 @@ impl Sim {
                     ..
                 }) = ask.command
                 else {
-                    unreachable!("asked for an in-sync set")
+                    unreachable!("the request changes an in-sync set")
                 };
                 if let Some(verdict) = self.verdict(reply, new_isr) {
                     self.answer_isr(index, (volume, epoch, request), verdict);
@@ -477,7 +477,7 @@ impl Sim {
             }
             VolumeEvent::Detached { .. } => self.on_detached(index),
             VolumeEvent::Failed { why, .. } => self.on_failed(index, why),
-            VolumeEvent::AskMetad(_) => unreachable!("a notice"),
+            VolumeEvent::AskMetad(_) => unreachable!("this event arrives as a notice"),
             VolumeEvent::Remember { epoch, stores, .. } => {
                 self.hosts[index].remembered = Some(Remembered { epoch, stores });
             }
@@ -517,7 +517,7 @@ impl Sim {
             }
         } else {
             self.say(format_args!(
-                "{party:?}: asks for {new_isr:?} after {seq:?}"
+                "{party:?}: proposes {new_isr:?} after {seq:?}"
             ));
             Command::SetIsr {
                 volume,
@@ -566,7 +566,7 @@ impl Sim {
             FailReason::Fenced => {
                 self.rare.note(Rare::Fenced);
                 if self.recorded().epoch == epoch {
-                    self.find(format!("host {index}: fenced, and nobody else was granted"));
+                    self.find(format!("host {index}: fenced although no newer epoch was granted"));
                 }
             }
             FailReason::DataLost => {
@@ -574,7 +574,7 @@ impl Sim {
                 self.judge_data_lost(index);
             }
             FailReason::Membership => {
-                self.find(format!("host {index}: the membership changed under it"));
+                self.find(format!("host {index}: the membership changed without its request"));
             }
         }
         let pause = self.control.within(500_000_000, 3_000_000_000);
@@ -599,7 +599,7 @@ impl Sim {
         });
         if !all_lost.any(|lost| lost) {
             self.find(format!(
-                "host {index}: failed for lost data that was not lost"
+                "host {index}: the device failed with a data loss, but no data was lost"
             ));
         }
     }

@@ -282,7 +282,7 @@ impl Sim {
     }
 
     fn lose_server(&mut self, server: usize) {
-        self.trouble(format_args!("server {server}: lost for good"));
+        self.trouble(format_args!("server {server}: lost permanently"));
         self.rare.note(Rare::ServerLost);
         self.count_interrupted_changes(server);
         self.cut_server(server);
@@ -321,7 +321,7 @@ impl Sim {
     fn lose_busiest_host(&mut self) {
         let attached = |host: &usize| self.hosts[*host].control.reports().len();
         let host = (0..self.hosts.len()).max_by_key(attached).expect("hosts");
-        self.trouble(format_args!("host {host}: lost for good"));
+        self.trouble(format_args!("host {host}: lost permanently"));
         self.rare.note(Rare::HostLost);
         self.crash_host(host, true);
         self.remove_device(host); // clientd may have been down already

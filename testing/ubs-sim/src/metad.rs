@@ -332,7 +332,7 @@ impl Sim {
                 Party::Server(index) => {
                     self.answer_storaged((index, volume, epoch, request), unknown);
                 }
-                Party::Operator => unreachable!("people have no volumes"),
+                Party::Operator => unreachable!("the operator attaches no volumes"),
             };
         }
         self.send_ask(id);

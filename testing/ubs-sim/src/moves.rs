@@ -103,7 +103,7 @@ impl Sim {
             let store = *drained
                 .iter()
                 .nth(index(prng, drained.len()))
-                .expect("below their number");
+                .expect("the index is in range");
             drained.remove(&store);
             (store, Standing::Active)
         } else {
@@ -111,7 +111,7 @@ impl Sim {
             drained.insert(store);
             (store, Standing::Draining)
         };
-        self.trouble(format_args!("an operator sets {store} to {standing:?}"));
+        self.trouble(format_args!("the operator sets {store} to {standing:?}"));
         self.tell_metad(Command::SetStoreStanding { store, standing });
     }
 
@@ -145,7 +145,7 @@ impl Sim {
             change: change.clone(),
         };
         if self.metad.up && self.tell_metad(command) == Reply::Done {
-            self.trouble(format_args!("an operator wants {change:?}"));
+            self.trouble(format_args!("the operator requests {change:?}"));
             self.rare.note(rare);
         }
     }
@@ -165,7 +165,7 @@ impl Sim {
             let plan = self.plan_of_moves();
             let volumes: BTreeSet<VolumeId> = plan.iter().map(|m| m.volume).collect();
             volumes.into_iter().for_each(|id| self.say_how_it_is(id));
-            self.find(format!("the moves do not end: {plan:?}"));
+            self.find(format!("the moves do not finish: {plan:?}"));
         }
         if self.has_moves() {
             for store in self.metad.state.stores.keys().copied().collect::<Vec<_>>() {

@@ -162,7 +162,7 @@ impl Neighbours {
 
     fn any(&mut self) -> VolumeId {
         let nth = index(&mut self.prng, self.all.len());
-        *self.all.keys().nth(nth).expect("below their number")
+        *self.all.keys().nth(nth).expect("the index is in range")
     }
 }
 
@@ -203,7 +203,7 @@ impl Sim {
     }
 
     fn neighbour(&mut self, id: VolumeId) -> &mut Neighbour {
-        self.neighbours.all.get_mut(&id).expect("one of them")
+        self.neighbours.all.get_mut(&id).expect("the neighbour exists")
     }
 
     pub(crate) fn neighbours_later(&mut self) {
@@ -349,7 +349,7 @@ impl Sim {
         if !is_taken {
             return;
         }
-        self.say(format_args!("beside: #{id} {kind:?} [{start}, {end})"));
+        self.say(format_args!("neighbour: #{id} {kind:?} [{start}, {end})"));
         let neighbour = self.neighbour(volume);
         if let Some(value) = op.leaves(id) {
             let blocks = neighbour.blocks_to_note(&op);
@@ -468,9 +468,9 @@ impl Sim {
         } else {
             judge(oracle, (&op, now), result.is_ok(), buffer, blocks)
         };
-        self.say(format_args!("beside: #{id} {result:?}"));
+        self.say(format_args!("neighbour: #{id} {result:?}"));
         if let Err(why) = judged {
-            self.find(format!("beside: #{id} of {volume}: {why}"));
+            self.find(format!("neighbour: #{id} of {volume}: {why}"));
         }
         if result.is_ok() && op.leaves(id).is_some() {
             if let Some(groups) = &mut self.neighbours.groups {
@@ -516,11 +516,11 @@ impl Sim {
         if self.found.is_some() {
             return;
         }
-        let host = self.hosts[0].id.expect("everybody is up");
+        let host = self.hosts[0].id.expect("all hosts are registered");
         self.tell_metad(Command::ForceDetach { volume });
         self.tell_metad(Command::SetDesiredAttachment { volume, host });
         let seconds = WHOLE_S + self.plan.copies_s();
-        self.must(seconds, "a neighbour serves and is whole", |sim| {
+        self.must(seconds, "a neighbour serves IO and is fully replicated", |sim| {
             let record = &sim.metad.state.volumes[&volume];
             let epoch = record.attachment.map(|held| held.epoch);
             let app = sim.hosts[0].app.as_ref();
@@ -580,7 +580,7 @@ impl Sim {
             volume,
             with_snapshots,
         });
-        self.must_soon("a neighbour is gone", |sim| {
+        self.must_soon("a neighbour is deleted", |sim| {
             !sim.metad.state.volumes.contains_key(&volume)
         });
     }

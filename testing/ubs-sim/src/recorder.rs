@@ -19,7 +19,7 @@ use std::fmt::Write as _;
 use volume::{CommandFacts, StoreState, TraceEvent, VolumeEvent};
 
 /// The reason for ending a trace when a store's contents cannot be read.
-const HIDDEN: &str = "what a store holds cannot be seen";
+const HIDDEN: &str = "the contents of a store cannot be read";
 
 /// The model against which a run is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -76,11 +76,11 @@ impl Story {
         }
         let mut line = format!("[a |-> \"{action}\"");
         if !fields.is_empty() {
-            write!(line, ", {fields}").expect("a string takes all");
+            write!(line, ", {fields}").expect("writing to a String cannot fail");
         }
         self.lines.push(line);
         if self.lines.len() >= self.events_max {
-            self.ended = Some("long enough");
+            self.ended = Some("the trace has the requested length");
         }
     }
 
@@ -90,7 +90,7 @@ impl Story {
 
     fn name(&self, store: StoreId) -> String {
         let at = self.stores.iter().position(|s| *s == store);
-        format!("\"s{}\"", at.expect("of the shard"))
+        format!("\"s{}\"", at.expect("the store holds the shard"))
     }
 
     fn store(&mut self, action: &str, store: StoreId) {
@@ -160,7 +160,7 @@ impl Recorder {
         }
         let story = self.story_mut();
         let lines = std::mem::take(&mut story.lines).into_iter();
-        let why = story.ended.unwrap_or("all is told");
+        let why = story.ended.unwrap_or("the run has ended");
         (lines.map(|line| line + "]").collect(), why)
     }
 }
@@ -190,7 +190,7 @@ impl Sim {
 
     /// Ends the trace, because the models have no offline resilver.
     pub(crate) fn record_upkeep(&mut self) {
-        self.end_story("a storaged brings the volume up to date");
+        self.end_story("a storaged runs an offline resilver");
     }
 
     fn end_story(&mut self, why: &'static str) {

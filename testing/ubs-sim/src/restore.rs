@@ -153,7 +153,7 @@ impl Sim {
     /// leaves the volume detached for a while. Otherwise the host that the backup names attaches it again.
     fn restore(&mut self) {
         let backups = self.backups.as_mut().expect("metad has backups");
-        let backup = backups.kept.take().expect("just seen");
+        let backup = backups.kept.take().expect("checked above");
         backups.lineage += 1;
         let lineage = backups.lineage;
         let idle_ns = backups.chance.within(IDLE_NS.0, IDLE_NS.1);
@@ -177,7 +177,7 @@ impl Sim {
         self.begin_term();
         let begun = self.tell_metad(Command::BeginLineage { lineage });
         if begun != Reply::Done {
-            return self.find(format!("lineage {lineage} does not begin: {begun:?}"));
+            return self.find(format!("cannot begin lineage {lineage}: {begun:?}"));
         }
         self.repeat_deletions();
         if detaches || self.recorded().desired.is_none() {

@@ -87,7 +87,7 @@ impl Sim {
     }
 
     fn detach_to_roll_back(&mut self) {
-        let rollbacks = self.rollbacks.as_mut().expect("the user does it");
+        let rollbacks = self.rollbacks.as_mut().expect("this seed has rollbacks");
         let idle_ns = rollbacks.chance.within(IDLE_NS.0, IDLE_NS.1);
         if self.operator.idle || !self.operator.todo.is_empty() {
             return;
@@ -99,7 +99,7 @@ impl Sim {
     /// Rolls back to a random snapshot. If the volume has too many snapshots, deletes one first.
     fn roll_back_to_any(&mut self) {
         let mut complete = self.deletable_snapshots();
-        let rollbacks = self.rollbacks.as_mut().expect("the user does it");
+        let rollbacks = self.rollbacks.as_mut().expect("this seed has rollbacks");
         if complete.is_empty() {
             return;
         }
@@ -128,9 +128,9 @@ impl Sim {
         };
         let reply = self.tell_metad(command);
         if reply != Reply::Done {
-            return self.find(format!("no rollback to {to}: {reply:?}"));
+            return self.find(format!("cannot roll back to {to}: {reply:?}"));
         }
-        self.say(format_args!("the user rolls back to {to}, keeps {before}"));
+        self.say(format_args!("the user rolls back to {to} and keeps the previous contents as {before}"));
         if let Some((at, blocks)) = self.take_rollback().and_then(|current| current.issued) {
             self.rare.note(Rare::RollbackReplaced);
             self.members_may_differ(); // the replaced rollback may have reached only some stores
@@ -139,7 +139,7 @@ impl Sim {
                 self.oracle.write_failed(block, at, now);
             }
         }
-        let rollbacks = self.rollbacks.as_mut().expect("the user does it");
+        let rollbacks = self.rollbacks.as_mut().expect("this seed has rollbacks");
         rollbacks.current = Some(Current {
             rollback: Rollback { to, before },
             image,
@@ -215,10 +215,10 @@ impl Sim {
     fn on_rolled_back(&mut self) {
         self.rare.note(Rare::RolledBack);
         let Some(current) = self.take_rollback() else {
-            return self.find("a rollback is over that was not asked for".into());
+            return self.find("a rollback completed that the user never requested".into());
         };
         let Some((at, blocks)) = current.issued else {
-            return self.find("rolled back before what was there was kept".into());
+            return self.find("a rollback completed before the snapshot of the previous contents".into());
         };
         let now = self.oracle.stamp();
         for block in blocks {
@@ -259,7 +259,7 @@ impl Sim {
         if let Some(rollback) = rollback
             && !self.failed_blocks(rollback.to).is_empty()
         {
-            self.must(seconds, "what was there is kept", |s| {
+            self.must(seconds, "the snapshot of the previous contents is complete", |s| {
                 s.recorded().pending_snapshot().is_none()
             });
             self.roll_back(rollback.before);

@@ -306,7 +306,7 @@ impl Sim {
             ..
         } = spot;
         self.trouble(format_args!(
-            "server {bay}: its disk spoils block {block} of {generation}: {}",
+            "server {bay}: its disk corrupts block {block} of {generation}: {}",
             how.name()
         ));
         self.rare.note(Rare::Spoiled);
@@ -511,7 +511,7 @@ impl Sim {
         let volume = self.recorded();
         let slices = volume.parts().map(|(position, store, nsid)| {
             let state = &self.metad.state;
-            let store = state.store(store).expect("it has a part");
+            let store = state.store(store).expect("the store has a slice of the volume");
             let server = &state.servers[&store.server];
             Replica {
                 nsid,
@@ -537,7 +537,7 @@ impl Sim {
         if self.rotting.spoiled.is_empty() {
             return;
         }
-        self.must(HEALED_S, "spoiled blocks are healed", |s| {
+        self.must(HEALED_S, "the corrupt blocks are healed", |s| {
             let mut all = s.rotting.spoiled.iter();
             !all.any(|spoiled| s.is_spoiled(spoiled) && s.is_shown(spoiled))
         });
@@ -547,7 +547,7 @@ impl Sim {
             for replica in self.spots_of(spot.block, spot.generation) {
                 let held = self.peek(replica.store, replica.nsid, spot.block, spot.generation);
                 self.say(format_args!(
-                    "block {} of {} is spoiled on {}; {} has {held:?}",
+                    "block {} of {} is corrupt on {}; {} has {held:?}",
                     spot.block, spot.generation, spot.store, replica.store
                 ));
             }

@@ -93,7 +93,7 @@ pub(crate) fn record(seed: u64, how: &Record) -> Result<(Vec<String>, &'static s
     });
     match sim.found.take() {
         Some(found) => Err(found),
-        None => Ok(sim.recorder.take().expect("just given").into_lines()),
+        None => Ok(sim.recorder.take().expect("set above").into_lines()),
     }
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn record(seed: u64, how: &Record) -> Result<(Vec<String>, &'static s
 fn in_trouble_or_panic(sim: &mut Sim, what: impl FnOnce(&mut Sim)) {
     let lives = |sim: &mut Sim| {
         if !sim.establish() {
-            return sim.find_kind(Finding::Stuck, "the cluster does not come up".into());
+            return sim.find_kind(Finding::Stuck, "the cluster does not start".into());
         }
         sim.schedule(2_000_000_000, Task::Fault);
         what(sim);
@@ -181,9 +181,9 @@ impl Sim {
                 }
             }
             if let Some(lost) = self.shard_without_medium() {
-                self.find(format!("{what}: not after {seconds} s: {lost}"));
+                self.find(format!("timeout after {seconds} s waiting until {what}: {lost}"));
             } else {
-                self.find_kind(Finding::Stuck, format!("{what}: not after {seconds} s"));
+                self.find_kind(Finding::Stuck, format!("timeout after {seconds} s waiting until {what}"));
             }
         }
         came
@@ -260,29 +260,29 @@ impl Sim {
         }
         self.prove_health("the volume is healthy again");
         if self.prove_copies_come() {
-            self.prove_health("the volume is healthy with the replicas that are wanted");
+            self.prove_health("the volume is healthy with the requested replicas");
         }
         self.write_again_what_failed();
     }
 
     /// Checks that the volume becomes fully replicated while it is detached. Then requests it on a host again.
     fn prove_health_with_nobody(&mut self) {
-        self.must_soon("the operator is through", |s| s.operator.todo.is_empty());
+        self.must_soon("the operator's commands are done", |s| s.operator.todo.is_empty());
         let command = control_state::Command::ForceDetach { volume: VOLUME };
         self.operator.todo.push_back(command);
         self.operate();
         // storaged's backoff after a failure is up to 300 s.
         let seconds = 2 * HEAL_S + self.plan.copies_s() * (1 + self.snapshot_count());
-        let whole = "the volume is whole with nobody";
+        let whole = "the detached volume is fully replicated";
         self.must(seconds, whole, Self::is_whole_with_nobody);
         if self.replace_a_disk() {
             // A timeout here is a violated guarantee, because the next loss of a disk would lose data.
             let came = self.run_to(seconds, Self::is_whole_with_nobody);
             if !came && self.found.is_none() {
-                self.find("a disk that was replaced with nobody there stays blank".into());
+                self.find("a disk that was replaced while the volume was detached stays blank".into());
             }
         }
-        self.prove_members_equal("in the end");
+        self.prove_members_equal("at the end");
         self.operator.idle = true;
         self.on_ease(Ease::Wanted);
     }
@@ -311,7 +311,7 @@ impl Sim {
                 return;
             }
         }
-        self.find_kind(Finding::Stuck, format!("{what}: not for long"));
+        self.find_kind(Finding::Stuck, format!("{what}, but only until it is read"));
     }
 
     pub(crate) fn read_everything(&mut self) {
@@ -322,12 +322,12 @@ impl Sim {
         let era = self.oracle.era();
         for run in runs_of(&self.oracle.touched()) {
             if !self.start(host, era, Kind::Read, run) {
-                self.must(SOON_S, "reads end", |s| s.hosts[host].ops.is_empty());
+                self.must(SOON_S, "the reads complete", |s| s.hosts[host].ops.is_empty());
                 self.start(host, era, Kind::Read, run);
             }
         }
         self.start(host, era, Kind::Flush, (0, 0));
-        self.must(SOON_S, "reads end", |s| s.hosts[host].ops.is_empty());
+        self.must(SOON_S, "the reads complete", |s| s.hosts[host].ops.is_empty());
         let failovers = self
             .status_of(host)
             .map_or(0, |s| s.counters.read_failovers);
@@ -372,7 +372,7 @@ impl Sim {
             return;
         }
         self.rare.note(Rare::WrittenAgain);
-        self.must_soon("somebody has the volume", |s| s.holder().is_some());
+        self.must_soon("a host has attached the volume", |s| s.holder().is_some());
         let Some(host) = self.holder() else { return };
         let era = self.oracle.era();
         let zero = Kind::Zero { fua: false };
@@ -386,7 +386,7 @@ impl Sim {
         }
         // If two replicas must be in sync, a write waits for a resilver.
         let seconds = SOON_S + self.plan.copies_s();
-        self.must(seconds, "what failed is written again", |s| {
+        self.must(seconds, "the failed blocks are rewritten", |s| {
             s.hosts[host].ops.is_empty()
         });
     }
@@ -411,7 +411,7 @@ impl Sim {
         });
         if let Some(block) = differs {
             self.find(format!(
-                "opened: block {block} differs and is marked nowhere"
+                "at attach: block {block} differs between replicas, and none has its write-intent bit set"
             ));
         }
     }
@@ -493,7 +493,7 @@ impl Sim {
         let Some(host) = self.holder().filter(|_| self.found.is_none()) else {
             return;
         };
-        self.must(SOON_S, "the operator is through", |s| {
+        self.must(SOON_S, "the operator's commands are done", |s| {
             s.operator.todo.is_empty()
         });
         self.operator
@@ -515,7 +515,7 @@ impl Sim {
         });
         let marks: Vec<String> = marks.collect();
         if !marks.is_empty() {
-            self.find(format!("marks after a detach in order: {marks:?}"));
+            self.find(format!("write-intent bits remain after a clean detach: {marks:?}"));
         }
     }
 

@@ -53,7 +53,7 @@ pub(crate) fn run_one(seed: u64, trace: bool) -> bool {
     outcome.found.is_none()
 }
 
-#[allow(clippy::cast_precision_loss, reason = "for people")]
+#[allow(clippy::cast_precision_loss, reason = "the value is only displayed")]
 fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
 }
@@ -125,7 +125,7 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
                     if let Some(found) = &outcome.found {
                         eprintln!("seed {seed}: {found}\n    replay: {}", replay(*seed));
                     }
-                    let mut summary = summary.lock().expect("nobody panics with it");
+                    let mut summary = summary.lock().expect("no thread panics while it holds the lock");
                     summary.add(&outcome);
                     if summary.seeds.is_multiple_of(SEEDS_BETWEEN_WORDS) {
                         eprintln!("{} of {} seeds", summary.seeds, seeds.len());
@@ -134,7 +134,7 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
             });
         }
     });
-    let mut summary = summary.into_inner().expect("nobody panics with it");
+    let mut summary = summary.into_inner().expect("no thread panics while it holds the lock");
     summary.failed.sort();
     let elapsed_s = began.elapsed().as_secs_f64();
     let missing = if summary.seeds >= SEEDS_FOR_COVERAGE {
@@ -164,7 +164,7 @@ fn seeds_of(path: &std::path::Path) -> Result<Vec<u64>> {
         .map(|line| {
             let number = line.split_whitespace().next().unwrap_or_default();
             let seed = number.parse();
-            seed.with_context(|| format!("{}: {number:?} is no seed", path.display()))
+            seed.with_context(|| format!("{}: {number:?} is not a valid seed", path.display()))
         })
         .collect()
 }
@@ -178,11 +178,11 @@ fn print_text(summary: &Summary, missing: &[&str], elapsed_s: f64) {
     }
     if summary.seeds < SEEDS_FOR_COVERAGE {
         println!(
-            "rare paths are not judged: {} seeds of {SEEDS_FOR_COVERAGE}",
+            "coverage of rare paths is not checked: {} seeds ran, and it needs {SEEDS_FOR_COVERAGE}",
             summary.seeds
         );
     }
-    #[allow(clippy::cast_precision_loss, reason = "for people")]
+    #[allow(clippy::cast_precision_loss, reason = "the value is only displayed")]
     let rate = summary.seeds as f64 / elapsed_s;
     println!(
         "{} seeds, {:.1} simulated hours, {} faults, {} ops, {rate:.2} seeds/s, {} failed",

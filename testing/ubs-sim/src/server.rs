@@ -184,7 +184,7 @@ impl Sim {
         let mut orders = None;
         self.world.set_clock(node, clock.0, clock.1);
         let app = self.world.boot(node, |io| {
-            let bell = io.doorbell(CONTROL_TOKEN).expect("bells are free");
+            let bell = io.doorbell(CONTROL_TOKEN).expect("a simulated doorbell cannot fail");
             let mailbox = Mailbox::new(ORDERS_MAX, bell);
             orders = Some(mailbox.clone());
             let config = TargetConfig {
@@ -226,7 +226,7 @@ impl Sim {
         let reactors = &self.servers[index].reactors;
         for (reactor, order) in order.deal(reactors.len()) {
             if let Some(orders) = &reactors[reactor].orders {
-                orders.send(order).expect("few orders");
+                orders.send(order).expect("the mailbox is not full");
             }
         }
     }
@@ -256,7 +256,7 @@ impl Sim {
             self.rare.add(Rare::Merged, merged);
             if counts.blocks_rotten > 0 && !self.rotting.is_on() {
                 let rotten = counts.blocks_rotten;
-                self.find(format!("server {bay}: {rotten} blocks taken for rotten"));
+                self.find(format!("server {bay}: {rotten} intact blocks were reported as corrupt"));
             }
         }
     }
@@ -323,7 +323,7 @@ impl Sim {
         for index in 0..self.servers.len() {
             let server = &self.servers[index];
             if server.stopping && !server.nodes().any(|node| self.world.is_running(node)) {
-                self.say(format_args!("server {index}: stopped in order"));
+                self.say(format_args!("server {index}: stopped cleanly"));
                 // The checksums of marked regions are not durable (docs/known-gaps.md).
                 for bay in self.bays_of(index) {
                     self.unspoil(bay, false);

@@ -112,7 +112,7 @@ impl Sim {
                 self.say(format_args!("server {index}: {why}"));
             }
             Effect::Bring(bringing) => self.begin_to_bring(index, *bringing),
-            Effect::End(why) => self.find(format!("server {index} ends: {why}")),
+            Effect::End(why) => self.find(format!("server {index} exits: {why}")),
         }
         None
     }
@@ -168,7 +168,7 @@ impl Sim {
             StoreNews::Failed(fault, why) => {
                 self.rare.note(Rare::StoreNotOpened);
                 if *fault != Fault::SetBack && !self.disk(bay).in_trouble {
-                    self.find(format!("server {bay} does not open its store: {why}"));
+                    self.find(format!("server {bay} cannot open its store: {why}"));
                 }
             }
             StoreNews::Poisoned(why) => {
@@ -183,10 +183,10 @@ impl Sim {
                 self.unspoil(bay, false);
             }
             StoreNews::Doubted(life) => {
-                self.say(format_args!("server {bay}: a client knows of {life}"));
+                self.say(format_args!("server {bay}: a client reports the unknown open ID {life}"));
             }
             StoreNews::Silent(silent) => {
-                self.say(format_args!("server {bay}: its disk is silent: {silent}"));
+                self.say(format_args!("server {bay}: its disk is unresponsive: {silent}"));
                 self.rare.note(Rare::DiskSilent);
             }
             StoreNews::Grown(growth) => self.on_grown(bay, growth.capacity_bytes),

@@ -69,11 +69,11 @@ impl Sim {
         if self.calm || !it.listening || it.stopping {
             return;
         }
-        let set_backs = self.set_backs.as_mut().expect("just seen");
+        let set_backs = self.set_backs.as_mut().expect("checked above");
         let set_back = may && set_backs.images.contains_key(&bay);
         set_backs.due = set_back.then_some((bay, seq));
         self.trouble(format_args!(
-            "server {bay}: is stopped in order, to be set back {set_back}"
+            "server {bay}: clean stop requested, revert its disk {set_back}"
         ));
         self.stop_server(server);
     }
@@ -89,7 +89,7 @@ impl Sim {
         let Some((_, of_seq)) = due else {
             if set_backs.prng.chance(1, 2) {
                 let image = self.medium(bay).image();
-                let set_backs = self.set_backs.as_mut().expect("just seen");
+                let set_backs = self.set_backs.as_mut().expect("checked above");
                 set_backs.images.insert(bay, image);
             }
             return;
@@ -97,12 +97,12 @@ impl Sim {
         if of_seq != seq || !settled {
             return;
         }
-        let image = set_backs.images.remove(&bay).expect("seen before");
+        let image = set_backs.images.remove(&bay).expect("checked above");
         let with_directory = set_backs.prng.chance(1, 2);
         let with_directory = with_directory && self.forget_life(bay);
         self.unspoil_all();
         self.say(format_args!(
-            "server {bay}: its disk is set back, with its data directory {with_directory}"
+            "server {bay}: its disk is reverted, with its data directory {with_directory}"
         ));
         self.rare.note(Rare::StoreSetBack);
         self.wiped = Some(seq);

@@ -397,7 +397,7 @@ impl Sim {
         let new = self.new_volume();
         let made = self.metad.init(Command::CreateVolume(new));
         if made != Reply::Volume(VOLUME) {
-            self.find(format!("the volume is not made: {made:?}"));
+            self.find(format!("cannot create the volume: {made:?}"));
             return false;
         }
         self.check_failure_domains(0);
@@ -510,7 +510,7 @@ impl Sim {
                 let inbox = self.inbox.clone();
                 self.world.run_to(due_ns - now_ns, |_| !inbox.is_empty());
             } else if next.is_some_and(|at| at <= now_ns) {
-                let (_, task) = self.agenda.pop_first().expect("just seen");
+                let (_, task) = self.agenda.pop_first().expect("checked above");
                 self.act(task);
             } else {
                 return false;
@@ -593,7 +593,7 @@ impl Sim {
             Task::Loss(task) => self.on_loss_task(task),
             Task::CheckHealth => self.check_health(),
             Task::Script(of) => self.on_script(of),
-            Task::Boot(Party::Operator) => unreachable!("people do not boot"),
+            Task::Boot(Party::Operator) => unreachable!("the operator is not a process"),
         }
     }
 

@@ -230,7 +230,7 @@ impl Sim {
         };
         let reply = self.tell_metad(command);
         if reply != Reply::Done {
-            self.find(format!("the snapshot {generation} is not made: {reply:?}"));
+            self.find(format!("cannot create the snapshot {generation}: {reply:?}"));
         }
     }
 
@@ -240,7 +240,7 @@ impl Sim {
         let command = Command::DeleteSnapshot { volume, generation };
         let reply = self.tell_metad(command);
         if reply != Reply::Done {
-            return self.find(format!("{snapshot} is not deleted: {reply:?}"));
+            return self.find(format!("cannot delete {snapshot}: {reply:?}"));
         }
         let deleted = self.snapshots.all.remove(&generation);
         self.snapshots
@@ -295,16 +295,16 @@ impl Sim {
         if by_storaged {
             self.rare.note(Rare::MaintenanceSnapshot);
         }
-        let made = self.snapshots.all.get(&generation).expect("was made").era;
+        let made = self.snapshots.all.get(&generation).expect("the user created the snapshot").era;
         self.complete_snapshot(generation, made == era && !by_storaged);
     }
 
     fn complete_snapshot(&mut self, generation: Generation, one_client: bool) {
         let now = self.oracle.stamp();
-        let snapshot = self.snapshots.all.get_mut(&generation).expect("was made");
+        let snapshot = self.snapshots.all.get_mut(&generation).expect("the user created the snapshot");
         if snapshot.completed.is_some() {
             // The snapshot was already complete before metad was restored.
-            return self.check_snapshot(generation, "when it is complete once more");
+            return self.check_snapshot(generation, "when it is completed again");
         }
         snapshot.completed = Some((now, one_client));
         self.rare.note(Rare::SnapshotComplete);
@@ -381,7 +381,7 @@ impl Sim {
 
     /// Checks that every store of the volume eventually has exactly the snapshots that metad has.
     pub(crate) fn prove_generations_equal(&mut self) {
-        self.must_soon("every store has the snapshots and no others", |sim| {
+        self.must_soon("every store has exactly metad's snapshots", |sim| {
             sim.generations_are_equal(sim.recorded())
         });
         if self.found.is_some() {
@@ -425,7 +425,7 @@ impl Sim {
         self.discard_everything();
         // A reverted store may again have a slice that had moved away, and nothing removes it.
         let may_stay = self.set_backs.is_some() && self.has_moves();
-        self.must_soon("the space of what is gone comes back", |sim| {
+        self.must_soon("the space of all deleted data is reclaimed", |sim| {
             let mut seats = sim.recorded().map.seats();
             may_stay || seats.all(|(_, store)| sim.used_extents(store) == Some(0))
         });
@@ -443,10 +443,10 @@ impl Sim {
         for start in (0..size).step_by(DISCARD_BLOCKS) {
             let end = size.min(start + DISCARD_BLOCKS as u64);
             if !self.start(host, era, Kind::Discard, (start, end)) {
-                return self.find(format!("the discard of [{start}, {end}) is not taken"));
+                return self.find(format!("the discard of [{start}, {end}) was not accepted"));
             }
         }
-        self.must_soon("discards end", |s| s.hosts[host].ops.is_empty());
+        self.must_soon("the discards complete", |s| s.hosts[host].ops.is_empty());
         self.read_everything();
     }
 
@@ -469,7 +469,7 @@ pub(crate) fn name_of(generation: Generation) -> String {
 pub(crate) fn generation_of(name: &str) -> Generation {
     let number = name.strip_prefix("restored-").or(name.strip_prefix('s'));
     let number = number.and_then(|n| n.parse().ok());
-    Generation(number.expect("no other names"))
+    Generation(number.expect("a snapshot's name contains its generation"))
 }
 
 impl Snapshot {
@@ -488,7 +488,7 @@ impl Snapshot {
 
     /// Checks that a block's value was present when the snapshot was begun, or was written before it was complete.
     fn judge(&self, block: u64, value: u64, log: &Log) -> Result<(), String> {
-        let (completed, one_client) = self.completed.expect("it is looked at");
+        let (completed, one_client) = self.completed.expect("only complete snapshots are checked");
         let may = self.may.get(&block).map(|m| &m[usize::from(!one_client)]);
         let before = may.map_or(value == 0, |may| may.contains(&value));
         let mut later = log.of_block(block);
@@ -496,7 +496,7 @@ impl Snapshot {
         {
             return Ok(());
         }
-        Err(format!("block {block} shows {value}, may {may:?}"))
+        Err(format!("block {block} contains {value}; legal values: {may:?}"))
     }
 }
 
@@ -525,7 +525,7 @@ pub(crate) fn is_a_moment(
         };
         if let Some(missed) = log.of_block(*block).find(missed) {
             return Err(format!(
-                "block {block} shows {written:?} and lacks {missed:?}, over before {moment}"
+                "block {block} contains {written:?} and lacks {missed:?}, which completed before {moment}"
             ));
         }
         if written.issued >= since(*block) && written.is_sure() && !written.in_pieces {
@@ -537,7 +537,7 @@ pub(crate) fn is_a_moment(
             let older = shown(block).filter(|w| w.completed < whole.issued);
             if let Some(older) = older {
                 return Err(format!(
-                    "half of {whole:?} is in it: block {block} shows {older:?}"
+                    "the snapshot has only part of {whole:?}: block {block} contains {older:?}"
                 ));
             }
         }
@@ -571,8 +571,8 @@ mod test {
         assert!(verdict([(7, 1), (8, 0)], 0));
         assert!(verdict([(7, 1), (8, 2)], 0));
         assert!(verdict([(7, 3), (8, 3)], 0));
-        assert!(!verdict([(7, 3), (8, 2)], 0), "half of the third");
-        assert!(!verdict([(7, 1), (8, 3)], 0), "half of the third");
+        assert!(!verdict([(7, 3), (8, 2)], 0), "half of the third write");
+        assert!(!verdict([(7, 1), (8, 3)], 0), "half of the third write");
         assert!(verdict([(7, 1), (8, 3)], 15), "lost before the era");
     }
 

@@ -31,7 +31,7 @@ impl Timeline {
     pub(crate) fn say(&mut self, now_ns: u64, what: fmt::Arguments<'_>) {
         self.line.clear();
         let (s, us) = (now_ns / 1_000_000_000, now_ns / 1_000 % 1_000_000);
-        write!(self.line, "{s:4}.{us:06} {what}").expect("a String takes everything");
+        write!(self.line, "{s:4}.{us:06} {what}").expect("writing to a String cannot fail");
         self.digest.update(&now_ns.to_le_bytes());
         if self.show {
             println!("{}", self.line);

@@ -111,7 +111,7 @@ impl Sim {
             Step::Ask(volume) => {
                 let server = self.servers[index]
                     .id
-                    .expect("it asks for what it was told");
+                    .expect("a server with assignments is registered");
                 let command = Command::Maintain {
                     volume,
                     server,
@@ -185,7 +185,7 @@ impl Sim {
                 if *volume == VOLUME {
                     self.record_upkeep();
                 }
-                self.say(format_args!("server {index}: maintains under {epoch:?}"));
+                self.say(format_args!("server {index}: offline resilver under {epoch:?}"));
                 steps
             }
             (Command::Maintain { volume, .. }, Reply::Refused(refusal)) => {
@@ -211,7 +211,7 @@ impl Sim {
                 reply,
             ) => {
                 let Why::Isr(request) = ask.why else {
-                    unreachable!("asked for an in-sync set")
+                    unreachable!("the request changes an in-sync set")
                 };
                 if let Some(verdict) = self.verdict(reply, new_isr.clone()) {
                     self.answer_storaged((index, *volume, *epoch, request), verdict);
@@ -262,7 +262,7 @@ impl Sim {
     pub(crate) fn on_maintenance_news(&mut self, index: usize, news: MaintenanceNews) {
         // Drop some events, as storaged does when its control thread falls behind.
         if !self.calm && self.upkept.is_heard_in_part && self.control.chance(1, 8) {
-            self.say(format_args!("server {index}: control misses {news:?}"));
+            self.say(format_args!("server {index}: the control thread loses {news:?}"));
             if let MaintenanceNews::Snapshot(SnapshotNews {
                 volume: VOLUME,
                 generation,
@@ -278,7 +278,7 @@ impl Sim {
         match news {
             MaintenanceNews::Changed { volume, what } => {
                 if let Some(what) = what {
-                    self.say(format_args!("server {index}: maintenance: {what:?}"));
+                    self.say(format_args!("server {index}: offline resilver: {what:?}"));
                     // The checks of other volumes do not depend on their transitions.
                     if volume == VOLUME {
                         self.on_upkeep_transition(index, what);
@@ -363,7 +363,7 @@ impl Sim {
     }
 
     fn on_upkeep_ended(&mut self, index: usize, volume: VolumeId, how: &Ending) {
-        self.say(format_args!("server {index}: maintenance ended: {how:?}"));
+        self.say(format_args!("server {index}: offline resilver ended: {how:?}"));
         match how {
             Ending::LetGo => {
                 self.rare.note(Rare::MaintenanceLetGo);
@@ -371,7 +371,7 @@ impl Sim {
                 let has = self.servers[index].upkeep.has.get(&VOLUME).copied();
                 let is_newest = volume == VOLUME && has == Some(self.recorded().epoch);
                 if is_newest || !self.is_rolling() {
-                    self.prove_members_equal("let go");
+                    self.prove_members_equal("after the offline resilver");
                 }
             }
             Ending::Fenced => self.rare.note(Rare::MaintenanceFenced),
@@ -402,16 +402,16 @@ impl Sim {
                 }
                 let value = match self.peek(store, nsid, block, Generation(0)) {
                     Ok(value) => value,
-                    Err(why) => return self.find(format!("{when} with nobody: {why}")),
+                    Err(why) => return self.find(format!("detached volume, {when}: {why}")),
                 };
                 let (other, same) = *first.get_or_insert((store, value));
                 if value != same {
                     return self.find(format!(
-                        "{when} with nobody: block {block} is {same} on {other}, {value} on {store}"
+                        "detached volume, {when}: block {block} is {same} on {other}, {value} on {store}"
                     ));
                 }
                 if let Err(lost) = self.oracle.may_survive(block, value) {
-                    return self.find(format!("{when} with nobody: on {store} {lost}"));
+                    return self.find(format!("detached volume, {when}: on {store} {lost}"));
                 }
             }
         }

@@ -207,9 +207,9 @@ impl Sim {
     fn is_gone(&mut self, goodbye: Vec<Command>) {
         let visits = self.visits();
         let node = visits.node;
-        visits.now.as_mut().expect("somebody goes").goodbye = Some(goodbye);
+        visits.now.as_mut().expect("a visit is in progress").goodbye = Some(goodbye);
         self.world.crash(node);
-        self.say(format_args!("visitor: is gone"));
+        self.say(format_args!("visitor: has exited"));
         self.say_goodbye();
     }
 
@@ -220,7 +220,7 @@ impl Sim {
         }
         let visit = self.visits().now.take();
         let commands = visit.and_then(|visit| visit.goodbye);
-        for command in commands.expect("who says it is gone") {
+        for command in commands.expect("the visitor has exited") {
             self.tell_metad(command);
         }
     }
@@ -247,7 +247,7 @@ impl Sim {
             VolumeEvent::Attached { .. } => {
                 let oracle = self.clones.oracle_of(volume);
                 let (era, touched) = (oracle.begin_era(), oracle.touched());
-                let visit = self.visits().now.as_mut().expect("just seen");
+                let visit = self.visits().now.as_mut().expect("checked above");
                 (visit.era, visit.to_read) = (Some(era), runs_of(&touched));
                 self.visitor_works();
             }
@@ -270,7 +270,7 @@ impl Sim {
             VolumeEvent::Failed { why, .. } => {
                 self.say(format_args!("visitor: {why}"));
                 if why != FailReason::DataLost {
-                    self.find(format!("visitor: {why}, and nobody else was granted"));
+                    self.find(format!("visitor: {why}, although no newer epoch was granted"));
                 }
                 self.end_visit();
             }
@@ -322,7 +322,7 @@ impl Sim {
 
     fn as_visitor<R>(&mut self, act: impl FnOnce(&mut dyn reactor::Driver, &mut Client) -> R) -> R {
         let visits = self.visits();
-        let app = visits.now.as_ref().expect("somebody is there").app.clone();
+        let app = visits.now.as_ref().expect("a visit is in progress").app.clone();
         let node = visits.node;
         self.world.on(node, |io| act(io, &mut app.borrow_mut()))
     }
@@ -375,8 +375,8 @@ impl Sim {
     fn visitor_starts(&mut self, kind: Kind, (start, end): (u64, u64)) {
         let id = self.next_op;
         self.next_op += 1;
-        let visit = self.visits().now.as_ref().expect("somebody is there");
-        let (clone, era) = (visit.clone, visit.era.expect("it serves"));
+        let visit = self.visits().now.as_ref().expect("a visit is in progress");
+        let (clone, era) = (visit.clone, visit.era.expect("the clone is attached"));
         let oracle = self.clones.oracle_of(clone);
         let op = InFlight {
             kind,
@@ -403,15 +403,15 @@ impl Sim {
             log.issued(id, data, (start, end), op.issued);
             self.rare.note(Rare::CloneWritten);
         }
-        let visit = self.visits().now.as_mut().expect("somebody is there");
+        let visit = self.visits().now.as_mut().expect("a visit is in progress");
         visit.ops.insert(id, op);
     }
 
     fn on_visitor_done(&mut self, id: u64, result: Result<(), HostFault>, buffer: &HostBuffer) {
-        let visit = self.visits().now.as_mut().expect("somebody is there");
+        let visit = self.visits().now.as_mut().expect("a visit is in progress");
         let clone = visit.clone;
         let Some(op) = visit.ops.remove(&id) else {
-            return self.find(format!("visitor: #{id} ended twice"));
+            return self.find(format!("visitor: #{id} completed twice"));
         };
         self.say(format_args!("visitor: #{id} {result:?}"));
         let oracle = self.clones.oracle_of(clone);

@@ -118,7 +118,7 @@ pub(crate) fn judge(
 
 fn judge_read(oracle: &mut Oracle, op: &InFlight, buffer: &HostBuffer) -> Result<(), String> {
     let HostBuffer::Read(data) = buffer else {
-        return Err("it came back without its buffer".into());
+        return Err("the read completed without its buffer".into());
     };
     for (block, bytes) in (op.start..op.end).zip(data.bytes().chunks_exact(4096)) {
         let value = stamp::sequence_of(bytes, block, stamp::HEAD);
@@ -223,7 +223,7 @@ impl Sim {
             }
             luck -= share;
         }
-        unreachable!("luck is below the sum of the shares")
+        unreachable!("the random number is below the sum of the shares")
     }
 
     fn place(&mut self, kind: Kind) -> (u64, u64) {
@@ -332,7 +332,7 @@ impl Sim {
         buffer: &HostBuffer,
     ) {
         let Some(op) = self.hosts[host].ops.remove(&id) else {
-            return self.find(format!("host {host}: #{id} ended twice"));
+            return self.find(format!("host {host}: #{id} completed twice"));
         };
         match &result {
             Ok(()) => self.say(format_args!("host {host}: #{id} done")),
@@ -428,7 +428,7 @@ impl Sim {
 
     fn check_stamps(&mut self, host: usize, id: u64, op: &InFlight, buffer: &HostBuffer) {
         let HostBuffer::Read(data) = buffer else {
-            return self.find(format!("host {host}: #{id} came back without its buffer"));
+            return self.find(format!("host {host}: #{id} completed without its buffer"));
         };
         for (block, bytes) in (op.start..op.end).zip(data.bytes().chunks_exact(4096)) {
             if let Err(broken) = stamp::sequence_of(bytes, block, stamp::HEAD) {

@@ -201,7 +201,7 @@ impl Engine<'_> {
             Ending::Failed
         };
         let told = state.saved.journal.end(job.op, how);
-        assert_eq!(told, Ok(()), "an action of our own ends once");
+        assert_eq!(told, Ok(()), "each request completes once");
         if let Some(range) = job.wish.range() {
             state.busy.retain(|other| *other != range);
         }
@@ -254,7 +254,7 @@ impl State {
     }
 
     fn save(&mut self) {
-        if let Err(why) = self.saved.save().context("the run ends here") {
+        if let Err(why) = self.saved.save().context("the run cannot continue") {
             self.stopping = true;
             self.failure.get_or_insert(why);
         }

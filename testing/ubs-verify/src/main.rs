@@ -61,14 +61,14 @@ fn write(load: &Load, read: bool, output: Output) -> Result<ExitCode> {
         0 => device.size_blocks,
         some if some <= device.size_blocks => some,
         some => bail!(
-            "--blocks {some}: {} has {} blocks only",
+            "--blocks {some}: {} has only {} blocks",
             load.on.device.display(),
             device.size_blocks
         ),
     };
     if size_blocks == 0 {
         bail!(
-            "{} has no room for a block of 4 KiB",
+            "{} is smaller than one block of 4 KiB",
             load.on.device.display()
         );
     }

@@ -8,9 +8,10 @@ use ubs_verify::Handover;
 #[command(
     name = "ubs-verify",
     version,
-    about = "Writes stamped blocks, keeps a journal of them, and says of every block that is read whether it may be",
-    after_help = "Exit codes: 0 all as it may be; 1 wrong data; 2 the command could not be carried out; 3 the device \
-                  reported IO errors, and no wrong data."
+    about = "Write stamped blocks, record them in a journal, and check the data that reads return \
+         against it",
+    after_help = "Exit codes: 0 all data is correct; 1 wrong data; 2 the command could not be run; 3 the \
+         device reported IO errors, but no wrong data."
 )]
 pub(crate) struct Cli {
     /// Print the report in this format

@@ -22,7 +22,7 @@ pub(crate) fn compare(options: &Compare, output: Output) -> Result<ExitCode> {
         let store = Examined::open(path)?;
         let slice = store.slices().find(|s| s.spec.volume == volume);
         let Some(slice) = slice else {
-            eprintln!("{name}: holds nothing of volume {volume}");
+            eprintln!("{name}: has no slice of volume {volume}");
             continue;
         };
         replicas.push(Replica { name, store, slice });

@@ -42,7 +42,7 @@ impl Saved {
         }
         if bytes.is_empty() {
             if must_exist {
-                bail!("{}: there is none, or it cannot be read back", at());
+                bail!("{}: it does not exist, is empty, or cannot be read back", at());
             }
             return Self::begin(path, how, stream).with_context(at);
         }
@@ -50,7 +50,7 @@ impl Saved {
         let known_blocks = loaded.journal.history().subject().size_blocks;
         if known_blocks > how.size_blocks {
             bail!(
-                "{}: is about {known_blocks} blocks, the device has {} only",
+                "{}: it covers {known_blocks} blocks, but the device has only {}",
                 at(),
                 how.size_blocks
             );

@@ -1,7 +1,7 @@
 //! Runs `ubs-verify` on a file, and checks its output and exit code.
 #![allow(
     clippy::tests_outside_test_module,
-    reason = "the whole file is one: cargo builds it for tests only"
+    reason = "the whole file is a test, and cargo builds it only for tests"
 )]
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -137,7 +137,7 @@ fn a_command_that_cannot_run_reports_the_reason() {
         (&["write", "absent", "--journal", "j"], "absent"),
         (
             &["write", "dev", "--journal", "j", "--blocks", "9999"],
-            "has 1024 blocks only",
+            "has only 1024 blocks",
         ),
     ] {
         let seen = verify(dir.path(), arguments);

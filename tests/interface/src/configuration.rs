@@ -10,13 +10,14 @@ pub fn keep_configuration(file: &str, print: impl FnOnce(&Path) -> Result<String
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
     let printed = print(&path).unwrap_or_else(|why| {
         panic!(
-            "a configuration with the keys that earlier releases have is refused:\n  {why}\nThose who use \
-             them have such files: keep the key, beside a new name if it has one."
+            "a configuration with the keys of earlier releases is refused:\n  {why}\n\
+             Existing installations have such files. Keep accepting the key, as an alias if it \
+             was renamed."
         )
     });
     if crate::extends() {
-        let read = |text: &str| text.parse::<Table>().expect("what was just accepted");
-        let mut all = read(&std::fs::read_to_string(&path).expect("what was just read"));
+        let read = |text: &str| text.parse::<Table>().expect("the program just accepted it");
+        let mut all = read(&std::fs::read_to_string(&path).expect("the program just read it"));
         add(&mut all, &read(&printed));
         let written = std::fs::write(&path, all.to_string());
         written.unwrap_or_else(|e| panic!("{}: {e}", path.display()));

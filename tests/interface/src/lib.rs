@@ -40,8 +40,8 @@ pub fn keep(list: &str, there: &Lines) {
     let gone = missing(&promised, there);
     assert!(
         gone.is_empty(),
-        "tests/interface/{list} promises what is not there any more:\n  {}\nThose who use earlier \
-         releases rely on it: keep it, beside a new name if it has one.",
+        "these entries of tests/interface/{list} are missing from the current interface:\n  {}\n\
+         Users of earlier releases rely on them. Keep each one, as an alias if it was renamed.",
         gone.join("\n  ")
     );
     if extend {

@@ -28,8 +28,8 @@ pub(crate) fn provide(tar: &Path) -> Result<()> {
     if tar.exists() || tar != cached()? {
         return Ok(());
     }
-    eprintln!("vm: making a Debian with systemd (once)");
-    let dir = tar.parent().context("it is in a folder")?;
+    eprintln!("vm: building a Debian system with systemd (once)");
+    let dir = tar.parent().context("the archive's path has no parent directory")?;
     fs::create_dir_all(dir)?;
     let work = tempfile::tempdir_in(dir)?;
     let made = work.path().join("debian.tar");

@@ -228,7 +228,7 @@ impl Tree {
         let place = inside(&self.root, at)?;
         let parent = place
             .parent()
-            .with_context(|| format!("{} has no folder", at.display()))?;
+            .with_context(|| format!("{} has no parent directory", at.display()))?;
         fs::create_dir_all(parent)?;
         Ok(place)
     }
@@ -280,7 +280,7 @@ impl Tree {
     fn add_program(&mut self, path: &Path) -> Result<()> {
         let name = path
             .file_name()
-            .with_context(|| format!("{} names no file", path.display()))?;
+            .with_context(|| format!("{} has no file name", path.display()))?;
         self.add_elf(path, &format!("usr/bin/{}", name.to_string_lossy()), true)
     }
 
@@ -368,7 +368,7 @@ fn inside(root: &Path, at: &Path) -> Result<PathBuf> {
             continue; // a file, a folder, or nothing yet
         };
         links += 1;
-        ensure!(links <= LINKS_MAX, "{}: links without end", at.display());
+        ensure!(links <= LINKS_MAX, "{}: too many levels of symbolic links", at.display());
         if target.is_absolute() {
             found.clear();
         } else {
@@ -552,7 +552,7 @@ mod test {
             ("usr/up/new/file", "run/new/file"),
             ("/../etc/passwd", "etc/passwd"),
         ] {
-            let found = inside(root, Path::new(at)).expect("a place");
+            let found = inside(root, Path::new(at)).expect("the path resolves");
             assert_eq!(found, root.join(place), "{at}");
         }
         assert!(inside(root, Path::new("/round/file")).is_err());

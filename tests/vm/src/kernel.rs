@@ -144,7 +144,7 @@ impl Cache {
                 Err(why) => last = Some(why),
             }
         }
-        Err(last.context("the host's apt sources name no Debian mirror")?)
+        Err(last.context("the host's apt sources contain no Debian mirror")?)
     }
 
     fn write_configuration(&self, mirror: &str) -> Result<()> {
@@ -255,7 +255,7 @@ fn unpack(from: &Path, root: &Path, release: &str) -> Result<()> {
     let modules = root.join("usr/lib/modules").join(release);
     ensure!(
         modules.join("kernel").is_dir(),
-        "the packages of {release} hold no modules"
+        "the packages of {release} contain no modules"
     );
     output(
         Command::new("depmod")
@@ -268,7 +268,7 @@ fn unpack(from: &Path, root: &Path, release: &str) -> Result<()> {
         root.join(format!("boot/vmlinuz-{release}")),
     ];
     let image = image.iter().find(|p| p.exists());
-    let image = image.with_context(|| format!("the packages of {release} hold no vmlinuz"))?;
+    let image = image.with_context(|| format!("the packages of {release} contain no vmlinuz"))?;
     fs::copy(image, root.join("vmlinuz"))?;
     Ok(())
 }
@@ -309,7 +309,7 @@ pub(crate) fn cache_home() -> Result<PathBuf> {
     }
     match std::env::var_os("HOME").filter(|d| !d.is_empty()) {
         Some(home) => Ok(PathBuf::from(home).join(".cache")),
-        None => bail!("neither XDG_CACHE_HOME nor HOME is set: no place for the kernel cache"),
+        None => bail!("cannot locate the kernel cache: neither XDG_CACHE_HOME nor HOME is set"),
     }
 }
 

@@ -34,7 +34,7 @@ pub use vm::{Outcome, Vm, run_with_cuts};
 pub fn missing_programs() -> Option<String> {
     if std::env::consts::ARCH != "x86_64" {
         return Some(format!(
-            "the VM harness knows x86_64 only, this is {}",
+            "the VM harness supports only x86_64, and this machine is {}",
             std::env::consts::ARCH
         ));
     }

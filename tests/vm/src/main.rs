@@ -127,7 +127,7 @@ fn run_scripts(run: Run) -> Result<ExitCode> {
             eprintln!("--- kernel log of {} ---\n{}", script.name, seen.kernel_log);
         }
         for line in &seen.complaints {
-            eprintln!("vm: kernel complaint: {line}");
+            eprintln!("vm: kernel error: {line}");
         }
         let word = if seen.passed() { "ok" } else { "FAILED" };
         let seconds = seen.took.as_secs_f64();

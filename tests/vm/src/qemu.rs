@@ -141,7 +141,7 @@ impl Drop for Qemu {
     fn drop(&mut self) {
         match pidfd_send_signal(&self.pidfd, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => {} // SRCH: it has already exited
-            Err(why) => eprintln!("vm: cannot end QEMU: {why}"),
+            Err(why) => eprintln!("vm: cannot kill QEMU: {why}"),
         }
         if let Some(reaper) = self.reaper.take() {
             drop(reaper.join());

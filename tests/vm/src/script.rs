@@ -130,10 +130,10 @@ impl Script {
             Some(("module", name)) => self.spec.modules.push(name.to_owned()),
             Some(("mem", size)) => self.spec.memory_bytes = parse_size(size)?,
             Some(("cpus", count)) => {
-                self.spec.cpus = count.parse().context("cpus: want a number")?
+                self.spec.cpus = count.parse().context("cpus: expected a number")?
             }
             Some(("limit", s)) => {
-                self.limit = Duration::from_secs(s.parse().context("limit: want seconds")?);
+                self.limit = Duration::from_secs(s.parse().context("limit: expected a number of seconds")?);
             }
             Some(("stream", name)) => self.spec.streams.push(name.to_owned()),
             None if word == "cluster" => {
@@ -145,7 +145,8 @@ impl Script {
             None if word == "alone" => self.alone = true,
             None if word == "cut" => self.alone = true,
             _ => bail!(
-                "{word:?} is none of build, file, disk, stream, tool, module, mem, cpus, limit, cluster, debian, alone, cut"
+                "{word:?} is not one of build, file, disk, stream, tool, module, mem, cpus, \
+                 limit, cluster, debian, alone, cut"
             ),
         }
         Ok(())
@@ -197,7 +198,7 @@ pub fn build_programs(workspace: &Path, builds: &[Build]) -> Result<Vec<PathBuf>
     let paths = executables(&messages);
     ensure!(
         paths.len() == wanted.len(),
-        "building {wanted:?} made {paths:?} only"
+        "building {wanted:?} produced only {paths:?}"
     );
     Ok(paths)
 }

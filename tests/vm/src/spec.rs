@@ -39,7 +39,7 @@ impl FromStr for Disk {
                 Some(("block", "4096")) => disk.block_bytes = 4096,
                 Some(("file", path)) => disk.file = Some(path.into()),
                 _ => bail!(
-                    "disk {text:?}: {part:?} is none of serial=NAME, block=512|4096, file=PATH"
+                    "disk {text:?}: {part:?} is not one of serial=NAME, block=512|4096, file=PATH"
                 ),
             }
         }
@@ -54,9 +54,9 @@ fn checked_serial(name: &str) -> Result<String> {
             .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
     ensure!(
         plain && name.len() <= 20,
-        "serial {name:?}: want 1 to 20 letters, digits, '-' or '_'"
+        "serial {name:?}: expected 1 to 20 letters, digits, '-' or '_'"
     );
-    ensure!(name != "root", "serial \"root\" is the root disk's");
+    ensure!(name != "root", "serial \"root\" is reserved for the root disk");
     Ok(name.to_owned())
 }
 
@@ -70,7 +70,7 @@ pub fn parse_size(text: &str) -> Result<u64> {
     };
     let number: u64 = digits
         .parse()
-        .with_context(|| format!("size {text:?}: want a number with K, M or G"))?;
+        .with_context(|| format!("size {text:?}: expected a number with K, M or G"))?;
     let bytes = number
         .checked_mul(1 << shift)
         .with_context(|| format!("size {text:?} is too large"))?;
@@ -96,7 +96,7 @@ impl FromStr for Placed {
                 source: source.into(),
                 target: target.to_owned(),
             }),
-            _ => bail!("{text:?}: want SOURCE:/TARGET"),
+            _ => bail!("{text:?}: expected SOURCE:/TARGET"),
         }
     }
 }

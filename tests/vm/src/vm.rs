@@ -92,12 +92,12 @@ impl Vm {
                 Ok(vm) => return Ok(vm),
                 Err(Attempt::Useless(why)) => return Err(why),
                 Err(Attempt::Silent(why)) => {
-                    eprintln!("vm: a boot did not come up ({accel:?}): {why:#}");
+                    eprintln!("vm: the guest did not boot ({accel:?}): {why:#}");
                     last = Some(why);
                 }
             }
         }
-        Err(last.context("no way to boot was tried")?)
+        Err(last.context("no boot was attempted")?)
     }
 
     fn boot_once(
@@ -166,7 +166,7 @@ impl Vm {
     /// The guest died or did not respond. The error includes the output so far and the end of the console log.
     pub fn run(&mut self, script: &str, limit: Duration) -> Result<Outcome> {
         if self.lost {
-            bail!("the guest is gone already");
+            bail!("the guest was lost earlier");
         }
         let began = Instant::now();
         let deadline = began + limit + GUEST_GRACE;
@@ -223,7 +223,7 @@ impl Vm {
                 Ok(_) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
-                    let why = anyhow::anyhow!("the guest does not get through its reboot");
+                    let why = anyhow::anyhow!("the guest did not reboot in time");
                     return Err(self.with_console(&why));
                 }
             }
@@ -254,7 +254,7 @@ impl Vm {
         let trailer = self.read_until(b"\n", deadline, false)?;
         let trailer = String::from_utf8_lossy(&trailer).into_owned();
         let (status, log_bytes) =
-            parse_trailer(&trailer).with_context(|| format!("guest said {trailer:?}"))?;
+            parse_trailer(&trailer).with_context(|| format!("unexpected trailer from the guest: {trailer:?}"))?;
         let log = self.read_exactly(log_bytes, deadline)?;
         output.truncate(OUTPUT_BYTES_MAX);
         let text = String::from_utf8_lossy(&output).into_owned();
@@ -303,13 +303,13 @@ impl Vm {
                 self.pending.extend_from_slice(&bytes);
                 Ok(())
             }
-            Err(RecvTimeoutError::Timeout) => bail!("the guest fell silent; {}", self.said()),
+            Err(RecvTimeoutError::Timeout) => bail!("the guest stopped responding; {}", self.said()),
             Err(RecvTimeoutError::Disconnected) => bail!("the guest died; {}", self.said()),
         }
     }
 
     fn said(&self) -> String {
-        format!("its last words: {}", String::from_utf8_lossy(&self.pending))
+        format!("its last output: {}", String::from_utf8_lossy(&self.pending))
     }
 
     fn with_console(&self, why: &anyhow::Error) -> anyhow::Error {

@@ -65,7 +65,7 @@ fn what_must_fail_fails(kernel: &Kernel) -> anyhow::Result<()> {
     let seen = vm.run("ps | grep -c '[s]leep 1000'", 30 * second)?;
     ensure!(
         seen.output == "0\n",
-        "the script before left a process: {seen:?}"
+        "the previous script left a process: {seen:?}"
     );
     let seen = vm.run("sleep 1000", second)?;
     ensure!(
@@ -164,7 +164,7 @@ fn run(
     let complaints = seen.complaints.join("\n");
     let (status, output, log) = (seen.status, &seen.output, &seen.kernel_log);
     Err(format!(
-        "exit code {status}\n{output}\n--- kernel ---\n{log}\n--- complaints ---\n{complaints}"
+        "exit code {status}\n{output}\n--- kernel ---\n{log}\n--- kernel errors ---\n{complaints}"
     )
     .into())
 }

@@ -194,7 +194,7 @@ impl Engine for TargetEngine {
             let EngineEvent::Done { body, .. } =
                 done(u64::from(slot), request, Ok(Reply::default()))
             else {
-                unreachable!("a request with a body")
+                unreachable!("every request has a payload")
             };
             Ask {
                 slot,

@@ -43,7 +43,7 @@ pub(crate) struct VolumeOptions {
 fn parse_pause(text: &str) -> Result<f64, String> {
     let pause = parse_seconds(text)?;
     if pause < 0.01 {
-        return Err(format!("\"{text}\": at most a hundred snapshots a second"));
+        return Err(format!("\"{text}\": the interval must be at least 0.01 s"));
     }
     Ok(pause)
 }
@@ -61,7 +61,7 @@ pub(crate) struct VolumeEngine {
 impl VolumeEngine {
     pub(crate) fn new(options: &VolumeOptions, driver: &mut UringDriver) -> Result<Self> {
         let token = Token::of(ROOM_LOAD);
-        let bell = driver.doorbell(token).context("no doorbell")?;
+        let bell = driver.doorbell(token).context("cannot create a doorbell")?;
         let words = Mailbox::new(WORDS_MAX, bell);
         let (metad, taken) = Metad::take(options, None, words.clone())?;
         let initiator = initiator::Config::new(ROOM_INITIATOR, taken.host_nqn, taken.host_id);
@@ -89,7 +89,7 @@ impl VolumeEngine {
                     HostBuffer::Read(into) => Body::Read(into),
                     HostBuffer::Write(data) => Body::Write(data),
                     HostBuffer::None => Body::Flush,
-                    HostBuffer::Changes(_) => unreachable!("never asked"),
+                    HostBuffer::Changes(_) => unreachable!("the load never sends this request"),
                 };
                 let slot = u32::try_from(id).expect("a slot");
                 let fault = result.err().map(|fault| fault.to_string());
@@ -189,7 +189,7 @@ impl Engine for VolumeEngine {
                 HostOp::Write { data, .. } => Body::Write(data),
                 HostOp::Flush => Body::Flush,
                 HostOp::Discard { .. } | HostOp::Zero { .. } | HostOp::Changes { .. } => {
-                    unreachable!("never asked")
+                    unreachable!("the load never sends this request")
                 }
             };
             Ask {

@@ -76,7 +76,7 @@ fn name_of(backing: Backing) -> Result<String> {
 
 fn program() -> Result<Command> {
     Ok(Command::new(
-        std::env::current_exe().context("cannot find our own program")?,
+        std::env::current_exe().context("cannot find the path of ubs-bench")?,
     ))
 }
 
@@ -137,7 +137,7 @@ impl Server {
                 .and_then(|rest| rest.split(' ').next());
             server.at.push(Endpoint {
                 address: address
-                    .context("the server said something else")?
+                    .context("the server printed an unexpected first line")?
                     .to_owned(),
                 nqn: NQN.into(),
                 pid: server.child.id(),
@@ -227,7 +227,7 @@ impl Drop for Server {
         // Closing its standard input stops the server.
         drop(self.input.take());
         if let Err(why) = self.child.wait() {
-            eprintln!("ubs-bench: the server's end was not seen: {why}");
+            eprintln!("ubs-bench: cannot wait for the server to exit: {why}");
         }
         for path in &self.paths {
             if let Err(why) = std::fs::remove_file(path) {

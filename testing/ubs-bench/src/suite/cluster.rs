@@ -179,7 +179,7 @@ impl Cluster {
     }
 
     pub(super) fn at_dir(&self, words: &[&str]) -> Result<String> {
-        let dir = self.dir.to_str().context("an odd path")?;
+        let dir = self.dir.to_str().context("the path is not valid UTF-8")?;
         self.ctl(&[words, &["--dir", dir]].concat())
     }
 
@@ -305,7 +305,7 @@ impl Cluster {
         };
         let mut rows = Vec::new();
         if effort.pairs_count > 1 {
-            super::progress("a storage server falls silent");
+            super::progress("a storage server stops responding");
             let third: i32 = self.storageds[2].parse().context("a process id")?;
             let third = Pid::from_raw(third).context("a process id")?;
             let silent = self.during((8.0, 0), || Ok(kill_process(third, Signal::STOP)?));
@@ -314,7 +314,7 @@ impl Cluster {
             rows.push(gap(name, &silent?, SILENT_GAP_MS, SILENT_GAP_MS + 450.0));
             self.settled()?;
         }
-        super::progress("a storage server dies");
+        super::progress("a storage server is killed");
         let dies = || self.at_dir(&["dev", "kill", "storaged2"]).map(|_| ());
         let name = "longest gap in ms, connection reset";
         rows.push(gap(name, &self.during((3.0, 0), dies)?, GAP_MS, 1000.0));
@@ -330,10 +330,10 @@ impl Cluster {
     /// Measures T9: the resilver under load after the killed server restarts. Except in a quick run, repeats it under a
     /// load with flushes.
     fn heal(&self, effort: Effort) -> Result<Vec<Row>> {
-        super::progress("the storage server comes back");
+        super::progress("the storage server restarts");
         let mut rows = self.come_back(0)?;
         if effort.pairs_count > 1 {
-            super::progress("once more, under flushes");
+            super::progress("the same with flushes");
             let dies = || self.at_dir(&["dev", "kill", "storaged2"]).map(|_| ());
             let found = self.during((3.0, FSYNC), dies);
             match found.and_then(|_| self.come_back(FSYNC)) {
@@ -352,7 +352,7 @@ impl Cluster {
         // The interval between attempts to reconnect backs off to 5 s.
         let outcome = self.during((12.0, fsync), comes)?;
         let Some(found) = outcome.resilver else {
-            bail!("the server that came back was not in sync again in time");
+            bail!("the restarted server was not in sync again in time");
         };
         let row = |name: &str, value: f64, bound, (aim, floor)| Row {
             ours: Some(Figures::from([("value", value)])),

@@ -121,7 +121,7 @@ pub(crate) fn budgets(samples: &[Sample], why_not_ours: Option<&str>) -> Vec<Bud
                 "T8",
                 "dirty tracking",
                 "itself without; md with a bitmap is the peer's figure",
-                "our tracking cannot be switched off, so there is nothing of ours to compare yet",
+                "dirty tracking cannot be disabled in ublkstor, so there is no baseline to compare with",
             )
         },
     ]
@@ -152,7 +152,7 @@ pub(crate) fn run(script: &Path, into: &Path, header: &str) -> Result<String> {
             .lines()
             .find(|line| line.contains("FAILED:"))
             .or(output.lines().last());
-        let said = said.unwrap_or("nothing was said");
+        let said = said.unwrap_or("no output");
         bail!("{}: {said}; see {}", script.display(), log.display());
     }
     Ok(output)

@@ -75,9 +75,9 @@ fn look(cluster: &Cluster, names: &[String], seconds: u32) -> Result<Idle> {
     command.args(["--peers", &cluster.processes()?.join(",")]);
     command.args(["--cpu", &processors().1.to_string()]);
     let done = command.stdin(Stdio::null()).output();
-    let done = done.context("cannot start the holder of the volumes")?;
+    let done = done.context("cannot start `ubs-bench idle`")?;
     if !done.status.success() {
         bail!("{}", String::from_utf8_lossy(&done.stderr).trim());
     }
-    serde_json::from_slice(&done.stdout).context("the holder of the volumes printed no report")
+    serde_json::from_slice(&done.stdout).context("`ubs-bench idle` printed no report")
 }

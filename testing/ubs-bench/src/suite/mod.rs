@@ -151,7 +151,7 @@ fn in_guest(options: &SuiteOptions, into: &Path) -> Vec<Budget> {
         ]
     };
     if options.no_vm {
-        return absent("left out by --no-vm");
+        return absent("skipped because of --no-vm");
     }
     progress("block devices in the VM");
     let (rounds, seconds) = if options.quick { (1, 1) } else { (3, 2) };
@@ -161,7 +161,7 @@ fn in_guest(options: &SuiteOptions, into: &Path) -> Vec<Budget> {
     let (output, why_not_ours) = match whole {
         Ok(output) => (output, None),
         Err(why) => {
-            let why = format!("no device of ours: {why:#}");
+            let why = format!("cannot measure a ublkstor device: {why:#}");
             progress(&why);
             match guest::run(&script("peers.sh"), into, &header) {
                 Ok(output) => (output, Some(why)),

@@ -172,7 +172,7 @@ impl Bench<'_> {
         let absent = |what: &str| alone.then(|| format!("{NO_SPDK}; {what}"));
         self.found.budgets.extend([
             Budget {
-                absent: absent("ratio and p99 against it are open"),
+                absent: absent("the ratio and the p99 latency were not compared"),
                 ..Budget::of(
                     "T1",
                     "storage server, file on tmpfs",
@@ -181,12 +181,12 @@ impl Bench<'_> {
                 )
             },
             Budget {
-                absent: absent("the rows of the spin compare us with ourselves"),
+                absent: absent("the busy-poll rows compare ublkstor with itself"),
                 ..Budget::of("T2", "storage server, RAM", "SPDK polled", t2)
             },
             Budget {
                 absent: absent(
-                    "enters per IO and the CPU seconds of the reference page are judged",
+                    "enters per IO and CPU seconds are checked against their aims only",
                 ),
                 ..Budget::of("T3", "CPU per million 4k IOs", "SPDK in interrupt mode", t3)
             },

@@ -174,7 +174,7 @@ impl Target {
 impl Drop for Target {
     fn drop(&mut self) {
         if let Err(why) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("ubs-bench: nvmf_tgt's end was not seen: {why}");
+            eprintln!("ubs-bench: cannot kill nvmf_tgt: {why}");
         }
     }
 }

@@ -24,7 +24,7 @@ const LOOKS_IN: u64 = 4;
 /// The maximum number of ancestors of a clone, as documented in docs/operating/snapshots.md.
 const DEEPEST: usize = 8;
 
-const _: () = assert!(OVERCOMMIT_PERCENT >= 1_000, "there is room for a line");
+const _: () = assert!(OVERCOMMIT_PERCENT >= 1_000, "the overcommit limit allows a chain of clones");
 
 /// The random choices of the user who builds the chains.
 pub(super) struct Lines(Prng);
@@ -39,7 +39,7 @@ impl Lines {
 
 impl Clones {
     fn luck(&mut self) -> &mut Prng {
-        &mut self.lines.as_mut().expect("there are lines").0
+        &mut self.lines.as_mut().expect("this seed has chains of clones").0
     }
 
     fn any(&mut self) -> Option<VolumeId> {
@@ -56,7 +56,7 @@ impl Sim {
             self.visitor_looks(); // an update may have been missed while metad was offline
         }
         if self.clones.luck().chance(1, LOOKS_IN) {
-            self.check_clones("while it is used");
+            self.check_clones("while in use");
         }
         for _ in 0..DEEDS {
             if self.found.is_some() {
@@ -106,7 +106,7 @@ impl Sim {
         let made_of_it = all.filter(|(_, clone)| clone.of.volume == id);
         let made_of_it: Vec<VolumeId> = made_of_it.map(|(id, _)| *id).collect();
         made_of_it.into_iter().for_each(|id| self.delete_line(id));
-        self.must_soon("clones of a clone are gone", |sim| {
+        self.must_soon("the clones of a clone are deleted", |sim| {
             sim.metad.state.clones_of(id, None).next().is_none()
         });
         if self.found.is_none() {
@@ -134,7 +134,7 @@ impl Sim {
 
     fn snapshot_clone(&mut self, id: VolumeId) {
         let generation = self.metad.state.volumes[&id].head;
-        let clone = self.clones.all.get_mut(&id).expect("one of them");
+        let clone = self.clones.all.get_mut(&id).expect("the clone exists");
         if clone.snapshots.len() >= SNAPSHOTS_MAX {
             return;
         }
@@ -146,11 +146,11 @@ impl Sim {
             name: name_of(generation),
         });
         if reply == Reply::Done {
-            let clone = self.clones.all.get_mut(&id).expect("one of them");
+            let clone = self.clones.all.get_mut(&id).expect("the clone exists");
             clone.snapshots.insert(generation, made);
         } else if !reply.is_refused(&[RefusalCode::NotReady]) {
             // `NotReady` is expected while the clone waits for its slices or has a pending snapshot.
-            self.find(format!("no snapshot of a clone: {reply:?}"));
+            self.find(format!("cannot take a snapshot of a clone: {reply:?}"));
         }
     }
 
@@ -169,7 +169,7 @@ impl Sim {
         }
         let now = clone.oracle.stamp();
         let Some(snapshot) = clone.snapshots.get_mut(&generation) else {
-            return self.find(format!("{name} of {id} is complete, and nobody made it"));
+            return self.find(format!("{name} of {id} is complete, but the user never created it"));
         };
         snapshot.completed = Some((now, false));
         self.rare.note(Rare::CloneSnapshot);
@@ -193,7 +193,7 @@ impl Sim {
             Ok(())
         };
         let image = snapshot.completed.map(|_| snapshot.image.clone());
-        let clone = self.clones.all.get_mut(&id).expect("just seen");
+        let clone = self.clones.all.get_mut(&id).expect("checked above");
         clone.snapshots.insert(generation, snapshot);
         if let Err(why) = looked {
             self.find(format!("{generation} of {id} {when}: {why}"));
@@ -221,9 +221,9 @@ impl Sim {
         self.check_clone_snapshot(volume, generation, "when it is deleted");
         let reply = self.tell_metad(Command::DeleteSnapshot { volume, generation });
         if reply != Reply::Done {
-            self.find(format!("{generation} of a clone is not deleted: {reply:?}"));
+            self.find(format!("cannot delete {generation} of a clone: {reply:?}"));
         }
-        let clone = self.clones.all.get_mut(&volume).expect("just seen");
+        let clone = self.clones.all.get_mut(&volume).expect("checked above");
         clone.snapshots.remove(&generation);
     }
 

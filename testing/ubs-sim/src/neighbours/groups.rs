@@ -201,7 +201,7 @@ impl Sim {
         let full = groups.all.len() >= GROUPS_MAX;
         if !groups.all.is_empty() && (full || groups.prng.chance(1, 3)) {
             let nth = index(&mut groups.prng, groups.all.len());
-            let name = groups.all.keys().nth(nth).expect("below their number");
+            let name = groups.all.keys().nth(nth).expect("the index is in range");
             let name = name.clone();
             self.delete_group(&name);
             return self.groups_later();
@@ -273,9 +273,9 @@ impl Sim {
             self.neighbours.groups_mut().all.insert(name, group);
         } else if reply.is_refused(&[RefusalCode::NotReady]) {
             // One of the volumes is still being created, or has a pending snapshot.
-            self.say(format_args!("no group: {reply:?}"));
+            self.say(format_args!("group snapshot refused: {reply:?}"));
         } else {
-            self.find(format!("no group of {volumes:?}: {reply:?}"));
+            self.find(format!("cannot take a group snapshot of {volumes:?}: {reply:?}"));
         }
     }
 
@@ -304,7 +304,7 @@ impl Sim {
         };
         self.rare.note(Rare::GroupAbandoned);
         if group.is_complete {
-            self.find(format!("{name} was complete, and is given up"));
+            self.find(format!("{name} was aborted after it was complete"));
         }
     }
 
@@ -315,7 +315,7 @@ impl Sim {
         }
         let groups = self.neighbours.groups_mut();
         let Some(mut group) = groups.all.remove(name) else {
-            return self.find(format!("{name} is complete, and was given up or deleted"));
+            return self.find(format!("{name} is complete although it was aborted or deleted"));
         };
         if !group.is_complete {
             group.is_complete = true;
@@ -344,7 +344,7 @@ impl Sim {
         let image = shown.map(|(place, value)| (*place, *value)).collect();
         let since = |place: u64| since[&(place / PLACES * PLACES)];
         if let Err(why) = is_a_moment(&image, since, &self.neighbours.groups_mut().log) {
-            self.find(format!("{name} is of no one moment: {why}"));
+            self.find(format!("{name} is not crash-consistent: {why}"));
         }
     }
 
@@ -400,7 +400,7 @@ impl Sim {
         let image = part.shows.image.iter();
         let image = image.map(|(place, value)| (place - first, *value));
         let image = is_seen.then(|| image.collect());
-        let group = groups.all.get_mut(name).expect("just seen");
+        let group = groups.all.get_mut(name).expect("checked above");
         group.parts.insert(volume, part);
         if let Err(why) = looked {
             self.find(format!("{name} of {volume} when it is cloned: {why}"));
@@ -412,7 +412,7 @@ impl Sim {
     /// Deletes a group. One that is still pending is aborted.
     fn delete_group(&mut self, name: &str) {
         let groups = self.neighbours.groups_mut();
-        let mut group = groups.all.remove(name).expect("there is one");
+        let mut group = groups.all.remove(name).expect("the group exists");
         if group.is_complete {
             self.look_at_group(name, &mut group, "when it is deleted");
         }
@@ -428,7 +428,7 @@ impl Sim {
         let reply = self.tell_metad(Command::DeleteSnapshot { volume, generation });
         if reply != Reply::Done {
             self.find(format!(
-                "{generation} of {volume} is not deleted: {reply:?}"
+                "cannot delete {generation} of {volume}: {reply:?}"
             ));
         }
     }
@@ -454,8 +454,8 @@ impl Sim {
         let left = &self.metad.state.volumes[&volume].snapshots;
         if !left.is_empty() {
             let left = format!("{left:?}");
-            self.find(format!("nobody knows of these of {volume}: {left}"));
+            self.find(format!("{volume} has snapshots that the user never created: {left}"));
         }
-        self.must_soon("every store has dropped them", equal);
+        self.must_soon("every store has dropped the snapshots of a neighbour", equal);
     }
 }

@@ -48,7 +48,7 @@ impl Sim {
             self.neighbours.all.insert(id, neighbour);
             self.interrupt_change(id, Rare::CutDuringCreation);
         } else if !waits {
-            self.find(format!("a neighbour is not made: {made:?}"));
+            self.find(format!("cannot create a neighbour: {made:?}"));
         }
     }
 
@@ -72,7 +72,7 @@ impl Sim {
         let resilvered = self.is_resilvered(volume);
         let size_bytes = self.metad.state.volumes[&volume].map.size_blocks * 4096 + more_bytes;
         let reply = self.tell_metad(Command::GrowVolume { volume, size_bytes });
-        self.say(format_args!("operator: a neighbour is to grow: {reply:?}"));
+        self.say(format_args!("operator: grows a neighbour: {reply:?}"));
         if reply == Reply::Done && resilvered {
             self.rare.note(Rare::GrownInResilver);
         }

@@ -75,9 +75,9 @@ impl Sim {
             self.neighbours.shows_at(places);
         } else if reply.is_refused(&[RefusalCode::NotReady, RefusalCode::NoRoom]) {
             // The parent is moving off a store, or the overcommit limit is reached.
-            self.say(format_args!("no clone beside: {reply:?}"));
+            self.say(format_args!("clone of a neighbour refused: {reply:?}"));
         } else {
-            self.find(format!("no clone beside of {origin:?}: {reply:?}"));
+            self.find(format!("cannot clone the neighbour's snapshot {origin:?}: {reply:?}"));
         }
     }
 }

@@ -78,7 +78,7 @@ impl Sim {
             .neighbours
             .restored
             .as_mut()
-            .expect("some are restored");
+            .expect("this seed has instant restores");
         let pause_ns = restored.prng.within(PAUSE_NS.0, PAUSE_NS.1);
         let pause_ns = if self.calm { PAUSE_NS.0 } else { pause_ns };
         self.schedule(pause_ns, Task::Bring(Party::Server(index), life));
@@ -104,7 +104,7 @@ impl Sim {
             .neighbours
             .restored
             .as_mut()
-            .expect("some are restored");
+            .expect("this seed has instant restores");
         let backup = &restored.backups[&bringing.slice.volume];
         let (shape, position) = (bringing.slice.shape, bringing.slice.position);
         let ours = |block: &u64| shape.holds(position, shape.shard_of(Lba(*block)));

@@ -103,7 +103,7 @@ pub(super) fn check_read(
                 0
             }
             HostBuffer::Write(_) | HostBuffer::None => {
-                return Err("it came back without its buffer".into());
+                return Err("the read completed without its buffer".into());
             }
         };
         oracle

@@ -135,7 +135,7 @@ impl Sim {
         if recorder.client.as_ref().is_some_and(|c| c.attached) {
             return recorder
                 .story
-                .end("a client lives on after it was superseded");
+                .end("a superseded client keeps running");
         }
         recorder.story.stores = stores;
         let isr = isr
@@ -175,7 +175,7 @@ impl Sim {
         let client = client.as_mut().filter(|c| c.attached);
         match client.and_then(|c| c.requests.end(story, request)) {
             Some(Ended::Failed) => story.end("a write failed"),
-            Some(Ended::Foreign) => story.end("a read brought foreign data"),
+            Some(Ended::Foreign) => story.end("a read returned foreign data"),
             Some(Ended::Ack { number, durable }) => {
                 story.log("ack", &format!("v |-> {number}"));
                 if durable {
@@ -192,7 +192,7 @@ impl Sim {
         let Some(recorder) = self.followed(host) else {
             return;
         };
-        let client = recorder.client.as_mut().expect("just seen");
+        let client = recorder.client.as_mut().expect("checked above");
         let attached = client.attached;
         match seen {
             Seen::Opened(store) => {
@@ -208,7 +208,7 @@ impl Sim {
             Seen::StartsResilver(store) => {
                 self.record_attached(host);
                 if let Some(recorder) = self.followed(host) {
-                    recorder.client.as_mut().expect("just seen").target = Some(*store);
+                    recorder.client.as_mut().expect("checked above").target = Some(*store);
                     recorder.story.store("resilver", *store);
                 }
             }
@@ -233,12 +233,12 @@ impl Sim {
         }
         // A region is written only after it has been reconciled.
         self.record_attached(host);
-        let id = facts.request.expect("a write is a host's");
+        let id = facts.request.expect("every write belongs to a host request");
         let op = self.hosts[host].ops.get(&id).copied();
         let Some(ResilverRecorder { story, client }) = self.followed(host) else {
             return;
         };
-        let client = client.as_mut().expect("just seen");
+        let client = client.as_mut().expect("checked above");
         if let Some(action) = client.requests.write(story, id, op.as_ref()) {
             story.log(action, &format!("v |-> {}", story.number(id)));
         }
@@ -304,7 +304,7 @@ impl Sim {
         let Some(recorder) = self.followed(host) else {
             return;
         };
-        let client = recorder.client.as_mut().expect("just seen");
+        let client = recorder.client.as_mut().expect("checked above");
         if std::mem::replace(&mut client.attached, true) {
             return;
         }

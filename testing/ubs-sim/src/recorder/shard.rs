@@ -273,7 +273,7 @@ impl Sim {
             && grant.volume == VOLUME
         {
             let stores = self.stores_of_block();
-            let shard = self.shard().expect("just seen");
+            let shard = self.shard().expect("checked above");
             if shard.epochs.is_empty() {
                 shard.isr = stores.iter().copied().collect();
                 shard.story.stores = stores;
@@ -355,7 +355,7 @@ impl Sim {
         let Some((store, _)) = found else {
             return; // the slice belongs to another shard or volume
         };
-        let shard = self.shard().expect("just seen");
+        let shard = self.shard().expect("checked above");
         let behind = (store, performed.association);
         if let Deed::Opened(epoch) = performed.what {
             let epoch = shard.number_of(epoch).expect("metad has granted it");
@@ -370,7 +370,7 @@ impl Sim {
         };
         let to = (epoch, store);
         match performed.what {
-            Deed::Opened(_) => unreachable!("just seen"),
+            Deed::Opened(_) => unreachable!("checked above"),
             Deed::Wrote(range) if shard.story.is_hit(Some(range)) => self.shard_wrote(to),
             Deed::Wrote(_) => {}
             Deed::Flushed => shard.flushed(to),
@@ -392,7 +392,7 @@ impl Sim {
         let value = self.value_on(Some(to.1));
         let Some(shard) = self.shard() else { return };
         let Some(sent) = shard.legs.entry(to).or_default().sent.take() else {
-            return shard.story.end("a write that is in no model");
+            return shard.story.end("the model has no step for this write");
         };
         let Some(value) = value else {
             return shard.story.end(HIDDEN);
@@ -406,11 +406,11 @@ impl Sim {
         let Some((shard, epoch)) = self.shard_client(host) else {
             return;
         };
-        let client = shard.clients.get_mut(&host).expect("just seen");
+        let client = shard.clients.get_mut(&host).expect("checked above");
         let told = client.requests.end(&shard.story, request);
         match told.filter(|_| client.serves) {
             Some(Ended::Failed) => client.failed = true,
-            Some(Ended::Foreign) => shard.story.end("a read brought foreign data"),
+            Some(Ended::Foreign) => shard.story.end("a read returned foreign data"),
             Some(Ended::Ack { number, durable }) => {
                 shard.log("ack", epoch, &format!("v |-> {number}"));
                 if durable {
@@ -427,13 +427,13 @@ impl Sim {
         let Some((shard, epoch)) = self.shard_client(host) else {
             return;
         };
-        let client = shard.clients.get_mut(&host).expect("just seen");
+        let client = shard.clients.get_mut(&host).expect("checked above");
         match seen {
             Seen::Opened(store) => {
                 client.open.insert(*store);
                 let fields = format!("s |-> {}, sus |-> ", shard.story.name(*store));
                 let suspect = self.suspects(host, *store);
-                let shard = self.shard().expect("just seen");
+                let shard = self.shard().expect("checked above");
                 shard.log("open", epoch, &(fields + suspect));
             }
             Seen::Broke(store) => shard.broken(host, *store),
@@ -500,7 +500,7 @@ impl Sim {
         let Some((shard, epoch)) = self.shard_client(host) else {
             return;
         };
-        let client = shard.clients.get_mut(&host).expect("just seen");
+        let client = shard.clients.get_mut(&host).expect("checked above");
         if std::mem::replace(&mut client.serves, true) {
             return;
         }

@@ -95,7 +95,7 @@ impl History {
             block.on_handed_over(how, self.now, self.durable_before);
         }
         self.writers.push(Writer::default());
-        self.writer().expect("one was added")
+        self.writer().expect("a writer was just added")
     }
 
     /// Records that `writer` issues `action`. Call it before the request is sent to the device. Panics if the writer is
@@ -104,7 +104,7 @@ impl History {
         let seq = self.state(writer).expect("a known writer").seq + 1;
         let op = OpId { writer, seq };
         let issued = self.on_issued(op, action);
-        assert_eq!(issued, Ok(()), "the caller's own action");
+        assert_eq!(issued, Ok(()), "the caller's own action is valid");
         op
     }
 
@@ -119,7 +119,7 @@ impl History {
         }
         let open = self.open.remove(&op).ok_or(Breach::Malformed {
             op,
-            why: "an end without a beginning",
+            why: "the request completed, but was never issued",
         })?;
         let (fua, how_ended) = match open.action {
             Action::Write { fua, .. } | Action::Zero { fua, .. } => (fua, how),
@@ -134,10 +134,10 @@ impl History {
         if how_ended == Ending::Ok && !fua {
             self.writers[index(op.writer)].completed = self.now;
         }
-        let range = open.action.range().expect("a write has one");
+        let range = open.action.range().expect("a write has a range");
         let (now, oldest_read) = (self.now, self.oldest_read());
         for lba in range.start().0..range.end().0 {
-            let block = self.blocks.get_mut(&lba).expect("noted when issued");
+            let block = self.blocks.get_mut(&lba).expect("the block was added when the write was issued");
             block.on_ended(op, how_ended, fua, now);
             block.prune(oldest_read, self.durable_before);
         }
@@ -148,7 +148,7 @@ impl History {
         let Some(open) = self.open.remove(&op) else {
             return Ok(()); // issued before the fence, so its late completion proves nothing
         };
-        assert!(op.seq >= fenced_from, "a fence closes what was open");
+        assert!(op.seq >= fenced_from, "a fence removes the requests in flight");
         let unflushed = self.writers[index(op.writer)].completed >= self.durable_before;
         let obeyed = match open.action {
             Action::Write { .. } | Action::Zero { .. } => true,
@@ -194,7 +194,7 @@ impl History {
         lba: Lba,
         content: &Content,
     ) -> (Verdict, Option<Sight>) {
-        let since = self.open.get(&read).expect("an open read").issued;
+        let since = self.open.get(&read).expect("the read is in flight").issued;
         let held = self.initially();
         let now = self.now;
         let sight = self.sight_of(lba, content);
@@ -236,16 +236,16 @@ impl History {
         let open = self
             .open
             .get(&read)
-            .ok_or(malformed("saw without a read"))?;
+            .ok_or(malformed("the observation belongs to no read in flight"))?;
         let (since, now) = (open.issued, self.now);
         let block = self
             .blocks
             .get_mut(&lba)
-            .ok_or(malformed("saw something where nothing was written"))?;
+            .ok_or(malformed("the observation is of a block that was never written"))?;
         block
             .on_read(sight, since, now)
             .map(|_| ())
-            .ok_or(malformed("saw what could not be seen"))
+            .ok_or(malformed("the observation is not a legal result of the read"))
     }
 
     /// Converts the contents into an observation. Returns `None` if no entry of the block can match them.
@@ -308,12 +308,12 @@ impl History {
         let malformed = |why| Breach::Malformed { op, why };
         let known = self.known(op)?;
         if op.seq <= known.seq {
-            return Err(malformed("a sequence number used before"));
+            return Err(malformed("the sequence number was already used"));
         }
         let fenced = known.fenced_from.is_some();
         let range = action.range();
         if range.is_some_and(|r| r.end().0 > self.subject.size_blocks) {
-            return Err(malformed("a range that passes the volume's end"));
+            return Err(malformed("the range extends beyond the end of the volume"));
         }
         self.now += 1;
         self.writers[index(op.writer)].seq = op.seq;
@@ -328,7 +328,7 @@ impl History {
             return Ok(()); // a fenced write must have no effect
         }
         let (initially, oldest_read) = (self.initially(), self.oldest_read());
-        let range = range.expect("a write has one");
+        let range = range.expect("a write has a range");
         for lba in range.start().0..range.end().0 {
             let block = self.blocks.entry(lba);
             let block = block.or_insert_with(|| Block::start(initially));
@@ -359,7 +359,7 @@ impl History {
     fn known(&self, op: OpId) -> Result<&Writer, Breach> {
         self.state(op.writer).ok_or(Breach::Malformed {
             op,
-            why: "nobody attached as this writer",
+            why: "the writer is unknown",
         })
     }
 }

@@ -15,11 +15,11 @@ const CRC_BYTES: usize = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JournalFault {
-    #[error("the journal is empty or does not begin with what it is about")]
+    #[error("the journal is empty, or its first record does not describe a volume")]
     NoBeginning,
-    #[error("the journal is damaged at byte {at_bytes}: whole records follow at byte {next_bytes}")]
+    #[error("the journal is corrupt at byte {at_bytes}: valid records follow at byte {next_bytes}")]
     Damaged { at_bytes: usize, next_bytes: usize },
-    #[error("the journal's record {number}: {breach}")]
+    #[error("journal record {number}: {breach}")]
     Breach {
         /// The index of the record, starting at zero.
         number: usize,
@@ -145,7 +145,7 @@ impl Journal {
 }
 
 pub fn encode(record: &Record, out: &mut Vec<u8>) {
-    let body = postcard::to_allocvec(record).expect("to memory");
+    let body = postcard::to_allocvec(record).expect("serializing to memory cannot fail");
     let start = out.len();
     let length = u8::try_from(body.len()).expect("a record is short");
     out.push(length);

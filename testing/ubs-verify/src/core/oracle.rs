@@ -95,7 +95,7 @@ impl std::fmt::Display for Illegal {
             found,
             legal,
         } = self;
-        write!(f, "block {block} holds {found}, legal are {legal:?}")
+        write!(f, "block {block} contains {found}; legal values: {legal:?}")
     }
 }
 
@@ -361,7 +361,7 @@ mod test {
         oracle.read(7, 2, issued).unwrap();
         assert!(!reads(&oracle, 3));
         oracle.begin_era();
-        assert!(!reads(&oracle, 3), "what was once read stays");
+        assert!(!reads(&oracle, 3), "a value that was read persists");
     }
 
     #[test]

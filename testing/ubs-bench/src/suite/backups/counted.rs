@@ -27,7 +27,7 @@ pub(super) struct Counted {
 impl Counted {
     pub(super) fn open(file: &Path) -> Result<Self> {
         let name = file.file_stem().and_then(|name| name.to_str());
-        let name = name.with_context(|| format!("{} names no file", file.display()))?;
+        let name = name.with_context(|| format!("{} has no file name", file.display()))?;
         let config = BucketConfig::load(file.parent().unwrap_or(Path::new(".")), name)?;
         Ok(Self {
             inner: Patient::new(S3::new(&config)?, TIMEOUT),

@@ -104,7 +104,7 @@ async fn read(site: &Site, volume: &Sparse) -> Result<Vec<f64>> {
     let mut began = Instant::now();
     let client = site.client();
     let volumes = client.volumes(Filter::default()).await?.list;
-    let restored = volumes.first().context("the restore made no volume")?;
+    let restored = volumes.first().context("the restore created no volume")?;
     let snapshots = client.snapshots(Filter::default()).await?.list;
     let snapshot = snapshots.first().context("the restore has already ended")?;
     let reader = Reader::open(&client, Duration::from_secs(60), restored, snapshot).await?;

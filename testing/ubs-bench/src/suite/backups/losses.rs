@@ -58,7 +58,7 @@ pub(super) fn run(
         took.push(restore_s);
     }
     let most = |of: &[f64]| of.iter().copied().fold(0.0, f64::max);
-    let median = paired::median(&missing).context("no loss")?;
+    let median = paired::median(&missing).context("no restore was measured")?;
     Ok(vec![
         judged(
             "age of the oldest commit that is missing, s",
@@ -137,7 +137,7 @@ fn lose(site: &Site, config: &Path) -> Result<(f64, f64)> {
     std::fs::remove_dir_all(site.cluster.dir.join("metad1"))?;
     let began = Instant::now();
     let images = site.ctl(&["meta", "images", "--bucket", "b", "-o", "name"])?;
-    let newest = images.lines().max().context("there are no images")?;
+    let newest = images.lines().max().context("there are no metadata backups")?;
     let metad = std::env::current_exe()?.with_file_name("metad");
     let restored = Command::new(&metad)
         .arg("--config")

@@ -36,7 +36,7 @@ impl Site {
         std::fs::write(&file, text.replacen("prefix = \"", &ours, 1))?;
         let config = cluster.dir.join("ubsctl.toml");
         std::fs::write(&config, "")?;
-        let config = config.to_str().context("an odd path")?.to_owned();
+        let config = config.to_str().context("the path is not valid UTF-8")?.to_owned();
         Ok(Self { cluster, config })
     }
 
@@ -161,5 +161,5 @@ fn filled_after(site: &Site, name: &str) -> Result<Duration> {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    bail!("{whole} has not all after ten minutes")
+    bail!("the restore of {whole} is not complete after ten minutes")
 }

@@ -35,7 +35,7 @@ pub(crate) struct CrowdOptions {
 pub(super) fn allow_connections() -> Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    setrlimit(Resource::Nofile, limit).context("cannot have more open files")
+    setrlimit(Resource::Nofile, limit).context("cannot raise the limit on open files")
 }
 
 /// Runs the mock daemons until standard input is closed. Prints `ready` when metad has answered all of them.
@@ -60,7 +60,7 @@ pub(crate) fn play(options: &CrowdOptions) -> Result<()> {
             let life = live(options.clone(), *daemon, answered.clone());
             tokio::task::spawn_local(async move {
                 if let Err(why) = life.await {
-                    eprintln!("ubs-bench: a played daemon gave up: {why}");
+                    eprintln!("ubs-bench: a mock daemon failed: {why}");
                 }
             });
             if number.is_multiple_of(BURST) {
@@ -68,7 +68,7 @@ pub(crate) fn play(options: &CrowdOptions) -> Result<()> {
             }
         }
         for _ in &all {
-            answers.recv().await.context("a played daemon is gone")?;
+            answers.recv().await.context("a mock daemon has exited")?;
         }
         println!("ready");
         input.recv().await;

@@ -112,7 +112,7 @@ impl Lab {
 
     /// Kills a member with SIGKILL.
     pub(super) fn kill(&mut self, number: usize) -> Result<()> {
-        let mut child = self.processes[number].take().context("it does not run")?;
+        let mut child = self.processes[number].take().context("the member is not running")?;
         let pid = Pid::from_child(&child);
         kill_process(pid, Signal::KILL)?;
         child.wait()?;
@@ -137,7 +137,7 @@ impl Lab {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        bail!("the member that was started again has not caught up after {PATIENCE:?}")
+        bail!("the restarted member has not caught up after {PATIENCE:?}")
     }
 }
 
@@ -154,7 +154,7 @@ impl Drop for Lab {
     fn drop(&mut self) {
         for child in self.processes.iter_mut().flatten() {
             if let Err(why) = child.kill().and_then(|()| child.wait()) {
-                eprintln!("ubs-bench: a metad did not end: {why}");
+                eprintln!("ubs-bench: cannot kill a metad: {why}");
             }
         }
     }
@@ -202,7 +202,7 @@ impl Crowd {
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line)?;
         if line.trim() != "ready" {
-            bail!("the played daemons did not come up");
+            bail!("the mock daemons did not start");
         }
         Ok(crowd)
     }
@@ -213,7 +213,7 @@ impl Drop for Crowd {
         // Closing its standard input stops the process. Kill it too, in case it does not react.
         drop(self.0.stdin.take());
         if let Err(why) = self.0.kill().and_then(|()| self.0.wait()) {
-            eprintln!("ubs-bench: the played daemons did not end: {why}");
+            eprintln!("ubs-bench: cannot kill the mock daemons: {why}");
         }
     }
 }
@@ -234,7 +234,7 @@ impl Meter {
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 if let Err(why) = join(near, &member, &counted) {
-                    eprintln!("ubs-bench: no way to {member}: {why}");
+                    eprintln!("ubs-bench: cannot connect to {member}: {why}");
                 }
             }
         });
@@ -324,6 +324,6 @@ fn waited_ns(path: &str) -> Result<u64> {
     let second = text
         .split_whitespace()
         .nth(1)
-        .context("schedstat is not as expected")?;
+        .context("cannot parse schedstat")?;
     Ok(second.parse()?)
 }

@@ -77,7 +77,7 @@ struct Found {
 pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     let began = Instant::now();
     crowd::allow_connections()?;
-    let into = options.output.parent().context("no place for the report")?;
+    let into = options.output.parent().context("--output has no parent directory")?;
     std::fs::create_dir_all(into).with_context(|| into.display().to_string())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -147,7 +147,7 @@ async fn measure(size: Size, scratch: &Scratch, runtime_s: f64) -> Result<Found>
     progress("commits with daemons");
     let watched = commits(&lab, runtime_s).await?;
 
-    progress("what is sent for changes");
+    progress("bytes sent for changes");
     let (changed_slice, new_host) = sent(&lab, &client, size, &volumes).await?;
 
     progress("listings and snapshots");
@@ -160,7 +160,7 @@ async fn measure(size: Size, scratch: &Scratch, runtime_s: f64) -> Result<Found>
     let (volumes, stores) = (volumes?, stores?);
     let silence = probe.end()?;
 
-    progress("another leader");
+    progress("leader failover");
     let failover = fail_over(&mut lab, &client, leader, size).await?;
     let start = lab.restart(leader, &client).await?;
     drop(crowd);

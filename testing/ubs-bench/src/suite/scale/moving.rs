@@ -63,9 +63,9 @@ pub(super) fn measure(scratch: &Path) -> Result<Moved> {
     let fill = ["--rw", "write", "--bs", "128k", "--iodepth", "16", "--once"];
     cluster.sample(VOLUME, &fill)?;
 
-    progress("a server is emptied");
+    progress("draining a server");
     let (copied, least) = emptied(&cluster, || Ok(()))?;
-    progress("another one, by a client that is killed ten times");
+    progress("draining another server, with a client that is killed ten times");
     let (copied_by_many, _) = emptied(&cluster, || {
         let before = written(&cluster)?;
         for _ in 0..KILLS {
@@ -80,7 +80,7 @@ pub(super) fn measure(scratch: &Path) -> Result<Moved> {
             "the clients that were killed had copied nothing"
         );
         progress(&format!(
-            "they have copied {:.0} MiB",
+            "the killed clients have copied {:.0} MiB",
             copied / float(1 << 20)
         ));
         cluster

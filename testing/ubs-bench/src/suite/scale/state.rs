@@ -62,7 +62,7 @@ pub(super) fn make(size: Size) -> Result<State> {
     let findings = fsck(&maker.state);
     ensure!(
         findings.is_empty(),
-        "an unsound state: {}",
+        "the generated state is inconsistent: {}",
         findings[0].sentence
     );
     Ok(maker.state)

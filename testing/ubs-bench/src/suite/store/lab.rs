@@ -111,7 +111,7 @@ impl Lab {
     }
 
     pub(super) fn store(&self) -> &Store {
-        self.shell.store.as_ref().expect("until it is stopped")
+        self.shell.store.as_ref().expect("the store is open until it is stopped")
     }
 
     fn submit(&mut self, id: u64, slice: u32, op: StoreOp) {
@@ -121,7 +121,7 @@ impl Lab {
             association: 0,
             op,
         };
-        let store = self.shell.store.as_mut().expect("until it is stopped");
+        let store = self.shell.store.as_mut().expect("the store is open until it is stopped");
         store.submit(&mut self.driver, request, &mut self.shell.events);
         self.shell.settle();
     }
@@ -129,7 +129,7 @@ impl Lab {
     pub(super) fn ask(&mut self, slice: u32, op: StoreOp) -> Result<StoreReply> {
         self.submit(CHANGE, slice, op);
         self.turn_until(|shell| !shell.replies.is_empty())?;
-        let (_, reply) = self.shell.replies.pop().context("just seen")?;
+        let (_, reply) = self.shell.replies.pop().context("checked above")?;
         Ok(reply)
     }
 
@@ -200,7 +200,7 @@ impl Lab {
                 }
             }
         }
-        took.context("just seen")
+        took.context("checked above")
     }
 
     /// Builds an overwrite of one block of the head generation.
@@ -225,7 +225,7 @@ impl Lab {
                 return Ok(());
             }
         }
-        bail!("the space of generation {generation} does not come back")
+        bail!("the space of generation {generation} was not reclaimed")
     }
 
     /// Returns the bytes of deleted snapshots that are not reclaimed yet.
@@ -234,7 +234,7 @@ impl Lab {
         while let Some(from) = next {
             let reply = self.ask(slice, StoreOp::ReadSpace { from })?;
             let StoreReply::Said(Answer::Space(space)) = reply else {
-                bail!("not the answer: {reply:?}")
+                bail!("unexpected reply: {reply:?}")
             };
             bytes += space.reclaimable_bytes;
             next = space.next;
@@ -312,7 +312,7 @@ impl Lab {
     }
 
     pub(super) fn stop(mut self) -> Result<()> {
-        let store = self.shell.store.as_mut().expect("until it is stopped");
+        let store = self.shell.store.as_mut().expect("the store is open until it is stopped");
         store.stop(&mut self.driver, &mut self.shell.events);
         self.turn_until(|shell| shell.stopped)?;
         self.driver.run(&mut self.shell);
@@ -321,7 +321,7 @@ impl Lab {
 }
 
 fn range(lba: u64, blocks: u32) -> Result<BlockRange> {
-    BlockRange::new(Lba(lba), Blocks(blocks)).ok_or_else(|| anyhow!("block {lba} is too far"))
+    BlockRange::new(Lba(lba), Blocks(blocks)).ok_or_else(|| anyhow!("block {lba} is out of range"))
 }
 
 impl Shell {

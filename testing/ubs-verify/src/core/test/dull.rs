@@ -121,7 +121,7 @@ impl Dull {
     pub(super) fn returned(&mut self, read: usize, these: &BTreeSet<Write>) {
         let fits = |w: &World| w.reads[&read].is_some_and(|found| these.contains(&found));
         self.worlds.retain(fits);
-        assert!(!self.worlds.is_empty(), "only what it may return");
+        assert!(!self.worlds.is_empty(), "the model allows the result");
         self.change(|w| w.reads.retain(|other, _| *other != read));
     }
 

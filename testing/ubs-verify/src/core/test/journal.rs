@@ -68,7 +68,7 @@ fn a_journal_that_contradicts_itself_is_refused() {
     let how = Ending::Ok;
     for (bad, text) in [
         (Record::Begun(SUBJECT), "begins twice"),
-        (Record::Ended { op, how }, "an end without a beginning"),
+        (Record::Ended { op, how }, "was never issued"),
     ] {
         let mut bytes = saved();
         encode(&bad, &mut bytes);
@@ -90,7 +90,7 @@ fn a_successful_write_of_a_fenced_writer_is_found_in_the_journal() {
         fua: true,
     };
     let op = zombie.issue(WriterId(1), action);
-    assert_eq!(zombie.end(op, Ending::Ok), Ok(()), "it does not know");
+    assert_eq!(zombie.end(op, Ending::Ok), Ok(()), "the writer does not know that it is fenced");
     bytes.append(&mut zombie.take_unsaved());
     assert_eq!(Journal::load(&bytes).unwrap().obeyed, [op]);
 }
