@@ -46,7 +46,10 @@ fn parse_switches(text: &str) -> Result<u64> {
     let mut lines = text.lines();
     let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
     let count = count.context("a task's status has no voluntary switches")?;
-    count.trim().parse().context("cannot parse the task's status file")
+    count
+        .trim()
+        .parse()
+        .context("cannot parse the task's status file")
 }
 
 pub(crate) fn machine_busy_ns() -> Result<u64> {

@@ -159,7 +159,9 @@ struct Holder {
 
 impl Holder {
     fn take(options: &IdleOptions, driver: &mut UringDriver) -> Result<Self> {
-        let bell = driver.doorbell(token(1)).context("cannot create a doorbell")?;
+        let bell = driver
+            .doorbell(token(1))
+            .context("cannot create a doorbell")?;
         let words = Mailbox::new(WORDS_MAX, bell);
         let mut held = BTreeMap::new();
         let (mut identity, mut registered) = (None, None);

@@ -1,6 +1,6 @@
 //! The state for `--verify`: records what was written where, so that this run and later runs can verify reads.
 //!
-//! A *place* is an aligned range of the size of one request.
+//! The device is divided into aligned *ranges* of the size of one request.
 
 use crate::pattern::splitmix64;
 use anyhow::{Context, Result, bail};
@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 const WORD_BYTES: usize = 8;
 /// The unit that is written atomically.
 const BLOCK_BYTES: usize = 4096;
-/// This bit of a version is set while the last write has not succeeded. Each block of the place may then contain that
+/// This bit of a version is set while the last write has not succeeded. Each block of the range may then contain that
 /// write or an earlier one.
 const UNSURE: u32 = 1 << 31;
 
-/// The version of each place, which is the number of writes to it. A place with version 0 contains zeroes.
+/// The version of each range, which is the number of writes to it. A range with version 0 contains zeroes.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     path: PathBuf,
     io_blocks: u32,
     versions: Vec<u32>,
-    /// The places with a request in flight. A second request would make their contents ambiguous.
+    /// The ranges with a request in flight. A second request would make their contents ambiguous.
     busy: Vec<bool>,
 }
 
@@ -55,13 +55,13 @@ impl Ledger {
         usize::try_from(lba / u64::from(self.io_blocks)).expect("the range is within the volume")
     }
 
-    /// Reserves a place for one request. Returns false if it already has a request in flight.
+    /// Reserves a range for one request. Returns false if it already has a request in flight.
     pub(crate) fn take(&mut self, lba: u64) -> bool {
         let place = self.place(lba);
         !std::mem::replace(&mut self.busy[place], true)
     }
 
-    /// Fills `data` for the next write to a place, with contents that the place has never had.
+    /// Fills `data` for the next write to a range, with contents that the range has never had.
     pub(crate) fn fill(&mut self, lba: u64, data: &mut [u8]) {
         let place = self.place(lba);
         let version = (self.versions[place] & !UNSURE) + 1;
@@ -72,7 +72,7 @@ impl Ledger {
         }
     }
 
-    /// Releases a place after its request has succeeded.
+    /// Releases a range after its request has succeeded.
     pub(crate) fn give_back(&mut self, lba: u64, wrote: bool) {
         let place = self.place(lba);
         self.busy[place] = false;
@@ -81,7 +81,7 @@ impl Ledger {
         }
     }
 
-    /// Verifies the data that was read from a place. Returns a description of the first mismatch, if any.
+    /// Verifies the data that was read from a range. Returns a description of the first mismatch, if any.
     pub(crate) fn judge(&self, lba: u64, data: &[u8]) -> Option<String> {
         let version = self.versions[self.place(lba)];
         if version & UNSURE != 0 {
@@ -105,7 +105,7 @@ impl Ledger {
     }
 }
 
-/// Verifies a place whose last writes may be missing or torn. Each block must match some version up to `newest`.
+/// Verifies a range whose last writes may be missing or torn. Each block must match some version up to `newest`.
 fn judge_unsure(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
     let found: Vec<&[u8]> = data.chunks(BLOCK_BYTES).collect();
     let mut known = vec![false; found.len()];
@@ -129,7 +129,7 @@ fn judge_unsure(lba: u64, newest: u32, data: &[u8]) -> Option<String> {
     ))
 }
 
-/// Returns the contents of a place after `version` writes, as 64-bit words.
+/// Returns the contents of a range after `version` writes, as 64-bit words.
 fn content(lba: u64, version: u32) -> impl Iterator<Item = u64> {
     // Invert the seed, so that it differs from the small seeds that loads without `--verify` use for their data.
     let mut state = !(lba << 32 | u64::from(version));

@@ -110,7 +110,9 @@ pub(crate) fn run<E: Engine>(
     // Save the ledger even after a failure, because the earlier writes have reached the device.
     let saved = load.ledger.map_or(Ok(()), |ledger| ledger.save());
     if let Some(problem) = load.problem {
-        let unsaved = saved.err().map(|why| format!("; cannot save the --verify file: {why:#}"));
+        let unsaved = saved
+            .err()
+            .map(|why| format!("; cannot save the --verify file: {why:#}"));
         bail!("{problem}{}", unsaved.unwrap_or_default());
     }
     saved?;
@@ -118,7 +120,7 @@ pub(crate) fn run<E: Engine>(
     let processors = cpu::processors()?;
     Ok(load
         .tally
-        .outcome((E::NAME, &load.options), begin, end, processors))
+        .outcome(E::NAME, &load.options, begin, end, processors))
 }
 
 /// Returns a flag that the first Ctrl-C or SIGTERM sets. A second signal terminates the process immediately.
@@ -242,7 +244,8 @@ impl<E: Engine> Load<E> {
             .size
             .map_or(size_blocks, |bytes| bytes / u64::from(BLOCK_BYTES));
         if wanted > size_blocks {
-            let why = format!("--size needs {wanted} blocks, but the device has only {size_blocks}");
+            let why =
+                format!("--size needs {wanted} blocks, but the device has only {size_blocks}");
             return self.fail(io, why);
         }
         let io_blocks = options.bs / BLOCK_BYTES;
@@ -260,9 +263,10 @@ impl<E: Engine> Load<E> {
         let places_count = pattern.places_count();
         if let Some(path) = &options.verify {
             if places_count <= u64::from(options.iodepth) {
-                let why =
-                    format!("--verify needs more ranges than --iodepth, but there are only \
-                         {places_count}; use a smaller --bs");
+                let why = format!(
+                    "--verify needs more ranges than --iodepth, but there are only \
+                         {places_count}; use a smaller --bs"
+                );
                 return self.fail(io, why);
             }
             match Ledger::open(path, io_blocks, places_count) {
@@ -331,7 +335,10 @@ impl<E: Engine> Load<E> {
             }
             *left -= 1;
         }
-        let pattern = self.pattern.as_mut().expect("the pattern is created when the engine is ready");
+        let pattern = self
+            .pattern
+            .as_mut()
+            .expect("the pattern is created when the engine is ready");
         let (way, lba) = match &mut self.ledger {
             None => pattern.next(),
             Some(ledger) => loop {
@@ -441,7 +448,10 @@ impl<E: Engine> Load<E> {
             }
             (TIMER_MEASURED, Stage::Measuring) => self.stage = Stage::Draining,
             (TIMER_READY, Stage::Starting) => {
-                self.fail(io, format!("the {} did not become ready within 30 s", E::NAME));
+                self.fail(
+                    io,
+                    format!("the {} did not become ready within 30 s", E::NAME),
+                );
             }
             (TIMER_LET_GO, Stage::Stopping) => {
                 self.problem

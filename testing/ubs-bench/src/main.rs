@@ -68,7 +68,7 @@ enum Verb {
     Scale(ScaleOptions),
     #[command(hide = true)]
     OpenStore(OpenOptions),
-    #[command(hide = true)]
+    #[command(hide = true, name = "crowd")]
     Crowd(CrowdOptions),
     /// Measure the data path and metad against their performance targets, and write a report
     Suite(SuiteOptions),

@@ -74,7 +74,7 @@ impl Metad {
             let set = tokio::task::LocalSet::new();
             set.block_on(
                 &runtime,
-                serve((options, registered), taken, requests_in, words),
+                serve(options, registered, taken, requests_in, words),
             );
         };
         let thread = std::thread::Builder::new()
@@ -109,7 +109,8 @@ impl Metad {
 }
 
 async fn serve(
-    (options, registered): (VolumeOptions, Option<HostId>),
+    options: VolumeOptions,
+    registered: Option<HostId>,
     taken: std::sync::mpsc::SyncSender<Result<Taken>>,
     mut requests: mpsc::Receiver<Request>,
     words: Mailbox<Word>,
@@ -132,7 +133,8 @@ async fn serve(
     // The task ends when this function returns.
     tokio::task::spawn_local(follow_slices(
         client.clone(),
-        (volume, host),
+        volume,
+        host,
         slices,
         words.clone(),
     ));
@@ -141,7 +143,7 @@ async fn serve(
         // The task ends when this function returns.
         tokio::task::spawn_local(async move {
             let every = Duration::from_secs_f64(every);
-            if let Err(why) = make_snapshots(&client, (volume, host), every, &words).await {
+            if let Err(why) = make_snapshots(&client, volume, host, every, &words).await {
                 tracing::warn!(%why, "stopped taking snapshots");
             }
         });
@@ -169,7 +171,8 @@ fn send(words: &Mailbox<Word>, word: Word) {
 /// Watches the addresses of the volume's slices, and forwards each change to the reactor.
 async fn follow_slices(
     client: MetadClient,
-    (volume, host): (VolumeId, HostId),
+    volume: VolumeId,
+    host: HostId,
     mut slices: Vec<SliceAddress>,
     words: Mailbox<Word>,
 ) {
@@ -193,7 +196,8 @@ async fn follow_slices(
 /// deletes the previous snapshot of this run.
 async fn make_snapshots(
     client: &MetadClient,
-    (volume, host): (VolumeId, HostId),
+    volume: VolumeId,
+    host: HostId,
     every: Duration,
     words: &Mailbox<Word>,
 ) -> Result<(), MetadError> {
@@ -267,7 +271,9 @@ async fn attach(
     let grant = loop {
         match client.attach(volume, host).await {
             Ok(grant) => break grant,
-            Err(why) if attempts >= ATTEMPTS_MAX => return Err(why).context("cannot attach the volume"),
+            Err(why) if attempts >= ATTEMPTS_MAX => {
+                return Err(why).context("cannot attach the volume");
+            }
             Err(_) => attempts += 1,
         }
         tokio::time::sleep(ATTEMPT_PAUSE).await;

@@ -68,7 +68,11 @@ fn parse_io_bytes(text: &str) -> Result<u32, String> {
     u32::try_from(bytes)
         .ok()
         .filter(|bytes| bytes % 4096 == 0 && *bytes <= 128 * 1024)
-        .ok_or_else(|| format!("{bytes} bytes: the request size must be a multiple of 4096, and at most 131072"))
+        .ok_or_else(|| {
+            format!(
+                "{bytes} bytes: the request size must be a multiple of 4096, and at most 131072"
+            )
+        })
 }
 
 pub(crate) fn parse_seconds(text: &str) -> Result<f64, String> {

@@ -61,9 +61,10 @@ pub(crate) struct SnapshotsOutcome {
     /// The time from when the volume learned of a snapshot until every in-sync store had it.
     pub(crate) p50_ms: f64,
     pub(crate) max_ms: f64,
-    /// The latencies of requests that completed during a snapshot, and outside snapshots (`beside`).
+    /// The latencies of requests that completed during a snapshot, and outside snapshots.
     pub(crate) p99_us_during: f64,
     pub(crate) max_us_during: f64,
+    #[serde(rename = "p99_us_beside")]
     pub(crate) p99_us_beside: f64,
 }
 
@@ -238,7 +239,8 @@ impl Tally {
     /// Computes the results for the interval from `begin` to `end`.
     pub(crate) fn outcome(
         &self,
-        (engine, options): (&str, &LoadOptions),
+        engine: &str,
+        options: &LoadOptions,
         begin: Gauges,
         end: Gauges,
         processors: usize,
@@ -418,7 +420,7 @@ mod test {
             busy_ns: 1001 * 2500 + 1_000_000_000,
             enters: 2002,
         };
-        tally.outcome(("target", &options), Gauges::default(), end, 2)
+        tally.outcome("target", &options, Gauges::default(), end, 2)
     }
 
     #[test]
@@ -454,8 +456,7 @@ mod test {
             at_ns: 4_000_000_000,
             ..Gauges::default()
         };
-        let outcome =
-            |tally: &Tally| tally.outcome(("volume", &options), Gauges::default(), end, 2);
+        let outcome = |tally: &Tally| tally.outcome("volume", &options, Gauges::default(), end, 2);
         assert_eq!(outcome(&tally).resilver, None, "it has not ended");
         tally.resilver_ended(2_000_000_000, 4096, 8192);
         for _ in 0..4 {
@@ -474,7 +475,7 @@ mod test {
         let options = options(&["--rw", "randwrite"]);
         let mut tally = Tally::new(1);
         let (begin, end) = (Gauges::default(), Gauges::default());
-        let outcome = |tally: &Tally| tally.outcome(("volume", &options), begin, end, 2).snapshots;
+        let outcome = |tally: &Tally| tally.outcome("volume", &options, begin, end, 2).snapshots;
         tally.note(Way::Write, 0, 50_000, 0);
         tally.snapshot_began(1_000_000);
         tally.note(Way::Write, 1_000_000, 1_200_000, 0);
@@ -495,7 +496,7 @@ mod test {
         let options = options(&["--rw", "randwrite"]);
         let mut tally = Tally::new(1);
         let (begin, end) = (Gauges::default(), Gauges::default());
-        let outcome = |tally: &Tally| tally.outcome(("volume", &options), begin, end, 2).snapshots;
+        let outcome = |tally: &Tally| tally.outcome("volume", &options, begin, end, 2).snapshots;
         tally.snapshot_began(1_000_000);
         tally.snapshot_ended(9_000_000, false);
         assert_eq!(outcome(&tally), None);
@@ -524,7 +525,7 @@ mod test {
             at_ns: 1,
             ..Gauges::default()
         };
-        let seen = Tally::new(1).outcome(("target", &options), Gauges::default(), end, 2);
+        let seen = Tally::new(1).outcome("target", &options, Gauges::default(), end, 2);
         assert!(seen.iops == 0.0 && seen.enters_per_io == 0.0 && seen.read_us.is_none());
     }
 }

@@ -32,9 +32,7 @@ impl Sim {
             let it = &mut self.servers[server];
             it.port += 1;
             let port = it.port;
-            self.say(format_args!(
-                "server {server}: now listens on port {port}"
-            ));
+            self.say(format_args!("server {server}: now listens on port {port}"));
             self.rare.note(Rare::ServerReaddressed);
         }
         // Moving a disk to another rack would violate its volumes' failure domain through no fault of metad.
@@ -56,9 +54,7 @@ impl Sim {
         let both = self.servers.get_disjoint_mut([server, other]);
         let [one, two] = both.expect("two servers");
         one.trade_identities(two);
-        self.say(format_args!(
-            "servers {server} and {other}: disks swapped"
-        ));
+        self.say(format_args!("servers {server} and {other}: disks swapped"));
         self.rare.note(Rare::DiskMoved);
     }
 }

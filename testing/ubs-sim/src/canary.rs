@@ -56,7 +56,10 @@ pub(crate) fn run_canaries(canary: &Canary) -> Result<bool> {
     };
     if chosen.is_empty() {
         let names: Vec<_> = Mechanism::ALL.iter().map(|m| m.name()).collect();
-        bail!("specify --all or one of these canaries: {}", names.join(", "));
+        bail!(
+            "specify --all or one of these canaries: {}",
+            names.join(", ")
+        );
     }
     if let (Some(seed), [one]) = (canary.seed, &chosen[..]) {
         switch_off(Some(*one));
@@ -88,7 +91,8 @@ fn known_of(path: &std::path::Path, seeds: &Range<u64>) -> Result<BTreeMap<Strin
             }
             let seed = |word: &str| {
                 let number = word.parse();
-                let number = number.with_context(|| format!("{}: {word:?} is not a valid seed", path.display()));
+                let number = number
+                    .with_context(|| format!("{}: {word:?} is not a valid seed", path.display()));
                 let seed: u64 = number?;
                 if !seeds.contains(&seed) {
                     bail!(
@@ -116,7 +120,10 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
         for _ in 0..jobs.unwrap_or(cores).max(1) {
             scope.spawn(|| {
                 switch_off(Some(mechanism));
-                while caught.lock().expect("no thread panics while it holds the lock").is_none()
+                while caught
+                    .lock()
+                    .expect("no thread panics while it holds the lock")
+                    .is_none()
                     && let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed))
                 {
                     let outcome = run(*seed, false);
@@ -124,7 +131,9 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
                         continue;
                     };
                     if outcome.kind == Finding::Broken {
-                        let mut caught = caught.lock().expect("no thread panics while it holds the lock");
+                        let mut caught = caught
+                            .lock()
+                            .expect("no thread panics while it holds the lock");
                         caught.get_or_insert((*seed, found));
                     } else {
                         others.fetch_add(1, Ordering::Relaxed);
@@ -133,7 +142,10 @@ fn is_caught(mechanism: Mechanism, seeds: &[u64], jobs: Option<usize>) -> bool {
             });
         }
     });
-    match caught.into_inner().expect("no thread panics while it holds the lock") {
+    match caught
+        .into_inner()
+        .expect("no thread panics while it holds the lock")
+    {
         Some((seed, found)) => {
             let found = found.lines().next().unwrap_or_default();
             println!("caught     {name:16} seed {seed}: {found}");

@@ -1,8 +1,8 @@
 //! Simulates clones of snapshots (ADR 0010).
 //!
-//! A clone must show the contents of its snapshot plus its own writes (`visits.rs`). This must hold while stores crash,
-//! are lost, return and merge neighbouring generations, and after the snapshot itself is deleted. A store that was
-//! offline gets the clone's slice from its storaged, and an offline resilver fills it.
+//! A clone must show the contents of its snapshot plus its own writes (`visitor.rs`). This must hold while stores
+//! crash, are lost, return and merge neighbouring generations, and after the snapshot itself is deleted. A store that
+//! was offline gets the clone's slice from its storaged, and an offline resilver fills it.
 
 mod lines;
 
@@ -245,7 +245,9 @@ impl Sim {
             let theirs = above.beside(ours, of);
             let mut parts = of.parts().map(|(_, store, nsid)| (store, nsid));
             let beside = parts.find(|(store, _)| Some(*store) == theirs);
-            let (theirs, parent) = beside.ok_or_else(|| format!("{nsid} on {store} has no parent slice on the same store"))?;
+            let (theirs, parent) = beside.ok_or_else(|| {
+                format!("{nsid} on {store} has no parent slice on the same store")
+            })?;
             failed |= self.has_failed(theirs, parent, block, origin.generation);
             (above, ours) = (of, theirs);
         }
@@ -315,12 +317,16 @@ impl Sim {
         {
             self.delete_line(id);
         }
-        self.must_soon("the clones are deleted", |sim| sim.metad.state.volumes.len() == 1);
+        self.must_soon("the clones are deleted", |sim| {
+            sim.metad.state.volumes.len() == 1
+        });
     }
 
     /// Attaches a clone and reads all of it, then checks that its replicas are equal.
     fn prove_clone(&mut self, id: VolumeId) {
-        self.must_soon("all clones are detached", |sim| sim.clones.attached().is_none());
+        self.must_soon("all clones are detached", |sim| {
+            sim.clones.attached().is_none()
+        });
         if self.found.is_some() {
             return;
         }

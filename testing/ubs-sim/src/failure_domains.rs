@@ -67,7 +67,9 @@ impl Sim {
             self.rare.add(rare, by_rack.into());
             if let Some(why) = violation(state, &rule, volume, slice) {
                 let name = &volume.name;
-                self.find(format!("volume {name} violates its failure domain ({rule}): {why}"));
+                self.find(format!(
+                    "volume {name} violates its failure domain ({rule}): {why}"
+                ));
             }
         }
     }

@@ -468,7 +468,9 @@ impl Sim {
     fn partition(&mut self) {
         let (a, b) = self.any_pair();
         let way = self.fate.below(3);
-        self.trouble(format_args!("nodes {a} and {b} are partitioned, direction {way}"));
+        self.trouble(format_args!(
+            "nodes {a} and {b} are partitioned, direction {way}"
+        ));
         for (a, b) in self.between(a, b) {
             match way {
                 0 => self.world.partition(a, b),
@@ -607,7 +609,9 @@ impl Sim {
         }
         let other = others[index(&mut self.fate, others.len())];
         if self.servers[other].is_up() {
-            self.trouble(format_args!("server {other}: kill -9 before the disk loss is detected"));
+            self.trouble(format_args!(
+                "server {other}: kill -9 before the disk loss is detected"
+            ));
             self.rare.note(Rare::StoreKilled);
             self.crash_server(other);
             let after = self.duration_ns(20);

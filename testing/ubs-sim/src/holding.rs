@@ -136,7 +136,7 @@ impl Sim {
             (Request::Detach | Request::Generations(_), _) => {}
         }
         let attaches = matches!(&request, Request::Attach(_));
-        let is_here = self.request(index, (volume, request), survived);
+        let is_here = self.request(index, volume, request, survived);
         if attaches && !is_here && self.hosts[index].is_up() {
             self.find(format!("host {index}: the client did not accept {volume}"));
         }

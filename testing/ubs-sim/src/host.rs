@@ -39,7 +39,8 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(
-        (config, options): (VolumesConfig, VolumeOptions),
+        config: VolumesConfig,
+        options: VolumeOptions,
         tell: impl FnMut(Notice<VolumeEvent>) + 'static,
     ) -> Self {
         Self {
@@ -65,7 +66,8 @@ impl Client {
     fn request(
         &mut self,
         io: &mut dyn Driver,
-        (volume, request): (VolumeId, Request),
+        volume: VolumeId,
+        request: Request,
         survived: Option<BTreeMap<StoreId, Incarnation>>,
     ) {
         self.attached.front_mut().survived = survived;
@@ -251,11 +253,11 @@ impl Sim {
         host.deferred.clear();
         let (node, life, uuid) = (host.node, host.life, host.uuid);
         let seed = u64::from(life) << 8 | index as u64;
-        let config = (volumes_config(&self.plan, uuid, seed), self.plan.options);
+        let (config, options) = (volumes_config(&self.plan, uuid, seed), self.plan.options);
         let inbox = self.inbox.clone();
         self.world.set_clock(node, ahead_ns, fast_ppm);
         let app = self.world.boot(node, |_| {
-            Client::new(config, move |notice| {
+            Client::new(config, options, move |notice| {
                 inbox.put(Item::Host(index, life, notice))
             })
         });
@@ -335,7 +337,8 @@ impl Sim {
     pub(crate) fn request(
         &mut self,
         index: usize,
-        (volume, request): (VolumeId, Request),
+        volume: VolumeId,
+        request: Request,
         survived: Option<BTreeMap<StoreId, Incarnation>>,
     ) -> bool {
         let host = &self.hosts[index];
@@ -344,7 +347,7 @@ impl Sim {
         };
         self.world.on(host.node, |io| {
             let mut client = app.borrow_mut();
-            client.request(io, (volume, request), survived);
+            client.request(io, volume, request, survived);
             client.volumes().list().any(|other| other == volume)
         })
     }
@@ -392,7 +395,7 @@ impl Sim {
                     unreachable!("the request changes an in-sync set")
                 };
                 if let Some(verdict) = self.verdict(reply, new_isr) {
-                    self.answer_isr(index, (volume, epoch, request), verdict);
+                    self.answer_isr(index, volume, epoch, request, verdict);
                 }
             }
             (why, reply) => self.find(format!("host {index}: {why:?} answered by {reply:?}")),
@@ -425,7 +428,9 @@ impl Sim {
     pub(crate) fn answer_isr(
         &mut self,
         index: usize,
-        (volume, epoch, request): (VolumeId, Epoch, u64),
+        volume: VolumeId,
+        epoch: Epoch,
+        request: u64,
         verdict: MetadVerdict,
     ) {
         let answer = MetadAnswer {
@@ -566,7 +571,9 @@ impl Sim {
             FailReason::Fenced => {
                 self.rare.note(Rare::Fenced);
                 if self.recorded().epoch == epoch {
-                    self.find(format!("host {index}: fenced although no newer epoch was granted"));
+                    self.find(format!(
+                        "host {index}: fenced although no newer epoch was granted"
+                    ));
                 }
             }
             FailReason::DataLost => {
@@ -574,7 +581,9 @@ impl Sim {
                 self.judge_data_lost(index);
             }
             FailReason::Membership => {
-                self.find(format!("host {index}: the membership changed without its request"));
+                self.find(format!(
+                    "host {index}: the membership changed without its request"
+                ));
             }
         }
         let pause = self.control.within(500_000_000, 3_000_000_000);

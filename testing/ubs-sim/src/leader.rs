@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 const LEADER_SEED: u64 = 0x6c65_6164_6572_0000;
 /// The default interval between two heartbeats of a daemon.
 const HEARTBEAT_MS: u64 = 5_000;
-/// Half of the clusters divide that interval and the leader's timeouts by this number, so that short outages exceed them.
+/// Half of the clusters divide that interval and the leader's timeouts by this number, so that short outages exceed
+/// them.
 const FASTER: u64 = 5;
 /// How long a command of the leader takes to commit: usually, and one time in twenty.
 const COMMIT_NS: (u64, u64) = (200_000, 5_000_000);

@@ -125,8 +125,8 @@ impl Sim {
         self.must_accept(Command::ChangeVolume { volume, change });
     }
 
-    /// The volumes expire together. The operator restores two of them just as the leader deletes them: the leader admits
-    /// one restore before its decision, and receives the other one after it.
+    /// The volumes expire together. The operator restores two of them just as the leader deletes them: the leader
+    /// admits one restore before its decision, and receives the other one after it.
     fn expire_batch(&mut self, volumes: &[VolumeId]) {
         volumes.iter().for_each(|id| self.trash(*id, 1));
         if let [_, .., early, late] = *volumes {

@@ -328,9 +328,9 @@ impl Sim {
             self.end_ask(id);
             let unknown = volume::MetadVerdict::Unknown;
             return match party {
-                Party::Host(index) => self.answer_isr(index, (volume, epoch, request), unknown),
+                Party::Host(index) => self.answer_isr(index, volume, epoch, request, unknown),
                 Party::Server(index) => {
-                    self.answer_storaged((index, volume, epoch, request), unknown);
+                    self.answer_storaged(index, volume, epoch, request, unknown);
                 }
                 Party::Operator => unreachable!("the operator attaches no volumes"),
             };

@@ -203,7 +203,10 @@ impl Sim {
     }
 
     fn neighbour(&mut self, id: VolumeId) -> &mut Neighbour {
-        self.neighbours.all.get_mut(&id).expect("the neighbour exists")
+        self.neighbours
+            .all
+            .get_mut(&id)
+            .expect("the neighbour exists")
     }
 
     pub(crate) fn neighbours_later(&mut self) {
@@ -357,7 +360,7 @@ impl Sim {
             let noted = blocks.iter();
             noted.for_each(|block| oracle.write_issued(*block, value, op.issued));
             if let Some(groups) = &mut self.neighbours.groups {
-                groups.issued(volume, (id, value), &runs_of(&blocks));
+                groups.issued(volume, id, value, &runs_of(&blocks));
             }
         }
         self.neighbour(volume).ops.insert(id, op);
@@ -466,7 +469,7 @@ impl Sim {
         let judged = if self.neighbours.in_sectors && op.kind == Kind::Read && result.is_ok() {
             sectors::check_read(oracle, &op, buffer)
         } else {
-            judge(oracle, (&op, now), result.is_ok(), buffer, blocks)
+            judge(oracle, &op, now, result.is_ok(), buffer, blocks)
         };
         self.say(format_args!("neighbour: #{id} {result:?}"));
         if let Err(why) = judged {
@@ -520,18 +523,22 @@ impl Sim {
         self.tell_metad(Command::ForceDetach { volume });
         self.tell_metad(Command::SetDesiredAttachment { volume, host });
         let seconds = WHOLE_S + self.plan.copies_s();
-        self.must(seconds, "a neighbour serves IO and is fully replicated", |sim| {
-            let record = &sim.metad.state.volumes[&volume];
-            let epoch = record.attachment.map(|held| held.epoch);
-            let app = sim.hosts[0].app.as_ref();
-            let status = app.and_then(|app| app.borrow().volumes().status(volume));
-            let served = sim.neighbours.all[&volume].served.is_some()
-                && status.is_some_and(|status| status.serving);
-            let same = epoch.is_some() && epoch == sim.hosts[0].control.attached(volume);
-            let pending = record.pending_snapshot().is_some();
-            let whole = !pending && record.arriving.is_none();
-            served && same && whole && record.out_of_sync().next().is_none()
-        });
+        self.must(
+            seconds,
+            "a neighbour serves IO and is fully replicated",
+            |sim| {
+                let record = &sim.metad.state.volumes[&volume];
+                let epoch = record.attachment.map(|held| held.epoch);
+                let app = sim.hosts[0].app.as_ref();
+                let status = app.and_then(|app| app.borrow().volumes().status(volume));
+                let served = sim.neighbours.all[&volume].served.is_some()
+                    && status.is_some_and(|status| status.serving);
+                let same = epoch.is_some() && epoch == sim.hosts[0].control.attached(volume);
+                let pending = record.pending_snapshot().is_some();
+                let whole = !pending && record.arriving.is_none();
+                served && same && whole && record.out_of_sync().next().is_none()
+            },
+        );
         let Some(served) = self.neighbour(volume).served else {
             return;
         };

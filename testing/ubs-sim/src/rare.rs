@@ -1,4 +1,6 @@
 //! Coverage counters for rare paths. A simulator that never reaches a path proves nothing about it.
+//!
+//! The names are keys of the JSON summary, so they do not change.
 
 use std::collections::BTreeMap;
 

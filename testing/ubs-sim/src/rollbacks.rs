@@ -130,7 +130,9 @@ impl Sim {
         if reply != Reply::Done {
             return self.find(format!("cannot roll back to {to}: {reply:?}"));
         }
-        self.say(format_args!("the user rolls back to {to} and keeps the previous contents as {before}"));
+        self.say(format_args!(
+            "the user rolls back to {to} and keeps the previous contents as {before}"
+        ));
         if let Some((at, blocks)) = self.take_rollback().and_then(|current| current.issued) {
             self.rare.note(Rare::RollbackReplaced);
             self.members_may_differ(); // the replaced rollback may have reached only some stores
@@ -218,7 +220,8 @@ impl Sim {
             return self.find("a rollback completed that the user never requested".into());
         };
         let Some((at, blocks)) = current.issued else {
-            return self.find("a rollback completed before the snapshot of the previous contents".into());
+            return self
+                .find("a rollback completed before the snapshot of the previous contents".into());
         };
         let now = self.oracle.stamp();
         for block in blocks {
@@ -259,9 +262,11 @@ impl Sim {
         if let Some(rollback) = rollback
             && !self.failed_blocks(rollback.to).is_empty()
         {
-            self.must(seconds, "the snapshot of the previous contents is complete", |s| {
-                s.recorded().pending_snapshot().is_none()
-            });
+            self.must(
+                seconds,
+                "the snapshot of the previous contents is complete",
+                |s| s.recorded().pending_snapshot().is_none(),
+            );
             self.roll_back(rollback.before);
         }
         self.must(seconds, "the rollback ends", |s| {

@@ -511,7 +511,9 @@ impl Sim {
         let volume = self.recorded();
         let slices = volume.parts().map(|(position, store, nsid)| {
             let state = &self.metad.state;
-            let store = state.store(store).expect("the store has a slice of the volume");
+            let store = state
+                .store(store)
+                .expect("the store has a slice of the volume");
             let server = &state.servers[&store.server];
             Replica {
                 nsid,

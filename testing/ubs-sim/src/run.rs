@@ -181,9 +181,14 @@ impl Sim {
                 }
             }
             if let Some(lost) = self.shard_without_medium() {
-                self.find(format!("timeout after {seconds} s waiting until {what}: {lost}"));
+                self.find(format!(
+                    "timeout after {seconds} s waiting until {what}: {lost}"
+                ));
             } else {
-                self.find_kind(Finding::Stuck, format!("timeout after {seconds} s waiting until {what}"));
+                self.find_kind(
+                    Finding::Stuck,
+                    format!("timeout after {seconds} s waiting until {what}"),
+                );
             }
         }
         came
@@ -267,7 +272,9 @@ impl Sim {
 
     /// Checks that the volume becomes fully replicated while it is detached. Then requests it on a host again.
     fn prove_health_with_nobody(&mut self) {
-        self.must_soon("the operator's commands are done", |s| s.operator.todo.is_empty());
+        self.must_soon("the operator's commands are done", |s| {
+            s.operator.todo.is_empty()
+        });
         let command = control_state::Command::ForceDetach { volume: VOLUME };
         self.operator.todo.push_back(command);
         self.operate();
@@ -279,7 +286,9 @@ impl Sim {
             // A timeout here is a violated guarantee, because the next loss of a disk would lose data.
             let came = self.run_to(seconds, Self::is_whole_with_nobody);
             if !came && self.found.is_none() {
-                self.find("a disk that was replaced while the volume was detached stays blank".into());
+                self.find(
+                    "a disk that was replaced while the volume was detached stays blank".into(),
+                );
             }
         }
         self.prove_members_equal("at the end");
@@ -322,12 +331,16 @@ impl Sim {
         let era = self.oracle.era();
         for run in runs_of(&self.oracle.touched()) {
             if !self.start(host, era, Kind::Read, run) {
-                self.must(SOON_S, "the reads complete", |s| s.hosts[host].ops.is_empty());
+                self.must(SOON_S, "the reads complete", |s| {
+                    s.hosts[host].ops.is_empty()
+                });
                 self.start(host, era, Kind::Read, run);
             }
         }
         self.start(host, era, Kind::Flush, (0, 0));
-        self.must(SOON_S, "the reads complete", |s| s.hosts[host].ops.is_empty());
+        self.must(SOON_S, "the reads complete", |s| {
+            s.hosts[host].ops.is_empty()
+        });
         let failovers = self
             .status_of(host)
             .map_or(0, |s| s.counters.read_failovers);
@@ -515,7 +528,9 @@ impl Sim {
         });
         let marks: Vec<String> = marks.collect();
         if !marks.is_empty() {
-            self.find(format!("write-intent bits remain after a clean detach: {marks:?}"));
+            self.find(format!(
+                "write-intent bits remain after a clean detach: {marks:?}"
+            ));
         }
     }
 

@@ -125,7 +125,9 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
                     if let Some(found) = &outcome.found {
                         eprintln!("seed {seed}: {found}\n    replay: {}", replay(*seed));
                     }
-                    let mut summary = summary.lock().expect("no thread panics while it holds the lock");
+                    let mut summary = summary
+                        .lock()
+                        .expect("no thread panics while it holds the lock");
                     summary.add(&outcome);
                     if summary.seeds.is_multiple_of(SEEDS_BETWEEN_WORDS) {
                         eprintln!("{} of {} seeds", summary.seeds, seeds.len());
@@ -134,7 +136,9 @@ pub(crate) fn run_many(many: &Many) -> Result<bool> {
             });
         }
     });
-    let mut summary = summary.into_inner().expect("no thread panics while it holds the lock");
+    let mut summary = summary
+        .into_inner()
+        .expect("no thread panics while it holds the lock");
     summary.failed.sort();
     let elapsed_s = began.elapsed().as_secs_f64();
     let missing = if summary.seeds >= SEEDS_FOR_COVERAGE {

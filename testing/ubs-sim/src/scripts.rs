@@ -69,7 +69,7 @@ pub(crate) struct Scripts {
     chance: Prng,
     script: Option<Script>,
     scene: Scene,
-    /// The earliest start of the next script, which is also the timeout of the current scene.
+    /// The earliest start of the next script, which is also the timeout of the current step.
     next_ns: u64,
     /// The next client reads everything.
     pub(crate) look_at_all: bool,
@@ -158,7 +158,7 @@ impl Sim {
         self.say(format_args!("script: {scene:?}"));
     }
 
-    /// Runs the next step of the script, unless its scene has ended.
+    /// Continues the script, unless the step that scheduled this task has ended.
     pub(crate) fn on_script(&mut self, of: u64) {
         if self.calm || of != self.scripts.scene_number() {
             return;
@@ -477,7 +477,7 @@ impl Sim {
 }
 
 impl Scripts {
-    /// Returns a number that identifies the current scene, so that tasks scheduled for an earlier one are ignored.
+    /// Returns a number that identifies the current step, so that tasks scheduled for an earlier one are ignored.
     const fn scene_number(&self) -> u64 {
         let scene = match self.scene {
             Scene::Idle => 0,

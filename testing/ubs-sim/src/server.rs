@@ -1,4 +1,5 @@
-//! A simulated storage server: the real storaged on a simulated machine. `serving.rs` simulates its control thread.
+//! A simulated storage server: the real storaged on a simulated machine. `server_control.rs` simulates its control
+//! thread.
 
 use crate::disks::{self, Bay, Disk};
 use crate::plan::JOURNAL_BYTES;
@@ -165,14 +166,14 @@ impl Sim {
         server.reporting = Reporting::default();
         server.fills = server.disks.iter().map(|_| Fill::default()).collect();
         for reactor in 0..server.reactors.len() {
-            self.boot_reactor((index, reactor), (ahead_ns, fast_ppm));
+            self.boot_reactor(index, reactor, (ahead_ns, fast_ppm));
         }
         self.say(format_args!("server {index}: boots"));
         self.begin_to_serve(index);
     }
 
     /// Starts one reactor, with its own target for its disks.
-    fn boot_reactor(&mut self, (index, reactor): (usize, usize), clock: (u64, u32)) {
+    fn boot_reactor(&mut self, index: usize, reactor: usize, clock: (u64, u32)) {
         let server = &self.servers[index];
         let (life, uuid, port) = (server.life, server.uuid, server.port);
         let (disks, count) = (server.disks.len(), server.reactors.len());
@@ -184,7 +185,9 @@ impl Sim {
         let mut orders = None;
         self.world.set_clock(node, clock.0, clock.1);
         let app = self.world.boot(node, |io| {
-            let bell = io.doorbell(CONTROL_TOKEN).expect("a simulated doorbell cannot fail");
+            let bell = io
+                .doorbell(CONTROL_TOKEN)
+                .expect("a simulated doorbell cannot fail");
             let mailbox = Mailbox::new(ORDERS_MAX, bell);
             orders = Some(mailbox.clone());
             let config = TargetConfig {
@@ -192,7 +195,7 @@ impl Sim {
                 ..TargetConfig::new(ROOM_TARGET, storaged::subsystem(uuid))
             };
             let target = Target::new(config.one_of(reactor, &vec![port; count]));
-            let news = move |news| {
+            let send_event = move |news| {
                 inbox.put(Item::Server(index, life, (reactor, news)));
                 true
             };
@@ -201,7 +204,7 @@ impl Sim {
                 (listen, target),
                 storaged::Hosting::new(uuid),
                 mailbox,
-                Box::new(news),
+                Box::new(send_event),
             )
             .scrubbed(Some(ScrubPace {
                 period: std::time::Duration::from_secs(20),
@@ -256,7 +259,9 @@ impl Sim {
             self.rare.add(Rare::Merged, merged);
             if counts.blocks_rotten > 0 && !self.rotting.is_on() {
                 let rotten = counts.blocks_rotten;
-                self.find(format!("server {bay}: {rotten} intact blocks were reported as corrupt"));
+                self.find(format!(
+                    "server {bay}: {rotten} intact blocks were reported as corrupt"
+                ));
             }
         }
     }
@@ -285,7 +290,7 @@ impl Sim {
         self.record_cut(bay);
     }
 
-    /// Undoes the corruption and the torn writes on the disks of a dying server. `rotting.rs` explains why.
+    /// Undoes the corruption and the torn writes on the disks of a dying server. `corruption.rs` explains why.
     fn settle_disks(&mut self, index: usize, power: bool) {
         for bay in self.bays_of(index) {
             self.untear(bay);

@@ -183,10 +183,14 @@ impl Sim {
                 self.unspoil(bay, false);
             }
             StoreNews::Doubted(life) => {
-                self.say(format_args!("server {bay}: a client reports the unknown open ID {life}"));
+                self.say(format_args!(
+                    "server {bay}: a client reports the unknown open ID {life}"
+                ));
             }
             StoreNews::Silent(silent) => {
-                self.say(format_args!("server {bay}: its disk is unresponsive: {silent}"));
+                self.say(format_args!(
+                    "server {bay}: its disk is unresponsive: {silent}"
+                ));
                 self.rare.note(Rare::DiskSilent);
             }
             StoreNews::Grown(growth) => self.on_grown(bay, growth.capacity_bytes),

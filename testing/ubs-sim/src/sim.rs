@@ -160,7 +160,7 @@ pub(crate) enum Task {
     Groups,
     /// A neighbour is requested on its previous host again.
     Again(Box<Command>),
-    /// The next step of a script is due, unless its scene has ended.
+    /// A script continues, unless the step that scheduled this task has ended.
     Script(u64),
     Loss(LossTask),
     /// The health that the leader reports is compared with the truth.

@@ -216,9 +216,8 @@ impl Sim {
 
     fn note_snapshot_as(&mut self, generation: Generation) {
         let may = self.oracle.may_show();
-        let made = (self.oracle.stamp(), self.oracle.era());
-        let made = Snapshot::new(0, may, made);
-        self.snapshots.all.insert(generation, made);
+        let snapshot = Snapshot::new(0, may, self.oracle.stamp(), self.oracle.era());
+        self.snapshots.all.insert(generation, snapshot);
         self.rare.note(Rare::SnapshotMade);
     }
 
@@ -230,7 +229,9 @@ impl Sim {
         };
         let reply = self.tell_metad(command);
         if reply != Reply::Done {
-            self.find(format!("cannot create the snapshot {generation}: {reply:?}"));
+            self.find(format!(
+                "cannot create the snapshot {generation}: {reply:?}"
+            ));
         }
     }
 
@@ -295,13 +296,22 @@ impl Sim {
         if by_storaged {
             self.rare.note(Rare::MaintenanceSnapshot);
         }
-        let made = self.snapshots.all.get(&generation).expect("the user created the snapshot").era;
+        let made = self
+            .snapshots
+            .all
+            .get(&generation)
+            .expect("the user created the snapshot")
+            .era;
         self.complete_snapshot(generation, made == era && !by_storaged);
     }
 
     fn complete_snapshot(&mut self, generation: Generation, one_client: bool) {
         let now = self.oracle.stamp();
-        let snapshot = self.snapshots.all.get_mut(&generation).expect("the user created the snapshot");
+        let snapshot = self
+            .snapshots
+            .all
+            .get_mut(&generation)
+            .expect("the user created the snapshot");
         if snapshot.completed.is_some() {
             // The snapshot was already complete before metad was restored.
             return self.check_snapshot(generation, "when it is completed again");
@@ -474,7 +484,7 @@ pub(crate) fn generation_of(name: &str) -> Generation {
 
 impl Snapshot {
     /// Creates the model of a snapshot that is begun at the time `made` of the log, in `era`.
-    pub(crate) fn new(first: u64, may: BTreeMap<u64, MayShow>, (made, era): (u64, u32)) -> Self {
+    pub(crate) fn new(first: u64, may: BTreeMap<u64, MayShow>, made: u64, era: u32) -> Self {
         let may = may.into_iter().map(|(block, may)| (first + block, may));
         Self {
             first,
@@ -496,7 +506,9 @@ impl Snapshot {
         {
             return Ok(());
         }
-        Err(format!("block {block} contains {value}; legal values: {may:?}"))
+        Err(format!(
+            "block {block} contains {value}; legal values: {may:?}"
+        ))
     }
 }
 

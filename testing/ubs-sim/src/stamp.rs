@@ -1,5 +1,5 @@
 //! The contents of the simulated blocks: the stamps of the data verifier. A stamp tells which write a block came from,
-//! and distinguishes a torn, damaged or misplaced block from one that is merely old.
+//! and distinguishes a torn, corrupt or misplaced block from one that is merely old.
 
 use crate::metad::VOLUME;
 use shardmap::units::{BLOCK_BYTES, Generation, Lba};

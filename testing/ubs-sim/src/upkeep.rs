@@ -185,7 +185,9 @@ impl Sim {
                 if *volume == VOLUME {
                     self.record_upkeep();
                 }
-                self.say(format_args!("server {index}: offline resilver under {epoch:?}"));
+                self.say(format_args!(
+                    "server {index}: offline resilver under {epoch:?}"
+                ));
                 steps
             }
             (Command::Maintain { volume, .. }, Reply::Refused(refusal)) => {
@@ -214,7 +216,7 @@ impl Sim {
                     unreachable!("the request changes an in-sync set")
                 };
                 if let Some(verdict) = self.verdict(reply, new_isr.clone()) {
-                    self.answer_storaged((index, *volume, *epoch, request), verdict);
+                    self.answer_storaged(index, *volume, *epoch, request, verdict);
                 }
                 Vec::new()
             }
@@ -247,7 +249,10 @@ impl Sim {
 
     pub(crate) fn answer_storaged(
         &mut self,
-        (index, volume, epoch, request): (usize, VolumeId, Epoch, u64),
+        index: usize,
+        volume: VolumeId,
+        epoch: Epoch,
+        request: u64,
         verdict: volume::MetadVerdict,
     ) {
         let answer = MetadAnswer {
@@ -262,7 +267,9 @@ impl Sim {
     pub(crate) fn on_maintenance_news(&mut self, index: usize, news: MaintenanceNews) {
         // Drop some events, as storaged does when its control thread falls behind.
         if !self.calm && self.upkept.is_heard_in_part && self.control.chance(1, 8) {
-            self.say(format_args!("server {index}: the control thread loses {news:?}"));
+            self.say(format_args!(
+                "server {index}: the control thread loses {news:?}"
+            ));
             if let MaintenanceNews::Snapshot(SnapshotNews {
                 volume: VOLUME,
                 generation,
@@ -363,7 +370,9 @@ impl Sim {
     }
 
     fn on_upkeep_ended(&mut self, index: usize, volume: VolumeId, how: &Ending) {
-        self.say(format_args!("server {index}: offline resilver ended: {how:?}"));
+        self.say(format_args!(
+            "server {index}: offline resilver ended: {how:?}"
+        ));
         match how {
             Ending::LetGo => {
                 self.rare.note(Rare::MaintenanceLetGo);

@@ -152,11 +152,11 @@ impl Sim {
         visits.begun += 1;
         let (node, number) = (visits.node, visits.begun);
         let config = volumes_config(&self.plan, VISITOR, u64::from(number));
-        let config = (config, self.plan.options);
+        let options = self.plan.options;
         let inbox = self.inbox.clone();
         self.world.set_clock(node, ahead_ns, fast_ppm);
         let app = self.world.boot(node, |_| {
-            Client::new(config, move |notice| {
+            Client::new(config, options, move |notice| {
                 inbox.put(Item::Visitor(number, notice));
             })
         });
@@ -270,7 +270,9 @@ impl Sim {
             VolumeEvent::Failed { why, .. } => {
                 self.say(format_args!("visitor: {why}"));
                 if why != FailReason::DataLost {
-                    self.find(format!("visitor: {why}, although no newer epoch was granted"));
+                    self.find(format!(
+                        "visitor: {why}, although no newer epoch was granted"
+                    ));
                 }
                 self.end_visit();
             }
@@ -322,7 +324,12 @@ impl Sim {
 
     fn as_visitor<R>(&mut self, act: impl FnOnce(&mut dyn reactor::Driver, &mut Client) -> R) -> R {
         let visits = self.visits();
-        let app = visits.now.as_ref().expect("a visit is in progress").app.clone();
+        let app = visits
+            .now
+            .as_ref()
+            .expect("a visit is in progress")
+            .app
+            .clone();
         let node = visits.node;
         self.world.on(node, |io| act(io, &mut app.borrow_mut()))
     }
@@ -416,7 +423,7 @@ impl Sim {
         self.say(format_args!("visitor: #{id} {result:?}"));
         let oracle = self.clones.oracle_of(clone);
         let now = oracle.stamp();
-        let judged = judge(oracle, (&op, now), result.is_ok(), buffer, op.start..op.end);
+        let judged = judge(oracle, &op, now, result.is_ok(), buffer, op.start..op.end);
         if let Err(why) = judged {
             self.find(format!("visitor: #{id} of {clone}: {why}"));
         }

@@ -90,7 +90,8 @@ pub(crate) fn request_of(
 /// Reports to an oracle how a request of its current era has ended, for the given `blocks`.
 pub(crate) fn judge(
     oracle: &mut Oracle,
-    (op, now): (&InFlight, u64),
+    op: &InFlight,
+    now: u64,
     is_ok: bool,
     buffer: &HostBuffer,
     blocks: impl IntoIterator<Item = u64>,
@@ -274,7 +275,7 @@ impl Sim {
         let current = era == self.oracle.era();
         let value = op.leaves(id);
         if let (Some(value), true) = (value, current) {
-            self.note_issued((id, value), (start, end), op.issued);
+            self.note_issued(id, value, (start, end), op.issued);
         }
         self.hosts[host].ops.insert(id, op);
         self.ops_count += 1;
@@ -307,7 +308,7 @@ impl Sim {
     }
 
     /// Records the start of a write or a zeroing (value 0) of the current era.
-    fn note_issued(&mut self, (id, value): (u64, u64), (start, end): (u64, u64), issued: u64) {
+    fn note_issued(&mut self, id: u64, value: u64, (start, end): (u64, u64), issued: u64) {
         for block in self.blocks_to_note(start..end) {
             self.oracle.write_issued(block, value, issued);
         }
@@ -376,7 +377,7 @@ impl Sim {
             self.log.completed(id, now);
         }
         let blocks = self.blocks_to_note(op.start..op.end);
-        let judged = judge(&mut self.oracle, (op, now), result.is_ok(), buffer, blocks);
+        let judged = judge(&mut self.oracle, op, now, result.is_ok(), buffer, blocks);
         if let Err(why) = judged {
             self.find(format!("host {host}: #{id}: {why}"));
         }

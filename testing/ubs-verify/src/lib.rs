@@ -6,15 +6,15 @@
 //! an [`Oracle`].
 //!
 //! ```text
-//! let mut history = History::new(Subject { volume, size_blocks, initial: Initial::Zero });
-//! let writer = history.hand_over(Handover::Clean);               // an attach; fences earlier writers
+//! let mut history = History::new(VolumeInfo { volume, size_blocks, initial: Initial::Zero });
+//! let writer = history.hand_over(Handover::Clean);                    // an attach; fences earlier writers
 //! let op = history.issue(writer, Action::Write { range, generation, fua });
-//! history.stamp_of(op, lba, generation).fill(&mut block);        // what to write
-//! history.end(op, Ending::Ok)?;                                  // Err: a fenced writer was obeyed
+//! history.stamp_of(op, lba, generation).fill(&mut block);             // what to write
+//! history.end(op, Completion::Ok)?;                                   // Err: a fenced write succeeded
 //! let read = history.issue(writer, Action::Read { range });
-//! let verdict = history.judge(read, lba, &Content::of(&block));  // per block, before the read ends
-//! history.end(read, Ending::Ok)?;
-//! history.hand_over(Handover::Unclean);                          // power cut, crash, forced detach
+//! let verdict = history.check_read(read, lba, &Content::of(&block));  // per block, before the read ends
+//! history.end(read, Completion::Ok)?;
+//! history.hand_over(Handover::Unclean);                               // power cut, crash, forced detach
 //! ```
 
 pub mod core;

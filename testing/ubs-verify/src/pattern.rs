@@ -45,7 +45,10 @@ impl Pattern {
     /// Creates a generator of requests of up to `io_blocks` blocks within the first `size_blocks` blocks. Both must be
     /// at least 1.
     pub(crate) fn new(place: Where, mix: Mix, size_blocks: u64, io_blocks: u32, seed: u64) -> Self {
-        assert!(size_blocks > 0 && io_blocks > 0, "at least one request fits");
+        assert!(
+            size_blocks > 0 && io_blocks > 0,
+            "at least one request fits"
+        );
         Self {
             place,
             mix,

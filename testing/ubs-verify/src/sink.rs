@@ -42,7 +42,10 @@ impl Saved {
         }
         if bytes.is_empty() {
             if must_exist {
-                bail!("{}: it does not exist, is empty, or cannot be read back", at());
+                bail!(
+                    "{}: it does not exist, is empty, or cannot be read back",
+                    at()
+                );
             }
             return Self::begin(path, how, stream).with_context(at);
         }

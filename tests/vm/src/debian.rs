@@ -29,7 +29,9 @@ pub(crate) fn provide(tar: &Path) -> Result<()> {
         return Ok(());
     }
     eprintln!("vm: building a Debian system with systemd (once)");
-    let dir = tar.parent().context("the archive's path has no parent directory")?;
+    let dir = tar
+        .parent()
+        .context("the archive's path has no parent directory")?;
     fs::create_dir_all(dir)?;
     let work = tempfile::tempdir_in(dir)?;
     let made = work.path().join("debian.tar");

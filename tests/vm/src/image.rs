@@ -368,7 +368,11 @@ fn inside(root: &Path, at: &Path) -> Result<PathBuf> {
             continue; // a file, a folder, or nothing yet
         };
         links += 1;
-        ensure!(links <= LINKS_MAX, "{}: too many levels of symbolic links", at.display());
+        ensure!(
+            links <= LINKS_MAX,
+            "{}: too many levels of symbolic links",
+            at.display()
+        );
         if target.is_absolute() {
             found.clear();
         } else {

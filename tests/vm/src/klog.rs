@@ -1,4 +1,4 @@
-//! Scans the guest's kernel log for panics, warnings and hung tasks. Such a line, a complaint, fails the test.
+//! Scans the guest's kernel log for panics, warnings and hung tasks. Such a line fails the test.
 
 /// Prefixes of kernel messages after which the guest's results cannot be trusted.
 const COMPLAINTS: &[&str] = &[

@@ -133,7 +133,8 @@ impl Script {
                 self.spec.cpus = count.parse().context("cpus: expected a number")?
             }
             Some(("limit", s)) => {
-                self.limit = Duration::from_secs(s.parse().context("limit: expected a number of seconds")?);
+                self.limit =
+                    Duration::from_secs(s.parse().context("limit: expected a number of seconds")?);
             }
             Some(("stream", name)) => self.spec.streams.push(name.to_owned()),
             None if word == "cluster" => {

@@ -56,7 +56,10 @@ fn checked_serial(name: &str) -> Result<String> {
         plain && name.len() <= 20,
         "serial {name:?}: expected 1 to 20 letters, digits, '-' or '_'"
     );
-    ensure!(name != "root", "serial \"root\" is reserved for the root disk");
+    ensure!(
+        name != "root",
+        "serial \"root\" is reserved for the root disk"
+    );
     Ok(name.to_owned())
 }
 

@@ -68,7 +68,9 @@ fn unpacked_tool(name: &str, package: &str) -> Result<PathBuf> {
                 .args(["-q", "download", package])
                 .current_dir(work.path()),
         )
-        .with_context(|| format!("{name} is not installed, and the package {package} cannot be downloaded"))?;
+        .with_context(|| {
+            format!("{name} is not installed, and the package {package} cannot be downloaded")
+        })?;
         let unpacked = work.path().join("root");
         unpack_debs(work.path(), &unpacked)?;
         if let Err(why) = fs::rename(&unpacked, &place) {

@@ -253,8 +253,8 @@ impl Vm {
         let mut output = self.read_until(format!("\n@{nonce} ").as_bytes(), deadline, self.echo)?;
         let trailer = self.read_until(b"\n", deadline, false)?;
         let trailer = String::from_utf8_lossy(&trailer).into_owned();
-        let (status, log_bytes) =
-            parse_trailer(&trailer).with_context(|| format!("unexpected trailer from the guest: {trailer:?}"))?;
+        let (status, log_bytes) = parse_trailer(&trailer)
+            .with_context(|| format!("unexpected trailer from the guest: {trailer:?}"))?;
         let log = self.read_exactly(log_bytes, deadline)?;
         output.truncate(OUTPUT_BYTES_MAX);
         let text = String::from_utf8_lossy(&output).into_owned();
@@ -303,13 +303,18 @@ impl Vm {
                 self.pending.extend_from_slice(&bytes);
                 Ok(())
             }
-            Err(RecvTimeoutError::Timeout) => bail!("the guest stopped responding; {}", self.said()),
+            Err(RecvTimeoutError::Timeout) => {
+                bail!("the guest stopped responding; {}", self.said())
+            }
             Err(RecvTimeoutError::Disconnected) => bail!("the guest died; {}", self.said()),
         }
     }
 
     fn said(&self) -> String {
-        format!("its last output: {}", String::from_utf8_lossy(&self.pending))
+        format!(
+            "its last output: {}",
+            String::from_utf8_lossy(&self.pending)
+        )
     }
 
     fn with_console(&self, why: &anyhow::Error) -> anyhow::Error {

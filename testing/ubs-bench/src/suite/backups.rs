@@ -95,7 +95,7 @@ pub(crate) fn run(options: &BucketOptions) -> Result<()> {
         budgets.push(Budget::of("B8", "backups of 16 TiB", "the design", memory));
         Ok((budgets, gets))
     })?;
-    let lost = losses::run(file, &scratch, (effort.losses, effort.volumes));
+    let lost = losses::run(file, &scratch, effort.losses, effort.volumes);
     let what = "all of metad is lost under 50 commits/s";
     budgets.push(or_absent("B6", what, "the design", lost));
     let restored = site::instant(file, &scratch, effort.volume_bytes, &gets);

@@ -89,14 +89,15 @@ impl Server {
             backing,
             &dir.join(format!("{}-{spin}", name_of(backing)?)),
             size,
-            (1, &more),
+            1,
+            &more,
         )
     }
 
     /// Starts a server with this many reactors, without pinning it or its loads.
     pub(crate) fn start_roaming(path: &Path, size: u64, reactors: usize) -> Result<Self> {
         let more = ["--reactors", &reactors.to_string()];
-        let mut server = Self::start_with(Backing::Store, path, size, (reactors, &more))?;
+        let mut server = Self::start_with(Backing::Store, path, size, reactors, &more)?;
         server.at.iter_mut().for_each(|at| at.roams = true);
         Ok(server)
     }
@@ -105,7 +106,8 @@ impl Server {
         backing: Backing,
         path: &Path,
         size: u64,
-        (reactors, more): (usize, &[&str]),
+        reactors: usize,
+        more: &[&str],
     ) -> Result<Self> {
         let mut command = program()?;
         command.args(["serve", "--size", &size.to_string()]);

@@ -66,7 +66,7 @@ pub(crate) fn run(effort: Effort, scratch: &Path, spdk: Option<&Spdk>) -> Vec<Bu
         let mut fan_out = cluster.fan_out(effort)?;
         if let Some(spdk) = spdk {
             let target = spdk.serve(Kind::Memory(3), scratch, 128 << 20)?;
-            let mirror = |load: Workload| spdk.mirror(&target, 3, scratch, (load, effort));
+            let mirror = |load: Workload| spdk.mirror(&target, 3, scratch, load, effort);
             fan_out.extend(cluster.beside(&mirror, "3 replicas", effort)?);
             let one = Cluster::up(&scratch.join("one-server"), &ONE_SERVER)?;
             one.make_volume("bench3", &["--replicas", "3", "--domain", "store"])?;
@@ -273,7 +273,8 @@ impl Cluster {
     /// Calls `meanwhile` after the ramp-up.
     fn during(
         &self,
-        (runtime, fsync): (f64, u32),
+        runtime: f64,
+        fsync: u32,
         meanwhile: impl FnOnce() -> Result<()>,
     ) -> Result<Outcome> {
         let effort = Effort {
@@ -308,7 +309,7 @@ impl Cluster {
             super::progress("a storage server stops responding");
             let third: i32 = self.storageds[2].parse().context("a process id")?;
             let third = Pid::from_raw(third).context("a process id")?;
-            let silent = self.during((8.0, 0), || Ok(kill_process(third, Signal::STOP)?));
+            let silent = self.during(8.0, 0, || Ok(kill_process(third, Signal::STOP)?));
             kill_process(third, Signal::CONT)?;
             let name = "longest gap in ms, server silent";
             rows.push(gap(name, &silent?, SILENT_GAP_MS, SILENT_GAP_MS + 450.0));
@@ -317,7 +318,7 @@ impl Cluster {
         super::progress("a storage server is killed");
         let dies = || self.at_dir(&["dev", "kill", "storaged2"]).map(|_| ());
         let name = "longest gap in ms, connection reset";
-        rows.push(gap(name, &self.during((3.0, 0), dies)?, GAP_MS, 1000.0));
+        rows.push(gap(name, &self.during(3.0, 0, dies)?, GAP_MS, 1000.0));
         Ok(rows)
     }
 
@@ -335,7 +336,7 @@ impl Cluster {
         if effort.pairs_count > 1 {
             super::progress("the same with flushes");
             let dies = || self.at_dir(&["dev", "kill", "storaged2"]).map(|_| ());
-            let found = self.during((3.0, FSYNC), dies);
+            let found = self.during(3.0, FSYNC, dies);
             match found.and_then(|_| self.come_back(FSYNC)) {
                 Ok(flushed) => rows.extend(flushed.into_iter().map(|row| Row {
                     name: format!("{}, with flushes", row.name),
@@ -350,7 +351,7 @@ impl Cluster {
     fn come_back(&self, fsync: u32) -> Result<Vec<Row>> {
         let comes = || self.at_dir(&["dev", "start", "storaged2"]).map(|_| ());
         // The interval between attempts to reconnect backs off to 5 s.
-        let outcome = self.during((12.0, fsync), comes)?;
+        let outcome = self.during(12.0, fsync, comes)?;
         let Some(found) = outcome.resilver else {
             bail!("the restarted server was not in sync again in time");
         };

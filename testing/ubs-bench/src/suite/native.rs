@@ -185,9 +185,7 @@ impl Bench<'_> {
                 ..Budget::of("T2", "storage server, RAM", "SPDK polled", t2)
             },
             Budget {
-                absent: absent(
-                    "enters per IO and CPU seconds are checked against their aims only",
-                ),
+                absent: absent("enters per IO and CPU seconds are checked against their aims only"),
                 ..Budget::of("T3", "CPU per million 4k IOs", "SPDK in interrupt mode", t3)
             },
         ]);

@@ -63,7 +63,11 @@ impl Row {
     /// Returns a short text that says whether the aim and the floor were met.
     fn verdict(&self) -> &'static str {
         let Some(found) = self.judged.or(self.ratio.map(|ratio| ratio.median)) else {
-            return if self.aim.is_some() { "not checked" } else { "" };
+            return if self.aim.is_some() {
+                "not checked"
+            } else {
+                ""
+            };
         };
         let misses = |wanted: Option<f64>| {
             wanted.is_some_and(|wanted| match self.bound {

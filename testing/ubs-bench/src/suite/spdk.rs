@@ -119,7 +119,8 @@ impl Spdk {
         target: &Target,
         legs: usize,
         dir: &Path,
-        (what, effort): (Workload, Effort),
+        what: Workload,
+        effort: Effort,
     ) -> Result<f64> {
         let config = dir.join("spdk-mirror.json");
         std::fs::write(&config, mirrored(&target.at, legs)?.to_string())?;

@@ -24,7 +24,10 @@ const LOOKS_IN: u64 = 4;
 /// The maximum number of ancestors of a clone, as documented in docs/operating/snapshots.md.
 const DEEPEST: usize = 8;
 
-const _: () = assert!(OVERCOMMIT_PERCENT >= 1_000, "the overcommit limit allows a chain of clones");
+const _: () = assert!(
+    OVERCOMMIT_PERCENT >= 1_000,
+    "the overcommit limit allows a chain of clones"
+);
 
 /// The random choices of the user who builds the chains.
 pub(super) struct Lines(Prng);
@@ -39,7 +42,11 @@ impl Lines {
 
 impl Clones {
     fn luck(&mut self) -> &mut Prng {
-        &mut self.lines.as_mut().expect("this seed has chains of clones").0
+        &mut self
+            .lines
+            .as_mut()
+            .expect("this seed has chains of clones")
+            .0
     }
 
     fn any(&mut self) -> Option<VolumeId> {
@@ -139,15 +146,14 @@ impl Sim {
             return;
         }
         let may = clone.oracle.may_show();
-        let made = (clone.oracle.stamp(), clone.oracle.era());
-        let made = Snapshot::new(0, may, made);
+        let snapshot = Snapshot::new(0, may, clone.oracle.stamp(), clone.oracle.era());
         let reply = self.tell_metad(Command::CreateSnapshot {
             volumes: [id].into(),
             name: name_of(generation),
         });
         if reply == Reply::Done {
             let clone = self.clones.all.get_mut(&id).expect("the clone exists");
-            clone.snapshots.insert(generation, made);
+            clone.snapshots.insert(generation, snapshot);
         } else if !reply.is_refused(&[RefusalCode::NotReady]) {
             // `NotReady` is expected while the clone waits for its slices or has a pending snapshot.
             self.find(format!("cannot take a snapshot of a clone: {reply:?}"));
@@ -169,7 +175,9 @@ impl Sim {
         }
         let now = clone.oracle.stamp();
         let Some(snapshot) = clone.snapshots.get_mut(&generation) else {
-            return self.find(format!("{name} of {id} is complete, but the user never created it"));
+            return self.find(format!(
+                "{name} of {id} is complete, but the user never created it"
+            ));
         };
         snapshot.completed = Some((now, false));
         self.rare.note(Rare::CloneSnapshot);

@@ -35,7 +35,9 @@ impl Sim {
         if self.losses.is_none() || self.found.is_some() {
             return;
         }
-        self.must_soon("the operator's commands are done", |s| s.operator.todo.is_empty());
+        self.must_soon("the operator's commands are done", |s| {
+            s.operator.todo.is_empty()
+        });
         if self.losses().prng.chance(1, 2) {
             self.change_leader_after_loss();
         }

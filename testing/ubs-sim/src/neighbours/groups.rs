@@ -95,12 +95,7 @@ impl Groups {
     }
 
     /// Records the start of a write or a zeroing. A write has only one run of blocks.
-    pub(super) fn issued(
-        &mut self,
-        volume: VolumeId,
-        (id, value): (u64, u64),
-        runs: &[(u64, u64)],
-    ) {
+    pub(super) fn issued(&mut self, volume: VolumeId, id: u64, value: u64, runs: &[(u64, u64)]) {
         let (first, now) = (first_place(volume), self.stamp());
         let data = (value != 0).then_some(value);
         for (start, end) in runs {
@@ -275,7 +270,9 @@ impl Sim {
             // One of the volumes is still being created, or has a pending snapshot.
             self.say(format_args!("group snapshot refused: {reply:?}"));
         } else {
-            self.find(format!("cannot take a group snapshot of {volumes:?}: {reply:?}"));
+            self.find(format!(
+                "cannot take a group snapshot of {volumes:?}: {reply:?}"
+            ));
         }
     }
 
@@ -289,7 +286,7 @@ impl Sim {
         Part {
             generation,
             holder: held.map(|held| held.epoch),
-            shows: Snapshot::new(first_place(volume), may, (made, era)),
+            shows: Snapshot::new(first_place(volume), may, made, era),
         }
     }
 
@@ -311,11 +308,13 @@ impl Sim {
     /// Checks a group whose parts metad has all recorded as complete, in one commit.
     pub(crate) fn on_group_complete(&mut self, name: &str) {
         if self.backups.is_some() {
-            return; // `restore/lost_commands.rs` begins and checks these
+            return; // `metad_restore/lost_commands.rs` begins and checks these
         }
         let groups = self.neighbours.groups_mut();
         let Some(mut group) = groups.all.remove(name) else {
-            return self.find(format!("{name} is complete although it was aborted or deleted"));
+            return self.find(format!(
+                "{name} is complete although it was aborted or deleted"
+            ));
         };
         if !group.is_complete {
             group.is_complete = true;
@@ -427,9 +426,7 @@ impl Sim {
     fn delete_part(&mut self, volume: VolumeId, generation: Generation) {
         let reply = self.tell_metad(Command::DeleteSnapshot { volume, generation });
         if reply != Reply::Done {
-            self.find(format!(
-                "cannot delete {generation} of {volume}: {reply:?}"
-            ));
+            self.find(format!("cannot delete {generation} of {volume}: {reply:?}"));
         }
     }
 
@@ -454,8 +451,13 @@ impl Sim {
         let left = &self.metad.state.volumes[&volume].snapshots;
         if !left.is_empty() {
             let left = format!("{left:?}");
-            self.find(format!("{volume} has snapshots that the user never created: {left}"));
+            self.find(format!(
+                "{volume} has snapshots that the user never created: {left}"
+            ));
         }
-        self.must_soon("every store has dropped the snapshots of a neighbour", equal);
+        self.must_soon(
+            "every store has dropped the snapshots of a neighbour",
+            equal,
+        );
     }
 }

@@ -77,7 +77,9 @@ impl Sim {
             // The parent is moving off a store, or the overcommit limit is reached.
             self.say(format_args!("clone of a neighbour refused: {reply:?}"));
         } else {
-            self.find(format!("cannot clone the neighbour's snapshot {origin:?}: {reply:?}"));
+            self.find(format!(
+                "cannot clone the neighbour's snapshot {origin:?}: {reply:?}"
+            ));
         }
     }
 }

@@ -38,7 +38,7 @@ impl Sparse {
     }
 
     /// Places a request at a boundary between two shards.
-    fn place(&mut self, kind: Kind, (size, shard): (u64, u64)) -> (Kind, (u64, u64)) {
+    fn place(&mut self, kind: Kind, size: u64, shard: u64) -> (Kind, (u64, u64)) {
         let shards = size.div_ceil(shard);
         let border = [1, shards / 3, shards / 2, shards - 1][index(&mut self.0, 4)] * shard;
         let border = border.min(size - 1); // the volume may have only one shard
@@ -100,7 +100,7 @@ impl Sim {
         if kind == Kind::Flush || sparse.0.chance(1, 2) {
             return (kind, range);
         }
-        let (kind, range) = sparse.place(kind, (size, shard));
+        let (kind, range) = sparse.place(kind, size, shard);
         let over = range.0 / shard != (range.1 - 1) / shard;
         let vast = size >= VAST_BLOCKS;
         self.rare.add(Rare::VastVolume, u64::from(vast));

@@ -133,9 +133,7 @@ impl Sim {
             return;
         };
         if recorder.client.as_ref().is_some_and(|c| c.attached) {
-            return recorder
-                .story
-                .end("a superseded client keeps running");
+            return recorder.story.end("a superseded client keeps running");
         }
         recorder.story.stores = stores;
         let isr = isr
@@ -233,7 +231,9 @@ impl Sim {
         }
         // A region is written only after it has been reconciled.
         self.record_attached(host);
-        let id = facts.request.expect("every write belongs to a host request");
+        let id = facts
+            .request
+            .expect("every write belongs to a host request");
         let op = self.hosts[host].ops.get(&id).copied();
         let Some(ResilverRecorder { story, client }) = self.followed(host) else {
             return;

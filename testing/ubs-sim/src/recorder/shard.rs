@@ -452,14 +452,14 @@ impl Sim {
                 client.target = None;
                 shard.log_store("drop", epoch, *store);
             }
-            Seen::Sent(facts) => self.shard_sent((host, epoch), facts),
+            Seen::Sent(facts) => self.shard_sent(host, epoch, facts),
             Seen::Heard(facts) => shard.heard(epoch, facts),
             // The stores report these actions themselves.
             Seen::Planned(_) | Seen::Stable => {}
         }
     }
 
-    fn shard_sent(&mut self, (host, epoch): (usize, usize), facts: &CommandFacts) {
+    fn shard_sent(&mut self, host: usize, epoch: usize, facts: &CommandFacts) {
         let action = self.shard().and_then(|shard| shard.action_of(facts));
         let Some(action) = action else { return };
         let zero = facts.request.and_then(|id| self.shard_writes(host, id));

@@ -274,7 +274,10 @@ impl Block {
         let before = self.clone();
         self.entries
             .retain(|e| before.is_survivable(e, durable_before));
-        assert!(!self.entries.is_empty(), "at least one entry survives a crash");
+        assert!(
+            !self.entries.is_empty(),
+            "at least one entry survives a crash"
+        );
         let undecided = self.entries.len() > 1;
         for e in &mut self.entries {
             *e = Entry {

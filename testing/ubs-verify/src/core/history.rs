@@ -137,7 +137,10 @@ impl History {
         let range = open.action.range().expect("a write has a range");
         let (now, oldest_read) = (self.now, self.oldest_read());
         for lba in range.start().0..range.end().0 {
-            let block = self.blocks.get_mut(&lba).expect("the block was added when the write was issued");
+            let block = self
+                .blocks
+                .get_mut(&lba)
+                .expect("the block was added when the write was issued");
             block.on_ended(op, how_ended, fua, now);
             block.prune(oldest_read, self.durable_before);
         }
@@ -148,7 +151,10 @@ impl History {
         let Some(open) = self.open.remove(&op) else {
             return Ok(()); // issued before the fence, so its late completion proves nothing
         };
-        assert!(op.seq >= fenced_from, "a fence removes the requests in flight");
+        assert!(
+            op.seq >= fenced_from,
+            "a fence removes the requests in flight"
+        );
         let unflushed = self.writers[index(op.writer)].completed >= self.durable_before;
         let obeyed = match open.action {
             Action::Write { .. } | Action::Zero { .. } => true,
@@ -238,14 +244,15 @@ impl History {
             .get(&read)
             .ok_or(malformed("the observation belongs to no read in flight"))?;
         let (since, now) = (open.issued, self.now);
-        let block = self
-            .blocks
-            .get_mut(&lba)
-            .ok_or(malformed("the observation is of a block that was never written"))?;
+        let block = self.blocks.get_mut(&lba).ok_or(malformed(
+            "the observation is of a block that was never written",
+        ))?;
         block
             .on_read(sight, since, now)
             .map(|_| ())
-            .ok_or(malformed("the observation is not a legal result of the read"))
+            .ok_or(malformed(
+                "the observation is not a legal result of the read",
+            ))
     }
 
     /// Converts the contents into an observation. Returns `None` if no entry of the block can match them.

@@ -109,7 +109,13 @@ pub enum Record {
     /// The result of a request.
     Ended { op: OpId, how: Ending },
     /// The result of a read that had more than one legal result.
-    Saw { op: OpId, lba: u64, sight: Sight },
+    #[serde(rename = "Saw")]
+    Saw {
+        op: OpId,
+        lba: u64,
+        #[serde(rename = "sight")]
+        sight: Sight,
+    },
 }
 
 impl Action {

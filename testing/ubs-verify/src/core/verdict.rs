@@ -87,7 +87,8 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: found {}", self.kind, self.found)?;
-        let name = |o: &Option<OpId>| o.map_or_else(|| "the initial contents".into(), |o| o.to_string());
+        let name =
+            |o: &Option<OpId>| o.map_or_else(|| "the initial contents".into(), |o| o.to_string());
         match self.legal.as_slice() {
             [] => Ok(()),
             legal => {

@@ -25,11 +25,7 @@ const UNDER_WAY: usize = 16;
 const LABEL: &str = "commit";
 
 /// Destroys and restores metad `losses` times, in a cluster with `volumes` volumes.
-pub(super) fn run(
-    bucket: &Path,
-    scratch: &Path,
-    (losses, volumes): (u32, u32),
-) -> Result<Vec<Row>> {
+pub(super) fn run(bucket: &Path, scratch: &Path, losses: u32, volumes: u32) -> Result<Vec<Row>> {
     let shape = ["--metads", "1", "--storageds", "1", "--no-clientd"];
     let site = Site::up(bucket, &scratch.join("losses"), &shape)?;
     let config = site.cluster.dir.join("metad1.toml");
@@ -137,7 +133,10 @@ fn lose(site: &Site, config: &Path) -> Result<(f64, f64)> {
     std::fs::remove_dir_all(site.cluster.dir.join("metad1"))?;
     let began = Instant::now();
     let images = site.ctl(&["meta", "images", "--bucket", "b", "-o", "name"])?;
-    let newest = images.lines().max().context("there are no metadata backups")?;
+    let newest = images
+        .lines()
+        .max()
+        .context("there are no metadata backups")?;
     let metad = std::env::current_exe()?.with_file_name("metad");
     let restored = Command::new(&metad)
         .arg("--config")

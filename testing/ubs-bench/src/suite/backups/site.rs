@@ -36,7 +36,10 @@ impl Site {
         std::fs::write(&file, text.replacen("prefix = \"", &ours, 1))?;
         let config = cluster.dir.join("ubsctl.toml");
         std::fs::write(&config, "")?;
-        let config = config.to_str().context("the path is not valid UTF-8")?.to_owned();
+        let config = config
+            .to_str()
+            .context("the path is not valid UTF-8")?
+            .to_owned();
         Ok(Self { cluster, config })
     }
 

@@ -145,7 +145,8 @@ async fn create_many(client: &MetadClient, numbers: Range<u32>) -> Result<()> {
     waits.buffer_unordered(CONCURRENT).try_collect().await
 }
 
-/// Creates these volumes, and returns the CPU milliseconds that metad needs for each of the last ones until it is ready.
+/// Creates these volumes, and returns the CPU milliseconds that metad needs for each of the last ones until it is
+/// ready.
 async fn cpu_per_volume(client: &MetadClient, pid: u32, numbers: Range<u32>) -> Result<f64> {
     let sample = numbers.end - SAMPLE..numbers.end;
     create_many(client, numbers.start..sample.start).await?;

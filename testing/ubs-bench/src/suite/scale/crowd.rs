@@ -39,7 +39,7 @@ pub(super) fn allow_connections() -> Result<()> {
 }
 
 /// Runs the mock daemons until standard input is closed. Prints `ready` when metad has answered all of them.
-pub(crate) fn play(options: &CrowdOptions) -> Result<()> {
+pub(crate) fn play_crowd(options: &CrowdOptions) -> Result<()> {
     allow_connections()?;
     let (ended, mut input) = tokio::sync::mpsc::channel::<()>(1);
     std::thread::spawn(move || {

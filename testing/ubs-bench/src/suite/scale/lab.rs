@@ -112,7 +112,9 @@ impl Lab {
 
     /// Kills a member with SIGKILL.
     pub(super) fn kill(&mut self, number: usize) -> Result<()> {
-        let mut child = self.processes[number].take().context("the member is not running")?;
+        let mut child = self.processes[number]
+            .take()
+            .context("the member is not running")?;
         let pid = Pid::from_child(&child);
         kill_process(pid, Signal::KILL)?;
         child.wait()?;

@@ -15,7 +15,7 @@ use clap::Args;
 use control_api::Filter;
 use control_api::client::MetadClient;
 use control_state::Command;
-pub(crate) use crowd::{CrowdOptions, play as play_crowd};
+pub(crate) use crowd::{CrowdOptions, play_crowd};
 use lab::{Crowd, Lab, Meter, Probe};
 use shardmap::units::{ServerId, VolumeId};
 use state::Size;
@@ -77,7 +77,10 @@ struct Found {
 pub(crate) fn run(options: &ScaleOptions) -> Result<()> {
     let began = Instant::now();
     crowd::allow_connections()?;
-    let into = options.output.parent().context("--output has no parent directory")?;
+    let into = options
+        .output
+        .parent()
+        .context("--output has no parent directory")?;
     std::fs::create_dir_all(into).with_context(|| into.display().to_string())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -101,7 +101,7 @@ fn alone(dir: &Path, quick: bool) -> Result<Vec<Row>> {
         let mut places = Places(17);
         let found = paired::measure(pairs, |side| {
             let lab = &mut labs[usize::from(side == Side::B)];
-            lab.run(SLICE, (access, depth), time, || places.next(SLICE_BLOCKS))
+            lab.run(SLICE, access, depth, time, || places.next(SLICE_BLOCKS))
         })?;
         rows.push(iops_row(name.clone(), &found));
         let row = cpu_row(format!("{name}: processor µs for each"), &found);

@@ -61,7 +61,7 @@ impl Subject {
     fn read(&mut self, depth: u32, time: Duration, places: &mut Places) -> Result<Rate> {
         let newest = &self.newest;
         let place = || newest[usize::try_from(places.next(SLICE_BLOCKS)).expect("small")];
-        self.lab.run(SLICE, (Access::Read, depth), time, place)
+        self.lab.run(SLICE, Access::Read, depth, time, place)
     }
 }
 
@@ -96,13 +96,13 @@ pub(super) fn measure(dir: &Path, quick: bool) -> Result<Budget> {
     }
     many.lab.stop()?;
     std::fs::remove_file(dir.join("many"))?;
-    rows.extend(walks(&dir.join("walk"), snapshots, (pairs, time))?);
+    rows.extend(walks(&dir.join("walk"), snapshots, pairs, time)?);
     let against = "the same data in one generation";
     Ok(Budget::of("S3", "reads after snapshots", against, rows))
 }
 
 /// Measures the worst case: every generation has written to an extent, but only the first has the block that is read.
-fn walks(path: &Path, snapshots: u32, (pairs, time): (usize, Duration)) -> Result<[Row; 2]> {
+fn walks(path: &Path, snapshots: u32, pairs: usize, time: Duration) -> Result<[Row; 2]> {
     lab::prepare(path, GIB)?;
     let (mut lab, _) = Lab::open(path)?;
     lab.create(SLICE, 2 * EXTENT_BLOCKS)?;
@@ -114,7 +114,7 @@ fn walks(path: &Path, snapshots: u32, (pairs, time): (usize, Duration)) -> Resul
     }
     let found = paired::measure(pairs, |side| {
         let place = if side == Side::A { 0 } else { EXTENT_BLOCKS };
-        lab.run(SLICE, (Access::Read, 32), time, || place)
+        lab.run(SLICE, Access::Read, 32, time, || place)
     })?;
     lab.stop()?;
     std::fs::remove_file(path)?;

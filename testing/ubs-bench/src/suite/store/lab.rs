@@ -111,7 +111,10 @@ impl Lab {
     }
 
     pub(super) fn store(&self) -> &Store {
-        self.shell.store.as_ref().expect("the store is open until it is stopped")
+        self.shell
+            .store
+            .as_ref()
+            .expect("the store is open until it is stopped")
     }
 
     fn submit(&mut self, id: u64, slice: u32, op: StoreOp) {
@@ -121,7 +124,11 @@ impl Lab {
             association: 0,
             op,
         };
-        let store = self.shell.store.as_mut().expect("the store is open until it is stopped");
+        let store = self
+            .shell
+            .store
+            .as_mut()
+            .expect("the store is open until it is stopped");
         store.submit(&mut self.driver, request, &mut self.shell.events);
         self.shell.settle();
     }
@@ -165,7 +172,8 @@ impl Lab {
         &mut self,
         slice: u32,
         head: u32,
-        (depth, mut place): (usize, impl FnMut() -> u64),
+        depth: usize,
+        mut place: impl FnMut() -> u64,
         latencies_ns: &mut Histogram<u64>,
     ) -> Result<Duration> {
         let mut changes = [
@@ -277,7 +285,8 @@ impl Lab {
     pub(super) fn run(
         &mut self,
         slice: u32,
-        (access, depth): (Access, u32),
+        access: Access,
+        depth: u32,
         time: Duration,
         mut place: impl FnMut() -> u64,
     ) -> Result<Rate> {
@@ -312,7 +321,11 @@ impl Lab {
     }
 
     pub(super) fn stop(mut self) -> Result<()> {
-        let store = self.shell.store.as_mut().expect("the store is open until it is stopped");
+        let store = self
+            .shell
+            .store
+            .as_mut()
+            .expect("the store is open until it is stopped");
         store.stop(&mut self.driver, &mut self.shell.events);
         self.turn_until(|shell| shell.stopped)?;
         self.driver.run(&mut self.shell);

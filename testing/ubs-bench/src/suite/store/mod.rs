@@ -88,18 +88,19 @@ fn value(value: f64) -> Option<Figures> {
 }
 
 fn iops_row(name: String, found: &Pairs<Rate>) -> Row {
-    rate_row(name, found, ("iops", |rate| rate.iops), Bound::AtLeast)
+    rate_row(name, found, "iops", |rate| rate.iops, Bound::AtLeast)
 }
 
 /// Builds a row with the CPU time per request, in microseconds.
 fn cpu_row(name: String, found: &Pairs<Rate>) -> Row {
-    rate_row(name, found, ("value", |rate| rate.cpu_us), Bound::AtMost)
+    rate_row(name, found, "value", |rate| rate.cpu_us, Bound::AtMost)
 }
 
 fn rate_row(
     name: String,
     found: &Pairs<Rate>,
-    (unit, of): (&'static str, fn(&Rate) -> f64),
+    unit: &'static str,
+    of: fn(&Rate) -> f64,
     bound: Bound,
 ) -> Row {
     let [a, b] = [&found.a, &found.b].map(|side| side.iter().map(of).collect::<Vec<_>>());
@@ -196,8 +197,8 @@ fn loaded_snapshots(lab: &mut Lab, heads: &mut [u32; 2]) -> Result<Vec<Row>> {
     let found = paired::measure(SNAPSHOT_PAIRS, |side| {
         let (slice, head) = next_head(heads, side);
         let latencies_ns = &mut latencies_ns[usize::from(side == Side::B)];
-        let load = (DEPTH, || places.next(256) * EXTENT_BLOCKS);
-        let took = lab.snapshot_under_load(slice, head, load, latencies_ns)?;
+        let next_block = || places.next(256) * EXTENT_BLOCKS;
+        let took = lab.snapshot_under_load(slice, head, DEPTH, next_block, latencies_ns)?;
         Ok::<f64, anyhow::Error>(took.as_secs_f64() * 1e6)
     })?;
     let us = |of: &Histogram<u64>, p| crate::outcome::float(of.value_at_percentile(p)) / 1e3;

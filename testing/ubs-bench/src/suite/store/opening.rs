@@ -192,7 +192,9 @@ fn opened(path: &Path) -> Result<Opened> {
 fn open_once(path: &Path) -> Result<Opened> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("open-store").arg(path).stdin(Stdio::null());
-    let done = command.output().context("cannot start `ubs-bench open-store`")?;
+    let done = command
+        .output()
+        .context("cannot start `ubs-bench open-store`")?;
     if !done.status.success() {
         bail!("{}", String::from_utf8_lossy(&done.stderr).trim());
     }
@@ -221,6 +223,8 @@ fn resident_bytes() -> Result<u64> {
     let mut lines = text.lines();
     let line = lines.find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|rest| rest.trim().strip_suffix(" kB"));
-    let kib: u64 = kib.context("cannot parse the task's status file")?.parse()?;
+    let kib: u64 = kib
+        .context("cannot parse the task's status file")?
+        .parse()?;
     Ok(kib * 1024)
 }

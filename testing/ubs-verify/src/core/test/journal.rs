@@ -90,7 +90,11 @@ fn a_successful_write_of_a_fenced_writer_is_found_in_the_journal() {
         fua: true,
     };
     let op = zombie.issue(WriterId(1), action);
-    assert_eq!(zombie.end(op, Ending::Ok), Ok(()), "the writer does not know that it is fenced");
+    assert_eq!(
+        zombie.end(op, Ending::Ok),
+        Ok(()),
+        "the writer does not know that it is fenced"
+    );
     bytes.append(&mut zombie.take_unsaved());
     assert_eq!(Journal::load(&bytes).unwrap().obeyed, [op]);
 }

@@ -181,7 +181,10 @@ impl Pair {
             let dull = !may.is_disjoint(writes);
             let verdict = self.journal.clone().judge(op, LBA, content);
             // The verifier never raises a false alarm. If writes do not overlap, it also misses no violation.
-            assert!(verdict.is_legal() || !dull, "{verdict}, but the model allows it");
+            assert!(
+                verdict.is_legal() || !dull,
+                "{verdict}, but the model allows it"
+            );
             let strict = self.depth == 1;
             assert!(
                 !strict || dull || !verdict.is_legal(),
