@@ -74,7 +74,7 @@ impl Metad {
             let set = tokio::task::LocalSet::new();
             set.block_on(
                 &runtime,
-                serve((options, registered), taken, requests_in, words),
+                serve(options, registered, taken, requests_in, words),
             );
         };
         let thread = std::thread::Builder::new()
@@ -93,7 +93,7 @@ impl Metad {
     /// Queues a request for the thread. If the queue is full, the request is dropped and its sender has to retry.
     pub(crate) fn send(&self, request: Request) {
         if let Err(why) = self.requests.try_send(request) {
-            tracing::warn!(%why, "request to metad lost");
+            tracing::warn!(%why, "dropped a request to metad");
         }
     }
 
@@ -109,7 +109,8 @@ impl Metad {
 }
 
 async fn serve(
-    (options, registered): (VolumeOptions, Option<HostId>),
+    options: VolumeOptions,
+    registered: Option<HostId>,
     taken: std::sync::mpsc::SyncSender<Result<Taken>>,
     mut requests: mpsc::Receiver<Request>,
     words: Mailbox<Word>,
@@ -132,7 +133,8 @@ async fn serve(
     // The task ends when this function returns.
     tokio::task::spawn_local(follow_slices(
         client.clone(),
-        (volume, host),
+        volume,
+        host,
         slices,
         words.clone(),
     ));
@@ -141,8 +143,8 @@ async fn serve(
         // The task ends when this function returns.
         tokio::task::spawn_local(async move {
             let every = Duration::from_secs_f64(every);
-            if let Err(why) = make_snapshots(&client, (volume, host), every, &words).await {
-                tracing::warn!(%why, "no more snapshots");
+            if let Err(why) = make_snapshots(&client, volume, host, every, &words).await {
+                tracing::warn!(%why, "stopped taking snapshots");
             }
         });
     }
@@ -169,7 +171,8 @@ fn send(words: &Mailbox<Word>, word: Word) {
 /// Watches the addresses of the volume's slices, and forwards each change to the reactor.
 async fn follow_slices(
     client: MetadClient,
-    (volume, host): (VolumeId, HostId),
+    volume: VolumeId,
+    host: HostId,
     mut slices: Vec<SliceAddress>,
     words: Mailbox<Word>,
 ) {
@@ -177,7 +180,7 @@ async fn follow_slices(
     loop {
         let desire = match client.watch_attachments(host, after).await {
             Ok(desire) => desire,
-            Err(why) => return tracing::warn!(%why, "stores that move are not followed any more"),
+            Err(why) => return tracing::warn!(%why, "stopped following the addresses of stores"),
         };
         after = desire.index;
         let ours = desire.volumes.into_iter().find(|v| v.volume == volume);
@@ -193,7 +196,8 @@ async fn follow_slices(
 /// deletes the previous snapshot of this run.
 async fn make_snapshots(
     client: &MetadClient,
-    (volume, host): (VolumeId, HostId),
+    volume: VolumeId,
+    host: HostId,
     every: Duration,
     words: &Mailbox<Word>,
 ) -> Result<(), MetadError> {
@@ -228,10 +232,10 @@ async fn make_snapshots(
 
 async fn detach(client: &MetadClient, volume: VolumeId, epoch: Epoch) {
     if let Err(why) = client.want_detached(volume).await {
-        tracing::warn!(%why, "metad still wants the volume here");
+        tracing::warn!(%why, "cannot request the detach from metad");
     }
     if let Err(why) = client.detach(volume, epoch).await {
-        tracing::warn!(%why, "metad still thinks that we hold the volume");
+        tracing::warn!(%why, "cannot report the detach to metad");
     }
 }
 
@@ -253,7 +257,7 @@ async fn attach(
         None => client
             .register_host(new)
             .await
-            .context("metad refused to register us")?,
+            .context("cannot register the host with metad")?,
     };
     let filter = Filter {
         name: options.volume.clone(),
@@ -267,7 +271,9 @@ async fn attach(
     let grant = loop {
         match client.attach(volume, host).await {
             Ok(grant) => break grant,
-            Err(why) if attempts >= ATTEMPTS_MAX => return Err(why).context("not attached"),
+            Err(why) if attempts >= ATTEMPTS_MAX => {
+                return Err(why).context("cannot attach the volume");
+            }
             Err(_) => attempts += 1,
         }
         tokio::time::sleep(ATTEMPT_PAUSE).await;

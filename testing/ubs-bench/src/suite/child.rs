@@ -76,7 +76,7 @@ fn name_of(backing: Backing) -> Result<String> {
 
 fn program() -> Result<Command> {
     Ok(Command::new(
-        std::env::current_exe().context("cannot find our own program")?,
+        std::env::current_exe().context("cannot find the path of ubs-bench")?,
     ))
 }
 
@@ -89,14 +89,15 @@ impl Server {
             backing,
             &dir.join(format!("{}-{spin}", name_of(backing)?)),
             size,
-            (1, &more),
+            1,
+            &more,
         )
     }
 
     /// Starts a server with this many reactors, without pinning it or its loads.
     pub(crate) fn start_roaming(path: &Path, size: u64, reactors: usize) -> Result<Self> {
         let more = ["--reactors", &reactors.to_string()];
-        let mut server = Self::start_with(Backing::Store, path, size, (reactors, &more))?;
+        let mut server = Self::start_with(Backing::Store, path, size, reactors, &more)?;
         server.at.iter_mut().for_each(|at| at.roams = true);
         Ok(server)
     }
@@ -105,7 +106,8 @@ impl Server {
         backing: Backing,
         path: &Path,
         size: u64,
-        (reactors, more): (usize, &[&str]),
+        reactors: usize,
+        more: &[&str],
     ) -> Result<Self> {
         let mut command = program()?;
         command.args(["serve", "--size", &size.to_string()]);
@@ -137,7 +139,7 @@ impl Server {
                 .and_then(|rest| rest.split(' ').next());
             server.at.push(Endpoint {
                 address: address
-                    .context("the server said something else")?
+                    .context("the server printed an unexpected first line")?
                     .to_owned(),
                 nqn: NQN.into(),
                 pid: server.child.id(),
@@ -227,7 +229,7 @@ impl Drop for Server {
         // Closing its standard input stops the server.
         drop(self.input.take());
         if let Err(why) = self.child.wait() {
-            eprintln!("ubs-bench: the server's end was not seen: {why}");
+            eprintln!("ubs-bench: cannot wait for the server to exit: {why}");
         }
         for path in &self.paths {
             if let Err(why) = std::fs::remove_file(path) {

@@ -119,7 +119,8 @@ impl Spdk {
         target: &Target,
         legs: usize,
         dir: &Path,
-        (what, effort): (Workload, Effort),
+        what: Workload,
+        effort: Effort,
     ) -> Result<f64> {
         let config = dir.join("spdk-mirror.json");
         std::fs::write(&config, mirrored(&target.at, legs)?.to_string())?;
@@ -174,7 +175,7 @@ impl Target {
 impl Drop for Target {
     fn drop(&mut self) {
         if let Err(why) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("ubs-bench: nvmf_tgt's end was not seen: {why}");
+            eprintln!("ubs-bench: cannot kill nvmf_tgt: {why}");
         }
     }
 }

@@ -95,12 +95,7 @@ impl Groups {
     }
 
     /// Records the start of a write or a zeroing. A write has only one run of blocks.
-    pub(super) fn issued(
-        &mut self,
-        volume: VolumeId,
-        (id, value): (u64, u64),
-        runs: &[(u64, u64)],
-    ) {
+    pub(super) fn issued(&mut self, volume: VolumeId, id: u64, value: u64, runs: &[(u64, u64)]) {
         let (first, now) = (first_place(volume), self.stamp());
         let data = (value != 0).then_some(value);
         for (start, end) in runs {
@@ -201,7 +196,7 @@ impl Sim {
         let full = groups.all.len() >= GROUPS_MAX;
         if !groups.all.is_empty() && (full || groups.prng.chance(1, 3)) {
             let nth = index(&mut groups.prng, groups.all.len());
-            let name = groups.all.keys().nth(nth).expect("below their number");
+            let name = groups.all.keys().nth(nth).expect("the index is in range");
             let name = name.clone();
             self.delete_group(&name);
             return self.groups_later();
@@ -273,9 +268,11 @@ impl Sim {
             self.neighbours.groups_mut().all.insert(name, group);
         } else if reply.is_refused(&[RefusalCode::NotReady]) {
             // One of the volumes is still being created, or has a pending snapshot.
-            self.say(format_args!("no group: {reply:?}"));
+            self.say(format_args!("group snapshot refused: {reply:?}"));
         } else {
-            self.find(format!("no group of {volumes:?}: {reply:?}"));
+            self.find(format!(
+                "cannot take a group snapshot of {volumes:?}: {reply:?}"
+            ));
         }
     }
 
@@ -289,7 +286,7 @@ impl Sim {
         Part {
             generation,
             holder: held.map(|held| held.epoch),
-            shows: Snapshot::new(first_place(volume), may, (made, era)),
+            shows: Snapshot::new(first_place(volume), may, made, era),
         }
     }
 
@@ -304,18 +301,20 @@ impl Sim {
         };
         self.rare.note(Rare::GroupAbandoned);
         if group.is_complete {
-            self.find(format!("{name} was complete, and is given up"));
+            self.find(format!("{name} was aborted after it was complete"));
         }
     }
 
     /// Checks a group whose parts metad has all recorded as complete, in one commit.
     pub(crate) fn on_group_complete(&mut self, name: &str) {
         if self.backups.is_some() {
-            return; // `restore/lost_commands.rs` begins and checks these
+            return; // `metad_restore/lost_commands.rs` begins and checks these
         }
         let groups = self.neighbours.groups_mut();
         let Some(mut group) = groups.all.remove(name) else {
-            return self.find(format!("{name} is complete, and was given up or deleted"));
+            return self.find(format!(
+                "{name} is complete although it was aborted or deleted"
+            ));
         };
         if !group.is_complete {
             group.is_complete = true;
@@ -344,7 +343,7 @@ impl Sim {
         let image = shown.map(|(place, value)| (*place, *value)).collect();
         let since = |place: u64| since[&(place / PLACES * PLACES)];
         if let Err(why) = is_a_moment(&image, since, &self.neighbours.groups_mut().log) {
-            self.find(format!("{name} is of no one moment: {why}"));
+            self.find(format!("{name} is not crash-consistent: {why}"));
         }
     }
 
@@ -400,7 +399,7 @@ impl Sim {
         let image = part.shows.image.iter();
         let image = image.map(|(place, value)| (place - first, *value));
         let image = is_seen.then(|| image.collect());
-        let group = groups.all.get_mut(name).expect("just seen");
+        let group = groups.all.get_mut(name).expect("checked above");
         group.parts.insert(volume, part);
         if let Err(why) = looked {
             self.find(format!("{name} of {volume} when it is cloned: {why}"));
@@ -412,7 +411,7 @@ impl Sim {
     /// Deletes a group. One that is still pending is aborted.
     fn delete_group(&mut self, name: &str) {
         let groups = self.neighbours.groups_mut();
-        let mut group = groups.all.remove(name).expect("there is one");
+        let mut group = groups.all.remove(name).expect("the group exists");
         if group.is_complete {
             self.look_at_group(name, &mut group, "when it is deleted");
         }
@@ -427,9 +426,7 @@ impl Sim {
     fn delete_part(&mut self, volume: VolumeId, generation: Generation) {
         let reply = self.tell_metad(Command::DeleteSnapshot { volume, generation });
         if reply != Reply::Done {
-            self.find(format!(
-                "{generation} of {volume} is not deleted: {reply:?}"
-            ));
+            self.find(format!("cannot delete {generation} of {volume}: {reply:?}"));
         }
     }
 
@@ -454,8 +451,13 @@ impl Sim {
         let left = &self.metad.state.volumes[&volume].snapshots;
         if !left.is_empty() {
             let left = format!("{left:?}");
-            self.find(format!("nobody knows of these of {volume}: {left}"));
+            self.find(format!(
+                "{volume} has snapshots that the user never created: {left}"
+            ));
         }
-        self.must_soon("every store has dropped them", equal);
+        self.must_soon(
+            "every store has dropped the snapshots of a neighbour",
+            equal,
+        );
     }
 }
