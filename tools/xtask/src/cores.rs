@@ -1,7 +1,7 @@
 //! Checks that cores (pure state machines) do no IO, read no clock, start no thread, and hold tokens instead of
 //! buffers.
 
-use crate::Finding;
+use crate::finding::Finding;
 use crate::lexer::{Mention, Token, mentions, without_tests};
 
 /// The directory of each core, and the modules of its own crate that it may import. `None` allows all of them.

@@ -2,7 +2,7 @@
 
 use cargo_metadata::Metadata;
 
-use crate::Finding;
+use crate::finding::Finding;
 
 /// Crate and the crates of ours it may import, in any kind of dependency. Arrows point down only:
 /// programs, shells, mechanism, cores, words (docs/ARCHITECTURE.md).

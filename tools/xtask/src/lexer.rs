@@ -20,7 +20,14 @@ impl Token {
         matches!(&self.kind, Kind::Word(w) if w == word)
     }
 
-    fn is_sign(&self, sign: char) -> bool {
+    pub(crate) fn word(&self) -> Option<&str> {
+        match &self.kind {
+            Kind::Word(word) => Some(word),
+            Kind::Sep | Kind::Sign(_) => None,
+        }
+    }
+
+    pub(crate) fn is_sign(&self, sign: char) -> bool {
         self.kind == Kind::Sign(sign)
     }
 }
@@ -214,7 +221,7 @@ fn starts_test_item(tokens: &[Token]) -> bool {
     test && !not
 }
 
-/// Returns the index after the first `{…}` or `;` that is outside brackets.
+/// Returns the index after the first `{…}` or `;` that is outside brackets, or the index of the enclosing block's `}`.
 fn end_of_item(tokens: &[Token], start: usize) -> usize {
     let (mut braces, mut brackets) = (0_u32, 0_u32);
     for (at, token) in tokens.iter().enumerate().skip(start) {
@@ -222,8 +229,9 @@ fn end_of_item(tokens: &[Token], start: usize) -> usize {
             Kind::Sign('[' | '(') => brackets += 1,
             Kind::Sign(']' | ')') => brackets = brackets.saturating_sub(1),
             Kind::Sign('{') => braces += 1,
+            Kind::Sign('}') if braces == 0 => return at,
             Kind::Sign('}') => {
-                braces = braces.saturating_sub(1);
+                braces -= 1;
                 if braces == 0 && brackets == 0 {
                     return at + 1;
                 }

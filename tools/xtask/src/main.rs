@@ -2,23 +2,28 @@
 //! (model checking) and `cargo xtask trace` (trace validation).
 
 mod cores;
+mod cycles;
 mod edges;
+mod finding;
 mod lexer;
 #[cfg(test)]
 mod mechanisms;
+mod modules;
 #[cfg(test)]
 mod rules;
 mod tla;
 mod tree;
 mod unsafety;
+mod words;
 
-use std::fmt;
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use cargo_metadata::{Metadata, MetadataCommand};
 use clap::{Parser, Subcommand};
+
+use finding::Finding;
 
 #[derive(Debug, Parser)]
 #[command(about = "Checks of the repository that the compiler does not make")]
@@ -29,32 +34,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Check that imports follow the layers, cores do no IO, unsafe code stays where it is allowed, and files are short
-    /// and contain no machine-specific paths or hosts.
+    /// Check that imports follow the layers and form no large cycle, cores do no IO, unsafe code stays where it is
+    /// allowed, and files are short and contain no retired words and no machine-specific paths or hosts.
     Layers,
     /// Model-check the configurations of `tla/checks.txt`.
     Tla(tla::TlaArgs),
     /// Check that the TLA+ models accept traces of the real state machines, and reject tampered traces.
     Trace(tla::trace::TraceArgs),
-}
-
-/// A rule violation and its location.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Finding {
-    /// The path, relative to the repository root.
-    file: String,
-    /// Lines count from 1. Zero refers to the whole file.
-    line: u32,
-    text: String,
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.line {
-            0 => write!(f, "{}: {}", self.file, self.text),
-            line => write!(f, "{}:{line}: {}", self.file, self.text),
-        }
-    }
 }
 
 fn main() -> Result<ExitCode> {
@@ -98,11 +84,16 @@ fn root_of(metadata: &Metadata) -> &Path {
 
 fn layers(metadata: &Metadata) -> Result<Vec<Finding>> {
     let root = root_of(metadata);
+    let read = |file: &'static str| std::fs::read_to_string(root.join(file)).context(file);
     let mut findings = edges::check(&edges::of(metadata));
-    let lock = std::fs::read_to_string(root.join("Cargo.lock")).context("Cargo.lock")?;
-    findings.extend(edges::check_lock(&lock));
+    findings.extend(edges::check_lock(&read("Cargo.lock")?));
+    let (retired, allowed) = (read(words::RETIRED_FILE)?, read(words::ALLOWED_FILE)?);
+    let mut words = words::WordCheck::new(&retired, &allowed)?;
+    let mut sources = modules::Sources::new();
     for file in tree::files(root)? {
-        let Some(text) = tree::read_text(root, &file)? else {
+        let text = tree::read_text(root, &file)?;
+        findings.extend(words.check(&file, text.as_deref()));
+        let Some(text) = text else {
             continue;
         };
         findings.extend(tree::check(&file, &text));
@@ -110,7 +101,14 @@ fn layers(metadata: &Metadata) -> Result<Vec<Finding>> {
             let tokens = lexer::tokens(&text);
             findings.extend(cores::check(&file, &tokens));
             findings.extend(unsafety::check(&file, &tokens));
+            sources.insert(file, text);
         }
+    }
+    findings.extend(words.unused_exceptions());
+    let targets = metadata.packages.iter().flat_map(|p| &p.targets);
+    for target in targets.filter(|t| !(t.is_test() || t.is_bench() || t.is_example())) {
+        let root_file = target.src_path.strip_prefix(root)?;
+        findings.extend(cycles::check(root_file.as_str(), &sources)?);
     }
     Ok(findings)
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::Finding;
+use crate::finding::Finding;
 
 /// The maximum length of a source file. Consider splitting a file at 600 lines.
 const LINES_MAX: usize = 1000;

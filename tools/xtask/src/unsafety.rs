@@ -1,7 +1,7 @@
 //! Checks that unsafe code stays in the crates and modules that own kernel-visible memory. The compiler rejects unsafe
 //! code that lacks an `allow` attribute, and this check rejects it outside those paths even with the attribute.
 
-use crate::Finding;
+use crate::finding::Finding;
 use crate::lexer::Token;
 
 /// The paths that may contain unsafe code: the io_uring reactor, generated code, ublk's device mappings and control
