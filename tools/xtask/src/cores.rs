@@ -46,32 +46,32 @@ const FORBIDDEN_PATHS: &[(&[&str], &str)] = &[
     (&["std", "io", "stdout"], "does IO"),
     (&["std", "io", "stderr"], "does IO"),
     (&["std", "net"], "does network IO"),
-    (&["std", "os"], "talks to the operating system"),
+    (&["std", "os"], "calls the operating system"),
     (&["std", "env"], "reads the environment"),
-    (&["std", "process"], "deals with processes"),
-    (&["std", "thread"], "has threads"),
-    (&["std", "sync", "mpsc"], "has threads"),
-    (&["std", "sync", "Mutex"], "has threads"),
+    (&["std", "process"], "controls processes"),
+    (&["std", "thread"], "uses threads"),
+    (&["std", "sync", "mpsc"], "uses threads"),
+    (&["std", "sync", "Mutex"], "uses threads"),
     (
         &["std", "time", "Instant"],
-        "reads a clock; time is an argument",
+        "reads a clock; pass the time as an argument",
     ),
     (
         &["std", "time", "SystemTime"],
-        "reads a clock; time is an argument",
+        "reads a clock; pass the time as an argument",
     ),
     (
         &["control_api", "wall_clock"],
-        "reads a clock; time is an argument",
+        "reads a clock; pass the time as an argument",
     ),
     (&["control_api", "link"], "does network IO"),
-    (&["tokio"], "has a runtime"),
-    (&["futures"], "has a runtime"),
+    (&["tokio"], "needs an async runtime"),
+    (&["futures"], "needs an async runtime"),
     (&["reactor"], "does IO; a core holds tokens"),
-    (&["tracing"], "logs; a core has trace events"),
-    (&["libc"], "talks to the operating system"),
-    (&["rustix"], "talks to the operating system"),
-    (&["crossbeam"], "has threads"),
+    (&["tracing"], "logs; a core emits trace events instead"),
+    (&["libc"], "calls the operating system"),
+    (&["rustix"], "calls the operating system"),
+    (&["crossbeam"], "uses threads"),
 ];
 
 /// Plain value types that are allowed although their module is forbidden.
@@ -86,12 +86,18 @@ const VALUES: &[&[&str]] = &[
 
 /// Words that a core may not use in any path segment, even as a suffix (`FxHashMap`).
 const FORBIDDEN_WORDS: &[(&str, &str)] = &[
-    ("HashMap", "has no order; use BTreeMap or a table"),
-    ("HashSet", "has no order; use BTreeSet or a bitmap"),
-    ("Instant", "reads a clock; time is an argument"),
-    ("SystemTime", "reads a clock; time is an argument"),
-    ("async", "waits; a core is `step`"),
-    ("await", "waits; a core is `step`"),
+    (
+        "HashMap",
+        "has no deterministic order; use BTreeMap or a table",
+    ),
+    (
+        "HashSet",
+        "has no deterministic order; use BTreeSet or a bitmap",
+    ),
+    ("Instant", "reads a clock; pass the time as an argument"),
+    ("SystemTime", "reads a clock; pass the time as an argument"),
+    ("async", "is asynchronous; a core advances only in `step`"),
+    ("await", "is asynchronous; a core advances only in `step`"),
     ("println", "prints"),
     ("eprintln", "prints"),
 ];
@@ -181,7 +187,7 @@ fn outside(mention: &Mention, module: &[String], own: &[&str]) -> Option<String>
     let is_module = first.chars().next().is_some_and(char::is_lowercase);
     (is_module && !own.contains(&first.as_str())).then(|| {
         format!(
-            "is a shell of its crate (a core imports {} only)",
+            "is outside the core (it may import only {})",
             own.join(", ")
         )
     })

@@ -1,11 +1,11 @@
-//! Which crate may import which.
+//! Checks the dependencies between crates against the table of layers.
 
 use cargo_metadata::Metadata;
 
 use crate::finding::Finding;
 
-/// Crate and the crates of ours it may import, in any kind of dependency. Arrows point down only:
-/// programs, shells, mechanism, cores, words (docs/ARCHITECTURE.md).
+/// Each crate, with the workspace crates that it may import in any kind of dependency. A crate imports only from lower
+/// layers (docs/ARCHITECTURE.md).
 const ALLOWED: &[(&str, &[&str])] = &[
     ("shardmap", &[]),
     ("bucket", &["shardmap"]),
@@ -208,8 +208,8 @@ const NOT_IN_DATA_PATH: &[&str] = &[
     "bucket",
 ];
 
-/// Crates that look for keys in the environment, in files or at an instance-metadata address. Ours have those of their
-/// configuration, and ask nobody.
+/// Crates that search for credentials in the environment, in files or at an instance-metadata address. Our programs use
+/// only the credentials in their configuration.
 const SEEKS_KEYS: &[&str] = &[
     "aws-config",
     "aws-creds",
@@ -222,7 +222,7 @@ const SEEKS_KEYS: &[&str] = &[
     "rusoto_credential",
 ];
 
-/// What the lock file has that looks for keys, whoever asks for it.
+/// Reports the crates in the lock file that search for credentials, including indirect dependencies.
 pub(crate) fn check_lock(lock: &str) -> Vec<Finding> {
     let names = lock.lines().enumerate().filter_map(|(at, line)| {
         let name = line.strip_prefix("name = \"")?.strip_suffix('"')?;
@@ -232,7 +232,7 @@ pub(crate) fn check_lock(lock: &str) -> Vec<Finding> {
         .map(|(at, name)| Finding {
             file: "Cargo.lock".into(),
             line: u32::try_from(at + 1).unwrap_or(0),
-            text: format!("{name} looks for keys that nobody has configured"),
+            text: format!("{name} searches for credentials that the operator has not configured"),
         })
         .collect()
 }
@@ -242,7 +242,7 @@ pub(crate) fn check_lock(lock: &str) -> Vec<Finding> {
 pub(crate) struct Crate {
     pub(crate) name: String,
     pub(crate) manifest: String,
-    /// Whether it is a program or a test of the whole, where `anyhow` may be used.
+    /// Whether it is a program or a system test, where `anyhow` may be used.
     pub(crate) program: bool,
     pub(crate) imports: Vec<String>,
 }
@@ -267,7 +267,7 @@ pub(crate) fn of(metadata: &Metadata) -> Vec<Crate> {
     metadata.packages.iter().map(of_package).collect()
 }
 
-/// Every edge that is not in the table.
+/// Reports every dependency that the tables forbid.
 pub(crate) fn check(crates: &[Crate]) -> Vec<Finding> {
     let ours: Vec<&str> = crates.iter().map(|c| c.name.as_str()).collect();
     let mut findings = Vec::new();
@@ -290,7 +290,7 @@ pub(crate) fn check(crates: &[Crate]) -> Vec<Finding> {
             let import = import.as_str();
             if ours.contains(&import) && !allowed.contains(&import) {
                 find(format!(
-                    "{} may not import {import}: arrows point down only",
+                    "{} may not import {import}; see the table of layers (tools/xtask/src/edges.rs)",
                     one.name
                 ));
             }
@@ -302,7 +302,7 @@ pub(crate) fn check(crates: &[Crate]) -> Vec<Finding> {
             }
             if import == "anyhow" && !one.program {
                 find(format!(
-                    "{} is a library: typed errors instead of anyhow",
+                    "{} is a library; use typed errors instead of anyhow",
                     one.name
                 ));
             }

@@ -26,7 +26,7 @@ use clap::{Parser, Subcommand};
 use finding::Finding;
 
 #[derive(Debug, Parser)]
-#[command(about = "Checks of the repository that the compiler does not make")]
+#[command(about = "Run the repository checks that the compiler does not make")]
 struct Cli {
     #[command(subcommand)]
     command: What,

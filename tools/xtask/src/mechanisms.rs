@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Each table by the heading before it, with the models whose mechanisms it has.
+/// The heading of each table, and the models whose mechanisms the table lists.
 const TABLES: [(&str, &[&str]); 6] = [
     ("## Replication", &["ReplicatedShard", "ResilverRecovery"]),
     ("## Volumes that move", &["MetadShardDispatcher"]),
@@ -24,14 +24,14 @@ pub(super) fn read(path: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// What stands between backticks.
+/// Returns the texts between backticks.
 fn quoted(cell: &str) -> impl Iterator<Item = &str> {
     cell.split('`').skip(1).step_by(2)
 }
 
 /// The cells of each row of the first table after a heading.
 fn rows<'a>(text: &'a str, heading: &str) -> Vec<Vec<&'a str>> {
-    let (_, rest) = text.split_once(heading).expect("the heading is there");
+    let (_, rest) = text.split_once(heading).expect("the heading exists");
     let lines = rest.lines().skip_while(|l| !l.starts_with('|'));
     let table = lines.take_while(|l| l.starts_with('|'));
     table
@@ -51,8 +51,8 @@ pub(super) fn files() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let (mut files, mut folders) = (Vec::new(), vec![root]);
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder of the tree") {
-            let path = entry.expect("an entry").path();
+        for entry in fs::read_dir(&folder).expect("the directory is readable") {
+            let path = entry.expect("the directory entry is readable").path();
             let name = path.file_name().and_then(|n| n.to_str()).unwrap_or("");
             if path.is_dir() {
                 if name != "target" && !name.starts_with('.') {
@@ -72,7 +72,7 @@ fn tests() -> BTreeSet<String> {
     for path in files() {
         let name = path.file_name().and_then(|n| n.to_str()).unwrap_or("");
         if name.ends_with(".rs") {
-            let text = fs::read_to_string(&path).expect("source is text");
+            let text = fs::read_to_string(&path).expect("source files are UTF-8");
             names.extend(tests_of(&text));
         } else if let Some(script) = name.strip_suffix(".sh")
             && path
@@ -85,7 +85,7 @@ fn tests() -> BTreeSet<String> {
     names
 }
 
-/// A test is a function after `#[test]` and other attributes, or in `proptest!`, which has both too.
+/// Returns the names of the functions that have a `#[test]` attribute, including those in `proptest!`.
 fn tests_of(text: &str) -> Vec<String> {
     let mut names = Vec::new();
     let mut marked = false;
@@ -108,7 +108,7 @@ struct Configuration<'a> {
 }
 
 impl Configuration<'_> {
-    /// Whether it switches a mechanism off. Those that expect `Never…` show that a state is reached.
+    /// Whether the configuration disables a mechanism. Those that expect `Never…` show that a state is reached.
     fn is_without_a_mechanism(&self) -> bool {
         let must_fail = self.expected != "pass" && !self.expected.starts_with("Never");
         self.set == "small" && must_fail

@@ -7,7 +7,7 @@ use std::fs;
 /// The pages `docs/internals/replication-TOPIC.md` that define the rules.
 const TOPICS: [&str; 4] = ["io", "failures", "snapshots", "moves"];
 
-/// What looks like the name of a rule: a capital letter and a number.
+/// Returns the words that have the form of a rule name: a capital letter and a number.
 fn names(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric());
     words.filter(|word| {
@@ -16,7 +16,7 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The names behind the word `rule` or `rules`, up to the end of the bracket or sentence.
+/// Returns the names after the word `rule` or `rules`, up to the end of the bracket or sentence.
 fn cited(text: &str) -> impl Iterator<Item = &str> {
     let mut parts = text.split("rule");
     parts.next();
@@ -42,7 +42,7 @@ fn rules_that_are_cited_exist() {
         if !path.extension().is_some_and(|e| e == "rs" || e == "md") {
             continue;
         }
-        let text = fs::read_to_string(&path).expect("source is text");
+        let text = fs::read_to_string(&path).expect("source files are UTF-8");
         for name in cited(&text) {
             found += 1;
             if !rules.contains(name) {

@@ -62,7 +62,7 @@ pub(crate) fn run(root: &Path, args: &TlaArgs) -> Result<bool> {
     }
     ensure!(
         !checks.is_empty(),
-        "no configuration of that name in tla/checks.txt"
+        "no configuration in tla/checks.txt matches"
     );
     let (heap_mb, limit_s) = match set {
         Set::Small => (SMALL_HEAP_MB, args.limit_s.unwrap_or(SMALL_LIMIT_S)),
@@ -104,7 +104,10 @@ fn at_once<T: Sync, R: Send>(
         let one_job = || -> Result<()> {
             while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let result = work(item)?;
-                results.lock().expect("nobody panics with it").push(result);
+                results
+                    .lock()
+                    .expect("no worker panics while it holds the lock")
+                    .push(result);
             }
             Ok(())
         };
@@ -113,7 +116,9 @@ fn at_once<T: Sync, R: Send>(
             .into_iter()
             .try_for_each(|w| w.join().expect("a worker does not panic"))
     })?;
-    Ok(results.into_inner().expect("nobody panics with it"))
+    Ok(results
+        .into_inner()
+        .expect("no worker panics while it holds the lock"))
 }
 
 fn run_one(root: &Path, checker: &Checker, check: &Check) -> Result<Report> {
@@ -144,7 +149,9 @@ fn fresh_dir(root: &Path, name: &str) -> Result<PathBuf> {
     for entry in std::fs::read_dir(root.join("tla"))? {
         let path = entry?.path();
         if path.extension().is_some_and(|e| e == "tla") {
-            let name = path.file_name().expect("has an extension");
+            let name = path
+                .file_name()
+                .expect("a path with an extension has a file name");
             std::fs::copy(&path, dir.join(name))?;
         }
     }

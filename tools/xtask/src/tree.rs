@@ -72,17 +72,22 @@ pub(crate) fn check(file: &str, text: &str) -> Vec<Finding> {
     if is_code(file) && lines > LINES_MAX {
         find(
             0,
-            format!("{lines} lines; {LINES_MAX} are the limit, think at 600"),
+            format!("{lines} lines exceed the limit of {LINES_MAX}; split the file"),
         );
     }
     for (line, number) in text.lines().zip(1..) {
         if let Some(folder) = private_folder(line) {
-            find(number, format!("names /{folder}/, a path of one machine"));
+            find(
+                number,
+                format!("contains the machine-specific path /{folder}/"),
+            );
         }
         if let Some(source) = foreign_source(file, line) {
             find(
                 number,
-                format!("names {source}: registries are configured on the machine, not here"),
+                format!(
+                    "names {source}; configure registries on the machine, not in the repository"
+                ),
             );
         }
     }

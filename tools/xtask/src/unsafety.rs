@@ -19,7 +19,7 @@ pub(crate) fn check(file: &str, tokens: &[Token]) -> Vec<Finding> {
         return Vec::new();
     }
     let found = tokens.iter().filter(|t| t.is_word("unsafe"));
-    let text = "unsafe code belongs into reactor or ublk's sys module";
+    let text = "unsafe code is allowed only in the paths that tools/xtask/src/unsafety.rs lists";
     found
         .map(|t| Finding {
             file: file.to_owned(),

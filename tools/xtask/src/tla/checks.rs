@@ -59,7 +59,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Check>> {
             .any(|c| c.module == check.module && c.name == check.name);
         ensure!(
             !twice,
-            "tla/checks.txt:{number}: {} is there twice",
+            "tla/checks.txt:{number}: {} is defined twice",
             check.name
         );
         checks.push(check);
@@ -69,12 +69,12 @@ pub(super) fn parse(text: &str) -> Result<Vec<Check>> {
 
 fn parse_line(words: &[&str]) -> Result<Check> {
     let [module, set, expected, name, replaced @ ..] = words else {
-        bail!("want MODULE SET EXPECTED NAME [KEY=VALUE ...]");
+        bail!("expected MODULE SET EXPECTED NAME [KEY=VALUE ...]");
     };
     let set = match *set {
         "small" => Set::Small,
         "long" => Set::Long,
-        other => bail!("no set {other}: small or long"),
+        other => bail!("unknown set {other}; use small or long"),
     };
     let expected = match *expected {
         "pass" => Expected::Pass,
@@ -83,7 +83,7 @@ fn parse_line(words: &[&str]) -> Result<Check> {
     let replaced = replaced.iter().map(|word| {
         let (key, value) = word
             .split_once('=')
-            .with_context(|| format!("{word}: no ="))?;
+            .with_context(|| format!("{word}: expected KEY=VALUE"))?;
         Ok((key.to_owned(), value.replace(',', ", ")))
     });
     Ok(Check {

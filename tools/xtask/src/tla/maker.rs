@@ -70,15 +70,23 @@ impl Maker {
             .args(["-q", "--message-format=json-render-diagnostics"]);
         let messages = output(&mut build)?;
         for message in Message::parse_stream(messages.as_bytes()) {
-            let Message::CompilerArtifact(artifact) = message.context("a message of cargo")? else {
+            let Message::CompilerArtifact(artifact) =
+                message.context("cannot parse cargo's output")?
+            else {
                 continue;
             };
             if self.is(&artifact) {
-                let path = artifact.executable.context("a program has a path")?;
+                let path = artifact
+                    .executable
+                    .context("cargo reported no path for the program")?;
                 return Ok(path.into_std_path_buf());
             }
         }
-        anyhow::bail!("cargo {:?} made no program {}", self.build, self.target.0)
+        anyhow::bail!(
+            "cargo {:?} did not build the program {}",
+            self.build,
+            self.target.0
+        )
     }
 
     fn is(&self, artifact: &Artifact) -> bool {
@@ -99,5 +107,5 @@ fn output(command: &mut Command) -> Result<String> {
         got.status,
         String::from_utf8_lossy(&got.stderr)
     );
-    String::from_utf8(got.stdout).with_context(|| format!("{asked}: not text"))
+    String::from_utf8(got.stdout).with_context(|| format!("{asked}: the output is not UTF-8"))
 }

@@ -21,7 +21,7 @@ impl fmt::Display for Outcome {
         match self {
             Self::Passed => f.pad("pass"),
             Self::Broken(what) => f.pad(what),
-            Self::TimedOut => f.pad("stopped by time"),
+            Self::TimedOut => f.pad("timed out"),
             Self::Error => f.pad("error"),
         }
     }
@@ -96,7 +96,7 @@ impl Report {
     /// Prints the unexpected result, the path of the full output, and its last lines.
     pub(super) fn explain(&self) {
         println!(
-            "FAILED {} {}: expected {}, got {}; all of it in {}",
+            "FAILED {} {}: expected {}, got {}; the full output is in {}",
             self.module,
             self.name,
             self.expected,
@@ -137,7 +137,7 @@ fn counts(output: &str) -> (String, String) {
         let before = line
             .split(word)
             .next()
-            .expect("even without it there is a first part");
+            .expect("split returns at least one part");
         let number = before.split_whitespace().next_back().unwrap_or("-");
         number.replace(',', "")
     };

@@ -332,7 +332,7 @@ pub(crate) fn run(root: &Path, args: &TraceArgs) -> Result<bool> {
     let only = args.only.as_deref().unwrap_or("");
     let chosen = |s: &&Source| [s.module, s.runs].iter().any(|name| name.contains(only));
     let sources: Vec<_> = SOURCES.iter().filter(chosen).collect();
-    ensure!(!sources.is_empty(), "no source of runs is called {only}");
+    ensure!(!sources.is_empty(), "no trace source matches {only}");
     let traces = sources.iter().map(|source| record(root, source));
     let traces: Vec<_> = traces.collect::<Result<_>>()?;
     let recorded = || sources.iter().copied().zip(&traces);
@@ -381,7 +381,7 @@ fn accept(
     if let Some(invariant) = broken {
         tally.failed += 1;
         tally.said.push(format!(
-            "FAILED {name}, {runs}: {invariant} is broken on the way; see tlc.out"
+            "FAILED {name}, {runs}: {invariant} is violated; see tlc.out"
         ));
     }
     for (index, (trace, at)) in traces.iter().zip(followed).enumerate() {
@@ -392,7 +392,7 @@ fn accept(
         tally.failed += 1;
         let (run, event) = (index + 1, at + 1);
         tally.said.push(format!(
-            "FAILED {name}, {runs}: run {run} is not explained from event {event}:"
+            "FAILED {name}, {runs}: the model rejects run {run} at event {event}:"
         ));
         let shown = &trace[event.saturating_sub(SHOWN)..event];
         tally.said.extend(shown.iter().map(|l| format!("    {l}")));
@@ -435,7 +435,7 @@ fn refuse(
     for how in left {
         tally.failed += 1;
         let why = match tampered(how, traces).take(ATTEMPTS).count() {
-            0 => "no run to try it on".to_owned(),
+            0 => "applies to no run".to_owned(),
             some => format!("accepted in {some} runs"),
         };
         tally
@@ -458,7 +458,11 @@ fn record(root: &Path, source: &Source) -> Result<Vec<Vec<String>>> {
         lines.map(str::to_owned).collect::<Vec<_>>()
     });
     let runs: Vec<_> = runs.filter(|run| !run.is_empty()).collect();
-    ensure!(!runs.is_empty(), "{}: no run was printed", source.module);
+    ensure!(
+        !runs.is_empty(),
+        "{}: the program printed no trace",
+        source.module
+    );
     Ok(runs)
 }
 
@@ -493,7 +497,7 @@ fn follow(
     let out = dir.join("tlc.out");
     ensure!(
         !done.timed_out,
-        "{module}: stopped by time; see {}",
+        "{module}: timed out; see {}",
         out.display()
     );
     let ended = done.output.contains("states left on queue");
@@ -503,7 +507,7 @@ fn follow(
         .find(|l| l.starts_with("Error: ") && !l.contains("nvariant") && !l.contains("behavior"));
     ensure!(
         ended && wrong.is_none(),
-        "{module}: TLC says {wrong:?}; see {}",
+        "{module}: TLC reported {wrong:?}; see {}",
         out.display()
     );
     let broken = match outcome_of(&done) {
