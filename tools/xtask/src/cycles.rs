@@ -276,6 +276,16 @@ mod test {
     }
 
     #[test]
+    fn a_variant_is_not_the_type_of_the_same_name() {
+        let lib = "mod a; pub use a::*; enum E { A, B(C) } struct S { d: D }";
+        let files = [
+            ("lib", lib),
+            ("a", "struct A; struct B; struct C; struct D;"),
+        ];
+        assert_eq!(edges(&files), ["lib > a: C", "lib > a: D"]);
+    }
+
+    #[test]
     fn only_the_ancestors_type_that_a_child_implements_is_exempt() {
         let files = [
             ("lib", "mod core; mod outsider;"),

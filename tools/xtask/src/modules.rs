@@ -77,7 +77,8 @@ impl ModuleTree {
         let text = sources
             .get(file)
             .with_context(|| format!("cannot find the module file {file}"))?;
-        self.read_body(id, &lexer::without_tests(&lexer::tokens(text)), sources)?;
+        let tokens = without_variant_names(lexer::without_tests(&lexer::tokens(text)));
+        self.read_body(id, &tokens, sources)?;
         Ok(())
     }
 
@@ -273,6 +274,23 @@ impl Module {
         }
         end
     }
+}
+
+/// Removes the names that enums declare as variants, which could be mistaken for types of the same name.
+fn without_variant_names(mut tokens: Vec<Token>) -> Vec<Token> {
+    // The nesting depth within the current enum, where 1 is the list of variants.
+    let mut enum_depth = None;
+    tokens.retain(|token| {
+        enum_depth = match (enum_depth, &token.kind) {
+            (None, _) => token.is_word("enum").then_some(0_u32),
+            (Some(0 | 1), Kind::Sign('}')) => None,
+            (Some(depth), Kind::Sign('{' | '(' | '[')) => Some(depth + 1),
+            (Some(depth), Kind::Sign('}' | ')' | ']')) => Some(depth.saturating_sub(1)),
+            (Some(depth), _) => Some(depth),
+        };
+        enum_depth != Some(1) || token.word().is_none()
+    });
+    tokens
 }
 
 /// Returns the segments of the path at `at`, and the index after the path and a trailing `::`.
