@@ -5,14 +5,14 @@ CARGO ?= cargo
 PROFILE ?= dev
 SCRIPT ?= tests/vm/scripts/smoke.sh
 export CARGO
-# The first build leaves out what only a second one or a debugger could use of it; who builds by hand gets that.
+# The first build omits incremental state and debug information, to save time. Running cargo directly keeps both.
 ifeq ($(wildcard $(or $(CARGO_TARGET_DIR),target)/debug/incremental/*),)
 export CARGO_INCREMENTAL ?= 0
 export CARGO_PROFILE_DEV_DEBUG ?= 0
 export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 2
 endif
-# What a cluster and its benchmark are made of. Always built with the workspace's features, so that
-# the demo, the benchmark and the VM use the same files.
+# The programs of a cluster and its benchmark. They are always built with the features of the workspace, so that the
+# demo, the benchmark and the VM use the same binaries.
 PROGRAMS = metad storaged clientd ubsctl ubs-bench
 # Builds a program with the features of the workspace, as the tests are built, and runs it.
 RUN = run() { $(CARGO) build -q --workspace --bin $$1 && $(or $(CARGO_TARGET_DIR),target)/debug/"$$@"; }; run
@@ -61,7 +61,7 @@ vm: deps ## Boot a real kernel and run SCRIPT= in it
 	@$(RUN) vmtest run --script $(SCRIPT)
 
 .PHONY: vm-long
-vm-long: deps ## The scripts of tests/vm/long, one after the other, at full length (hours)
+vm-long: deps ## Run the scripts of tests/vm/long in sequence, at full length (hours)
 	@tools/test-deep.sh $$(tools/test-deep.sh --list | grep ^long-)
 
 SEEDS ?= 2000
@@ -72,7 +72,7 @@ sim: deps ## Simulate SEEDS= clusters under faults, from seed FIRST=
 	@$(or $(CARGO_TARGET_DIR),target)/sim/ubs-sim run --seeds $(SEEDS) --first $(FIRST) --file testing/ubs-sim/seeds.txt
 
 .PHONY: sim-canary
-sim-canary: deps ## Switch single mechanisms off: the simulator must catch each (NAME= for one)
+sim-canary: deps ## Disable one mechanism at a time; the simulator must detect each (NAME= for one)
 	@$(RUN) ubs-sim canary $(or $(NAME),--all) --known testing/ubs-sim/canaries.txt
 
 .PHONY: bench-store
@@ -86,7 +86,7 @@ bench-bucket: deps ## Measure backups against MinIO on loopback into target/benc
 	UBS_S3_RUN='$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench bucket $(if $(QUICK),--quick)' tests/conform/s3.sh minio
 
 .PHONY: bench-metad
-bench-metad: deps ## Measure metad with thousands of played daemons, and moves of data, into target/bench/metad.json
+bench-metad: deps ## Measure metad with thousands of simulated daemons, and data moves, into target/bench/metad.json
 	$(CARGO) build --release --workspace --bin ubs-bench --bin metad --bin storaged --bin ubsctl
 	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench scale $(if $(QUICK),--quick)
 
@@ -97,7 +97,7 @@ bench-nbd: deps ## Measure the NBD front end and 512-byte sectors
 
 STATES ?= 1000000
 .PHONY: crash
-crash: deps ## Cut the power of the store's core in STATES= ways (FIRST= history)
+crash: deps ## Test the store's recovery from STATES= simulated power cuts, from history FIRST=
 	UBS_CRASH_STATES=$(STATES) UBS_CRASH_FIRST=$(FIRST) $(CARGO) test -q --workspace --lib \
 	    every_crash_state -- --nocapture
 
@@ -115,23 +115,23 @@ upgrade: deps ## Upgrade clusters of 0.2 and 0.1 under load, and roll back (FROM
 	@tests/upgrade/run.sh $(FROM)
 
 .PHONY: drills
-drills: deps ## Lose disks, servers and members under load, and do what the manual says (DRILL="NAME..." for some)
+drills: deps ## Test the manual's procedures for lost disks, servers and members (DRILL="NAME..." for some)
 	@PROFILE=$(PROFILE) tests/drills/run.sh $(DRILL)
 
 .PHONY: tla
-tla: deps ## Check the models with TLC, small sizes; what must fail must (minutes)
+tla: deps ## Check the models with TLC at small sizes, including the expected failures (minutes)
 	@$(CARGO) xtask tla
 
 .PHONY: tla-long
-tla-long: deps ## The larger sizes (LIMIT= seconds for each)
+tla-long: deps ## Check the models at larger sizes (LIMIT= seconds for each)
 	@$(CARGO) xtask tla --long $(if $(LIMIT),--limit-s $(LIMIT))
 
 .PHONY: trace
-trace: deps ## Follow runs of the real machines in the models; broken runs must be refused
+trace: deps ## Check traces of the code against the models; faulty traces must be rejected
 	@$(CARGO) xtask trace
 
 .PHONY: bench
-bench: deps ## Measure the budgets into target/bench/report.json (QUICK=1: under two minutes)
+bench: deps ## Measure performance against its budgets into target/bench/report.json (QUICK=1: under two minutes)
 	$(CARGO) build --release --workspace $(PROGRAMS:%=--bin %)
 	$(CARGO) build -q -p vmtest
 	$(or $(CARGO_TARGET_DIR),target)/release/ubs-bench suite $(if $(QUICK),--quick)

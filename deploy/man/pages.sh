@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes the manual pages of all programs, which are in the PATH, to man1 and man8 of a directory.
+# Writes the man pages of all programs to DIRECTORY/man1 and DIRECTORY/man8. The programs must be in PATH.
 set -euo pipefail
 man=${1:?pages.sh DIRECTORY}
 mkdir -p "$man"/man{1,8}
@@ -7,14 +7,14 @@ mkdir -p "$man"/man{1,8}
 about() { # about PROGRAM [VERB]: the first paragraph of its help
     "$@" --help | sed '/^$/,$d' | paste -s -d' '
 }
-page() { # page SECTION PROGRAM [VERB], and on standard input what its help does not say
+page() { # page SECTION PROGRAM [VERB]: reads additional sections from standard input
     local section=$1 version name
     shift
     name=$(IFS=-; echo "$*")
     version=$("$1" --version)
     help2man --no-info --section="$section" --name="$(about "$@")" --version-string="${version#* }" --include=- \
         --output="$man/man$section/$name.$section" "$*"
-    # What a page is called has no spaces for `whatis`.
+    # `whatis` needs a page name without spaces.
     sed -i "/^\.SH NAME/{n;s/^$* /$name /}" "$man/man$section/$name.$section"
 }
 

@@ -20,7 +20,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: no majority of the {{ $value }} members of metad has a leader
+          summary: metad has no quorum of its {{ $value }} members
           description: "The health of volumes is unknown, and nothing can be attached, created or repaired. Run `ubsctl status`."
 
       - alert: UblkstorMetadWithoutLeader
@@ -36,8 +36,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: only {{ $value }} members of metad answer
-          description: "`ubsctl cluster status` says which one is missing. Start it."
+          summary: only {{ $value }} metad members respond
+          description: "`ubsctl cluster status` shows which one is missing. Start it."
 
       - alert: UblkstorMetadLogFilling
         expr: ubs_metad_log_fill_percent > 50
@@ -53,7 +53,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: metad at {{ $labels.instance }} has uploaded no metadata backup for {{ $value | humanizeDuration }}
-          description: "If all members were lost now, changes since then would be missing. `ubsctl events` says what is wrong with the bucket."
+          description: "If all members were lost now, changes since then would be missing. `ubsctl events` shows the error from the bucket."
 
       - alert: UblkstorBackupLate
         expr: ubs_metad_backup_age_seconds > 2 * ubs_metad_backup_every_seconds
@@ -61,7 +61,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: the last backup of volume {{ $labels.volume }} to bucket {{ $labels.bucket }} is {{ $value | humanizeDuration }} old
-          description: "`ubsctl events` says why, and `systemctl status ubs-backups` on the machines that make backups."
+          description: "`ubsctl events` shows the cause. Also run `systemctl status ubs-backups` on the machines that make backups."
 
       - alert: UblkstorScheduleLate
         expr: ubs_metad_schedule_age_seconds > 2 * ubs_metad_schedule_period_seconds
@@ -101,7 +101,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} moves of replicas are stuck"
+          summary: "{{ $value }} replica moves are stuck"
           description: "`ubsctl moves` shows the cause."
 
       - alert: UblkstorVolumeUnavailable
@@ -124,15 +124,15 @@ groups:
         expr: increase(ubs_volume_events_total{kind="faults"}[5m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: requests of volume {{ $labels.volume }} fail at {{ $labels.instance }}
-          description: "`ubsctl volume explain {{ $labels.volume }}` says why and what to do."
+          summary: requests to volume {{ $labels.volume }} are failing on {{ $labels.instance }}
+          description: "`ubsctl volume explain {{ $labels.volume }}` shows the cause and the remedy."
 
       - alert: UblkstorStoreFilling
         expr: ubs_store_bytes{kind="free"} / ignoring(kind) ubs_store_bytes{kind="capacity"} < 0.15
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: store {{ $labels.store }} at {{ $labels.instance }} has {{ $value | humanizePercentage }} left
+          summary: store {{ $labels.store }} at {{ $labels.instance }} has {{ $value | humanizePercentage }} free
           description: By default, a store receives no new volumes once it is 85 % full. Enlarge its device and run `ubsctl store grow`, or delete snapshots or volumes.
 
       - alert: UblkstorStoreFull
