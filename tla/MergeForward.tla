@@ -1,40 +1,41 @@
 ---------------------------- MODULE MergeForward ----------------------------
 (***************************************************************************)
-(* One extent of a slice in a store: the cells that its generations have of  *)
-(* it, snapshots that come and are dropped, merges, and power cuts with      *)
-(* replay of the journal onto the pages of the last checkpoint.              *)
+(* One extent of a slice in a store: the cell that each generation has in  *)
+(* it, the creation and deletion of snapshots, merges, and power cuts      *)
+(* followed by a replay of the journal onto the pages of the last          *)
+(* checkpoint.                                                             *)
+(*                                                                         *)
+(* Each of these is one atomic step: a journal record, all cells of the    *)
+(* extent (one page), and a copy of several blocks. The client serializes  *)
+(* overlapping operations. A snapshot includes the writes that were in     *)
+(* flight when it was taken; the client is responsible for completing it.  *)
+(* Not modelled: renaming the remainder of a part, free space in pages and *)
+(* journal, durable writes, and marks.                                     *)
 (*                                                                          *)
-(* Taken as one step: a journal record (it is there as a whole or not), all  *)
-(* cells of the extent (one page), a copy of several blocks.  The client     *)
-(* keeps overlapping operations apart.  A snapshot takes what was in flight  *)
-(* when it was made; that it is complete is a matter of the client.  Left    *)
-(* out: renaming what is left of a part, the room in pages and journal,      *)
-(* durable writes, marks.                                                    *)
-(*                                                                          *)
-(* F* constants switch single mechanisms off, to show that each is needed.   *)
+(* Each F* constant disables one mechanism, to show that it is needed.     *)
 (***************************************************************************)
 EXTENDS Integers, Sequences, FiniteSets, TLC
 
 CONSTANTS
-  Blocks,        \* of the extent
-  Extents,       \* physical ones: positive numbers
-  Begun,         \* the head at the start; before it snapshots, the oldest with all blocks, the others with the first
+  Blocks,        \* the blocks of the extent
+  Extents,       \* physical extents: positive numbers
+  Begun,         \* the initial head; earlier generations are snapshots: the oldest has all blocks, the others the first
   HeadHas,       \* blocks that the head has at the start
   MaxGen,        \* generations in the whole behaviour
   MaxWrites,     \* writes and zeroes
-  MaxZeroes,     \* of these, at most
+  MaxZeroes,     \* how many of those may be zeroes
   MaxDrops,      \* deleted snapshots
   MaxCrash,      \* power cuts
   MaxCkpt,       \* checkpoints
-  MaxReads,      \* reads that take their time
-  AnyExtent,     \* a write takes any free extent, and any name for a new cell that will do
+  MaxReads,      \* reads that take more than one step
+  AnyExtent,     \* a write takes any free extent, and any valid name for a new cell
   FData,         \* data is durable before the record that names it is written
   FZero,         \* a zero is a state of its own, and not the absence of data
   FCopy,         \* blocks that the newer cell lacks are copied; it keeps its extent
-  FCopyFirst,    \* no merge while a change of the extent is not durable: copies above all
+  FCopyFirst,    \* no merge while a change of the extent is not durable, especially a copy
   FExclude,      \* no merge while a checkpoint runs, no checkpoint while a merge is not durable
-  FFreed,        \* what a zero frees is given back when the record that frees it is durable
-  FFreedMerge,   \* ... and so is what a merge frees
+  FFreed,        \* an extent that a zero frees is reused only after the record that frees it is durable
+  FFreedMerge,   \* ... and so is an extent that a merge frees
   FReach,        \* ... and nothing in flight can reach it
   FDrain,        \* no merge while writes from before the deletion are in flight
   FPark,         \* writes and zeroes wait while the extent's blocks are being copied
@@ -43,17 +44,17 @@ CONSTANTS
 
 Gens == 1..MaxGen
 VARIABLES
-  mem,   \* the store's mind [head, snaps, cell, free]
-  dev,   \* the medium: per extent and block what a read gets, and what a power cut may leave
-  log,   \* the journal [jr, lane, wait, told]: durable after the tail, not durable, and who waits
+  mem,   \* in-memory state [head, snaps, cell, free]
+  dev,   \* the medium: per extent and block, the value that a read returns and the values that a power cut may leave
+  log,   \* the journal [jr, lane, wait, told]: durable after the tail, not durable, and waiters
   img,   \* pages of the last checkpoint [head, snaps, cell]
   open,  \* changes whose data may not be durable [ch, freed]
-  fl,    \* the flush that runs [st, ch, freed, cov]
-  ck,    \* the checkpoint that runs [st, tail, gens, cell]
+  fl,    \* the flush in progress [st, ch, freed, cov]
+  ck,    \* the checkpoint in progress [st, tail, gens, cell]
   mg,    \* merging [st, f, t, vals, freed, after, quar]
   ops,   \* the write in flight on each block
   rd,    \* a read in flight
-  run,   \* a change of generations that is on its way
+  run,   \* a change of generations in progress
   h,     \* ghost: what each generation wrote [vs, cur]
   g      \* ghosts and budgets
 vars == <<mem, dev, log, img, open, fl, ck, mg, ops, rd, run, h, g>>
@@ -76,7 +77,7 @@ Heir(im, k)    == Min({s \in All(im) : s >= k})
 Own(im, k)     == {j \in 1..k : \A s \in im.snaps : s < k => j > s}
 Used(im)       == {k \in Gens : im.cell[k] # None}
 
-\* What a generation shows of a block: the newest cell that has something to say.
+\* The content of a block in a generation comes from the newest cell that has a state for it.
 Says(im, k, b) == {j \in 1..k : im.cell[j].st[b] # "a"}
 Source(im, k, b) == IF Says(im, k, b) = {} THEN 0
                     ELSE LET j == Max(Says(im, k, b)) IN
@@ -92,7 +93,7 @@ Finds(im) == IF AnyExtent THEN im.free ELSE {Min(im.free)}
 Seen(new, old) == TLCEval([b \in Blocks |-> IF new[b] = "a" THEN old[b] ELSE new[b]])
 Lacks(cell, f, t) == {b \in Blocks : cell[t].st[b] = "a" /\ cell[f].st[b] = "p"}
 
-\* The older cell goes over to the newer; with the extent that nothing names any more.
+\* Merges the older cell into the newer one. Also returns the extent that is no longer referenced.
 Merged(cell, f, t) ==
   LET old == cell[f]  new == cell[t]
       keep == new.ph # 0 /\ (FCopy \/ Lacks(cell, f, t) = {})
@@ -137,7 +138,7 @@ Append1(e, who) == log' = [log EXCEPT !.lane = Append(@, e), !.wait = @ \cup {wh
 Hears(who)      == who \in log.told /\ log' = [log EXCEPT !.told = @ \ {who}]
 Awaits(who)     == who \in log.wait \cup log.told
 
-\* A device flush; what is in flight stays open.
+\* A device flush; changes in flight stay open.
 Flushed == [x \in Extents |-> [b \in Blocks |->
              [dev[x][b] EXCEPT !.pd = {dev[x][b].now} \cup {ops[c].n : c \in {c \in Blocks : c = b /\ ops[c].n # 0 /\ ops[c].x = x}}]]]
 
@@ -153,14 +154,14 @@ Value(hh, gs, k, b, n) ==
 Want(k, b) == Value(h, All(mem), k, b, h[k][b].cur)
 
 Untouched == [b \in Blocks |-> [vs |-> {0}, cur |-> 0]]
-\* What only the dropped generation had is the next one's.
+\* The next generation inherits the data that only the dropped generation had.
 Inherit(hh, k, to) ==
   [hh EXCEPT ![k] = Untouched,
              ![to] = [b \in Blocks |-> [vs  |-> IF 0 \in @[b].vs THEN (@[b].vs \ {0}) \cup hh[k][b].vs ELSE @[b].vs,
                                         cur |-> IF @[b].cur = 0 THEN hh[k][b].cur ELSE @[b].cur]]]
 Ghost(hh, im, e) == IF e.t = "D" /\ e.g \in im.snaps THEN Inherit(hh, e.g, Heir(im, e.g + 1)) ELSE hh
 
-\* Every block is found to be something it may be; oldest generation first.
+\* Resolves every block to one of its legal values, oldest generation first.
 RECURSIVE Pin(_, _, _, _)
 Pin(hh, im, dv, gs) ==
   IF gs = {} THEN [h |-> hh, bad |-> FALSE]
@@ -225,7 +226,7 @@ LandWrite(b) ==
   /\ h' = [h EXCEPT ![k][b].cur = o.n]
   /\ UNCHANGED <<log, img, fl, ck, mg, rd, run, g>>
 
-\* Where zeroes are seen already there is nothing to do.
+\* A block that already reads as zeroes needs no change.
 ZeroIn(b, k) ==
   LET c == mem.cell[k]  n == g.nw + 1
       st == [c.st EXCEPT ![b] = IF FZero THEN "z" ELSE "a"]
@@ -242,7 +243,7 @@ ZeroIn(b, k) ==
   /\ UNCHANGED <<dev, log, img, fl, ck, ops, rd, run>>
 Zero(b) == \E k \in Keys(mem) : ZeroIn(b, k)
 
-\* Of data only; zeroes need no device.
+\* Only data is read; zeroes need no device IO.
 StartRead(k, b) ==
   /\ rd = NoRd /\ g.rds < MaxReads /\ k \in All(mem) /\ ops[b] = NoOp /\ Source(mem, k, b) # 0
   /\ rd' = [b |-> b, x |-> Source(mem, k, b), g |-> k, want |-> Want(k, b)]
@@ -278,7 +279,8 @@ WriteJournal ==
   /\ log' = [jr |-> log.jr \o log.lane, lane |-> <<>>, wait |-> {}, told |-> log.told \cup log.wait]
   /\ UNCHANGED <<mem, dev, img, open, fl, ck, mg, ops, rd, run, h, g>>
 
-\* What a dropped generation had is its heir's: nothing is said about that one.
+\* The successor inherits the data of a dropped generation, so nothing is asserted about the
+\* successor.
 FlushDone ==
   /\ fl.st = "rec" /\ Hears("fl")
   /\ fl' = NoFl
@@ -359,7 +361,8 @@ MergeDone ==
   /\ UNCHANGED <<mem, dev, img, open, fl, ck, ops, rd, run, h, g>>
 
 -----------------------------------------------------------------------------
-(* Checkpoints.  The page of the generations tells a change that is on its way as done. *)
+(* Checkpoints. The page of generations records a change in progress as    *)
+(* done.                                                                   *)
 
 Start ==
   /\ ck = NoCk /\ g.ckpt < MaxCkpt
@@ -387,7 +390,8 @@ Switch ==
   /\ UNCHANGED <<mem, open, fl, mg, ops, rd, run, h, g>>
 
 -----------------------------------------------------------------------------
-(* The power fails; the record under way is there or not.  Everything that no page names is free. *)
+(* The power fails. The record in flight is written entirely or not at     *)
+(* all. Every extent that no page references is free.                      *)
 
 Named(cell) == {cell[k].ph : k \in Gens} \ {0}
 Places(im)  == {<<x, b>> \in Extents \X Blocks : \E k \in Gens : im.cell[k].ph = x /\ im.cell[k].st[b] = "p"}
@@ -425,7 +429,7 @@ Work == \/ \E b \in Blocks : LandWrite(b)
         \/ \E x \in Extents : Release(x)
 Host == \/ \E b \in Blocks : StartWrite(b) \/ Zero(b) \/ \E k \in Gens : StartRead(k, b)
         \/ Begin \/ \E k \in Gens : Drop(k)
-\* Nothing new comes after the last power cut: what it left is looked at, and merged.
+\* No new request arrives after the last power cut. The remaining state is checked and merged.
 Next == Work \/ (Host /\ (MaxCrash = 0 \/ g.crash < MaxCrash)) \/ Start \/ Crash
 Spec == Init /\ [][Next]_vars
 FairSpec == Spec /\ WF_vars(Work)
@@ -435,20 +439,20 @@ FairSpec == Spec /\ WF_vars(Work)
 
 NoBad == g.bad = "no"
 
-\* Every generation reads as what was completed in it last: snapshots for ever the same.
+\* Every generation reads as its last completed write, so snapshots never change.
 ReadOK == \A k \in All(mem), b \in Blocks : Read(mem, dev, k, b) = Want(k, b)
 
 \* No extent has two owners.
 NameOK == /\ \A k, j \in Gens : k # j /\ mem.cell[k].ph # 0 => mem.cell[k].ph # mem.cell[j].ph
           /\ Named(mem.cell) \cap (mem.free \cup mg.quar) = {}
 
-\* No extent is nobody's.
+\* No extent is leaked.
 SpaceOK == Extents = Named(mem.cell) \cup mem.free \cup mg.quar \cup mg.freed \cup open.freed \cup fl.freed
 
 \* In the end one cell is left for each generation, and all other space is free.
 Merges == <>[](Pairs = {} /\ mg.quar = {} /\ mg.freed = {})
 
-\* Reachability: meant to be broken.
+\* Reachability checks: TLC must find these violated.
 NeverMerged == ~(g.crash > 0 /\ g.drops > 0 /\ g.w > 1 /\ Pairs = {} /\ Used(mem) # {} /\ ~Pending
                  /\ \E i \in 1..Len(log.jr) : log.jr[i].t = "M")
 NeverCopied == mg.st # "copy"

@@ -1,26 +1,27 @@
 --------------------------- MODULE MetadRaftRecover ---------------------------
 (***************************************************************************)
-(* Who takes part in metad: members that lose their directories, move,     *)
-(* come and go, and histories that begin anew from one survivor or from an  *)
-(* image in a bucket.                                                       *)
-(*                                                                          *)
-(* What it shows.  Whoever leads a history has everything that was          *)
-(* acknowledged in it, whatever became of directories (Committed).  No      *)
-(* directory has entries of two histories, and a store that has served a    *)
-(* newer history never serves the one before again (OneHistory).  A         *)
-(* survivor begins anew without something that was acknowledged only if no  *)
-(* majority could have gone on (SomebodyHasIt).  A new history never serves *)
-(* a volume at an outdated size (NotTruncated), and never deletes a volume  *)
-(* that the operator has taken out of the trash (NotDestroyed).             *)
-(*                                                                          *)
-(* Abstractions.  Consensus is taken for granted: an entry is there when a  *)
-(* majority of each set of voters has it, and whoever a majority finds not  *)
-(* to lack anything leads.  Modelled is who counts as whom.  An entry says  *)
-(* who votes, where members are, and what is wanted of them from there on;  *)
-(* it also has the record of one volume.  A restarted trash retention is    *)
-(* assumed to last until the operator has acted on it.  Nobody waits: an    *)
-(* empty member may be taken in at once, or much later, by a leader that    *)
-(* does not know yet that it was replaced.  Directories are not copied.     *)
+(* The membership of metad: members that lose their directories, move,     *)
+(* join and leave, and new histories that start from one survivor or from  *)
+(* a metadata backup (an image) in a bucket.                               *)
+(*                                                                         *)
+(* What it shows. The leader of a history has every entry that was         *)
+(* acknowledged in it, whatever happened to directories (Committed). No    *)
+(* directory has entries of two histories, and a store that has served a   *)
+(* newer history never serves the previous one again (OneHistory). A       *)
+(* survivor starts a history without an acknowledged entry only if no      *)
+(* majority could have continued (SomebodyHasIt). A new history never      *)
+(* serves a volume at an outdated size (NotTruncated), and never deletes a *)
+(* volume that the operator has taken out of the trash (NotDestroyed).     *)
+(*                                                                         *)
+(* Abstractions. Consensus is assumed: an entry is committed when a        *)
+(* majority of each set of voters has it, and any member that a majority   *)
+(* considers current can lead. The model is about the identity of members. *)
+(* An entry records the voters, the members' addresses and their desired   *)
+(* state. It also has the record of one volume. A restarted trash          *)
+(* retention is assumed to last until the operator has acted on it. There  *)
+(* are no timers: an empty member may be admitted at once or much later,   *)
+(* even by a leader that does not yet know that it was replaced.           *)
+(* Directories are not copied.                                             *)
 (*                                                                          *)
 (*   here                       code, in control/node/src                        *)
 (*   Adopt, Teach, Redirect,    members/mod.rs     Members::look, Step      *)
@@ -39,32 +40,32 @@ EXTENDS Integers, Sequences, FiniteSets, TLC
 
 CONSTANTS
   Members,       \* 1..n
-  First,         \* those that begin the cluster, and are in the configurations
-  Movable,       \* those that have a second machine
-  Begins,        \* "apart": 1 and 2 have gone on alone, each for itself; "moved": they are elsewhere, and 3 does not know
-  Seats, Skip,   \* how numbers of lineages are dealt out
+  First,         \* the members that bootstrap the cluster and are in the configuration files
+  Movable,       \* the members that have a second machine
+  Begins,        \* "apart": 1 and 2 have each been recovered alone; "moved": they have moved, and 3 does not know
+  Seats, Skip,   \* how lineage numbers are allocated
   MaxLog,        \* entries of a history
   MaxHist, MaxLose, MaxBack, MaxMove, MaxDown, MaxWish, MaxImage,
   MaxCommand,    \* commands of the operator about the volume; 0 leaves the volume out
   FSize,         \* verification takes the size from the slices
   FTrash,        \* a new history restarts the trash retention
-  FLife,         \* who has lost the directory comes back as another one
-  FLearn,        \* a newcomer votes when it has what there was when it came
+  FLife,         \* a member that has lost its directory returns as a new incarnation
+  FLearn,        \* a joining member votes once it has the entries that existed when it joined
   FLineage,      \* messages between members name the lineage
-  FSeat,         \* no two members begin a lineage of the same number
-  FSkip,         \* a restore leaves out numbers that the bucket may not know of
-  FMajority,     \* nobody goes on alone while a majority can
+  FSeat,         \* no two members start a lineage with the same number
+  FSkip,         \* a restore skips numbers that the bucket may not know of
+  FMajority,     \* no member is recovered alone while a majority can continue
   FMoved,        \* ... wherever its members are now
   FFence         \* stores refuse lineages before the newest that they know
 
 VARIABLES
-  dir,    \* what each machine has on its disk: a life, a history, and how much of it
-  away,   \* what was taken from it, and may come back
+  dir,    \* each machine's disk: an incarnation (life), a history, and the number of its entries
+  away,   \* directories that were removed from a machine, and may be restored
   up,     \* machines that answer
-  hist,   \* all histories: number, log, who leads, and who does not know yet that it does no more
+  hist,   \* all histories: number, log, leader, and deposed leaders that do not know it yet
   img,    \* the newest image in the bucket
   sto,    \* a store: the history that it serves, its number, and those that it has served before
-  g,      \* the newest lineage that the bucket knows, and what must not be
+  g,      \* the newest lineage that the bucket knows, and violations
   n,      \* budgets
   data    \* the volume itself: the size of its slices, whether the operator wants it, and whether it exists
 
@@ -72,8 +73,8 @@ vars == <<dir, away, up, hist, img, sto, g, n, data>>
 
 Machines == {<<m, 0>> : m \in Members} \cup {<<m, 1>> : m \in Movable}
 Nobody   == <<0, 0>>
-Out      == <<0, 1>>                             \* wanted: that it leaves
-Blank    == [life |-> 0, h |-> 0, has |-> 0]     \* with a history and has = 0: adopted, and no more than that
+Out      == <<0, 1>>                             \* desired state: the member leaves
+Blank    == [life |-> 0, h |-> 0, has |-> 0]     \* with a history and has = 0: adopted, but without entries
 NoImage  == [h |-> 0, has |-> 0]
 
 Max(S)     == CHOOSE i \in S : \A o \in S : o <= i
@@ -111,9 +112,9 @@ Init ==
   /\ data = [size |-> 1, wanted |-> TRUE, exists |-> TRUE]
 
 -----------------------------------------------------------------------------
-(* Who is who *)
+(* Identity of members                                                     *)
 
-\* A machine takes messages of history h to this id.
+\* A machine accepts messages of history h to this id.
 Answers(x, i, h) ==
   /\ x \in up /\ dir[x].h # 0 /\ Id(x) = i
   /\ FLineage => hist[dir[x].h].num = hist[h].num
@@ -123,7 +124,7 @@ Voters(c)    == UNION Range(c.v)
 Enough(S, c) == \A v \in Range(c.v) : Most(S, v)
 IdsOf(c, m)  == {i \in DOMAIN c.n : i[1] = m}
 
-\* Where a member is to take part.
+\* The desired location of a member.
 Wanted(c, m) ==
   LET ids == IdsOf(c, m) IN
   IF c.w[m].at # Nobody THEN c.w[m].at
@@ -134,7 +135,7 @@ LastLife(c, m)   == Max({c.w[m].over} \cup {i[2] : i \in IdsOf(c, m)})
 NewestLife(c, x) == Max({dir[x].life} \cup {i[2] : i \in DOMAIN c.n} \cup {c.w[m].over : m \in Members})
 Over(c, x, m, at) == IF Wanted(c, m) = at THEN LastLife(c, m) ELSE NewestLife(c, x) + 1
 
-\* They would have a majority.
+\* Whether these members could form a majority.
 CanGoOn(h, V) == Most({i \in There(h, Now(h)) : dir[Now(h).n[i]].h = h}, V)
 
 -----------------------------------------------------------------------------
@@ -145,7 +146,8 @@ Gets(h, all, to) ==
   /\ dir' = [x \in Machines |-> IF x \in all THEN [dir[x] EXCEPT !.h = h, !.has = to] ELSE dir[x]]
   /\ g' = [g EXCEPT !.mixed = @ \/ \E x \in all : dir[x].has > 0 /\ dir[x].h # h]
 
-\* A majority finds that it lacks nothing, and gets what it has with its first entry.
+\* A majority finds the candidate's log current, and receives that log with the new leader's first
+\* entry.
 Elect(h, x) ==
   LET had == dir[x].has IN
   /\ x \in up /\ dir[x].h = h /\ had > 0
@@ -170,7 +172,7 @@ Enter(h, c) ==
                                ![h].lead = IF Id(x) \in Voters(c) THEN x ELSE Nobody]
   /\ UNCHANGED <<away, up, img, sto>>
 
-\* Somebody gets what there is.
+\* A member receives existing entries.
 Learn(h, i, to) ==
   /\ hist[h].lead # Nobody /\ i \in There(h, Now(h))
   /\ LET x == Now(h).n[i] IN
@@ -180,9 +182,10 @@ Learn(h, i, to) ==
   /\ UNCHANGED <<away, up, img, sto>>
 
 -----------------------------------------------------------------------------
-(* What a leader does about members *)
+(* Membership changes by the leader                                        *)
 
-\* An empty directory becomes one of the cluster's.  x may not know yet that it does not lead any more.
+\* An empty directory is adopted into the cluster. x may not know yet that it is no longer the
+\* leader.
 Adopt(h, x, m) ==
   /\ x \in {hist[h].lead} \cup hist[h].old /\ x \in up
   /\ LET c == hist[h].log[dir[x].has]
@@ -191,7 +194,7 @@ Adopt(h, x, m) ==
      /\ dir' = [dir EXCEPT ![y].h = h, ![y].life = IF FLife THEN NewestLife(c, x) + 1 ELSE LastLife(c, m)]
   /\ UNCHANGED <<away, up, hist, img, sto, g>>
 
-\* Whoever answers where the member is wanted.
+\* The machine that answers at the member's desired location.
 Here(h, m, y) == y = Wanted(Now(h), m) /\ y \in up /\ dir[y].h = h
 
 Teach(h, m) ==
@@ -206,7 +209,7 @@ Redirect(h, m) ==
     /\ Here(h, m, y) /\ Id(y) \in DOMAIN c.n /\ c.n[Id(y)] # y /\ dir[y].has > 0
     /\ Enter(h, [c EXCEPT !.n[Id(y)] = y])
 
-\* Who votes next, as far as one member is concerned.
+\* The possible next sets of voters, with respect to one member.
 Electorates(h, m) ==
   LET c   == Now(h)
       v   == Last(c.v)
@@ -217,7 +220,7 @@ Electorates(h, m) ==
           i \in {i \in ids : /\ Here(h, m, c.n[i]) /\ Id(c.n[i]) = i
                              /\ FLearn => \E e \in 1..dir[c.n[i]].has : i \in DOMAIN hist[h].log[e].n}}
 
-\* First both sets decide, then the new one alone, and who has voted before is forgotten.
+\* First both sets of voters decide, then the new one alone, and the former voters are forgotten.
 Change(h, V) ==
   LET c == Now(h) IN
   /\ hist[h].lead # Nobody /\ Len(c.v) = 1 /\ V # c.v[1] /\ (\E m \in Members : V \in Electorates(h, m))
@@ -230,14 +233,15 @@ Settle(h) ==
   /\ Len(c.v) = 2
   /\ Enter(h, [c EXCEPT !.v = <<Last(@)>>, !.n = [i \in DOMAIN @ \ gone |-> @[i]]])
 
-\* Those that do not vote, of a member that leaves, or that votes as somebody else.
+\* Forgets the non-voting incarnations of a member that leaves, or that votes under another
+\* incarnation.
 Forget(h, m) ==
   LET c   == Now(h)
       ids == IdsOf(c, m) \ Voters(c) IN
   /\ ids # {} /\ (Wanted(c, m) = Out \/ \E i \in IdsOf(c, m) \cap Last(c.v) : Here(h, m, c.n[i]) /\ Id(c.n[i]) = i)
   /\ Enter(h, [c EXCEPT !.n = [i \in DOMAIN @ \ ids |-> @[i]]])
 
-\* Somebody wants a member to take part somewhere, or not any more.
+\* The operator requests that a member take part at some location, or that it leave.
 Wish(h, m, at) ==
   LET c == Now(h) IN
   /\ hist[h].lead # Nobody
@@ -245,9 +249,9 @@ Wish(h, m, at) ==
   /\ Enter(h, [c EXCEPT !.w[m] = [at |-> at, over |-> Over(c, hist[h].lead, m, at)]])
 
 -----------------------------------------------------------------------------
-(* What happens to machines *)
+(* Machine faults                                                          *)
 
-\* Nobody of X leads any more.
+\* No machine of X is a leader any more.
 Ends(X) == [h \in Histories |-> [hist[h] EXCEPT !.old = @ \ X, !.lead = IF @ \in X THEN Nobody ELSE @]]
 
 \* Machines lose their directories.
@@ -257,7 +261,7 @@ Lose(X) ==
   /\ hist' = Ends(X)
   /\ UNCHANGED <<up, img, sto, g>>
 
-\* What was there before comes back.
+\* The previous directories are restored.
 PutBack(X) ==
   LET back == {x \in X : dir[x] = Blank} IN
   /\ dir'  = [x \in Machines |-> IF x \in back THEN away[x] ELSE dir[x]]
@@ -276,14 +280,14 @@ Down(X) == up' = up \ X /\ hist' = Ends(X) /\ UNCHANGED <<dir, away, img, sto, g
 Up(X)   == up' = up \cup X /\ UNCHANGED <<dir, away, hist, img, sto, g>>
 
 -----------------------------------------------------------------------------
-(* Histories that begin anew *)
+(* New histories                                                           *)
 
 NextNumber(after, m) == CHOOSE i \in after + 1..after + Seats : IF FSeat THEN i % Seats = (m - 1) % Seats ELSE i = after + 1
 
 \* The record of the volume at the start of a new history.
 Restored(vol) == [vol EXCEPT !.verified = (MaxCommand = 0), !.trash = IF FTrash /\ @ = "expires" THEN "restarted" ELSE @]
 
-\* With one member, and what directory or image d has.
+\* Starts a history with one member and the contents of the directory or image d.
 Begin(x, d, num) ==
   LET life == Max({d.life} \cup {i[2] : i \in DOMAIN hist[d.h].log[d.has].n}) + 1
       c    == [Alone(<<x[1], life>>, x) EXCEPT !.vol = Restored(hist[d.h].log[d.has].vol)] IN
@@ -292,8 +296,8 @@ Begin(x, d, num) ==
   /\ hist' = Append(Ends({x}), [num |-> num, log |-> Append(SubSeq(hist[d.h].log, 1, d.has - 1), c),
                              lead |-> Nobody, old |-> {}])
 
-\* Whether enough have their data to go on without that, as a survivor of history h finds who asks where members were
-\* when it last heard of them, and where they are, as its configuration says.
+\* Whether enough members have their data to continue without a recovery, as seen by a survivor of
+\* history h. It asks at the members' last known locations, and at those in its configuration file.
 MayGoOn(x, h, c) ==
   LET asked == Range(c.n) \cup (IF FMoved THEN Range(Now(h).n) ELSE {})
       has(i) == i[1] = x[1] \/ \E y \in asked : y[1] = i[1] /\ y \in up /\ dir[y].has > 0 /\ dir[y].life >= i[2] IN
@@ -310,7 +314,7 @@ Recover(x) ==
      /\ g' = [g EXCEPT !.forgot = @ \/ (d.has < Top(h) /\ Enough(There(h, Now(h)) \cup {Id(x)}, Now(h)))]
   /\ UNCHANGED <<away, up, img, sto>>
 
-\* The leader sends an image.
+\* The leader uploads an image.
 Ship(h) ==
   LET x == hist[h].lead IN
   /\ x # Nobody /\ (IF img = NoImage THEN TRUE ELSE hist[img.h].num <= hist[h].num)
@@ -318,7 +322,7 @@ Ship(h) ==
   /\ g' = [g EXCEPT !.claimed = Max({@, hist[h].num})]
   /\ UNCHANGED <<dir, away, up, hist, sto>>
 
-\* An empty member begins with the image, if nobody is found who has more.
+\* An empty member starts from the image, if no reachable member has newer data.
 Restore(x) ==
   LET num == NextNumber(g.claimed + (IF FSkip THEN Skip ELSE 0), x[1]) IN
   /\ img # NoImage /\ dir[x] = Blank /\ \A y \in up : dir[y].h = 0
@@ -326,7 +330,7 @@ Restore(x) ==
   /\ g' = [g EXCEPT !.claimed = num]
   /\ UNCHANGED <<away, up, img, sto>>
 
-\* A store is opened for somebody to whom a history has granted it, a while ago perhaps.
+\* A client opens a store with a grant from some history, which may be old.
 Serve(h) ==
   /\ h # sto.h /\ (FFence => hist[h].num >= sto.num)
   /\ sto' = [h |-> h, num |-> hist[h].num, past |-> sto.past \cup {sto.h}]
@@ -354,7 +358,7 @@ Verify ==
 Expire == Vol.verified /\ Vol.trash = "expires" /\ Record(Vol) /\ data' = [data EXCEPT !.exists = FALSE]
 
 -----------------------------------------------------------------------------
-\* At most so often.
+\* Limits how often an action occurs.
 Some(what, max) == n[what] < max /\ n' = [n EXCEPT ![what] = @ + 1]
 
 Member(h, m) == Teach(h, m) \/ Redirect(h, m) \/ Forget(h, m)
@@ -389,7 +393,7 @@ SomebodyHasIt == ~g.forgot
 NotTruncated  == Vol.verified => Vol.size = data.size
 NotDestroyed  == data.wanted => data.exists
 
-\* Broken on purpose.
+\* Reachability checks: TLC must find these violated.
 NeverReplaced == \A h \in Histories : Len(Now(h).v) = 2 \/ \A i \in Voters(Now(h)) : i[2] = 0
 NeverRestored == \A h \in Histories : hist[h].num <= Skip
 =============================================================================

@@ -3,19 +3,20 @@
 (* Volumes that move from store to store: what metad records, what its      *)
 (* leader decides, and what the stores and the holder of a volume do.       *)
 (*                                                                          *)
-(* What it shows.  No move takes an in-sync copy away (KeepsR).  A slice    *)
-(* that was made for a newcomer never passes for a whole one (ReadsWhole).  *)
-(* Beside each in-sync slice of a clone there is the one that it looks      *)
-(* through to (ParentThere).  A store that is to be empty is empty in the   *)
-(* end, whatever else is wanted meanwhile, and although the moves of other  *)
-(* volumes are stalled (Ends).  A new volume becomes ready although one of  *)
-(* its stores dies (Created).                                               *)
-(*                                                                          *)
-(* Abstractions.  Each volume has one part for each position, and each      *)
-(* shard has a copy in all of them.  What a resilver is, ReplicatedShard    *)
-(* and ResilverRecovery say; here it is one step.  There is always room.    *)
-(* Who has a volume has one request at metad at a time, and may hear of     *)
-(* other seats while it waits.  TraceDispatcher follows runs of the code.   *)
+(* What it shows. No move reduces the number of in-sync replicas (KeepsR). *)
+(* The slice of a joining replica is never mistaken for a complete one     *)
+(* (ReadsWhole). The store of each in-sync slice of a clone also has the   *)
+(* parent's slice (ParentThere). A draining store eventually becomes       *)
+(* empty, whatever else is requested meanwhile, and even if the moves of   *)
+(* other volumes are stalled (Ends). A new volume becomes ready even if    *)
+(* one of its stores dies (Created).                                       *)
+(*                                                                         *)
+(* Abstractions. Each volume has one part for each position, and each      *)
+(* shard has a replica in all of them. A resilver is one step here;        *)
+(* ReplicatedShard and ResilverRecovery model its details. Capacity is     *)
+(* unlimited. A volume's holder has one request at metad at a time, and    *)
+(* may learn of new replica slots while it waits. TraceDispatcher checks   *)
+(* runs of the code against this model.                                    *)
 (*                                                                          *)
 (*   here                 code                                              *)
 (*   Place, Tell          control/state/src/placement/moves.rs (when),      *)
@@ -37,26 +38,26 @@ CONSTANTS
   Stalled,       \* volumes whose holder copies nothing
   Slots,         \* moves that may run at a time
   Creating,      \* "v" begins without slices, and one store may die before it is ready
-  MaxSlices,     \* that are ever made
-  MaxDrain,      \* wishes that a store be empty
-  MaxBack,       \* ... that are taken back
+  MaxSlices,     \* slices created in the whole behaviour
+  MaxDrain,      \* requests to drain a store
+  MaxBack,       \* ... that are cancelled
   MaxLose,       \* disks that are lost and come back blank
-  FNeeded,       \* nobody leaves before others have what it has
-  FBorn,         \* a newcomer's slice is made incomplete
-  FFamily,       \* what a clone looks through to comes first and leaves last
-  FNamed,        \* a store that comes again is called something else, so that requests mean slices
-  FUnseated,     \* who asks for a store that has no seat any more hears of it, and gives up
+  FNeeded,       \* no replica leaves before other stores have its data
+  FBorn,         \* the slice of a joining replica is created incomplete
+  FFamily,       \* the parent's slice arrives before the clone's and leaves after it
+  FNamed,        \* a store that returns gets a new name, so that a request identifies a slice
+  FUnseated,     \* a holder that asks for a store without a slot is notified, and aborts the request
   FProgress,     \* only moves that make progress occupy a slot
   FPlaceAgain    \* a new volume does not wait for a dead store
 
 VARIABLES
   sl,     \* slices that metad knows or knew, by NSID: volume, store, position, "seat" "drop" "gone"
   isr,    \* of each volume, the slices that are in sync
-  lv,     \* those that are to leave
-  want,   \* stores that are to be empty
-  md,     \* slices on the medium: "none" "part" "stale" "whole", and "blank": part, and says whole
-  hold,   \* of each volume, what its holder has for the in-sync set
-  rq,     \* the one that it asks for; {}: none
+  lv,     \* the slices that are to leave
+  want,   \* the stores that are draining
+  md,     \* slices on the medium: "none" "part" "stale" "whole", and "blank": partial, but claims to be complete
+  hold,   \* for each volume, the in-sync set as its holder knows it
+  rq,     \* the in-sync set that the holder has requested; {}: none
   b       \* budgets; whether "v" is still new, and the stores that died meanwhile
 
 vars == <<sl, isr, lv, want, md, hold, rq, b>>
@@ -77,13 +78,13 @@ Init ==
 -----------------------------------------------------------------------------
 Seats(S, v)      == {n \in DOMAIN S : S[n].v = v /\ S[n].st = "seat"}
 Beside(S, n, m)  == m # n /\ S[m].p = S[n].p
-\* Slices of a clone beside what they look through to.
+\* The slices of a clone on the same store as the parent's slice.
 ClonesOn(S, v, s) == IF v = "v" /\ "c" \in Vols THEN {n \in Seats(S, "c") : S[n].s = s} ELSE {}
 
-\* Who has the place of n, or is to have it.
+\* The slices that replace n, or will replace it.
 Heirs(v, n) == {m \in Seats(sl, v) \ lv[v] : Beside(sl, n, m)}
 
-\* Seats that are free once I is in sync and L is to leave.
+\* Replica slots that are free once I is in sync and L is to leave.
 Free(S, v, I, L) ==
   {n \in Seats(S, v) \ I :
      /\ \E m \in I \ L : Beside(S, n, m)
@@ -91,8 +92,8 @@ Free(S, v, I, L) ==
 
 Drop(S, N) == [n \in DOMAIN S |-> IF n \in N THEN [S[n] EXCEPT !.st = "drop"] ELSE S[n]]
 
-\* What metad records of a volume, once whoever has left has no seat any more.  What a clone looks through
-\* to may have waited for that.
+\* metad's record of a volume after the slices that left have lost their slots. The parent of a
+\* clone may have been waiting for that.
 Ended(S, v, I, L) ==
   LET free  == Free(S, v, I, L)
       left  == Drop(S, free)
@@ -104,8 +105,8 @@ Ended(S, v, I, L) ==
 -----------------------------------------------------------------------------
 (* The leader *)
 
-\* A clone is leaving the store of n for one that it is not in sync on, and that is to be empty: both go to a
-\* third one, also if the store of n may keep what it has by now.
+\* A clone is moving from the store of n to a draining store on which it is not in sync. Clone and
+\* parent both move to a third store, even if the store of n is no longer draining.
 Deserted(v, n) ==
   \E c \in ClonesOn(sl, v, sl[n].s) :
     c \in lv["c"] /\ \E h \in Heirs("c", c) \ isr["c"] : sl[h].s \in want
@@ -115,8 +116,9 @@ HasSlot(v) ==
   /\ FProgress => v \notin Stalled
   /\ \E n \in Seats(sl, v) \ isr[v] : \E m \in isr[v] : Beside(sl, n, m)
 
-\* A store gets the place of n beside it; one that was to have it, and cannot be had, gives it up, with
-\* clones that had followed.  If they have nothing else it stays until they have gone on.
+\* A store is assigned to replace n. An earlier target that is no longer usable is dropped, together
+\* with the clones that followed it. If those have no other replica, it stays until they have moved
+\* on.
 Place(v, n, t) ==
   LET heirs == Heirs(v, n)
       last  == {h \in heirs : \A o \in heirs : o <= h}
@@ -135,7 +137,7 @@ Place(v, n, t) ==
   /\ lv' = [o \in Vols |-> lv[o] \ gone]
   /\ UNCHANGED <<isr, want, rq, b, hold>>
 
-\* Who has an heir that is in sync is told to leave.
+\* A slice whose replacement is in sync is ordered to leave.
 Tell(v, n) ==
   LET heirs == IF FNeeded THEN Heirs(v, n) \cap isr[v] ELSE Heirs(v, n) IN
   /\ n \in Seats(sl, v) \ lv[v] /\ heirs # {}
@@ -182,16 +184,17 @@ Die(s) ==
 
 Works(v) == ~b.new /\ v \notin Stalled
 
-\* A slice that is not in sync, for who takes what has the same name for the same.
+\* A slice that is out of sync, as seen by a holder that identifies slices by name.
 Out(v, n) == n \in Seats(sl, v) /\ \A m \in hold[v] : IF FNamed THEN m # n ELSE sl[m].s # sl[n].s
 
-\* A slice gets what it lacks.  A clone's is read through to the one beside it.
+\* A slice is resilvered. Reads of a clone's slice fall through to the parent's slice on the same
+\* store.
 Fill(v, n) ==
   /\ Works(v) /\ Out(v, n) /\ md[n] \in {"part", "stale"} /\ \E m \in hold[v] : md[m] = "whole"
   /\ md' = [md EXCEPT ![n] = "whole"]
   /\ UNCHANGED <<sl, isr, lv, want, rq, b, hold>>
 
-\* Each position has somebody who stays.
+\* Each position keeps a replica that is not leaving.
 Spared(v) == {sl[m].p : m \in {m \in hold[v] \ lv[v] : md[m] = "whole"}} = Pos
 
 MayAsk(v, new) ==
@@ -203,11 +206,11 @@ Ask(v, new) ==
   /\ rq' = [rq EXCEPT ![v] = new]
   /\ UNCHANGED <<sl, isr, lv, want, md, b, hold>>
 
-\* What metad takes the request for.
+\* How metad interprets the request.
 Meant(v)  == {n \in Seats(sl, v) : \E m \in rq[v] : IF FNamed THEN m = n ELSE sl[m].s = sl[n].s}
 Seated(v) == Cardinality(Meant(v)) = Cardinality(rq[v])
 
-\* metad records it; what was removed misses writes from now on.
+\* metad records the request. Removed slices miss writes from now on.
 Commit(v) ==
   LET new == Meant(v) IN
   /\ rq[v] # {} /\ Seated(v)
@@ -221,7 +224,7 @@ GiveUp(v) ==
   /\ rq' = [rq EXCEPT ![v] = {}]
   /\ UNCHANGED <<sl, isr, lv, want, md, hold, b>>
 
-\* Somebody else has the volume, and what was asked for comes too late.
+\* Another holder takes the volume, and the pending request arrives too late.
 Take(v) ==
   /\ rq' = [rq EXCEPT ![v] = {}] /\ hold' = [hold EXCEPT ![v] = isr[v]]
   /\ UNCHANGED <<sl, isr, lv, want, md, b>>
@@ -229,7 +232,7 @@ Take(v) ==
 -----------------------------------------------------------------------------
 (* Stores *)
 
-\* A clone's slice only where what it looks through to is whole.
+\* A clone's slice is created only where the parent's slice is complete.
 Make(n) ==
   /\ n \in DOMAIN sl /\ sl[n].st = "seat" /\ md[n] = "none" /\ sl[n].s \notin b.dead
   /\ sl[n].v = "c" /\ FFamily => \E m \in Seats(sl, "v") : sl[m].s = sl[n].s /\ md[m] \in {"whole", "stale"}
@@ -241,7 +244,7 @@ Gone(n) ==
   /\ sl' = [sl EXCEPT ![n].st = "gone"] /\ md' = [md EXCEPT ![n] = "none"]
   /\ UNCHANGED <<isr, lv, want, rq, b, hold>>
 
-\* A disk is lost, and was not the last that had something.
+\* A disk is lost that did not hold the last replica of any data.
 Lose(s) ==
   /\ b.lose < MaxLose /\ \A v \in Vols : \E m \in isr[v] : sl[m].s # s /\ md[m] = "whole"
   /\ \E n \in DOMAIN md : sl[n].s = s /\ md[n] # "none"
@@ -250,7 +253,7 @@ Lose(s) ==
   /\ UNCHANGED <<sl, isr, lv, want, rq, hold>>
 
 -----------------------------------------------------------------------------
-(* Wishes *)
+(* Operator requests                                                       *)
 
 Drain(s) ==
   /\ s \notin want /\ b.drain < MaxDrain
@@ -273,7 +276,7 @@ Wishes == \E s \in Stores : Lose(s) \/ Drain(s) \/ Undrain(s) \/ Die(s)
 Next   == GoesOn \/ Wishes \/ \E v \in Vols : Take(v)
 
 Spec == Init /\ [][Next]_vars
-\* Nothing ends if somebody else takes the volume before each answer: at some time that is over.
+\* No move ends if the holder changes before every reply, so holder changes eventually stop.
 FairSpec == Spec /\ WF_vars(GoesOn) /\ <>[][GoesOn \/ Wishes]_vars
 
 -----------------------------------------------------------------------------
@@ -289,7 +292,7 @@ Settled == \A v \in Vols \ Stalled :
 Ends    == <>[]Settled
 Created == <>(~b.new)
 
-\* Broken on purpose.
+\* Reachability checks: TLC must find these violated.
 NeverMoved    == \E v \in Vols : \A n \in isr[v] : n <= R * Cardinality(Vols)
 NeverDeserted == \A n \in Seats(sl, "v") : sl[n].s \in want \/ \A t \in Stores : ~ENABLED Place("v", n, t)
 =============================================================================

@@ -1,9 +1,9 @@
 -------------------------- MODULE ResilverRecovery --------------------------
 (***************************************************************************)
-(* Several blocks and regions on R stores, and how a store that was out     *)
-(* comes back: which blocks it is thought to miss, how they are copied       *)
-(* while the host writes and discards, and what happens when the target,     *)
-(* its sources or the client fail on the way.                                *)
+(* Several blocks and regions on R stores, and how an out-of-sync store    *)
+(* rejoins: which blocks it is assumed to lack, how they are copied while  *)
+(* the host writes and discards, and what happens if the target, its       *)
+(* sources or the client fail meanwhile.                                   *)
 (*                                                                          *)
 (* What it shows.  A member that may be read holds the last acknowledged    *)
 (* write of every block (ReadOK).  Whatever subset of its volatile cache a   *)
@@ -12,14 +12,15 @@
 (* (ConvOK).  An attach finds only legal values (NoBad).  When faults stop,  *)
 (* every store comes back into the in-sync set (Heals).                      *)
 (*                                                                          *)
-(* Abstractions.  Membership changes and epochs are atomic, a reconcile is   *)
-(* one atomic and durable step, and a command takes effect and is answered   *)
-(* at once or is lost with its session: what happens in between is           *)
-(* ReplicatedShard's.  A write is in flight to each store separately.  A     *)
-(* crash keeps, block by block, any value written since the last flush.      *)
-(* Disks are lost only while another member is whole.  A value is the        *)
-(* number of its write; a write in g.z is a discard.  A block that was never *)
-(* written on a store is absent; absent and discarded blocks read the same.  *)
+(* Abstractions. Membership changes and epochs are atomic. A reconcile is  *)
+(* one atomic and durable step. A command either takes effect and is       *)
+(* answered at once, or is lost with its session; ReplicatedShard models   *)
+(* the states in between. A write is in flight to each store separately.   *)
+(* For each block, a crash keeps any value written since the last flush. A *)
+(* disk is lost only while another member is complete. A value is the      *)
+(* number of its write, and a write in g.z is a discard. A block that was  *)
+(* never written on a store is absent. Absent and discarded blocks read    *)
+(* the same.                                                               *)
 (*                                                                          *)
 (*   here                         code                                       *)
 (*   StartRs, rs.ph               volume/src/core/repair/resilver.rs         *)
@@ -32,7 +33,7 @@
 (*   StartWrite, Land, AckWrite   host_io.rs, host_io/write.rs               *)
 (*   Reopen, Exclude, Stable      replicas/sessions.rs, membership.rs,       *)
 (*                                marks.rs                                   *)
-(*   LandLate, CopyLate, JoinLate what a dead client had on its way          *)
+(*   LandLate, CopyLate, JoinLate a dead client's pending commands           *)
 (*   dirty, wit, pf               Missed::blocks, is_known, planned_for      *)
 (*   unf, sus                     ReplicaFlushes, Replica::suspect           *)
 (***************************************************************************)
@@ -40,7 +41,7 @@ EXTENDS Integers, FiniteSets, TLC
 
 CONSTANTS
   Stores, Blocks,
-  Newcomers,     \* stores that have just got a seat; when one is in sync another store may leave
+  Newcomers,     \* joining replicas; when one is in sync, another store may leave
   RegionOf,      \* region of each block: "own" (one each) or "one" (all in one)
   Written,       \* blocks that hold data at the start; the others are absent
   MaxWrites,
@@ -53,13 +54,13 @@ CONSTANTS
   FOwn,          \* the target's own marks count
   FInherit,      \* the target takes over its sources' marks
   FFlush,        \* the target is flushed before it joins
-  FLost,         \* what a store that is out lost unflushed is dirty again
-  FBlank,        \* a blank target is planned from what the sources hold
-  FOwnPresence,  \* what a blank target holds counts, too
-  FInflight,     \* writes under way when a resilver starts go to the target
+  FLost,         \* unflushed writes that an out-of-sync store has lost become dirty again
+  FBlank,        \* a blank target is planned from the blocks that the sources hold
+  FOwnPresence,  \* the blocks that a blank target holds count too
+  FInflight,     \* writes in flight when a resilver starts go to the target
   FSticky,       \* marks are kept while a member is out
-  FWhole,        \* what a newcomer was given is flushed before it is noted as there
-  FZeroMark,     \* a blank store marks what is zeroed although nothing changes
+  FWhole,        \* data copied to a joining replica is flushed before the replica is recorded as complete
+  FZeroMark,     \* a blank store marks zeroed blocks even though nothing changes
   FInc           \* a member that lost unflushed writes is suspect
 
 VARIABLES
@@ -107,15 +108,16 @@ Init == InitWith([NoClient EXCEPT !.up = TRUE, !.isr = First, !.wit = First,
 -----------------------------------------------------------------------------
 Cont(x)  == IF x = Absent \/ x \in g.z THEN -1 ELSE x       \* what a read sees
 Target   == IF rs = NoRs THEN {} ELSE {rs.t}
-Joining  == IF rs.ph = "joining" THEN {rs.t} ELSE {}     \* metad may have taken it in already
+Joining  == IF rs.ph = "joining" THEN {rs.t} ELSE {}     \* metad may already have admitted it
 Counts   == cl.isr \cup Joining
 WS       == cl.isr \cup Target
 Usable   == se \ cl.sus
 Seated   == Stores \ g.left
 Idle(b)  == w[b] = NoW /\ cp[b] = -9
 
-\* A write arrives at a store.  Zeroes on zeroes change nothing and mark nothing, but on a blank
-\* store, which comes to differ from those that have data there and have not zeroed it yet.
+\* A write arrives at a store. Writing zeroes over zeroes changes nothing and sets no mark, except
+\* on a blank store, which then differs from the stores that have data there and have not zeroed it
+\* yet.
 Store(s, b, n) ==
   IF Cont(n) = -1 /\ Cont(d[s].v[b]) = -1
   THEN IF FZeroMark /\ d[s].blank THEN [d EXCEPT ![s].mark = @ \cup {Region(b)}] ELSE d
@@ -145,21 +147,21 @@ AckWrite(b) ==
   /\ w' = [w EXCEPT ![b] = NoW]
   /\ UNCHANGED <<d, se, cp, rs, g>>
 
-\* One store's flush; what completed on it before is covered.
+\* One store's flush, which covers the writes that completed on it before.
 FlushStore(s) ==
   /\ cl.up /\ s \in WS \cap Usable /\ cl.unf[s] # {} /\ rs.ph # "flushing"
   /\ d' = [d EXCEPT ![s].pd = [b \in Blocks |-> {d[s].v[b]}]]
   /\ cl' = [cl EXCEPT !.unf[s] = {}]
   /\ UNCHANGED <<se, w, cp, rs, g>>
 
-\* A store that cannot be reached but has everything flushed does not hold it up.
+\* An unreachable store does not delay the flush if it has no unflushed writes.
 AckFlush ==
   /\ cl.up /\ WS \cap cl.sus = {} /\ \A s \in WS : cl.unf[s] = {}
   /\ \E b \in Blocks : g.leg[b] # {n \in g.leg[b] : n >= cl.cur[b]}
   /\ g' = [g EXCEPT !.leg = [b \in Blocks |-> {n \in g.leg[b] : n >= cl.cur[b]}]]
   /\ UNCHANGED <<d, se, cl, w, cp, rs>>
 
-\* Each store cleans its marks for itself, and the client may be gone before the last has.
+\* Each store clears its marks independently, and the client may die before the last one has.
 Stable ==
   /\ cl.up /\ rs = NoRs /\ cl.out = {} /\ (FSticky => cl.isr = Seated)
   /\ cl.isr \subseteq Usable /\ \A s \in cl.isr : cl.unf[s] = {}
@@ -172,8 +174,8 @@ Stable ==
 -----------------------------------------------------------------------------
 (* Faults and sessions *)
 
-\* The session with s is over: its answers do not count for what is going on.  A target is given up
-\* with it, unless metad was asked to take it in.
+\* The session with s has ended, so its replies do not count for operations in progress. If s is a
+\* target, its resilver is aborted, unless metad has already been asked to admit it.
 WithoutW(s) == [b \in Blocks |-> IF w[b] = NoW THEN NoW ELSE [w[b] EXCEPT !.done = @ \ {s}]]
 Dropped(s)  == rs # NoRs /\ (rs.t = s \/ rs.ph = "marks") /\ rs.ph # "joining"
 Ends(s)     == IF Dropped(s) THEN {s, rs.t} ELSE {s}
@@ -195,14 +197,14 @@ StoreCrash(s) ==
        /\ d' = [d EXCEPT ![s].v = f, ![s].pd = [b \in Blocks |-> {f[b]}], ![s].inc = @ + 1]
   /\ IF s \in se THEN EndSession(s) ELSE UNCHANGED <<se, cl, w, cp, rs>>
 
-\* What was on its way to a store of the session that ends: writes, and copies to a target.
+\* The commands in flight to a store whose session ends: writes, and copies to a target.
 Unheard(s) == {<<t, b>> \in Ends(s) \X Blocks :
                  \/ w[b] # NoW /\ t \in WS \ w[b].done
                  \/ rs # NoRs /\ rs.t = t /\ cp[b] # -9}
 Arrives(t, b) == IF w[b] # NoW /\ t \in WS \ w[b].done THEN Store(t, b, w[b].n) ELSE Store(t, b, cp[b])
 
-\* With or without a last command having landed; at most one of each store, which is enough. It may be the one
-\* that made the target whole.
+\* A last command may or may not have taken effect. At most one per store is enough for the model.
+\* It may be the command that completed the target.
 ConnBreak(s) ==
   /\ s \in se /\ g.brk < MaxBreak
   /\ g' = [g EXCEPT !.brk = @ + 1]
@@ -220,8 +222,8 @@ DiskLoss(s) ==
   /\ d' = [d EXCEPT ![s] = Blank(d[s].inc + 1)]
   /\ IF s \in se THEN EndSession(s) ELSE UNCHANGED <<se, cl, w, cp, rs>>
 
-\* A suspect is told by its incarnation; a blank member, too.  What was completed and not flushed is
-\* dirty again.
+\* A suspect or blank member is detected by its incarnation. Writes that completed but were not
+\* flushed become dirty again.
 Reopen(s) ==
   LET changed == cl.inc[s] # 0 /\ cl.inc[s] # d[s].inc
       lost == IF changed THEN cl.unf[s] ELSE {}
@@ -233,9 +235,9 @@ Reopen(s) ==
                          !.sus = IF bad THEN @ \cup {s} ELSE @]
      /\ UNCHANGED <<d, w, cp, rs, g>>
 
-\* metad is asked to record the membership without these; what happens to the others before it has does
-\* not matter, because acknowledgements need everybody until then.  If it does, another removal is asked
-\* for, and either may be recorded.
+\* metad is asked to record the membership without these stores. Until it has, acknowledgements need
+\* every member, so failures of the other stores do not matter. After such a failure, another
+\* removal is requested, and either request may be recorded.
 Propose(out) ==
   /\ cl.up /\ Joining = {} /\ out \notin cl.out
   /\ out # {} /\ out \subseteq cl.isr \ Usable /\ (cl.isr \ out) \cap Usable # {}
@@ -252,7 +254,7 @@ Exclude(out) ==
   /\ w' = [b \in Blocks |-> IF w[b] = NoW THEN NoW ELSE [w[b] EXCEPT !.done = @ \ out]]
   /\ UNCHANGED <<d, cp, rs>>
 
-\* Another store has its place, so it leaves for good: nobody keeps marks for it.
+\* The store has been replaced and leaves permanently, so no store keeps marks for it.
 Leave(s) ==
   /\ cl.up /\ Joining = {} /\ cl.out = {} /\ s \in First \cap cl.isr /\ g.left = {}
   /\ Newcomers \cap cl.isr \cap Usable # {}
@@ -262,12 +264,12 @@ Leave(s) ==
   /\ w' = WithoutW(s)
   /\ UNCHANGED <<d, cp, rs>>
 
-\* Also what is left when every member has lost acknowledged writes: the device fails.
+\* This also covers the case that every member has lost acknowledged writes: the device fails.
 ClientGone ==
   /\ cl.up
   /\ g.att < MaxAttach \/ cl.isr \subseteq cl.sus
   /\ cl' = NoClient /\ se' = {}
-  \* what it had in flight may still land, until the next attach has fenced it
+  \* its commands in flight may still take effect until the next attach fences it
   /\ UNCHANGED <<d, g, w, cp, rs>>
 
 LandLate(s, b) ==
@@ -282,14 +284,14 @@ CopyLate(b) ==
   /\ cp' = [cp EXCEPT ![b] = -9]
   /\ UNCHANGED <<se, cl, w, rs, g>>
 
-\* metad hears the dead client's request.
+\* metad receives the dead client's request.
 JoinLate ==
   /\ ~cl.up /\ rs.ph = "joining"
   /\ g' = [g EXCEPT !.isr = @ \cup {rs.t}]
   /\ rs' = NoRs
   /\ UNCHANGED <<d, se, cl, w, cp>>
 
-\* A client that died while it made a marked block equal; it had fenced its predecessor before.
+\* A client died while it reconciled a marked block. It had already fenced its predecessor.
 HalfAttach(src, s, b) ==
   /\ ~cl.up /\ g.att < MaxAttach /\ {src, s} \subseteq g.isr
   /\ ~d[src].blank /\ ~d[s].blank /\ Region(b) \in d[src].mark \cup d[s].mark
@@ -388,7 +390,7 @@ CopyLand(b) ==
 
 Copied == cl.dirty[rs.t] = {} /\ \A b \in Blocks : cp[b] = -9
 
-\* What was copied counts as durable there, so no mark tells the next client of it.
+\* Copied data counts as durable on the target, so no mark reports it to the next client.
 WholeEarly ==
   /\ ~FWhole /\ cl.up /\ rs.ph = "copying" /\ Copied /\ rs.t \in Usable /\ d[rs.t].blank
   /\ d' = [d EXCEPT ![rs.t].blank = FALSE, ![rs.t].mark = {Region(b) : b \in {c \in Blocks : w[c] # NoW}}]
@@ -463,7 +465,7 @@ ConvOK == \A r \in Regions :
 
 Heals == <>[](cl.up /\ cl.isr = Seated /\ rs = NoRs)
 
-\* Reachability: meant to be broken.
+\* Reachability checks: TLC must find these violated.
 NeverRejoined == ~(g.nw > 0 /\ g.crash > 0 /\ g.att > 1 /\ cl.up /\ cl.isr = Stores /\ cl.cur # [b \in Blocks |-> V0(b)])
 NeverWhole    == ~(g.loss > 0 /\ cl.up /\ cl.isr = Stores /\ \A s \in Stores : ~d[s].blank)
 NeverMoved    == ~(g.left # {} /\ g.att > 1 /\ cl.up /\ cl.isr \cap Newcomers # {})

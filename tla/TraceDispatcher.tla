@@ -1,14 +1,14 @@
 --------------------------- MODULE TraceDispatcher ---------------------------
 (***************************************************************************)
-(* Runs of metad's state and of the mover of its leader are behaviours of   *)
-(* MetadShardDispatcher.                                                    *)
+(* Checks that runs of metad's state machine and of the leader's move      *)
+(* planner are behaviours of MetadShardDispatcher.                         *)
 (*                                                                          *)
 (* TraceData.tla, which is generated, holds Traces: sequences of records.   *)
-(* Each record must be explained by one action of the model; nothing is     *)
-(* silent.  Every record says in d which slices metad knows after it: NSID, *)
-(* volume, store, position, how it stands, and what its store has of it.    *)
-(* The stores, and who has the volumes, are played by                       *)
-(* control/state/src/apply/reseat/test/world.rs.                             *)
+(* Each record must be explained by one action of the model; no action is  *)
+(* silent. The field d lists the slices that metad knows after the record: *)
+(* NSID, volume, store, position, state, and the data on the store.        *)
+(* control/state/src/apply/reseat/test/world.rs simulates the stores and   *)
+(* the holders.                                                            *)
 (*                                                                          *)
 (*   action of the model   event          from                              *)
 (*   Place, Tell           place, tell    placement/moves.rs;               *)
@@ -59,7 +59,7 @@ TInit == Init /\ Slices = Begun /\ k \in 1..Len(Traces) /\ l = 2
 TNext == l <= Len(Traces[k]) /\ l' = l + 1 /\ k' = k /\ Step /\ Slices' = Ev.d
 TSpec == TInit /\ [][TNext]_tvars
 
-\* Always true; tells the runner how far each trace was followed.
+\* Always true; reports to the runner how far each trace was matched.
 ASSUME \A i \in 1..Len(Traces) : TLCSet(i, 0)
 Progress == IF l > TLCGet(k) THEN TLCSet(k, l) /\ PrintT(<<"followed", k, l - 1, Len(Traces[k])>>) ELSE TRUE
 =============================================================================

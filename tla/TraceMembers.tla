@@ -1,14 +1,14 @@
 ---------------------------- MODULE TraceMembers ----------------------------
 (***************************************************************************)
-(* Runs of the real core that keeps the members of metad are behaviours of  *)
-(* MetadRaftRecover.                                                        *)
+(* Checks that runs of metad's real membership core are behaviours of      *)
+(* MetadRaftRecover.                                                       *)
 (*                                                                          *)
 (* TraceData.tla, which is generated, holds Traces: sequences of records.   *)
-(* Each record must be explained by one action of the model; nothing is     *)
-(* silent.  Every record says what all machines have on their disks after   *)
-(* it, in d: member, machine, lineage, life,   *)
-(* and entries.  The machines, and consensus,  *)
-(* are played by control/leader/src/members/test/world.rs.                         *)
+(* Each record must be explained by one action of the model; no action is  *)
+(* silent. The field d describes every machine's disk after the record:    *)
+(* member, machine, lineage, incarnation and entries.                      *)
+(* control/leader/src/members/test/world.rs simulates the machines and the *)
+(* consensus.                                                              *)
 (*                                                                          *)
 (*   action of the model      event        from Members::poll, if a leader  *)
 (*                                         has done it                      *)
@@ -32,7 +32,7 @@ tvars == <<dir, away, up, hist, img, sto, g, n, data, k, l>>
 
 Ev   == Traces[k][l]
 M    == Ev.m
-H    == Len(hist)        \* the world looks after the newest history only
+H    == Len(hist)        \* the test world tracks only the newest history
 Both == {<<M, 0>>, <<M, 1>>}
 
 Step ==
@@ -61,7 +61,7 @@ TInit == Init /\ k \in 1..Len(Traces) /\ l = 1
 TNext == l <= Len(Traces[k]) /\ l' = l + 1 /\ k' = k /\ UNCHANGED <<n, data>> /\ Step /\ Disks' = Ev.d
 TSpec == TInit /\ [][TNext]_tvars
 
-\* Always true; tells the runner how far each trace was followed.
+\* Always true; reports to the runner how far each trace was matched.
 ASSUME \A i \in 1..Len(Traces) : TLCSet(i, 0)
 Progress == IF l > TLCGet(k) THEN TLCSet(k, l) /\ PrintT(<<"followed", k, l - 1, Len(Traces[k])>>) ELSE TRUE
 =============================================================================

@@ -4,8 +4,8 @@
 (* MergeForward: two blocks of one extent, all generations.                  *)
 (*                                                                          *)
 (* TraceData.tla, which is generated, holds Traces: sequences of records.   *)
-(* A record is explained by the action of its line; the actions of the last  *)
-(* lines are silent: TLC finds a moment that fits.                           *)
+(* The table gives the action that explains each record. The actions in    *)
+(* its last lines are silent: TLC finds a point at which they fit.         *)
 (*                                                                          *)
 (*   action of the model   event      logged where                          *)
 (*                                    (store/src/core/test/record.rs)        *)
@@ -17,7 +17,7 @@
 (*   StartFlush,           flush,     Effect::Flush, and its end; where       *)
 (*   FlushDevice           durable    nothing is in the device's cache: silent *)
 (*   WriteJournal          record     Effect::WriteMeta in the journal, if it *)
-(*                                    is there in the end                    *)
+(*                                    is finally durable                     *)
 (*   (no step)             recorded   its end                                *)
 (*   (no step)             flushed    the answer to Command::Flush: of what  *)
 (*                                    had ended before, the last is durable  *)
@@ -37,7 +37,7 @@ EXTENDS MergeForward, TraceData
 
 VARIABLES
   tr, at,      \* which trace, and its next event
-  kept         \* the record that is being written will be there
+  kept         \* the record that is being written will survive a power cut
 tvars == <<mem, dev, log, img, open, fl, ck, mg, ops, rd, run, h, g, tr, at, kept>>
 
 TraceExtents == UNION {{Traces[i][j].x : j \in {j \in 1..Len(Traces[i]) : Traces[i][j].a = "write"}} : i \in 1..Len(Traces)}
@@ -64,7 +64,7 @@ Step ==
     [] Ev.a = "switch"  -> Switch
     [] Ev.a = "crash"   -> Crash /\ \A v \in Ev.m : v[1] \in All(mem') /\ Read(mem', dev', v[1], v[2]) = v[3]
 
-\* Where nothing is in the device's cache no device is asked.
+\* No device flush is issued if the device's cache is empty.
 NoOpen == [ch |-> NoCh, freed |-> {}]
 Silent ==
   \/ (dev = Flushed /\ open # NoOpen /\ StartFlush) \/ (dev = Flushed /\ FlushDevice)
@@ -79,9 +79,9 @@ TNext == /\ at <= Len(Traces[tr]) /\ tr' = tr
             \/ at' = at /\ kept' = kept /\ Silent
 TSpec == TInit /\ [][TNext]_tvars
 
-\* Always true; tells the runner how far each trace was followed.
+\* Always true; reports to the runner how far each trace was matched.
 ASSUME \A i \in 1..Len(Traces) : TLCSet(i, 0)
 Progress == IF at > TLCGet(tr) THEN TLCSet(tr, at) /\ PrintT(<<"followed", tr, at - 1, Len(Traces[tr])>>) ELSE TRUE
-\* A trace that was followed to its end needs no second explanation.
+\* A trace that was matched to its end needs no second explanation.
 Wanted == TLCGet(tr) <= Len(Traces[tr])
 =============================================================================

@@ -6,9 +6,9 @@
 (* cluster (testing/ubs-sim): then it is one block of one shard among many.    *)
 (*                                                                          *)
 (* TraceData.tla, which is generated, holds Traces: sequences of records.   *)
-(* A record is explained by the action of its line; actions of the last     *)
-(* line are silent: what happens out of the client's sight, or takes no      *)
-(* command.  TLC finds a moment that fits.                                   *)
+(* The table gives the action that explains each record. The actions in    *)
+(* its last line are silent, because the client cannot observe them or     *)
+(* they need no command. TLC finds a point at which they fit.              *)
 (*                                                                          *)
 (*   action of the model   event      logged where                          *)
 (*                                    (volume/src/core/test/world/record.rs, *)
@@ -44,8 +44,8 @@
 (*   ConnBreak             drop       TraceEvent::DropRs                     *)
 (*   Stable                stable     TraceEvent::Stable; marks may stay     *)
 (*   (more of AskMarks,    marks,     what is known of blocks that are not   *)
-(*   Reopen)               open       followed: the region may be marked, a  *)
-(*                                    store suspect, on their account        *)
+(*   Reopen)               open       traced:   the region may be marked, a  *)
+(*                                    store suspect, because of them         *)
 (*   LandLate, CopyLate, JoinLate, HalfAttach, AskPresenceOf, Inherit:       *)
 (*   silent                                                                  *)
 (***************************************************************************)
@@ -53,14 +53,14 @@ EXTENDS ResilverRecovery, Sequences, TraceData
 
 VARIABLES
   k, l,       \* which trace, and its next event
-  owed        \* a write that is done, and the host has not been told: the members are not stamped yet
+  owed        \* a completed write that is not acknowledged yet, because the members are not stamped yet
 tvars == <<d, se, cl, w, cp, rs, g, k, l, owed>>
 
 Ev == Traces[k][l]
 B  == CHOOSE b \in Blocks : TRUE
 Reads(x) == IF x = -1 THEN 0 ELSE x
 
-\* The target's last flush left before a write to it was answered.
+\* The target's last flush was sent before a write to it was answered.
 FlushTPart == /\ cl.up /\ rs.ph = "copying" /\ Copied /\ rs.t \in Usable
               /\ rs' = [rs EXCEPT !.ph = "inheriting"]
               /\ UNCHANGED <<d, se, cl, w, cp, g>>
@@ -73,7 +73,7 @@ AskMarksOfOthers(s) ==
            ELSE [rs EXCEPT !.wait = @ \ {s}, !.inh = Regions]
   /\ UNCHANGED <<se, cl, w, cp, g>>
 
-\* What it lost were writes to other blocks.
+\* The store lost only writes to other blocks.
 ReopenOfOthers(s) ==
   /\ Others /\ cl.up /\ s \in Counts \ se /\ cl.inc[s] \notin {0, d[s].inc} /\ cl.unf[s] = {}
   /\ se' = se \cup {s}
@@ -82,7 +82,8 @@ ReopenOfOthers(s) ==
 
 Nothing == UNCHANGED vars
 
-\* A member has restarted and the client has not heard of it yet; when it does, it gives this target up.
+\* A member has restarted without the client's knowledge. When the client learns of it, it aborts
+\* this resilver.
 StartRsUnheard(s) == s \in se \ cl.isr /\ ~(cl.isr \subseteq se) /\ Nothing
 
 Told(x) == owed' = x
@@ -92,7 +93,7 @@ Step ==
                          -> owed = 0 /\ StartWrite(B, Ev.a = "zero") /\ w'[B].n = Ev.v /\ Told(0)
     [] Ev.a = "ack"      -> IF owed = Ev.v THEN Nothing /\ Told(0)
                             ELSE owed = 0 /\ AckWrite(B) /\ w[B].n = Ev.v /\ Told(0)
-    [] Ev.a = "flushed"  -> /\ Told(owed)    \* before all is equal: about nothing
+    [] Ev.a = "flushed"  -> /\ Told(owed)    \* before reconciliation, the flush covers nothing
                             /\ (~cl.up /\ Nothing) \/ AckFlush \/ (g.leg[B] = {n \in g.leg[B] : n >= cl.cur[B]} /\ Nothing)
     [] Ev.a = "read"     -> cl.up /\ Reads(Cont(cl.cur[B])) = Ev.v /\ Nothing /\ Told(owed)
     [] Ev.a = "open"     -> /\ (Reopen(Ev.s) /\ (Ev.s \in cl'.sus) = Ev.sus) \/ (Ev.sus /\ ReopenOfOthers(Ev.s))
@@ -122,7 +123,7 @@ Step ==
     [] Ev.a = "complete" -> rs.t = Ev.s /\ Complete /\ Told(owed)
     [] Ev.a = "stable"   -> (Stable \/ Nothing) /\ Told(owed)
 
-\* A session ends before the store leaves, also when the code says both at once.
+\* A session ends before the store leaves, even if the code reports both at once.
 Leaves == Ev.a \in {"exclude", "propose", "crash"}
           /\ \E s \in IF Ev.a = "crash" THEN {Ev.s} ELSE cl.isr \ Ev.m : s \in se /\ ConnBreak(s)
 
@@ -131,7 +132,7 @@ Silent ==
      /\ \/ \E s \in Stores : LandLate(s, B) \/ AskPresenceOf(s) \/ \E src \in Stores : HalfAttach(src, s, B)
         \/ CopyLate(B) \/ JoinLate \/ Inherit \/ Leaves
         \/ (Plan /\ rs'.ph = "presence")
-        \/ (Ev.a = "gone" /\ Stable)    \* it did not live to hear that the marks are clean
+        \/ (Ev.a = "gone" /\ Stable)    \* the client died before it learned that the marks were cleared
   \/ (Ev.a # "ack" /\ AckWrite(B) /\ Told(w[B].n))
 
 TInit == InitWith(NoClient, {}) /\ k \in 1..Len(Traces) /\ l = 1 /\ owed = 0
@@ -140,12 +141,12 @@ TNext == /\ l <= Len(Traces[k]) /\ k' = k
             \/ l' = l /\ Silent
 TSpec == TInit /\ [][TNext]_tvars
 
-\* How often something happened tells no states apart.
+\* Event counters do not distinguish states.
 View == <<d, se, cl, w, cp, rs, g.nw, g.isr, g.leg, g.bad, k, l, owed>>
 
-\* Always true; tells the runner how far each trace was followed.
+\* Always true; reports to the runner how far each trace was matched.
 ASSUME \A i \in 1..Len(Traces) : TLCSet(i, 0)
 Progress == IF l > TLCGet(k) THEN TLCSet(k, l) /\ PrintT(<<"followed", k, l - 1, Len(Traces[k])>>) ELSE TRUE
-\* A trace that was followed to its end needs no second explanation.
+\* A trace that was matched to its end needs no second explanation.
 Wanted == TLCGet(k) <= Len(Traces[k])
 =============================================================================

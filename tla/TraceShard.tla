@@ -1,16 +1,17 @@
 ----------------------------- MODULE TraceShard -----------------------------
 (***************************************************************************)
-(* Runs of the real volume core with clients that live on after they were   *)
-(* superseded are behaviours of ReplicatedShard: one block, two or three    *)
-(* stores, epochs, sessions and single commands.  The core runs in its own  *)
-(* test world, or with real stores in a whole simulated cluster             *)
-(* (testing/ubs-sim): then it is one block of one shard among many (Others).  *)
+(* Checks that runs of the real volume core, with clients that keep        *)
+(* running after they were superseded, are behaviours of ReplicatedShard:  *)
+(* one block, two or three stores, epochs, sessions and single commands.   *)
+(* The core runs in its own test world, or with real stores in a simulated *)
+(* cluster (testing/ubs-sim). There, the trace follows one block of one    *)
+(* shard among many (Others).                                              *)
 (*                                                                          *)
 (* TraceData.tla, which is generated, holds Traces: sequences of records.   *)
-(* A record is explained by the action of its line.  `e` is the client's    *)
-(* epoch.  A command is told when its store does it, with whether the       *)
-(* client has heard the answer (`h`) and then counts nothing there as        *)
-(* unflushed (`c`).  What a store refuses is no event.                      *)
+(* The table gives the action that explains each record. `e` is the        *)
+(* client's epoch. A command is recorded when its store executes it, with  *)
+(* whether the client received the reply (`h`) and then considers the      *)
+(* store fully flushed (`c`). A refused command is not recorded.           *)
 (*                                                                          *)
 (*   action of the model   event      logged where                          *)
 (*                                    (volume/src/core/test/world/shard.rs,  *)
@@ -22,11 +23,11 @@
 (*   ConnBreak             break      TraceEvent::ConnBreak                 *)
 (*   Deliver,              W          Command::Write of a host              *)
 (*   DeliverUnheard        WF         one that is durable when it is done   *)
-(*                         C          a durable copy: replicas are made     *)
-(*                                    equal at attach                       *)
+(*                         C          a durable copy: replicas are          *)
+(*                                    reconciled at attach                   *)
 (*                         copy       a copy to a resilver's target         *)
 (*                         F          Command::Flush, for whatever purpose  *)
-(*                         M          Command::Stable, if the mark went     *)
+(*                         M          Command::Stable, if a mark is cleared  *)
 (*   Stamp                 stamp      Command::Stamp                        *)
 (*   RsComplete            complete   Command::CompleteSlice                *)
 (*   Propose, Join         propose,   TraceEvent::Propose, Join             *)
@@ -47,17 +48,16 @@
 (*   StoreCrash, DiskLoss  crash,     the store died, with what it has kept; *)
 (*                         loss       a blank disk                          *)
 (*                                                                          *)
-(* Everything else that a client does by itself is silent: TLC finds a      *)
-(* moment that fits, between two events.  A step that needs a round trip    *)
-(* of the model may be taken when its stores have answered, before the      *)
-(* client says so (Ahead).  The model opens all sessions again after an     *)
-(* interrupted reconcile; the code waits for what is under way, so such an  *)
-(* Open is silent where the store knows the session already.                *)
-(*                                                                          *)
-(* In a cluster a flush is an event only if something of the block may be   *)
-(* unflushed.  Steps that are there on account of other blocks and shards   *)
-(* have names of their own: LostOthers, StampOthers, ProposeOthers,         *)
-(* OfOthers, GiveUp.                                                        *)
+(* All other steps of a client are silent: TLC finds a point between two   *)
+(* events at which they fit. A step that needs a round trip in the model   *)
+(* may be taken once its stores have answered, before the client reports   *)
+(* it (Ahead). After an interrupted reconcile, the model reopens all       *)
+(* sessions, whereas the code waits for the commands in flight. Such an    *)
+(* Open is therefore silent if the store already knows the session.        *)
+(*                                                                         *)
+(* In a cluster, a flush is an event only if the block may have unflushed  *)
+(* writes. Steps caused by other blocks and shards have their own names:   *)
+(* LostOthers, StampOthers, ProposeOthers, OfOthers, GiveUp.               *)
 (***************************************************************************)
 EXTENDS ReplicatedShard, Sequences, TraceData
 
@@ -73,7 +73,7 @@ Del(x)   == IF x.s \in cl[x.e].on /\ Alive(x.e) /\ ~Ev.h THEN DeliverUnheard(x) 
 \* messages of the event's client to its store
 To(ts)   == {x \in net : x.e = E /\ x.s = S /\ x.t \in ts}
 
-\* What a block reads as that a write, or a discard, has left.
+\* The value that a block reads as after a write or a discard.
 Zeroes   == [i \in DOMAIN Traces |->
                {Traces[i][j].v : j \in {j \in DOMAIN Traces[i] : Traces[i][j].a = "zero"}}]
 Reads(v) == IF v = -1 \/ v \in Zeroes[k] THEN 0 ELSE v
@@ -81,10 +81,10 @@ Reads(v) == IF v = -1 \/ v \in Zeroes[k] THEN 0 ELSE v
 -----------------------------------------------------------------------------
 (* Commands *)
 
-\* A flush after which nothing of the block is unflushed, while something is.
+\* A flush that covers all unflushed writes of the block, of which there is at least one.
 Covers == Others /\ Ev.h /\ Ev.c /\ Alive(E) /\ S \in cl[E].on \cap cl[E].unf
 
-\* It has not covered what is unflushed, whatever the model says.
+\* The flush did not cover the unflushed writes, regardless of the model's state.
 Uncovers == Ev.h /\ ~Ev.c /\ Alive(E) /\ S \in cl[E].unf /\ S \notin cl'[E].unf
 
 Flush ==
@@ -92,7 +92,7 @@ Flush ==
   \/ \E x \in To({"C"}) : m[S].v = x.v /\ Del(x)
   \* A reconcile flushes every member first.  One that differs gets its copy afterwards.
   \/ \E x \in To({"C"}) : m[S].v # x.v /\ Same
-  \* about other things, or about nothing that the model counts
+  \* the flush is for other blocks, or for nothing that the model tracks
   \/ ~Covers /\ Same
 
 \* A write and a flush of its own, in one step.
@@ -104,10 +104,10 @@ Durably(x) ==
            THEN [Reply(x) EXCEPT ![E].unf = @ \ {S}, ![E].fl = cl[E].fl] ELSE cl
   /\ UNCHANGED <<md, bk, g>>
 
-\* Equal data were written once more, on account of blocks beside this one.
+\* Equal data was rewritten because of adjacent blocks.
 OfOthers == Others /\ Reads(m[S].v) = Ev.v /\ Same
 
-\* What a store does, it does for who has the session.
+\* A store executes commands only for the client that has the session.
 Admits == m[S].se = <<E, 1>>
 
 Performed == Admits /\
@@ -119,19 +119,19 @@ Performed == Admits /\
     [] Is("M")    -> (\E x \in To({"M"}) : Deliver(x) /\ ~d'[S].mark) \/ (Others /\ ~d[S].mark /\ Same)
 
 -----------------------------------------------------------------------------
-\* It was lost, or what is in its cache, since the client had its last session with it.
+\* The store lost its disk or its cache since the client's last session with it.
 LostSince ==
   LET T == Traces[k] IN
   \E j \in 1..l : /\ T[j].a \in {"crash", "loss"} /\ T[j].s = S
                   /\ \A i \in j..(l - 1) : ~(T[i].a = "open" /\ T[i].e = E /\ T[i].s = S)
 
-\* What the store has lost were writes to other blocks.
+\* The store lost only writes to other blocks.
 LostOthers ==
   /\ Others /\ Ev.sus /\ S \in cl[E].on \ cl[E].stale /\ LostSince
   /\ cl' = [cl EXCEPT ![E].stale = @ \cup {S}]
   /\ UNCHANGED <<md, bk, d, m, net, g>>
 
-\* The membership of this shard is as it was, or is about to be another one.
+\* The membership of this shard is unchanged, or is about to change.
 StampedBefore ==
   Others => cl[E].seq = 0 \/ S \in cl[E].stamped \/ cl[E].pend # NoSet \/ S \notin cl[E].on
 
@@ -144,7 +144,7 @@ StampOthers ==
   /\ cl' = [cl EXCEPT ![E].stamped = {S}]
   /\ UNCHANGED <<md, bk, m, net, g>>
 
-\* A member that has nothing of this shard vouches for the membership.
+\* A member that holds no part of this shard vouches for the membership.
 ProposeOthers ==
   LET c    == cl[E]
       here == {s \in Ev.m : Valid(E, s)} IN
@@ -185,7 +185,7 @@ Step ==
 -----------------------------------------------------------------------------
 (* Silent steps *)
 
-\* The flush before this one was for other blocks, and left too early to cover this one.
+\* The flush before this one was for other blocks, and was sent too early to cover this one.
 GiveUp ==
   /\ Covers /\ cl[E].fl # NoFl /\ (To({"F"}) = {} \/ S \notin cl[E].fl.cov)
   /\ cl' = [cl EXCEPT ![E].fl = NoFl]
@@ -198,18 +198,18 @@ Coming(a, e, p(_)) ==
       at == {j \in l..Len(T) : T[j].a = a /\ T[j].e = e} IN
   at # {} /\ p(T[CHOOSE j \in at : \A i \in at : j <= i])
 
-\* A command of client e is done by a store later on.
+\* A command of client e is executed by a store later.
 Later(as, e) == \E j \in l..Len(Traces[k]) : Traces[k][j].a \in as /\ Traces[k][j].e = e
 
-\* What takes a store from a client: what needs the store comes first.
+\* Events that take a store away from a client. Steps that need the store come first.
 Takes == Ev.a \in {"crash", "loss", "opens", "break", "drop", "learn", "gone"}
 
 Ahead ==
   Takes /\ \E e \in Epochs, new \in SUBSET Stores :
              Coming("propose", e, LAMBDA x : x.m = new) /\ Propose(e, new)
 
-\* Since the last change of the membership a client before this one has stamped the store and was dead by
-\* then, or the store has died with the answer.
+\* Since the last membership change, an earlier client has stamped the store and died before the
+\* reply, or the store has died before it replied.
 StampedUnheard(e, s) ==
   LET T == Traces[k] IN
   Others /\ \E j \in 1..(l - 1) :
@@ -224,7 +224,7 @@ Serves(e) ==
      \/ \E x \in net : x.t = "C" /\ x.e = e /\ m[x.s].v = x.v /\ d[x.s].pd = {x.v} /\ Deliver(x)
      \* after an interrupted reconcile
      \/ cl[e].st = "again" /\ \E s \in Stores : m[s].se = <<e, 1>> /\ Open(e, s)
-     \* the stamp is there from before
+     \* the store already has the stamp
      \/ cl[e].st = "att" /\ \E s \in Stores :
           (StampedUnheard(e, s) \/ (d[s].sq = cl[e].seq /\ d[s].si = cl[e].isr)) /\ Stamp(e, s)
 
@@ -233,7 +233,7 @@ Resilvers(e) ==
   /\ \/ \E src \in Stores : (Is("copy") \/ (Takes /\ Later({"copy"}, e))) /\ RsCopy(e, src)
      \/ RsCopied(e)
      \/ (Is("F") \/ Is("ack")) /\ RsSpared(e)
-     \* what the target has already is not copied
+     \* data that the target already has is not copied
      \/ Is("F") /\ cl[e].rs.t = S /\ \E src \in Stores : Reads(m[src].v) = Reads(m[S].v) /\ RsCopy(e, src)
      \/ Is("F") /\ \E x \in net : x.t = "W" /\ x.e = e /\ x.s = cl[e].rs.t
           /\ cl[e].rs.ph = "copying" /\ Reads(m[x.s].v) = Reads(x.v) /\ Deliver(x)
@@ -247,10 +247,10 @@ Silent ==
      /\ \E s \in Stores : Resend(E, s)
   \/ Ev.a \in {"F", "flushed", "M"} /\ (Others => Is("F") /\ Covers) /\ StartFlush(E)
   \/ Is("F") /\ GiveUp
-  \* one flush of the store for two
+  \* one flush of the store serves two requests
   \/ Is("F") /\ \E x \in To({"F", "RF"}) : Del(x) /\ (Others /\ x.t = "F" => ~Uncovers)
   \/ (Is("M") \/ (Takes /\ Later({"M"}, E))) /\ Stable(E)
-  \* the session before this one ended before it was told
+  \* the previous session ended before the client was notified
   \/ Is("opens") /\ S \in cl[E].on /\ Alive(E) /\ ConnBreak(E, S)
   \* a dead client's write takes effect before the power fails
   \/ Others /\ Is("crash") /\ \E x \in net : x.s = S /\ x.t \in {"W", "C"} /\ ~Alive(x.e) /\ Deliver(x)
@@ -263,12 +263,12 @@ TNext == /\ l <= Len(Traces[k]) /\ k' = k
             \/ l' = l /\ Silent
 TSpec == TInit /\ [][TNext]_tvars
 
-\* How often something happened tells no states apart.
+\* Event counters do not distinguish states.
 View == <<md, d, m, cl, net, g.nv, g.est, g.ev, g.fv, g.legal, g.bad, k, l>>
 
-\* Always true; tells the runner how far each trace was followed.
+\* Always true; reports to the runner how far each trace was matched.
 ASSUME \A i \in 1..Len(Traces) : TLCSet(i, 0)
 Progress == IF l > TLCGet(k) THEN TLCSet(k, l) /\ PrintT(<<"followed", k, l - 1, Len(Traces[k])>>) ELSE TRUE
-\* A trace that was followed to its end needs no second explanation.
+\* A trace that was matched to its end needs no second explanation.
 Wanted == TLCGet(k) <= Len(Traces[k])
 =============================================================================

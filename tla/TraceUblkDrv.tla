@@ -1,11 +1,12 @@
 ---------------------------- MODULE TraceUblkDrv ----------------------------
 (***************************************************************************)
-(* Runs of the real tag and life machines are behaviours of UblkDrv.        *)
+(* Checks that runs of the real state machines for tags and for the device *)
+(* life cycle are behaviours of UblkDrv.                                   *)
 (*                                                                          *)
 (* TraceData.tla, which is generated, holds Traces: sequences of records.   *)
-(* Each record must be explained by one action of the model; nothing is     *)
-(* silent.  The driver, the volume and the host around the machines are     *)
-(* played by ublk/examples/tag_trace.                                       *)
+(* Each record must be explained by one action of the model; no action is  *)
+(* silent. ublk/examples/tag_trace simulates the driver, the volume and    *)
+(* the host.                                                               *)
 (*                                                                          *)
 (*   action of the model      event        logged where                     *)
 (*   IssueWrite, IssueRead,   write, read, World::host_asks                 *)
@@ -16,9 +17,9 @@
 (*   Take, Deny               take, deny   TagEffect::TakeBuffer answered   *)
 (*                                         by BufferTaken, BufferDenied     *)
 (*   Turn                     turn         TagEvent::TurnEnded (skipped if  *)
-(*                                         nobody starved)                  *)
+(*                                         no tag starved)                  *)
 (*   CopiedIn, CopiedOut      in, out      TagEvent::CopiedIn, CopiedOut    *)
-(*   VolDo                    does         the played volume                *)
+(*   VolDo                    does         the mock volume                  *)
 (*   Answered                 answered     TagEvent::Answered               *)
 (*   Withdrawn                withdrawn    TagEvent::Withdrawn              *)
 (*   SrvStart, Attach         server,      World::server_starts, attach     *)
@@ -28,7 +29,7 @@
 (*   LNotStopped, LClose,                                                   *)
 (*   LClosed, LRemoved                                                      *)
 (*   KStart, KStartFails,     starts, start fails, stopping, stop fails,    *)
-(*   KStop, KStopFails,       stopped, removes: the played driver           *)
+(*   KStop, KStopFails,       stopped, removes: the mock driver             *)
 (*   KStopDone, KRemove                                                     *)
 (*   Kill, Exit               kill, exit   World::life_goes_on              *)
 (***************************************************************************)
@@ -80,7 +81,7 @@ TInit == Init /\ k \in 1..Len(Traces) /\ l = 1
 TNext == l <= Len(Traces[k]) /\ l' = l + 1 /\ k' = k /\ Step
 TSpec == TInit /\ [][TNext]_tvars
 
-\* Always true; tells the runner how far each trace was followed.
+\* Always true; reports to the runner how far each trace was matched.
 ASSUME \A i \in 1..Len(Traces) : TLCSet(i, 0)
 Progress == IF l > TLCGet(k) THEN TLCSet(k, l) /\ PrintT(<<"followed", k, l - 1, Len(Traces[k])>>) ELSE TRUE
 =============================================================================

@@ -1,29 +1,31 @@
 ------------------------------- MODULE UblkDrv -------------------------------
 (***************************************************************************)
-(* One ublk device: the driver, the server's tag and life machines, and a  *)
-(* volume of one block with a volatile cache behind them.                   *)
+(* One ublk device: the driver, the server's state machines for tags and   *)
+(* for the device life cycle, and a volume of one block with a volatile    *)
+(* cache.                                                                  *)
 (*                                                                          *)
-(* What it shows.  Every request of the host is completed exactly once and  *)
-(* none is forgotten, over any number of kills of the server: the driver    *)
-(* has the tag, or the server has it, or a completion of the driver is on   *)
-(* its way, never two of them (TagOK).  A read returns nothing that a write *)
-(* acknowledged before the read began has replaced (ReadOK).  What a        *)
-(* completed flush or FUA write covers survives whatever subset of the      *)
-(* volatile cache a power cut keeps (DurOK).  The host sees no error unless *)
-(* the device was stopped on request (NoBad).  Every request ends (Ends).   *)
+(* What it shows. Every request of the host is completed exactly once,     *)
+(* over any number of kills of the server. Either the driver has the tag,  *)
+(* or the server has it, or a completion from the driver is in flight, but *)
+(* never two of these (TagOK). A read never returns data that was replaced *)
+(* by a write acknowledged before the read began (ReadOK). Data covered by *)
+(* a completed flush or FUA write survives, whatever subset of the         *)
+(* volatile cache a power cut keeps (DurOK). The host sees no error unless *)
+(* the device was stopped on request (NoBad). Every request ends (Ends).   *)
 (*                                                                          *)
-(* A server is killed at any moment.  Its commands to the volume may still  *)
-(* land, until the next server's attach has fenced them.  The driver keeps  *)
-(* what it had handed out and hands it out again (USER_RECOVERY | REISSUE), *)
-(* so a write may land twice, and in any order with those it overlapped.    *)
-(*                                                                          *)
-(* Abstractions.  One block and one copy of it: replicas are                *)
-(* ReplicatedShard's.  A command of the server to the driver takes effect   *)
-(* when it is issued: a kill in between is a kill before.  The driver's     *)
-(* completion is a step of its own (own = "offered", "aborted").  Requests  *)
-(* that violate the device's limits are not made.  A device that was added  *)
-(* and never started disappears with its server.  The volume may answer     *)
-(* late but does answer: its own troubles are modelled elsewhere.           *)
+(* A server can be killed at any moment. Its commands to the volume may    *)
+(* still take effect until the next server's attach fences them. The       *)
+(* driver keeps outstanding requests and reissues them (USER_RECOVERY |    *)
+(* REISSUE), so a write may take effect twice, and in any order with       *)
+(* overlapping writes.                                                     *)
+(*                                                                         *)
+(* Abstractions. There is one block with one replica; ReplicatedShard      *)
+(* models replication. A command from the server to the driver takes       *)
+(* effect when it is issued: a kill in between counts as a kill before it. *)
+(* The driver's completion is a separate step (own = "offered",            *)
+(* "aborted"). No request violates the device's limits. A device that was  *)
+(* added and never started disappears with its server. The volume may      *)
+(* answer late, but always answers: its failures are modelled elsewhere.   *)
 (*                                                                          *)
 (*   here                     code                                          *)
 (*   ts[t]                    ublk/src/tag.rs   TagState                    *)
@@ -45,18 +47,18 @@ CONSTANTS
   MaxStop,       \* stops asked for by the owner
   MaxFail,       \* failed starts, failed copies, refused stops, refused commands
   FFence,        \* a new server attaches with a new epoch before it serves
-  FReissue,      \* USER_RECOVERY_REISSUE: what was handed out is handed out again
+  FReissue,      \* USER_RECOVERY_REISSUE: outstanding requests are reissued
   FCache,        \* the device declares its volatile cache, so flushes arrive
   FFua,          \* FUA is passed on
   FAnswer,       \* a request is committed after the volume has answered
   FKeep,         \* a recovered device is not removed because of a failure
-  FOrder,        \* the node is closed after the last fetch has come back
+  FOrder,        \* the node is closed after the last fetch has completed
   FOnce,         \* no command is issued for a withdrawn tag
-  FTurn          \* who was denied a buffer is asked again
+  FTurn          \* a tag that was denied a buffer is retried
 
 VARIABLES
   dev,    \* "none" "added" "live" "quiesced" "stopping" "dead"
-  own,    \* who has the tag: "none" "driver" "offered" "server" "aborted"
+  own,    \* the owner of the tag: "none" "driver" "offered" "server" "aborted"
   req,    \* the host's request on the tag
   srv,    \* the server process
   ts,     \* its tags
@@ -91,7 +93,7 @@ Holding == {t \in Tags : (ts[t] = "Serving" /\ req[t].op # "F") \/ ts[t] \in {"C
 Free    == Bufs - Cardinality(Holding)
 Gone    == \A t \in Tags : ts[t] = "Withdrawn"
 
-\* The host is told.  `ok` FALSE is an error.
+\* Completes the request to the host.  `ok` FALSE is an error.
 Ended(t, v, ok) ==
   LET r == req[t] IN
   IF ~ok THEN [g EXCEPT !.bad = "error"]
@@ -148,10 +150,10 @@ KStartFails ==
   /\ srv' = [srv EXCEPT !.ctl = "not started"] /\ g' = [g EXCEPT !.fail = @ + 1]
   /\ UNCHANGED <<dev, own, req, ts, want, vq, vol>>
 
-KStop ==            \* no new request; those there are waited for
+KStop ==            \* no new request; waits for outstanding ones
   /\ srv.up /\ srv.ctl = "stop" /\ dev \in {"live", "added", "quiesced"}
   /\ dev' = "stopping"
-  /\ IF dev = "quiesced"          \* nobody to wait for: what was held ends with an error
+  /\ IF dev = "quiesced"          \* no server to wait for: held requests end with an error
      THEN /\ req' = [t \in Tags |-> NoReq]
           /\ g' = IF \E t \in Tags : req[t] # NoReq THEN [g EXCEPT !.bad = "error"] ELSE g
      ELSE UNCHANGED <<req, g>>
@@ -180,7 +182,7 @@ KRemove ==
 Hand(t) == vq \cup {[e |-> srv.ep, t |-> t, op |-> req[t].op, v |-> req[t].v,
                      fua |-> req[t].fua /\ FFua, st |-> "sent"]}
 
-\* COMMIT_AND_FETCH: the host is told, the driver has the tag again.
+\* COMMIT_AND_FETCH: the request completes, and the driver has the tag again.
 Commit(t, v, ok) ==
   /\ ts'  = [ts EXCEPT ![t] = "Committing"]
   /\ own' = [own EXCEPT ![t] = "driver"]
@@ -188,7 +190,7 @@ Commit(t, v, ok) ==
   /\ g'   = IF own[t] # "server" \/ req[t].st # "out"
             THEN [g EXCEPT !.bad = "completed twice"] ELSE Ended(t, v, ok)
 
-Serve(t) ==         \* to the volume; a hasty server commits at once
+Serve(t) ==         \* to the volume; without FAnswer, the server commits at once
   /\ vq' = Hand(t)
   /\ IF FAnswer \/ req[t].op # "W"
      THEN /\ ts' = [ts EXCEPT ![t] = "Serving"] /\ UNCHANGED <<own, req, g>>
@@ -225,7 +227,7 @@ CopiedIn(t) ==
   /\ srv.up /\ ts[t] = "CopyingIn" /\ Serve(t)
   /\ UNCHANGED <<dev, srv, want, vol>>
 
-\* The volume's answer: to this server, for what it serves now.
+\* The volume's reply to this server, for the request that the tag currently has.
 Answered(t) ==
   \E x \in vq :
     /\ srv.up /\ ts[t] = "Serving"
@@ -248,16 +250,16 @@ Withdrawn(t) ==
   /\ UNCHANGED <<dev, req, srv, want, vq, vol, g>>
 
 -----------------------------------------------------------------------------
-(* The server's life *)
+(* The server's life cycle                                                 *)
 
 SrvStart ==
   /\ ~srv.up /\ srv.ep <= MaxCrash /\ dev \in {"none", "quiesced"}
-  /\ (dev = "none" => g.stop = 0)                \* nobody wants it any more
+  /\ (dev = "none" => g.stop = 0)                \* a stopped device is not added again
   /\ srv' = [NoSrv(srv.ep + 1) EXCEPT !.up = TRUE, !.phase = "Attaching",
                  !.origin = IF dev = "none" THEN "Created" ELSE "Recovered"]
   /\ UNCHANGED <<dev, own, req, ts, want, vq, vol, g>>
 
-\* From here on nothing of an older epoch can land.
+\* From here on nothing of an older epoch can take effect.
 Attach ==
   /\ srv.up /\ srv.phase = "Attaching"
   /\ srv' = [srv EXCEPT !.phase = "Preparing"]
@@ -315,13 +317,13 @@ LRemoved ==
   /\ srv' = [srv EXCEPT !.phase = "Gone", !.ctl = "-"]
   /\ UNCHANGED <<dev, own, req, ts, want, vq, vol, g>>
 
-Broke ==            \* a command that never should be is refused: the process has to exit
+Broke ==            \* a command that should always succeed is refused: the process has to exit
   /\ srv.up /\ srv.phase \in {"Starting", "Live", "Stopping"} /\ g.fail < MaxFail
   /\ g' = [g EXCEPT !.fail = @ + 1]
   /\ srv' = [srv EXCEPT !.phase = "Stranded", !.ctl = "-"]
   /\ UNCHANGED <<dev, own, req, ts, want, vq, vol>>
 
-\* The process is gone, and the driver has taken its commands back.  What it had handed out is kept
+\* The process has exited, and the driver has cancelled its commands. Outstanding requests are kept
 \* for the next server, unless the device was being stopped.
 Die ==
   LET held(t) == req[t].st = "out" IN
@@ -367,7 +369,7 @@ Host   == StopAsked \/ \E t \in Tags : IssueRead(t) \/ IssueFlush(t) \/ \E f \in
 Next == Server \/ Driver \/ Volume \/ Faults \/ Host
 Spec == Init /\ [][Next]_vars
 
-\* Nobody sleeps for ever who can act; each tag is served in its turn.
+\* Every enabled component eventually acts, and every tag is eventually served.
 Fair ==
   /\ WF_vars(Driver) /\ WF_vars(Volume)
   /\ WF_vars(SrvStart) /\ WF_vars(Attach) /\ WF_vars(Exit)
@@ -385,7 +387,7 @@ NoBad  == g.bad = "no"
 ReadOK == vol.cur \notin Over(g.acked)
 DurOK  == vol.pd \cap Over(g.must) = {}
 
-\* A tag is in one place, and both sides agree where.
+\* A tag has one owner, and both sides agree on it.
 TagOK ==
   \A t \in Tags :
     /\ ts[t] \in {"Fetching", "Committing"} => own[t] \in {"driver", "offered", "aborted"}
@@ -399,7 +401,7 @@ BufOK == Free >= 0 /\ \A i \in 1..Len(want) : ts[want[i]] = "Wanting"
 
 Ends == \A t \in Tags : (req[t] # NoReq) ~> (req[t] = NoReq)
 
-\* Reachability: these are meant to be broken.
+\* Reachability checks: TLC must find these violated.
 NeverReissued == ~(srv.ep = 2 /\ g.acked # {} /\ g.crash > 0 /\ \E t \in Tags : ts[t] = "Serving")
 NeverGone     == ~(srv.phase = "Gone" /\ srv.up /\ g.acked # {})
 Symm == Permutations(Tags)
