@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Builds Debian packages into target/packages. PROFILE= and CARGO_TARGET_DIR= as for cargo.
+# Builds Debian packages into target/packages. PROFILE= and CARGO_TARGET_DIR= are passed to cargo.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 tools/deps.sh debhelper help2man
 
-# The commit that last wrote debian/changelog has the version there; the Nth after it has VERSION+N.gCOMMIT.
+# The commit that last changed debian/changelog has that file's version. The Nth commit after it has VERSION+N.gCOMMIT.
 version=$(dpkg-parsechangelog --show-field Version)
 # Debian marks a prerelease with a tilde (0.3.0~dev), and Cargo with a hyphen (0.3.0-dev).
-grep -qx "version = \"${version/\~/-}\"" Cargo.toml || { echo "packages: debian/changelog has version $version, and Cargo.toml another one" >&2; exit 2; }
+grep -qx "version = \"${version/\~/-}\"" Cargo.toml || { echo "packages: debian/changelog has version $version, but Cargo.toml has a different one" >&2; exit 2; }
 if [ -e .git ] && released=$(git log -1 --format=%H -- debian/changelog) && [ -n "$released" ]; then
     later=$(git rev-list --count "$released..HEAD")
     [ "$later" = 0 ] || version+="+$later.g$(git rev-parse --short=7 HEAD)"

@@ -34,7 +34,7 @@ step() {
     fi
     rm -f "$out"
 }
-skip() { # skip NAME WHY
+skip() { # skip NAME REASON
     printf '\n== %s skipped: %s\n' "$1" "$2"
     skipped+=("$1: $2")
 }
@@ -49,21 +49,21 @@ report() {
     [ ${#failed[@]} = 0 ]
 }
 
-# Programs are built with the features of the whole workspace, as the tests are: no crate is built twice.
+# Programs are built with the features of the whole workspace, like the tests, so that no crate is built twice.
 program() { # program NAME ARGUMENTS...: builds and runs it
     local name=$1
     shift
     "$cargo" build -q --workspace --bin "$name" && "${CARGO_TARGET_DIR:-target}/debug/$name" "$@"
 }
-# Fresh seeds are from a range that the commit names: every change meets others, and the same commit the same.
+# The commit hash selects the range of new seeds, so each commit tests different seeds, reproducibly.
 seeds_of_commit() {
     local commit
     commit=$(git rev-parse HEAD 2> /dev/null) || commit=1
     echo "${UBS_SIM_FIRST:-$((16#${commit:0:8}))000}"
 }
-simulate() { # simulate SEEDS SECONDS: the regression seeds, and fresh ones as long as there is time
+simulate() { # simulate SEEDS SECONDS: runs the regression seeds, then new seeds until the time limit
     local first
     first=$(seeds_of_commit)
-    printf 'testing/ubs-sim/seeds.txt and seeds from %d on; again: make sim FIRST=%d SEEDS=%d\n' "$first" "$first" "$1"
+    printf 'testing/ubs-sim/seeds.txt and seeds from %d on; to repeat: make sim FIRST=%d SEEDS=%d\n' "$first" "$first" "$1"
     program ubs-sim run --file testing/ubs-sim/seeds.txt --first "$first" --seeds "$1" --seconds "$2"
 }

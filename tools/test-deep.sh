@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The tests that take long, in the parts that tools/deep-parts.txt lists.
+# Runs the long tests, which are divided into the parts listed in tools/deep-parts.txt.
 #   tools/test-deep.sh                 all parts at full length, which takes hours
 #   tools/test-deep.sh PART...         these parts at full length
 #   tools/test-deep.sh --short PART... these parts with the settings that shorten them in CI

@@ -8,13 +8,13 @@ cd "$(dirname "$0")/.." || exit
 . tools/steps.sh
 wanted=${1:-test}
 
-# Random histories: a quarter of what `cargo test` tries, and a thirtieth of what the deep tests try.
+# The number of random histories: a quarter of the default of `cargo test`, and a thirtieth of the deep tests.
 export PROPTEST_CASES=${PROPTEST_CASES:-64}
 rust_tests() {
-    # Tests start daemons of other packages, and cargo builds a program only for the integration tests of its own.
+    # Tests start daemons of other packages, but cargo builds a program only for the tests of its own package.
     "$cargo" build --workspace --bin metad --bin storaged --bin clientd --bin ubsctl || return
     if has cargo-nextest; then
-        # Many tests wait for processes: more of them than cores.
+        # Many tests wait for processes, so run more tests than there are cores.
         "$cargo" nextest run --workspace --no-fail-fast --test-threads $((2 * $(nproc))) -E 'not binary(vm)'
     else
         "$cargo" test --workspace --exclude vmtest --lib --bins --tests --no-fail-fast &&
@@ -48,6 +48,6 @@ case $wanted in
     test) tests ;;
     lint) lint ;;
     verify) tests; lint ;;
-    *) echo "test.sh: $wanted is none of test, lint, verify" >&2; exit 2 ;;
+    *) echo "test.sh: '$wanted' is not a mode; use test, lint or verify" >&2; exit 2 ;;
 esac
 report

@@ -27,7 +27,7 @@ waits_for() { # waits_for WHAT COMMAND...: 60 s at most
         if "$@" > /dev/null 2>&1; then return; fi
         sleep 0.1
     done
-    fail "waited in vain for $what"
+    fail "timed out waiting for $what"
 }
 digest() { sha256sum < "$1" | cut -d ' ' -f 1; }
 load() { # load SEED SIZE
@@ -67,18 +67,18 @@ refused 5 'no backup of a volume data' backup verify data --bucket b
 load 1 96MiB
 ubsctl backup create data --bucket b -o json > "$work/first"
 one=$(shown data@backup-b-1)
-[ "$(kept data)" = "$one" ] || fail 'the first point shows something else than its snapshot'
+[ "$(kept data)" = "$one" ] || fail 'the first backup differs from its snapshot'
 
 load 2 8MiB
 ubsctl backup create data --bucket b -o json > "$work/second"
-[ "$(field since < "$work/second")" = 1 ] || fail "not told against the first: $(cat "$work/second")"
+[ "$(field since < "$work/second")" = 1 ] || fail "the second backup is not based on the first: $(cat "$work/second")"
 sent=$(field sentBytes < "$work/second")
-[ "$sent" -lt $((10 << 20)) ] || fail "8 MiB have changed, and $sent bytes were sent"
+[ "$sent" -lt $((10 << 20)) ] || fail "8 MiB changed, but $sent bytes were sent"
 two=$(shown data@backup-b-2)
 [ "$one" != "$two" ] || fail 'nothing has changed'
-[ "$(kept data@1) $(kept data@2)" = "$one $two" ] || fail 'the points are not as the snapshots were'
-[ "$(ubsctl snapshot ls data -o name)" = data@backup-b-2 ] || fail 'the older snapshot was not given back'
-say "two points; $(field sentBytes < "$work/first") and $sent bytes were sent"
+[ "$(kept data@1) $(kept data@2)" = "$one $two" ] || fail 'the backups differ from their snapshots'
+[ "$(ubsctl snapshot ls data -o name)" = data@backup-b-2 ] || fail 'the older snapshot was not deleted'
+say "two backups; $(field sentBytes < "$work/first") and $sent bytes were sent"
 
 # An interrupted backup does not block the next one.
 load 3 64MiB
@@ -91,7 +91,7 @@ ubsctl backup create data --bucket b -o json > "$work/third"
 three=$(kept data)
 ubsctl backup verify data --bucket b > /dev/null
 [ "$(ubsctl backup show data --bucket b -o json | field point)" = "$(field point < "$work/third")" ] ||
-    fail 'the newest point is not the last that was made'
+    fail 'the newest backup is not the one that was made last'
 
 refused 3 'say --yes' backup delete data@1 --bucket b
 refused 2 'does not name a backup' backup delete data@mon --bucket b
@@ -106,7 +106,7 @@ ubsctl volume create plain --size 64MiB --replicas 1 --stride 1 --open-access --
 refused 3 'open to standard NVMe hosts' backup create plain --bucket b
 ubsctl volume delete plain --yes --now --wait > /dev/null
 ubsctl backup prune data --bucket b --keep 2 > /dev/null
-[ "$(ubsctl backup ls data --bucket b -o name | wc -l)" = 2 ] || fail 'not two points are left'
+[ "$(ubsctl backup ls data --bucket b -o name | wc -l)" = 2 ] || fail 'expected two remaining backups'
 
 # A killed restore leaves a volume and a host. Remove them as docs/operating/restore.md describes.
 "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore data --bucket b --to killed > /dev/null 2>&1 &
@@ -116,14 +116,14 @@ kill -9 $!
 wait $! 2> /dev/null || true
 ubsctl volume force-detach restoring-killed --yes > /dev/null && ubsctl volume delete restoring-killed --yes > /dev/null
 ubsctl host rm $(ubsctl host ls -o name | grep ^restore-) > /dev/null
-if ubsctl volume ls -o name | grep killed || ubsctl host ls -o name | grep ^restore-; then fail 'that is left'; fi
+if ubsctl volume ls -o name | grep killed || ubsctl host ls -o name | grep ^restore-; then fail 'the volume or host of the killed restore remains'; fi
 
 # Delete every daemon's directory. Volumes with clones must still be deletable afterwards.
 ubsctl snapshot create data@cloned > /dev/null
 ubsctl snapshot clone data@cloned data-cloned --wait > /dev/null
 cluster=$(ubsctl backup show data --bucket b -o json | field cluster)
 old=$(ubsctl backup show data --bucket b -o json | field volumeId)
-waits_for 'an image of all that metad knows' all_is_sent
+waits_for 'an up-to-date metadata backup' all_is_sent
 for daemon in metad1 storaged1 storaged2 storaged3; do
     ubsctl dev stop $daemon --dir "$work/dev" > /dev/null
     rm -r "$work/dev/$daemon"
@@ -140,7 +140,7 @@ images=$(value endpoint)/$(value bucket)/$(value prefix)/$cluster/meta
 request "$images/$image" -o "$work/image"
 truncate -s 1000 "$work/image"
 request -X PUT --data-binary "@$work/image" "$images/${image%%/*}/00000000099999999999-${image#*-}"
-if restore_metad; then fail 'metad came back from half an image'; fi
+if restore_metad; then fail 'metad was restored from a truncated metadata backup'; fi
 grep -q "cannot be used: .* the next older one .* --image $image" "$work/said" || fail "metad: $(cat "$work/said")"
 restore_metad --image "$image" || fail "metad: $(cat "$work/said")"
 ubsctl dev start metad1 --dir "$work/dev" > /dev/null
@@ -152,17 +152,17 @@ three_stores() { [ "$(ubsctl store ls -o name | wc -l)" = 3 ]; }
 waits_for 'three new stores' three_stores
 ubsctl backup restore data --bucket b > /dev/null
 ubsctl snapshot create data@now > /dev/null
-[ "$(shown data@now)" = "$three" ] || fail 'the restored volume holds something else'
+[ "$(shown data@now)" = "$three" ] || fail 'the restored volume has different data'
 # The backups belong to an earlier volume of the same name.
 refused 5 "$old" backup prune data --bucket b --keep 1
 refused 5 "$old" backup delete data@2 --bucket b --yes
 ubsctl backup restore "$old@2" --bucket b --to older > /dev/null
 ubsctl snapshot create older@now > /dev/null
-[ "$(shown older@now)" = "$two" ] || fail 'the older restored volume holds something else'
+[ "$(shown older@now)" = "$two" ] || fail 'the older restored volume has different data'
 ubsctl backup create older --bucket b --keep 1 > /dev/null
 ubsctl backup create older --bucket b --keep 1 -o json > "$work/fourth"
-[ "$(field deleted < "$work/fourth")" = "['older@1']" ] || fail "the first was to go: $(cat "$work/fourth")"
-[ "$(kept older)" = "$two" ] || fail 'the point that stayed lacks what the first had'
+[ "$(field deleted < "$work/fourth")" = "['older@1']" ] || fail "the first backup was not deleted: $(cat "$work/fourth")"
+[ "$(kept older)" = "$two" ] || fail 'the retained backup lacks data that it shared with the deleted one'
 
 # The scheduler makes each backup that is due exactly once.
 ubsctl backup schedule older --bucket b --every 1h --keep 1 > /dev/null
@@ -188,18 +188,18 @@ for n in 1 2 3; do
     ubsctl dev start storaged$n --dir "$work/dev" > /dev/null
 done
 ubsctl snapshot create again@now > /dev/null
-[ "$(shown again@now)" = "$two" ] || fail 'what is restored while it is used shows something else'
+[ "$(shown again@now)" = "$two" ] || fail 'the data differs during the instant restore'
 has_all() { ubsctl volume show again -o json | grep -q '"restoresFrom": null'; }
-waits_for 'all of a restored volume' has_all
-[ "$(shown again@now)" = "$two" ] || fail 'what was restored while it was used shows something else'
-[ "$(ubsctl snapshot ls again -o name)" = again@now ] || fail 'the snapshot that it was restored with is left'
+waits_for 'the end of the instant restore' has_all
+[ "$(shown again@now)" = "$two" ] || fail 'the data differs after the instant restore'
+[ "$(ubsctl snapshot ls again -o name)" = again@now ] || fail 'the snapshot that the restore used was not deleted'
 
 # An encrypted backup cannot be read without the key.
 (umask 077 && head -c 32 /dev/urandom > "$work/key" && { cat "$work/buckets/b.toml" && echo "key_file = \"$work/key\""; } > "$work/buckets/k.toml")
 ubsctl backup create older --bucket k > /dev/null
 refused 5 'names no key' backup verify older --bucket b
 rm "$work/kept" && ubsctl backup export older --bucket k --to "$work/kept" > /dev/null
-[ "$(digest "$work/kept")" = "$two" ] || fail 'the encrypted point shows something else'
+[ "$(digest "$work/kept")" = "$two" ] || fail 'the encrypted backup has different data'
 
 # Another volume of the same name has its own backups.
 ubsctl backup create data --bucket b > /dev/null
@@ -219,7 +219,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 END
 if python3 "$work/no_uring.py" "$programs/ubsctl" --config "$work/ubsctl.toml" backup restore older --bucket k --to no \
     > "$work/said" 2>&1; then fail 'restored without io_uring'; fi
-grep -q io_uring "$work/said" || fail "not the cause: $(cat "$work/said")"
-if ubsctl volume ls -o name | grep '^restoring-'; then fail "half a volume is left: $(cat "$work/said")"; fi
-if ubsctl host ls -o name | grep '^restore-'; then fail 'a host is left'; fi
-say 'a volume came back as it was after the loss of every daemon'
+grep -q io_uring "$work/said" || fail "the error does not name the cause: $(cat "$work/said")"
+if ubsctl volume ls -o name | grep '^restoring-'; then fail "a partly restored volume remains: $(cat "$work/said")"; fi
+if ubsctl host ls -o name | grep '^restore-'; then fail 'the host of the restore remains'; fi
+say 'a volume was restored intact after every daemon lost its data'

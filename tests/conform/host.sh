@@ -1,9 +1,9 @@
-# What the Linux NVMe/TCP host and nvme-cli ask of a target. Sourced by guest scripts:
+# Checks a target against the expectations of the Linux NVMe/TCP host and nvme-cli. Guest scripts source it, and set:
 #   ADDRESS, PORT, NQN  where the target listens and the subsystem with one namespace, blank, of at
 #                       least 64 MiB with blocks of 4096 bytes
 #   CONNECT             more options of `nvme connect` (-g -G: header and data digests)
-# The same claims are made of the kernel's own target (conform_nvmet.sh): that they are true there
-# says that they are claims about NVMe/TCP and not about us.
+# conform_nvmet.sh runs the same checks against the kernel's target, which shows that they test NVMe/TCP and not the
+# details of our implementation.
 . /usr/lib/ubs/prelude.sh
 
 CONNECT=${CONNECT:-}
@@ -30,7 +30,7 @@ is_not_live() { ! is_live; }
 
 disconnected() {
     nvme disconnect -n "$NQN" > /dev/null
-    wait_for 20 "the end of $CTRL" test ! -e "/sys/class/nvme/$CTRL"
+    wait_for 20 "$CTRL to disappear" test ! -e "/sys/class/nvme/$CTRL"
 }
 
 # field COMMAND-OUTPUT NAME: the value of `name : value`.
@@ -44,7 +44,7 @@ discovers() {
     say 'discover'
     _log=$(nvme discover -t tcp -a "$ADDRESS" -s "$PORT")
     printf '%s\n' "$_log" | grep -qx "subnqn: *$NQN" || fail "discovery does not name $NQN: $_log"
-    printf '%s\n' "$_log" | grep -qx "trtype: *tcp" || fail "discovery says no tcp: $_log"
+    printf '%s\n' "$_log" | grep -qx "trtype: *tcp" || fail "discovery does not list tcp: $_log"
 }
 
 identifies() {
@@ -80,7 +80,7 @@ keeps_data() {
     sync
     umount /mnt
     mount "$DEV" /mnt
-    cmp /usr/bin/busybox /mnt/copy || fail 'a file changed over an unmount'
+    cmp /usr/bin/busybox /mnt/copy || fail 'a file changed across an unmount'
     umount /mnt
     e2fsck -fn "$DEV" > /tmp/e2fsck.out 2>&1 || { cat /tmp/e2fsck.out; fail 'e2fsck'; }
 }
@@ -90,7 +90,7 @@ zeroes_and_discards() {
     dd if=/dev/urandom of="$DEV" bs=4096 count=64 oflag=direct 2> /dev/null
     _before=$(bytes_of 48 16)
     nvme write-zeroes "$DEV" -s 0 -c 15 > /dev/null
-    same 'blocks written zero' "$(zeroes 16)" "$(bytes_of 0 16)"
+    same 'blocks after write-zeroes' "$(zeroes 16)" "$(bytes_of 0 16)"
     blkdiscard -z -o $((16 * 4096)) -l $((16 * 4096)) "$DEV"
     same 'blocks zeroed by the block layer' "$(zeroes 16)" "$(bytes_of 16 16)"
     blkdiscard -o $((32 * 4096)) -l $((16 * 4096)) "$DEV"
@@ -102,18 +102,18 @@ zeroes_and_discards() {
 }
 
 refuses_nonsense() {
-    say 'nonsense is refused and harms nobody'
+    say 'invalid commands are refused and do no harm'
     _blocks=$(($(blockdev --getsize64 "$DEV") / 4096))
     refuses 'a read past the end' nvme read "$DEV" -s "$_blocks" -c 0 -z 4096 -d /dev/null
     refuses 'a write past the end' nvme write "$DEV" -s "$((_blocks - 1))" -c 1 -z 8192 -d /usr/bin/busybox
     refuses 'an unknown admin command' nvme admin-passthru "/dev/$CTRL" -o 0x7f
     refuses 'an unknown log page' nvme get-log "/dev/$CTRL" -i 0xbf -l 512
-    # An inactive namespace is all zero, an invalid one an error: the target chooses.
+    # The target may return zeroes (inactive namespace) or an error (invalid namespace).
     _none=$(nvme id-ns "/dev/$CTRL" -n 4096 2> /dev/null) || _none='nsze : 0'
     same 'size of a namespace that is not there' 0 "$(($(field "$_none" nsze)))"
     refuses 'a subsystem that is not there' \
         nvme connect -t tcp -a "$ADDRESS" -s "$PORT" -n "${NQN}x" --ctrl-loss-tmo=0
-    is_live || fail 'the connection did not survive nonsense'
+    is_live || fail 'the connection did not survive the invalid commands'
     fio_verify "$DEV" 2M
 }
 
@@ -126,7 +126,7 @@ resets() {
 
 # survives_restart STOP START: commands that kill the target and start it again.
 survives_restart() {
-    say 'target killed and started again: the host comes back by itself'
+    say 'the target is killed and restarted, and the host reconnects automatically'
     "$1"
     wait_for 30 'the host to notice' is_not_live
     "$2"
@@ -134,7 +134,7 @@ survives_restart() {
     fio_verify "$DEV" 2M
 }
 
-# Everything a target that cannot be restarted is asked.
+# All checks that do not need a restart of the target.
 conforms() {
     discovers
     connected

@@ -1,4 +1,4 @@
-# The kernel's own NVMe/TCP target, for guest scripts: a peer others wrote.
+# Sets up the kernel's NVMe/TCP target for guest scripts, as an independent implementation to test against.
 NVMET=/sys/kernel/config/nvmet
 
 # nvmet_export NQN DEVICE PORT: one namespace, any host, on 127.0.0.1.
@@ -16,7 +16,7 @@ nvmet_export() {
     nvmet_start "$1" "$3"
 }
 nvmet_start() { ln -s "$NVMET/subsystems/$1" "$NVMET/ports/$2/subsystems/$1"; }
-# Every connection is cut.
+# Closes every connection.
 nvmet_stop() { rm "$NVMET/ports/$2/subsystems/$1"; }
 nvmet_remove() {
     nvmet_stop "$1" "$2"

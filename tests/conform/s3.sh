@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# The bucket layer, a restore of metad, and backups of volumes, against S3 servers that others wrote, on loopback.
+# Tests the bucket layer, a restore of metad, and volume backups against third-party S3 servers on loopback.
 #   tests/conform/s3.sh [moto] [s3s] [garage] [minio] [seaweedfs] [tls]      [default: moto]
-# tls: moto behind a certificate of its own. Servers are installed into UBS_S3_SERVERS [default: ~/.cache/ublkstor/s3];
-# minio and seaweedfs by micromamba, from conda-forge.
+# tls is moto with a self-signed certificate. Servers are installed into UBS_S3_SERVERS [default: ~/.cache/ublkstor/s3].
+# micromamba installs minio and seaweedfs from conda-forge.
 # UBS_S3_RUN: a command to run with --bucket FILE instead of the tests.
 # Exit code 77: a server cannot be installed here.
 set -euo pipefail
@@ -25,7 +25,7 @@ export AWS_EC2_METADATA_DISABLED=true
 say() { printf 's3: %s\n' "$*"; }
 skipped() { say "$*"; exit 77; }
 free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
-answers() { # answers PORT: within 60 s
+answers() { # answers PORT: waits up to 60 s for the server
     local port=$1
     for _ in $(seq 600); do
         (exec 3<> "/dev/tcp/127.0.0.1/$port") 2> /dev/null && return
@@ -33,7 +33,7 @@ answers() { # answers PORT: within 60 s
         sleep 0.1
     done
     cat "$work/log" >&2
-    say "the server does not start"
+    say "the server did not start"
     exit 1
 }
 bucket_file() { # bucket_file ENDPOINT KEY SECRET
@@ -46,7 +46,7 @@ bucket_file() { # bucket_file ENDPOINT KEY SECRET
 install_moto() {
     [ -e "$servers/moto/moto/server.py" ] && return
     python3 -m pip --version > /dev/null 2>&1 || skipped 'python3 has no pip; install python3-pip'
-    python3 -m pip install -q --target "$servers/moto.new" 'moto[s3,server]>=5.2.5' || skipped 'PyPI does not give moto'
+    python3 -m pip install -q --target "$servers/moto.new" 'moto[s3,server]>=5.2.5' || skipped 'cannot install moto from PyPI'
     mv "$servers/moto.new" "$servers/moto"
 }
 moto() { # moto [OPTIONS]
@@ -75,7 +75,7 @@ begin_tls() {
 
 begin_s3s() {
     [ -x "$servers/bin/s3s-fs" ] || "$cargo" install -q --root "$servers" --target-dir "$servers/build" --locked \
-        --features binary s3s-fs@0.14.1 || skipped 'crates.io does not give s3s-fs'
+        --features binary s3s-fs@0.14.1 || skipped 'cannot install s3s-fs from crates.io'
     port=$(free_port)
     rm -rf "$work/s3s" && mkdir -p "$work/s3s/ublkstor"
     "$servers/bin/s3s-fs" --host 127.0.0.1 --port "$port" --access-key test --secret-key testtest "$work/s3s" > "$work/log" 2>&1 &
@@ -87,7 +87,7 @@ begin_s3s() {
 
 begin_garage() {
     [ -x "$servers/bin/garage" ] || CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_LTO=off "$cargo" install -q \
-        --root "$servers" --target-dir "$servers/build" --locked garage@2.5.0 || skipped 'crates.io does not give garage'
+        --root "$servers" --target-dir "$servers/build" --locked garage@2.5.0 || skipped 'cannot install garage from crates.io'
     port=$(free_port)
     local key=GK0123456789abcdef01234567 secret garage=("$servers/bin/garage" -c "$work/garage.toml")
     secret=$(printf '%064d' 7)
@@ -119,12 +119,12 @@ from_conda() { # from_conda PACKAGE PROGRAM
     [ -x "$servers/conda/bin/$2" ] && return
     command -v micromamba > /dev/null || skipped "$1 needs micromamba"
     micromamba create -y -q -p "$servers/conda-$1.new" -c conda-forge "$1" > "$work/log" 2>&1 ||
-        skipped "conda-forge does not give $1"
+        skipped "cannot install $1 from conda-forge"
     mkdir -p "$servers/conda/bin"
     mv "$servers/conda-$1.new/bin/$2" "$servers/conda/bin/"
     rm -rf "$servers/conda-$1.new"
 }
-make_bucket() { # make_bucket KEY SECRET: as soon as the server, which answers already, can do it, and take an object
+make_bucket() { # make_bucket KEY SECRET: retries until the server can create the bucket and store an object
     local put=(curl -fsS -m 60 --aws-sigv4 aws:amz:garage:s3 --user "$1:$2" -o /dev/null)
     head -c 9M /dev/zero > "$work/first"
     retry "${put[@]}" -X PUT "http://127.0.0.1:$port/ublkstor"
@@ -180,7 +180,7 @@ begin_seaweedfs() {
 for name in "$@"; do
     case $name in
         moto | tls | s3s | garage | minio | seaweedfs) ;;
-        *) say "$name is none of moto, tls, s3s, garage, minio, seaweedfs"; exit 2 ;;
+        *) say "$name is not a known server; use moto, tls, s3s, garage, minio or seaweedfs"; exit 2 ;;
     esac
 done
 for name in "$@"; do
@@ -194,8 +194,9 @@ for name in "$@"; do
         fi
         but=()
         case $name in
-            tls) but=(--skip a_bad_network) ;; # the proxy of the faults speaks plain HTTP
-            # It fails to give the end of an object that is shorter, and makes buckets that are not there.
+            tls) but=(--skip a_bad_network) ;; # the fault-injecting proxy supports only plain HTTP
+            # This server fails a read of an object's tail if the object is shorter than the range, and it creates
+            # missing buckets.
             s3s) but=(--skip in_parts_until_it_is_deleted --skip wrong_keys_and_buckets) ;;
         esac
         "$cargo" test -q --workspace --test servers --test restores -- --ignored "${but[@]}"

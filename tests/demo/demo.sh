@@ -68,7 +68,7 @@ attach() {
 }
 detach() { show ubsctl volume detach demo --wait --timeout $limit_s; }
 
-exec_fio() { # exec_fio OPTION...: 4 KiB random writes behind the file system; call it in a subshell
+exec_fio() { # exec_fio OPTION...: 4 KiB random writes past the end of the file system; call it in a subshell
     case $front_end in
         NBD) set -- --ioengine=nbd --uri="$device" "$@" ;;
         ublk) set -- --ioengine=libaio --direct=1 --filename="$device" "$@" ;;
@@ -144,7 +144,7 @@ show ubsctl volume import demo --from original.img --replicas 3 --timeout $limit
 attach
 show qemu-img compare -f raw -F raw original.img "$device"
 
-step "Start fio, which writes behind the file system and verifies what it wrote"
+step "Start fio, which writes past the end of the file system and verifies what it wrote"
 wait_for "three replicas" state_is online
 : > fio.log
 # It runs until the trigger file appears. With --time_based, fio would not check the blocks' sequence numbers.

@@ -2,7 +2,7 @@
 rule_files: [../../deploy/prometheus/ublkstor.rules.yml]
 evaluation_interval: 1m
 tests:
-  - name: a cluster that is well
+  - name: a healthy cluster
     interval: 1m
     input_series:
       - {series: 'ubs_metad_has_leader{job="metad",instance="m1"}', values: 1x130}
@@ -29,7 +29,7 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 2h, exp_samples: [{labels: '{}', value: 0}]}
 
-  - name: a cluster that is not
+  - name: an unhealthy cluster
     interval: 1m
     input_series:
       - {series: 'ubs_metad_has_leader{job="metad",instance="m1"}', values: 0x90}

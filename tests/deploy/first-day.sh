@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# What `make packages` has built, in a Debian that boots: `tests/vm/debian/first_day.sh` says what is tried.
-# The upgrade is to the same programs with a higher version: `make upgrade` exchanges those of a release.
-# DEBIAN=TAR: one that is there, with systemd-sysv, udev, kmod, e2fsprogs, iproute2, ca-certificates and tzdata;
-# otherwise mmdebstrap makes one.
-# Exit code 77: not as root, or without mmdebstrap.
+# Tests the output of `make packages` in a booted Debian. `tests/vm/debian/first_day.sh` has the steps.
+# The upgrade installs the same programs with a higher version. `make upgrade` tests upgrades from real releases.
+# DEBIAN=TAR: an existing root file system with systemd-sysv, udev, kmod, e2fsprogs, iproute2, ca-certificates and
+# tzdata. By default, mmdebstrap builds one.
+# Exit code 77: the user is not root, or mmdebstrap is missing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 target=${CARGO_TARGET_DIR:-target}
@@ -20,7 +20,7 @@ fi
 
 files=(docs/install.md:/usr/lib/ubs/install.md)
 mkdir "$work"/{packages,newer}
-# Not compressed: an emulated processor takes minutes to unpack them otherwise.
+# Do not compress the packages: an emulated processor would take minutes to unpack them.
 for package in "${packages[@]}"; do
     name=$(basename "$package")
     dpkg-deb --raw-extract "$package" "$work/tree"

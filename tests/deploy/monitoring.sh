@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# The alert rules and the dashboard ask for metrics that releases promise, the panels' queries are ones, and the alerts
-# fire when they should. If promtool is not installed, it is unpacked from Debian's package into the cache directory.
+# Checks that the alert rules and the dashboard use only released metrics, that the panels' queries are valid, and that
+# the alerts fire when they should. If promtool is not installed, it is unpacked from Debian's package into the cache
+# directory.
 # Exit code 77: there is neither promtool nor apt; everything else was checked.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -8,7 +9,7 @@ rules=deploy/prometheus/ublkstor.rules.yml dashboard=deploy/grafana/ublkstor.jso
 promised=$(cat tests/interface/metrics*.txt)
 
 has() { grep -qE "^[a-z]+ $1" <<< "$promised"; }
-unknown() { # queries on standard input: prints metrics, labels and kinds in them that no program has
+unknown() { # reads queries from standard input, and prints the metrics, labels and kinds that no program exports
     local selector name label value
     sed 's/\\"/"/g' | grep -oE '\bubs_[a-z_]+(\{[^}]*\})?' | sort -u | while read -r selector; do
         name=${selector%%\{*}
@@ -23,12 +24,12 @@ unknown() { # queries on standard input: prints metrics, labels and kinds in the
     done
 }
 
-# It finds what is not there, or finding nothing would mean nothing.
+# Test the check itself: it must detect unknown names.
 found=$(unknown <<< 'ubs_none + ubs_store_bytes{kind=~"free|none"} + ubs_store_bytes{volume="x"} + ubs_metad_term' | paste -s -d' ')
 [ "$found" = 'ubs_none ubs_store_bytes{kind="none"} ubs_store_bytes{volume}' ] || { echo "monitoring: this test is broken: $found"; exit 1; }
 for file in $rules $dashboard; do
     missing=$(unknown < $file)
-    [ -z "$missing" ] || { printf 'monitoring: %s asks for what no program has:\n%s\n' $file "$missing"; exit 1; }
+    [ -z "$missing" ] || { printf 'monitoring: %s uses metrics that no program exports:\n%s\n' $file "$missing"; exit 1; }
 done
 
 # Installing the package would create a user and start a Prometheus server, so only the one program is unpacked.
@@ -50,7 +51,7 @@ if ! command -v promtool > /dev/null; then
     unpack_promtool "$cache"
 fi
 promtool test rules tests/deploy/alerts.yml
-# The panels' queries, as rules: promtool reads those.
+# Convert the panels' queries to rules, so that promtool can check them.
 panels=$(mktemp)
 trap 'rm -f "$panels"' EXIT
 {

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# What `make packages` has built: what lintian says, and how it installs, upgrades, refuses, leaves and is purged, in a
-# Debian of its own that is not booted.
+# Tests the output of `make packages` with lintian. Then it tests installation, upgrade, refused removal, removal and
+# purge in a separate Debian root that is not booted.
 # DEBIAN=TAR: an existing one, with systemd, udev, ca-certificates and tzdata; otherwise mmdebstrap makes one (needs the network).
-# Exit code 77: not as root, or without mmdebstrap.
+# Exit code 77: the user is not root, or mmdebstrap is missing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 packages=("${CARGO_TARGET_DIR:-target}"/packages/ublkstor-{metad,storage,client,tools}_*.deb)
@@ -13,7 +13,7 @@ fail() { echo "packages: $*"; exit 1; }
 if command -v lintian > /dev/null; then
     lintian --allow-root --fail-on error,warning "${packages[@]}"
 else
-    echo "packages: lintian is not installed, and was not asked"
+    echo "packages: lintian is not installed; skipping its checks"
 fi
 
 root=$(mktemp -d)
@@ -27,7 +27,7 @@ mkdir -p "$root/packages" "$root/run/systemd/system" "$root/sys/block"
 [ -c "$root/dev/null" ] || { rm -f "$root/dev/null"; mknod -m 666 "$root/dev/null" c 1 3; }
 cp "${packages[@]}" "$root/packages/"
 inside() { chroot "$root" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive "$@"; }
-# A systemctl that writes down what would be done to running daemons; what concerns files is done.
+# A systemctl that only logs commands for running daemons, and executes commands that change files.
 mv "$root"/usr/bin/systemctl{,.real}
 cat > "$root/usr/bin/systemctl" << 'END'
 #!/bin/sh
@@ -39,7 +39,7 @@ esac
 echo "$*" >> /systemctl.log
 END
 chmod +x "$root/usr/bin/systemctl"
-asked() { # asked WORD: was that said to systemctl since the last time that somebody asked?
+asked() { # asked WORD: whether systemctl has received WORD since the previous check
     local found=1
     grep -qw -- "$1" "$root/systemctl.log" 2> /dev/null && found=0
     return $found
@@ -64,7 +64,7 @@ there usr/lib/systemd/system/{ubs-backups.service,ubs-backup@.service,ubs-backup
 [ "$(inside systemctl is-enabled ubs-backups)" = disabled ] || fail "ubs-backups was enabled"
 inside ubsctl version > /dev/null || fail "ubsctl does not run"
 inside getent passwd ublkstor > /dev/null || fail "metad has no user"
-asked daemon-reload || fail "systemd does not know the units"
+asked daemon-reload || fail "systemd was not reloaded"
 ! asked start || fail "something was started"
 
 echo "== upgraded"
@@ -77,23 +77,23 @@ done
 forget
 said=$(inside sh -c 'dpkg -i /packages/*.deb')
 for daemon in $daemons ubs-backups; do
-    grep -q "systemctl restart $daemon" <<< "$said" || fail "nobody was told to restart $daemon: $said"
+    grep -q "systemctl restart $daemon" <<< "$said" || fail "the upgrade did not tell the operator to restart $daemon: $said"
 done
 ! asked 'stop\|restart\|try-restart' || fail "an upgrade stopped a daemon: $(cat "$root/systemctl.log")"
 
 echo "== removed"
 mkdir -p "$root/run/ublkstor/clientd/udev" "$root/sys/block/ublkb0"
 echo UBLKSTOR_NAME=data > "$root/run/ublkstor/clientd/udev/ublkb0"
-if said=$(inside dpkg --remove ublkstor-client 2>&1); then fail "clientd was removed under a volume"; fi
-grep -q "ubsctl volume detach data" <<< "$said" || fail "it does not say why: $said"
+if said=$(inside dpkg --remove ublkstor-client 2>&1); then fail "clientd was removed while a volume was attached"; fi
+grep -q "ubsctl volume detach data" <<< "$said" || fail "the refusal does not give the remedy: $said"
 there usr/bin/clientd
 rmdir "$root/sys/block/ublkb0"
 forget
 inside sh -c 'dpkg --remove ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools'
 for daemon in $daemons; do
-    asked "stop $daemon.service" || fail "$daemon goes on without its program"
+    asked "stop $daemon.service" || fail "$daemon still runs after its removal"
     gone usr/bin/$daemon
-    grep -qx '# mine' "$root/etc/ublkstor/$daemon.toml" || fail "the configuration of $daemon has not stayed"
+    grep -qx '# mine' "$root/etc/ublkstor/$daemon.toml" || fail "the configuration of $daemon was not kept"
 done
 asked "stop ubs-backups.service" || fail "ubs-backups still runs without its program"
 asked 'stop ubs-backup@\*.timer' || fail "the backup timers were not stopped"
@@ -102,7 +102,7 @@ echo "== purged"
 inside sh -c 'dpkg --purge ublkstor-metad ublkstor-storage ublkstor-client ublkstor-tools'
 for daemon in $daemons; do
     gone etc/ublkstor/$daemon.toml etc/systemd/system/multi-user.target.wants/$daemon.service
-    grep -qx kept "$root/var/lib/ublkstor/$daemon/data" || fail "the data of $daemon has not stayed"
+    grep -qx kept "$root/var/lib/ublkstor/$daemon/data" || fail "the data of $daemon was not kept"
 done
 gone etc/systemd/system/multi-user.target.wants/ubs-backups.service
-echo "packages: they install, upgrade and go, and leave the data"
+echo "packages: installation, upgrade, removal and purge work, and keep the data"

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# The systemd units are ones that systemd accepts without a warning and rates as hardened, and they
-# keep the promises that recovery rests on. Exit code 77: systemd-analyze is not installed.
+# Checks that systemd accepts the units without a warning and rates them as hardened, and that they have the settings
+# that recovery depends on. Exit code 77: systemd-analyze is not installed.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 command -v systemd-analyze > /dev/null || { echo "units: skipped: systemd-analyze is not installed"; exit 77; }
 
-# systemd wants to see the programs: a root of our own with empty ones in it.
+# systemd checks that the programs exist, so use a separate root with empty files in their place.
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 mkdir -p "$root"/usr/{bin,lib/systemd/system}
@@ -38,7 +38,7 @@ for unit in metad:15 storaged:30 clientd:35 ubs-backup@data:30 ubs-backups:30; d
     fi
 done
 
-promise() { # promise UNIT LINE WHY
+promise() { # promise UNIT LINE CONSEQUENCE
     grep -qx "$2" "deploy/systemd/$1.service" || { echo "units: $1 lacks '$2': $3"; failed=1; }
 }
 for name in metad storaged clientd; do
@@ -47,16 +47,16 @@ for name in metad storaged clientd; do
 done
 promise clientd 'ExecStopPost=.* --after-stop' 'a host with an encrypted volume would never shut down'
 said=$(systemd-analyze verify --man=no --root="$root" ubs-backup@data.timer 2>&1) && [ -z "$said" ] ||
-    { echo "units: ubs-backup@data.timer: systemd says: $said"; failed=1; }
-promise ubs-backups 'Restart=always' 'nobody would make backups after an error'
+    { echo "units: ubs-backup@data.timer: systemd reports: $said"; failed=1; }
+promise ubs-backups 'Restart=always' 'backups would stop after an error'
 promise metad 'TimeoutStartSec=infinity' 'a long log would never be read to its end'
-promise clientd 'StartLimitIntervalSec=0' 'IO would wait for ever after a few crashes'
+promise clientd 'StartLimitIntervalSec=0' 'IO would wait forever after a few crashes'
 promise clientd 'PrivateMounts=yes' 'its exit could wait for its own device'
 promise clientd 'LimitMEMLOCK=infinity' 'the arena is locked memory'
 promise storaged 'LimitMEMLOCK=infinity' 'the arena is locked memory'
-# Where the rules look for the devices is where clientd describes them.
+# The udev rules must read the directory in which clientd describes the devices.
 grep -q '"/run/ublkstor/clientd/udev/%k"' deploy/udev/61-ublkstor.rules &&
     grep -qx 'RuntimeDirectory=ublkstor/clientd' deploy/systemd/clientd.service ||
-    { echo "units: the udev rules do not look where clientd writes"; failed=1; }
+    { echo "units: the udev rules do not read the directory that clientd writes"; failed=1; }
 [ "$failed" = 0 ] && echo "units: 6 units accepted"
 exit "$failed"

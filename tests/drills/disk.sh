@@ -1,18 +1,18 @@
 #!/bin/sh
-# A disk is lost under load, and an empty one takes its place.
+# A disk fails under load and is replaced by an empty one.
 . "${0%/*}/words.sh"
 begin 3
 
 say "the disk of storaged2 is lost"
 ubsctl dev kill storaged2 --dir "$dir"
 rm "$dir/storaged2/store.img"
-sed -i /^create_bytes/d "$dir/storaged2.toml" # a disk does not make itself
+sed -i /^create_bytes/d "$dir/storaged2.toml" # storaged must not recreate the missing file
 ubsctl dev start storaged2 --dir "$dir"
 store=$(store_of storaged2)
 wait_for 60 "a faulted store" store_is "$store" faulted
 load_lives "without the disk"
 
-say "a new one"
+say "the disk is replaced"
 began=$(now)
 new=$dir/storaged2/new.img
 truncate -s 512M "$new"
@@ -23,5 +23,5 @@ manual 'systemctl restart storaged'
 manual 'ubsctl resilver ls --watch'
 took=$(($(now) - began))
 same=$(store_of storaged2)
-[ "$same" = "$store" ] || fail "the new disk is $same, and not $store"
-end "a lost disk was replaced, and full after $took s"
+[ "$same" = "$store" ] || fail "the new disk is $same instead of $store"
+end "a lost disk was replaced and resilvered in $took s"

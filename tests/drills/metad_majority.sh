@@ -1,5 +1,5 @@
 #!/bin/sh
-# Two of three members of metad lose their directories under load: the third goes on alone, and takes them in again.
+# Two of three metad members lose their directories under load. The third is recovered alone, and the other two rejoin.
 . "${0%/*}/words.sh"
 begin 3
 
@@ -10,10 +10,10 @@ for member in metad1 metad3; do
     rm -r "${dir:?}/$member"
     mkdir "$dir/$member"
 done
-! ubsctl cluster status --timeout 10 || fail "one of three is no majority"
+! ubsctl cluster status --timeout 10 || fail "one of three members must not have a quorum"
 load_lives "without metad"
 
-say "metad2 goes on alone"
+say "metad2 is recovered as the only member"
 machine=metad2
 manual 'systemctl stop metad'
 manual 'runuser -u ublkstor -- metad --config /etc/ublkstor/metad.toml --recover ublkstor' \
@@ -25,7 +25,7 @@ votes() { [ "$(ubsctl meta members --no-headers | grep -c ' \(leader\|follower\)
 wait_for 180 "three members" votes
 took=$(($(now) - began))
 
-say "attached volumes are to be detached and attached again"
+say "attached volumes must be detached and attached again"
 load_ends
 load_begins
-end "metad was back after $took s, from one of three directories"
+end "metad was recovered from one of three directories in $took s"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A member of metad loses its directory, and is taken in again. Later the old directory turns up: it is of no use.
+# A metad member loses its directory and rejoins. Later its old directory is restored, and must not be used.
 . "${0%/*}/words.sh"
 begin 3
 member() { ubsctl meta members --no-headers | grep -q "^3 .* $1 .* $2 "; } # member LIFE ROLE
@@ -15,20 +15,20 @@ wait_for 180 "metad3 to vote" member 1 follower
 took=$(($(now) - began))
 ubsctl volume create later --size 32MiB --wait
 
-say "the old directory is put back"
+say "the old directory is restored"
 systemctl stop metad
 rm -r "${dir:?}/metad3"
 cp -r "$work/old" "$dir/metad3"
 systemctl start metad
 useless() { ubsctl cluster status | grep '^3 .*old'; }
-wait_for 60 "metad3 to say that its directory is of no use" useless
+wait_for 60 "metad3 to report that its directory is outdated" useless
 ubsctl volume show later
 
-say "and taken away again"
+say "the old directory is deleted again"
 systemctl stop metad
 rm -r "${dir:?}/metad3"
 systemctl start metad
 address=$(sed -n 's/^listen = "\(.*\)"/\1/p' "$dir/metad3.toml")
 manual 'ubsctl meta add 3 node3:7700' "node3:7700=$address"
 wait_for 60 "metad3 to vote" member 2 follower
-end "an emptied member of metad voted again after $took s, and its old directory did no harm"
+end "a metad member with an empty directory voted again after $took s, and its old directory did no harm"

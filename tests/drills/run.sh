@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# What an operator does on bad days, on real processes on loopback, each under a load that judges all that it reads, and each
-# with the manual's own commands.
-#   tests/drills/run.sh [DRILL...]      [default: all scripts beside this one]
+# Tests the operator's recovery procedures with real processes on loopback. Each drill uses the commands of the manual,
+# under a load that verifies every read.
+#   tests/drills/run.sh [DRILL...]      [default: all scripts in this directory]
 # PROFILE: cargo profile of the programs.
 set -uo pipefail
 cd "$(dirname "$0")/../.."
@@ -12,7 +12,7 @@ programs=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")
 mapfile -t all < <(cd tests/drills && ls -- *.sh | sed 's/\.sh$//' | grep -vxE 'run|words')
 [ $# -gt 0 ] || set -- "${all[@]}"
 for drill; do
-    printf '%s\n' "${all[@]}" | grep -qxF -- "$drill" || { echo "drills: there is no $drill; one of: ${all[*]}" >&2; exit 2; }
+    printf '%s\n' "${all[@]}" | grep -qxF -- "$drill" || { echo "drills: there is no drill $drill; use one of: ${all[*]}" >&2; exit 2; }
 done
 
 "$cargo" build -q --profile "$profile" --workspace --bin metad --bin storaged --bin clientd --bin ubsctl --bin ubs-bench \

@@ -1,11 +1,11 @@
 #!/bin/sh
-# A server is emptied under load, stopped, and thrown away. No shard has a replica less at any time.
+# A server is drained under load, stopped and removed. Every shard keeps all its replicas throughout.
 . "${0%/*}/words.sh"
 begin 4
 server=$(ubsctl volume show data -o json | field server)
 store=$(store_of "$server")
 
-say "$server is to go"
+say "$server is drained"
 began=$(now)
 manual 'ubsctl server drain s3 --dry-run' "s3=$server"
 (
@@ -24,4 +24,4 @@ manual 'ssh s3 systemctl disable --now storaged' "s3=$server"
 rm -r "${dir:?}/$server"
 manual 'ubsctl store rm store-5 && ubsctl server rm s3' "store-5=$store" "s3=$server"
 load_lives "without the server"
-end "a server was emptied in $took s, and thrown away"
+end "a server was drained in $took s and removed"

@@ -1,6 +1,7 @@
-# Words of the drills: `. words.sh` first. Each drill has a cluster of its own below $DRILL_DIR, whose daemons are its machines,
-# and a load on the volume `data` that judges all that it reads: `ubs-verify` on the volume's device where there is ublk,
-# otherwise `ubs-bench`, which has the volume without a device. What an operator does is said in the manual's own words.
+# Shared functions of the drills, which source this file first. Each drill has its own cluster in $DRILL_DIR, in which a
+# daemon represents a machine. A load on the volume `data` verifies every read: `ubs-verify` on the volume's device if
+# ublk is available, otherwise `ubs-bench`, which attaches the volume without a device. The operator's commands must
+# appear verbatim in the manual.
 set -eu
 work=${DRILL_DIR:?run tests/drills/run.sh}
 pages=${DRILL_PAGES:-docs/operating}
@@ -20,7 +21,7 @@ wait_for() { # wait_for SECONDS WHAT COMMAND...
     _until=$(($(now) + $1)) _what=$2
     shift 2
     until "$@" > "$work/waits.out" 2>&1; do
-        [ "$(now)" -lt $_until ] || { cat "$work/waits.out"; fail "waited in vain for $_what"; }
+        [ "$(now)" -lt $_until ] || { cat "$work/waits.out"; fail "timed out waiting for $_what"; }
         sleep 0.3
     done
 }
@@ -28,12 +29,12 @@ field() { # field NAME: the first value of a JSON field, from standard input
     sed -n "s/.*\"$1\" *: *\"\{0,1\}\([^\",]*\).*/\1/p" | head -n 1
 }
 
-# manual COMMAND [THEIRS=OURS...]: what the manual says, with our names in place of its. What goes on when the time of
-# `--wait` is up is waited for again.
+# manual COMMAND [OLD=NEW...]: runs a command from the manual, with its example names replaced. If `--wait` times out,
+# the command is repeated.
 manual() {
     _command=$1
     shift
-    grep -qF -- "$_command" "$pages"/*.md || fail "the manual does not say: $_command"
+    grep -qF -- "$_command" "$pages"/*.md || fail "the manual does not contain the command: $_command"
     for _name; do _command=$(printf '%s\n' "$_command" | sed "s|${_name%%=*}|${_name#*=}|g"); done
     echo "\$ $_command"
     for _try in 1 2 3 4 5 6 7 8 9 10; do
@@ -48,7 +49,7 @@ ssh() {
     shift
     "$@"
 }
-systemctl() { # systemctl VERB ...: of the daemon that $machine is
+systemctl() { # systemctl VERB ...: acts on the daemon that $machine names
     case $1 in
         start | enable) ubsctl dev start "$machine" --dir "$dir" ;;
         stop | disable) ubsctl dev stop "$machine" --dir "$dir" ;;
@@ -72,7 +73,8 @@ trap 'exit 130' INT TERM
 
 has_ublk() { [ -c /dev/ublk-control ]; }
 
-# begin SERVERS [OPTION...]: a cluster, and a volume under load, of three replicas on three of its servers unless said otherwise.
+# begin SERVERS [OPTION...]: starts a cluster and a load on a new volume, by default with three replicas on three
+# servers.
 begin() {
     _servers=$1
     shift
@@ -87,7 +89,7 @@ begin() {
 }
 holds() { [ "$(ubsctl store ls -o json | awk -F'[:,]' '/"usedBytes"/ {sum += $2} END {print int(sum / 1048576)}')" -ge "$1" ]; }
 
-load_begins() { # load_begins [--fresh]: on a volume of zeroes
+load_begins() { # load_begins [--fresh]: --fresh means that the volume contains only zeroes
     if has_ublk; then
         ubsctl volume attach data --on dev --wait --timeout 300
         _device=$(ubsctl volume show data -o json | field device)
@@ -97,13 +99,13 @@ load_begins() { # load_begins [--fresh]: on a volume of zeroes
             --iodepth 8 --fsync 32 --ramp-time 0 --runtime 86400 --json > "$work/load.out" 2>&1 &
     fi
     load=$!
-    wait_for 60 "the load to begin" has_begun # before that a signal may pass it by
+    wait_for 60 "the load to begin" has_begun # until then, the load could miss a signal
 }
 has_begun() {
     if has_ublk; then [ -s "$work/journal" ]; else [ "$(ubsctl volume show data -o json | field attachedOn)" = load ]; fi
 }
 load_lives() { kill -0 "$load" 2> /dev/null || { cat "$work/load.out"; fail "the load has ended $1"; }; }
-# load_ends: it met no error and no wrong byte, and never waited for long. $gap is the longest wait in ms.
+# load_ends: stops the load, and checks that it saw no error, wrong data or long stall. $gap is the longest stall in ms.
 load_ends() {
     load_lives "early"
     kill -TERM "$load"
@@ -113,11 +115,11 @@ load_ends() {
     [ $_code = 0 ] || { cat "$work/load.out"; fail "the load: exit code $_code"; }
     _gap=$(tr , '\n' < "$work/load.out" | sed -n 's/.*"longest_\{0,1\}[gG]ap_\{0,1\}[mM]s" *: *\([0-9]*\).*/\1/p' | sort -n | tail -n 1)
     [ "$_gap" -le "$gap" ] || gap=$_gap
-    [ "$gap" -lt "${DRILL_GAP_MS:-30000}" ] || fail "nothing was answered for $gap ms"
+    [ "$gap" -lt "${DRILL_GAP_MS:-30000}" ] || fail "no request completed for $gap ms"
     ! has_ublk || ubsctl volume detach data --wait --timeout 300
 }
 
-# end WHAT: everything is read once more and is on all replicas; WHAT is the summary.
+# end SUMMARY: reads all data again, checks that the replicas are identical, and prints the summary.
 end() {
     load_ends
     if has_ublk; then
@@ -135,6 +137,6 @@ end() {
 }
 in_sync() { [ "$(ubsctl volume show data -o json | grep -c '"inSync": true')" -ge "$1" ]; }
 
-# store_of SERVER, as `ubsctl store ls` calls it.
+# store_of SERVER: prints the name of the server's store, as `ubsctl store ls` shows it.
 store_of() { ubsctl store ls --no-headers | awk -v server="$1" '$2 ~ server {print $1}'; }
 store_is() { ubsctl store ls --no-headers | grep -q "^$1 .* $2\( \|$\)"; }

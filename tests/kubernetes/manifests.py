@@ -1,11 +1,11 @@
-"""What schemas do not say of manifests: names that must agree, and the fields of kinds that CRDs define."""
+"""Checks what the schemas do not cover: names that must match, and the fields of kinds that CRDs define."""
 
 import sys
 
 import yaml
 
 DRIVER = "csi.ublkstor.io"
-# Kind to the fields that it may have, those that it needs marked by `!`. As the CRDs have them.
+# The allowed fields of each kind, according to its CRD. `!` marks a required field.
 CRDS = {
     "VolumeSnapshotClass": {"driver!", "deletionPolicy!", "parameters"},
     "VolumeGroupSnapshotClass": {"driver!", "deletionPolicy!", "parameters"},
@@ -29,7 +29,7 @@ def check_fields(where, has, wanted):
 
 
 def check_pod(where, spec, there):
-    """Everything that a pod names is there."""
+    """Checks that every object that a pod refers to exists."""
     volumes = {volume["name"] for volume in spec.get("volumes", [])}
     for container in spec["containers"] + spec.get("initContainers", []):
         name = f"{where}/{container['name']}"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The manifests of deploy/kubernetes are what Kubernetes takes: with PyPI's kubernetes-validate and its schemas, and for
-# what has none (snapshots, changed blocks) and what no schema says, with manifests.py.
+# Validates the manifests in deploy/kubernetes with the schemas of kubernetes-validate from PyPI. manifests.py checks
+# the resources that have no schema (snapshots, changed blocks), and the rules that no schema expresses.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 tools=${CARGO_TARGET_DIR:-target}/kubernetes-validate

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# UBS_CSI_SANITY=PATH: runs that program, `csi-sanity` of kubernetes-csi/csi-test, against the driver in a VM. Build it from
-# its source; it is not part of this project.
+# Runs `csi-sanity` of kubernetes-csi/csi-test against the driver in a VM. It is not part of this project: build it from
+# source, and set UBS_CSI_SANITY to its path.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 [ -x "${UBS_CSI_SANITY:-}" ] || {

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What csi-sanity expects of a driver, of both programs together.
+# Runs csi-sanity against the controller and the node plugin together.
 # vm: cluster build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes tool=blkid
 # vm: file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 # vm: limit=1500
@@ -19,6 +19,6 @@ csi-sanity --csi.endpoint=/run/clientd.sock --csi.controllerendpoint=/run/contro
     lose "csi-sanity"
 }
 tail -n 5 /tmp/sanity.out
-wait_for 60 "the end of all volumes" no_volumes
+wait_for 60 "all volumes to be deleted" no_volumes
 csi_down
 cluster_down

@@ -98,7 +98,7 @@ small_sectors() {
     uri=$(new_volume sectors 16MiB --sector-size 512)
     must nbdinfo "$uri"
     grep -q 'block_size_minimum: 512$' "$work/out" || fail "the minimum block size is not 512"
-    # So small a region that most requests in flight share a block with another one.
+    # The region is so small that most requests in flight share a block with another request.
     despite_a_kill sectors verify "$uri" --bs=512 --size=128k --loops=4
     must verify "$uri" --bsrange=512-200k --blockalign=512 --size=8M --offset=512 --serialize_overlap=1
     must qemu-io -f raw -c 'write -P 7 0 16k' -c 'write -z 512 1k' -c 'discard 7680 5k' -c 'read -P 7 0 512' \

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Adds what the programs of this tree store, as the data of a release: tests/stored/make.sh VERSION
-# Run it on the commit of the release. Tests of all later ones open it (docs/internals/formats.md).
+# Records the data that the programs of this tree store, as the test data of a release: tests/stored/make.sh VERSION
+# Run it on the release commit. The tests of all later releases open this data (docs/internals/formats.md).
 # It needs the Debian package faketime.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 version=${1:?usage: tests/stored/make.sh VERSION}
 into=$PWD/tests/stored/$version
 if [ -e "$into" ]; then
-    echo "$into is there already; what a release has stored does not change" >&2
+    echo "$into already exists; the stored data of a release must not change" >&2
     exit 3
 fi
 cargo=${CARGO:-cargo}

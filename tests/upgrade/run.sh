@@ -45,7 +45,8 @@ if [ ! -e "$old/built" ]; then
         fail "commit $before is not in this clone; get it with \`git fetch --unshallow\`"
     rm -rf "$work/source" "$old"
     mkdir -p "$work/source" "$old"
-    # The releases share a build directory. With the times of its commit, cargo would take an older source for built.
+    # The releases share a build directory. With the commit's timestamps, cargo would consider older sources already
+    # built.
     git archive "$before" | tar -x --touch -C "$work/source"
     (cd "$work/source" && CARGO_TARGET_DIR=$work/build "$cargo" build -q --workspace "${programs[@]/#/--bin=}")
     for program in "${programs[@]}"; do cp "$work/build/debug/$program" "$old/"; done
@@ -57,7 +58,7 @@ new=$(cd "${CARGO_TARGET_DIR:-target}/$([ "$profile" = dev ] && echo debug || ec
 # ---- the cluster -------------------------------------------------------------------------------
 
 load=
-finish() { # whatever happens, nothing of ours goes on running
+finish() { # stops every process that this script started
     code=$?
     trap - EXIT INT TERM
     touch "$work/stop"
@@ -74,7 +75,7 @@ wait_for() { # wait_for SECONDS WHAT COMMAND...
     local limit=$((SECONDS + $1)) what=$2
     shift 2
     until "$@"; do
-        [ "$SECONDS" -lt "$limit" ] || fail "waited too long for $what"
+        [ "$SECONDS" -lt "$limit" ] || fail "timed out waiting for $what"
         sleep 0.2
     done
 }
@@ -87,7 +88,7 @@ has_metads() { [ "$(ctl cluster status -o json | grep -c '"role": "\(leader\|fol
 level() { # level level|goal: the current level of the cluster, or the one that `upgrade finish` raises it to
     ctl upgrade check -o json | sed -n "s/^  \"$1\": \([0-9]*\).*/\1/p"
 }
-exchange() { # exchange DAEMON old|new: the daemon goes on with the program of that release
+exchange() { # exchange DAEMON old|new: restarts the daemon with the program of that release
     local release=$old
     [ "$2" = old ] || release=$new
     [ ! -e "$work/load.failed" ] || fail "the load: $(cat "$work/load.failed")"
@@ -99,16 +100,16 @@ exchange() { # exchange DAEMON old|new: the daemon goes on with the program of t
         *) wait_for 120 "all replicas to be in sync" is_whole ;;
     esac
 }
-same() { # same RELEASE WHEN: an export shows what was written at the beginning
+same() { # same RELEASE WHEN: an export must contain the data that was written at the start
     "$1/ubsctl" snapshot export still@was --to "$work/export" --timeout 120 > "$work/export.log" 2>&1 ||
         fail "export $2: $(cat "$work/export.log")"
     "$new/ubsctl" snapshot import --from "$work/export" --to "$work/image" > "$work/export.log" 2>&1 ||
         fail "import $2: $(cat "$work/export.log")"
     [ -e "$work/image.was" ] || cp "$work/image" "$work/image.was"
-    cmp "$work/image" "$work/image.was" || fail "still@was is not what it was $2"
+    cmp "$work/image" "$work/image.was" || fail "still@was has different data $2"
     rm -f "$work/export" "$work/image"
 }
-refused() { # refused WORDS COMMAND...: exit code 3, and a sentence with these words
+refused() { # refused WORDS COMMAND...: exit code 3, and an error message that contains these words
     local words=$1 code=0 said
     shift
     said=$("$@" 2>&1) || code=$?
@@ -135,7 +136,7 @@ new_level=$(level goal)
 [ "$new_level" -gt "$old_level" ] || fail "this tree has no level after $old_level"
 
 judged=("$new/ubs-bench" volume --metad "$UBS_METAD" --volume load --verify "$work/ledger" --bs 16k --iodepth 8)
-"${judged[@]}" --rw write --once > "$work/load.log" # the servers know the host from here on
+"${judged[@]}" --rw write --once > "$work/load.log" # this registers the host with the servers
 under_load() { # attaches, reads and writes, detaches, until it is told to stop
     until [ -e "$work/stop" ]; do
         "${judged[@]}" --rw randrw --fsync 32 --ramp-time 0 --runtime 7 >> "$work/load.log" 2> "$work/load.said" ||
@@ -151,7 +152,7 @@ under_load &
 load=$!
 
 metads=(metad1 metad2 metad3) storageds=(storaged1 storaged2 storaged3)
-say "forward"
+say "upgrade"
 # An old metad would ignore the option, so ubsctl has to refuse it.
 refused "ubsctl upgrade finish" ctl volume create small --size 32MiB --sector-size 512
 for daemon in "${metads[@]}"; do exchange "$daemon" new; done
@@ -162,13 +163,13 @@ same "$old" "with the old ubsctl and new servers"
 "$old/ubs-bench" volume --metad "$UBS_METAD" --volume by-old --host before --rw randrw --runtime 1 > /dev/null
 "$old/ubsctl" volume delete by-old --yes --wait
 
-say "back"
+say "rollback"
 for daemon in "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" old; done
 same "$new" "with the new ubsctl and old servers"
 refused "not \(know \)\?level $new_level" ctl upgrade finish
 [ "$(level level)" = "$old_level" ] || fail "a refused upgrade changed the level"
 
-say "forward again"
+say "second upgrade"
 for daemon in "${storageds[@]}" "${metads[@]}"; do exchange "$daemon" new; done
 refused "host before" ctl upgrade finish
 ctl host rm before
@@ -178,24 +179,24 @@ ctl upgrade check
 ctl upgrade finish
 [ "$(level level)" = "$new_level" ] || fail "the cluster is at level $(level level), not $new_level"
 
-say "release $from is refused, and harms nothing"
+say "release $from is refused and does no harm"
 ctl dev stop --dir "$cluster" metad3
 ln -sfn "$old/metad" "$bin/metad"
 ctl dev start --dir "$cluster" metad3
 says() { tail -n 1 "$cluster/$1.log" | grep -q "$2"; }
-wait_for 30 "metad3 to say what to do" says metad3 "upgrade this program"
+wait_for 30 "metad3 to log the remedy" says metad3 "upgrade this program"
 ln -sfn "$new/metad" "$bin/metad"
 ctl dev start --dir "$cluster" metad3
 wait_for 60 "three members of metad" has_metads
 ctl dev stop --dir "$cluster" storaged3
 ln -sfn "$old/storaged" "$bin/storaged"
 ctl dev start --dir "$cluster" storaged3
-wait_for 30 "storaged3 to say what to do" says storaged3 "install the release there that metad has"
+wait_for 30 "storaged3 to log the remedy" says storaged3 "install the release there that metad has"
 ln -sfn "$new/storaged" "$bin/storaged"
 ctl dev start --dir "$cluster" storaged3
 wait_for 120 "all replicas to be in sync" is_whole
 
-say "everything is there"
+say "all data is intact"
 touch "$work/stop"
 wait "$load"
 load=

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Our block device with three replicas on RAM disks like those of the kernel's legs, beside what the
-# kernel has: see peers.sh.
+# Compares a volume with three replicas against the kernel's alternatives (see peers.sh). The stores are on the same
+# kind of RAM disk as the kernel's legs.
 # vm: build=metad build=storaged build=clientd build=ubsctl tool=mdadm mem=5G limit=600
 # vm: file=tests/conform/nvmet.sh:/usr/lib/ubs/nvmet.sh file=tests/vm/bench/peers.sh:/usr/lib/ubs/peers.sh
 . /usr/lib/ubs/prelude.sh
@@ -13,7 +13,7 @@ ubsctl dev up --dir $dir --metads 1 --store-bytes 134217728 --timeout 90 > /tmp/
     || { cat /tmp/up.out $dir/*.log; fail "dev up"; }
 export $(grep '^export UBS_METAD' /tmp/up.out | cut -d' ' -f2)
 
-# A file on tmpfs would cost every write a worker thread of io_uring, which no RAM disk does.
+# With a file on tmpfs, every write would need an io_uring worker thread. A RAM disk needs none.
 modprobe brd rd_nr=10 rd_size=262144
 old=$(ubsctl store ls -o name)
 for n in 1 2 3; do

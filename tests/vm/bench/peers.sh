@@ -1,5 +1,5 @@
 #!/bin/sh
-# Block devices beside each other, in turns: a RAM disk behind the kernel's own NVMe/TCP target and
+# Measures block devices alternately: a RAM disk behind the kernel's own NVMe/TCP target and
 # host ("leg"), md-raid1 over three such legs without ("md") and with ("mdbitmap") a bitmap, and
 # "ours" if a device is named by $ours. Prints `bench DEVICE RW QD IOPS P50_US P99_US` per sample.
 # vm: tool=mdadm file=tests/conform/nvmet.sh:/usr/lib/ubs/nvmet.sh mem=3G limit=600
@@ -32,8 +32,8 @@ modprobe raid1
 array /dev/md1 none "$2" "$3" "$4"
 array /dev/md2 internal "$5" "$6" "$7"
 
-# sample NAME DEVICE RW QD. Fields of fio's terse form: 8 and 49 are IOPS of reads and writes, the
-# median and the 99th percentile are the 7th and the 13th of the twenty that begin at 18 and 59.
+# sample NAME DEVICE RW QD. In fio's terse output, fields 8 and 49 are the read and write IOPS. Twenty percentiles start
+# at fields 18 and 59: the 7th is the median, and the 13th is the 99th percentile.
 sample() {
     fio --minimal --name=s --filename="$2" --rw="$3" --bs=4k --iodepth="$4" --ioengine=io_uring \
         --direct=1 --runtime="$seconds" --ramp_time=0.3 --time_based --norandommap --randrepeat=0 \
@@ -45,7 +45,7 @@ sample() {
         END { exit !seen }' /tmp/fio.out || { cat /tmp/fio.out; fail "fio's output on $2"; }
 }
 
-say "every block of every device is there"
+say "write every block of every device once"
 for device in "$leg" /dev/md1 /dev/md2 $ours; do
     dd if=/dev/urandom of="$device" bs=1M count=100 oflag=direct 2> /dev/null
 done

@@ -1,13 +1,13 @@
 #!/bin/sh
-# An operator's first day, on a Debian with systemd: the manual's own commands make a cluster of the packages, and its
-# line for fstab mounts a volume, which is there after a reboot. The packages are upgraded under load and each
-# daemon restarted as they say, then removed, and installed again: the data stays.
-# Two more storage servers are network namespaces with a storaged of their own. `tests/deploy/first-day.sh` brings what is needed.
+# Tests an operator's first day on Debian with systemd. The commands of the manual build a cluster from the packages,
+# and the manual's fstab line mounts a volume after a reboot. The packages are upgraded under load, and each daemon is
+# restarted as they instruct. Then they are removed and reinstalled, and the data must remain.
+# Two more storage servers run in network namespaces. `tests/deploy/first-day.sh` provides the required files.
 # vm: mem=4G limit=1800 disk=64G,serial=sdb disk=64G,serial=sdb2 disk=64G,serial=sdb3
 . /usr/lib/ubs/prelude.sh
 
-manual() { # manual COMMAND: as it is typed there
-    grep -qF -- "$1" /usr/lib/ubs/install.md || fail "the manual does not say: $1"
+manual() { # manual COMMAND: runs a command, which must appear verbatim in the manual
+    grep -qF -- "$1" /usr/lib/ubs/install.md || fail "the manual does not contain the command: $1"
     say "$1"
     bash -c "$1" || { told; fail "$1"; }
 }
@@ -50,7 +50,7 @@ systemctl enable --now machines
 echo force-unsafe-io > /etc/dpkg/dpkg.cfg.d/test
 cd /packages
 manual 'apt install ./ublkstor-{metad,storage,client,tools}_*.deb'
-# The examples are right for the first machine, but for metad: three members are too much for emulated processors.
+# The example configurations fit the first machine, except for metad: three members overload emulated processors.
 cat > /usr/local/bin/editor << 'END'
 #!/bin/sh -e
 cd /etc/ublkstor
@@ -83,7 +83,7 @@ manual 'mkfs.ext4 /dev/ublkstor/data'
 manual 'mount /dev/ublkstor/data /mnt'
 echo first > /mnt/day
 
-say "by fstab, over a reboot"
+say "fstab mounts the volume after a reboot"
 umount /mnt
 mkdir /srv/data
 line=$(grep -m 1 '^/dev/ublkstor/data .* _netdev' /usr/lib/ubs/install.md)
@@ -99,7 +99,7 @@ told() { journalctl --boot --no-pager --lines=80 --output=cat --unit=metad --uni
 lose() { told; fail "$@"; }
 is_back() { findmnt /srv/data && (cd /srv/data && sha256sum --check --quiet /var/tmp/sums); }
 
-wait_for 600 "the volume to be mounted by itself" findmnt /srv/data
+wait_for 600 "the volume to be mounted automatically" findmnt /srv/data
 is_back || lose "the data is not there after the reboot"
 
 say "upgrade under load"
@@ -109,24 +109,24 @@ verify=$!
 before=$(ubsctl --version)
 apt install /newer/*.deb | tee /var/tmp/said
 for daemon in metad storaged clientd; do
-    grep -q "systemctl restart $daemon" /var/tmp/said || fail "nobody was told to restart $daemon"
+    grep -q "systemctl restart $daemon" /var/tmp/said || fail "the upgrade did not tell the operator to restart $daemon"
     systemctl is-active $daemon > /dev/null || lose "the upgrade stopped $daemon"
 done
 whole() { ubsctl volume show data -o json | grep -q '"state": "online"'; }
 for daemon in metad storaged2 storaged3 storaged clientd; do
-    wait_for 120 "a whole volume before the restart of $daemon" whole
+    wait_for 120 "a fully replicated volume before the restart of $daemon" whole
     say "restart $daemon"
-    systemctl restart $daemon || lose "$daemon does not start again"
+    systemctl restart $daemon || lose "$daemon did not restart"
 done
-wait_for 120 "a whole volume after the restarts" whole
+wait_for 120 "a fully replicated volume after the restarts" whole
 kill -INT $verify
-wait $verify || { cat /var/tmp/verify.out; lose "the load met an error"; }
+wait $verify || { cat /var/tmp/verify.out; lose "the load reported an error"; }
 tail -n 3 /var/tmp/verify.out
 is_back || lose "the data is not there after the upgrade"
 
 say "remove"
-if apt remove -y ublkstor-client > /var/tmp/said 2>&1; then fail "clientd was removed under a mounted volume"; fi
-grep 'ubsctl volume detach data' /var/tmp/said || { cat /var/tmp/said; fail "it does not say why"; }
+if apt remove -y ublkstor-client > /var/tmp/said 2>&1; then fail "clientd was removed while a volume was mounted"; fi
+grep 'ubsctl volume detach data' /var/tmp/said || { cat /var/tmp/said; fail "the refusal does not give the remedy"; }
 umount /srv/data
 ubsctl volume detach data --wait
 apt remove -y ublkstor-client ublkstor-storage ublkstor-metad ublkstor-tools
@@ -138,4 +138,4 @@ apt install /newer/*.deb
 wait_for 60 "metad" ubsctl cluster status
 ubsctl volume attach data --on node1 --wait
 findmnt /srv/data || mount /srv/data
-is_back || lose "the data has not stayed"
+is_back || lose "the data was not kept"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs what the host sends.
+# Runs the scripts that the host sends.
 #
 # Host to guest:  RUN <nonce> <script bytes> <limit s>\n<script>
 # Guest to host:  READY\n, then per script its output and
@@ -17,7 +17,7 @@ for name in /sys/class/virtio-ports/*/name; do
 done
 exec 3<> "$port"
 
-# Everything the script started dies with it, so that the next one finds a quiet machine.
+# Kill every process that the script started, so that the next script finds an idle machine.
 run() {
     limit=$1
     cd /root

@@ -1,5 +1,5 @@
-# Words for guest scripts that need a whole cluster: `. /usr/lib/ubs/cluster.sh` after the prelude.
-# The caller's disk `cluster` holds it; `$dir` is its directory, `$dev` the attached device.
+# Shared functions for guest scripts that need a cluster. Source it after the prelude: `. /usr/lib/ubs/cluster.sh`.
+# The cluster is stored on the caller's disk `cluster`. `$dir` is its directory, and `$dev` is the attached device.
 
 mount_cluster() {
     mkdir -p /mnt/cluster
@@ -7,7 +7,8 @@ mount_cluster() {
     dir=/mnt/cluster/dev
 }
 
-# cluster_up [OPTIONS OF dev up...]: makes or starts it, within UBS_TEST_UP_SECONDS (a busy machine needs more than 90).
+# cluster_up [OPTIONS OF dev up...]: creates or starts the cluster within UBS_TEST_UP_SECONDS. A busy machine needs more
+# than the default of 90.
 # Each server has two stores, or $stores.
 cluster_up() {
     modprobe ublk_drv
@@ -27,7 +28,7 @@ cluster_down() {
     umount /mnt/cluster
 }
 
-# lose WHAT: fail, with the last lines of every daemon.
+# lose MESSAGE: prints the end of every daemon's log, and fails.
 lose() {
     for _log in $dir/*.log; do
         echo "--- $_log"
@@ -36,7 +37,7 @@ lose() {
     fail "$@"
 }
 
-# second_host NAME: another clientd on this machine; sets $second, its process, which may be started again.
+# second_host NAME: starts or restarts another clientd on this machine, and sets $second to its process ID.
 second_host() {
     mkdir -p $dir/$1
     sed -e "s/^name = .*/name = \"$1\"/" -e "s|^data_dir = .*|data_dir = \"$dir/$1\"|" -e "s|^runtime_dir = .*|runtime_dir = \"$dir/$1/run\"|" \
@@ -58,12 +59,12 @@ attach() {
     [ -b "$dev" ] || lose "no device: '$dev'"
 }
 
-# Name and process of every daemon that runs.
+# Prints the name and process ID of every running daemon.
 daemons() { ubsctl dev status --dir $dir -o json | awk -F'"' '/"name"/ {n = $4} /"pid"/ {gsub(/[^0-9]/, "", $3); if ($3 != "") print n, $3}'; }
 
 pid_of() { daemons | awk -v n="$1" '$1 == n {print $2}'; }
 
-# ends PID CODE WHAT: waits for a background command of ours, and wants it to end with this exit code.
+# ends PID CODE WHAT: waits for a background command, which must exit with CODE.
 ends() {
     _code=0
     _limit=$(($(cut -d. -f1 /proc/uptime) + 120))
@@ -72,10 +73,10 @@ ends() {
         sleep 0.5
     done
     wait "$1" || _code=$?
-    [ "$_code" = "$2" ] || { cat /tmp/verify*.out; lose "$3: exit code $_code, wanted $2"; }
+    [ "$_code" = "$2" ] || { cat /tmp/verify*.out; lose "$3: exit code $_code, expected $2"; }
 }
 
-# moves WHAT [SECONDS]: the load on $dev, a background command $verify, is answered again, and lives.
+# moves WHAT [SECONDS]: checks that IO on $dev makes progress, and that the background load $verify is still running.
 moves() {
     _before=$(done_count)
     wait_for "${2:-60}" "IO after $1" goes_on
@@ -84,16 +85,16 @@ moves() {
 done_count() { awk '{print $1 + $5 + $12}' /sys/block/${dev##*/}/stat; }
 goes_on() { [ "$(done_count)" -gt "$((_before + 40))" ]; }
 
-# Bytes that all stores have in use: as their servers reported last; as they say when they are asked.
+# The bytes in use on all stores: according to the servers' last reports, and according to a direct query.
 reported() { ubsctl store ls -o json | awk -F'[:,]' '/"usedBytes"/ {sum += $2} END {print sum + 0}'; }
 allocated() { ubsctl store space -o json | awk -F'[:,]' '/"allocatedBytes"/ {sum += $2} END {print sum + 0}'; }
 
-# count_used: sets $used, once the reports say what the stores say.
-count_used() { wait_for 60 "reports of what is in use" agree; }
+# count_used: waits until the reports agree with the stores, and sets $used.
+count_used() { wait_for 60 "current reports of the used space" agree; }
 agree() { used=$(reported) && [ "$used" = "$(allocated)" ]; }
 
-# same_replicas NAME...: detached before. When no store is behind any more, which a storaged sees to, stops the
-# storage servers and compares what all three of them hold.
+# same_replicas NAME...: the volumes must be detached. Waits for offline resilvers to finish, stops the storage servers,
+# and compares the data of all three.
 same_replicas() {
     for _name in "$@"; do wait_for 180 "all stores of $_name to be in sync" is_whole "$_name"; done
     for _one in 1 2 3; do ubsctl dev stop --dir $dir storaged$_one > /dev/null; done
@@ -102,14 +103,14 @@ same_replicas() {
         ubs-verify compare --volume "$_volume" $dir/storaged[123]/store*.img \
             > /tmp/compare.out || { cat /tmp/compare.out; lose "the replicas of $_name differ"; }
         cat /tmp/compare.out
-        # The comparison succeeds without those that are not in sync.
+        # The comparison skips replicas that are not in sync, so check that it covered all three.
         grep -q ' 0 differ, in .*/storaged1/.*/storaged2/.*/storaged3/' /tmp/compare.out || lose "a replica of $_name was left out"
     done
 }
-# Of a detached volume; with a store behind its state is "detached,degraded".
+# For a detached volume. If a store is out of sync, the state is "detached,degraded".
 is_whole() { [ "$(ubsctl volume show "$1" -o json | grep -cE '"state": "detached"|"maintainedBy": ""')" = 2 ]; }
 
-# only_flushes_write: nothing reaches a medium by itself any more, neither in time nor because there is much of it.
+# only_flushes_write: disables periodic and threshold-based write-back, so that only a flush writes to the medium.
 only_flushes_write() {
     echo 0 > /proc/sys/vm/dirty_writeback_centisecs
     echo 80 > /proc/sys/vm/dirty_background_ratio

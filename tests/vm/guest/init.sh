@@ -1,5 +1,5 @@
 #!/bin/sh
-# First process of the test guest: brings the machine up.
+# The init process of the test guest.
 export PATH=/usr/bin:/usr/sbin HOME=/root LC_ALL=C
 mount -t proc proc /proc
 mount -t sysfs sys /sys

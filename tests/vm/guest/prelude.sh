@@ -1,4 +1,4 @@
-# Words for guest scripts: `. /usr/lib/ubs/prelude.sh` first.
+# Shared functions for guest scripts. Source it first: `. /usr/lib/ubs/prelude.sh`.
 set -eu
 # An emulated processor is 10 to 20 times slower than a real one. With the default timers, three idle members of metad
 # use half of one, and elections time out under load.
@@ -13,13 +13,13 @@ wait_for() {
     shift 2
     while ! "$@" > /dev/null 2>&1; do
         _left=$((_left - 1))
-        [ "$_left" -gt 0 ] || fail "waited in vain for $_what"
+        [ "$_left" -gt 0 ] || fail "timed out waiting for $_what"
         sleep 0.1
     done
 }
 
-# same WHAT WANTED GOT
-same() { [ "$2" = "$3" ] || fail "$1: wanted '$2', got '$3'"; }
+# same WHAT EXPECTED ACTUAL
+same() { [ "$2" = "$3" ] || fail "$1: expected '$2', got '$3'"; }
 
 # refuses WHAT COMMAND...: COMMAND must fail.
 refuses() {
@@ -52,17 +52,17 @@ fio_verify() {
     grep -E 'IOPS=|err=' /tmp/fio.out
 }
 
-# cut_the_power: the last word of a part that ends with `# vm: cut`; the machine is killed as it is.
+# cut_the_power: the last command of a part that ends with `# vm: cut`. The machine is killed without a shutdown.
 cut_the_power() {
     printf '\n@cut\n'
     sleep 600
     fail "the power is still on"
 }
 
-# reboot_in_order: the same, but the machine stops its services, unmounts and begins anew.
+# reboot_in_order: like cut_the_power, but the machine stops its services, unmounts its file systems and reboots.
 reboot_in_order() {
     printf '\n@reboot\n'
     systemctl reboot
     sleep 600
-    fail "the machine does not reboot"
+    fail "the machine did not reboot"
 }

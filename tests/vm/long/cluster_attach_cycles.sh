@@ -1,7 +1,7 @@
 #!/bin/sh
-# A volume is attached and detached very often, as by short jobs: it always comes with its data, and no daemon keeps
-# anything of it.
-# UBS_TEST_CYCLES: how often.
+# A volume is attached and detached many times, as short jobs would do. It always has its data, and no daemon leaks
+# files or memory.
+# UBS_TEST_CYCLES: the number of cycles.
 # vm: build=metad build=storaged build=clientd build=ubsctl mem=3G limit=7200 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -11,10 +11,10 @@ cycles=${UBS_TEST_CYCLES:-1000}
 new_cluster --metads 1
 ubsctl volume create v --size 64MiB --wait
 
-cycle() { # cycle NUMBER: what the one before wrote is there
+cycle() { # cycle NUMBER: checks the data that the previous cycle wrote
     attach v dev
-    same "what cycle $1 finds" "$(($1 - 1))" "$(dd if="$dev" bs=4k count=1 iflag=direct 2> /dev/null | head -n 1)"
-    yes "$1" | dd of="$dev" bs=4k count=1 iflag=fullblock oflag=direct 2> /dev/null # not flushed: the detach sees to it
+    same "the data in cycle $1" "$(($1 - 1))" "$(dd if="$dev" bs=4k count=1 iflag=direct 2> /dev/null | head -n 1)"
+    yes "$1" | dd of="$dev" bs=4k count=1 iflag=fullblock oflag=direct 2> /dev/null # the detach must flush this
     ubsctl volume detach v --wait > /dev/null || lose "detach $1"
 }
 attach v dev
@@ -32,9 +32,9 @@ awk -v cycles="$cycles" '
     NR == FNR {files[$1] = $2; kib[$1] = $3; next}
     {
         printf "%-10s %4d files, %7d KiB; before %d, %d\n", $1, $2, $3, files[$1], kib[$1]
-        # A connection or two may come and go. metad keeps events and its log, up to their limits.
+        # Allow for one or two transient connections. metad retains events and its log, up to their limits.
         if ($2 > files[$1] + 4) bad = bad " " $1 ":files"
         if ($1 !~ /^metad/ && $3 > kib[$1] + 2048 + 2 * cycles) bad = bad " " $1 ":memory"
     }
-    END {if (bad != "") {print "grown:" bad; exit 1}}' /tmp/before /tmp/after || lose "something is kept"
+    END {if (bad != "") {print "grown:" bad; exit 1}}' /tmp/before /tmp/after || lose "a daemon leaks files or memory"
 cluster_down

@@ -1,8 +1,8 @@
 #!/bin/sh
-# A client host that is stopped in mid-write loses its volume to another host and is woken up: the stores
-# refuse what it writes, its device fails, the new holder's data stands. Then the holder is killed
-# in mid-write and never asked again: the next one finds everything that was flushed, and after it has
-# gone, the replicas are the same, block by block. Two clientds of one machine play the two hosts.
+# A host is suspended during writes, loses its volume to another host, and resumes. The stores refuse its writes, its
+# device fails, and the new holder's data is intact. Then the new holder is killed during writes and stays offline. The
+# next holder finds all flushed data, and after it detaches, the replicas are identical. Two clientd processes on one
+# machine act as the two hosts.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify mem=3G limit=600 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -12,12 +12,12 @@ new_cluster
 second_host other
 other=$second
 wait_for 60 "the second host" sh -c "ubsctl host ls | grep -q other"
-# Connections that outlast the stop: what the stores hear first of the woken host are writes.
+# The connections must outlast the suspension, so that the first commands from the resumed host are writes.
 printf '[paths]\ncommand_deadline_ms = 600000\nkeep_alive_ms = 600000\n' >> $dir/clientd.toml
 ubsctl dev stop --dir $dir clientd > /dev/null
 ubsctl dev start --dir $dir clientd > /dev/null
 ubsctl volume create v1 --size 64MiB --replicas 3 --wait
-faults() { # commands that the stores have answered with one
+faults() { # the number of commands that the stores have answered with a fault
     for _one in 1 2 3; do
         wget -q -O - "http://$(sed -n 's/^metrics_listen = "\(.*\)"/\1/p' $dir/storaged$_one.toml)/metrics"
     done | awk '/^ubs_store_events_total.*kind="faults"/ {n += $NF; stores++} END {print n; exit stores != 6}'
@@ -32,7 +32,7 @@ writes() { awk '{print $5}' /sys/block/${1##*/}/stat; }
 some_writes() { [ "$(writes "$1")" -gt "$2" ]; }
 wait_for 60 "load" some_writes $dev 300
 
-say "the host is stopped under load, its volume goes to another"
+say "the host is suspended under load, and its volume moves to another host"
 kill -STOP "$zombie"
 ubsctl volume force-detach v1 --yes
 attach v1 other
@@ -52,9 +52,9 @@ say "commands that the stores have refused: $((after - before))"
 [ "$after" -gt "$before" ] || lose "no store has refused anything"
 ends $holder_load 0 "the new holder's load"
 cat /tmp/verify-holder.out
-ubs-verify check $new_dev --journal /tmp/j > /tmp/verify-check.out || { cat /tmp/verify-check.out; lose "the new holder's data does not stand"; }
+ubs-verify check $new_dev --journal /tmp/j > /tmp/verify-check.out || { cat /tmp/verify-check.out; lose "the new holder's data is not intact"; }
 
-say "the holder is killed in mid-write and its volume goes back"
+say "the holder is killed during writes, and its volume moves back"
 ubs-verify write $new_dev --journal /tmp/j --depth 8 --rate 500 --seed 3 --flush-every 40 > /tmp/verify-killed.out 2>&1 &
 killed_load=$!
 before=$(writes $new_dev)
@@ -69,11 +69,11 @@ ubs-verify run $dev --journal /tmp/j --ops 300 --seed 4 > /tmp/verify-after.out 
 ubsctl volume detach v1 --wait || lose "detach"
 same_replicas v1
 
-say "the killed host comes back and clears away what it left"
+say "the killed host restarts and removes its stale device"
 for one in 1 2 3; do ubsctl dev start --dir $dir storaged$one > /dev/null; done
 second_host other
 other=$second
 ends $killed_load 3 "the load on the killed host's device"
 kill -TERM $other
-wait $other || lose "the second clientd's end"
+wait $other || lose "the second clientd did not exit cleanly"
 cluster_down

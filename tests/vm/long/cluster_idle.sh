@@ -1,7 +1,7 @@
 #!/bin/sh
-# An attached volume that nobody uses: what each daemon costs, in CPU time and in wake-ups. The budget
-# of wake-ups follows from the intervals in the configurations and from nothing else.
-# UBS_TEST_IDLE_SECONDS: how long to look.
+# Measures the CPU time and wake-ups of each daemon while an attached volume is idle. The wake-up budget is derived only
+# from the configured intervals.
+# UBS_TEST_IDLE_SECONDS: the length of the measurement.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify mem=3G limit=600 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -21,24 +21,24 @@ sample() { # NAME CPU-NS SWITCHES per daemon
         echo "$name $cpu_ns $switches"
     done
 }
-# Daemons settle: connections, first reports. Then nothing happens but keep-alives and heartbeats.
+# Let the daemons connect and send their first reports. After that, only keep-alives and heartbeats remain.
 sleep 10
 sample > /tmp/before
 sleep "$seconds"
 sample > /tmp/after
 leader=metad$(ubsctl status | sed -n 's/.*member \([0-9]*\) leads.*/\1/p')
 
-# Every wait that ends is a voluntary switch. What may end one, per second:
-#   clientd   3 storage servers, each touched every keep_alive_ms / 2 = 7.5 s: a timer and an answer;
+# Every wake-up counts as a voluntary context switch. The expected causes, per second:
+#   clientd   3 storage servers, each sent a keep-alive every keep_alive_ms / 2 = 7.5 s: a timer and an answer;
 #             a report to metad every report_interval_ms = 5 s: a timer, an answer, and a message
 #             to the other thread and back for the figures in it
-#   storaged  one client's touches; the same report
+#   storaged  one client's keep-alives; the same report
 #   metad     about 2 heartbeats: the leader has a timer and two answers per beat, a follower the
-#             message, its storing thread's turn, and its own clock; reports of 4 daemons reach the leader.
+#             message, an iteration of its storage thread, and its own clock; reports of 4 daemons reach the leader.
 #             The election rules (ADR 0036) add about 3 timers and 6 wake-ups for probes
-# Twice of that is allowed: a wake-up may come in two parts (header and payload, two threads).
-# CPU time is printed, and bounded only so far that polling shows: in emulation, and without
-# optimization, a wake-up costs many times what it costs a real machine.
+# The budget is twice that, because a wake-up may come in two parts (header and payload, or two threads).
+# CPU time is printed, and its limit is only tight enough to detect busy polling: under emulation and without
+# optimization, a wake-up costs many times more than on a real machine.
 awk -v s="$seconds" -v leader="$leader" '
     NR == FNR {cpu_ns[$1] = $2; switches[$1] = $3; next}
     {

@@ -1,7 +1,7 @@
 #!/bin/sh
-# A host with very many volumes: each device has its own data, also after a kill of clientd and one of a storage
-# server, and the host lets go of all of them.
-# UBS_TEST_VOLUMES: how many.
+# A host attaches many volumes. Each device has its own data, also after clientd and a storage server are killed, and
+# the host can detach all of them.
+# UBS_TEST_VOLUMES: the number of volumes.
 # vm: build=metad build=storaged build=clientd build=ubsctl mem=4G limit=1800 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -10,7 +10,7 @@
 volumes=${UBS_TEST_VOLUMES:-130}
 modprobe ublk_drv ublks_max=256
 new_cluster --metads 1
-# With the usual 128 requests for each, the host would reach its limit before.
+# With the default of 128 requests per volume, the host would reach its limit before all are attached.
 printf '\n[ublk]\nqueue_depth = 32\n' >> $dir/clientd.toml
 ubsctl dev stop --dir $dir clientd > /dev/null
 ubsctl dev start --dir $dir clientd > /dev/null
@@ -27,7 +27,7 @@ devices() { ubsctl volume ls | awk 'NR > 1 {print $1, $NF}'; }
 devices > /tmp/devices
 same "devices" "$volumes" "$(cut -d' ' -f2 /tmp/devices | sort -u | grep -c /dev/ublkb)"
 
-say "each has its own data"
+say "each volume has its own data"
 while read -r v dev; do
     yes "$v" | dd of="$dev" bs=4k count=4 iflag=fullblock oflag=direct conv=fsync 2> /dev/null || lose "write $v"
 done < /tmp/devices
@@ -44,10 +44,10 @@ ubsctl dev kill --dir $dir storaged2 > /dev/null
 ubsctl dev start --dir $dir clientd > /dev/null
 ubsctl dev start --dir $dir storaged2 > /dev/null
 holds_its_own
-wait_for 600 "all volumes to be whole again" all_online
+wait_for 600 "all volumes to be fully replicated again" all_online
 
 say "all are detached"
 for i in $(seq "$volumes"); do ubsctl volume detach v$i > /dev/null || lose "detach v$i"; done
 no_devices() { ! ls /dev/ublkb* 2> /dev/null; }
-wait_for 600 "the end of the devices" no_devices
+wait_for 600 "the devices to disappear" no_devices
 cluster_down

@@ -23,7 +23,7 @@ secret_access_key = "secret"
 END
 )
 
-say "a cluster that sends images there, and a mounted volume"
+say "a cluster that uploads metadata backups, and a mounted volume"
 stores=1
 new_cluster
 ln -s /etc/ublkstor/buckets $dir/buckets
@@ -55,31 +55,31 @@ all_is_sent() {
         wget -q -O - "http://$_page/metrics" | grep -qx 'ubs_metad_bucket_lag_seconds 0\(\.0\)\{0,1\}' || return 1
     done
 }
-wait_for 120 "an image of all that metad knows" all_is_sent
+wait_for 120 "an up-to-date metadata backup" all_is_sent
 
-say "everything is lost but the bucket"
+say "all data except the bucket is lost"
 for daemon in metad1 metad2 metad3 storaged1 storaged2 storaged3; do
     ubsctl dev kill --dir $dir $daemon > /dev/null
     rm -r ${dir:?}/$daemon
     mkdir $dir/$daemon
 done
 
-say "metad comes back"
+say "metad is restored"
 metad --config $dir/metad1.toml --restore dev || lose "the restore of metad"
 for member in metad1 metad2 metad3; do ubsctl dev start --dir $dir $member > /dev/null; done
 wait_for 120 "a leader" ubsctl volume ls
 ubsctl volume ls
 
-say "it forgets what is gone"
+say "the lost objects are removed from metad"
 ubsctl volume force-detach data --yes
 umount /mnt/files || lose "the old device cannot be unmounted"
 ubsctl volume delete $(ubsctl volume ls -o name) --with-snapshots --now --yes || lose "the lost volume"
 ubsctl store rm $(ubsctl store ls -o name)
 ubsctl server rm $(ubsctl server ls -o name)
 no_device() { [ ! -e "$dev" ]; }
-wait_for 120 "the end of the old device" no_device
+wait_for 120 "the old device to disappear" no_device
 
-say "new stores, and the volume from its newest point"
+say "new stores are added, and the volume is restored from its newest backup"
 for daemon in storaged1 storaged2 storaged3; do ubsctl dev start --dir $dir $daemon > /dev/null; done
 three_stores() { [ "$(ubsctl store ls -o name | wc -l)" = 3 ]; }
 wait_for 120 "three new stores" three_stores
@@ -87,8 +87,8 @@ ubsctl backup restore data --bucket site --timeout 600 || lose "the restore of t
 attach data dev
 mount "$dev" /mnt/files
 sums > /tmp/sums.now
-cmp /tmp/sums /tmp/sums.now || { diff /tmp/sums /tmp/sums.now | head; lose "the files are not what they were"; }
-say "$(wc -l < /tmp/sums) files are back"
+cmp /tmp/sums /tmp/sums.now || { diff /tmp/sums /tmp/sums.now | head; lose "the restored files differ"; }
+say "$(wc -l < /tmp/sums) files were restored"
 umount /mnt/files
 ubsctl volume detach data --wait || lose "detach"
 cluster_down

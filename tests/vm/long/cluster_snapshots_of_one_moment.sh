@@ -1,8 +1,8 @@
 #!/bin/sh
-# Two volumes, each on a host of its own, are written by turns: a block of the one, then a block of the other.
-# Snapshots of both at once show one moment: the one is never ahead of the other by more than the block that
-# was under way. Made one after the other they are not of one moment, so this load would show it. A storage
-# server is killed meanwhile. Two clientds of one machine play the two hosts.
+# Two volumes on different hosts are written alternately, one block at a time. A group snapshot must be
+# crash-consistent: the first volume is ahead of the second by at most the block in flight. Two separate snapshots are
+# not consistent, which shows that this load can detect the difference. A storage server is killed during the test. Two
+# clientd processes on one machine act as the two hosts.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify tool=cmp mem=3G limit=600 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -21,7 +21,7 @@ fio --name=turns --filename=$first:$dev --file_service_type=roundrobin:1 --rw=wr
 verify=$!
 moves "the start"
 
-# written VOLUME@SNAPSHOT: sets $blocks, how many it shows: the first ones, and nothing behind them.
+# written VOLUME@SNAPSHOT: sets $blocks to the number of written blocks, and checks that only zeroes follow them.
 bytes_max=67108864
 head -c $bytes_max /dev/zero | tr '\0' Z > /tmp/all
 written() {
@@ -31,13 +31,13 @@ written() {
     [ -n "$_bytes" ] || lose "$1 is full: the load was too quick"
     _bytes=$((_bytes - 1))
     blocks=$((_bytes / 4096))
-    cmp --ignore-initial=$_bytes:0 --bytes=$((bytes_max - _bytes)) /tmp/image /dev/zero || lose "$1 shows something behind block $blocks"
+    cmp --ignore-initial=$_bytes:0 --bytes=$((bytes_max - _bytes)) /tmp/image /dev/zero || lose "$1 has data after block $blocks"
 }
 whole() { state_is one online && state_is two online; }
 
 for name in a b c d e f; do
     [ $name != c ] || ubsctl dev kill --dir $dir storaged2 > /dev/null
-    moves "snapshot $name is to be made"
+    moves "the start of round $name"
     ubsctl snapshot create one,two $name --timeout 60 > /tmp/snap.out || { cat /tmp/snap.out; ubsctl events | tail; lose "snapshots $name"; }
     [ $name != d ] || ubsctl dev start --dir $dir storaged2 > /dev/null
 done
@@ -54,21 +54,21 @@ for name in a b c d e f; do
     written two@$name
     two=$blocks
     say "snapshots $name: $one and $two blocks"
-    [ $((one - two)) = 0 ] || [ $((one - two)) = 1 ] || lose "that is not one moment"
-    [ "$one" -gt $before ] || lose "nothing was written since the snapshot before"
+    [ $((one - two)) = 0 ] || [ $((one - two)) = 1 ] || lose "the snapshots are not consistent with each other"
+    [ "$one" -gt $before ] || lose "nothing was written since the previous snapshot"
     before=$one
 done
 written one@z
 one=$blocks
 written two@z
 two=$blocks
-say "one after the other: $one and $two blocks"
-[ $((two - one)) -gt 1 ] || lose "this load does not tell one moment from two"
+say "separate snapshots: $one and $two blocks"
+[ $((two - one)) -gt 1 ] || lose "this load cannot distinguish a group snapshot from separate snapshots"
 
-wait_for 90 "whole volumes" whole
+wait_for 90 "fully replicated volumes" whole
 ubsctl volume detach one --wait || lose "detach"
 ubsctl volume detach two --wait || lose "detach"
 same_replicas one two
 kill -TERM $second
-wait $second || lose "the second clientd's end"
+wait $second || lose "the second clientd did not exit cleanly"
 cluster_down

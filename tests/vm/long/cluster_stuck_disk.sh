@@ -1,8 +1,8 @@
 #!/bin/sh
-# One disk of a server with two gets stuck: nothing that it is given is answered. The volume on it goes on with its
-# other replicas; the one on the disk beside it notices nothing and loses no replica. When the disk answers again,
-# both are whole.
-# UBS_TEST_STUCK_SECONDS: for how long.
+# One of a server's two disks hangs and completes no requests. The volume on it continues with its other replicas. The
+# volume on the other disk is unaffected and loses no replica. When the disk responds again, both volumes become fully
+# replicated.
+# UBS_TEST_STUCK_SECONDS: how long the disk hangs.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify mem=3G limit=1200 tool=dmsetup
 # vm: disk=4G,serial=cluster disk=384M,serial=stuck file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -19,7 +19,7 @@ dd if=$dir/storaged2/store.img of=/dev/mapper/disk bs=1M conv=fsync 2> /dev/null
 ln -sf /dev/mapper/disk $dir/storaged2/store.img
 ubsctl dev start --dir $dir storaged2 > /dev/null
 
-# Each of the two is on a disk of its own on every server.
+# On every server, the two volumes are on different disks.
 for v in v1 v2; do
     made() { ubsctl volume create $v --size 64MiB --replicas 3 --wait; }
     wait_for 300 "three servers to report" made
@@ -44,25 +44,25 @@ moves "the beginning" 180
 say "the disk is stuck"
 dmsetup suspend --noflush --nolockfs disk
 without() { state_is "$1" degraded; }
-wait_for 60 "$1 to go on without it" without "$1"
+wait_for 60 "$1 to continue without the disk" without "$1"
 moves "the disk is stuck" 60
 until=$(($(cut -d. -f1 /proc/uptime) + seconds))
 while [ "$(cut -d. -f1 /proc/uptime)" -lt $until ]; do
-    state_is "$2" online || lose "$2 has lost the disk beside"
+    state_is "$2" online || lose "$2 has lost its replica on the healthy disk"
     sleep 1
 done
 ubsctl store ls | grep storaged2
 dev1=$dev dev=$dev2
-moves "the disk beside is stuck" 60
+moves "the other disk is stuck" 60
 dev=$dev1
 
-say "it answers again"
+say "the disk responds again"
 dmsetup resume disk
 whole() { state_is "$1" online; }
-wait_for 300 "$1 to be whole" whole "$1"
+wait_for 300 "$1 to be fully replicated" whole "$1"
 kill -TERM $verify $beside
 ends $verify 0 "the load"
-ends $beside 0 "the load beside"
+ends $beside 0 "the load on the other volume"
 for v in v1 v2; do ubsctl volume detach $v --wait > /dev/null || lose "detach $v"; done
 same_replicas v1 v2
 cluster_down

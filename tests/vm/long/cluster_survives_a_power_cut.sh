@@ -1,15 +1,15 @@
 #!/bin/sh
-# The power of everything is cut under load: the machine is killed as it is, its disks are kept. The stores are on
-# drives with a volatile cache, and lose what they had not flushed. After the next boot the cluster comes up by
-# itself, and by the journal, which was kept on the host, everything flushed is there; what was read stays; in the
-# end the replicas are the same.
+# The whole cluster loses power under load: the VM is killed, and its disks are kept. The stores are on drives with a
+# volatile cache, and lose their unflushed writes. After the next boot, the cluster recovers automatically. The
+# verifier's journal, which is kept outside the VM, shows that all flushed data is present and that data does not change
+# once it has been read. At the end, the replicas are identical.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify mem=3G limit=600 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh stream=journal
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
 
 only_flushes_write
-stores=1 # whose file is looked into
+stores=1 # the test inspects the store's file
 new_cluster
 for one in 1 2 3; do
     ubsctl dev stop --dir $dir storaged$one > /dev/null
@@ -32,7 +32,7 @@ cut_the_power
 
 cp /streams/journal /tmp/j
 mount_cluster
-[ ! -s $dir/unflushed ] || fail "the cut has lost nothing: the drives have no cache"
+[ ! -s $dir/unflushed ] || fail "the power cut lost no data, so the drives have no cache"
 for one in 1 2 3; do cached_store $one; done
 cluster_up
 device() { dev=$(ubsctl volume show v1 -o json | field device); [ -b "$dev" ]; }
@@ -44,5 +44,5 @@ ubsctl volume detach v1 --wait || lose "detach"
 same_replicas v1
 losetup --detach-all
 no_drives() { [ -z "$(losetup --all)" ]; }
-wait_for 30 "the end of the drives" no_drives
+wait_for 30 "the drives to disappear" no_drives
 cluster_down

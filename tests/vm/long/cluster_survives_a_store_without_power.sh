@@ -1,11 +1,11 @@
 #!/bin/sh
-# One of three stores loses power under a load that verifies every block, and only what was flushed is on
-# its medium afterwards: no IO error, no wrong byte. It comes back at once, or after it was removed. In the
-# end all replicas are the same, block by block.
-# The store is on a drive with a volatile cache: a loop device, whose writes stay in the page cache of the
-# block device below until a flush. That is a device-mapper target: while it refuses all IO, the loop device
-# is taken away, and with it what could not be written.
-# UBS_TEST_CUTS: how often.
+# One of three stores loses power, and with it all unflushed writes, under a load that verifies every block. The load
+# must see no IO error and no wrong data. The store returns either immediately or after its removal from the in-sync
+# set. At the end, all replicas are identical.
+# The store is on a drive with a volatile cache: a loop device, whose writes stay in the page cache of the underlying
+# device until a flush. The underlying device is a device-mapper target. To cut the power, the test makes it fail all IO
+# and removes the loop device, which discards the cached writes.
+# UBS_TEST_CUTS: the number of power cuts.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify mem=3G limit=1800 tool=dmsetup
 # vm: disk=4G,serial=cluster disk=384M,serial=platter file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -21,19 +21,19 @@ below=$(readlink -f /dev/disk/by-serial/platter)
 sectors=$(blockdev --getsz "$below")
 [ -b $drive ] || mknod $drive b 7 7
 
-platter() { # platter TABLE: from now on
+platter() { # platter TABLE: loads this device-mapper table
     dmsetup load platter --table "0 $sectors $1"
     dmsetup suspend --noflush --nolockfs platter
     dmsetup resume platter
 }
 no_drive() { ! losetup $drive; }
 view() { head -c 33554432 $drive | md5sum; } # where the first extents are
-cut_power() { # sets $lost to 1 if something was
+cut_power() { # sets $lost to 1 if data was lost
     ubsctl dev kill --dir $dir storaged2 > /dev/null
     before=$(view)
     platter error
     losetup -d $drive
-    wait_for 30 "the end of $drive" no_drive
+    wait_for 30 "$drive to disappear" no_drive
     platter "linear $below 0"
     losetup $drive /dev/mapper/platter
     blockdev --flushbufs $drive
@@ -41,7 +41,7 @@ cut_power() { # sets $lost to 1 if something was
     [ "$before" = "$(view)" ] || lost=1
 }
 
-stores=1 # whose file is looked into
+stores=1 # the test inspects the store's file
 new_cluster --metads 1
 dmsetup create platter --table "0 $sectors linear $below 0"
 losetup $drive /dev/mapper/platter
@@ -71,12 +71,12 @@ while [ $round -lt "$cuts" ]; do
     fi
     ubsctl dev start --dir $dir storaged2 > /dev/null
     moves "the return of the store in round $round" 180
-    wait_for 300 "a whole volume after round $round" whole
-    say "round $round of $cuts: something was lost: $lost"
+    wait_for 300 "a fully replicated volume after round $round" whole
+    say "round $round of $cuts: data was lost: $lost"
 done
-[ $count -gt 0 ] || lose "no cut has lost anything: the drive has no cache"
+[ $count -gt 0 ] || lose "no power cut lost any data, so the drive has no cache"
 
-say "the judgement"
+say "final verification"
 kill -TERM $verify
 ends $verify 0 "the load"
 cat /tmp/verify.out

@@ -1,9 +1,9 @@
 #!/bin/sh
-# Daemons chosen by a seed are killed with -9, one after the other, under a load that verifies every
-# block: no IO error, no wrong byte. Then each is stopped and started in order, with fio --verify on another
-# volume as well, and the server that is being resilvered is killed again and again, each time before it is
-# through. In the end all replicas are the same, block by block.
-# UBS_TEST_KILLS: rounds; UBS_TEST_SEED: which daemons.
+# Randomly chosen daemons are killed with SIGKILL, one at a time, under a load that verifies every block. The load must
+# see no IO error and no wrong data. Then each daemon is restarted cleanly, while fio --verify also runs on a second
+# volume. Then the target of a resilver is killed repeatedly before the resilver can finish. At the end, all replicas
+# are identical.
+# UBS_TEST_KILLS: the number of rounds. UBS_TEST_SEED: selects the daemons.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify mem=3G limit=1800 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -23,7 +23,7 @@ moves "the start"
 begin=$(cut -d. -f1 /proc/uptime)
 since() { echo $(($(cut -d. -f1 /proc/uptime) - begin)); }
 round=0
-# Dealt like cards: each of them once before one comes again.
+# Shuffled, so that every daemon is killed once before any is killed again.
 for daemon in $(awk -v seed="$seed" -v n="$kills" 'BEGIN {
     srand(seed)
     while (n-- > 0) {
@@ -38,14 +38,14 @@ for daemon in $(awk -v seed="$seed" -v n="$kills" 'BEGIN {
     case $daemon in clientd) ;; *) moves "round $round, $daemon killed" ;; esac
     ubsctl dev start --dir $dir $daemon > /dev/null
     moves "round $round, $daemon started"
-    wait_for 90 "a whole volume after round $round ($daemon)" whole
+    wait_for 90 "a fully replicated volume after round $round ($daemon)" whole
 done
 
 say "$(since) s: a rolling restart of everything, with fio on another volume"
 ubsctl volume create v2 --size 4MiB --replicas 3 --wait
 main=$dev
 attach v2 dev
-passes() { # each writes everything anew, and reads it back
+passes() { # each pass rewrites all data and reads it back
     _pass=0
     until [ -e /tmp/restarted ]; do
         _pass=$((_pass + 1))
@@ -60,15 +60,15 @@ for daemon in storaged1 storaged2 storaged3 clientd metad1 metad2 metad3; do
     ubsctl dev stop --dir $dir $daemon > /dev/null
     ubsctl dev start --dir $dir $daemon > /dev/null
     moves "the restart of $daemon"
-    wait_for 90 "whole volumes after the restart of $daemon" all_whole
+    wait_for 90 "fully replicated volumes after the restart of $daemon" all_whole
 done
 touch /tmp/restarted
 ends $fio 0 "fio"
 cat /tmp/verify-fio.out
 ubsctl volume detach v2 --wait || lose "detach of v2"
 
-say "$(since) s: the target of a resilver is killed again and again"
-limit() { # limit BYTES: per second, from the next clientd on
+say "$(since) s: the target of a resilver is killed repeatedly"
+limit() { # limit BYTES: sets the resilver rate per second, starting with the next clientd
     sed -i '/^\[volume\]/,$d' $dir/clientd.toml
     printf '[volume]\nresilver_bytes_per_s_max = %s\n' "$1" >> $dir/clientd.toml
     ubsctl dev stop --dir $dir clientd > /dev/null
@@ -88,9 +88,9 @@ for again in 1 2 3; do
 done
 ubsctl dev start --dir $dir storaged2 > /dev/null
 limit 0
-wait_for 120 "a whole volume" whole
+wait_for 120 "a fully replicated volume" whole
 
-say "$(since) s: the judgement"
+say "$(since) s: final verification"
 kill -TERM $verify
 ends $verify 0 "the load"
 cat /tmp/verify.out

@@ -1,7 +1,8 @@
 #!/bin/sh
-# The network fails and nobody dies: packets are lost between the client host and one storage server, shortly and
-# for long, and between everybody and metad. Writes that need no word of metad go on, one that does waits, and is
-# done when metad is heard again: no IO error, no wrong byte, and in the end all replicas are the same.
+# The network fails while all daemons keep running. Packets are dropped between the host and one storage server, first
+# briefly and then for longer, and then between metad and all other daemons. Writes that do not need metad continue. A
+# write that needs metad waits until metad is reachable again. The load must see no IO error and no wrong data, and at
+# the end all replicas are identical.
 # vm: build=metad build=storaged build=clientd build=ubsctl build=ubs-verify tool=tc module=cls_u32 module=sch_prio mem=3G limit=900 disk=4G,serial=cluster
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/prelude.sh
@@ -9,11 +10,11 @@
 
 new_cluster
 modprobe -a sch_prio sch_netem cls_u32
-# What is in the fourth band is lost. Nothing is, until a filter says so.
+# Packets in the fourth band are dropped. The band is empty until a filter is added.
 tc qdisc add dev lo root handle 1: prio bands 4 priomap 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0
 tc qdisc add dev lo parent 1:4 handle 40: netem loss 100%
 
-# sever PORT...: nothing reaches these, and nothing comes from them.
+# sever PORT...: drops all packets to and from these ports.
 sever() {
     for _port in "$@"; do
         for _way in dport sport; do
@@ -37,42 +38,42 @@ whole() { state_is v1 online; }
 degraded() { state_is v1 degraded; }
 moves "the start"
 
-say "a storage server is not heard for a moment"
+say "a storage server is briefly unreachable"
 sever $store
 sleep 1
 heal
 moves "a moment"
-wait_for 90 "a whole volume after a moment" whole
+wait_for 90 "a fully replicated volume after the short partition" whole
 
-say "and for long"
+say "the server is unreachable for longer"
 sever $store
-moves "the cut of storaged3"
+moves "the partition of storaged3"
 wait_for 60 "a degraded volume" degraded
 sleep 10
 moves "ten seconds without storaged3"
 heal
-wait_for 120 "a whole volume after the cut" whole
+wait_for 120 "a fully replicated volume after the long partition" whole
 
-say "nobody hears metad"
+say "metad is unreachable"
 sever $metads
-moves "the cut of metad"
+moves "the partition of metad"
 sleep 5
 moves "five seconds without metad"
 
-say "then storaged3 is not heard either: metad has to agree that it is left behind"
+say "storaged3 is unreachable too, and removing it from the in-sync set needs metad"
 sever $store
 _before=$(done_count)
 stands() { _seen=$(done_count) && sleep 3 && [ "$_seen" = "$(done_count)" ]; }
 wait_for 60 "writes that wait for metad" stands
-kill -0 $verify || { cat /tmp/verify.out; lose "a write failed that could wait"; }
+kill -0 $verify || { cat /tmp/verify.out; lose "a write failed instead of waiting"; }
 heal
 sever $store
-moves "metad is heard again"
+moves "metad is reachable again"
 wait_for 60 "a volume without storaged3" degraded
 heal
-wait_for 120 "a whole volume in the end" whole
+wait_for 120 "a fully replicated volume at the end" whole
 
-say "the judgement"
+say "final verification"
 kill -TERM $verify
 ends $verify 0 "the load"
 cat /tmp/verify.out

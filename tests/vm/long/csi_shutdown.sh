@@ -1,7 +1,7 @@
 #!/bin/sh
-# A node with systemd reboots in order while pods have volumes, one of them encrypted: all file systems are unmounted before
-# clientd ends, nothing waits for it, also not what stays open over its devices, and the data is there afterwards. From the
-# command to the next boot it takes at most a minute (UBS_TEST_REBOOT_SECONDS), or three where processors are emulated.
+# A node with systemd reboots cleanly while pods use volumes, one of them encrypted. All file systems are unmounted
+# before clientd stops. Nothing blocks on clientd, not even mappings that remain open on its devices, and the data is
+# intact afterwards. The reboot takes at most one minute (UBS_TEST_REBOOT_SECONDS), or three under emulation.
 # vm: debian mem=4G limit=1200 disk=4G,serial=store
 # vm: build=metad build=storaged build=clientd build=ubsctl
 # vm: build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes module=dm-crypt module=xts
@@ -27,7 +27,7 @@ END
 udevadm control --reload
 udevadm trigger --subsystem-match=block --settle
 mkdir -p /etc/ublkstor /var/log/journal /var/lib/kubelet
-journalctl --flush # from here on it is kept over the reboot
+journalctl --flush # from here on, the journal survives the reboot
 cheap_keys /usr/local/sbin
 echo 'node_id = 1
 listen = "127.0.0.1:7700"
@@ -60,7 +60,7 @@ wait_for 60 "the driver" test -S /run/controller.sock -a -S /run/clientd.sock
 
 say "pods with volumes"
 for name in plain encrypted; do
-    [ $name = plain ] || export KUBE_KEY=tell-nobody
+    [ $name = plain ] || export KUBE_KEY=secret-passphrase
     ubsctl volume create $name --size 256MiB --replicas 1 --wait || lose "volume $name"
     volume=$(ubsctl volume show $name -o json | field id)
     kube up "$volume" pod
@@ -86,18 +86,18 @@ took=$((begun - $(cat /var/tmp/reboot)))
 say "the reboot took $took s"
 most=60
 [ "$(systemd-detect-virt)" = kvm ] || most=180
-[ $took -le "${UBS_TEST_REBOOT_SECONDS:-$most}" ] || lose "that is too long"
+[ $took -le "${UBS_TEST_REBOOT_SECONDS:-$most}" ] || lose "the reboot took too long"
 # The kernel's clock watchdog also reports timeouts, when an emulated processor is late.
 ! journalctl --boot=-1 | grep -v 'kernel: clocksource:' | grep -E 'timed out|Failed unmounting' || lose "the shutdown waited for a timeout"
 
-say "the pods come back"
+say "the pods restart"
 export UBS_METAD=127.0.0.1:7700 KUBE_NODE=/run/clientd.sock
 wait_for 300 "clientd" test -S /run/ublkstor/clientd/host.sock
 controller_up
 ubs-csi-node --endpoint /run/clientd.sock --host /run/ublkstor/clientd/host.sock >> /tmp/node.log 2>&1 &
 wait_for 60 "the driver" test -S /run/controller.sock -a -S /run/clientd.sock
 for name in plain encrypted; do
-    [ $name = plain ] || export KUBE_KEY=tell-nobody
+    [ $name = plain ] || export KUBE_KEY=secret-passphrase
     read -r volume
     kube up "$volume" pod
     same "the data of $name" "$(cat /var/tmp/$name)" "$(sha256sum < "$said/file")"

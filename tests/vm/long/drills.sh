@@ -1,6 +1,6 @@
 #!/bin/sh
-# The drills of tests/drills that are about disks and servers, with the volume's device under `ubs-verify`: a disk is lost and
-# replaced, a server is emptied and thrown away, five servers become three. UBS_TEST_DRILLS selects some of them.
+# Runs the disk and server drills of tests/drills, with `ubs-verify` on the volume's device: a disk fails and is
+# replaced, a server is drained and removed, and five servers shrink to three. UBS_TEST_DRILLS selects drills.
 # vm: cluster limit=2400 file=docs/operating/servers.md:/usr/lib/ubs/drills/servers.md
 # vm: file=docs/operating/snapshots.md:/usr/lib/ubs/drills/snapshots.md
 # vm: file=tests/drills/words.sh:/usr/lib/ubs/drills/words.sh

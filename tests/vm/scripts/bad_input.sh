@@ -1,6 +1,6 @@
 #!/bin/sh
-# What an operator can do wrong with real daemons and a real block device, and full stores: each
-# gets a sentence and an exit code, and nothing is lost.
+# Tests operator mistakes and full stores with real daemons and a real block device. Each case gives an error message
+# and an exit code, and no data is lost.
 # vm: cluster limit=700
 . /usr/lib/ubs/prelude.sh
 
@@ -12,13 +12,13 @@ dir=/mnt/cluster/dev
 ubsctl dev up --dir $dir --store-bytes 100663296 --timeout 90 > /tmp/up.out || { cat /tmp/up.out $dir/*.log; fail "dev up"; }
 export $(grep '^export UBS_METAD' /tmp/up.out | cut -d' ' -f2)
 
-# told CODE PART COMMAND...: it ends with that code and says that.
+# told CODE TEXT COMMAND...: the command must exit with CODE and print TEXT.
 told() {
     _code=$1 _part=$2 _rc=0
     shift 2
     "$@" > /tmp/told 2>&1 || _rc=$?
     same "exit code of '$*' ($(cat /tmp/told))" "$_code" $_rc
-    grep -q -- "$_part" /tmp/told || fail "'$*' does not say '$_part': $(cat /tmp/told)"
+    grep -q -- "$_part" /tmp/told || fail "'$*' did not print '$_part': $(cat /tmp/told)"
     say "$_code: $(head -n 1 /tmp/told)"
 }
 in_sync() { ubsctl volume ls | grep -q "$1 .*3/3"; }
@@ -40,7 +40,7 @@ told 3 'in use' ubsctl store prepare "$dev" --wipe
 echo kept > /mnt/v1/file
 sync
 
-say "a clientd that is gone: the doctor sees its device, the next clientd takes it"
+say "clientd is killed: the doctor reports its device, and the next clientd takes it over"
 ubsctl dev kill --dir $dir clientd
 told 0 'has no daemon any more' ubsctl doctor --host-only --config-dir $dir
 ubsctl dev start --dir $dir clientd
@@ -48,7 +48,7 @@ same 'the file' kept "$(cat /mnt/v1/file)"
 served() { ubsctl doctor --host-only --config-dir $dir > /tmp/doctor && ! grep -q 'no daemon' /tmp/doctor; }
 wait_for 60 'the device to be served again' served
 
-say "a detach while it is mounted is refused, and carried out when it is closed"
+say "a detach is refused while the device is mounted, and completes when it is closed"
 told 4 'still attached' ubsctl volume detach v1 --wait --timeout 3
 told 0 'is asked to detach it and has not yet' ubsctl volume explain v1
 same 'the file' kept "$(cat /mnt/v1/file)"
@@ -56,7 +56,7 @@ umount /mnt/v1
 detached() { [ ! -e "$dev" ] && ubsctl volume ls | grep -q 'v1 .*detached'; }
 wait_for 60 'the detach' detached
 
-say "a full store: no space, nothing lost, room comes back, by a snapshot that goes and by a discard"
+say "a full store returns ENOSPC and loses no data; deleting a snapshot or discarding frees space"
 dev=$(ubsctl volume attach v1 --on dev --wait -o name)
 mount "$dev" /mnt/v1
 same 'the file' kept "$(cat /mnt/v1/file)"
@@ -64,7 +64,7 @@ umount /mnt/v1
 dd if=/dev/urandom of=/tmp/plain bs=1M count=16 2> /dev/null
 dd if=/tmp/plain of="$dev" bs=1M oflag=direct 2> /dev/null
 before=$(sum 16)
-# What the snapshot alone keeps is the second of these.
+# After the overwrite below, only the snapshot retains this second 16 MiB.
 dd if=/tmp/plain of="$dev" bs=1M seek=16 oflag=direct 2> /dev/null
 ubsctl snapshot create v1 s --timeout 60 > /dev/null
 rc=0
@@ -74,25 +74,25 @@ cat /tmp/dd.out
 grep -q 'No space left on device' /tmp/dd.out || { tail -n 40 $dir/clientd.log; fail "not ENOSPC"; }
 ubsctl store ls
 ubsctl volume ls
-same 'what was written before' "$before" "$(sum 16)"
+same 'the earlier data' "$before" "$(sum 16)"
 writes() { dd if=/tmp/plain of="$dev" bs=1M seek="$1" count="$2" oflag=direct 2> /tmp/dd.out; }
 refuses "a write to a full volume" writes 140 8
 ubsctl snapshot rm v1@s
-wait_for 60 'room after the deletion of a snapshot' writes 140 8
-same 'what was written before' "$before" "$(sum 16)"
+wait_for 60 'free space after the deletion of a snapshot' writes 140 8
+same 'the earlier data' "$before" "$(sum 16)"
 blkdiscard -o $((32 << 20)) -l $((128 << 20)) "$dev"
 ubsctl store ls
-writes 40 16 || { cat /tmp/dd.out; tail -n 40 $dir/clientd.log; fail "no room after the discard"; }
-same 'what was written before' "$before" "$(sum 16)"
+writes 40 16 || { cat /tmp/dd.out; tail -n 40 $dir/clientd.log; fail "no free space after the discard"; }
+same 'the earlier data' "$before" "$(sum 16)"
 wait_for 60 'all replicas to be in sync' in_sync v1
 ubsctl volume explain v1
 ubsctl volume detach v1 --wait
 dev=$(ubsctl volume attach v1 --on dev --wait -o name)
-same 'what was written before, after a new attach' "$before" "$(sum 16)"
+same 'the earlier data, after a new attach' "$before" "$(sum 16)"
 ubsctl volume detach v1 --wait
 ubsctl volume delete v1 --yes --wait
 
-say "metad: its leader killed, then its majority"
+say "metad loses its leader, then its quorum"
 leader=$(ubsctl status | sed -n 's/.*member \([0-9]\) leads.*/\1/p')
 ubsctl dev kill --dir $dir metad$leader
 ubsctl volume create v2 --size 64MiB --wait

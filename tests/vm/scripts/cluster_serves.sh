@@ -1,7 +1,7 @@
 #!/bin/sh
-# A whole cluster on one machine: three members of metad, three storage servers, one client host. A
-# volume of three replicas is a block device with a file system; a server is killed under fio with
-# verification, comes back and is resilvered; the leader of metad is killed; nothing is lost.
+# Runs a cluster on one machine: three metad members, three storage servers and one host. A volume with three replicas
+# holds a file system. A server is killed while fio verifies, restarts and is resilvered, and the metad leader is
+# killed. No data is lost.
 # vm: cluster limit=400
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
@@ -20,15 +20,15 @@ dd if=/dev/urandom of=/tmp/plain bs=1M count=8 2> /dev/null
 cp /tmp/plain /mnt/v1/copy
 sync
 
-say "fio, and a server killed under it"
+say "a server is killed while fio runs"
 fio --name=v --filename=/mnt/v1/fio.dat --size=48M --rw=randwrite --bs=4k --direct=1 --ioengine=libaio --iodepth=16 \
     --verify=crc32c --verify_fatal=1 --do_verify=1 --time_based --runtime=25 --randseed=5 --eta=never > /tmp/fio.out 2>&1 &
 verify=$!
 moves "the beginning"
 ubsctl dev kill --dir $dir storaged2
-wait_for 60 "the volume to go on without it" state_is v1 degraded
+wait_for 60 "the volume to continue without the server" state_is v1 degraded
 ubsctl volume ls
-moves "the kill, which it misses"
+moves "the kill of the server"
 ubsctl dev start --dir $dir storaged2
 leader=$(ubsctl status | sed -n 's/.*member \([0-9]\) leads.*/\1/p')
 say "the leader is metad$leader"
@@ -39,7 +39,7 @@ grep -q 'err= 0' /tmp/fio.out || fail "fio saw errors"
 cmp /tmp/plain /mnt/v1/copy || fail "the copy differs"
 
 say "resilvered"
-wait_for 120 "a whole volume" state_is v1 online
+wait_for 120 "a fully replicated volume" state_is v1 online
 moved=$(ubsctl resilver ls -o json | field doneBytes)
 [ "${moved:-0}" -gt 0 ] || fail "nothing was resilvered"
 ubsctl volume ls

@@ -1,14 +1,14 @@
 #!/bin/sh
-# Space, end to end: what ext4 and xfs trim comes back from the stores, and from the device below one of
-# them; both grow while they are mounted, with their volume; a volume does not shrink; replicas stay the same.
+# Tests space management end to end. Space that ext4 and xfs trim is freed in the stores, and on the device under one of
+# them. Both file systems grow with their volume while mounted. A volume cannot shrink. The replicas stay identical.
 # vm: cluster limit=600
 . /usr/lib/ubs/prelude.sh
 . /usr/lib/ubs/cluster.sh
 
-stores=1 # whose file is looked into
+stores=1 # the test inspects the store's file
 new_cluster
 
-# The store of storaged2 is on a device that takes trims: a loop device over a sparse file.
+# The store of storaged2 is on a device that supports trim: a loop device over a sparse file.
 home=$dir/storaged2
 ubsctl dev stop --dir $dir storaged2 > /dev/null
 cp --sparse=always $home/store.img $home/medium.img
@@ -44,47 +44,47 @@ trims() {
     rm /mnt/v/file
     sync
     fstrim /mnt/v || lose "fstrim"
-    wait_for 60 "the space of what $1 has trimmed" less $((_full - 3 * 38000000))
-    # The store trims what is free for good, which it is with the next flush.
+    wait_for 60 "the stores to free the space that $1 trimmed" less $((_full - 3 * 38000000))
+    # The store trims only space whose release is durable, which takes another flush.
     echo > /mnt/v/next
     sync
-    wait_for 60 "the device to get back what $1 has trimmed" below $((_medium - 38000000))
+    wait_for 60 "the device to free the space that $1 trimmed" below $((_medium - 38000000))
     say "$1: $_empty bytes in use, $_full with a file, $(reported) after fstrim; on the device $_medium, then $(on_medium)"
 }
 
-refuses "to check a store that is in use" ubsctl store fsck "$drive"
-grep -q "in use by a running store" /tmp/refuses.out || { cat /tmp/refuses.out; lose "what fsck says"; }
+refuses "checking a store that is in use" ubsctl store fsck "$drive"
+grep -q "in use by a running store" /tmp/refuses.out || { cat /tmp/refuses.out; lose "unexpected output from fsck"; }
 say "ext4"
 trims ext4 96MiB
 say "growth while it is mounted"
 dd if=/dev/urandom of=/mnt/v/kept bs=1M count=20 conv=fsync 2> /dev/null
 sum=$(sha256sum < /mnt/v/kept)
-refuses "to shrink" ubsctl volume grow ext4 --size 64MiB
+refuses "shrinking the volume" ubsctl volume grow ext4 --size 64MiB
 ubsctl dev kill --dir $dir storaged3 > /dev/null
 ubsctl volume grow ext4 --size 160MiB
-ubsctl volume explain ext4 | grep "it grows to 160" || lose "explain says nothing of the growth"
+ubsctl volume explain ext4 | grep "it grows to 160" || lose "explain does not mention the growth"
 ubsctl dev start --dir $dir storaged3 > /dev/null
 size_is() { # size_is MIB
     [ "$(cat /sys/block/${dev##*/}/size)" = $(($1 * 2048)) ]
 }
 wait_for 60 "the larger device" size_is 160
 resize2fs $dev > /tmp/resize.out 2>&1 || { cat /tmp/resize.out; lose "resize2fs"; }
-dd if=/dev/urandom of=/mnt/v/more bs=1M count=90 conv=fsync 2> /dev/null || lose "there is no room in the grown file system"
-same "what was there before" "$sum" "$(sha256sum < /mnt/v/kept)"
+dd if=/dev/urandom of=/mnt/v/more bs=1M count=90 conv=fsync 2> /dev/null || lose "there is no space in the grown file system"
+same "the earlier data" "$sum" "$(sha256sum < /mnt/v/kept)"
 whole() { state_is ext4 online; }
-wait_for 90 "a whole volume" whole
+wait_for 90 "a fully replicated volume" whole
 umount /mnt/v
 ubsctl volume detach ext4 --wait || lose "detach"
 same_replicas ext4
 for one in 1 2 3; do ubsctl dev start --dir $dir storaged$one > /dev/null; done
 attach ext4 dev
 mount $dev /mnt/v
-same "what was there before, after another attach" "$sum" "$(sha256sum < /mnt/v/kept)"
+same "the earlier data, after another attach" "$sum" "$(sha256sum < /mnt/v/kept)"
 umount /mnt/v
 ubsctl volume detach ext4 --wait || lose "detach"
 ubsctl volume delete ext4 --yes --wait || lose "deletion"
-# All but what the store keeps to use again, a 32nd of it, and its own notes.
-wait_for 60 "the device to get back the volume" below $((blank + 24000000))
+# All space is freed except the store's metadata and the 1/32 that it keeps for reuse.
+wait_for 60 "the device to free the space of the volume" below $((blank + 24000000))
 
 say "xfs"
 modprobe xfs
@@ -95,8 +95,8 @@ before=$(blocks)
 ubsctl volume grow xfs --size 400MiB --wait
 wait_for 60 "the larger device" size_is 400
 xfs_growfs /mnt/v > /tmp/grow.out 2>&1 || { cat /tmp/grow.out; lose "xfs_growfs"; }
-same "blocks of 4 KiB that xfs has got" $((80 * 256)) $(($(blocks) - before))
-# xfs spreads folders over its parts, of which one is new.
+same "blocks of 4 KiB that xfs has gained" $((80 * 256)) $(($(blocks) - before))
+# xfs spreads directories over its allocation groups, one of which is new.
 for one in 1 2 3 4 5; do
     mkdir /mnt/v/$one
     dd if=/dev/urandom of=/mnt/v/$one/file bs=1M count=1 conv=fsync 2> /dev/null || lose "a write to the grown file system"
@@ -112,5 +112,5 @@ ubsctl volume detach xfs --wait || lose "detach"
 ubsctl meta fsck
 ubsctl dev stop --dir $dir storaged2 > /dev/null
 losetup -d "$drive"
-wait_for 30 "the end of $drive" no_drive
+wait_for 30 "$drive to disappear" no_drive
 cluster_down

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The kernel's own target meets every claim of tests/conform/host.sh: the measure itself is right.
+# The kernel's target passes every check of tests/conform/host.sh, which validates the checks themselves.
 # vm: file=tests/conform/host.sh:/usr/lib/ubs/host.sh file=tests/conform/nvmet.sh:/usr/lib/ubs/nvmet.sh
 # vm: limit=600
 ADDRESS=127.0.0.1 PORT=4420 NQN=nqn.2026-01.io.example:peer
@@ -24,4 +24,4 @@ disconnected
 nvmet_remove "$NQN" "$PORT"
 losetup -d "$loop"
 rm /tmp/backing
-say 'all claims hold'
+say 'all checks passed'

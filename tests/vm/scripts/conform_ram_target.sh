@@ -1,6 +1,6 @@
 #!/bin/sh
-# The Linux host finds every claim of tests/conform/host.sh true of our target over memory, with
-# each digest, both and none, over kill -9 and restart of the target, and with one short queue.
+# Our target, backed by memory, passes every check of tests/conform/host.sh with the Linux host: with each digest, both
+# and none, across a kill -9 and restart of the target, and with one short queue.
 # vm: build=nvmf/ram_target
 # vm: file=tests/conform/host.sh:/usr/lib/ubs/host.sh
 # vm: limit=600
@@ -17,7 +17,7 @@ start() {
 stop() { kill -9 "$TARGET"; wait "$TARGET" 2> /dev/null || true; }
 
 start
-same 'what the target says' "listening on $ADDRESS:$PORT nqn $NQN" "$(head -n 1 $out)"
+same 'the output of the target' "listening on $ADDRESS:$PORT nqn $NQN" "$(head -n 1 $out)"
 conforms
 survives_restart stop start
 disconnected
@@ -43,4 +43,4 @@ disconnected
 
 kill -0 "$TARGET" || fail "the target died: $(cat $out)"
 stop
-say 'all claims hold'
+say 'all checks passed'

@@ -1,6 +1,6 @@
 #!/bin/sh
-# A host falls silent under load: Kubernetes takes its volume away, and a pod on another host has it seconds later, with all
-# that was flushed. What the old host writes when it is back is refused.
+# A host stops responding under load. Kubernetes detaches its volume, and seconds later a pod on another host has the
+# volume with all flushed data. When the old host returns, its writes are refused.
 # vm: cluster build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes tool=blkid
 # vm: file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 # vm: limit=400
@@ -31,22 +31,22 @@ wait_for 60 "load" some_writes
 export KUBE_NODE=/run/clientd.sock
 kube_refuses other up "$volume" b --block
 
-say "the host falls silent"
+say "the host stops responding"
 kill -STOP "$other"
 begun=$(cut -d. -f1 /proc/uptime)
 kube detach "$volume" other
 taken=$(cut -d. -f1 /proc/uptime)
 kube up "$volume" b --block
 new=$said
-say "taken away after $((taken - begun)) s, elsewhere $(($(cut -d. -f1 /proc/uptime) - taken)) s later"
-[ $((taken - begun)) -ge 8 ] || lose "it was taken from a host that had just been heard"
+say "detached after $((taken - begun)) s, attached to the other host $(($(cut -d. -f1 /proc/uptime) - taken)) s later"
+[ $((taken - begun)) -ge 8 ] || lose "the volume was detached from a host that had reported recently"
 ubs-verify check "$new" --journal /tmp/j --since unclean > /tmp/verify.out || { cat /tmp/verify.out; lose "flushed data is gone"; }
 cat /tmp/verify.out
 
-say "it comes back"
+say "the old host resumes"
 kill -CONT "$other"
 ends $load 3 "the old host's load: IO errors"
-ubs-verify check "$new" --journal /tmp/j > /tmp/verify.out || { cat /tmp/verify.out; lose "the old host has written"; }
+ubs-verify check "$new" --journal /tmp/j > /tmp/verify.out || { cat /tmp/verify.out; lose "a write from the old host was accepted"; }
 # kubelet ends the old pod. Its mount would otherwise refer to the next device with the same number.
 export KUBE_NODE=/run/other.sock
 kube down "$volume" a --staged
@@ -57,6 +57,6 @@ kube delete "$volume"
 kill_now "$there"
 node=$here
 kill -TERM "$other"
-wait "$other" || lose "the second clientd's end"
+wait "$other" || lose "the second clientd did not exit cleanly"
 csi_down
 cluster_down

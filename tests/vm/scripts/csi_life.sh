@@ -1,7 +1,7 @@
 #!/bin/sh
-# A claim's life, as Kubernetes asks for it: written, snapshotted, deleted, restored larger from the snapshot, copied, grown
-# while it is mounted, as a device, with xfs, for one pod alone, for reading only, two claims at one moment. Changed blocks
-# are what `snapshot diff` says. All reads are right, and in the end no volume is left.
+# Tests the life cycle of a Kubernetes claim: write, snapshot, delete, restore to a larger size, clone, and grow while
+# mounted. It also covers block mode, xfs, single-pod access, read-only access and two concurrent claims. The changed
+# blocks must match `snapshot diff`. All reads return the right data, and no volume remains at the end.
 # vm: cluster build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes tool=blkid
 # vm: file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 # vm: limit=600
@@ -19,10 +19,10 @@ fill() { # fill PATH MIB: sets $sum
 }
 size_of() { df -P -m "$1" | awk 'END {print $2}'; }
 
-# Ranges that touch are one.
+# Merges adjacent ranges.
 merge() { awk 'NR > 1 && $1 == end {end += $2; next} NR > 1 {print begin, end - begin} {begin = $1; end = $1 + $2} END {if (NR) print begin, end - begin}'; }
 
-say "a claim, written, and snapshots"
+say "a claim is written and snapshotted"
 kube claim data 64
 volume=$said
 kube up "$volume" a --alone
@@ -40,9 +40,9 @@ s2=$said
 kube changes "$s2" --since "$s1"
 same "changed blocks" "$(ubsctl snapshot diff data@s2 --since s1 -o name)" "$(printf '%s\n' "$said" | merge)"
 kube changes "$s1"
-same "blocks that are there" "$(ubsctl snapshot diff data@s1 -o name)" "$(printf '%s\n' "$said" | merge)"
+same "allocated blocks" "$(ubsctl snapshot diff data@s1 -o name)" "$(printf '%s\n' "$said" | merge)"
 
-say "the claim is deleted, its snapshots are not; one is restored, larger"
+say "the claim is deleted but its snapshots remain; one is restored to a larger volume"
 kube down "$volume" a
 kube delete "$volume"
 kube volumes
@@ -52,11 +52,11 @@ restored=$said
 kube up "$restored" b --read-only
 path=$said
 same "the restored file" "$first" "$(sha256sum < "$path/file")"
-[ ! -e "$path/other" ] || lose "the snapshot has what came after it"
+[ ! -e "$path/other" ] || lose "the snapshot contains later writes"
 [ "$(size_of "$path")" -gt 75 ] || lose "the file system is smaller than its volume"
-refuses "a write of a pod that may only read" touch "$path/new"
+refuses "a write by a read-only pod" touch "$path/new"
 
-say "a copy of that, which grows while it is mounted"
+say "a clone of that volume, which grows while it is mounted"
 kube claim copy 96 --from "$restored"
 copy=$said
 kube up "$copy" c
@@ -65,11 +65,11 @@ same "the copied file" "$first" "$(sha256sum < "$path/file")"
 kube grow "$copy" c 160
 fallocate -l 90M "$path/more" || lose "the file system has not grown"
 
-say "two claims at one moment: a device, and an xfs; and their snapshots, of one moment"
+say "two concurrent claims, a block device and an xfs, and a group snapshot of both"
 play_kubernetes claim raw 32 --block > /tmp/raw &
 one=$!
-play_kubernetes claim xfs 320 > /tmp/xfs || lose "a claim beside another one"
-ends $one 0 "a claim beside another one"
+play_kubernetes claim xfs 320 > /tmp/xfs || lose "a concurrent claim"
+ends $one 0 "a concurrent claim"
 raw=$(cat /tmp/raw) xfs=$(cat /tmp/xfs)
 kube up "$raw" d --block
 fill "$said" 8
@@ -89,7 +89,7 @@ kube down "$raw" e
 kube down "$xfs" f
 for one in $restored $copy $raw $xfs; do kube delete "$one"; done
 for one in $s1 $s2 $group; do kube delete-snapshot "$one"; done
-wait_for 60 "the end of all volumes" no_volumes
+wait_for 60 "all volumes to be deleted" no_volumes
 ! mount | grep -q ublkb || lose "something is mounted"
 csi_down
 cluster_down

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Encrypted volumes: what pods write leaves the node encrypted, and the key is seen nowhere. They grow while they are used,
-# follow their volume to another device, are restored with the same key, and nothing stays open. A wrong key and none are
-# refused, and change nothing.
+# Tests encrypted volumes. Data is encrypted before it leaves the node, and the key appears in no log or argument list.
+# The volumes grow while in use, survive a move to another device, and are restored with the same key. No mapping stays
+# open. A wrong or missing key is refused and changes nothing.
 # vm: cluster build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes tool=blkid tool=cryptsetup
 # vm: module=dm-crypt module=xts file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 # vm: limit=900
@@ -16,12 +16,12 @@ export PATH=/tmp/bin:$PATH
 stores=1
 new_cluster --metads 1
 csi_up
-export KUBE_KEY=tell-nobody
+export KUBE_KEY=secret-passphrase
 device_of() { ubsctl volume show "$1" -o json | field device; }
 is_open() { cat /sys/block/dm-*/dm/name 2> /dev/null | grep -q ublkstor-; }
 size_of() { df -P -m "$1" | awk 'END {print $2}'; }
 
-say "what is written cannot be read below"
+say "the underlying device contains no plaintext"
 kube claim safe 64
 volume=$said
 kube up "$volume" a
@@ -31,22 +31,22 @@ echo READ-BY-PODS-ONLY > "$path/note"
 sync
 sum=$(sha256sum < "$path/file")
 dev=$(device_of safe)
-same "what is on the device" crypto_LUKS "$(blkid -p -s TYPE -o value "$dev")"
-! grep -q READ-BY-PODS-ONLY "$dev" || lose "a note of the pod is on the device as it is"
+same "the format of the device" crypto_LUKS "$(blkid -p -s TYPE -o value "$dev")"
+! grep -q READ-BY-PODS-ONLY "$dev" || lose "the pod's data is on the device in plaintext"
 
 say "it grows while it is mounted"
 kube grow "$volume" a 96
 [ "$(size_of "$path")" -gt 65 ] || lose "the file system has not grown"
 
-say "an operator takes it away, and the next pod comes: another device, and nothing of the old one"
+say "an operator detaches the volume; the next pod gets a new device and no stale mapping"
 ubsctl volume force-detach safe --yes
 kube down "$volume" a --staged
 kube up "$volume" b --staged
-same "who has it" dev "$(ubsctl volume show safe -o json | field attachedOn)"
+same "the host of the volume" dev "$(ubsctl volume show safe -o json | field attachedOn)"
 same "the file" "$sum" "$(sha256sum < "$said/file")"
 same "mappings" 1 "$(cat /sys/block/dm-*/dm/name | grep -c ublkstor-)"
 
-say "the wrong key, and none"
+say "a wrong key, and a missing key"
 kube down "$volume" b
 ! is_open || lose "it is still open"
 (KUBE_KEY=wrong; kube_refuses "does not open" up "$volume" a)
@@ -82,9 +82,9 @@ kube down "$raw" d
 say "nothing is left"
 ! is_open || lose "something is still open"
 for log in /tmp/arguments /tmp/node.log /tmp/controller.log; do ! grep -q "$KUBE_KEY" $log || lose "the key is in $log"; done
-grep -q luksFormat /tmp/arguments || lose "nobody has seen the arguments"
+grep -q luksFormat /tmp/arguments || lose "the arguments were not recorded"
 for one in $volume $restored $raw; do kube delete "$one"; done
 kube delete-snapshot "$snapshot"
-wait_for 60 "the end of all volumes" no_volumes
+wait_for 60 "all volumes to be deleted" no_volumes
 csi_down
 cluster_down

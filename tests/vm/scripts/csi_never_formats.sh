@@ -1,6 +1,6 @@
 #!/bin/sh
-# A volume that a pod has written is never formatted: not when its first MiB is blank, and not when its first block cannot
-# be read. Staging refuses, and the volume is as it was, block by block.
+# A volume that a pod has written is never formatted, even if its first MiB is blank or its first block is unreadable.
+# Staging fails, and no block of the volume changes.
 # vm: cluster build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes tool=blkid
 # vm: file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 # vm: limit=300
@@ -8,7 +8,7 @@
 . /usr/lib/ubs/cluster.sh
 . /usr/lib/ubs/csi.sh
 
-stores=1 # whose file is looked into
+stores=1 # the test inspects the store's file
 new_cluster --metads 1
 csi_up
 # written NAME: a volume of one replica that a pod has written; sets $volume.
@@ -16,10 +16,10 @@ written() {
     ubsctl volume create "$1" --size 32MiB --replicas 1 --wait
     volume=$(ubsctl volume show "$1" -o json | field id)
     kube up "$volume" a
-    echo "what nobody wants to lose" > "$said/file"
+    echo "data that must not be lost" > "$said/file"
     kube down "$volume" a
 }
-# by_hand NAME COMMAND...: with the volume's device in $dev.
+# by_hand NAME COMMAND...: runs the command with the volume's device in $dev.
 by_hand() {
     attach "$1" dev
     _name=$1
@@ -30,7 +30,7 @@ by_hand() {
 blank() { dd if=/dev/zero of=$dev bs=1M count=1 oflag=direct conv=fsync 2> /dev/null; }
 # ext4 leaves the first KiB alone.
 marked() { printf 'UNREADABLE-MARK' | dd of=$dev conv=notrunc,fsync 2> /dev/null; }
-# stays NAME: staging refuses, and changes nothing.
+# stays NAME: staging must fail and change nothing.
 stays() {
     ubsctl snapshot create "$1" before --timeout 60 || lose "snapshot"
     kube_refuses "e2fsck" up "$volume" b
@@ -58,6 +58,6 @@ done
 cannot_read() { ! dd if=$dev of=/dev/null bs=4k count=1 iflag=direct 2> /dev/null; }
 by_hand unreadable cannot_read
 stays unreadable
-grep -c Format /tmp/node.log | grep -qx 2 || { grep Format /tmp/node.log; lose "more was formatted than two new volumes"; }
+grep -c Format /tmp/node.log | grep -qx 2 || { grep Format /tmp/node.log; lose "expected exactly the two new volumes to be formatted"; }
 csi_down
 cluster_down

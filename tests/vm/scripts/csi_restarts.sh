@@ -1,6 +1,6 @@
 #!/bin/sh
-# Both programs of the driver are killed again and again (UBS_TEST_KILLS), while a pod writes to its device and others come
-# and go: no IO error, no wrong byte, and every call comes to its end.
+# Both programs of the driver are killed repeatedly (UBS_TEST_KILLS), while one pod writes to its device and others
+# start and stop. There must be no IO error and no wrong data, and every call must complete.
 # vm: cluster build=ubs-csi-controller build=ubs-csi-node build=ubs-csi/play_kubernetes tool=blkid
 # vm: file=tests/vm/guest/csi.sh:/usr/lib/ubs/csi.sh
 # vm: limit=600
@@ -17,7 +17,7 @@ kube up "$busy" a --block
 ubs-verify write "$said" --journal /tmp/j --fresh --rate 200 > /tmp/verify.out 2>&1 &
 verify=$!
 
-pods() { # until it is told to end: claims, mounts and deletes, each call made twice
+pods() { # claims, mounts and deletes volumes until it is stopped; every call is made twice
     export KUBE_TWICE=true
     _n=0
     while [ ! -e /tmp/enough ]; do
@@ -56,6 +56,6 @@ kube up "$busy" b --block
 ubs-verify check "$said" --journal /tmp/j > /tmp/verify.out || { cat /tmp/verify.out; lose "the pod's data"; }
 kube down "$busy" b
 kube delete "$busy"
-wait_for 60 "the end of all volumes" no_volumes
+wait_for 60 "all volumes to be deleted" no_volumes
 csi_down
 cluster_down

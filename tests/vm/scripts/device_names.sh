@@ -1,6 +1,7 @@
 #!/bin/sh
-# Devices keep their names: /dev/ublkbN over a reboot, in whatever order volumes come back, and the links that udev makes
-# of what clientd says. Two volumes are mounted by each; after a power cut every mount point has its own volume again.
+# Devices keep their names across a reboot, in whatever order the volumes are attached: both /dev/ublkbN and the links
+# that udev creates from clientd's records. Two volumes are mounted by each kind of name. After a power cut, every mount
+# point has the same volume again.
 # vm: build=metad build=storaged build=clientd build=ubsctl mem=3G limit=600 disk=4G,serial=cluster alone tool=udevadm
 # vm: file=tests/vm/guest/cluster.sh:/usr/lib/ubs/cluster.sh file=deploy/udev/61-ublkstor.rules:/usr/lib/udev/rules.d/61-ublkstor.rules
 . /usr/lib/ubs/prelude.sh
@@ -9,7 +10,7 @@
 start_udev() {
     ln -sf "$(command -v udevadm)" /tmp/systemd-udevd
     /tmp/systemd-udevd --daemon
-    # Where the rules look for the devices of a host.
+    # The directory that the udev rules read.
     mkdir -p /run/ublkstor
     ln -sfn $dir/clientd/run /run/ublkstor/clientd
 }
@@ -20,7 +21,7 @@ mount_cluster
 start_udev
 cluster_up --metads 1
 for v in a b; do ubsctl volume create $v --size 64MiB --wait; done
-# The one with the higher id first: otherwise the numbers are the same by chance.
+# Attach the volume with the higher ID first. Otherwise the device numbers could match by chance.
 for v in $(for v in a b; do echo "$(ubsctl volume show $v -o json | field id) $v"; done | sort -r | cut -d' ' -f2); do
     attach $v dev
     wait_for 20 "/dev/ublkstor/$v" shows /dev/ublkstor/$v $dev
@@ -33,13 +34,13 @@ for v in $(for v in a b; do echo "$(ubsctl volume show $v -o json | field id) $v
     echo "$v $dev" >> /mnt/cluster/attached
 done
 
-say "a volume that goes takes its link with it"
+say "detaching a volume removes its link"
 ubsctl volume create c --size 64MiB --wait
 attach c dev
 wait_for 20 "/dev/ublkstor/c" shows /dev/ublkstor/c $dev
 ubsctl volume detach c --wait
 gone() { [ ! -e /dev/ublkstor/c ] && [ ! -L /dev/ublkstor/c ]; }
-wait_for 20 "the end of /dev/ublkstor/c" gone
+wait_for 20 "/dev/ublkstor/c to disappear" gone
 sync
 cut_the_power
 # vm: cut

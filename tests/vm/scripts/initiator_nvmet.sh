@@ -26,7 +26,7 @@ verify seconds=1 seed=4 blocks=2048 hdgst
 verify seconds=1 seed=5 blocks=2048 ddgst
 verify seconds=2 seed=6 blocks=2048 hdgst ddgst
 
-say 'a target that goes away returns every request'
+say 'every request completes when the target disappears'
 initiator_verify "127.0.0.1:$PORT" "$NQN" 1 seconds=30 loss > /tmp/loss.out 2> /tmp/loss.err &
 loss=$!
 wait_for 10 'the initiator to be ready' grep -q '^ready' /tmp/loss.err
@@ -47,13 +47,13 @@ echo 1 > "/sys/kernel/config/nvmet/subsystems/$NQN/namespaces/1/revalidate_size"
 wait_for 10 'the announcement' grep -q '^namespaces changed' /tmp/aen.err
 wait "$watch" || { cat /tmp/aen.out /tmp/aen.err; fail 'the announcement disturbed the work'; }
 
-say 'what cannot be is refused with a reason'
-refuses 'a subsystem nobody exports' \
-    initiator_verify "127.0.0.1:$PORT" nqn.2026-01.io.example:nobody 1 seconds=1
+say 'invalid connections are refused with a reason'
+refuses 'a subsystem that is not exported' \
+    initiator_verify "127.0.0.1:$PORT" nqn.2026-01.io.example:missing 1 seconds=1
 cat /tmp/refuses.out
 grep -q 'Connecting' /tmp/refuses.out || fail 'the refusal does not name the step'
-refuses 'a port nobody listens on' initiator_verify 127.0.0.1:4 "$NQN" 1 seconds=1
-refuses 'a namespace nobody has' initiator_verify "127.0.0.1:$PORT" "$NQN" 9 seconds=1
+refuses 'a port without a listener' initiator_verify 127.0.0.1:4 "$NQN" 1 seconds=1
+refuses 'a namespace that does not exist' initiator_verify "127.0.0.1:$PORT" "$NQN" 9 seconds=1
 
 nvmet_remove "$NQN" "$PORT"
 losetup -d "$loop"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The guest is what tests need: a recent kernel with ublk and the kernel's NVMe/TCP host.
+# Checks that the guest has what the tests need: a recent kernel with ublk and the NVMe/TCP host.
 # vm: build=ublk/features limit=60
 . /usr/lib/ubs/prelude.sh
 

@@ -1,6 +1,6 @@
 #!/bin/sh
-# A plain Linux host, without clientd, uses an open-access volume under its own NQN: refused before
-# an operator added it, and again after it was forgotten, when it loses the namespace it had.
+# A plain Linux host without clientd uses an open-access volume under its own NQN. It is refused until an operator adds
+# it. When the operator removes it, it loses its namespace and is refused again.
 # vm: cluster limit=240
 . /usr/lib/ubs/prelude.sh
 
@@ -25,16 +25,16 @@ connect() {
         --ctrl-loss-tmo=0 --reconnect-delay=1
 }
 
-say "a host that nobody added is refused"
+say "a host that was not added is refused"
 refuses 'an unknown host' connect
-say "added: it connects, and keeps data"
+say "once added, the host connects and stores data"
 ubsctl host add web1 --nqn "$nqn"
 wait_for 20 'the server to admit it' connect
 wait_for 20 'the namespace' nvme_of "$sub"
 dev=$(nvme_of "$sub")
 same 'size' $((3 << 30)) "$(blockdev --getsize64 "$dev")"
 fio_verify "$dev" 4M
-# More than one deallocation may name: the host splits it.
+# This exceeds the limit of one deallocate command, so the host splits it.
 blkdiscard "$dev"
 mkfs.ext4 -q -F "$dev"
 ubsctl host ls
@@ -44,7 +44,7 @@ ubsctl volume attach plain --on web1 2> /tmp/said || rc=$?
 same 'exit code of an attach on it' 2 $rc
 grep -q 'nvme connect' /tmp/said || fail "no remedy: $(cat /tmp/said)"
 
-say "a server that restarts admits it without asking"
+say "a restarted server admits the host without asking metad"
 online() { ubsctl server ls -o json | grep -q '"liveness": *"online"'; }
 offline() { ! online; }
 ubsctl dev stop --dir $dir storaged1
@@ -53,15 +53,15 @@ ubsctl dev start --dir $dir storaged1
 wait_for 30 'the server to report' online
 ubsctl doctor --config-dir $dir || fail "the doctor found a problem"
 
-say "forgotten: the namespace goes, and it is refused"
+say "once removed, the host loses its namespace and is refused"
 nvme disconnect -n "$sub" > /dev/null
 wait_for 20 'the server to admit it again' connect
 wait_for 20 'the namespace' nvme_of "$sub"
 ubsctl host rm web1
 gone() { ! nvme_of "$sub"; }
-wait_for 20 'the namespace to go' gone
+wait_for 20 'the namespace to disappear' gone
 nvme disconnect -n "$sub" > /dev/null
-refuses 'a forgotten host' connect
+refuses 'a removed host' connect
 ubsctl volume delete plain --yes --wait
 ubsctl dev down --dir $dir
 umount /mnt/cluster

@@ -1,6 +1,6 @@
 #!/bin/sh
-# The server of a disk is killed with -9 under fio, with requests in its hands. Its successor takes
-# the disk over: fio sees no error and no wrong byte. Nothing takes over what is not its own.
+# A disk's server is killed with SIGKILL while fio has requests in flight. The next server takes over the disk, and fio
+# sees no error and no wrong data. A takeover of a disk that is still served, or that does not exist, is refused.
 # vm: build=ublk/ram_disk build=ublk/ublk_admin tool=e2fsck mem=2G limit=300
 . /usr/lib/ubs/prelude.sh
 
@@ -32,7 +32,7 @@ for round in 1 2 3; do
     wait_for 60 "recovery" grep -q '^live ' $out
 done
 
-say "successors die half-way through their recovery"
+say "the next servers are killed during their recovery"
 wait_for 30 "load" busy
 kill -9 $pid
 wait $pid 2> /dev/null || true
@@ -54,17 +54,17 @@ wait $fio || { cat /tmp/fio.out; fail "fio failed"; }
 grep -E 'err=|IOPS=' /tmp/fio.out
 grep -q 'err= 0' /tmp/fio.out || fail "fio saw errors"
 
-say "a second server cannot take what is served"
+say "a second server cannot take over a disk that is being served"
 start=$(cut -d. -f1 /proc/uptime)
 refuses "a takeover of a served disk" ram_disk --recover $id
 grep -q "still served by process $pid" /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
 say "refused after $(($(cut -d. -f1 /proc/uptime) - start)) s"
 
-say "nothing to recover where there is no device"
-refuses "a takeover of nothing" ram_disk --recover 55
+say "a device that does not exist cannot be recovered"
+refuses "a takeover of a missing device" ram_disk --recover 55
 grep -q "no such device" /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
 
-say "a file system lives through a kill"
+say "a file system survives a kill"
 mkfs.ext4 -q -F $dev
 mkdir -p /mnt/ram
 mount $dev /mnt/ram

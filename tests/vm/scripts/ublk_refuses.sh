@@ -1,5 +1,5 @@
 #!/bin/sh
-# What cannot work says why, and few buffers make requests wait, not fail.
+# Invalid operations fail with a reason, and a shortage of buffers makes requests wait instead of fail.
 # vm: build=ublk/ram_disk build=ublk/ublk_admin tool=e2fsck mem=2G limit=300
 . /usr/lib/ubs/prelude.sh
 
@@ -16,15 +16,15 @@ pid=$!
 wait_for 30 "the disk" grep -q '^live /dev/ublkb7' $out
 same "queues" 2 "$(ls /sys/block/ublkb7/mq | wc -l)"
 
-say "a taken number"
+say "a device number that is in use"
 refuses "a second device 7" ram_disk --size-mib 16 --id 7 --file /dev/shm/other
 grep -q 'the number is taken' /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
 
 say "two large buffers serve 64 large requests"
 fio_verify /dev/ublkb7 32M --bs=128k --iodepth=64
 
-say "without rights"
-refuses "a disk made by nobody" setpriv --reuid 65534 --regid 65534 --clear-groups ram_disk --size-mib 16 --file /tmp/nobody
+say "without privileges"
+refuses "a disk created by an unprivileged user" setpriv --reuid 65534 --regid 65534 --clear-groups ram_disk --size-mib 16 --file /tmp/unprivileged
 grep -q 'CAP_SYS_ADMIN' /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
 
 say "a disk in use is not stopped, unless by force"
@@ -36,13 +36,13 @@ refuses "a stop of a mounted disk" ublk_admin stop 7
 grep -q '/dev/ublkb7 is in use' /tmp/refuses.out || fail "$(cat /tmp/refuses.out)"
 umount /mnt/seven
 
-say "somebody else removes the device: its server ends"
+say "another process removes the device, and its server exits"
 ublk_admin delete 7
 wait $pid || fail "exit code $?: $(cat $out)"
 grep -q '^stopped' $out || fail "$(cat $out)"
 same "devices left" "" "$(ls /sys/class/ublk-char)"
 
-say "somebody else stops the device: its server clears it away"
+say "another process stops the device, and its server removes it"
 : > $out
 ram_disk --size-mib 64 > $out 2>&1 &
 pid=$!
@@ -63,6 +63,6 @@ wait $pid 2> /dev/null || true
 abandoned() { ublk_admin list | grep -q "id: $id, state: Waiting"; }
 wait_for 30 "the kernel to notice" abandoned
 ublk_admin delete $id
-refuses "a takeover of what was removed" ram_disk --recover $id
+refuses "a takeover of a removed device" ram_disk --recover $id
 same "devices left" "" "$(ls /sys/class/ublk-char)"
 rm -f /dev/shm/ublk-ram /dev/shm/other

@@ -1,6 +1,6 @@
 #!/bin/sh
-# A RAM disk served by the ublk crate is a good block device: file system, verified writes, discard,
-# zeroes, flushes, growth, refusal to go while in use, and a clean end. Idle means asleep.
+# A RAM disk served by the ublk crate works as a block device: file system, verified writes, discard, write-zeroes,
+# flushes, growth, refusal to stop while in use, and a clean shutdown. An idle device causes no wake-ups.
 # vm: build=ublk/ram_disk build=ublk/ublk_admin tool=e2fsck mem=2G limit=300
 . /usr/lib/ubs/prelude.sh
 
@@ -83,7 +83,7 @@ else
     say "this kernel cannot grow a live device: $(grep 'not grown' $out)"
 fi
 
-say "a clean end"
+say "a clean shutdown"
 kill -TERM $pid
 wait $pid || fail "exit code $?: $(cat $out)"
 [ ! -e $dev ] || fail "$dev is still there"
