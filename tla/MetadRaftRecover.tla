@@ -32,7 +32,7 @@
 (*   Recover                    server/recover.rs                           *)
 (*   Ship, Restore              server/image.rs, server/restore.rs          *)
 (*   NextNumber                 raft/history.rs    History::next_lineage    *)
-(*   Verify, Restored           control/state/src/apply/restore             *)
+(*   Verify, Restored           control/state/src/apply/metad_restore       *)
 (*   Expire                     control/leader/src/trash.rs                 *)
 (*   Serve                      epochs: their upper bits are the lineage    *)
 (***************************************************************************)

@@ -16,7 +16,7 @@
 (*   Commit, GiveUp        commit,        Command::SetIsr, taken or refused *)
 (*                         unseated                                         *)
 (*   Take                  take           another host has the volume       *)
-(*   Make, Gone            make, gone     core/desire.rs, slices_of_server  *)
+(*   Make, Gone            make, gone     desired_state.rs slices_of_server *)
 (*   Ask, Fill, Lose,      ask, fill,                                       *)
 (*   Drain, Undrain        lose, ...                                        *)
 (***************************************************************************)

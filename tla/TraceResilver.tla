@@ -11,7 +11,7 @@
 (* they need no command. TLC finds a point at which they fit.              *)
 (*                                                                          *)
 (*   action of the model   event      logged where                          *)
-(*                                    (volume/src/core/test/world/record.rs, *)
+(*                                    (volume: test/world/resilver_trace.rs, *)
 (*                                    testing/ubs-sim/src/recorder.rs)         *)
 (*   StartWrite            write,     the first command of a host's write    *)
 (*                         zero       or discard                             *)

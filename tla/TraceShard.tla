@@ -14,7 +14,7 @@
 (* store fully flushed (`c`). A refused command is not recorded.           *)
 (*                                                                          *)
 (*   action of the model   event      logged where                          *)
-(*                                    (volume/src/core/test/world/shard.rs,  *)
+(*                                    (volume: test/world/shard_trace.rs,    *)
 (*                                    testing/ubs-sim/src/recorder/shard.rs)   *)
 (*   Attach                attach     metad has granted the epoch           *)
 (*   Open                  opens      Command::OpenSlice                    *)

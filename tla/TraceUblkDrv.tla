@@ -16,7 +16,7 @@
 (*                                         TagState that follows            *)
 (*   Take, Deny               take, deny   TagEffect::TakeBuffer answered   *)
 (*                                         by BufferTaken, BufferDenied     *)
-(*   Turn                     turn         TagEvent::TurnEnded (skipped if  *)
+(*   Turn                     turn         TagEvent::IterationEnded (skipped if  *)
 (*                                         no tag starved)                  *)
 (*   CopiedIn, CopiedOut      in, out      TagEvent::CopiedIn, CopiedOut    *)
 (*   VolDo                    does         the mock volume                  *)
@@ -31,7 +31,7 @@
 (*   KStart, KStartFails,     starts, start fails, stopping, stop fails,    *)
 (*   KStop, KStopFails,       stopped, removes: the mock driver             *)
 (*   KStopDone, KRemove                                                     *)
-(*   Kill, Exit               kill, exit   World::life_goes_on              *)
+(*   Kill, Exit               kill, exit   World::lifecycle_action              *)
 (***************************************************************************)
 EXTENDS UblkDrv, TraceData
 

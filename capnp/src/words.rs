@@ -244,8 +244,11 @@ foreign! {
         size_blocks: _,
         shape: _,
         stores: _,
+        #[wire(name = layers)]
         layers: _,
+        #[wire(name = wanted)]
         wanted: _,
+        #[wire(name = widened)]
         widened: _,
     }
 
@@ -266,6 +269,7 @@ foreign! {
         subsystem_nqn: _,
         leaving: _,
         joining: _,
+        #[wire(name = layer)]
         layer: _,
         replicas: _,
         min_in_sync: _,
@@ -289,6 +293,7 @@ foreign! {
         rollback: Option<Rollback>,
         #[wire(name = lives, by = lives)]
         lives: _,
+        #[wire(name = given_up)]
         given_up: _,
         via: _,
         sector_size: _,

@@ -93,7 +93,7 @@ ubsctl backup verify data --bucket b > /dev/null
 [ "$(ubsctl backup show data --bucket b -o json | field point)" = "$(field point < "$work/third")" ] ||
     fail 'the newest backup is not the one that was made last'
 
-refused 3 'say --yes' backup delete data@1 --bucket b
+refused 3 'add --yes' backup delete data@1 --bucket b
 refused 2 'does not name a backup' backup delete data@mon --bucket b
 refused 2 'keep' backup prune data --bucket b --keep 0
 refused 1 'volume data already exists' backup restore data --bucket b
@@ -203,7 +203,7 @@ rm "$work/kept" && ubsctl backup export older --bucket k --to "$work/kept" > /de
 
 # Another volume of the same name has its own backups.
 ubsctl backup create data --bucket b > /dev/null
-refused 2 'several volumes that were called data' backup show data --bucket b
+refused 2 'several volumes that were named data' backup show data --bucket b
 ubsctl backup show "$(ubsctl backup ls data --bucket b -o name | tail -1)" --bucket b > /dev/null
 
 # Many containers forbid io_uring: error 1 for system call 425.

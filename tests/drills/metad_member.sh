@@ -2,7 +2,7 @@
 # A metad member loses its directory and rejoins. Later its old directory is restored, and must not be used.
 . "${0%/*}/words.sh"
 begin 3
-member() { ubsctl meta members --no-headers | grep -q "^3 .* $1 .* $2 "; } # member LIFE ROLE
+member() { ubsctl meta members --no-headers | grep -q "^3 .* $1 .* $2 "; } # member INCARNATION ROLE
 
 say "metad3 loses its directory"
 began=$(now)

@@ -156,7 +156,7 @@ say "upgrade"
 # An old metad would ignore the option, so ubsctl has to refuse it.
 refused "ubsctl upgrade finish" ctl volume create small --size 32MiB --sector-size 512
 for daemon in "${metads[@]}"; do exchange "$daemon" new; done
-refused "server storaged1 (storaged/.*) knows level $old_level" ctl upgrade finish
+refused "server storaged1 (storaged/.*) supports level $old_level" ctl upgrade finish
 for daemon in "${storageds[@]}"; do exchange "$daemon" new; done
 same "$old" "with the old ubsctl and new servers"
 "$old/ubsctl" volume create by-old --size 32MiB --wait
@@ -191,7 +191,7 @@ wait_for 60 "three members of metad" has_metads
 ctl dev stop --dir "$cluster" storaged3
 ln -sfn "$old/storaged" "$bin/storaged"
 ctl dev start --dir "$cluster" storaged3
-wait_for 30 "storaged3 to log the remedy" says storaged3 "install the release there that metad has"
+wait_for 30 "storaged3 to log the remedy" says storaged3 "install the release that metad runs"
 ln -sfn "$new/storaged" "$bin/storaged"
 ctl dev start --dir "$cluster" storaged3
 wait_for 120 "all replicas to be in sync" is_whole

@@ -501,7 +501,7 @@ pub enum VolumeChange {
     #[wire(name = Fill)]
     Fill {
         /// A shard group that has no store.
-        #[wire(flat(layer, position))]
+        #[wire(flat(layer = layer, position))]
         #[serde(rename = "place")]
         #[wire(name = place)]
         place: Place,
@@ -549,7 +549,7 @@ pub enum VolumeChange {
         /// A store of the volume.
         from: StoreId,
         /// A shard group that has no store.
-        #[wire(flat(layer, position))]
+        #[wire(flat(layer = layer, position))]
         #[serde(rename = "place")]
         #[wire(name = place)]
         place: Place,

@@ -49,7 +49,7 @@ kube() {
 kube_refuses() {
     _word=$1
     shift
-    if KUBE_PATIENCE=0 play_kubernetes "$@" > /tmp/kube.out 2> /tmp/kube.err; then lose "kube $* was accepted"; fi
+    if KUBE_RETRY_S=0 play_kubernetes "$@" > /tmp/kube.out 2> /tmp/kube.err; then lose "kube $* was accepted"; fi
     grep -q "$_word" /tmp/kube.err || { cat /tmp/kube.err; lose "kube $*: the error does not contain $_word"; }
 }
 

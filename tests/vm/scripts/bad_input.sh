@@ -50,7 +50,7 @@ wait_for 60 'the device to be served again' served
 
 say "a detach is refused while the device is mounted, and completes when it is closed"
 told 4 'still attached' ubsctl volume detach v1 --wait --timeout 3
-told 0 'is asked to detach it and has not yet' ubsctl volume explain v1
+told 0 'was asked to detach it, but has not done so yet' ubsctl volume explain v1
 same 'the file' kept "$(cat /mnt/v1/file)"
 umount /mnt/v1
 detached() { [ ! -e "$dev" ] && ubsctl volume ls | grep -q 'v1 .*detached'; }
@@ -100,7 +100,7 @@ told 0 'does not answer' ubsctl doctor --cluster-only
 other=$((leader % 3 + 1))
 ubsctl dev kill --dir $dir metad$other
 told 1 'systemctl status metad' ubsctl volume ls --timeout 6
-told 1 'only 1 of 3 members answers' ubsctl doctor --cluster-only
+told 1 'only 1 of 3 members answer, so metad has no quorum' ubsctl doctor --cluster-only
 ubsctl dev start --dir $dir metad$leader
 ubsctl dev start --dir $dir metad$other
 ubsctl volume show v2 > /dev/null

@@ -35,7 +35,7 @@ corrupt() { # corrupt WORD [BY]: changes one bit of the block, or overwrites it 
         printf X | dd of=$image bs=1 seek=$((_place * 4096 + 77)) conv=notrunc,fsync 2> /dev/null
     fi
 }
-healed() { grep -c 'healed a block with what another replica has' $dir/storaged"$1".log || true; }
+healed() { grep -c 'healed a block from another replica' $dir/storaged"$1".log || true; }
 are_healed() { [ "$(healed 3)" = "$1" ]; }
 whole() { state_is v1 online; }
 
@@ -56,7 +56,7 @@ ubsctl dev start --dir $dir storaged3 > /dev/null
 wait_for 90 "five blocks to be healed" are_healed 5
 wait_for 90 "a fully replicated volume" whole
 for number in 1 2; do same "blocks healed on server $number" 0 "$(healed $number)"; done
-grep -E 'a block on the disk|healed a block' $dir/storaged3.log | head -n 3
+grep -E 'found a corrupt block|healed a block' $dir/storaged3.log | head -n 3
 
 say "the same with the volume detached"
 ubsctl volume detach v1 --wait || lose "detach"
@@ -66,7 +66,7 @@ ubsctl store fsck --data $image > /tmp/fsck.out 2>&1 && lose "the check did not 
 same "blocks that the check finds" 3 "$(grep -c '^bad: ' /tmp/fsck.out)"
 ubsctl dev start --dir $dir storaged3 > /dev/null
 wait_for 90 "three more blocks to be healed" are_healed 8
-grep -q 'stays as it is' $dir/storaged3.log && lose "a block remains corrupt"
+grep -q 'cannot be healed yet' $dir/storaged3.log && lose "a block remains corrupt"
 for number in 1 2; do same "blocks healed on server $number" 0 "$(healed $number)"; done
 
 same_replicas v1

@@ -12,7 +12,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("volume/src/core", Some(&["core", "limits"])),
     (
         "control/state/src/query",
-        Some(&["query", "model", "marks", "refusal"]),
+        Some(&["query", "model", "indexes", "refusal", "wording"]),
     ),
     (
         "control/state/src/placement",
@@ -20,7 +20,8 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
             "placement",
             "query",
             "model",
-            "marks",
+            "indexes",
+            "wording",
             "refusal",
             "command",
             "limits",
@@ -30,7 +31,7 @@ const CORES: &[(&str, Option<&[&str]>)] = &[
     ("control/leader/src", None),
     ("testing/ubs-verify/src/core", Some(&["core", "limits"])),
     ("csi/src/core", Some(&["core"])),
-    ("bucket/src/images/core", None),
+    ("bucket/src/metadata_backups/core", None),
     ("backup/src/schedule/core", None),
     ("host/src/core", None),
     ("server/core/src", None),

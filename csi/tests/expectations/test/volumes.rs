@@ -272,7 +272,7 @@ fn a_refused_clone_leaves_nothing_behind() {
             refused(
                 lab.controller.create_volume(too_large).await,
                 Code::ResourceExhausted,
-                &["promise"],
+                &["provision"],
             );
         }
         assert_eq!(lab.list().await.len(), 1);

@@ -47,7 +47,7 @@ impl<'a> Chain<'a> {
 
     async fn lease(&self) -> Result<Lease<'a, Counted>> {
         let claim = PROCESS.claim("ubs-bench");
-        Ok(Lease::take(self.bucket, self.place, (&claim, 0), &PROCESS).await?)
+        Ok(Lease::take(self.bucket, self.place, &claim, 0, &PROCESS).await?)
     }
 
     /// Makes the next backup. The first one is full, and the others are incremental.

@@ -67,7 +67,7 @@ fn unusable_stores_are_logged_and_left_untouched_while_the_others_serve() {
             ("ext4", "not a ublkstor store".into()),
             ("held", "another process has it open".into()),
             ("absent", "No such file".into()),
-            ("absent", "see that the device is there".into()),
+            ("absent", "check that the device exists".into()),
         ] {
             let shown = path(name).display().to_string();
             let said = log.lines().any(|l| l.contains(&shown) && l.contains(&part));
@@ -197,7 +197,7 @@ fn invalid_configurations_are_refused_before_anything_starts() {
         ),
         (
             good.replace("127.0.0.1:1", "here"),
-            ["\"here\"", "is no address"],
+            ["\"here\"", "is not an address"],
         ),
         (
             good.replace("path = \"x\"", ""),

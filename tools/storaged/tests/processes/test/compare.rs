@@ -82,7 +82,7 @@ fn a_comparison_names_the_ranges_and_the_store_that_differ_while_the_volume_is_w
         assert_eq!(ranges(&told), [differs.clone(), unreadable]);
         assert!(
             told.2
-                .contains("v@s: stores hold different data in 64.0 KiB"),
+                .contains("v@s: the replicas differ in 64.0 KiB"),
             "{}",
             told.2
         );

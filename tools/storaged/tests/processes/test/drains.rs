@@ -146,7 +146,7 @@ fn store_replace_refuses_the_last_replica_and_a_disk_that_is_too_small() {
             assert!(said.contains(words) && !new.exists(), "{done:?}");
             done.status.code()
         };
-        let last = "the only in-sync copy of data of single; bring the old disk back";
+        let last = "the only in-sync replica of some data of single; reconnect the old disk";
         assert_eq!(refused("128MiB", last).await, Some(3));
         ubsctl(&it, &["volume", "delete", "single", "--yes"], 0).await;
         assert_eq!(

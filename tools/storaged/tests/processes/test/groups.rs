@@ -150,7 +150,7 @@ fn an_unresponsive_holder_delays_the_others_only_until_the_deadline() {
         let events = metad.events(0, false).await.unwrap();
         let why = events
             .iter()
-            .find(|e| e.text.contains("in vain for [\"w\"]"));
+            .find(|e| e.text.contains("waiting for [\"w\"]"));
         assert!(why.is_some(), "{events:#?}");
         deaf.write(0, 2).await;
         deaf.detach().await; // a storaged finishes the aborted snapshot

@@ -29,7 +29,7 @@ pub(super) fn refuse_all(lab: &Lab, cases: &[Case<'_>]) {
 const VOLUMES: [Case<'_>; 14] = [
     ("--size 1,5G", 2, "\"1,5G\"", "use a number and a unit"),
     ("--size 1X", 2, "\"1X\"", "use bytes, or K M G T"),
-    ("--size 1.5", 2, "\"1.5\"", "use a unit, as 1.5GiB"),
+    ("--size 1.5", 2, "\"1.5\"", "use a unit, such as 1.5GiB"),
     ("--size -5", 2, "\"-5\"", "use a number and a unit"),
     ("--size 99999999P", 2, "\"99999999P\"", "too large"),
     ("--size 4096", 2, "4.0 KiB", "use 4.0 MiB to"),

@@ -49,7 +49,7 @@ fn a_standard_host_is_added_listed_and_removed() {
     lab.ok(&["host", "rm", "web1"]);
     assert_eq!(lab.fails(&["host", "rm", "web1"]).0, 5);
     let events = lab.ok(&["events"]);
-    assert!(events.contains("host web1 joined") && events.contains("host web1 is forgotten"));
+    assert!(events.contains("host web1 joined") && events.contains("host web1 was removed"));
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn servers_and_stores_in_use_cannot_be_removed() {
     let (code, said) = lab.fails(&["store", "rm", "store-1"]);
     assert_eq!(code, 3, "{said}");
     assert!(
-        said.contains("store-1 on s1 holds a part of volume v"),
+        said.contains("store-1 on s1 holds a replica of volume v"),
         "{said}"
     );
 }

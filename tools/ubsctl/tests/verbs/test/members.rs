@@ -31,12 +31,12 @@ fn members_that_cannot_be() {
     let at = nobody();
     let before = lab.json(&["meta", "members"]);
     let cases: [(&[&str], i32, &str); 7] = [
-        (&["rm", "1"], 3, "no majority"),
+        (&["rm", "1"], 3, "not a quorum"),
         (&["rm", "7"], 5, "no member 7"),
         (&["add", "2", "nowhere"], 2, "host:port"),
         (&["add", "0", &at], 2, "0 is not in"),
         (&["add", "2", &lab.address], 2, "member 1 of metad is at"),
-        (&["add", "9", &at], 2, "cannot be told from member 1"),
+        (&["add", "9", &at], 2, "could not be distinguished from member 1"),
         (&["transfer"], 1, "no other member"),
     ];
     for (args, code, part) in cases {

@@ -67,7 +67,7 @@ fn a_rollback_shows_the_saved_snapshot_its_progress_and_how_to_undo_it() {
     assert_eq!(status["volumes"]["rolling-back"], 1);
     let events = lab.ok(&["events"]);
     assert!(
-        events.contains("is to show what its snapshot good shows"),
+        events.contains("is being rolled back to snapshot good"),
         "{events}"
     );
     lab.ok(&["meta", "fsck"]);

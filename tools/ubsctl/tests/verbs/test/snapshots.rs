@@ -31,7 +31,7 @@ fn snapshots_are_created_listed_and_deleted() {
     assert_eq!(table.matches("complete").count(), 2, "{table}");
     assert_eq!(names(&lab, &[]), ["v@a", "v@b", "w@b"]);
     let events = lab.ok(&["events"]);
-    assert!(!events.contains("is given up"), "{events}");
+    assert!(!events.contains("was aborted"), "{events}");
     assert_eq!(names(&lab, &["w"]), ["w@b"]);
     let shown = lab.json(&["volume", "show", "v"]);
     assert_eq!(
@@ -102,7 +102,7 @@ fn a_clone_outlives_its_snapshot_and_blocks_the_deletion_of_its_origin() {
     lab.ok(&["volume", "delete", "w", "--yes", "--wait"]);
     let events = lab.ok(&["events"]);
     assert!(
-        events.contains("snapshot v@a was kept for clones, which are gone"),
+        events.contains("snapshot v@a is no longer retained, because its clones are gone"),
         "{events}"
     );
     lab.ok(&["volume", "delete", "v", "--yes", "--wait"]);
@@ -130,7 +130,7 @@ fn a_group_snapshot_exists_for_all_volumes_or_for_none() {
     lab.ok(&["snapshot", "rm", "w@a"]);
     assert_eq!(names(&lab, &[]), [""; 0]);
     let events = lab.ok(&["events"]);
-    assert!(events.contains("snapshot v@a is given up"), "{events}");
+    assert!(events.contains("snapshot v@a was aborted"), "{events}");
     lab.until(|| lab.json(&["volume", "show", "v"])["pendingSnapshot"] == "");
     lab.ok(&["snapshot", "create", "v@a"]);
     lab.ok(&["meta", "fsck"]);

@@ -39,7 +39,7 @@ fn the_level_is_not_raised_while_a_host_supports_only_the_intermediate_level() {
     let (code, why) = lab.fails(&["upgrade", "finish"]);
     assert_eq!(code, 3, "{why}");
     assert!(
-        why.contains("host absent (clientd/0.2.0) knows level 12"),
+        why.contains("host absent (clientd/0.2.0) supports level 12"),
         "{why}"
     );
     let standing = lab.json(&["upgrade", "check"]);
@@ -75,7 +75,7 @@ fn finish_from(level: Level) {
     lab.ok(&["host", "rm", "absent"]);
     let (code, why) = lab.fails(&["upgrade", "finish", "--without", "s1"]);
     assert!(
-        code == 3 && why.contains("server s1") && why.contains("is there"),
+        code == 3 && why.contains("server s1") && why.contains("is online"),
         "{code}: {why}"
     );
     assert!(

@@ -128,7 +128,7 @@ fn placement_respects_the_capacity_limits() {
     lab.ok(&["cluster", "limits", "--overcommit-percent", "400"]);
     lab.ok(&large);
     let events = lab.ok(&["events"]);
-    assert!(events.contains("may promise 400 %"), "{events}");
+    assert!(events.contains("may be provisioned to 400 %"), "{events}");
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn fsck_accepts_one_corrupt_superblock_but_not_two() {
     file.write_all_at(b"damage", 64 * 1024 + 100).unwrap();
     let (code, said) = lab.fails(&["store", "fsck", name]);
     assert_eq!(code, 1, "{said}");
-    assert!(said.contains("both superblocks are damaged"), "{said}");
+    assert!(said.contains("both superblocks are corrupt"), "{said}");
     assert!(
         said.contains(&format!("store prepare --wipe {name}")),
         "{said}"
